@@ -12,13 +12,13 @@ use berth_azure::id::{DeviceId, HostName};
 use berth_azure::{ClientClock, Credential, Endpoints, KeySource, Transport, dps, hub};
 use berth_client::v1::SweepState;
 use berth_client::{Client, Options, v1};
+use berth_consensus::raft::{Clock, SystemClock};
 use berth_emulator::{
     Clock as _, Command, Config, Emulator, FailNext, RunningEmulator, SystemRandomness, WallClock,
 };
+use berth_reconcile::AzureAuthority;
 use berth_server::config::{AzureConfig, AzureSettings, Config as NodeConfig, Settings};
 use berth_server::health::Readiness;
-use berth_server::raft::{Clock, SystemClock};
-use berth_server::reconcile::AzureAuthority;
 use berth_server::run::{Dependencies, Node};
 use futures_util::future::BoxFuture;
 use tempfile::TempDir;

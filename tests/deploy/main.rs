@@ -3,7 +3,8 @@
 
 mod formats;
 
-use berth_server::config::{Config, Settings, from_toml};
+use berth_edge::config_file::from_toml;
+use berth_server::config::{Config, Settings};
 
 const EXAMPLE: &str = include_str!("../../deploy/berth.toml");
 const EMULATED: &str = include_str!("../../deploy/emulated/berth.toml");

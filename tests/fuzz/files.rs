@@ -3,8 +3,8 @@
 use std::fs;
 use std::sync::Arc;
 
+use berth_consensus::raft::identity::IdentityStore;
 use berth_server::config::{Config, Settings};
-use berth_server::raft::identity::IdentityStore;
 use berth_store::disk::{self, DataDir, DiskError, OpenOptions};
 use berth_store::pages::{HashKey, TableId, page_hash};
 use rand::RngExt;

@@ -2,7 +2,7 @@
 
 use berth_core::allocation::allocate;
 use berth_core::model::Model;
-use berth_server::hook::HookCall;
+use berth_reconcile::hook::HookCall;
 
 use crate::Fuzzer;
 

@@ -233,7 +233,7 @@ async fn superseded_majority_exits_and_stays_refused() {
 #[test]
 fn stored_identity_keeps_restore_epochs() {
     let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/formats/identity");
-    let identity = berth_server::raft::identity::read_identity(fixture.as_ref()).unwrap().unwrap();
+    let identity = berth_consensus::raft::identity::read_identity(fixture.as_ref()).unwrap().unwrap();
     assert!(identity.restore_epoch > 0 && identity.superseded_by > Some(identity.restore_epoch));
     assert_eq!(identity.former_peers.len(), 3);
 }

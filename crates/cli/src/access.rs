@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use berth_auth::token::{StaticTokenHash, generate_static_token};
 use berth_commands::failure::{EXIT_DONE, Failure};
 use berth_commands::screen::{Column, Format, Screen};
-use berth_server::access::{AccessFileError, IssuerEntry, Role, RoleFile, Roles, parse_name};
+use berth_edge::access::{AccessFileError, IssuerEntry, Role, RoleFile, Roles, parse_name};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 

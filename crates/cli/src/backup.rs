@@ -16,7 +16,7 @@ use berth_commands::options::{GlobalArgs, ReadArgs};
 use berth_commands::progress::Progress;
 use berth_commands::screen::{Format, Screen};
 use berth_commands::signals::Signals;
-use berth_server::raft::{Clock, SystemClock};
+use berth_consensus::raft::{Clock, SystemClock};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 

@@ -8,8 +8,8 @@ use berth_backup::file::Backup;
 use berth_commands::failure::Failure;
 use berth_commands::options::GlobalArgs;
 use berth_commands::screen::Screen;
+use berth_consensus::raft::{Clock, SystemClock};
 use berth_server::config::{Config, Settings};
-use berth_server::raft::{Clock, SystemClock};
 use berth_store::disk::Replacement;
 use clap::Args;
 

@@ -26,9 +26,13 @@ const TARGETS: &[&str] = &[
     "berth_backup",
     "berth_client",
     "berth_commands",
+    "berth_consensus",
+    "berth_edge",
     "berth_emulator",
     "berth_gateway",
     "berth_lab",
+    "berth_migrate",
+    "berth_reconcile",
     "berth_server",
     "berth_store",
     "chunked_wal",
@@ -44,12 +48,24 @@ const TARGETS: &[&str] = &[
     "tower",
 ];
 
+/// Modules of the node that a filter can also name under `berth_server`: that name, and the module's own.
+const ALIASES: &[(&str, &str)] = &[
+    ("berth_server", "berth_consensus"),
+    ("berth_server", "berth_edge"),
+    ("berth_server", "berth_migrate"),
+    ("berth_server", "berth_reconcile"),
+    ("berth_server::edge", "berth_edge::listener"),
+    ("berth_server::migrate", "berth_migrate"),
+    ("berth_server::reconcile", "berth_reconcile"),
+];
+
 /// Installs the global subscriber, unless one exists. Logs a warning for each mistake in `BERTH_LOG`.
 pub fn start() {
     let text = std::env::var(FILTER_VARIABLE).unwrap_or_default();
     let (directives, unknown) = normalize(&text);
     // `normalize` returns only valid directives.
     let filter: Targets = keep_audit(directives).parse().unwrap_or_default();
+    let filter = add_aliases(filter);
     let log = tracing_subscriber::fmt::layer().with_writer(|| SingleLine(io::stderr()));
     let log = if stderr_is_terminal() { log.boxed() } else { log.json().boxed() };
     // An in-process test may have installed a subscriber already.
@@ -61,6 +77,18 @@ pub fn start() {
              info, debug or trace, alone or as module=level"
         );
     }
+}
+
+/// Applies each directive for `berth_server` to the node's other crates too, unless the filter names that module itself.
+fn add_aliases(filter: Targets) -> Targets {
+    let mut aliases = Vec::new();
+    for (target, level) in &filter {
+        for (alias, module) in ALIASES {
+            aliases.extend(target.strip_prefix(alias).map(|rest| (format!("{module}{rest}"), level)));
+        }
+    }
+    aliases.retain(|(alias, _)| filter.iter().all(|(target, _)| target != alias));
+    filter.with_targets(aliases)
 }
 
 /// Enables audit lines at every level, unless the filter names their target.
@@ -132,6 +160,30 @@ mod tests {
         }
         assert_eq!(normalize(" Warning, h2=off").0, "warn,h2=off");
         assert_eq!(normalize(" ,").0, FILTER_DEFAULT);
+    }
+
+    #[test]
+    fn server_modules_select_the_crates_that_hold_them() {
+        let is_enabled = |text: &str, target| {
+            add_aliases(text.parse().unwrap()).would_enable(target, &tracing::Level::DEBUG)
+        };
+        for (module, target) in [
+            ("raft", "berth_consensus::raft::node"),
+            ("raft::node", "berth_consensus::raft::node"),
+            ("directory", "berth_consensus::directory"),
+            ("edge::accept", "berth_edge::listener::accept"),
+            ("audit", "berth_edge::audit::queue"),
+            ("hook", "berth_reconcile::hook"),
+            ("reconcile::sweep", "berth_reconcile::sweep::run"),
+            ("migrate", "berth_migrate::driver"),
+            ("run", "berth_server::run"),
+        ] {
+            assert!(is_enabled(&format!("warn,berth_server::{module}=debug"), target), "{module}");
+            assert!(is_enabled("warn,berth_server=debug", target), "{target}");
+            assert!(!is_enabled(&format!("debug,berth_server::{module}=off"), target), "{module}");
+            assert!(!is_enabled("warn,berth_server::rpc=debug", target), "{target}");
+        }
+        assert!(!is_enabled("berth_consensus=info,berth_server=debug", "berth_consensus::raft"));
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Backups on request and on a schedule.
 
+pub(crate) mod checkpoint;
 pub mod schedule;
 pub mod source;
 pub mod state;

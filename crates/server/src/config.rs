@@ -6,24 +6,23 @@ mod azure;
 mod backup;
 mod security;
 mod settings;
-mod syntax;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-pub use crate::raft::StartMode;
-pub use azure::{AzureConfig, AzureSettings};
+pub use berth_consensus::raft::StartMode;
+pub use berth_edge::listener::Limits;
+pub use berth_reconcile::AzureConfig;
+
+pub use azure::AzureSettings;
 pub use backup::{BackupConfig, BackupSettings};
 pub use security::SecurityConfig;
-pub(crate) use settings::read_text;
-pub use settings::{
-    CheckpointSettings, LimitSettings, RaftSettings, Settings, StoreSettings, from_file, from_toml,
-};
+pub use settings::{CheckpointSettings, LimitSettings, RaftSettings, Settings, StoreSettings, from_file};
 
 const NODE_NAME_BYTES_MAX: usize = 63;
 const BOOTSTRAP_NODES_MAX: usize = 9;
-const JOIN_ADDRS_MAX: usize = crate::raft::membership::NODES_MAX;
+const JOIN_ADDRS_MAX: usize = berth_consensus::raft::membership::NODES_MAX;
 
 /// Validated node configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,27 +80,6 @@ pub struct CheckpointConfig {
     pub interval: Duration,
     /// Write rate limit. `None` is unlimited.
     pub bytes_per_second: Option<u64>,
-}
-
-/// Concurrency limits. A call over a limit fails immediately with `RESOURCE_EXHAUSTED`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limits {
-    /// Lookups and batch lookups.
-    pub lookups: usize,
-    /// Open lookup streams, health watches and migration watches.
-    pub streams: usize,
-    /// Device and topology writes.
-    pub writes: usize,
-    /// Import, export and list streams.
-    pub bulk: usize,
-    /// Cluster administration.
-    pub admin: usize,
-    /// Client connections.
-    pub connections: usize,
-    /// Client connections from one IP address.
-    pub connections_per_address: usize,
-    /// Bytes of buffered requests and unsent responses.
-    pub buffer_bytes: usize,
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -9,8 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_auth::tls::Protocol;
+use berth_edge::audit::{AuditLog, CallInfo};
+use berth_edge::listener::accept::{AcceptedConnection, accept};
+use berth_edge::listener::{
+    self, Acceptor, Budget, ConcurrencyLimit, Listener, ListenerLimits, MaybeTls, WaitsFor,
+};
 use berth_proto::error::ApiError;
 use berth_proto::v1::ErrorReason;
+use berth_reconcile::hook::{self, Hook};
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, StatusCode, header};
 use http_body_util::Full;
@@ -18,11 +24,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 
-use crate::audit::{AuditLog, CallInfo};
-use crate::edge::accept::{AcceptedConnection, accept};
-use crate::edge::{self, Acceptor, Budget, ConcurrencyLimit, Listener, ListenerLimits, MaybeTls, WaitsFor};
 use crate::health::{Health, Readiness};
-use crate::hook::{self, Hook};
 use crate::metrics::Metrics;
 
 /// Covers scrapers, probes and a proxy in front of the hook. 1,000 hook calls per minute need 500 connections
@@ -126,7 +128,7 @@ async fn detect_protocol(
 ) {
     let Some((accepted, _)) = acceptor.establish(accepted, Protocol::Http1).await else { return };
     if accepted.stream.is_http2().await {
-        return edge::refuse_grpc(accepted, wrong_port.into()).await;
+        return listener::refuse_grpc(accepted, wrong_port.into()).await;
     }
     let is_allowed = !acceptor.security.requires_tls
         || matches!(accepted.stream, MaybeTls::Tls(_))

@@ -1,43 +1,30 @@
-//! The node's metrics, exported as OpenMetrics text.
-//!
-//! Names start with `berth_`, except for the conventional `rpc_server_*` and `process_*`. Values use base
-//! units, and no label contains a device ID. Counters on the hot path are lock-free. A [`Sampler`] reads
-//! current state at scrape time.
+//! Gathers the metrics of all parts of a node. A [`Sampler`] reads current state at scrape time.
 
-mod audit;
-mod histogram;
-mod hook;
 mod monitor;
 mod node;
-mod process;
-mod reconcile;
-mod work;
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use parking_lot::{Mutex, RwLock};
-use prometheus_client::collector::Collector;
-use prometheus_client::encoding::text::encode;
+use berth_consensus::metrics::WorkMetrics;
+use berth_edge::audit::AuditMetrics;
+use berth_edge::listener::{ClientEdge, Limits};
+use berth_edge::metrics::MetricsRegistry;
+use berth_reconcile::ReconcileMetrics;
+use berth_reconcile::hook::HookMetrics;
+use parking_lot::RwLock;
 use prometheus_client::metrics::info::Info;
-use prometheus_client::registry::Registry;
 
-pub use audit::AuditMetrics;
-pub use histogram::Histogram;
-pub use hook::HookMetrics;
 pub use monitor::{MonitorMetrics, NodeHealth, Observation};
-pub use node::{RaftMetrics, ScrubMetrics, StoreMetrics, gauge_value};
-pub use process::{cpu_seconds, resident_bytes};
-pub use reconcile::ReconcileMetrics;
-pub use work::{LookupOutcome, WorkMetrics};
+pub use node::{RaftMetrics, ScrubMetrics, StoreMetrics};
 
 /// Updates gauges just before a scrape.
 pub type Sampler = Box<dyn Fn(&Metrics) + Send + Sync>;
 
 /// All metrics of a node.
 pub struct Metrics {
-    registry: Mutex<Registry>,
+    pub registry: MetricsRegistry,
     sampler: RwLock<Option<Sampler>>,
     pub work: Arc<WorkMetrics>,
     pub reconcile: Arc<ReconcileMetrics>,
@@ -50,37 +37,43 @@ pub struct Metrics {
 
 impl Metrics {
     pub fn new(started: SystemTime) -> Arc<Self> {
-        let mut registry = Registry::default();
-        let started_unix_seconds =
-            started.duration_since(UNIX_EPOCH).map_or(0.0, |since| since.as_secs_f64());
-        registry.register_collector(Box::new(process::ProcessCollector { started_unix_seconds }));
-        let berth = registry.sub_registry_with_prefix("berth");
-        berth.register("build", "Build information", Info::new([("version", env!("CARGO_PKG_VERSION"))]));
-        let work = Arc::new(WorkMetrics::register(berth));
-        let reconcile = Arc::new(ReconcileMetrics::register(berth));
-        let hook = Arc::new(HookMetrics::register(berth));
+        let registry = MetricsRegistry::new(started);
+        let build = Info::new([("version", env!("CARGO_PKG_VERSION"))]);
+        registry.register(|berth| berth.register("build", "Build information", build));
         let monitor = MonitorMetrics::new();
-        berth.register_collector(Box::new(monitor.clone()));
-        let raft = RaftMetrics::register(berth);
-        let store = StoreMetrics::register(berth);
-        let audit = AuditMetrics::register(berth);
-        let (registry, sampler) = (Mutex::new(registry), RwLock::new(None));
-        Arc::new(Self { registry, sampler, work, reconcile, hook, monitor, raft, store, audit })
+        registry.register(|berth| berth.register_collector(Box::new(monitor.clone())));
+        Arc::new(Self {
+            sampler: RwLock::new(None),
+            work: Arc::new(registry.register(WorkMetrics::register)),
+            reconcile: Arc::new(registry.register(ReconcileMetrics::register)),
+            hook: Arc::new(registry.register(HookMetrics::register)),
+            monitor,
+            raft: registry.register(RaftMetrics::register),
+            store: registry.register(StoreMetrics::register),
+            audit: registry.register(AuditMetrics::register),
+            registry,
+        })
     }
 
-    /// Adds a sample to each labelled family of this module.
-    pub(crate) fn add_example_samples(&self) {
-        self.work.record_failed_write("example");
-        self.reconcile.record_azure_call("example", "example");
-        self.reconcile.set_budget_left("example", 0);
-        self.reconcile.record_ignored_listing("example");
-        self.reconcile.record_sweep("example", 0);
-        self.reconcile.sample(0);
-        self.reconcile.set_drift(&std::collections::BTreeMap::new());
-        self.hook.record_call("example");
-        self.register_collector(crate::backup::state::ScheduleState::new(String::new(), Default::default()));
-        self.monitor.add_example_samples();
-        self.raft.set_peer_lag([(1, 0)]);
+    /// Creates metrics with a sample in every family, for the reference page. The encoder omits empty families.
+    #[doc(hidden)]
+    pub fn example(limits: &Limits) -> Arc<Self> {
+        let metrics = Self::new(UNIX_EPOCH);
+        metrics.work.record_failed_write("example");
+        metrics.reconcile.record_azure_call("example", "example");
+        metrics.reconcile.set_budget_left("example", 0);
+        metrics.reconcile.record_ignored_listing("example");
+        metrics.reconcile.record_sweep("example", 0);
+        metrics.reconcile.sample(0);
+        metrics.reconcile.set_drift(&std::collections::BTreeMap::new());
+        metrics.hook.record_call("example");
+        metrics
+            .registry
+            .register_collector(crate::backup::state::ScheduleState::new(String::new(), Default::default()));
+        metrics.monitor.add_example_samples();
+        metrics.raft.set_peer_lag([(1, 0)]);
+        ClientEdge::add_example_samples(limits, &metrics.registry);
+        metrics
     }
 
     /// Replaces the sampler.
@@ -88,19 +81,12 @@ impl Metrics {
         *self.sampler.write() = Some(sampler);
     }
 
-    /// Adds metrics that another module owns.
-    pub(crate) fn register_collector(&self, collector: impl Collector) {
-        self.registry.lock().register_collector(Box::new(collector));
-    }
-
     /// Runs the sampler and encodes all metrics. An error indicates a bug.
     pub fn text(&self) -> Result<String, fmt::Error> {
         if let Some(sampler) = &*self.sampler.read() {
             sampler(self);
         }
-        let mut text = String::new();
-        encode(&mut text, &self.registry.lock())?;
-        Ok(text)
+        self.registry.text()
     }
 }
 
@@ -112,6 +98,8 @@ impl fmt::Debug for Metrics {
 
 #[cfg(test)]
 mod tests {
+    use berth_consensus::metrics::LookupOutcome;
+
     use super::*;
     use crate::config::{Config, Settings};
 
@@ -120,12 +108,12 @@ mod tests {
         let metrics = Metrics::example(&Config::from_settings([Settings::default()]).unwrap().limits);
         let text = metrics.text().unwrap();
         // The registry has no iterator. Only its debug output lists empty families.
-        let registry = format!("{:?}", metrics.registry.lock());
+        let registry = format!("{:?}", metrics.registry);
         let descriptors: Vec<_> = registry.split("help: \"").skip(1).collect();
         assert!(!descriptors.is_empty());
         for descriptor in descriptors {
             let (help, _) = descriptor.split_once('"').unwrap();
-            assert!(text.contains(help), "add a sample to `add_example_samples` for: {help}");
+            assert!(text.contains(help), "add a sample to `Metrics::example` for: {help}");
         }
     }
 

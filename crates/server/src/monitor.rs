@@ -9,19 +9,18 @@ mod fleet;
 mod journal;
 mod peers;
 mod security;
-pub(crate) mod startup;
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use berth_consensus::directory::{Directory, UNCONFIRMED_MAX};
+use berth_consensus::raft::{Clock, RaftNode};
+use berth_edge::listener::AccessControl;
 use berth_store::machine::{Machine, MachineHandle};
 use parking_lot::Mutex;
 
 use crate::backup::state::ScheduleState;
-use crate::directory::{Directory, UNCONFIRMED_MAX};
-use crate::edge::AccessControl;
 use crate::metrics::{MonitorMetrics, Observation};
-use crate::raft::{Clock, RaftNode};
 use certificates::Certificates;
 use journal::Journal;
 use peers::Peers;

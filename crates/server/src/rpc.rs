@@ -43,11 +43,11 @@ use tokio::task::JoinSet;
 pub use cluster::ClusterApi;
 pub use lookup_router::LookupRouter;
 
-use crate::directory::Directory;
-use crate::edge::REQUEST_BYTES_MAX;
-use crate::hook::Allocator;
-use crate::raft::peer_service::ForwardHandler;
-use crate::reconcile::{Doctor, Reconciler};
+use berth_consensus::directory::Directory;
+use berth_consensus::raft::peer_service::ForwardHandler;
+use berth_edge::listener::REQUEST_BYTES_MAX;
+use berth_reconcile::hook::Allocator;
+use berth_reconcile::{Doctor, Reconciler};
 use replies::LocalReplies;
 
 /// Request size limit for a single lookup: an ID, a token and headroom for future fields.
@@ -100,7 +100,7 @@ impl Api {
             // call is dropped.
             let mut task = JoinSet::new();
             task.spawn_on(
-                crate::audit::inherit(async move { api.handle_forwarded(request).await }),
+                berth_edge::audit::inherit(async move { api.handle_forwarded(request).await }),
                 &runtime,
             );
             Box::pin(async move {

@@ -7,8 +7,8 @@
 
 mod checkpoints;
 mod descriptors;
-mod machine;
 mod open;
+mod startup;
 mod tasks;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -26,29 +26,31 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-pub(crate) use checkpoints::checkpoint_all;
-pub use machine::MachineAdaptor;
 pub use open::{Dependencies, Entropy, StartError};
 
-use crate::access::Authenticator;
-use crate::audit::AuditLog;
+use berth_consensus::directory::{Directory, DirectoryParts, NodeName, SpaceGate};
+use berth_consensus::fence::Fence;
+use berth_consensus::raft::node::NodeStopReason;
+use berth_consensus::raft::{
+    ForwardHandlers, MachineAdaptor, MachineView, RaftNode, RaftNodeOptions, Timing,
+};
+use berth_edge::access::Authenticator;
+use berth_edge::audit::AuditLog;
+use berth_edge::listener;
+use berth_migrate::{ArmClient, Driver, MemberMover, TrafficSwitcher};
+use berth_reconcile::hook::Hook;
+use berth_reconcile::{Authority, AzureAuthority, Doctor, Quotas, Reconciler};
+
+use crate::backup::checkpoint::checkpoint_all;
 use crate::backup::schedule::Scheduler;
 use crate::backup::source::BackupSource;
 use crate::config::Config;
-use crate::directory::{Directory, DirectoryParts, NodeName, SpaceGate};
-use crate::fence::Fence;
 use crate::health::{self, Health, Readiness};
-use crate::hook::Hook;
+use crate::http;
 use crate::http::HttpRoutes;
 use crate::metrics::Metrics;
-use crate::migrate::{ArmClient, Driver, MemberMover, TrafficSwitcher};
 use crate::monitor::Monitor;
-use crate::monitor::startup::StartupReporter;
-use crate::raft::node::NodeStopReason;
-use crate::raft::{ForwardHandlers, MachineView, RaftNode, RaftNodeOptions, Timing};
-use crate::reconcile::{Authority, AzureAuthority, Doctor, Quotas, Reconciler};
 use crate::rpc::{Api, ClusterApi};
-use crate::{edge, http};
 
 /// Time limit for the checkpoint at shutdown. Skipping it is safe, because the log has the same data.
 const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -95,7 +97,14 @@ impl Node {
     async fn open(mut config: Config, mut deps: Dependencies) -> Result<Self, StartError> {
         config.limits.connections = descriptors::raise_and_fit(config.limits.connections);
         let metrics = Metrics::new(SystemTime::now());
-        let audit = AuditLog::start(&config, metrics.audit.clone())?;
+        let security = &config.security;
+        let authenticates = security.tls.is_some() || security.access.is_some();
+        let audit = AuditLog::start(
+            security.audit_file.as_deref(),
+            &config.node_name,
+            authenticates,
+            metrics.audit.clone(),
+        )?;
         let health = Health::new();
         let (stop, stopping) = watch::channel(false);
         let mut listeners = JoinSet::new();
@@ -105,7 +114,7 @@ impl Node {
         let authenticator = Authenticator::new(config.security.access.as_deref())?;
         tasks.spawn(Arc::clone(&authenticator).run());
         let access =
-            edge::AccessControl::new(authenticator, tls.grpc.tls.clone(), config.insecure, audit.clone());
+            listener::AccessControl::new(authenticator, tls.grpc.tls.clone(), config.insecure, audit.clone());
 
         let authority: Arc<dyn Authority> = match &deps.authority {
             Some(authority) => Arc::clone(authority),
@@ -113,10 +122,10 @@ impl Node {
         };
         let arm = ArmClient::new(&config.azure, Arc::clone(&deps.clock), Arc::clone(&metrics.reconcile))?;
         // Bind first, so that a port conflict is detected before anything is written.
-        let client_port = edge::BoundPort::bind(config.listen)?;
-        let peer_listener = edge::listen(config.peer_listen)?;
-        let http_listener = edge::listen(config.http_listen)?;
-        let hook_listener = config.hook_listen.map(edge::listen).transpose()?;
+        let client_port = listener::BoundPort::bind(config.listen)?;
+        let peer_listener = listener::listen(config.peer_listen)?;
+        let http_listener = listener::listen(config.http_listen)?;
+        let hook_listener = config.hook_listen.map(listener::listen).transpose()?;
         let addresses = Addresses {
             client: client_port.addr(),
             peer: local_addr(&peer_listener)?,
@@ -140,7 +149,7 @@ impl Node {
             None => vec![(http_listener, HttpRoutes::All)],
         };
         for (socket, routes) in http_listeners {
-            let listener = edge::Listener::new(socket, tls.http.clone());
+            let listener = listener::Listener::new(socket, tls.http.clone());
             listeners.spawn(http::serve(listener, routes, context.clone(), wait_for_stop(stopping.clone())));
         }
 
@@ -180,7 +189,7 @@ impl Node {
             storage.machine,
             Arc::clone(&view),
         );
-        let reporter = StartupReporter {
+        let reporter = startup::StartupReporter {
             reason: storage.identity_store.startup_wait(),
             health: &health,
             metrics: &metrics.monitor,
@@ -216,7 +225,7 @@ impl Node {
             Arc::clone(&deps.clock),
             audit.clone(),
         )? {
-            metrics.register_collector(scheduler.state.clone());
+            metrics.registry.register_collector(scheduler.state.clone());
             monitor.backups.get_or_init(|| scheduler.state.clone());
             tasks.spawn(scheduler.run(Arc::clone(&raft)));
         }
@@ -271,7 +280,7 @@ impl Node {
             backups,
         );
         let routes = routes(&api, cluster, &health)?;
-        let link: Arc<dyn edge::Upstream> = Arc::new(upstream::LeaderLink {
+        let link: Arc<dyn listener::Upstream> = Arc::new(upstream::LeaderLink {
             raft: Arc::clone(&raft),
             identity_store: storage.identity_store,
             view,
@@ -279,9 +288,9 @@ impl Node {
             channels: Default::default(),
         });
         let upstream = config.forward_to_leader.then_some(link);
-        let clients = edge::ClientEdge::new(
+        let clients = listener::ClientEdge::new(
             &config.limits,
-            &metrics,
+            &metrics.registry,
             api.lookup_service(),
             routes.with_audit(audit.clone()),
             access,
@@ -291,8 +300,9 @@ impl Node {
             internal: api.forward_handler(),
             public: clients.proxy_target(),
         });
-        listeners
-            .spawn(clients.serve(edge::Listener::new(client_listener, tls.grpc), wait_for_stop(stopping)));
+        listeners.spawn(
+            clients.serve(listener::Listener::new(client_listener, tls.grpc), wait_for_stop(stopping)),
+        );
         Ok(Self {
             raft,
             machine,
@@ -380,9 +390,9 @@ impl Node {
 }
 
 /// Builds all gRPC services except lookups.
-fn routes(api: &Api, cluster: ClusterApi, health: &Health) -> Result<edge::Services, StartError> {
+fn routes(api: &Api, cluster: ClusterApi, health: &Health) -> Result<listener::Services, StartError> {
     let (v1, v1alpha) = health::reflection().map_err(|e| StartError::Reflection(e.to_string()))?;
-    let routes = edge::Services::new()
+    let routes = listener::Services::new()
         .with(api.device_service())
         .with(api.topology_service())
         .with(api.routing_service())

@@ -2,8 +2,8 @@
 
 use berth_client::v1;
 use berth_core::reconcile::ObservedIdentity;
+use berth_reconcile::{Authority as _, AzureAuthority};
 use berth_server::config::AzureConfig;
-use berth_server::reconcile::{Authority as _, AzureAuthority};
 
 use super::*;
 

@@ -7,17 +7,17 @@ use std::time::Duration;
 use berth_azure::EndpointError;
 use berth_backup::file::Header;
 use berth_backup::target::{AzureAccess, BackupName, Target, Upload};
+use berth_consensus::directory::Directory;
+use berth_consensus::raft::{Clock, RaftNode};
+use berth_edge::audit::{AuditLog, AuditResult};
 use berth_proto::convert::Consistency;
+use berth_reconcile::while_leading;
 use berth_store::machine::Machine;
 use tokio::time::sleep;
 
 use super::source::{BackupSource, PendingBackup};
 use super::state::ScheduleState;
-use crate::audit::{AuditLog, AuditResult};
 use crate::config::{BackupConfig, Config};
-use crate::directory::Directory;
-use crate::raft::{Clock, RaftNode};
-use crate::reconcile::while_leading;
 
 const LIST_INTERVAL: Duration = Duration::from_secs(60);
 const DELAY_MIN: Duration = Duration::from_secs(1);

@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use berth_backup::file::{self, BackupError, Header, Written};
 use berth_backup::keys::Recipients;
+use berth_consensus::directory::{Directory, data_loss};
+use berth_consensus::raft::{Clock, RaftNode};
 use berth_proto::convert::Consistency;
 use berth_proto::error::ApiError;
 use berth_store::disk::SnapshotReader;
 use berth_store::machine::{Machine, MachineHandle};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::directory::{Directory, data_loss};
-use crate::raft::{Clock, RaftNode};
-use crate::run::checkpoint_all;
+use super::checkpoint::checkpoint_all;
 
 const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(600);
 const RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use berth_azure::id::HostName;
-use berth_azure::{Cloud, CredentialRef, EndpointError, Endpoints, KeySource, OVERRIDES_MAX};
+use berth_azure::{Cloud, CredentialRef, KeySource, OVERRIDES_MAX};
 use berth_core::limits::QuotaConfig;
 use berth_core::{HubName, IdError, ScopeName};
 use serde::Deserialize;
 
-use super::{ConfigError, invalid_value};
+use super::{AzureConfig, ConfigError, invalid_value};
 
 const TRAFFIC_MARGIN_SECONDS_DEFAULT: u16 = 60;
 const SWEEP_INTERVAL_DEFAULT: Duration = Duration::from_secs(24 * 3_600);
@@ -41,31 +41,6 @@ pub struct AzureSettings {
     pub hub_quota_factors: Option<BTreeMap<String, u32>>,
     pub hook_secret: Option<String>,
     pub arm_credential: Option<String>,
-}
-
-/// Validated [`AzureSettings`].
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct AzureConfig {
-    pub cloud: Cloud,
-    /// A PEM file with certificate authorities that are trusted besides the public ones.
-    pub authority_file: Option<PathBuf>,
-    /// The address to dial for every host that has no entry in `addresses`.
-    pub all_at: Option<HostName>,
-    /// Per-host address overrides.
-    pub addresses: BTreeMap<HostName, HostName>,
-    /// Use plain HTTP for the hosts in `addresses`.
-    pub plain_http: bool,
-    pub hub_credentials: BTreeMap<HubName, CredentialRef>,
-    /// Interval between the starts of automatic sweeps. `None` disables them.
-    pub sweep_every: Option<Duration>,
-    /// Extra wait after a Traffic Manager profile's TTL, for a change to reach Azure's name servers.
-    pub traffic_margin: Duration,
-    /// Quotas that differ from Azure's documented values.
-    pub quotas: QuotaConfig,
-    /// Source of the allocation hook's secrets. `None` disables the hook.
-    pub hook_secret: Option<KeySource>,
-    /// The Resource Manager credential. Traffic Manager steps require it.
-    pub arm_credential: Option<CredentialRef>,
 }
 
 impl AzureSettings {
@@ -147,14 +122,6 @@ impl AzureSettings {
             arm_credential: arm_credential
                 .map_err(|problem| invalid_value("azure.arm_credential", "(not shown)", problem))?,
         })
-    }
-}
-
-impl AzureConfig {
-    /// Builds the endpoint table. Fails if `authority_file` is unreadable or invalid.
-    pub fn endpoints(&self) -> Result<Endpoints, EndpointError> {
-        let (authority, all_at) = (self.authority_file.as_deref(), self.all_at.as_ref());
-        Endpoints::configured(authority, all_at, &self.addresses, self.plain_http)
     }
 }
 

@@ -1,20 +1,18 @@
 //! Unvalidated settings from a single source. Every setting is optional.
 
-use std::io::Read as _;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use berth_auth::tls::DEFAULT_NODE_NAME;
+use berth_edge::config_file::{from_toml, read_text};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::azure::AzureSettings;
 use super::backup::BackupSettings;
 use super::security::SecurityConfig;
-use super::{CheckpointConfig, Config, ConfigError, Limits, RaftTimers, StartMode, invalid_value, syntax};
-
-const FILE_BYTES_MAX: u64 = 1024 * 1024;
+use super::{CheckpointConfig, Config, ConfigError, Limits, RaftTimers, StartMode, invalid_value};
 
 /// Settings of one source: flags and environment, or a file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -98,30 +96,6 @@ pub struct StoreSettings {
 pub fn from_file<T: DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
     let text = read_text(path).map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
     from_toml(&text).map_err(|problem| ConfigError::Parse { path: path.to_owned(), problem })
-}
-
-/// Reads a configuration file as text, and normalizes its line endings.
-pub(crate) fn read_text(path: &Path) -> std::io::Result<String> {
-    let mut bytes = Vec::new();
-    std::fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(std::io::Error::other(format!(
-            "the file has too many bytes; at most {FILE_BYTES_MAX} are allowed"
-        )));
-    }
-    // A byte order mark selects UTF-16, which Windows PowerShell writes.
-    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
-    if is_malformed || text.contains('\0') {
-        return Err(std::io::Error::other(
-            "it is not UTF-8, or UTF-16 with a byte order mark; save it as UTF-8",
-        ));
-    }
-    Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
-}
-
-/// Parses TOML. An error names the line, the setting and the expected type, but never a value.
-pub fn from_toml<T: DeserializeOwned>(text: &str) -> Result<T, String> {
-    toml::from_str(text).map_err(|error| syntax::describe_error(text, &error))
 }
 
 impl Settings {

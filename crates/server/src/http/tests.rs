@@ -1,12 +1,12 @@
 use std::net::SocketAddr;
 use std::time::SystemTime;
 
+use berth_edge::listener::listen;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 
 use super::*;
-use crate::edge::listen;
 
 async fn start() -> (SocketAddr, Health, oneshot::Sender<()>, tokio::task::JoinHandle<()>) {
     let listener = listen(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();

@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_edge::metrics::{Histogram, gauge_value};
 use berth_proto::v1;
 use berth_store::disk::FreeSpace;
 use parking_lot::Mutex;
@@ -12,8 +13,6 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeGaugeValue, EncodeMetric};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
-
-use super::{Histogram, gauge_value};
 
 const MS: u64 = 1_000_000;
 const SYNC_BOUNDS_NANOS: [u64; 11] =

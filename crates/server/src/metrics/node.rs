@@ -3,6 +3,7 @@
 
 use std::sync::atomic::AtomicU64;
 
+use berth_edge::metrics::gauge_value;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -141,9 +142,4 @@ impl StoreMetrics {
         registry.register("scrubs_damaged", help, store.scrubs.damaged.clone());
         store
     }
-}
-
-/// Converts a count to a gauge value, saturating on overflow.
-pub fn gauge_value(count: u64) -> i64 {
-    i64::try_from(count).unwrap_or(i64::MAX)
 }

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use berth_consensus::raft::{Clock, MemberStatus, NodeStatus, RaftNode};
 use berth_proto::v1::NodeSecurity;
 use berth_store::machine::Machine;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 
 use crate::metrics::NodeHealth;
-use crate::raft::{Clock, MemberStatus, NodeStatus, RaftNode};
 
 /// Consecutive failed polls after which a peer is unreachable. A timer would blame the peers when this node stalls.
 const FAILURES_MAX: u32 = 3;

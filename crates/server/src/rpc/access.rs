@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use berth_edge::access::Caller;
 use berth_proto::v1;
 use berth_proto::v1::access_service_server::{AccessService, AccessServiceServer};
 use tonic::{Request, Response, Status};
 
 use super::{Api, LOOKUP_BYTES_MAX};
-use crate::access::Caller;
 
 impl Api {
     pub fn access_service(&self) -> AccessServiceServer<Self> {

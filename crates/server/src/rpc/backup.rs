@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use berth_backup::file::{BackupError, Written};
 use berth_backup::keys::Recipients;
+use berth_consensus::directory::data_loss;
+use berth_edge::audit;
 use berth_proto::convert::Consistency;
 use berth_proto::error::ApiError;
 use berth_proto::v1::{BackupRequest, BackupResponse, BackupSummary};
@@ -14,9 +16,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use crate::audit;
 use crate::backup::source::{BackupSource, PendingBackup};
-use crate::directory::data_loss;
 
 const MESSAGE_BYTES_MAX: usize = 128 << 10;
 const MESSAGES_AHEAD_MAX: usize = 8;

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use berth_consensus::directory::{Directory, FreshSnapshot, data_loss};
+use berth_consensus::raft::RaftNode;
 use berth_proto::convert::{Consistency, Envelope, duration_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
@@ -14,9 +16,7 @@ use tonic::{Request, Response, Status};
 
 use super::Api;
 use crate::backup::source::BackupSource;
-use crate::directory::{Directory, FreshSnapshot, data_loss};
 use crate::monitor::Monitor;
-use crate::raft::RaftNode;
 
 /// Number of hubs, and of stamps, in a status response.
 const FULLEST_MAX: usize = 3;
@@ -232,11 +232,11 @@ impl ClusterService for ClusterApi {
 /// Names the node in the audit line of a refused call. Zero names no node.
 fn note_node(id: u64) {
     if id != 0 {
-        crate::audit::note_object(format!("nodes/{id}"), serde_json::Value::Null);
+        berth_edge::audit::note_object(format!("nodes/{id}"), serde_json::Value::Null);
     }
 }
 
 fn parse_reason(reason: &str) -> Result<String, ApiError> {
-    crate::audit::note_request("", reason, false);
+    berth_edge::audit::note_request("", reason, false);
     Envelope::from_fields("", reason).map(|envelope| envelope.reason)
 }

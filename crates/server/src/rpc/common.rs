@@ -3,7 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_consensus::directory::FreshSnapshot;
+use berth_consensus::raft::Role;
 use berth_core::{Command, Outcome, Proposal, RequestId, Revision};
+use berth_edge::audit::{self, AuditedCall};
 use berth_proto::convert::{Envelope, duration_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1::{NodeRole, ResponseHeader};
@@ -11,9 +14,6 @@ use berth_store::machine::Snapshot;
 use tonic::{Request, Status};
 
 use super::Api;
-use crate::audit::{self, AuditedCall};
-use crate::directory::FreshSnapshot;
-use crate::raft::Role;
 
 /// The fields common to all write requests.
 #[derive(Debug, Clone)]

@@ -1,6 +1,7 @@
 //! `DeviceService`: reads and writes of device mappings.
 
 use berth_core::{Command, DeviceId, EvidenceSource, Origin, Outcome, Remove};
+use berth_edge::listener::StreamActivity;
 use berth_proto::convert::{
     AssignReader, Consistency, PackedIds, mapping_message, precondition_from, warning_message,
 };
@@ -17,7 +18,6 @@ use tonic::{Request, Response, Status, Streaming};
 use super::common::{WriteContext, request_actor, unexpected_outcome};
 use super::names::DeviceKey;
 use super::{Api, export, import};
-use crate::edge::StreamActivity;
 
 #[tonic::async_trait]
 impl DeviceService for Api {

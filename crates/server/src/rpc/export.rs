@@ -1,5 +1,7 @@
 //! Streams all devices at one revision, optionally split into partitions.
 
+use berth_consensus::directory::{Pins, data_loss};
+use berth_edge::audit;
 use berth_proto::SnapshotToken;
 use berth_proto::convert::Consistency;
 use berth_proto::error::ApiError;
@@ -12,8 +14,6 @@ use tonic::Status;
 use super::Api;
 use super::list::parse_token;
 use super::scan::{self, ScanCursor, ScanFilter};
-use crate::audit;
-use crate::directory::{Pins, data_loss};
 
 /// Gives messages of about 100 KB. The scan also caps them at 2 MiB.
 const MESSAGE_DEVICES_MAX: usize = 1_000;

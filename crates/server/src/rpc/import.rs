@@ -9,10 +9,13 @@ mod replay;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use berth_consensus::directory::{FreshSnapshot, data_loss, recorded_outcome};
 use berth_core::{
     Assign, Command, EvidenceSource, HubName, Origin, Outcome, Precondition, Proposal, Rejection, RequestId,
     Revision, ScopeName,
 };
+use berth_edge::audit;
+use berth_edge::listener::{DecodePermit, StreamActivity};
 use berth_proto::convert::{
     AssignReader, Envelope, PackedIds, Violations, parse_request_id, take_provenance, warning_message,
 };
@@ -35,9 +38,6 @@ use self::capacity::OverCapacity;
 use super::Api;
 use super::common::unexpected_outcome;
 use super::device::check_batch_size;
-use crate::audit;
-use crate::directory::{FreshSnapshot, data_loss, recorded_outcome};
-use crate::edge::{DecodePermit, StreamActivity};
 
 /// Number of parsed chunks queued for the writer.
 const CHUNKS_AHEAD_MAX: usize = 2;

@@ -1,5 +1,6 @@
 //! Lists devices. All pages of a listing read the same revision.
 
+use berth_consensus::directory::{FreshSnapshot, data_loss};
 use berth_proto::convert::Consistency;
 use berth_proto::error::ApiError;
 use berth_proto::v1::{ListRequest, ListResponse};
@@ -9,7 +10,6 @@ use berth_store::machine::Snapshot;
 use super::Api;
 use super::common::task_failed;
 use super::scan::{self, ScanCursor, ScanFilter};
-use crate::directory::{FreshSnapshot, data_loss};
 
 const PAGE_SIZE_DEFAULT: u32 = 1_000;
 const PAGE_SIZE_MAX: u32 = 10_000;

@@ -3,7 +3,11 @@
 use std::pin::Pin;
 use std::time::Duration;
 
+use berth_consensus::directory::{FreshSnapshot, data_loss};
+use berth_consensus::metrics::LookupOutcome;
+use berth_consensus::raft::Role;
 use berth_core::{DeviceId, DeviceIdRef, Epoch, HubNo, Mapping, ObjectKind, Rejection, RouteKey};
+use berth_edge::listener::LookupLimit;
 use berth_proto::convert::{
     Consistency, PackedIds, duration_message, mapping_evidence_message, state_message, status_message,
 };
@@ -26,10 +30,6 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use super::Api;
 use super::moves::{BatchMoves, current_move};
 use super::names::{self, DeviceEntry, DeviceKey};
-use crate::directory::{FreshSnapshot, data_loss};
-use crate::edge::LookupLimit;
-use crate::metrics::LookupOutcome;
-use crate::raft::Role;
 
 /// Keeps a batch within a few milliseconds and a few megabytes.
 const BATCH_IDS_MAX: usize = 10_000;
@@ -71,8 +71,9 @@ impl LookupService for Api {
 
     async fn report(&self, request: Request<ReportRequest>) -> Result<Response<ReportResponse>, Status> {
         let caller = request.extensions().get().cloned();
-        let origin = request.extensions().get().map(|&address| crate::edge::Origin { address, caller });
-        let response = crate::audit::for_report(origin, self.handle_report(request.into_inner())).await;
+        let origin =
+            request.extensions().get().map(|&address| berth_edge::access::Origin { address, caller });
+        let response = berth_edge::audit::for_report(origin, self.handle_report(request.into_inner())).await;
         response.map(Response::new).map_err(|error| self.lookup_status(error))
     }
 

@@ -7,6 +7,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use berth_edge::listener::{PREFIX_BYTES, ResponseFuture, full_body, message_size};
 use berth_proto::v1::lookup_service_server::LookupServiceServer;
 use berth_proto::v1::{BatchLookupRequest, LookupRequest};
 use bytes::{BufMut, Bytes};
@@ -20,7 +21,6 @@ use tonic::body::Body;
 use tower::Service;
 
 use super::{Api, LOOKUP_BYTES_MAX, RESPONSE_BYTES_MAX};
-use crate::edge::{PREFIX_BYTES, ResponseFuture, full_body, message_size};
 
 const LOOKUP_PATH: &str = "/berth.v1.LookupService/Lookup";
 const BATCH_PATH: &str = "/berth.v1.LookupService/BatchLookup";

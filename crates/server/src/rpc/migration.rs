@@ -1,4 +1,4 @@
-//! `MigrationService`: operator commands for migrations. The automatic steps are in `crate::migrate`.
+//! `MigrationService`: operator commands for migrations. The automatic steps are in `berth_migrate`.
 
 mod basis;
 mod blocked;
@@ -9,11 +9,14 @@ mod preflight;
 mod stage;
 mod watch;
 
+use berth_consensus::directory::data_loss;
 use berth_core::migration::{Members, MigrationSpec, Population, check_target_capacity};
 use berth_core::{
     Command, MigrationAction, MigrationNo, MigrationStep, ObjectKind, Outcome, Proposal, Rejection, View,
     WaveNo,
 };
+use berth_edge::audit;
+use berth_edge::listener::StreamActivity;
 use berth_proto::PlanToken;
 use berth_proto::convert::{
     Consistency, evacuation_from, migration_message, migration_name, migration_no, migration_spec_from,
@@ -28,9 +31,6 @@ use tonic::{Request, Response, Status, Streaming};
 use super::Api;
 use super::common::{WriteContext, request_actor, unexpected_outcome};
 use super::import::chunk_request_id;
-use crate::audit;
-use crate::directory::data_loss;
-use crate::edge::StreamActivity;
 
 const PAGE_SIZE_DEFAULT: u32 = 50;
 /// Low, because each migration includes its history and the response size is limited.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use berth_consensus::directory::data_loss;
 use berth_core::{
     DeviceId, HubName, HubNo, Mapping, ObjectKind, RegistrationId, Rejection, ScopeName, ScopeNo, StampName,
     StampNo, Status,
@@ -9,8 +10,6 @@ use berth_core::{
 use berth_proto::error::ApiError;
 use berth_proto::v1::{NegativeKind, RegistrationRef};
 use berth_store::machine::Snapshot;
-
-use crate::directory::data_loss;
 
 /// Short, because the next import can add or assign the device.
 const ABSENT_TTL: Duration = Duration::from_secs(5);

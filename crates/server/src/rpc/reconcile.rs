@@ -3,10 +3,13 @@
 
 use std::time::Duration;
 
+use berth_consensus::directory::FreshSnapshot;
+use berth_consensus::raft::Role;
 use berth_core::reconcile::{Drift, DriftSide, NoHubReason, adopt};
 use berth_core::{
     Command, DeviceId, Hub, HubName, HubNo, ObjectKind, Outcome, Scope, ScopeName, ScopeNo, Topology,
 };
+use berth_edge::audit;
 use berth_proto::convert::{
     Consistency, absence_message, drift_from, drift_message, duration_message, mapping_message, parse_enum,
     status_message, warning_message,
@@ -16,6 +19,7 @@ use berth_proto::v1;
 use berth_proto::v1::azure_budget::Place;
 use berth_proto::v1::reconcile_service_server::ReconcileService;
 use berth_proto::v1::{DriftEnd, DriftResolution, ReportFinding};
+use berth_reconcile::{BudgetStatus, DriftAspect, DriftEntry, DriftKey, Enforcement, Finding, GRANT_TTL};
 use berth_store::machine::Snapshot;
 use tonic::{Request, Response, Status};
 
@@ -23,10 +27,6 @@ use super::common::{WriteContext, request_actor, unexpected_outcome};
 use super::names::{self, find_mapping};
 use super::topology::pages::{page, page_size};
 use super::{Api, parse_device_id};
-use crate::audit;
-use crate::directory::FreshSnapshot;
-use crate::raft::Role;
-use crate::reconcile::{BudgetStatus, DriftAspect, DriftEntry, DriftKey, Enforcement, Finding, GRANT_TTL};
 
 /// Default and maximum page size.
 const DRIFT_PAGE_SIZES: (u32, u32) = (100, 1_000);

@@ -7,12 +7,11 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use berth_core::{Rejection, RequestId};
+use berth_edge::audit;
 use berth_proto::convert::parse_request_id;
 use berth_proto::error::ApiError;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
-
-use crate::audit;
 
 /// Maximum number of remembered requests per method.
 const REPLIES_MAX: usize = 256;

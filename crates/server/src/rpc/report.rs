@@ -3,20 +3,20 @@
 
 use std::time::Duration;
 
+use berth_consensus::directory::FreshSnapshot;
+use berth_consensus::raft::Role;
 use berth_core::{DeviceId, Epoch, HubName, Mapping, Rejection};
 use berth_proto::convert::{Consistency, absence_message, drift_message, duration_message, parse_enum};
 use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
 use berth_proto::v1::report_response::Result as ReportResult;
 use berth_proto::v1::{HubObservation, NegativeKind, ReportFinding, ReportRequest, ReportResponse};
+use berth_reconcile::{Finding, Verification, exhausted_scope_hint};
 use berth_store::machine::Snapshot;
 
 use super::Api;
 use super::lookup::{lookup_result, negative_message};
 use super::names::{self, DeviceKey, find_mapping};
-use crate::directory::FreshSnapshot;
-use crate::raft::Role;
-use crate::reconcile::{Finding, Verification, exhausted_scope_hint};
 
 /// A validated report.
 struct DeviceReport {
@@ -227,9 +227,9 @@ fn mapping_result(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> 
 #[cfg(test)]
 mod tests {
     use berth_core::reconcile::{Drift, DriftClass, DriftSide, NoHubReason};
+    use berth_reconcile::FailureCause;
 
     use super::*;
-    use crate::reconcile::FailureCause;
     use crate::run::tests::azure_waiters::HangingAzureBed;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,6 +2,7 @@
 //!
 //! It is a separate service because an older node would ignore a new field in an existing request.
 
+use berth_edge::listener::REQUEST_BYTES_MAX;
 use berth_proto::convert::routing_messages;
 use berth_proto::error::ApiError;
 use berth_proto::v1;
@@ -10,7 +11,6 @@ use tonic::{Request, Response, Status};
 
 use super::common::request_actor;
 use super::{Api, RESPONSE_BYTES_MAX};
-use crate::edge::REQUEST_BYTES_MAX;
 
 impl Api {
     pub fn routing_service(&self) -> RoutingServiceServer<Self> {

@@ -6,12 +6,12 @@ use berth_proto::convert::{drift_message, duration_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::planned_place::Place;
+use berth_reconcile::{StartSweepError, SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState};
 use berth_store::machine::AzureHold;
 
 use super::Api;
 use super::common::WriteContext;
 use super::reconcile::{optional_hub, optional_scope, timestamp};
-use crate::reconcile::{StartSweepError, SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState};
 
 /// Maximum number of hubs and scopes listed in a sweep plan.
 const PLAN_ENTRIES_MAX: usize = 1_000;
@@ -29,7 +29,10 @@ impl Api {
         let fresh = self.leader_read().await?;
         let scope = optional_scope(&fresh.snapshot, &request.scope)?;
         let hub = optional_hub(&fresh.snapshot, &request.hub)?;
-        crate::audit::note_object("sweep", serde_json::json!({ "scope": request.scope, "hub": request.hub }));
+        berth_edge::audit::note_object(
+            "sweep",
+            serde_json::json!({ "scope": request.scope, "hub": request.hub }),
+        );
         let order = SweepOptions { scope, hub, request_id: write.request_id() };
         let plan = self.reconciler.sweep_plan(&fresh.snapshot, &order);
         let duration_ms = plan.iter().map(SweepPlan::duration_ms).max().unwrap_or_default();

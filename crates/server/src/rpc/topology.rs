@@ -6,6 +6,7 @@ mod stored;
 
 use std::collections::BTreeMap;
 
+use berth_consensus::directory::data_loss;
 use berth_core::{
     Command, HubName, HubPatch, ObjectPatch, ObjectPrecondition, ObjectRef, Outcome, PlaceState, Revision,
     RouteKey, ScopeName, StampName, StampPatch, TopologyEdit,
@@ -25,7 +26,6 @@ use tonic::{Request, Response, Status};
 use self::pages::{PAGE_SIZE_MAX, page, page_size};
 use super::common::{WriteContext, request_actor, unexpected_outcome};
 use super::{Api, names};
-use crate::directory::data_loss;
 
 /// Splits a write request into its message and its [`WriteContext`].
 macro_rules! parse_write {

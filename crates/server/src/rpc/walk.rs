@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use berth_consensus::directory::data_loss;
 use berth_core::Mapping;
 use berth_proto::error::ApiError;
 use berth_store::machine::{RowDamage, Snapshot};
 
 use super::common::task_failed;
-use crate::directory::data_loss;
 
 /// Storage pages between cancellation points: about 25,000 devices.
 const STEP_PAGES: u32 = 500;

@@ -3,12 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_consensus::raft::RaftNode;
+use berth_consensus::raft::timing::KEPT_ENTRIES;
 use berth_store::machine::{ApplyWork, Machine, MachineHandle};
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval};
+
+use crate::backup::checkpoint::checkpoint_all;
 
 use crate::config::CheckpointConfig;
-use crate::raft::RaftNode;
-use crate::raft::timing::KEPT_ENTRIES;
 
 /// Interval between checks for a due checkpoint.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -16,8 +18,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// `DEFER_LOG_FACTOR_MAX` times its threshold.
 const DEFER_MAX: Duration = Duration::from_secs(1_800);
 const DEFER_LOG_FACTOR_MAX: u64 = 16;
-/// Raft ignores a checkpoint request while another checkpoint is running, so the request is repeated.
-const CHECKPOINT_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// A follower that has been silent for this long does not defer a checkpoint.
 const FOLLOWER_SILENCE_MAX: Duration = Duration::from_secs(2);
 
@@ -85,25 +85,6 @@ pub(super) async fn take_checkpoints(
         }
         (last, urgent) = (Instant::now(), false);
     }
-}
-
-/// Requests checkpoints until one covers all entries applied before this call. Returns false if Raft has
-/// stopped.
-///
-/// Raft silently drops a request while the previous checkpoint is running, and for a moment afterwards.
-pub(crate) async fn checkpoint_all<Fut, E>(machine: &MachineHandle, request: impl Fn() -> Fut) -> bool
-where
-    Fut: Future<Output = Result<(), E>>,
-{
-    let applied = *machine.applied().borrow();
-    let mut checkpointed = machine.checkpointed();
-    while *checkpointed.borrow_and_update() < applied {
-        if request().await.is_err() {
-            return false;
-        }
-        let _ = timeout(CHECKPOINT_RETRY_INTERVAL, checkpointed.changed()).await;
-    }
-    true
 }
 
 #[cfg(test)]

@@ -5,19 +5,19 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use berth_consensus::raft::MachineAdaptor;
+use berth_consensus::raft::identity::{IdentityError, SharedIdentity};
+use berth_consensus::raft::node::ClusterSeed;
+use berth_consensus::raft::{Clock, Dial, RaftStartError, SystemClock, TcpDial};
+use berth_edge::listener::ListenError;
+use berth_reconcile::Authority;
 use berth_store::disk::{DataDir, DiskError, Replacement};
 use berth_store::log::{LogError, LogStore, PurgeGate};
 use berth_store::machine::{InstallError, Machine, MachineOptions, OpenError};
 use berth_store::raft::{BerthNode, LogId};
 use uuid::Uuid;
 
-use super::machine::MachineAdaptor;
 use crate::config::Config;
-use crate::edge::ListenError;
-use crate::raft::identity::{IdentityError, SharedIdentity};
-use crate::raft::node::ClusterSeed;
-use crate::raft::{Clock, Dial, RaftStartError, SystemClock, TcpDial};
-use crate::reconcile::Authority;
 
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
@@ -78,9 +78,9 @@ pub enum StartError {
     #[error(transparent)]
     Tls(#[from] berth_auth::tls::TlsError),
     #[error(transparent)]
-    AccessFile(#[from] crate::access::AccessFileError),
+    AccessFile(#[from] berth_edge::access::AccessFileError),
     #[error(transparent)]
-    AuditFile(#[from] crate::audit::AuditFileError),
+    AuditFile(#[from] berth_edge::audit::AuditFileError),
     /// The data directory is locked, unreadable, or damaged in a way that peers cannot repair.
     #[error(transparent)]
     Disk(#[from] DiskError),
@@ -180,7 +180,8 @@ fn open_files(
     if dir.make_room_to_start()? {
         tracing::warn!("the disk is full; released any reserved space in order to start");
     }
-    let identity_store = Arc::new(crate::raft::identity::IdentityStore::open(dir.path(), name, incarnation)?);
+    let identity_store =
+        Arc::new(berth_consensus::raft::identity::IdentityStore::open(dir.path(), name, incarnation)?);
     identity_store.check_not_copied()?;
     let log = LogStore::open(&dir.path().join("log"), PurgeGate::closed())?;
     tracing::debug!(last = index(log.last()), "opened the log");
@@ -260,16 +261,20 @@ async fn restore_from_peer(
     damage: &str,
     data_dir: &std::path::Path,
 ) -> Result<Machine, StartError> {
-    let view: Arc<dyn crate::raft::MachineView> = Arc::new(MachineAdaptor::new(machine.handle()));
+    let view: Arc<dyn berth_consensus::raft::MachineView> = Arc::new(MachineAdaptor::new(machine.handle()));
     let lost = |cause: String| StartError::PagesLost {
         dir: data_dir.display().to_string(),
         damage: damage.to_owned(),
         cause,
         location: "in quarantine",
     };
-    let links =
-        crate::raft::network::PeerLinks::new(Arc::clone(&deps.dial), identity_store, Arc::clone(&view), None);
-    let (meta, handle) = crate::raft::bootstrap::fetch_checkpoint(&links, &*view, purged)
+    let links = berth_consensus::raft::network::PeerLinks::new(
+        Arc::clone(&deps.dial),
+        identity_store,
+        Arc::clone(&view),
+        None,
+    );
+    let (meta, handle) = berth_consensus::raft::bootstrap::fetch_checkpoint(&links, &*view, purged)
         .await
         .map_err(|error| lost(error.to_string()))?;
     let position = meta.last_log_id;

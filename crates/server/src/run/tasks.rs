@@ -3,6 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_consensus::directory::{Directory, GateState, SpaceGate, UNCONFIRMED_MAX};
+use berth_consensus::raft::{RaftNode, VoterDiskSpace};
+use berth_edge::metrics::gauge_value;
+use berth_reconcile::Reconciler;
 use berth_store::disk::DiskError;
 use berth_store::log::LogStore;
 use berth_store::machine::{Machine, MachineHandle};
@@ -13,11 +17,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use super::checkpoints::take_checkpoints;
 use super::readiness;
 use crate::config::CheckpointConfig;
-use crate::directory::{Directory, GateState, SpaceGate, UNCONFIRMED_MAX};
 use crate::health::{Health, Readiness};
-use crate::metrics::{Metrics, ScrubMetrics, gauge_value};
-use crate::raft::{RaftNode, VoterDiskSpace};
-use crate::reconcile::Reconciler;
+use crate::metrics::{Metrics, ScrubMetrics};
 
 const BARRIER_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Interval between the barriers that check for a quorum.

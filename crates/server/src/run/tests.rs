@@ -2,6 +2,11 @@
 //! randomness.
 
 pub(crate) mod azure_waiters;
+#[path = "../../../consensus/src/raft/tests/links.rs"]
+#[allow(dead_code)]
+mod links;
+#[path = "../../../consensus/src/raft/tests/support.rs"]
+mod support;
 mod upgrade;
 
 use std::io::{Read, Write};
@@ -9,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
+use berth_consensus::raft::{Clock, Dial, NodeStopReason, PeerIo, SystemClock};
 use berth_core::{DeviceId, Epoch, FEATURE_LEVEL, Mapping};
 use berth_proto::convert::Consistency;
 use berth_proto::error::ApiError;
@@ -26,8 +32,8 @@ use tonic::Code;
 use super::{Dependencies, Entropy, Node, StartError, checkpoint_all};
 use crate::config::{Config, Settings};
 use crate::health::Readiness;
-use crate::raft::tests::{LinkFaults, free_address, until};
-use crate::raft::{Clock, NodeStopReason, SystemClock};
+use links::LinkFaults;
+use support::{free_address, until};
 
 /// September 2001.
 const START_MS: u64 = 1_000_000_000_000;

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use berth_auth::tls::{CERTIFICATE_FILE, KEY_FILE, Tls, TlsError};
+use berth_consensus::raft::dial::{Dial, TlsDial};
+use berth_edge::audit::AuditLog;
+use berth_edge::listener::{ListenerSecurity, WebHandler};
 use tokio::task::JoinSet;
 
-use crate::audit::AuditLog;
 use crate::config::Config;
-use crate::edge::ListenerSecurity;
 use crate::monitor::certificates::Certificates;
-use crate::raft::dial::{Dial, TlsDial};
+use crate::web::Web;
 
 pub(super) struct NodeTls {
     /// For the client and peer listeners.
@@ -35,12 +36,12 @@ impl NodeTls {
             tasks.spawn(tls.clone().reload_loop());
         }
         let names = settings.http_hosts.iter().chain(&config.advertise).map(String::as_str);
-        let http_hosts = Arc::new(berth_web::AllowedHosts::new(names));
+        let web: Arc<dyn WebHandler> = Arc::new(Web(berth_web::AllowedHosts::new(names)));
         let security = |tls: Option<&Tls>| ListenerSecurity {
             tls: tls.cloned(),
             requires_tls: tls.is_some() && !config.insecure,
             audit: audit.clone(),
-            http_hosts: Arc::clone(&http_hosts),
+            web: Some(Arc::clone(&web)),
         };
         Ok(Self {
             grpc: security(node.as_ref()),

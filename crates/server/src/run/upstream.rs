@@ -2,15 +2,14 @@
 
 use std::sync::Arc;
 
+use berth_consensus::raft::dial::lazy_channel;
+use berth_consensus::raft::identity::SharedIdentity;
+use berth_consensus::raft::{Dial, MachineView, RaftNode};
+use berth_edge::listener::{LeaderRoute, Upstream};
 use berth_store::machine::Machine;
 use parking_lot::Mutex;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
-
-use crate::edge::{LeaderRoute, Upstream};
-use crate::raft::dial::lazy_channel;
-use crate::raft::identity::SharedIdentity;
-use crate::raft::{Dial, MachineView, RaftNode};
 
 /// Follows the leader that Raft reports.
 pub(super) struct LeaderLink {

@@ -21,7 +21,7 @@ use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::{DriftClass, HubObservation, NegativeKind, ReportFinding};
-use berth_server::reconcile::AuthorityError;
+use berth_reconcile::AuthorityError;
 use tonic::Code;
 
 use crate::{HUB_1, HUB_2, HUB_3, apply, assignment};

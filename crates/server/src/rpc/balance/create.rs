@@ -13,13 +13,13 @@ use berth_core::{
     Command, DeviceId, HubPatch, MigrationAction, MigrationNo, MigrationStep, ObjectPatch,
     ObjectPrecondition, Outcome, PlaceState, Proposal, StampPatch, TopologyEdit,
 };
+use berth_migrate::{Stager, StagingError, StagingOrder};
 use berth_proto::convert::{migration_name, migration_spec_from};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_store::machine::Snapshot;
 
 use super::{classifier, parse_spec, plan_message};
-use crate::migrate::{Stager, StagingError, StagingOrder};
 use crate::rpc::Api;
 use crate::rpc::common::{WriteContext, unexpected_outcome};
 use crate::rpc::walk::visit_devices;

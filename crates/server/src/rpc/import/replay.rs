@@ -1,5 +1,6 @@
 //! Reconstructs the acknowledgement of a chunk that the client resends after it was written.
 
+use berth_consensus::directory::{data_loss, recorded_outcome};
 use berth_core::DeviceId;
 use berth_proto::error::ApiError;
 use berth_proto::v1::{IfExists, ImportResponse};
@@ -7,7 +8,6 @@ use berth_proto::v1::{IfExists, ImportResponse};
 use super::{
     ImportOptions, ParsedRow, RefusedRow, chunk_request_id, copy_counts, remove_rejected, row_errors,
 };
-use crate::directory::{data_loss, recorded_outcome};
 use crate::rpc::Api;
 
 /// The state of the current attempt to write a chunk.

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Write;
 
+use berth_consensus::directory::data_loss;
 use berth_core::migration::{MigrationSpec, Population};
 use berth_core::{Hub, StampNo, View};
 use berth_proto::PlanToken;
@@ -12,7 +13,6 @@ use berth_proto::error::ApiError;
 use berth_store::machine::{Snapshot, ViewQuery};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::directory::data_loss;
 use crate::rpc::Api;
 
 pub(super) fn basis(snapshot: &Snapshot, spec: &MigrationSpec) -> Result<u64, ApiError> {

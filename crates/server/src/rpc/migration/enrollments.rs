@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use berth_core::plan::{EnrollmentSample, PLAN_ENROLLMENTS_MAX, PLAN_SAMPLES_MAX, SampleDevice};
 use berth_proto::error::ApiError;
 use berth_proto::{internal as peer, v1};
+use berth_reconcile::EnrollmentObstacle;
 
-use crate::reconcile::EnrollmentObstacle;
 use crate::rpc::{Api, parse_device_id};
 
 impl Api {

@@ -2,17 +2,17 @@
 
 use std::collections::BTreeSet;
 
+use berth_consensus::directory::data_loss;
 use berth_core::{ChunkNo, Mapping, MigrationNo};
 use berth_proto::convert::{Consistency, Violations, member_message, member_phase_from, parse_enum};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
+use berth_reconcile::missing_dps_reason;
 use berth_store::machine::{RowDamage, Snapshot};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::blocked::is_pending;
 use super::{parse_migration_name, unknown_migration};
-use crate::directory::data_loss;
-use crate::reconcile::missing_dps_reason;
 use crate::rpc::Api;
 use crate::rpc::common::task_failed;
 use crate::rpc::list::parse_token;

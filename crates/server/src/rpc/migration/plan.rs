@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use berth_consensus::directory::data_loss;
 use berth_core::limits::QuotaConfig;
 use berth_core::migration::{MigrationSpec, Population};
 use berth_core::plan::{PLAN_ENROLLMENTS_MAX, PLAN_LISTED_MAX, Plan, Planner};
 use berth_core::{DeviceId, Mapping, MigrationNo, Rejection, View};
+use berth_migrate::chunk_members;
 use berth_proto::PlanToken;
 use berth_proto::convert::{Consistency, PackedIds, migration_no, migration_spec_from, plan_message};
 use berth_proto::error::ApiError;
@@ -17,8 +19,6 @@ use tonic::{Status, Streaming};
 use super::basis::basis;
 use super::preflight::obstacles;
 use super::unknown_migration;
-use crate::directory::data_loss;
-use crate::migrate::chunk_members;
 use crate::rpc::Api;
 use crate::rpc::common::task_failed;
 use crate::rpc::device::check_batch_size;

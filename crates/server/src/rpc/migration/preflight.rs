@@ -1,6 +1,7 @@
 //! Checks a selected population before anything is written: no device may be in another migration, and the
 //! target must have capacity for all of them.
 
+use berth_consensus::directory::data_loss;
 use berth_core::migration::{Conflict, MigrationSpec, Population, no_other_hub};
 use berth_core::plan::{Plan, Planner};
 use berth_core::{Rejection, View};
@@ -9,7 +10,6 @@ use berth_proto::error::ApiError;
 use berth_store::machine::{Snapshot, ViewQuery};
 
 use super::plan::{FinishPlan, add_selected};
-use crate::directory::data_loss;
 use crate::rpc::Api;
 use crate::rpc::common::WriteContext;
 

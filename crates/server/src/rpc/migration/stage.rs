@@ -4,12 +4,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_consensus::directory::{Directory, data_loss};
 use berth_core::migration::{MemberSource, Migration, Phase, Population};
 use berth_core::plan::Planner;
 use berth_core::{
     Command, DeviceId, HubNo, Mapping, MigrationAction, MigrationNo, MigrationStep, ObjectKind, Rejection,
     SoftLimit,
 };
+use berth_edge::audit;
+use berth_edge::listener::StreamActivity;
+use berth_migrate::{Stager, StagingError, StagingOrder};
 use berth_proto::convert::{Consistency, PackedIds, warning_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
@@ -24,10 +28,6 @@ use tonic::{Status, Streaming};
 use super::plan::FinishPlan;
 use super::preflight::{StartPreflight, obstacle_error};
 use super::{find_migration, parse_migration_name, unknown_migration};
-use crate::audit;
-use crate::directory::{Directory, data_loss};
-use crate::edge::StreamActivity;
-use crate::migrate::{Stager, StagingError, StagingOrder};
 use crate::rpc::Api;
 use crate::rpc::common::WriteContext;
 use crate::rpc::device::check_batch_size;

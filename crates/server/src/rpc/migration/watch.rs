@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use berth_consensus::directory::GateState;
 use berth_core::migration::Phase;
 use berth_core::{MigrationNo, Revision};
 use berth_proto::convert::{Consistency, migration_message};
@@ -14,7 +15,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::{parse_migration_name, unknown_migration};
-use crate::directory::GateState;
 use crate::rpc::Api;
 
 /// Minimum interval between updates. A migration can change 100 times per second.

@@ -13,15 +13,14 @@ use berth_proto::v1;
 use berth_proto::v1::device_service_client::DeviceServiceClient;
 use berth_proto::v1::lookup_service_client::LookupServiceClient;
 use berth_proto::v1::topology_service_client::TopologyServiceClient;
+use berth_reconcile::{Authority, AuthorityError, FailureCause, Finding, Reconciler, Verification};
 use futures_util::future::BoxFuture;
 use tempfile::TempDir;
 use tokio::sync::watch;
 use tonic::Code;
 
-use super::HUBS;
+use super::{HUBS, until};
 use crate::config::{Config, Settings};
-use crate::raft::tests::until;
-use crate::reconcile::{Authority, AuthorityError, FailureCause, Finding, Reconciler, Verification};
 use crate::rpc::Api;
 use crate::run::{Dependencies, Node};
 
@@ -104,10 +103,6 @@ impl HangingAzureBed {
 
     pub(crate) fn api(&self) -> &Api {
         &self.node._api
-    }
-
-    pub(crate) fn reconciler(&self) -> &Reconciler {
-        &self.node.reconciler
     }
 
     /// Assigns `device` to `HUBS[hub]` and returns its epoch.

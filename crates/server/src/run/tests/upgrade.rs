@@ -1,9 +1,9 @@
 //! Rolling upgrades and feature levels.
 
+use berth_consensus::raft::{StartMode, feature_upgrade};
 use berth_store::machine::{FeatureLevels, OpenError};
 
 use super::*;
-use crate::raft::{StartMode, feature_upgrade};
 
 const OLD: u32 = 1;
 const NEW: u32 = 2;

@@ -9,14 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_consensus::raft::Clock;
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_core::{DeviceId, HubName, RegistrationId, Scope, Timestamp};
 use berth_proto::convert::Consistency;
 use berth_proto::v1;
 use berth_proto::v1::HubObservation;
+use berth_reconcile::{Authority, AuthorityError};
 use berth_server::config::Settings;
-use berth_server::raft::Clock;
-use berth_server::reconcile::{Authority, AuthorityError};
 use berth_server::run::Dependencies;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_core::{DeviceId, HubName, RegistrationId, Scope};
-use berth_server::reconcile::{
+use berth_reconcile::{
     Authority, AuthorityError, Cursor, EnrollmentRecord, EnrollmentRow, IdentityRow, Listing, MayWrite,
     RegistrationRow, SkippedWrites, WriteMethod,
 };

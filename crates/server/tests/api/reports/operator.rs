@@ -7,7 +7,7 @@ use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::reconcile_service_client::ReconcileServiceClient;
 use berth_proto::v1::{DriftClass, DriftEnd, DriftResolution, HubObservation, ReportFinding};
-use berth_server::reconcile::AuthorityError;
+use berth_reconcile::AuthorityError;
 use tonic::Code;
 use tonic::transport::Channel;
 

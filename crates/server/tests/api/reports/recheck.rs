@@ -8,7 +8,7 @@ use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::lookup_response::Result as LookupOutcome;
 use berth_proto::v1::{HubObservation, NegativeKind, ReportFinding};
-use berth_server::reconcile::AuthorityError;
+use berth_reconcile::AuthorityError;
 
 use super::read_through::{look_up, lookup_request};
 use super::test_bed::{SCOPE, TestBed, assigned, negative_of, topology};

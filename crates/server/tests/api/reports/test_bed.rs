@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use berth_consensus::raft::Clock;
 use berth_core::reconcile::ObservedRegistration;
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::lookup_service_client::LookupServiceClient;
 use berth_proto::v1::report_response::Result as ReportOutcome;
 use berth_server::config::{AzureSettings, Settings};
-use berth_server::raft::Clock;
 use berth_server::run::{Dependencies, Node};
 use futures_util::future::BoxFuture;
 use tonic::transport::Channel;

@@ -1,0 +1,55 @@
+//! Runs openraft: peer transport, elections, linearizable reads, group commit and membership.
+//!
+//! Commands are opaque bytes in this module. It reads the state machine only through [`MachineView`].
+//!
+//! - [`node`] starts and stops Raft on a dedicated runtime.
+//! - [`bootstrap`] forms or joins a cluster. [`membership`] changes it.
+//! - [`grouper`] packs commands into entries and `quorum` replicates them.
+//! - [`read_index`] batches reads and `barrier` confirms them.
+//! - [`network`] is the peer client and [`peer_service`] is the server. [`identity`] checks each caller.
+//! - `probe` measures the links; `election` uses the result to time elections.
+//! - `vote_guard` restricts votes after a restart. `discovery` finds members that have moved.
+
+mod adaptor;
+mod barrier;
+pub mod bootstrap;
+pub mod dial;
+mod discovery;
+pub mod disk_space;
+mod election;
+pub mod feature_upgrade;
+pub mod grouper;
+mod heartbeats;
+pub mod identity;
+pub mod machine;
+mod maintenance;
+pub mod membership;
+pub mod network;
+pub mod node;
+pub mod peer_service;
+mod probe;
+mod quorum;
+pub mod read_index;
+mod removal;
+mod snapshot;
+pub mod status;
+pub mod timing;
+mod vote_guard;
+mod wire;
+
+#[cfg(test)]
+pub(crate) mod tests;
+
+pub use adaptor::MachineAdaptor;
+pub use bootstrap::StartMode;
+pub use dial::{Dial, PeerIo, TcpDial};
+pub use disk_space::VoterDiskSpace;
+pub use grouper::{CommittedCommand, WriteError};
+pub use identity::Identity;
+pub use machine::{Clock, MachineView, SnapshotSink, SnapshotSource, SystemClock};
+pub use membership::MembershipError;
+pub use node::{ClusterSeed, NodeStopReason, RaftNode, RaftNodeOptions, RaftStartError};
+pub use peer_service::ForwardHandlers;
+pub use read_index::{ReadError, ReadPoint, Role};
+pub use status::{Leadership, MemberStatus, NodeStatus, leader_hint};
+pub use timing::Timing;

@@ -1,0 +1,593 @@
+//! Starts and stops Raft, and exposes it to the rest of the server.
+//!
+//! Raft has a dedicated runtime, so client load, large responses or a slow disk cannot starve heartbeats.
+
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use berth_edge::listener;
+use berth_proto::internal as pb;
+use berth_store::log::LogStore;
+use berth_store::machine::FIRST_LEVEL;
+use berth_store::raft::{BerthConfig, BerthNode};
+use bytes::Bytes;
+use openraft::async_runtime::WatchReceiver;
+use openraft::{Raft, ServerState};
+use parking_lot::Mutex;
+use tokio::runtime::{Builder, Runtime};
+use uuid::Uuid;
+
+use super::barrier::RaftBarrier;
+use super::bootstrap::{BootstrapError, ResolvedNode, StartMode, resolve_node};
+use super::dial::Dial;
+use super::discovery::Discovery;
+use super::disk_space::{LocalDiskSpace, VoterDiskSpace};
+use super::feature_upgrade;
+use super::grouper::{CommittedCommand, Grouper, WriteError};
+use super::heartbeats::vote_and_voters;
+use super::identity::{PeerRejection, SharedIdentity};
+use super::machine::{Clock, MachineView, RaftMachine};
+use super::maintenance::MaintenanceTask;
+use super::membership::{JoiningNode, MembershipError, MembershipManager};
+use super::network::{PeerLinks, PeerNetwork};
+use super::peer_service::{ForwardHandlers, PeerPort, RaftHandles};
+use super::quorum::{RaftReplicate, current_role};
+use super::read_index::{ReadError, ReadIndex, ReadPoint, Role};
+use super::status::{Leadership, MemberStatus, NodeStatus, current_leader};
+use super::timing::Timing;
+use super::vote_guard::VoteGuard;
+use super::{election, probe, removal};
+use crate::metrics::WorkMetrics;
+
+/// One thread for openraft's core task, and one for peer calls, grouping and applying.
+const THREADS: usize = 2;
+/// Election timeouts without a quorum after which a leader rejects writes. This tolerates a busy peer. After
+/// that long, either another leader exists or none can be elected.
+const SILENT_ELECTIONS_MAX: u32 = 3;
+/// Shutdown abandons tasks that run longer than this.
+const STOP_TIMEOUT: Duration = Duration::from_secs(3);
+
+pub struct RaftNodeOptions {
+    pub start: StartMode,
+    pub node: BerthNode,
+    /// The peer listener.
+    pub listener: std::net::TcpListener,
+    pub security: listener::ListenerSecurity,
+    pub timing: Timing,
+    pub dial: Arc<dyn Dial>,
+    pub clock: Arc<dyn Clock>,
+    /// Used only if this node initializes a cluster.
+    pub seed: ClusterSeed,
+    pub audit: berth_edge::audit::AuditLog,
+    /// Rate limit for snapshots sent to peers. `None` is unlimited.
+    pub snapshot_bytes_per_second: Option<u64>,
+    pub work: Arc<WorkMetrics>,
+}
+
+/// Random values for a new cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ClusterSeed {
+    pub cluster_id: Uuid,
+    /// The key of the hash that spreads devices over pages.
+    pub hash_key: [u8; 16],
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum RaftStartError {
+    #[error("invalid election timers: {0}")]
+    Timing(#[from] openraft::ConfigError),
+    #[error("cannot start Raft's threads or use the peer listener: {0}")]
+    Io(#[from] std::io::Error),
+    #[error(transparent)]
+    Bootstrap(#[from] BootstrapError),
+    /// The log is empty although the node has participated in Raft.
+    #[error(
+        "this data directory belongs to node {0} of a cluster, but its Raft log is empty. Its votes and \
+         acknowledged entries are lost, so it must not vote again. Remove it on a healthy node (`berth \
+         cluster remove {0}`), move its data directory aside, and start it with an empty one and `--join`"
+    )]
+    LogLost(u64),
+    #[error("cannot start Raft from the stored state: {0}")]
+    Fatal(String),
+}
+
+/// The reason why a running node must stop.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum NodeStopReason {
+    /// The node is superseded, or its ID is bound to another data directory.
+    #[error("the cluster refuses this data directory: {0}")]
+    IdentityRejected(PeerRejection),
+    #[error(
+        "node {0} was removed from its cluster and has stopped serving. To add it again, move its data \
+         directory aside and start it with an empty one and --join"
+    )]
+    Removed(u64),
+    /// Raft failed: a disk error or a damaged entry.
+    #[error("Raft stopped: {0}")]
+    Failed(String),
+    /// An integrity check (scrub) found inconsistent state in memory.
+    #[error("the state in memory is corrupt: {0}; restart the node to reload it from disk")]
+    Corrupt(String),
+}
+
+pub struct RaftNode<SM: RaftMachine> {
+    id: u64,
+    raft: Raft<BerthConfig, SM>,
+    membership: MembershipManager<SM>,
+    grouper: Grouper,
+    reads: ReadIndex,
+    identity_store: SharedIdentity,
+    links: Arc<PeerLinks>,
+    forwarded: Arc<OnceLock<ForwardHandlers>>,
+    disk_space: Arc<LocalDiskSpace>,
+    /// Time without a response after which the leader considers a peer, or the quorum, lost.
+    silence_max: Duration,
+    /// `None` once the node has stopped.
+    runtime: Mutex<Option<Runtime>>,
+}
+
+impl<SM: RaftMachine> RaftNode<SM> {
+    /// Starts Raft. Bootstrapping or joining waits for peers, but this does not wait for an election.
+    pub async fn start(
+        options: RaftNodeOptions,
+        identity_store: SharedIdentity,
+        log: LogStore,
+        machine: SM,
+        view: Arc<dyn MachineView>,
+    ) -> Result<Self, RaftStartError> {
+        let identity = identity_store.identity();
+        if let (Some(id), true, true) = (identity.node_id, identity.has_participated, log.is_blank()) {
+            return Err(RaftStartError::LogLost(id));
+        }
+        let runtime = RuntimeGuard(Some(
+            Builder::new_multi_thread()
+                .worker_threads(THREADS)
+                .thread_name("berth-raft")
+                .enable_all()
+                .build()?,
+        ));
+        let Some(threads) = runtime.0.as_ref() else {
+            return Err(RaftStartError::Fatal("no threads".into()));
+        };
+        let silence_max = silence_max(&options.timing);
+        let assembled =
+            threads.spawn(assemble(options, Arc::clone(&identity_store), log, machine, view)).await;
+        let parts = match assembled.unwrap_or_else(|error| Err(RaftStartError::Fatal(error.to_string()))) {
+            Ok(parts) => parts,
+            Err(error) => {
+                // The log stays open until the last task ends, and a retry must be able to open it.
+                runtime.stop().await;
+                return Err(error);
+            }
+        };
+        let RaftParts { id, raft, membership, grouper, reads, links, forwarded, disk_space } = parts;
+        let runtime = Mutex::new(runtime.into_inner());
+        Ok(Self {
+            id,
+            raft,
+            membership,
+            grouper,
+            reads,
+            identity_store,
+            links,
+            forwarded,
+            disk_space,
+            silence_max,
+            runtime,
+        })
+    }
+
+    #[must_use]
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    #[must_use]
+    pub fn links(&self) -> &Arc<PeerLinks> {
+        &self.links
+    }
+
+    /// Replicates one encoded command, grouped with concurrent ones.
+    pub async fn propose(&self, command: Bytes) -> Result<CommittedCommand, WriteError> {
+        self.grouper.propose(command).await
+    }
+
+    /// Waits until the local state can serve a linearizable read that starts now.
+    pub async fn confirm_read(&self) -> Result<ReadPoint, ReadError> {
+        self.reads.confirm().await
+    }
+
+    /// See [`ReadIndex::fresh_as_of`].
+    #[must_use]
+    pub fn fresh_as_of(&self) -> Option<Instant> {
+        self.reads.fresh_as_of()
+    }
+
+    /// Returns the leader's ID and addresses, if known.
+    #[must_use]
+    pub fn leader(&self) -> Option<(u64, BerthNode)> {
+        current_leader(&self.raft)
+    }
+
+    /// Returns the leader and its term, if known. It names this node only while this node is in the leader
+    /// state.
+    #[must_use]
+    pub fn leadership(&self) -> Option<Leadership> {
+        Leadership::from_raft(self.id, &self.raft)
+    }
+
+    /// Returns the current term if this node is the leader.
+    #[must_use]
+    pub fn leading_term(&self) -> Option<u64> {
+        self.leadership().filter(|leadership| leadership.leader == self.id).map(|leadership| leadership.term)
+    }
+
+    #[must_use]
+    pub fn role(&self) -> Role {
+        current_role(&self.raft)
+    }
+
+    /// Returns whether this node considers itself the leader. It may already have been replaced.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.raft.metrics().borrow_watched().state == ServerState::Leader
+    }
+
+    /// On the leader, returns the term and the time since a quorum last confirmed it.
+    ///
+    /// The age comes from `heartbeats`, which never mistakes an old response for a new one.
+    /// [`NodeStatus::quorum_age`] does not guarantee that.
+    #[must_use]
+    pub fn term_and_quorum_age(&self) -> Option<(u64, Option<Duration>)> {
+        let (vote, voters) = vote_and_voters(&self.raft);
+        if !self.is_leader() || vote.leader_id.voted_for != self.id {
+            return None;
+        }
+        let quorum_at = self.links.acks().last_quorum((self.id, &vote), &voters);
+        Some((vote.leader_id.term, quorum_at.map(|at| at.elapsed())))
+    }
+
+    /// Returns whether this node is a leader that has lost contact with its quorum.
+    #[must_use]
+    pub fn lacks_quorum(&self) -> bool {
+        self.status().lacks_quorum_for(self.silence_max)
+    }
+
+    /// Starts serving calls that followers forward. Only the first call has an effect.
+    pub fn set_forward_handlers(&self, forwarded: ForwardHandlers) {
+        let _ = self.forwarded.set(forwarded);
+    }
+
+    /// Forwards a call to the leader, without retries. Returns `None` if no other node is known to lead.
+    pub async fn forward(
+        &self,
+        call: pb::ForwardRequest,
+    ) -> Option<Result<pb::ForwardResponse, tonic::Status>> {
+        let (leader, node) = self.leader().filter(|(leader, _)| *leader != self.id)?;
+        Some(self.links.forward(leader, &node, call).await)
+    }
+
+    /// Sends a call to another member.
+    pub async fn call_peer(
+        &self,
+        peer: u64,
+        node: &BerthNode,
+        call: pb::ForwardRequest,
+        timeout: Duration,
+    ) -> Result<pb::ForwardResponse, tonic::Status> {
+        self.links.call(peer, node, call, timeout).await
+    }
+
+    #[must_use]
+    pub fn membership(&self) -> &MembershipManager<SM> {
+        &self.membership
+    }
+
+    /// Triggers a checkpoint, after which the log is purged. Does not wait for completion.
+    pub async fn checkpoint(&self) -> Result<(), MembershipError> {
+        self.raft.trigger().snapshot().await.map_err(|_| MembershipError::Stopped)
+    }
+
+    #[must_use]
+    pub fn status(&self) -> NodeStatus {
+        NodeStatus::from_raft(self.id, &self.raft)
+    }
+
+    /// Waits until Raft fails or the cluster rejects this node.
+    pub async fn wait_for_stop(&self) -> NodeStopReason {
+        let mut expulsion = self.identity_store.expulsion();
+        let mut metrics = self.raft.metrics();
+        loop {
+            if let Err(fatal) = &metrics.borrow_watched().running_state {
+                return NodeStopReason::Failed(fatal.to_string());
+            }
+            tokio::select! {
+                changed = metrics.changed() => if changed.is_err() {
+                    return NodeStopReason::Failed("its core task exited".to_owned());
+                },
+                rejection = expulsion.wait_for(Option::is_some) => {
+                    match rejection.ok().and_then(|rejection| rejection.clone()) {
+                        Some(PeerRejection::Removed { from }) => return NodeStopReason::Removed(from),
+                        Some(rejection) => return NodeStopReason::IdentityRejected(rejection),
+                        None => {}
+                    }
+                }
+            }
+        }
+    }
+
+    /// Admits the node at `peer_addr`, which was started with `--join`, and returns its ID. Idempotent.
+    ///
+    /// `name` and `client_addr` must be empty or match the values that the node reports.
+    pub async fn add_learner(
+        &self,
+        peer_addr: &str,
+        name: &str,
+        client_addr: &str,
+    ) -> Result<u64, MembershipError> {
+        let ineligible = |problem| MembershipError::Ineligible { peer_addr: peer_addr.to_owned(), problem };
+        let hello = self.links.hello(peer_addr).await.map_err(|status| MembershipError::Unreachable {
+            peer_addr: peer_addr.to_owned(),
+            cause: status.message().to_owned(),
+        })?;
+        let theirs = super::identity::read_uuid(&hello.cluster);
+        if theirs.is_some() && theirs != self.identity_store.identity().cluster {
+            return Err(ineligible("that node belongs to another cluster"));
+        }
+        let incarnation = super::identity::read_uuid(&hello.incarnation)
+            .ok_or_else(|| ineligible("that node reports no data directory ID"))?;
+        for (field, expected, actual) in
+            [("name", name, &hello.name), ("client address", client_addr, &hello.client_addr)]
+        {
+            if !expected.is_empty() && expected != actual {
+                return Err(MembershipError::NodeMismatch {
+                    peer_addr: peer_addr.to_owned(),
+                    field,
+                    expected: expected.to_owned(),
+                    actual: actual.clone(),
+                });
+            }
+        }
+        let node = BerthNode {
+            name: hello.name.clone(),
+            peer_addr: peer_addr.to_owned(),
+            client_addr: hello.client_addr.clone(),
+        };
+        let feature_level = hello.feature_level.max(FIRST_LEVEL);
+        self.membership.admit(JoiningNode { incarnation, node, feature_level }).await.map(|(_, id)| id)
+    }
+
+    /// Transfers leadership to the best successor and returns its ID.
+    pub async fn transfer_to_any(&self) -> Result<u64, MembershipError> {
+        if !self.is_leader() {
+            return Err(MembershipError::NotLeader { leader: self.leader() });
+        }
+        let successor = self.successor().ok_or(MembershipError::LastVoter(self.id))?;
+        self.membership.transfer(successor).await.map(|()| successor)
+    }
+
+    /// Sets the disk space that this node reports to peers.
+    pub fn set_disk_space(&self, free_bytes: u64, needed_bytes: u64) {
+        self.disk_space.set(free_bytes, needed_bytes);
+    }
+
+    /// Queries the disk space of the other voters.
+    pub async fn query_disk_space(&self) -> VoterDiskSpace {
+        let voters: Vec<_> = self.status().members.into_iter().filter(|member| member.voter).collect();
+        let queries = voters.iter().filter(|voter| voter.id != self.id).map(|voter| async move {
+            let hello = self.links.hello(&voter.node.peer_addr).await.ok()?;
+            (hello.node_id == Some(voter.id)).then_some((voter.id, (hello.free_bytes, hello.needed_bytes)))
+        });
+        let reports = futures_util::future::join_all(queries).await.into_iter().flatten();
+        VoterDiskSpace { voters: voters.len(), reports: reports.collect() }
+    }
+
+    /// Tries to transfer leadership to a voter with enough disk space. Returns whether such a voter exists.
+    pub async fn transfer_for_disk_space(&self, space: &VoterDiskSpace) -> bool {
+        // An unreachable voter has no report, so `is_short` alone would not exclude it.
+        let is_responsive =
+            |member: &MemberStatus| member.response_age.is_some_and(|silence| silence <= self.silence_max);
+        let successor = self.successor_where(|member| is_responsive(member) && !space.is_short(member.id));
+        if let Some(successor) = successor
+            && let Err(error) = self.membership.transfer(successor).await
+        {
+            tracing::warn!(%error, heir = successor, "leadership transfer failed");
+        }
+        successor.is_some()
+    }
+
+    /// Tries to transfer leadership if this node is the leader and another voter exists.
+    pub async fn resign(&self) {
+        if let Some(successor) = self.successor()
+            && let Err(error) = self.membership.transfer(successor).await
+        {
+            tracing::warn!(%error, heir = successor, "leadership transfer failed");
+        }
+    }
+
+    /// Transfers leadership if necessary, then stops Raft.
+    pub async fn shutdown(&self) {
+        self.resign().await;
+        // An error means that Raft has already stopped.
+        let _ = self.raft.shutdown().await;
+        self.stop_threads().await;
+    }
+
+    /// Stops immediately without notifying peers, like a crash.
+    pub async fn halt(&self) {
+        self.stop_threads().await;
+    }
+
+    /// On the leader, returns the other voter with the longest log, preferring responsive voters.
+    fn successor(&self) -> Option<u64> {
+        self.successor_where(|_| true)
+    }
+
+    fn successor_where(&self, is_eligible: impl Fn(&MemberStatus) -> bool) -> Option<u64> {
+        let status = self.status();
+        let others = status
+            .members
+            .iter()
+            .filter(|member| member.voter && member.id != self.id && is_eligible(member));
+        // In an idle cluster, a dead voter can still have the full log.
+        let rank = |member: &&MemberStatus| {
+            (member.response_age.is_some_and(|silence| silence <= self.silence_max), member.matched)
+        };
+        status.is_leader.then(|| others.max_by_key(rank).map(|member| member.id))?
+    }
+
+    async fn stop_threads(&self) {
+        let runtime = self.runtime.lock().take();
+        if let Some(runtime) = runtime {
+            let stopping = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(STOP_TIMEOUT));
+            let _ = stopping.await;
+        }
+    }
+}
+
+impl<SM: RaftMachine> Drop for RaftNode<SM> {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.runtime.lock().take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+/// Shuts the runtime down on drop, including when startup fails.
+struct RuntimeGuard(Option<Runtime>);
+
+impl RuntimeGuard {
+    fn into_inner(mut self) -> Option<Runtime> {
+        self.0.take()
+    }
+
+    async fn stop(mut self) {
+        if let Some(runtime) = self.0.take() {
+            let _ = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(STOP_TIMEOUT)).await;
+        }
+    }
+}
+
+impl Drop for RuntimeGuard {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+struct RaftParts<SM: RaftMachine> {
+    id: u64,
+    raft: Raft<BerthConfig, SM>,
+    membership: MembershipManager<SM>,
+    grouper: Grouper,
+    reads: ReadIndex,
+    links: Arc<PeerLinks>,
+    forwarded: Arc<OnceLock<ForwardHandlers>>,
+    disk_space: Arc<LocalDiskSpace>,
+}
+
+fn silence_max(timing: &Timing) -> Duration {
+    timing.election_max * SILENT_ELECTIONS_MAX
+}
+
+/// Builds the node's components and spawns its tasks. Must run on Raft's runtime.
+async fn assemble<SM: RaftMachine>(
+    options: RaftNodeOptions,
+    identity_store: SharedIdentity,
+    log: LogStore,
+    machine: SM,
+    view: Arc<dyn MachineView>,
+) -> Result<RaftParts<SM>, RaftStartError> {
+    let RaftNodeOptions {
+        start,
+        node,
+        listener,
+        security,
+        timing,
+        dial,
+        clock,
+        seed,
+        audit,
+        snapshot_bytes_per_second,
+        work,
+    } = options;
+    let config = timing.config()?;
+    let links = Arc::new(PeerLinks::new(
+        dial,
+        Arc::clone(&identity_store),
+        Arc::clone(&view),
+        snapshot_bytes_per_second,
+    ));
+
+    listener.set_nonblocking(true)?;
+    let listener = tokio::net::TcpListener::from_std(listener)?;
+    let forwarded = Arc::<OnceLock<ForwardHandlers>>::default();
+    let disk_space = Arc::<LocalDiskSpace>::default();
+    let port = Arc::new(PeerPort::new(
+        Arc::clone(&links),
+        node.clone(),
+        Arc::clone(&forwarded),
+        Arc::clone(&work),
+        Arc::clone(&disk_space),
+        Arc::clone(&clock),
+        log.last(),
+    ));
+    tokio::spawn(listener::serve_peers(listener::Listener::new(listener, security), port.service()));
+
+    let ResolvedNode { node_id, initial_members } =
+        resolve_node(&links, &start, &node, seed.cluster_id, !log.is_blank(), || port.enable_hello()).await?;
+    let (network, term) = (PeerNetwork(Arc::clone(&links)), log.current_term());
+    let raft = Raft::new(node_id, config, network, log, machine)
+        .await
+        .map_err(|fatal| RaftStartError::Fatal(fatal.to_string()))?;
+    let membership =
+        MembershipManager::new(raft.clone(), Arc::clone(&view), Arc::clone(&clock), audit.clone());
+    let barrier = Arc::new(RaftBarrier::new(raft.clone(), Arc::clone(&links), term));
+    let reads = ReadIndex::start(Arc::clone(&barrier), view.applied(), Arc::clone(&work));
+    let guard = VoteGuard::start(&raft, Arc::clone(&links), reads.clone()).await;
+    port.enable_raft(RaftHandles {
+        guard: Arc::clone(&guard),
+        raft: raft.clone(),
+        membership: membership.clone(),
+        reads: reads.clone(),
+        barrier,
+    });
+    if let Some(founders) = initial_members {
+        raft.initialize(founders).await.map_err(|error| RaftStartError::Fatal(error.to_string()))?;
+    }
+    let discovery = Discovery {
+        raft: raft.clone(),
+        links: Arc::clone(&links),
+        membership: membership.clone(),
+        start,
+        local: node.clone(),
+    };
+    tokio::spawn(discovery.run());
+    let maintenance = MaintenanceTask {
+        raft: raft.clone(),
+        links: Arc::clone(&links),
+        membership: membership.clone(),
+        clock: Arc::clone(&clock),
+        local: node,
+        hash_key: seed.hash_key,
+    };
+    tokio::spawn(maintenance.run());
+    tokio::spawn(probe::run(raft.clone(), Arc::clone(&links), timing));
+    tokio::spawn(election::run(raft.clone(), Arc::clone(&links), guard, timing));
+    removal::notify_former_peers(&links);
+    tokio::spawn(removal::watch(raft.clone(), Arc::clone(&links), port));
+    tokio::spawn(feature_upgrade::watch(
+        raft.clone(),
+        Arc::clone(&links),
+        membership.clone(),
+        Arc::clone(&clock),
+    ));
+    let grouper = Grouper::start(
+        RaftReplicate { id: node_id, raft: raft.clone(), silence_max: silence_max(&timing) },
+        clock,
+        work,
+        audit,
+    );
+    Ok(RaftParts { id: node_id, raft, membership, grouper, reads, links, forwarded, disk_space })
+}

@@ -1,0 +1,11 @@
+//! In-process cluster tests with loopback TCP, on-disk logs and a minimal state machine.
+
+mod cluster;
+mod links;
+mod machine;
+mod reads;
+mod scenarios;
+mod support;
+
+use crate::raft::{Dial, PeerIo};
+pub(crate) use support::until;

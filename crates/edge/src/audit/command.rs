@@ -1,0 +1,217 @@
+//! Describes directory commands. The matches are exhaustive, so a new command needs a description.
+
+use std::collections::BTreeMap;
+
+use berth_core::migration::{MigrationSpec, Mode, Population, Target};
+use berth_core::{
+    Assign, Command, DeviceId, DiffEntry, HubName, MemberEvent, MigrationAction, MigrationStep, ObjectRef,
+    Outcome, TopologyEdit,
+};
+use berth_proto::convert::{labels_message, migration_name};
+use serde::Serialize;
+use serde_json::{Map, Value, json};
+
+/// A change and the objects that it affects.
+pub(super) struct Subject<'a> {
+    pub(super) action: &'static str,
+    pub(super) object: String,
+    pub(super) details: Value,
+    pub(super) devices: Vec<DeviceGroup<'a>>,
+}
+
+/// Devices that a command treats alike.
+#[derive(Serialize)]
+pub(super) struct DeviceGroup<'a> {
+    #[serde(flatten)]
+    destination: Destination<'a>,
+    ids: Vec<&'a str>,
+}
+
+#[derive(Default, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+struct Destination<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    hub: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    status: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    wave: Option<u64>,
+}
+
+impl<'a> Subject<'a> {
+    pub(super) fn new(action: &'static str, object: String, details: Value) -> Self {
+        Self { action, object, details, devices: Vec::new() }
+    }
+
+    fn with_devices(self, devices: impl IntoIterator<Item = (Destination<'a>, &'a DeviceId)>) -> Self {
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
+        for (destination, device) in devices {
+            groups.entry(destination).or_default().push(device.as_str());
+        }
+        let devices = groups.into_iter().map(|(destination, ids)| DeviceGroup { destination, ids }).collect();
+        Self { devices, ..self }
+    }
+}
+
+pub(super) fn describe<'a>(command: &'a Command, outcome: Option<&Outcome>) -> Subject<'a> {
+    let mut subject = describe_command(command);
+    if let Some(Outcome::MigrationStepped { migration, .. }) = outcome {
+        subject.object = migration_name(*migration);
+    }
+    if let Value::Object(details) = &mut subject.details {
+        if let Some(Value::Object(effects)) = outcome.map(describe_outcome) {
+            details.extend(effects);
+        }
+        details.retain(|_, value| !value.is_null());
+    }
+    subject
+}
+
+fn describe_command(command: &Command) -> Subject<'_> {
+    match command {
+        Command::Assign(assign) => {
+            let details = json!({
+                "hub": assign.hub.as_ref().map(HubName::as_str),
+                "labels": assign.labels.as_ref().map(labels_message),
+                "scope": assign.scope.as_ref().map(ToString::to_string),
+                "registration_id": assign.registration.as_ref().map(ToString::to_string),
+            });
+            Subject::new("device.assign", format!("devices/{}", assign.device), details)
+                .with_devices([assignment(assign)])
+        }
+        Command::BatchAssign(assigns) => {
+            Subject::new("device.assign", "devices".to_owned(), json!({ "count": assigns.len() }))
+                .with_devices(assigns.iter().map(assignment))
+        }
+        Command::Remove(remove) => {
+            Subject::new("device.remove", format!("devices/{}", remove.device), json!({}))
+                .with_devices([(Destination::default(), &remove.device)])
+        }
+        Command::Learn(learn) => Subject::new(
+            "device.learn",
+            format!("scopes/{}", learn.scope),
+            json!({ "count": learn.devices.len() }),
+        ),
+        Command::Topology(edit) => Subject::new("topology.edit", edited_object(edit), json!({})),
+        Command::CreateMigration(spec) => {
+            Subject::new("migration.create", "migrations".to_owned(), describe_spec(spec))
+        }
+        Command::Migration(step) => describe_step(step),
+    }
+}
+
+fn assignment(assign: &Assign) -> (Destination<'_>, &DeviceId) {
+    use berth_core::Status;
+    let status = assign.status.map(|status| match status {
+        Status::Unassigned => "UNASSIGNED",
+        Status::Enrolling => "ENROLLING",
+        Status::Assigned => "ASSIGNED",
+        Status::Disabled => "DISABLED",
+        Status::Failed => "FAILED",
+    });
+    (Destination { hub: assign.hub.as_ref().map(HubName::as_str), status, wave: None }, &assign.device)
+}
+
+fn edited_object(edit: &TopologyEdit) -> String {
+    let object = match (edit.patches.as_slice(), edit.deletes.as_slice(), edit.prune) {
+        ([(_, patch)], [], false) => patch.object(),
+        ([], [(_, object)], false) => object.clone(),
+        _ => return "topology".to_owned(),
+    };
+    match object {
+        ObjectRef::Stamp(name) => format!("stamps/{name}"),
+        ObjectRef::Hub(name) => format!("hubs/{name}"),
+        ObjectRef::Scope(name) => format!("scopes/{name}"),
+        ObjectRef::Route(key) => format!("routes/{key}"),
+    }
+}
+
+pub fn describe_spec(spec: &MigrationSpec) -> Value {
+    let selector = match &spec.population {
+        Population::Listed => Value::Null,
+        Population::Selected(selector) => json!({
+            "hub": selector.hub.as_ref().map(ToString::to_string),
+            "stamp": selector.stamp.as_ref().map(ToString::to_string),
+            "scope": selector.scope.as_ref().map(ToString::to_string),
+            "labels": labels_message(&selector.labels),
+        }),
+    };
+    let target = match &spec.target {
+        Target::Hub(name) => format!("hubs/{name}"),
+        Target::Stamp(name) => format!("stamps/{name}"),
+    };
+    let mode = match spec.mode {
+        Mode::Handover => "HANDOVER",
+        Mode::CutOver => "CUT_OVER",
+    };
+    json!({ "name": spec.name, "mode": mode, "selector": selector, "target": target, "automatic": spec.is_automatic })
+}
+
+fn describe_step<'a>(step: &'a MigrationStep) -> Subject<'a> {
+    let subject = |action, details| Subject::<'a>::new(action, migration_name(step.migration), details);
+    match &step.action {
+        MigrationAction::Stage(chunk) => {
+            let hub = Some(chunk.target.as_str());
+            let members = chunk.members.iter();
+            subject("migration.stage", json!({ "source": chunk.source.as_str() })).with_devices(
+                members.map(|(device, wave)| {
+                    (Destination { hub, status: None, wave: Some(wave.0.into()) }, device)
+                }),
+            )
+        }
+        MigrationAction::UpdateMembers(update) => {
+            // The other events do not move a device.
+            let moves = matches!(update.event, MemberEvent::Arrived | MemberEvent::Returned);
+            let members = update.members.iter().take_while(|_| moves);
+            subject("migration.update_members", json!({ "event": variant_name(update.event) }))
+                .with_devices(members.map(|(device, _)| (Destination::default(), device)))
+        }
+        MigrationAction::BeginStaging => subject("migration.begin_staging", json!({})),
+        MigrationAction::Seal => subject("migration.seal", json!({})),
+        MigrationAction::Start { .. } => subject("migration.start", json!({ "wave": 0 })),
+        MigrationAction::Release(wave) => subject("migration.release", json!({ "wave": wave.0 })),
+        MigrationAction::Pause => subject("migration.pause", json!({})),
+        MigrationAction::Resume => subject("migration.resume", json!({})),
+        MigrationAction::Cancel => subject("migration.cancel", json!({})),
+        MigrationAction::RollBack { at_once } => {
+            subject("migration.roll_back", json!({ "at_once": at_once }))
+        }
+        MigrationAction::Settle => subject("migration.settle", json!({})),
+        MigrationAction::Complete { .. } => subject("migration.complete", json!({})),
+        MigrationAction::Finalize { chunk, .. } => subject("migration.finalize", json!({ "chunk": chunk.0 })),
+        MigrationAction::Finish => subject("migration.finish", json!({})),
+        MigrationAction::Forget => subject("migration.forget", json!({})),
+        MigrationAction::Traffic(update) => subject("migration.traffic", json!({ "step": update.step })),
+        MigrationAction::Remark => subject("migration.remark", json!({})),
+    }
+}
+
+fn describe_outcome(outcome: &Outcome) -> Value {
+    match outcome {
+        // Counts instead of booleans give these fields one type in all lines, which log indexes require.
+        Outcome::Assigned { epoch, created, moved, .. } => {
+            json!({ "epoch": epoch.0, "created": u8::from(*created), "moved": u8::from(*moved && !*created) })
+        }
+        Outcome::BatchAssigned { created, moved, touched, unchanged, .. } => {
+            json!({ "created": created, "moved": moved, "touched": touched, "unchanged": unchanged })
+        }
+        Outcome::Removed { epoch, .. } => json!({ "epoch": epoch.0 }),
+        Outcome::TopologyEdited { diff, .. } => {
+            json!({ "diff": diff.iter().map(describe_diff).collect::<Value>() })
+        }
+        Outcome::MigrationStepped { phase, members, skipped, .. } => {
+            json!({ "phase": phase.to_string(), "members": members, "skipped": skipped })
+        }
+    }
+}
+
+fn describe_diff(entry: &DiffEntry) -> Value {
+    let fields = entry.fields.iter();
+    let fields: Map<_, _> = fields
+        .map(|change| (change.field.clone(), json!({ "from": change.before, "to": change.after })))
+        .collect();
+    json!({ "object": format!("{}s/{}", entry.kind, entry.name), "change": variant_name(entry.action), "fields": fields })
+}
+
+fn variant_name(variant: impl std::fmt::Debug) -> String {
+    format!("{variant:?}").to_uppercase()
+}

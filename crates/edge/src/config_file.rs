@@ -1,0 +1,64 @@
+//! Reads TOML files. Errors quote no values, because a file may contain a secret by mistake.
+
+use std::io::Read;
+use std::path::Path;
+
+use serde::de::DeserializeOwned;
+use toml::de::Error;
+
+const FILE_BYTES_MAX: u64 = 1024 * 1024;
+
+/// Reads a configuration file as text, and normalizes its line endings.
+pub fn read_text(path: &Path) -> std::io::Result<String> {
+    let mut bytes = Vec::new();
+    std::fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(std::io::Error::other(format!(
+            "the file has too many bytes; at most {FILE_BYTES_MAX} are allowed"
+        )));
+    }
+    // A byte order mark selects UTF-16, which Windows PowerShell writes.
+    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
+    if is_malformed || text.contains('\0') {
+        return Err(std::io::Error::other(
+            "it is not UTF-8, or UTF-16 with a byte order mark; save it as UTF-8",
+        ));
+    }
+    Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
+}
+
+/// Parses TOML. An error names the line, the setting and the expected type, but never a value.
+pub fn from_toml<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+    toml::from_str(text).map_err(|error| describe_error(text, &error))
+}
+
+/// Returns the line number, the setting and the expected input.
+fn describe_error(text: &str, error: &Error) -> String {
+    let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
+    let line_no = before.matches('\n').count() + 1;
+    let line_start = before.rfind('\n').map_or(0, |end| end + 1);
+    let line = text.get(line_start..).and_then(|rest| rest.lines().next()).unwrap_or_default();
+    let message = error.message().split_whitespace().collect::<Vec<_>>().join(" ");
+    // These messages contain only setting names.
+    if message.starts_with("unknown field") || message.starts_with("missing field") {
+        return format!("line {line_no}: {message}");
+    }
+    // serde writes "invalid ...: VALUE, expected TYPE". Split at the last match, because the value can
+    // contain it too.
+    let expected = match message.rsplit_once(", expected ") {
+        Some((_, expected)) if message.starts_with("invalid ") => expected.to_owned(),
+        _ if line.starts_with("```") => "TOML without a Markdown code fence".to_owned(),
+        _ if line.contains('\u{a0}') => "a plain space instead of the non-breaking space".to_owned(),
+        _ => "TOML; see the example in deploy/".to_owned(),
+    };
+    // Do not mistake a line of a multi-line string for a setting.
+    let is_setting_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_');
+    match line
+        .split_once('=')
+        .map(|(name, _)| name.trim())
+        .filter(|name| !name.is_empty() && is_setting_name(name))
+    {
+        Some(name) => format!("line {line_no}: `{name}` has an invalid value; expected {expected}"),
+        None => format!("line {line_no}: expected {expected}"),
+    }
+}

@@ -1,0 +1,302 @@
+//! Runs the member state machine for a batch of members of one scope.
+//!
+//! This module makes no decisions about a member. It performs the state machine's requests and actions, and combines
+//! enrollment writes and directory updates to save calls.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use berth_consensus::raft::Clock;
+use berth_core::member_check::{
+    CheckAction, CheckFailure, CheckObservation, CheckRequest, FIRST_POLL_DELAY, MemberCheck,
+};
+use berth_core::reconcile::VerifyTrigger;
+use berth_core::{
+    DeviceId, Epoch, EvidenceSource, HubNo, MemberEvent, MemberUpdate, MigrationAction, Outcome, ScopeNo,
+};
+use berth_reconcile::{BULK_WRITE_MAX, EnrollmentUpdate, NudgeRequest, QueryError, Reconciler, millis};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt, stream};
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+
+use super::blocked::BlockedMembers;
+use super::members::{ACTOR, ActiveMigration, PendingMember, propose};
+
+const CONCURRENT_CHECKS_MAX: usize = 16;
+const CONCURRENT_WRITES_MAX: usize = 4;
+/// Interval at which queued events are committed. On a small budget, a batch can take half a minute.
+const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
+const COMMIT_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Maximum number of nudges in progress, including those that wait for a retry. The next pass sends any others.
+const NUDGES_MAX: usize = 16_384;
+const NUDGE_CALLS_MAX: usize = 256;
+
+type QueuedEvents = BTreeMap<MemberEvent, Vec<(DeviceId, Epoch)>>;
+
+/// The actions of a batch that affect scheduling.
+#[derive(Default)]
+pub struct BatchSummary {
+    pub has_progress: bool,
+    pub started: usize,
+    pub deferred: usize,
+    /// The shortest retry delay of a deferred member.
+    pub retry_after: Option<Duration>,
+    pub suspends_scope: bool,
+    /// Members to poll soon, each with its due time on the monotonic clock.
+    pub first_polls: Vec<(u64, PendingMember)>,
+}
+
+/// The nudges of one scope. They outlive the batch that started them.
+pub struct NudgeTasks {
+    tasks: JoinSet<()>,
+    calls: Arc<Semaphore>,
+}
+
+impl Default for NudgeTasks {
+    fn default() -> Self {
+        Self { tasks: JoinSet::new(), calls: Arc::new(Semaphore::new(NUDGE_CALLS_MAX)) }
+    }
+}
+
+/// A check in progress.
+struct MemberJob {
+    member: PendingMember,
+    check: MemberCheck,
+    /// Set once the enrollment has been read.
+    update: Option<EnrollmentUpdate>,
+    /// Actions that have not been performed yet.
+    actions: Vec<CheckAction>,
+}
+
+pub struct BatchRunner<'a> {
+    pub reconciler: &'a Reconciler,
+    pub clock: &'a dyn Clock,
+    pub term: u64,
+    pub scope: Option<ScopeNo>,
+    pub migration: ActiveMigration,
+}
+
+impl BatchRunner<'_> {
+    /// Checks all `members`. Reads, writes and commits overlap, so that the budget stays in use.
+    pub async fn run(
+        &self,
+        members: Vec<PendingMember>,
+        nudges: &mut NudgeTasks,
+        blocked: &mut BlockedMembers,
+    ) -> BatchSummary {
+        let mut checks = stream::iter(members)
+            .map(|member| self.run_check(member))
+            .buffer_unordered(CONCURRENT_CHECKS_MAX);
+        let (mut writes, mut commits) = (FuturesUnordered::new(), FuturesUnordered::new());
+        let (mut summary, mut events) = (BatchSummary::default(), QueuedEvents::new());
+        let (mut unwritten, mut is_read, mut committed_at) = (Vec::new(), false, self.clock.monotonic());
+        while !is_read || !writes.is_empty() || !commits.is_empty() {
+            let mut jobs = Vec::new();
+            tokio::select! {
+                next = checks.next(), if !is_read && writes.len() < CONCURRENT_WRITES_MAX => {
+                    is_read = next.is_none();
+                    jobs.extend(next.flatten());
+                }
+                Some(written) = writes.next() => jobs = written,
+                Some(has_changed) = commits.next() => summary.has_progress |= has_changed,
+            }
+            for mut job in jobs {
+                self.perform_actions(&mut job, &mut summary, &mut events, nudges, blocked);
+                if job.check.request().is_some() {
+                    unwritten.push(job);
+                }
+            }
+            if commits.is_empty()
+                && !events.is_empty()
+                && self.clock.monotonic() >= committed_at + COMMIT_INTERVAL
+            {
+                commits.push(self.commit_all(std::mem::take(&mut events)));
+                committed_at = self.clock.monotonic();
+            }
+            if unwritten.len() >= BULK_WRITE_MAX || (is_read && !unwritten.is_empty()) {
+                writes.push(self.write(std::mem::take(&mut unwritten)));
+            }
+        }
+        summary.has_progress |= self.commit_all(events).await;
+        summary
+    }
+
+    /// Runs a check until it ends or needs [`Self::write`]. Returns `None` if the migration has changed.
+    async fn run_check(&self, member: PendingMember) -> Option<MemberJob> {
+        if !self.is_current() {
+            return None;
+        }
+        let (reconciler, term, epoch, destination) =
+            (self.reconciler, self.term, member.epoch, member.state.destination);
+        let cached = reconciler.cached_enrollment(&member.device, epoch, destination);
+        let has_hook = self.scope.is_some_and(|scope| reconciler.has_hook(scope));
+        let (check, actions) = MemberCheck::start(member.state, cached, has_hook);
+        let mut job = MemberJob { member, check, update: None, actions };
+        while let Some(request) = job.check.request() {
+            let device = &job.member.device;
+            let result = match request {
+                CheckRequest::Record(MemberEvent::Instructed) | CheckRequest::WriteEnrollment => break,
+                CheckRequest::ReadEnrollment => {
+                    let result = reconciler.read_member_enrollment(term, device, epoch, destination).await;
+                    result.map(|(observation, update)| {
+                        job.update = update;
+                        observation
+                    })
+                }
+                CheckRequest::PrepareWrite { reserves_registration } => {
+                    let result =
+                        reconciler.prepare_update(term, job.update.as_mut()?, reserves_registration).await;
+                    result.map(|()| CheckObservation::Done)
+                }
+                CheckRequest::Record(event) => {
+                    let result = reconciler
+                        .record_move(self.migration.no, (device, epoch), event, VerifyTrigger::Move)
+                        .await;
+                    result.map(|_| CheckObservation::Done)
+                }
+                CheckRequest::Poll => reconciler.poll_member(term, device, epoch).await,
+            };
+            self.observe(&mut job, result.unwrap_or_else(Into::into));
+        }
+        Some(job)
+    }
+
+    /// Finishes the checks of one bulk write, including the records that they request before and after it.
+    async fn write(&self, mut jobs: Vec<MemberJob>) -> Vec<MemberJob> {
+        if !self.is_current() {
+            return Vec::new();
+        }
+        self.record_requested(&mut jobs, MemberEvent::Instructed).await;
+        let mut writers = jobs_requesting(&mut jobs, CheckRequest::WriteEnrollment);
+        let updates = writers.iter_mut().filter_map(|job| job.update.take()).collect();
+        let mut results = self.reconciler.write_enrollments(self.term, updates).await;
+        for job in writers {
+            let result = results.remove(&job.member.device).unwrap_or_else(|| Err(QueryError::superseded()));
+            self.observe(job, result.map_or_else(Into::into, |()| CheckObservation::Done));
+        }
+        self.record_requested(&mut jobs, MemberEvent::Uninstructed).await;
+        jobs
+    }
+
+    /// Commits `event` for the jobs that request it.
+    ///
+    /// The directory skips a member only if its epoch has changed or it already has the event. The writer checks the
+    /// epoch again, so one result can serve all jobs.
+    async fn record_requested(&self, jobs: &mut [MemberJob], event: MemberEvent) {
+        let jobs = jobs_requesting(jobs, CheckRequest::Record(event));
+        if jobs.is_empty() {
+            return;
+        }
+        let members = jobs.iter().map(|job| (job.member.device.clone(), job.member.epoch)).collect();
+        let observation = match self.commit(event, members).await {
+            true => CheckObservation::Done,
+            false => CheckObservation::Failed {
+                failure: CheckFailure::Unavailable,
+                retry_after: COMMIT_RETRY_DELAY,
+            },
+        };
+        jobs.into_iter().for_each(|job| self.observe(job, observation.clone()));
+    }
+
+    fn observe(&self, job: &mut MemberJob, observation: CheckObservation) {
+        job.actions.extend(job.check.observe(self.reconciler.directory.newest().topology(), observation));
+    }
+
+    fn perform_actions(
+        &self,
+        job: &mut MemberJob,
+        summary: &mut BatchSummary,
+        events: &mut QueuedEvents,
+        nudges: &mut NudgeTasks,
+        blocked: &mut BlockedMembers,
+    ) {
+        let (member, device, epoch) = (&job.member, &job.member.device, job.member.epoch);
+        for action in job.actions.drain(..) {
+            match action {
+                CheckAction::Cache(enrollment) => {
+                    self.reconciler.cache_enrollment(
+                        self.term,
+                        device,
+                        epoch,
+                        member.state.destination,
+                        enrollment,
+                    );
+                }
+                CheckAction::Record(event) => events.entry(event).or_default().push((device.clone(), epoch)),
+                CheckAction::Nudge { hub, is_charged } => self.nudge(nudges, member, hub, is_charged),
+                CheckAction::SchedulePoll => {
+                    summary
+                        .first_polls
+                        .push((millis(self.clock.monotonic() + FIRST_POLL_DELAY), member.clone()));
+                }
+                CheckAction::ShowReason(reason) => self.reconciler.set_blocked_reason(device, epoch, reason),
+                CheckAction::ReportBlocked(reason) => blocked.add(&reason, device),
+                CheckAction::CountStart => summary.started += 1,
+                CheckAction::CountProgress => summary.has_progress = true,
+                CheckAction::RetryAfter(delay) => {
+                    summary.deferred += 1;
+                    summary.retry_after = Some(summary.retry_after.unwrap_or(delay).min(delay));
+                }
+                CheckAction::SuspendScope => summary.suspends_scope = true,
+            }
+        }
+    }
+
+    /// Starts a nudge in the background, if the migration uses nudges.
+    fn nudge(&self, nudges: &mut NudgeTasks, member: &PendingMember, hub: HubNo, is_charged: bool) {
+        while nudges.tasks.try_join_next().is_some() {}
+        let (snapshot, migration) = (self.reconciler.directory.newest(), self.migration.no);
+        let nudge =
+            snapshot.migrations().get(migration).and_then(|migration| migration.spec.ramp.nudge.clone());
+        let Some(nudge) = nudge.filter(|_| nudges.tasks.len() < NUDGES_MAX) else { return };
+        let (device, epoch, is_rollback) =
+            (member.device.clone(), member.epoch, self.migration.direction.is_rollback());
+        let request = NudgeRequest { migration, device, epoch, hub, is_rollback, nudge, is_charged };
+        let (reconciler, calls) = (self.reconciler.clone(), Arc::clone(&nudges.calls));
+        nudges.tasks.spawn(async move { reconciler.nudge(request, &calls).await });
+    }
+
+    /// Returns true if any member changed.
+    async fn commit_all(&self, events: QueuedEvents) -> bool {
+        let mut has_changed = false;
+        for (event, members) in events {
+            // Observations stay valid after a pause or rollback, but no further member may be instructed.
+            if event != MemberEvent::Instructed || self.is_current() {
+                has_changed |= self.commit(event, members).await;
+            }
+        }
+        has_changed
+    }
+
+    /// Returns true if any member changed. After a failure, a later pass checks the members again.
+    async fn commit(&self, event: MemberEvent, members: Vec<(DeviceId, Epoch)>) -> bool {
+        let (no, update) =
+            (self.migration.no, MemberUpdate { event, evidence: EvidenceSource::Dps, members });
+        match propose(
+            &self.reconciler.directory,
+            (ACTOR, "observed in DPS"),
+            no,
+            None,
+            MigrationAction::UpdateMembers(update),
+        )
+        .await
+        {
+            Ok(Ok(outcome)) => return matches!(outcome, Outcome::MigrationStepped { members: 1.., .. }),
+            Ok(Err(rejection)) => {
+                tracing::debug!(migration = no.0, %rejection, "cannot record member events")
+            }
+            Err(error) => tracing::debug!(migration = no.0, %error, "cannot record member events"),
+        }
+        false
+    }
+
+    fn is_current(&self) -> bool {
+        self.migration.is_current(&self.reconciler.directory)
+    }
+}
+
+fn jobs_requesting(jobs: &mut [MemberJob], request: CheckRequest) -> Vec<&mut MemberJob> {
+    jobs.iter_mut().filter(|job| job.check.request() == Some(request)).collect()
+}

@@ -1,0 +1,44 @@
+//! Resets mappings in the immediate rollback of a handover. This step neither calls Azure nor waits for it.
+
+use berth_core::{EvidenceSource, MemberEvent, MemberUpdate, MigrationAction, MigrationNo};
+use berth_store::machine::RowDamage;
+
+use super::throttle::StepThrottle;
+use super::{Driver, StepOutcome};
+use crate::members::{MemberRow, member_rows};
+
+impl Driver {
+    /// Maps the next chunk's arrived members back to their source. Wraps around after the last chunk.
+    pub(super) async fn reset_mappings(&mut self, no: MigrationNo) -> StepOutcome {
+        let snapshot = self.directory.newest();
+        let chunks = snapshot.migrations().get(no).map_or(0, |migration| migration.head.chunks);
+        let chunk = self.next_chunks.get(&no).copied().filter(|chunk| *chunk < chunks).unwrap_or(0);
+        self.next_chunks.insert(no, chunk + 1);
+        let arrived = |row: Result<MemberRow, RowDamage>| match row {
+            Ok(row) if row.mapping.hub != Some(row.member.target) => None,
+            Ok(row) => Some(Ok((row.device, row.mapping.epoch))),
+            Err(damage) => Some(Err(damage)),
+        };
+        let arrived: Result<Vec<_>, _> = member_rows(&snapshot, no, chunk, 0).filter_map(arrived).collect();
+        drop(snapshot);
+        match arrived {
+            Err(damage) => {
+                tracing::error!(%damage, "a chunk of members cannot be read");
+                StepOutcome::Failed
+            }
+            Ok(members) if members.is_empty() => {
+                tokio::task::yield_now().await;
+                StepOutcome::Progress
+            }
+            Ok(members) => {
+                let evidence = EvidenceSource::Operator;
+                let update = MemberUpdate { event: MemberEvent::Returned, evidence, members };
+                let throttle = StepThrottle::start(self.directory.work());
+                let outcome =
+                    self.step(no, None, MigrationAction::UpdateMembers(update), "immediate rollback").await;
+                throttle.pause(self.directory.work()).await;
+                outcome
+            }
+        }
+    }
+}

@@ -1,0 +1,321 @@
+//! Switches Traffic Manager endpoints for a migration, and restores them in a rollback.
+//!
+//! The leader records an endpoint's previous setting in the directory before it writes. Endpoints have no
+//! etag, so each write follows a read that matched the recorded setting. An endpoint that already has the new
+//! setting counts as done.
+//!
+//! A lasting failure pauses a cut-over with ARM's error, and undoes no flip. A handover switches endpoints
+//! while it completes, and waits in that phase.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use berth_consensus::directory::Directory;
+use berth_consensus::fence::{Fence, FenceError};
+use berth_consensus::raft::{Clock, RaftNode};
+use berth_core::migration::{
+    EndpointSetting, Migration, Phase, TRAFFIC_ERROR_BYTES_MAX, TrafficAction, TrafficBaseline, TrafficDue,
+    TrafficEvent, TrafficState, TrafficStep, TrafficUpdate,
+};
+use berth_core::{MigrationAction, MigrationNo, Rejection, Timestamp};
+use berth_reconcile::{AuthorityError, millis, while_leading};
+use berth_store::machine::{Machine, Snapshot};
+
+use super::arm::{ArmClient, ArmError};
+use super::members::{ACTOR, propose};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Consecutive failures after which the error is recorded in the migration.
+const ATTEMPTS_MAX: u32 = 5;
+/// Delay after the first failure. It doubles with each further one.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// A longer `Retry-After` is recorded as a failure.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
+/// Retry interval after a recorded failure that did not pause the migration.
+const FAILED_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The leader task that switches endpoints. Each term runs on a fresh clone.
+#[derive(Clone)]
+pub struct TrafficSwitcher {
+    directory: Directory,
+    raft: Arc<RaftNode<Machine>>,
+    fence: Arc<Fence>,
+    arm: Option<Arc<ArmClient>>,
+    clock: Arc<dyn Clock>,
+    retries: BTreeMap<EndpointSwitch, RetryState>,
+}
+
+/// One traffic step of a migration, with its direction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct EndpointSwitch {
+    no: MigrationNo,
+    step: u8,
+    is_rollback: bool,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct RetryState {
+    failures: u32,
+    not_before_ms: u64,
+}
+
+impl TrafficSwitcher {
+    /// `arm` is `None` if no credential is configured.
+    pub fn new(
+        directory: Directory,
+        raft: Arc<RaftNode<Machine>>,
+        fence: Arc<Fence>,
+        arm: Option<ArmClient>,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
+        Self { directory, raft, fence, arm: arm.map(Arc::new), clock, retries: BTreeMap::new() }
+    }
+
+    /// Runs forever, and works while this node is the leader.
+    pub async fn run(self) {
+        while_leading(&self.raft, &self.directory, |term| self.clone().run_term(term)).await;
+    }
+
+    async fn run_term(mut self, term: u64) {
+        if let Some(arm) = &self.arm {
+            arm.start_term();
+        }
+        loop {
+            if !self.advance_all(term).await {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+    }
+
+    /// Advances every due step. Returns true if anything changed, as do the methods below.
+    async fn advance_all(&mut self, term: u64) -> bool {
+        // The previous leader's write may still be in flight, so a read could be stale.
+        if self.fence.remaining_delay(term).is_some() {
+            return false;
+        }
+        let snapshot = self.directory.newest();
+        let due: Vec<EndpointSwitch> = snapshot.migrations().open().flat_map(due_switches).collect();
+        drop(snapshot);
+        self.retries.retain(|switch, _| due.contains(switch));
+        let mut has_changed = false;
+        for switch in due {
+            let not_before_ms = self.retries.get(&switch).map_or(0, |retries| retries.not_before_ms);
+            if self.now_ms() >= not_before_ms {
+                has_changed |= self.advance(term, switch).await;
+            }
+        }
+        has_changed
+    }
+
+    /// Reads an endpoint and performs the step's next action.
+    async fn advance(&mut self, term: u64, switch: EndpointSwitch) -> bool {
+        let Some((step, state)) = due_step(&self.directory.newest(), switch) else { return false };
+        let Some(arm) = &self.arm else {
+            let problem = "no credential is configured; set `arm_credential` in [azure]".to_owned();
+            return self.fail(switch, &state, problem).await;
+        };
+        if let Err(error) = arm.check_budget() {
+            return self.handle_error(switch, &state, error).await;
+        }
+        let actual = match arm.endpoint(&step).await {
+            Ok(actual) => actual,
+            Err(error) => return self.handle_error(switch, &state, error).await,
+        };
+        let next = match switch.is_rollback {
+            true => step.restore_action(&state, &actual),
+            false => step.apply_action(&state, &actual),
+        };
+        match next {
+            TrafficAction::RecordBaseline => match arm.ttl(&step).await {
+                Ok(ttl) => self.record_previous(switch, &state, actual, ttl).await,
+                Err(error) => self.handle_error(switch, &state, error).await,
+            },
+            TrafficAction::Record(TrafficEvent::Failed(problem)) => self.fail(switch, &state, problem).await,
+            TrafficAction::Record(event) => self.record(switch, event).await.is_ok(),
+            TrafficAction::Write(setting) => self.write(term, switch, (step, state), setting).await,
+        }
+    }
+
+    /// Records the endpoint's setting before the switch.
+    async fn record_previous(
+        &mut self,
+        switch: EndpointSwitch,
+        state: &TrafficState,
+        actual: EndpointSetting,
+        ttl: u64,
+    ) -> bool {
+        let ttl_seconds = u32::try_from(ttl).unwrap_or(u32::MAX);
+        let before = TrafficBaseline { setting: actual, ttl_seconds };
+        match self.record(switch, TrafficEvent::Intended(before)).await {
+            Ok(()) => true,
+            Err(Some(Rejection::BadMigration { problem, .. })) => self.fail(switch, state, problem).await,
+            Err(_) => false,
+        }
+    }
+
+    /// Changes an endpoint and checks the result.
+    async fn write(
+        &mut self,
+        term: u64,
+        switch: EndpointSwitch,
+        (step, state): (TrafficStep, TrafficState),
+        setting: EndpointSetting,
+    ) -> bool {
+        let Some(arm) = &self.arm else { return false };
+        let permit = || match due_step(&self.directory.newest(), switch) {
+            Some((_, current)) if current == state => self.fence.permit(term),
+            _ => Err(FenceError::Superseded),
+        };
+        let result = match arm.change(&step, &setting, permit).await {
+            // The write may have been applied.
+            Err(ArmError::OutcomeUnknown(cause)) => match arm.endpoint(&step).await {
+                Ok(actual) if setting.is_satisfied_by(&actual) => Ok(actual),
+                _ => Err(ArmError::Failed(cause)),
+            },
+            result => result,
+        };
+        match result {
+            Ok(actual) if setting.is_satisfied_by(&actual) => {
+                let done = if switch.is_rollback { TrafficEvent::Returned } else { TrafficEvent::Done };
+                self.record(switch, done).await.is_ok()
+            }
+            Ok(actual) => {
+                let problem = format!("the endpoint is {actual} after it was set to {setting}");
+                self.handle_error(switch, &state, ArmError::Failed(AuthorityError::InvalidResponse(problem)))
+                    .await
+            }
+            Err(error) => self.handle_error(switch, &state, error).await,
+        }
+    }
+
+    /// Schedules a retry, or records the failure if retries will not help.
+    async fn handle_error(&mut self, switch: EndpointSwitch, state: &TrafficState, error: ArmError) -> bool {
+        let cause = match error {
+            ArmError::RateLimited(wait) if wait <= RETRY_AFTER_MAX => {
+                self.wait(switch, wait);
+                return false;
+            }
+            ArmError::RateLimited(wait) => {
+                let problem =
+                    format!("ARM is throttling requests for another {} s", wait.as_secs().saturating_add(1));
+                return self.fail(switch, state, problem).await;
+            }
+            ArmError::Missing(problem) if switch.is_rollback => {
+                return self.record(switch, TrafficEvent::LeftAlone(sanitize(&problem))).await.is_ok();
+            }
+            ArmError::Missing(problem) => return self.fail(switch, state, problem).await,
+            ArmError::OutcomeUnknown(cause) | ArmError::Failed(cause) => cause,
+        };
+        let retry_after = match &cause {
+            AuthorityError::Fenced(error) => {
+                self.wait(switch, error.retry_after());
+                return false;
+            }
+            AuthorityError::Throttled { retry_after, .. } => *retry_after,
+            AuthorityError::Unavailable(_) => None,
+            // A retry would fail in the same way.
+            AuthorityError::InvalidResponse(_) | AuthorityError::NoAccess(_) => {
+                return self.fail(switch, state, cause.to_string()).await;
+            }
+        };
+        let retries = self.retries.entry(switch).or_default();
+        retries.failures += 1;
+        let wait = retry_after.unwrap_or(RETRY_DELAY * 2u32.pow((retries.failures - 1).min(ATTEMPTS_MAX)));
+        if retries.failures >= ATTEMPTS_MAX || wait > RETRY_AFTER_MAX {
+            return self.fail(switch, state, cause.to_string()).await;
+        }
+        tracing::debug!(migration = switch.no.0, step = switch.step, trouble = %cause, "endpoint switch will be retried");
+        self.wait(switch, wait);
+        false
+    }
+
+    /// Records a failure, which pauses a moving cut-over. In other phases, the step is retried later.
+    async fn fail(&mut self, switch: EndpointSwitch, state: &TrafficState, problem: String) -> bool {
+        let problem = sanitize(&problem);
+        let phase = |migration: &Migration| migration.head.phase;
+        let pauses = self.directory.newest().migrations().get(switch.no).map(phase) == Some(Phase::Moving);
+        if !pauses {
+            self.retries.remove(&switch);
+            self.wait(switch, FAILED_RETRY_INTERVAL);
+            if state.error == problem {
+                return false;
+            }
+        }
+        tracing::warn!(migration = switch.no.0, step = switch.step, why = problem, "cannot switch endpoint");
+        let is_recorded = self.record(switch, TrafficEvent::Failed(problem)).await.is_ok();
+        if pauses {
+            self.retries.remove(&switch);
+        }
+        is_recorded
+    }
+
+    /// Commits an event. The error is `None` if the proposal failed without a rejection.
+    async fn record(&self, switch: EndpointSwitch, event: TrafficEvent) -> Result<(), Option<Rejection>> {
+        let reason = match &event {
+            TrafficEvent::Failed(problem) => format!("Traffic Manager: {problem}"),
+            _ => "observed in Traffic Manager".to_owned(),
+        };
+        let action = MigrationAction::Traffic(TrafficUpdate { step: switch.step, event });
+        match propose(&self.directory, (ACTOR, &reason), switch.no, None, action).await {
+            Ok(Ok(_)) => Ok(()),
+            // The migration was paused or rolled back. The next round sees the new state.
+            Ok(Err(rejection)) => {
+                tracing::debug!(migration = switch.no.0, %rejection, "cannot record endpoint state");
+                Err(Some(rejection))
+            }
+            Err(error) => {
+                tracing::debug!(migration = switch.no.0, %error, "cannot record endpoint state");
+                Err(None)
+            }
+        }
+    }
+
+    fn wait(&mut self, switch: EndpointSwitch, wait: Duration) {
+        let not_before_ms = self.now_ms().saturating_add(millis(wait));
+        self.retries.entry(switch).or_default().not_before_ms = not_before_ms;
+    }
+
+    fn now_ms(&self) -> u64 {
+        millis(self.clock.monotonic())
+    }
+}
+
+fn due_switches(migration: &Migration) -> Vec<EndpointSwitch> {
+    let no = migration.head.no;
+    // The time affects only waits, which do not matter here.
+    let mut due = match migration.traffic_due(Timestamp(0)) {
+        Some(TrafficDue::Apply(step)) => vec![EndpointSwitch { no, step, is_rollback: false }],
+        _ => Vec::new(),
+    };
+    let returning = migration.traffic_to_restore();
+    due.extend(returning.into_iter().map(|step| EndpointSwitch { no, step, is_rollback: true }));
+    due
+}
+
+/// Returns the step and its state if the switch is still due.
+fn due_step(snapshot: &Snapshot, switch: EndpointSwitch) -> Option<(TrafficStep, TrafficState)> {
+    let migration = snapshot.migrations().get(switch.no)?;
+    due_switches(migration).contains(&switch).then_some(())?;
+    let found = migration.traffic().find(|(index, ..)| *index == switch.step);
+    found.map(|(_, step, state)| (step.clone(), state))
+}
+
+/// Makes a message fit the replicated state: one line of bounded length.
+fn sanitize(text: &str) -> String {
+    let mut line = text.replace(char::is_control, " ");
+    line.truncate(line.floor_char_boundary(TRAFFIC_ERROR_BYTES_MAX));
+    line
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sanitized_message_is_one_bounded_line() {
+        assert_eq!(sanitize("two\nlines\t"), "two lines ");
+        let long = sanitize(&"ü".repeat(TRAFFIC_ERROR_BYTES_MAX));
+        assert_eq!(long, "ü".repeat(TRAFFIC_ERROR_BYTES_MAX / 2));
+    }
+}

@@ -1,0 +1,257 @@
+//! The operations that the reconciler needs from Azure. They form a trait so that tests can script the responses.
+
+use std::time::Duration;
+
+use berth_azure::AzureError;
+use berth_azure::dps::{AttestationKind, IndividualEnrollment};
+use berth_consensus::fence::{FenceError, WritePermit};
+use berth_core::member_check::EnrollmentPolicy;
+use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
+use berth_core::{DeviceId, HubName, RegistrationId, Scope};
+use futures_util::future::BoxFuture;
+
+use super::listing::{Cursor, EnrollmentRow, IdentityRow, Listing, RegistrationRow};
+
+/// Maximum enrollments per bulk request (DPS REST API, bulk enrollment operations).
+pub const BULK_WRITE_MAX: usize = 10;
+
+pub type AuthorityFuture<'a, T> = BoxFuture<'a, Result<T, AuthorityError>>;
+
+/// Returns a permit for one write that starts immediately.
+pub type MayWrite<'a> = dyn Fn() -> Result<WritePermit, FenceError> + Send + Sync + 'a;
+
+/// Calls to DPS and hubs. Every method fails by default.
+///
+/// A call must end within seconds and keep secrets out of its errors. It sends at most one request, because the
+/// caller has charged the budget for one. As an exception, a request that DPS refuses for its API version or for a
+/// hub's host name is repeated with the alternative.
+#[allow(unused_variables, reason = "the default methods ignore their arguments")]
+pub trait Authority: Send + Sync + 'static {
+    /// Reads a registration record. Returns `None` if DPS has none.
+    fn registration<'a>(
+        &'a self,
+        scope: &'a Scope,
+        id: &'a RegistrationId,
+    ) -> AuthorityFuture<'a, Option<ObservedRegistration>> {
+        unsupported("registrations")
+    }
+
+    /// Reads the registration state in an individual enrollment. Returns `None` if there is no such enrollment.
+    fn enrollment<'a>(
+        &'a self,
+        scope: &'a Scope,
+        id: &'a RegistrationId,
+    ) -> AuthorityFuture<'a, Option<ObservedRegistration>> {
+        unsupported("enrollments")
+    }
+
+    fn identity<'a>(
+        &'a self,
+        hub: &'a HubName,
+        device: &'a DeviceId,
+    ) -> AuthorityFuture<'a, ObservedIdentity> {
+        unsupported("identities")
+    }
+
+    /// Reads a whole individual enrollment, for a later write.
+    fn read_enrollment<'a>(
+        &'a self,
+        scope: &'a Scope,
+        id: &'a RegistrationId,
+    ) -> AuthorityFuture<'a, Option<EnrollmentRecord>> {
+        unsupported("enrollments")
+    }
+
+    /// Adds the symmetric keys to `record`. Reads omit them, but a write replaces the whole enrollment.
+    fn read_keys<'a>(
+        &'a self,
+        scope: &'a Scope,
+        record: &'a mut EnrollmentRecord,
+    ) -> AuthorityFuture<'a, ()> {
+        unsupported("keys")
+    }
+
+    /// Points each enrollment at its hub if its etag is unchanged. Calls `permit` immediately before each request, and
+    /// ends the request within the permit's time limit.
+    fn write_enrollments<'a>(
+        &'a self,
+        scope: &'a Scope,
+        changes: Vec<(EnrollmentRecord, HubName)>,
+        method: WriteMethod,
+        permit: &'a MayWrite<'a>,
+    ) -> AuthorityFuture<'a, SkippedWrites> {
+        unsupported("writes")
+    }
+
+    /// Calls a direct method without a payload.
+    fn invoke_method<'a>(
+        &'a self,
+        hub: &'a HubName,
+        device: &'a DeviceId,
+        method: &'a str,
+    ) -> AuthorityFuture<'a, ()> {
+        unsupported("direct methods")
+    }
+
+    /// Sets a desired property in the device twin. The write starts immediately and ends `within` the given time.
+    fn set_desired_property<'a>(
+        &'a self,
+        hub: &'a HubName,
+        device: &'a DeviceId,
+        (property, value): (&'a str, &'a str),
+        within: Duration,
+    ) -> AuthorityFuture<'a, ()> {
+        unsupported("twins")
+    }
+
+    /// Returns the number of pending cloud-to-device messages, if the hub has the device and reports it.
+    fn pending_messages<'a>(
+        &'a self,
+        hub: &'a HubName,
+        device: &'a DeviceId,
+    ) -> AuthorityFuture<'a, Option<u64>> {
+        unsupported("messages")
+    }
+
+    /// Lists individual enrollments.
+    fn enrollments<'a>(
+        &'a self,
+        scope: &'a Scope,
+        cursor: Option<&Cursor>,
+    ) -> AuthorityFuture<'a, Listing<EnrollmentRow>> {
+        unsupported("listings")
+    }
+
+    /// Lists the names of enrollment groups.
+    fn groups<'a>(
+        &'a self,
+        scope: &'a Scope,
+        cursor: Option<&Cursor>,
+    ) -> AuthorityFuture<'a, Listing<String>> {
+        unsupported("listings")
+    }
+
+    fn registrations<'a>(
+        &'a self,
+        scope: &'a Scope,
+        group: &str,
+        cursor: Option<&Cursor>,
+    ) -> AuthorityFuture<'a, Listing<RegistrationRow>> {
+        unsupported("listings")
+    }
+
+    fn identities<'a>(
+        &'a self,
+        hub: &'a HubName,
+        cursor: Option<&Cursor>,
+    ) -> AuthorityFuture<'a, Listing<IdentityRow>> {
+        unsupported("listings")
+    }
+}
+
+fn unsupported<'a, T>(feature: &'static str) -> AuthorityFuture<'a, T> {
+    Box::pin(
+        async move { Err(AuthorityError::NoAccess(format!("this authority does not support {feature}"))) },
+    )
+}
+
+/// An individual enrollment as DPS returned it.
+#[derive(Debug)]
+pub struct EnrollmentRecord {
+    pub registration: RegistrationId,
+    pub state: ObservedRegistration,
+    pub policy: EnrollmentPolicy,
+    /// The complete enrollment with its etag. A mock has none.
+    pub body: Option<Box<IndividualEnrollment>>,
+}
+
+impl EnrollmentRecord {
+    /// Returns false if the registration or the enrollment names another device.
+    pub(crate) fn belongs_to(&self, device: &DeviceId) -> bool {
+        if let ObservedRegistration::Assigned { device: named, .. } = &self.state {
+            return named == device;
+        }
+        let named = self.body.as_ref().and_then(|body| body.device_id.as_ref());
+        named.is_none_or(|named| named.as_str() == device.as_str())
+    }
+
+    pub(crate) fn needs_keys(&self) -> bool {
+        self.body.as_ref().is_some_and(|body| body.attestation.kind == AttestationKind::SymmetricKey)
+    }
+}
+
+/// The DPS operation that writes a batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WriteMethod {
+    /// For exactly one enrollment. Its errors are more detailed.
+    Put,
+    /// For up to [`BULK_WRITE_MAX`] enrollments.
+    Bulk,
+}
+
+impl WriteMethod {
+    pub(crate) fn metric_label(self) -> &'static str {
+        match self {
+            Self::Put => "put enrollment",
+            Self::Bulk => "bulk enrollments",
+        }
+    }
+}
+
+/// The exceptions in an otherwise successful batch.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SkippedWrites {
+    /// The etag has changed or the outcome is unknown. The caller must read these again.
+    pub changed: Vec<RegistrationId>,
+    /// DPS rejects the new content.
+    pub refused: Vec<RegistrationId>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum AuthorityError {
+    #[error("Azure throttles: {problem}")]
+    Throttled { problem: String, retry_after: Option<Duration> },
+    #[error("Azure is unavailable: {0}")]
+    Unavailable(String),
+    /// Azure rejected the request, or its response is malformed.
+    #[error("unexpected response from Azure: {0}")]
+    InvalidResponse(String),
+    /// The credential is missing or was rejected.
+    #[error("no access to Azure: {0}")]
+    NoAccess(String),
+    /// The write permit was refused, and nothing was written.
+    #[error(transparent)]
+    Fenced(#[from] FenceError),
+}
+
+impl AuthorityError {
+    pub fn metric_label(&self) -> &'static str {
+        match self {
+            Self::Throttled { .. } => "throttled",
+            Self::Unavailable(_) => "away",
+            Self::InvalidResponse(_) => "nonsense",
+            Self::NoAccess(_) => "no_access",
+            Self::Fenced(_) => "fenced",
+        }
+    }
+}
+
+pub fn classify_error(error: AzureError) -> AuthorityError {
+    let problem = error.to_string();
+    match error {
+        AzureError::Throttled { told: response } => {
+            AuthorityError::Throttled { problem, retry_after: response.retry_after }
+        }
+        AzureError::Unauthorized { .. } | AzureError::Forbidden { .. } | AzureError::Credential { .. } => {
+            AuthorityError::NoAccess(problem)
+        }
+        AzureError::Unavailable { told: response } if response.retry_after.is_some() => {
+            AuthorityError::Throttled { problem, retry_after: response.retry_after }
+        }
+        AzureError::Unavailable { .. }
+        | AzureError::Deadline { .. }
+        | AzureError::Connect { .. }
+        | AzureError::Broken { .. } => AuthorityError::Unavailable(problem),
+        _ => AuthorityError::InvalidResponse(problem),
+    }
+}

@@ -1,0 +1,456 @@
+//! Implements [`Authority`] with Azure's REST APIs.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use berth_azure::dps::{
+    AllocationPolicy, IndividualEnrollment, ProvisioningStatus, RegistrationState, RegistrationStatus,
+};
+use berth_azure::hub::{MethodCall, TwinChange};
+use berth_azure::{
+    AzureError, Client, ClientClock, Continuation, CredentialLoader, CredentialRef, EndpointError, IfMatch,
+    Missing, Page, Query, System, Transport, dps, hub, id,
+};
+use berth_core::member_check::EnrollmentPolicy;
+use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
+use berth_core::{DeviceId, HubName, RegistrationId, Scope, ScopeNo, Timestamp};
+use futures_util::{Stream, StreamExt};
+use parking_lot::Mutex;
+use serde_json::Value;
+
+use super::authority::{
+    Authority, AuthorityError, AuthorityFuture, EnrollmentRecord, MayWrite, SkippedWrites, WriteMethod,
+    classify_error,
+};
+use super::enrollment_writer::{EnrollmentWriter, listed_hubs};
+use super::listing::{Cursor, EnrollmentRow, IdentityRow, Listing, PAGE_ROWS, RegistrationRow};
+use crate::AzureConfig;
+
+/// Selects few columns, to keep pages small.
+const IDENTITIES_QUERY: &str = "SELECT deviceId, status FROM devices";
+/// A hub delays reads for several seconds before it rejects them (IoT Hub, quotas and throttling).
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The shortest response timeout that a hub allows (IoT Hub REST API, direct methods).
+const NUDGE_TIMEOUT_SECONDS: u32 = 5;
+/// Maximum length of an unknown status in an error message. Known statuses have up to ten characters.
+const STATUS_CHARS_MAX: usize = 20;
+
+/// A client for the DPS instances and hubs of the topology.
+pub struct AzureAuthority {
+    client: Client,
+    hub_credentials: BTreeMap<HubName, CredentialRef>,
+    credentials: CredentialLoader,
+    /// Created on first use.
+    services: Mutex<ServiceCache>,
+    writer: EnrollmentWriter,
+}
+
+#[derive(Default)]
+struct ServiceCache {
+    scopes: BTreeMap<ScopeNo, (Scope, dps::Service)>,
+    hubs: BTreeMap<HubName, hub::Service>,
+}
+
+impl AzureAuthority {
+    /// Creates a client without calling Azure or reading credentials. Fails on an invalid address or
+    /// certificate file.
+    pub fn new(config: &AzureConfig) -> Result<Self, EndpointError> {
+        Self::with_runtime(config, Arc::new(System::new()))
+    }
+
+    /// Like [`AzureAuthority::new`], with an injected clock and random source.
+    pub fn with_runtime(config: &AzureConfig, runtime: Arc<dyn ClientClock>) -> Result<Self, EndpointError> {
+        let endpoints = config.endpoints()?;
+        let transport = Transport::new(endpoints.clone())?;
+        let credentials = CredentialLoader::new(config.cloud, endpoints, Arc::clone(&runtime));
+        let writer = EnrollmentWriter::new(Arc::clone(&runtime));
+        // No retries: the caller has charged the budget for one request.
+        let client = Client::new(transport, runtime).within(CALL_TIMEOUT).attempts(1);
+        Ok(Self {
+            client,
+            hub_credentials: config.hub_credentials.clone(),
+            credentials,
+            services: Mutex::default(),
+            writer,
+        })
+    }
+
+    fn dps(&self, scope: &Scope) -> Result<dps::Service, AuthorityError> {
+        if let Some((cached, service)) = self.services.lock().scopes.get(&scope.no)
+            && (&cached.service_host, &cached.credential_ref) == (&scope.service_host, &scope.credential_ref)
+        {
+            return Ok(service.clone());
+        }
+        let no_access =
+            |problem: String| AuthorityError::NoAccess(format!("scope `{}`: {problem}", scope.name));
+        let host = id::HostName::new(&scope.service_host).map_err(|error| no_access(error.to_string()))?;
+        let reference = CredentialRef::parse(&scope.credential_ref).map_err(&no_access)?;
+        let credential =
+            self.credentials.dps(&reference, &host).map_err(|error| no_access(error.to_string()))?;
+        let service = dps::Service::new(self.client.clone(), host, credential);
+        self.services.lock().scopes.insert(scope.no, (scope.clone(), service.clone()));
+        Ok(service)
+    }
+
+    fn hub(&self, name: &HubName) -> Result<hub::Service, AuthorityError> {
+        if let Some(service) = self.services.lock().hubs.get(name) {
+            return Ok(service.clone());
+        }
+        let no_access = |problem: String| AuthorityError::NoAccess(format!("hub `{name}`: {problem}"));
+        let entries = self.hub_credentials.iter().filter(|(key, _)| key.same_hub(name));
+        let (key, source) = entries.min_by_key(|(key, _)| *key != name).ok_or_else(|| {
+            no_access("no credential is configured; name one in [azure.hub_credentials]".to_owned())
+        })?;
+        let host = id::HostName::new(key.as_str()).map_err(|error| no_access(error.to_string()))?;
+        let credential = self.credentials.hub(source, &host).map_err(|error| no_access(error.to_string()))?;
+        let service = hub::Service::new(self.client.clone(), host, credential);
+        self.services.lock().hubs.insert(name.clone(), service.clone());
+        Ok(service)
+    }
+}
+
+impl Authority for AzureAuthority {
+    fn registration<'a>(
+        &'a self,
+        scope: &'a Scope,
+        id: &'a RegistrationId,
+    ) -> AuthorityFuture<'a, Option<ObservedRegistration>> {
+        Box::pin(async move {
+            let azure_id = registration_id(id)?;
+            match self.dps(scope)?.registration(&azure_id).await {
+                Ok(state) => parse_registration(&azure_id, &state).map(Some),
+                Err(error) if error.is_missing(Missing::Registration) => Ok(None),
+                Err(error) => Err(classify_error(error)),
+            }
+        })
+    }
+
+    fn enrollment<'a>(
+        &'a self,
+        scope: &'a Scope,
+        id: &'a RegistrationId,
+    ) -> AuthorityFuture<'a, Option<ObservedRegistration>> {
+        Box::pin(async move {
+            let azure_id = registration_id(id)?;
+            let enrollment = match self.dps(scope)?.enrollment(&azure_id).await {
+                Ok(enrollment) => enrollment,
+                Err(error) if error.is_missing(Missing::Enrollment) => return Ok(None),
+                Err(error) => return Err(classify_error(error)),
+            };
+            embedded_registration(&azure_id, &enrollment).map(Some)
+        })
+    }
+
+    fn identity<'a>(
+        &'a self,
+        hub: &'a HubName,
+        device: &'a DeviceId,
+    ) -> AuthorityFuture<'a, ObservedIdentity> {
+        Box::pin(async move {
+            let azure_id = id::DeviceId::new(device.as_str())
+                .map_err(|e| AuthorityError::InvalidResponse(e.to_string()))?;
+            match self.hub(hub)?.identity(&azure_id).await {
+                Ok(identity) if identity.is_enabled() => Ok(ObservedIdentity::Enabled),
+                Ok(_) => Ok(ObservedIdentity::Disabled),
+                Err(error) if error.is_missing(Missing::Device) => Ok(ObservedIdentity::Missing),
+                Err(error) => Err(classify_error(error)),
+            }
+        })
+    }
+
+    fn pending_messages<'a>(
+        &'a self,
+        hub: &'a HubName,
+        device: &'a DeviceId,
+    ) -> AuthorityFuture<'a, Option<u64>> {
+        Box::pin(async move {
+            let azure_id = id::DeviceId::new(device.as_str())
+                .map_err(|e| AuthorityError::InvalidResponse(e.to_string()))?;
+            match self.hub(hub)?.identity(&azure_id).await {
+                Ok(identity) => Ok(identity.cloud_to_device_message_count),
+                Err(error) if error.is_missing(Missing::Device) => Ok(None),
+                Err(error) => Err(classify_error(error)),
+            }
+        })
+    }
+
+    fn read_enrollment<'a>(
+        &'a self,
+        scope: &'a Scope,
+        id: &'a RegistrationId,
+    ) -> AuthorityFuture<'a, Option<EnrollmentRecord>> {
+        Box::pin(async move {
+            let azure_id = registration_id(id)?;
+            let enrollment = match self.dps(scope)?.enrollment(&azure_id).await {
+                Ok(enrollment) => enrollment,
+                Err(error) if error.is_missing(Missing::Enrollment) => return Ok(None),
+                Err(error) => return Err(classify_error(error)),
+            };
+            if enrollment.etag.is_none() {
+                return Err(AuthorityError::InvalidResponse(format!("enrollment `{azure_id}` has no etag")));
+            }
+            let (state, policy) =
+                (embedded_registration(&azure_id, &enrollment)?, enrollment_policy(&enrollment));
+            Ok(Some(EnrollmentRecord {
+                registration: id.clone(),
+                state,
+                policy,
+                body: Some(Box::new(enrollment)),
+            }))
+        })
+    }
+
+    fn read_keys<'a>(
+        &'a self,
+        scope: &'a Scope,
+        record: &'a mut EnrollmentRecord,
+    ) -> AuthorityFuture<'a, ()> {
+        Box::pin(async move {
+            let azure_id = registration_id(&record.registration)?;
+            let attestation = self.dps(scope)?.attestation(&azure_id).await.map_err(classify_error)?;
+            if let Some(body) = &mut record.body {
+                body.attestation.merge_keys(attestation);
+            }
+            Ok(())
+        })
+    }
+
+    fn write_enrollments<'a>(
+        &'a self,
+        scope: &'a Scope,
+        changes: Vec<(EnrollmentRecord, HubName)>,
+        method: WriteMethod,
+        permit: &'a MayWrite<'a>,
+    ) -> AuthorityFuture<'a, SkippedWrites> {
+        let mut changes: Vec<_> =
+            changes.into_iter().filter_map(|(record, hub)| Some((*record.body?, hub))).collect();
+        Box::pin(async move {
+            let service = self.dps(scope)?;
+            match changes.pop_if(|_| method == WriteMethod::Put) {
+                Some((enrollment, hub)) => {
+                    self.writer.put(&service, scope.no, enrollment, &hub, permit).await
+                }
+                None => self.writer.bulk(&service, scope.no, changes, permit).await,
+            }
+        })
+    }
+
+    fn invoke_method<'a>(
+        &'a self,
+        hub: &'a HubName,
+        device: &'a DeviceId,
+        method: &'a str,
+    ) -> AuthorityFuture<'a, ()> {
+        Box::pin(async move {
+            let azure_id = id::DeviceId::new(device.as_str())
+                .map_err(|e| AuthorityError::InvalidResponse(e.to_string()))?;
+            let call =
+                MethodCall { response_timeout_s: Some(NUDGE_TIMEOUT_SECONDS), ..MethodCall::new(method) };
+            match self.hub(hub)?.invoke(&azure_id, &call).await {
+                Ok(response) if response.status < 400 => Ok(()),
+                Ok(response) => Err(AuthorityError::InvalidResponse(format!(
+                    "the device responded with status {}",
+                    response.status
+                ))),
+                Err(error) => Err(classify_error(error)),
+            }
+        })
+    }
+
+    fn set_desired_property<'a>(
+        &'a self,
+        hub: &'a HubName,
+        device: &'a DeviceId,
+        (property, value): (&'a str, &'a str),
+        within: Duration,
+    ) -> AuthorityFuture<'a, ()> {
+        Box::pin(async move {
+            let azure_id = id::DeviceId::new(device.as_str())
+                .map_err(|e| AuthorityError::InvalidResponse(e.to_string()))?;
+            let desired = serde_json::json!({ property: value });
+            let change = TwinChange { desired: Some(desired), tags: None };
+            // A patch leaves the rest of the twin unchanged, so it needs no etag.
+            let written = self.hub(hub)?.within(within).patch_twin(&azure_id, &change, &IfMatch::Any).await;
+            written.map(drop).map_err(classify_error)
+        })
+    }
+
+    fn enrollments<'a>(
+        &'a self,
+        scope: &'a Scope,
+        cursor: Option<&Cursor>,
+    ) -> AuthorityFuture<'a, Listing<EnrollmentRow>> {
+        let query = page_query("SELECT * FROM enrollments", cursor);
+        Box::pin(async move {
+            let pages = self.dps(scope)?.enrollments(query?);
+            first_page(pages, |enrollment| {
+                let registration = &enrollment.registration_id;
+                let device =
+                    enrollment.device_id.as_ref().map_or(registration.as_str(), id::DeviceId::as_str);
+                let state = enrollment.registration_state.as_ref();
+                Some(EnrollmentRow {
+                    registration: RegistrationId::parse(registration.as_str()).ok()?,
+                    device: DeviceId::parse(device).ok()?,
+                    is_disabled: enrollment.provisioning_status == Some(ProvisioningStatus::Disabled),
+                    state: state.map(|state| parse_registration(registration, state)).transpose().ok()?,
+                })
+            })
+            .await
+        })
+    }
+
+    fn groups<'a>(
+        &'a self,
+        scope: &'a Scope,
+        cursor: Option<&Cursor>,
+    ) -> AuthorityFuture<'a, Listing<String>> {
+        let query = page_query("SELECT * FROM enrollmentGroups", cursor);
+        Box::pin(async move {
+            let pages = self.dps(scope)?.groups(query?);
+            first_page(pages, |group| Some(group.enrollment_group_id.to_string())).await
+        })
+    }
+
+    fn registrations<'a>(
+        &'a self,
+        scope: &'a Scope,
+        group: &str,
+        cursor: Option<&Cursor>,
+    ) -> AuthorityFuture<'a, Listing<RegistrationRow>> {
+        let query = page_query("SELECT *", cursor);
+        let group = id::EnrollmentGroupId::new(group)
+            .map_err(|error| AuthorityError::InvalidResponse(error.to_string()));
+        Box::pin(async move {
+            let pages = self.dps(scope)?.registrations(&group?, query?);
+            first_page(pages, |state| {
+                let registration = state.registration_id.as_ref()?;
+                Some(RegistrationRow {
+                    registration: RegistrationId::parse(registration.as_str()).ok()?,
+                    state: parse_registration(registration, state).ok()?,
+                })
+            })
+            .await
+        })
+    }
+
+    fn identities<'a>(
+        &'a self,
+        hub: &'a HubName,
+        cursor: Option<&Cursor>,
+    ) -> AuthorityFuture<'a, Listing<IdentityRow>> {
+        let query = page_query(IDENTITIES_QUERY, cursor);
+        Box::pin(async move {
+            let pages = self.hub(hub)?.rows(query?);
+            first_page(pages, |row: &Value| {
+                let is_enabled = match row.get("status")?.as_str()? {
+                    "enabled" => true,
+                    "disabled" => false,
+                    _ => return None,
+                };
+                let device = DeviceId::parse(row.get("deviceId")?.as_str()?).ok()?;
+                Some(IdentityRow { device, is_enabled })
+            })
+            .await
+        })
+    }
+}
+
+/// Returns the registration state that an enrollment contains.
+fn embedded_registration(
+    azure_id: &id::RegistrationId,
+    enrollment: &IndividualEnrollment,
+) -> Result<ObservedRegistration, AuthorityError> {
+    if enrollment.provisioning_status == Some(ProvisioningStatus::Disabled) {
+        return Ok(ObservedRegistration::Disabled);
+    }
+    match &enrollment.registration_state {
+        Some(state) => parse_registration(azure_id, state),
+        None => Ok(ObservedRegistration::Unassigned),
+    }
+}
+
+fn enrollment_policy(enrollment: &IndividualEnrollment) -> EnrollmentPolicy {
+    let policy = enrollment.reprovision_policy.as_ref();
+    EnrollmentPolicy {
+        hubs: listed_hubs(enrollment),
+        is_static: enrollment.allocation_policy == Some(AllocationPolicy::Static)
+            && enrollment.iot_hub_host_name.is_none(),
+        uses_webhook: enrollment.allocation_policy == Some(AllocationPolicy::Custom),
+        keeps_hub: policy.is_some_and(|policy| !policy.update_hub_assignment),
+        lacks_policy: policy.is_none(),
+    }
+}
+
+/// Builds the query for the page at `cursor`.
+fn page_query(text: &str, cursor: Option<&Cursor>) -> Result<Query, AuthorityError> {
+    let query = Query::new(text).page_items(PAGE_ROWS).pages_max(1);
+    let Some(Cursor(token)) = cursor else { return Ok(query) };
+    let next = Continuation::new(token)
+        .ok_or_else(|| AuthorityError::InvalidResponse("invalid continuation token".to_owned()))?;
+    Ok(query.from(next))
+}
+
+/// Reads only the first page, because each page costs a request.
+async fn first_page<T, R>(
+    pages: impl Stream<Item = Result<Page<T>, AzureError>>,
+    read: impl Fn(&T) -> Option<R>,
+) -> Result<Listing<R>, AuthorityError> {
+    let first = std::pin::pin!(pages).next().await;
+    let page = match first {
+        Some(Ok(page)) => page,
+        Some(Err(error)) => return Err(classify_error(error)),
+        None => return Err(AuthorityError::InvalidResponse("the listing returned no page".to_owned())),
+    };
+    let rows: Vec<R> = page.items.iter().filter_map(read).collect();
+    let malformed = page.odd.len() + page.items.len() - rows.len();
+    Ok(Listing { rows, malformed, next: page.next.map(|next| Cursor(next.as_str().to_owned())) })
+}
+
+fn registration_id(id: &RegistrationId) -> Result<id::RegistrationId, AuthorityError> {
+    id::RegistrationId::new(id.as_str()).map_err(|error| AuthorityError::InvalidResponse(error.to_string()))
+}
+
+/// Converts a registration state, and rejects an incomplete one.
+fn parse_registration(
+    azure_id: &id::RegistrationId,
+    state: &RegistrationState,
+) -> Result<ObservedRegistration, AuthorityError> {
+    // The client checks this for single reads, but not for listings.
+    if state.registration_id.as_ref().is_some_and(|actual| actual != azure_id) {
+        return Err(AuthorityError::InvalidResponse(format!(
+            "the state of registration `{azure_id}` has another registration ID"
+        )));
+    }
+    let lacks = |field: &str| {
+        AuthorityError::InvalidResponse(format!("registration `{azure_id}` is assigned, without {field}"))
+    };
+    let illegal = |error: berth_core::IdError| AuthorityError::InvalidResponse(error.to_string());
+    let updated = state.last_updated_date_time_utc.and_then(|at| at.since_unix());
+    let updated = updated.map(|at| Timestamp(u64::try_from(at.as_millis()).unwrap_or(u64::MAX)));
+    Ok(match &state.status {
+        RegistrationStatus::Assigned => {
+            let hub = state.assigned_hub.as_ref().ok_or_else(|| lacks("a hub"))?;
+            let device = state.device_id.as_ref().ok_or_else(|| lacks("a device ID"))?;
+            ObservedRegistration::Assigned {
+                hub: HubName::parse(hub.as_str()).map_err(illegal)?,
+                device: DeviceId::parse(device.as_str()).map_err(illegal)?,
+                updated,
+            }
+        }
+        RegistrationStatus::Assigning => ObservedRegistration::Assigning,
+        RegistrationStatus::Unassigned => ObservedRegistration::Unassigned,
+        RegistrationStatus::Disabled => ObservedRegistration::Disabled,
+        RegistrationStatus::Failed => ObservedRegistration::Failed { updated },
+        RegistrationStatus::Other(word) => {
+            // Show only a plain word. Other text could echo a secret from the request.
+            let is_plain =
+                word.len() <= STATUS_CHARS_MAX && word.bytes().all(|byte| byte.is_ascii_lowercase());
+            let shown = if is_plain { format!(" `{word}`") } else { String::new() };
+            return Err(AuthorityError::InvalidResponse(format!(
+                "registration `{azure_id}` has an unknown status{shown}"
+            )));
+        }
+    })
+}

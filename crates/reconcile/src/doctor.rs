@@ -1,0 +1,283 @@
+//! The Azure checks of `berth doctor`. They change nothing in Azure or in the directory.
+//!
+//! Any node can become the leader, so each node tests its own credentials. The leader coordinates these probes and
+//! charges them to its budgets first.
+
+mod check;
+mod explain;
+mod links;
+mod probe;
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use berth_azure::EndpointError;
+use berth_consensus::raft::MemberStatus;
+use berth_core::{Hub, HubName, PlaceState, Scope, ScopeName, Topology};
+use berth_proto::error::ApiError;
+use berth_proto::internal::probe_request::Target;
+use berth_proto::internal::{self as peer, ProbeRequest, ProbeResult};
+use berth_proto::v1::Check;
+use futures_util::future::join_all;
+use tokio::sync::{Mutex, Semaphore};
+use tokio::time::{Instant, timeout_at};
+
+use super::gate::AzureGate;
+use super::outcome::QueryResult;
+use super::state::budget::BudgetKey;
+use super::{AuthorityError, Reconciler};
+use crate::AzureConfig;
+use check::Subject;
+use links::ScopeLinks;
+use probe::{DPS_CALLS, MISSING_CREDENTIAL, Prober, single};
+
+/// Maximum services that are probed at once. 200 hubs that never respond take four rounds of 11 s.
+const CONCURRENCY_MAX: usize = 64;
+/// Spreads out the TLS handshakes, because a burst of them would delay lookups.
+const START_INTERVAL: Duration = Duration::from_millis(10);
+/// Covers the calls of the longest probe.
+const PEER_TIMEOUT: Duration = Duration::from_secs(50);
+/// The metric label of probes.
+const OPERATION: &str = "doctor";
+
+pub struct Doctor {
+    reconciler: Reconciler,
+    prober: Prober,
+    running: Mutex<()>,
+}
+
+/// One run on the leader.
+struct Diagnosis<'a> {
+    doctor: &'a Doctor,
+    topology: &'a Topology,
+    term: u64,
+    deadline: Instant,
+    nodes: Vec<MemberStatus>,
+    permits: Semaphore,
+    starting: Mutex<()>,
+}
+
+impl Doctor {
+    pub fn new(reconciler: Reconciler, config: &AzureConfig) -> Result<Self, EndpointError> {
+        Ok(Self { reconciler, prober: Prober::new(config)?, running: Mutex::default() })
+    }
+
+    /// Runs all checks on all nodes. Fails on a follower.
+    pub async fn diagnose(&self, time_limit: Duration) -> Result<Vec<Check>, ApiError> {
+        let (deadline, directory) = (Instant::now() + time_limit, &self.reconciler.directory);
+        let not_leader = || ApiError::NotLeader { leader: directory.leader() };
+        let term = self.reconciler.leading_term().ok_or_else(not_leader)?;
+        let Ok(_running) = timeout_at(deadline, self.running.lock()).await else {
+            let check =
+                Subject("Azure".to_owned()).incomplete("another diagnosis is running", "try again later");
+            return Ok(vec![check]);
+        };
+        let snapshot = directory.barrier().await?.snapshot;
+        let mut diagnosis = Diagnosis {
+            doctor: self,
+            topology: snapshot.topology(),
+            term,
+            deadline,
+            nodes: Vec::new(),
+            permits: Semaphore::new(CONCURRENCY_MAX),
+            starting: Mutex::default(),
+        };
+        let nodes = diagnosis.check_nodes().await;
+        let (scopes, hubs) = tokio::join!(diagnosis.check_scopes(), diagnosis.check_hubs());
+        Ok(check::merge([nodes, scopes, hubs].concat()))
+    }
+
+    /// Runs one probe on this node. The leader has already charged it.
+    pub async fn probe(&self, request: ProbeRequest) -> Result<ProbeResult, ApiError> {
+        // The settings probe comes first, so its barrier covers the whole run.
+        if matches!(request.target, Some(Target::Settings(_))) {
+            self.reconciler.directory.barrier().await?;
+        }
+        let snapshot = self.reconciler.directory.newest();
+        let topology = snapshot.topology();
+        let unknown = || ApiError::invalid("target", "is not in the topology");
+        let result = match request.target.ok_or_else(unknown)? {
+            Target::Settings(_) => self.prober.probe_settings(topology).await,
+            Target::Scope(name) => {
+                let scope = ScopeName::parse(&name).ok().and_then(|name| topology.scope_named(&name));
+                self.prober.probe_scope(scope.ok_or_else(unknown)?).await
+            }
+            Target::Hub(name) => self.prober.probe_hub(&HubName::parse(&name).map_err(|_| unknown())?).await,
+        };
+        result.map_err(|error| ApiError::invalid("target", error))
+    }
+}
+
+impl Diagnosis<'_> {
+    /// Checks each node's settings, and selects the nodes that respond for the other probes.
+    async fn check_nodes(&mut self) -> Vec<Check> {
+        let members = self.doctor.reconciler.raft.status().members;
+        let probes = members
+            .iter()
+            .map(|node| timeout_at(self.deadline, self.call(node, Target::Settings(peer::Empty {}))));
+        let results = join_all(probes).await;
+        let mut checks = Vec::new();
+        for (node, result) in members.into_iter().zip(results) {
+            let subject = Subject::new("node", &node.node.name);
+            match result {
+                Ok(Ok(result)) => {
+                    checks.extend(on_node(result.checks, &node));
+                    self.nodes.push(node);
+                }
+                Ok(Err(detail)) => checks.push(not_probed(&subject, detail)),
+                Err(_) => checks.push(subject.timed_out()),
+            }
+        }
+        let present = checks.iter().filter(|check| check.kind != MISSING_CREDENTIAL);
+        let present: BTreeSet<_> = present.map(|check| check.subject.clone()).collect();
+        checks.retain(|check| present.contains(&check.subject));
+        checks
+    }
+
+    async fn check_scopes(&self) -> Vec<Check> {
+        let (scopes, hostless): (Vec<_>, Vec<_>) = self.topology.scopes().partition(|scope| has_dps(scope));
+        let mut instances = Vec::new();
+        let search =
+            timeout_at(self.deadline, links::find_instances(&self.doctor.prober, &scopes, &mut instances));
+        let (search, results) =
+            tokio::join!(search, join_all(scopes.iter().map(|scope| self.probe_scope(scope))));
+        let mut checks = Vec::new();
+        for (scope, result) in scopes.iter().zip(results) {
+            let (links, sample) = (ScopeLinks::new(self.topology, scope), &result.enrollment_hubs);
+            checks.extend(links.compare(&instances).unwrap_or_else(|| match &search {
+                Ok(Ok(())) => links.compare_sample(sample, "azure.arm_credential sees no such DPS instance"),
+                Ok(Err(error)) => links.compare_sample(sample, &error.to_string()),
+                Err(_) => vec![Subject::new("scope", &scope.name).timed_out()],
+            }));
+            checks.extend(result.checks);
+        }
+        checks.extend(hostless.into_iter().map(|scope| {
+            Subject::new("scope", &scope.name).warning(
+                "NO_SERVICE_HOST",
+                "the scope has no service host, so Berth never calls its DPS",
+                &format!(
+                    "`berth scope update {} --service-host HOST --credential-ref file:PATH`",
+                    scope.name
+                ),
+            )
+        }));
+        checks
+    }
+
+    async fn check_hubs(&self) -> Vec<Check> {
+        let checks = join_all(self.topology.hubs().map(|hub| self.probe_hub(hub))).await.concat();
+        let is_configured =
+            |check: &Check| ![MISSING_CREDENTIAL, "HUB_OFFLINE"].contains(&check.kind.as_str());
+        if self.nodes.is_empty() || self.topology.scopes().any(has_dps) || checks.iter().any(is_configured) {
+            return checks;
+        }
+        vec![Subject("Azure".to_owned()).unverified(
+            "NOT_CONFIGURED",
+            "the topology has no scope with a service host and no hub with a credential",
+            "to use Azure, run `berth scope create ID_SCOPE --service-host HOST --credential-ref file:PATH` and set \
+             [azure.hub_credentials]",
+        )]
+    }
+
+    async fn probe_scope(&self, scope: &Scope) -> ProbeResult {
+        let gate = self.doctor.reconciler.dps_gate(self.term, scope);
+        let target = Target::Scope(scope.name.to_string());
+        self.probe_on_all_nodes(&Subject::new("scope", &scope.name), &target, &gate, DPS_CALLS).await
+    }
+
+    async fn probe_hub(&self, hub: &Hub) -> Vec<Check> {
+        let (subject, reconciler) = (Subject::new("hub", &hub.name), &self.doctor.reconciler);
+        if hub.state == PlaceState::Offline {
+            let fix = format!("when it is back, run `berth hub cordon {}` and `berth doctor`", hub.name);
+            return vec![subject.unverified("HUB_OFFLINE", "the hub is marked offline", &fix)];
+        }
+        let twins = (BudgetKey::HubTwins(hub.no), reconciler.quotas.twin_rate(hub));
+        let gate = reconciler.registry_gate(self.term, hub).with_rate(Some(twins));
+        self.probe_on_all_nodes(&subject, &Target::Hub(hub.name.to_string()), &gate, 1).await.checks
+    }
+
+    async fn probe_on_all_nodes(
+        &self,
+        subject: &Subject,
+        target: &Target,
+        gate: &AzureGate<'_>,
+        cost: u32,
+    ) -> ProbeResult {
+        let _permit = self.permits.acquire().await;
+        if Instant::now() < self.deadline {
+            let _turn = self.starting.lock().await;
+            tokio::time::sleep(START_INTERVAL).await;
+        }
+        let probes = self.nodes.iter().map(|node| async move {
+            if Instant::now() >= self.deadline {
+                return single(subject.timed_out());
+            }
+            match timeout_at(self.deadline, self.charge_and_call(node, target, gate, cost)).await {
+                Ok(Ok(result)) => result,
+                Ok(Err(detail)) => single(not_probed(subject, detail)),
+                Err(_) => single(subject.timed_out()),
+            }
+        });
+        let (results, mut merged) = (join_all(probes).await, ProbeResult::default());
+        for (node, result) in self.nodes.iter().zip(results) {
+            merged.checks.extend(on_node(result.checks, node));
+            merged.enrollment_hubs.extend(result.enrollment_hubs);
+        }
+        merged
+    }
+
+    async fn charge_and_call(
+        &self,
+        node: &MemberStatus,
+        target: &Target,
+        gate: &AzureGate<'_>,
+        cost: u32,
+    ) -> Result<ProbeResult, String> {
+        charge_spare(gate, cost).await.map_err(|_| "the leader changed")?;
+        let result = self.call(node, target.clone()).await?;
+        if result.throttled {
+            let retry_after = result.retry_after.and_then(|wait| Duration::try_from(wait).ok());
+            let error = AuthorityError::Throttled { problem: "a test read failed".to_owned(), retry_after };
+            // This starts the gate's back-off. The result already describes the error.
+            let _ = gate.send::<()>(OPERATION, Box::pin(async { Err(error) })).await;
+        }
+        Ok(result)
+    }
+
+    async fn call(&self, node: &MemberStatus, target: Target) -> Result<ProbeResult, String> {
+        let (raft, request) = (&self.doctor.reconciler.raft, ProbeRequest { target: Some(target) });
+        if node.id == raft.id() {
+            return Box::pin(self.doctor.probe(request)).await.map_err(|error| error.to_string());
+        }
+        let call = peer::ForwardRequest { call: Some(peer::forward_request::Call::Probe(request)) };
+        let response = Box::pin(raft.call_peer(node.id, &node.node, call, PEER_TIMEOUT)).await;
+        match response.map_err(|status| status.message().to_owned())?.answer {
+            Some(peer::forward_response::Answer::Probe(result)) => Ok(result),
+            _ => Err("unexpected response".to_owned()),
+        }
+    }
+}
+
+/// Charges `count` operations without using the reserve for reports. The caller sets the timeout.
+async fn charge_spare(gate: &AzureGate<'_>, mut count: u32) -> QueryResult<()> {
+    while count > 0 {
+        match gate.time_until_spare(1)? {
+            None if gate.charge(OPERATION, 1).is_ok() => count -= 1,
+            wait => tokio::time::sleep(wait.unwrap_or(Duration::from_millis(100))).await,
+        }
+    }
+    Ok(())
+}
+
+fn has_dps(scope: &Scope) -> bool {
+    !scope.service_host.is_empty()
+}
+
+fn on_node(checks: Vec<Check>, node: &MemberStatus) -> impl Iterator<Item = Check> {
+    checks.into_iter().map(|check| Check { nodes: vec![node.node.name.clone()], ..check })
+}
+
+fn not_probed(subject: &Subject, detail: String) -> Check {
+    let fix = "start or upgrade the node if necessary, then run `berth doctor` again";
+    Check { detail, ..subject.incomplete("the node did not test its credentials", fix) }
+}

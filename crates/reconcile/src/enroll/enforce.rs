@@ -1,0 +1,102 @@
+//! Resolves drift in the directory's favour by pointing the enrollment at the mapped hub.
+//!
+//! The drift remains until the device registers again.
+
+use std::time::Duration;
+
+use berth_consensus::fence::FenceError;
+use berth_core::member_check::{CachedEnrollment, RequiredChange};
+use berth_core::reconcile::VerifyTrigger;
+use berth_core::{DeviceId, Epoch};
+
+use super::writer::EnrollmentUpdate;
+use crate::azure::authority::WriteMethod;
+use crate::outcome::{FailureCause, QueryError, QueryResult, RETRY_DELAY};
+use crate::reconciler::Reconciler;
+
+/// Maximum reads before the write: the enrollment and its keys.
+pub const ENFORCE_READS: u64 = 2;
+
+/// The response to an operator's request to enforce a mapping.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Enforcement {
+    Written,
+    /// The enrollment already names the hub.
+    UpToDate,
+    /// Berth cannot make DPS assign the hub, for this reason.
+    NoLever(String),
+    Deferred {
+        problem: String,
+        retry_after: Duration,
+    },
+}
+
+impl Reconciler {
+    pub async fn enforce(&self, device: &DeviceId, epoch: Epoch) -> Enforcement {
+        match self.try_enforce(device, epoch).await {
+            Ok(true) => Enforcement::Written,
+            Ok(false) => Enforcement::UpToDate,
+            Err(QueryError { cause: FailureCause::Permanent, problem, .. }) => Enforcement::NoLever(problem),
+            Err(QueryError { cause: FailureCause::Superseded, problem, .. }) => {
+                Enforcement::Deferred { problem, retry_after: RETRY_DELAY }
+            }
+            Err(QueryError { problem, retry_after, .. }) => Enforcement::Deferred { problem, retry_after },
+        }
+    }
+
+    /// Returns true if it wrote the enrollment, and false if no write was needed.
+    ///
+    /// At most one write takes effect per device and epoch: this leader caches it, and a later leader reads it.
+    pub(crate) async fn try_enforce(&self, device: &DeviceId, epoch: Epoch) -> QueryResult<bool> {
+        let term = self.leading_term().ok_or(FenceError::TermOver)?;
+        let query = self.device_query(term, VerifyTrigger::Sweep, device, epoch)?;
+        let (scope, mapping, migrations) = (&query.scope, &query.mapping, query.snapshot.migrations());
+        let hub = migrations.hub_to_register_at(mapping).filter(|hub| scope.linked_hubs.contains(hub));
+        let Some(hub) = hub.and_then(|no| query.snapshot.topology().hub(no)) else {
+            return Err(QueryError::permanent(
+                "the device has no hub that its scope is linked to; link it first",
+            ));
+        };
+        if migrations.move_kind(mapping).is_some()
+            && mapping.member.is_some_and(|member| !member.is_instructed)
+        {
+            // A rollback restores only the enrollments of instructed members.
+            return Err(QueryError::temporary("the device is in a migration that has not instructed it yet"));
+        }
+        if matches!(self.cached_enrollment(device, epoch, hub.no), Some((CachedEnrollment::UpToDate, _))) {
+            return Ok(false);
+        }
+        // Spend no reads unless the write can follow.
+        self.fence.permit(term)?;
+        let operation = WriteMethod::Put.metric_label();
+        let (reads, writes) = (self.dps_gate(term, scope), self.write_gate(term, scope));
+        writes.charge(operation, 1)?;
+        reads.charge(operation, ENFORCE_READS).inspect_err(|_| writes.refund())?;
+
+        let record =
+            reads.send_part(operation, self.authority.read_enrollment(scope, &query.registration)).await?;
+        let result = match record.map(|record| (record.policy.required_change(&hub.name), record)) {
+            Some((RequiredChange::Write, mut record)) => {
+                if record.needs_keys() {
+                    reads.send_part(operation, self.authority.read_keys(scope, &mut record)).await?;
+                }
+                let batch = vec![EnrollmentUpdate::new(&query, hub, record)];
+                return match self.write_batch(term, scope, batch, WriteMethod::Put).await?.remove(device) {
+                    Some(result) => result.map(|()| true),
+                    None => Err(QueryError::temporary("the device or its enrollment changed meanwhile")),
+                };
+            }
+            Some((RequiredChange::Nothing, _)) => {
+                self.cache_enrollment(term, device, epoch, hub.no, CachedEnrollment::UpToDate);
+                Ok(false)
+            }
+            Some((RequiredChange::Webhook, _)) => {
+                Err("a webhook chooses its hub; make the webhook return this hub")
+            }
+            Some((RequiredChange::Impossible(reason), _)) => Err(reason),
+            None => Err("it has no individual enrollment; changing its group would affect other devices"),
+        };
+        self.metrics.record_azure_call(operation, "ok");
+        result.map_err(QueryError::permanent)
+    }
+}

@@ -1,0 +1,147 @@
+//! Performs the DPS reads that the member state machine requests, and stores the reasons that it shows.
+//!
+//! Each read costs one operation. Migrations use only spare budget, so reports keep their share.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use berth_core::member_check::{CheckObservation, PollResult};
+use berth_core::reconcile::VerifyTrigger;
+use berth_core::{DeviceId, Epoch, HubNo};
+use tokio::time::Instant;
+
+use super::writer::EnrollmentUpdate;
+use crate::azure::authority::EnrollmentRecord;
+use crate::gate::DPS_OPERATIONS;
+use crate::outcome::{Finding, QueryError, QueryResult};
+use crate::reconciler::Reconciler;
+use crate::state::budget::BudgetKey;
+use crate::verify::device::DeviceQuery;
+
+/// Equals the call timeout. A shorter wait would only repeat the call at the same cost.
+const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(10);
+/// Lifetime of a member's reason. A later pass normally renews it long before.
+const REASON_TTL_MS: u64 = 6 * 3_600_000;
+
+impl Reconciler {
+    /// Returns the time for which a new leader must still wait before it writes to Azure.
+    pub fn write_fence_delay(&self) -> Option<Duration> {
+        self.fence.remaining_delay(self.leading_term()?)
+    }
+
+    /// Reads a member's enrollment. Also returns the update that would point it at `destination`.
+    pub async fn read_member_enrollment(
+        &self,
+        term: u64,
+        device: &DeviceId,
+        epoch: Epoch,
+        destination: HubNo,
+    ) -> QueryResult<(CheckObservation, Option<EnrollmentUpdate>)> {
+        let query = self.device_query(term, VerifyTrigger::Move, device, epoch)?;
+        if !self.has_destination(device, epoch, destination) {
+            return Err(QueryError::superseded());
+        }
+        let hub = query.snapshot.topology().hub(destination);
+        let Some(hub) = hub.filter(|hub| query.scope.linked_hubs.contains(&hub.no)) else {
+            return Ok((CheckObservation::NotLinked, None));
+        };
+        // Spend no read unless a write can follow.
+        self.fence.permit(term)?;
+        self.dps_gate(term, &query.scope).wait_for_spare(DPS_OPERATIONS).await?;
+        let Some(record) = self.read_enrollment_exclusively(&query).await? else {
+            return Ok((CheckObservation::NoEnrollment, None));
+        };
+        let (policy, registration) = (record.policy.clone(), record.state.clone());
+        let verdict = self.judge(&query, &registration, None);
+        Ok((
+            CheckObservation::Enrollment { policy, registration, verdict },
+            Some(EnrollmentUpdate::new(&query, hub, record)),
+        ))
+    }
+
+    /// Reads an enrollment while no other query for its registration is in flight.
+    async fn read_enrollment_exclusively(
+        &self,
+        query: &DeviceQuery,
+    ) -> QueryResult<Option<EnrollmentRecord>> {
+        let (sender, mut receiver) = tokio::sync::oneshot::channel();
+        let (term, scope, device, id) =
+            (query.term, query.scope.clone(), query.device.clone(), query.registration.clone());
+        let run = |reconciler: Self| async move {
+            let _ = sender.send(reconciler.find_enrollment(term, &scope, &device, &id).await?);
+            // Callers that joined this flight need a verification, so they must retry.
+            Err(QueryError::temporary("the enrollment was being read for a migration"))
+        };
+        let (subject, deadline) = ((&query.device, query.mapping.epoch), Instant::now() + RESPONSE_WAIT_MAX);
+        let shared = self.run_shared(query.flight_key(), subject, deadline, VerifyTrigger::Move, run).await;
+        receiver.try_recv().map_err(|_| shared.into_result().err().unwrap_or_else(QueryError::superseded))
+    }
+
+    /// Reserves budget for the device's registration if requested, and reads the keys that the write must include.
+    pub async fn prepare_update(
+        &self,
+        term: u64,
+        update: &mut EnrollmentUpdate,
+        reserves_registration: bool,
+    ) -> QueryResult<()> {
+        let (scope, record) = (&update.scope, &mut update.record);
+        if reserves_registration {
+            let rate = (BudgetKey::Registrations(scope.no), self.quotas.0.registration_budget(scope));
+            let gate = self.gate(term, scope.name.as_str(), rate);
+            gate.wait_for_spare(1).await?;
+            gate.reserve()?;
+        }
+        if record.needs_keys() {
+            let gate = self.dps_gate(term, scope);
+            gate.wait_for_spare(1).await?;
+            gate.call("get attestation", || self.authority.read_keys(scope, record)).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads a member's registration, and records the move if the device has changed hubs.
+    pub async fn poll_member(
+        &self,
+        term: u64,
+        device: &DeviceId,
+        epoch: Epoch,
+    ) -> QueryResult<CheckObservation> {
+        let query = self.device_query(term, VerifyTrigger::Move, device, epoch)?;
+        self.dps_gate(term, &query.scope).wait_for_spare(DPS_OPERATIONS).await?;
+        let may_be_stale = self.flights.contains(&query.flight_key());
+        let result = match self
+            .verify_for(VerifyTrigger::Move, device, epoch, RESPONSE_WAIT_MAX)
+            .await
+            .into_result()?
+            .finding
+        {
+            Finding::Confirmed => PollResult::Confirmed,
+            Finding::Drift(drift) => PollResult::Drift(drift),
+            Finding::Negative { kind, .. } => PollResult::NoHub(kind),
+            _ => return Ok(CheckObservation::Changed),
+        };
+        Ok(CheckObservation::Polled { result, may_be_stale })
+    }
+
+    pub fn set_blocked_reason(&self, device: &DeviceId, epoch: Epoch, reason: Option<String>) {
+        let now_ms = self.clock.now_ms();
+        self.with_current_term(|state| match reason {
+            Some(reason) => state.blocked.put(device.clone(), epoch, reason.into(), REASON_TTL_MS, now_ms),
+            None => state.blocked.remove(device),
+        });
+    }
+
+    /// Returns the reason why each member has not settled, if this leader knows one.
+    pub fn blocked_reasons(&self, members: &[(DeviceId, Epoch)]) -> Vec<Option<Arc<str>>> {
+        let now_ms = self.clock.now_ms();
+        let reasons = self.with_current_term(|state| {
+            let reason = |(device, epoch): &(DeviceId, Epoch)| match state.blocked.get(device, *epoch, now_ms)
+            {
+                Some((reason, _)) => Some(reason),
+                None => state.nudged.get(device, *epoch, now_ms)?.0.failure.map(Arc::from),
+            };
+            members.iter().map(reason).collect()
+        });
+        reasons.unwrap_or_else(|| vec![None; members.len()])
+    }
+}

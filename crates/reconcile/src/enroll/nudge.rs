@@ -1,0 +1,151 @@
+//! Nudges: asks a device to register again, through a direct method or a desired property.
+//!
+//! A nudge often fails for a moment, because DPS assigns a device to a hub before the device connects to it. The first
+//! nudge is therefore retried within seconds. Later nudges follow a slow schedule that suits offline devices.
+
+use std::time::Duration;
+
+use berth_core::migration::Nudge;
+use berth_core::{DeviceId, Epoch, HubNo, MigrationNo};
+use tokio::sync::Semaphore;
+
+use crate::outcome::FailureCause;
+use crate::reconciler::Reconciler;
+use crate::state::TermState;
+use crate::state::budget::BudgetKey;
+use crate::state::nudges::{NUDGES_PER_MOVE_MAX, NudgeHistory};
+
+const OPERATION: &str = "nudge device";
+/// Delays before the delivery attempts of one nudge, in seconds.
+const ATTEMPT_DELAYS: [u64; 6] = [0, 1, 2, 4, 8, 16];
+
+/// How long the leader remembers a nudge.
+const HISTORY_TTL_MS: u64 = 30 * 86_400_000;
+
+const NOT_DELIVERED: &str = "the last nudge failed: the device is offline or rejected it; check the device";
+const HUB_UNAVAILABLE: &str = "the last nudge failed: the hub or the device did not answer";
+const NO_CREDENTIAL: &str = "the last nudge failed: the hub credential is missing or lacks ServiceConnect; check azure.hub_credentials";
+
+/// A request to nudge one member of a migration.
+#[derive(Debug)]
+pub struct NudgeRequest {
+    pub migration: MigrationNo,
+    pub device: DeviceId,
+    /// The mapping's epoch. The nudge is dropped when the epoch changes.
+    pub epoch: Epoch,
+    /// The hub that the device should leave.
+    pub hub: HubNo,
+    /// True if the device returns to its source.
+    pub is_rollback: bool,
+    pub nudge: Nudge,
+    /// True if the registration that follows is already charged to the DPS budget.
+    pub is_charged: bool,
+}
+
+/// Result of one delivery attempt.
+enum Delivery {
+    Delivered,
+    /// A budget, the write fence or throttling held the nudge back.
+    Deferred,
+    Failed(&'static str),
+}
+
+impl Reconciler {
+    /// Nudges a device if a nudge is due. `calls` limits concurrent calls to hubs.
+    pub async fn nudge(&self, mut request: NudgeRequest, calls: &Semaphore) {
+        let Some(term) = self.leading_term() else { return };
+        let (device, epoch) = (request.device.clone(), request.epoch);
+        let (purpose, now_ms) = (Some((request.migration, request.hub)), self.clock.now_ms());
+        let stored = |state: &TermState| {
+            let entry = state.nudged.get(&device, epoch, self.clock.now_ms());
+            entry.map(|(history, _)| history).filter(|history| history.purpose == purpose)
+        };
+        let store = |state: &mut TermState, history| {
+            state.nudged.put(device.clone(), epoch, history, HISTORY_TTL_MS, now_ms)
+        };
+        // A nudge for a newer move may have replaced the entry.
+        let update = |history| self.with_term(term, |state| stored(state).map(|_| store(state, history)));
+        let claim = self.with_term(term, |state| {
+            let previous = stored(state).unwrap_or(NudgeHistory { purpose, ..NudgeHistory::default() });
+            let current = previous.next(now_ms)?;
+            store(state, current);
+            Some((previous, current))
+        });
+        let Some((previous, current)) = claim.flatten() else { return };
+
+        for delay in ATTEMPT_DELAYS {
+            tokio::time::sleep(Duration::from_secs(delay)).await;
+            let Ok(_permit) = calls.acquire().await else { return };
+            match self.deliver(term, &mut request, current.count).await {
+                // The migration may be paused. It must be able to nudge at once when it resumes.
+                None => break,
+                Some(Delivery::Deferred) => {}
+                Some(Delivery::Delivered) => {
+                    update(NudgeHistory { failure: None, ..current });
+                    return;
+                }
+                Some(Delivery::Failed(reason)) => {
+                    update(NudgeHistory { failure: Some(reason), ..current });
+                    if current.count > 1 || ATTEMPT_DELAYS.last() == Some(&delay) {
+                        return;
+                    }
+                }
+            }
+        }
+        update(previous);
+    }
+
+    /// Makes one delivery attempt. Returns `None` if the device no longer has to leave the hub.
+    ///
+    /// The device need not be a member any more: an immediate rollback releases members before they have reconnected.
+    async fn deliver(&self, term: u64, request: &mut NudgeRequest, count: u32) -> Option<Delivery> {
+        let (snapshot, device) = (self.directory.newest(), &request.device);
+        let mapping = snapshot.device(device).ok().flatten().filter(|now| now.epoch == request.epoch)?;
+        if snapshot.migrations().hub_to_register_at(&mapping)? == request.hub {
+            return None;
+        }
+        let hub = snapshot.topology().hub(request.hub)?;
+        let at_hub = match request.nudge {
+            Nudge::Method(_) => (BudgetKey::HubMethods(hub.no), self.quotas.method_rate(hub)),
+            Nudge::Property(_) => (BudgetKey::HubTwins(hub.no), self.quotas.twin_rate(hub)),
+        };
+        let scope =
+            mapping.scope.and_then(|no| snapshot.topology().scope(no)).filter(|_| !request.is_charged);
+        let at_dps = scope.map(|scope| (BudgetKey::Scope(scope.no), self.quotas.scope_rate(scope)));
+        let gate = self.gate(term, hub.name.as_str(), at_hub).with_rate(at_dps);
+        let value = property_value(request, count);
+        let result = match &request.nudge {
+            Nudge::Method(method) => {
+                gate.call(OPERATION, || self.authority.invoke_method(&hub.name, device, method)).await
+            }
+            Nudge::Property(name) => {
+                // A property persists, so a deposed leader must not write it.
+                let Ok(permit) = self.fence.permit(term) else {
+                    self.metrics.record_azure_call(OPERATION, "fenced");
+                    return Some(Delivery::Deferred);
+                };
+                let write =
+                    || self.authority.set_desired_property(&hub.name, device, (name, &value), permit.timeout);
+                gate.call(OPERATION, write).await
+            }
+        };
+        let Err(error) = result else { return Some(Delivery::Delivered) };
+        request.is_charged |= error.is_from_azure;
+        tracing::debug!(%device, hub = %hub.name, error = error.problem, "nudge failed");
+        Some(match error.cause {
+            FailureCause::Superseded => return None,
+            FailureCause::Unavailable => Delivery::Failed(HUB_UNAVAILABLE),
+            FailureCause::InvalidResponse => Delivery::Failed(NOT_DELIVERED),
+            FailureCause::NoHubAccess => Delivery::Failed(NO_CREDENTIAL),
+            _ => Delivery::Deferred,
+        })
+    }
+}
+
+/// The value of a nudge property. A device acts once on each value, so every nudge needs a new one.
+///
+/// An immediate rollback can nudge at the same epoch as the move that it undoes, so it counts in a range of its own.
+fn property_value(request: &NudgeRequest, count: u32) -> String {
+    let sequence = if request.is_rollback { NUDGES_PER_MOVE_MAX + count } else { count };
+    format!("migrations/{}/{}/{sequence}", request.migration.0, request.epoch.0)
+}

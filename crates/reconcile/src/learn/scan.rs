@@ -1,0 +1,194 @@
+//! On-demand scans of a scope's individual enrollments. All callers share one scan per scope.
+
+use std::time::Duration;
+
+use berth_core::{Mapping, Scope};
+use berth_store::machine::Snapshot;
+use futures_util::future::join_all;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+use super::pass::EnrollmentPass;
+use crate::azure::listing::{Cursor, EnrollmentRow, Listing, PAGES_MAX};
+use crate::outcome::{FailureCause, QueryError, QueryResult};
+use crate::reconciler::Reconciler;
+use crate::state::budget::millis;
+use crate::state::scans::{RunningScan, ScanCoverage};
+
+/// How long after the start of a scan callers wait for it. The scan continues without them.
+const WAIT_MAX: Duration = Duration::from_secs(3);
+/// Repeated scans use at most one in this many operations of the scope's budget.
+const BUDGET_DIVISOR: u64 = 10;
+/// Minimum time for which a scan counts as recent, in milliseconds per page.
+const RECENT_MS_MIN: u64 = 1_000;
+/// Maximum attempts to read one page.
+const ATTEMPTS_MAX: u32 = 8;
+
+/// How old a completed scan may be.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ScanFreshness {
+    /// Any scan of the leader's term is enough.
+    ThisTerm,
+    /// The scope has had the same number of devices since the scan, or the scan is recent.
+    SameSize,
+    /// The budget does not allow another scan yet.
+    Recent,
+}
+
+impl Reconciler {
+    /// Learns the registration IDs of new devices before a migration is planned or created. Waits at most 3 s.
+    pub async fn learn_registrations(&self) {
+        let Some(term) = self.leading_term() else { return };
+        let scopes = populated_scopes(&self.directory.newest());
+        let mut scans = Vec::new();
+        for scope in &scopes {
+            scans.push(self.await_scan(term, scope, ScanFreshness::SameSize, None));
+        }
+        join_all(scans).await;
+    }
+
+    /// Starts scans while an open migration may have members without a registration ID. The driver skips such members.
+    pub(crate) fn scan_for_migrations(&self, term: u64) {
+        let snapshot = self.directory.newest();
+        if snapshot.migrations().open().any(|migration| migration.head.without_lever > 0) {
+            for scope in populated_scopes(&snapshot) {
+                self.start_scan(term, &scope, ScanFreshness::SameSize, None);
+            }
+        }
+    }
+
+    /// Waits for a scan that includes `mapping`. An older scan is accepted if the new one is slow or fails.
+    pub(crate) async fn await_scan(
+        &self,
+        term: u64,
+        scope: &Scope,
+        freshness: ScanFreshness,
+        mapping: Option<&Mapping>,
+    ) -> QueryResult<()> {
+        if let Some((deadline, mut ended)) = self.start_scan(term, scope, freshness, mapping) {
+            let _permit = self.waiting.try_acquire().map_err(|_| QueryError::overloaded())?;
+            let _ = timeout_at(deadline, ended.changed()).await;
+        }
+        let result = self.with_term(term, |state| {
+            let scan = state.scans.entry(scope.no).or_default();
+            match &scan.failed {
+                _ if scan.completed.is_some_and(|(coverage, _)| coverage.includes(mapping)) => Ok(()),
+                // If DPS does not let Berth list enrollments, the guess is the best ID available.
+                Some((error, _)) if is_permanent(error) => Ok(()),
+                // The scan has its own back-off, so callers must not cache its error per device.
+                Some((error, _)) => Err(QueryError { is_from_azure: false, ..error.clone() }),
+                None => {
+                    let problem =
+                        format!("the leader is still reading the registration IDs of scope `{}`", scope.name);
+                    Err(QueryError::temporary(problem))
+                }
+            }
+        });
+        result.unwrap_or_else(|| Err(QueryError::superseded()))
+    }
+
+    /// Starts or joins a scan. Returns `None` if none is needed, or if the last one has just failed.
+    fn start_scan(
+        &self,
+        term: u64,
+        scope: &Scope,
+        freshness: ScanFreshness,
+        mapping: Option<&Mapping>,
+    ) -> Option<RunningScan> {
+        let (now, now_ms) = (ScanCoverage::new(&self.directory.newest(), scope.no), self.clock.now_ms());
+        let page_ms = (BUDGET_DIVISOR * self.operation_ms(scope)).max(RECENT_MS_MIN);
+        let is_enough = |(last, ended_ms): (ScanCoverage, u64)| {
+            let is_fresh = now_ms.abs_diff(ended_ms) < last.pages * page_ms
+                || freshness == ScanFreshness::ThisTerm
+                || freshness == ScanFreshness::SameSize && last.devices == now.devices;
+            is_fresh && last.includes(mapping) && last.feature_level == now.feature_level
+        };
+        let backs_off =
+            |(error, ended_ms): &(QueryError, u64)| now_ms.abs_diff(*ended_ms) < millis(error.retry_after);
+        let mut started = None;
+        let running = self.with_term(term, |state| {
+            let scan = state.scans.entry(scope.no).or_default();
+            if scan.completed.is_some_and(is_enough) || scan.failed.as_ref().is_some_and(backs_off) {
+                return None;
+            }
+            if scan.running.is_none() {
+                let (sender, receiver) = watch::channel(());
+                (scan.running, scan.failed) = (Some((Instant::now() + WAIT_MAX, receiver)), None);
+                started = Some(sender);
+            }
+            scan.running.clone()
+        })?;
+        if let Some(sender) = started {
+            let (reconciler, scope) = (self.clone(), scope.clone());
+            self.spawn(async move {
+                let failed =
+                    reconciler.scan(term, &scope).await.err().map(|error| (error, reconciler.clock.now_ms()));
+                reconciler.with_term(term, |state| {
+                    let scan = state.scans.entry(scope.no).or_default();
+                    (scan.running, scan.failed) = (None, failed);
+                });
+                drop(sender);
+            });
+        }
+        running
+    }
+
+    async fn scan(&self, term: u64, scope: &Scope) -> QueryResult<()> {
+        let (mut pass, mut cursor) = (EnrollmentPass::new(self, term, scope), None);
+        for _ in 0..PAGES_MAX {
+            let page = self.scan_page(term, scope, cursor.as_ref()).await?;
+            pass.add_page(page.rows.iter().map(EnrollmentRow::ids).collect()).await?;
+            cursor = page.next;
+            if cursor.is_none() {
+                pass.finish();
+                return Ok(());
+            }
+            // Reports may depend on this scan, so it slows to half the budget instead of yielding to them.
+            if self.dps_gate(term, scope).time_until_spare(1) != Ok(None) {
+                self.clock.sleep(Duration::from_millis(2 * self.operation_ms(scope))).await;
+            }
+        }
+        let problem = format!("scope `{}` has more than {PAGES_MAX} pages of enrollments", scope.name);
+        let pause = Duration::from_millis(u64::from(PAGES_MAX) * RECENT_MS_MIN);
+        Err(QueryError::new(FailureCause::InvalidResponse, problem, pause))
+    }
+
+    async fn scan_page(
+        &self,
+        term: u64,
+        scope: &Scope,
+        cursor: Option<&Cursor>,
+    ) -> QueryResult<Listing<EnrollmentRow>> {
+        let (gate, mut attempts) = (self.dps_gate(term, scope), 0);
+        loop {
+            attempts += 1;
+            let error =
+                match gate.call("query enrollments", || self.authority.enrollments(scope, cursor)).await {
+                    Ok(page) => return Ok(page),
+                    Err(error) => error,
+                };
+            // A failure on the first page loses no progress, so callers get it at once.
+            let is_final = error.is_from_azure && cursor.is_none()
+                || matches!(error.cause, FailureCause::NoDpsAccess | FailureCause::Superseded);
+            if is_final || attempts == ATTEMPTS_MAX {
+                return Err(error);
+            }
+            self.clock.sleep(error.retry_after).await;
+        }
+    }
+
+    /// Returns the time in which the scope's budget gains one operation.
+    fn operation_ms(&self, scope: &Scope) -> u64 {
+        60_000u64.div_ceil(self.quotas.scope_rate(scope).max(1))
+    }
+}
+
+fn is_permanent(error: &QueryError) -> bool {
+    matches!(error.cause, FailureCause::NoDpsAccess | FailureCause::InvalidResponse)
+}
+
+/// Returns the scopes that have devices and a DPS host.
+fn populated_scopes(snapshot: &Snapshot) -> Vec<Scope> {
+    let served = snapshot.topology().scopes().filter(|scope| !scope.service_host.is_empty());
+    served.filter(|scope| snapshot.scope_devices(scope.no) > 0).cloned().collect()
+}

@@ -1,0 +1,69 @@
+//! Keeps the directory and Azure consistent.
+//!
+//! Only the leader calls Azure. Its budgets, caches and drift list belong to one term. A result from an earlier term,
+//! or for an earlier epoch of a device, is discarded.
+//!
+//! Each module depends only on those above it:
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `config`, `metrics` | The crate's options and metrics |
+//! | `hook_secrets` | Reads the secrets of the allocation hook |
+//! | `leader` | Runs a task while this node is the leader |
+//! | `outcome` | The result and error types |
+//! | `azure` | The [`Authority`] trait and its REST implementation |
+//! | `state` | In-memory state: budgets, caches, drift |
+//! | `reconciler` | The shared handle |
+//! | `gate` | The only path to DPS and hubs: term check, budget, metrics, throttling |
+//! | `learn` | Finds registration IDs |
+//! | `verify` | Compares one device with Azure and repairs its mapping |
+//! | `enroll` | Updates enrollments and nudges devices |
+//! | `sweep` | Compares all devices |
+//! | `doctor` | Tests the credentials of all nodes, within the leader's budgets |
+//! | `hold` | Ends the Azure hold after a restore |
+//! | `clock` | Resets the log's clock after a jump |
+//! | [`hook`] | Tells DPS the hub of a registering device |
+
+mod azure;
+mod clock;
+mod config;
+mod doctor;
+mod enroll;
+mod gate;
+mod hold;
+pub mod hook;
+mod hook_secrets;
+mod leader;
+mod learn;
+mod metrics;
+mod outcome;
+mod reconciler;
+mod state;
+mod sweep;
+mod verify;
+
+pub use azure::authority::classify_error;
+pub use azure::authority::{
+    Authority, AuthorityError, BULK_WRITE_MAX, EnrollmentRecord, MayWrite, SkippedWrites, WriteMethod,
+};
+pub use azure::client::AzureAuthority;
+pub use azure::listing::{Cursor, EnrollmentRow, IdentityRow, Listing, RegistrationRow};
+pub use config::AzureConfig;
+pub use doctor::Doctor;
+pub use enroll::enforce::Enforcement;
+pub use enroll::nudge::NudgeRequest;
+pub use enroll::sample::{EnrollmentObstacle, SampledEnrollments};
+pub use enroll::writer::EnrollmentUpdate;
+pub use leader::while_leading;
+pub use metrics::ReconcileMetrics;
+pub use outcome::QueryError;
+pub use outcome::{FailureCause, Finding, Verification};
+pub use reconciler::Reconciler;
+pub use reconciler::{has_dps, missing_dps_reason};
+pub use state::budget::millis;
+pub use state::budget::{GRANT_TTL, Quotas};
+pub use state::drifts::{DriftAspect, DriftEntry, DriftKey};
+pub use state::sweep::{SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState};
+pub use sweep::schedule::StartSweepError;
+pub use verify::forward::exhausted_scope_hint;
+pub use verify::operator::{BudgetStatus, DriftPage};

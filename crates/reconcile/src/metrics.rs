@@ -1,0 +1,107 @@
+//! Metrics for Azure calls, reports, sweeps and drift.
+
+use std::collections::BTreeMap;
+
+use berth_core::reconcile::DriftClass;
+use berth_edge::metrics::gauge_value;
+use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+
+/// Most of these change only on the leader.
+#[derive(Debug, Default)]
+pub struct ReconcileMetrics {
+    calls: Family<[(&'static str, &'static str); 2], Counter>,
+    budget: Family<[(&'static str, String); 1], Gauge<i64>>,
+    joined: Counter,
+    remembered: Counter,
+    answered_for_leader: Counter,
+    drift: Family<[(&'static str, &'static str); 1], Gauge<i64>>,
+    odd_rows: Counter,
+    distrusted: Family<[(&'static str, String); 1], Counter>,
+    /// End of the last complete sweep of each target, in Unix milliseconds.
+    swept_ms: Mutex<BTreeMap<String, u64>>,
+    sweep_age: Family<[(&'static str, String); 1], Gauge<i64>>,
+}
+
+impl ReconcileMetrics {
+    pub fn register(registry: &mut Registry) -> Self {
+        let metrics = Self::default();
+        let help = "Azure API calls, including calls not sent because the budget was exhausted";
+        registry.register("azure_calls", help, metrics.calls.clone());
+        let help = "Operations left in the budget of each scope or hub, as of its last Azure call";
+        registry.register("azure_budget_left", help, metrics.budget.clone());
+        let help = "Reports that joined a verification already in progress";
+        registry.register("reconcile_flights_joined", help, metrics.joined.clone());
+        let help = "Reports answered from a cached verification";
+        registry.register("reconcile_remembered", help, metrics.remembered.clone());
+        let help = "Reports that a follower answered because the leader's Azure budget was exhausted";
+        registry.register("reconcile_answered_for_leader", help, metrics.answered_for_leader.clone());
+        let help = "Devices with known drift (leader only)";
+        registry.register("reconcile_drift", help, metrics.drift.clone());
+        let help = "Malformed rows in Azure listings";
+        registry.register("azure_odd_rows", help, metrics.odd_rows.clone());
+        let help = "Azure listings that a sweep ignored because they were incomplete";
+        registry.register("azure_listings_distrusted", help, metrics.distrusted.clone());
+        let help = "Time since this node last completed a sweep of a scope, a hub or all devices";
+        registry.register("reconcile_sweep_age_seconds", help, metrics.sweep_age.clone());
+        metrics
+    }
+
+    /// `operation` and `outcome` must come from fixed sets.
+    pub fn record_azure_call(&self, operation: &'static str, outcome: &'static str) {
+        self.calls.get_or_create(&[("operation", operation), ("outcome", outcome)]).inc();
+    }
+
+    /// Sets the remaining budget of a scope or hub.
+    pub fn set_budget_left(&self, resource: &str, operations: u64) {
+        self.budget.get_or_create(&[("place", resource.to_owned())]).set(gauge_value(operations));
+    }
+
+    /// Counts a report that joined a verification in progress.
+    pub fn record_joined_report(&self) {
+        self.joined.inc();
+    }
+
+    /// Counts a report that was served from the cache.
+    pub fn record_cached_report(&self) {
+        self.remembered.inc();
+    }
+
+    /// Counts a report that a follower did not forward to the leader.
+    pub fn record_unforwarded_report(&self) {
+        self.answered_for_leader.inc();
+    }
+
+    pub fn record_malformed_rows(&self, count: u64) {
+        self.odd_rows.inc_by(count);
+    }
+
+    /// Counts an incomplete listing of a scope or hub.
+    pub fn record_ignored_listing(&self, resource: &str) {
+        self.distrusted.get_or_create(&[("place", resource.to_owned())]).inc();
+    }
+
+    /// Records a complete sweep. `target` is `all`, a scope or a hub.
+    pub fn record_sweep(&self, target: &str, now_ms: u64) {
+        self.swept_ms.lock().insert(target.to_owned(), now_ms);
+    }
+
+    /// Updates the sweep ages.
+    pub fn sample(&self, now_ms: u64) {
+        for (target, at_ms) in &*self.swept_ms.lock() {
+            let age = now_ms.saturating_sub(*at_ms) / 1_000;
+            self.sweep_age.get_or_create(&[("of", target.clone())]).set(gauge_value(age));
+        }
+    }
+
+    /// Sets the number of drifted devices per class. Missing classes are set to zero.
+    pub fn set_drift(&self, counts: &BTreeMap<DriftClass, usize>) {
+        for class in DriftClass::ALL {
+            let count = counts.get(class).copied().unwrap_or_default();
+            self.drift.get_or_create(&[("class", class.name())]).set(gauge_value(count as u64));
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! The result of a verification, and the error of every operation that involves DPS or a hub.
+
+use std::time::Duration;
+
+use berth_consensus::fence::FenceError;
+use berth_core::member_check::{CheckFailure, CheckObservation};
+use berth_core::reconcile::{Drift, NoHubReason};
+use berth_core::{DeviceId, ScopeNo};
+use berth_proto::error::ApiError;
+
+/// Default retry delay after a temporary failure.
+pub const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Maximum calls per node that wait for Azure or for the leader. The limit leaves capacity for ordinary lookups.
+pub const WAITING_MAX: usize = 2_048;
+const PROBLEM_BYTES_MAX: usize = 256;
+
+/// The outcome of comparing a device with Azure.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Finding {
+    /// Azure agrees with the directory.
+    Confirmed,
+    /// The mapping was repaired.
+    Changed,
+    /// Azure disagrees, and the mapping is unchanged.
+    Drift(Drift),
+    /// The device has no usable hub. `drift` is set if the directory says otherwise.
+    Negative { kind: NoHubReason, drift: Option<Drift> },
+    /// The query failed, and the mapping is unchanged.
+    NotVerified { problem: String, cause: FailureCause },
+    /// The device or the leader changed during the query. The caller should read the directory again.
+    Superseded,
+}
+
+impl Finding {
+    pub(crate) fn negative(kind: NoHubReason) -> Self {
+        Self::Negative { kind, drift: None }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Verification {
+    pub finding: Finding,
+    /// The time until another verification is useful. Zero if none is needed or possible.
+    pub retry_after: Duration,
+}
+
+impl Verification {
+    pub(crate) fn new(finding: Finding, ttl_ms: u64) -> Self {
+        Self { finding, retry_after: Duration::from_millis(ttl_ms) }
+    }
+
+    pub(crate) fn superseded() -> Self {
+        Self::new(Finding::Superseded, 0)
+    }
+
+    /// Turns `NotVerified` and `Superseded` into errors.
+    pub(crate) fn into_result(self) -> QueryResult<Self> {
+        match self.finding {
+            Finding::NotVerified { problem, cause } => Err(QueryError::new(cause, problem, self.retry_after)),
+            Finding::Superseded => Err(QueryError::superseded()),
+            _ => Ok(self),
+        }
+    }
+}
+
+impl From<QueryError> for Verification {
+    fn from(QueryError { cause, problem, retry_after, .. }: QueryError) -> Self {
+        match cause {
+            FailureCause::Superseded => Self::superseded(),
+            _ => Self { finding: Finding::NotVerified { problem, cause }, retry_after },
+        }
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum FailureCause {
+    /// A temporary failure, such as an outage or a timeout.
+    Unavailable,
+    /// Azure rejected the request or returned an invalid response. A retry may fail in the same way.
+    InvalidResponse,
+    /// The DPS credential is missing or was rejected.
+    NoDpsAccess,
+    /// The hub credential, which is optional, is missing or was rejected.
+    NoHubAccess,
+    /// Azure has throttled Berth. `scope` is set if the call was not sent because its DPS is in back-off.
+    Throttled { scope: Option<ScopeNo> },
+    /// The budget of the scope or hub `service` is spent. `scope` is set if that blocks all calls to a DPS instance.
+    BudgetSpent { service: String, per_minute: u64, scope: Option<ScopeNo> },
+    /// Too many calls are waiting.
+    Overloaded,
+    /// The operation is impossible for this device.
+    Permanent,
+    /// The device, its enrollment or the leader has changed.
+    Superseded,
+}
+
+impl FailureCause {
+    /// Returns the error for an API call that cannot succeed without Azure.
+    pub fn into_api_error(self, device: &DeviceId, problem: String, retry_after: Duration) -> ApiError {
+        match self {
+            Self::BudgetSpent { service, per_minute, .. } => {
+                ApiError::BudgetSpent { place: service, per_minute, retry_after }
+            }
+            Self::Overloaded => overloaded_error(),
+            _ => ApiError::Unverified { device: device.to_string(), problem, retry_after },
+        }
+    }
+}
+
+pub fn overloaded_error() -> ApiError {
+    ApiError::Overloaded {
+        what: "calls that wait for DPS".to_owned(),
+        limit: WAITING_MAX as u64,
+        retry_after: RETRY_DELAY,
+    }
+}
+
+pub type QueryResult<T> = Result<T, QueryError>;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct QueryError {
+    pub cause: FailureCause,
+    pub problem: String,
+    /// Zero if a retry cannot succeed.
+    pub retry_after: Duration,
+    /// True if a call to Azure failed. Only such errors are worth caching.
+    pub is_from_azure: bool,
+}
+
+impl QueryError {
+    pub fn new(cause: FailureCause, problem: impl ToString, retry_after: Duration) -> Self {
+        let mut problem = problem.to_string();
+        problem.truncate(problem.floor_char_boundary(PROBLEM_BYTES_MAX));
+        Self { cause, problem, retry_after, is_from_azure: false }
+    }
+
+    pub fn temporary(problem: impl ToString) -> Self {
+        Self::new(FailureCause::Unavailable, problem, RETRY_DELAY)
+    }
+
+    pub fn permanent(problem: impl ToString) -> Self {
+        Self::new(FailureCause::Permanent, problem, Duration::ZERO)
+    }
+
+    pub fn superseded() -> Self {
+        Self::new(FailureCause::Superseded, "the device or the leader changed", Duration::ZERO)
+    }
+
+    pub fn overloaded() -> Self {
+        Self::new(FailureCause::Overloaded, "too many calls are waiting for Azure", RETRY_DELAY)
+    }
+
+    pub fn timed_out() -> Self {
+        Self::temporary("Azure has not answered yet")
+    }
+}
+
+impl From<FenceError> for QueryError {
+    fn from(error: FenceError) -> Self {
+        let cause = match error {
+            FenceError::OnHold(_) => FailureCause::Permanent,
+            _ => FailureCause::Unavailable,
+        };
+        Self::new(cause, error, error.retry_after())
+    }
+}
+
+impl From<QueryError> for CheckObservation {
+    fn from(error: QueryError) -> Self {
+        let failure = match error.cause {
+            FailureCause::Superseded => return Self::Changed,
+            FailureCause::Permanent => CheckFailure::Permanent(error.problem),
+            FailureCause::InvalidResponse => CheckFailure::InvalidResponse,
+            FailureCause::NoDpsAccess => CheckFailure::Unauthorized,
+            _ => CheckFailure::Unavailable,
+        };
+        Self::Failed { failure, retry_after: error.retry_after }
+    }
+}

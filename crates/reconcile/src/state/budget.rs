@@ -1,0 +1,455 @@
+//! Rate limits for Azure calls: one token bucket per quota of each DPS instance and hub.
+//!
+//! The hub limits come from "IoT Hub quotas and throttling". A hub of unknown tier counts as the smallest.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use berth_core::limits::{QuotaConfig, hub_units};
+use berth_core::token_bucket::{RefillRate, TokenBucket};
+use berth_core::{Hub, HubNo, Scope, ScopeNo, Tier};
+
+/// Berth's share of each hub quota. Devices that move need the rest.
+pub const HUB_PERCENT: u64 = 60;
+/// Per unit, in tiers F1 to S2.
+const QUERIES_PER_MINUTE: u64 = 20;
+const QUERIES_PER_MINUTE_TIER_3: u64 = 1_000;
+/// Per unit, in tiers F1 to S1: 160 KB, metered in steps of 4 KB.
+const METHODS_PER_SECOND: u64 = 40;
+const METHODS_PER_SECOND_TIER_2: u64 = 120;
+const METHODS_PER_SECOND_TIER_3: u64 = 6_000;
+/// Twin updates per hub in tiers F1 to S1, and the minimum in B2 and S2.
+const TWINS_PER_SECOND: u64 = 50;
+/// Per unit.
+const TWINS_PER_SECOND_TIER_2: u64 = 5;
+/// Per unit.
+const TWINS_PER_SECOND_TIER_3: u64 = 250;
+/// The share of a scope's budget that read-through may use.
+const READ_THROUGH_PERCENT: u64 = 20;
+/// The share of a scope's budget that clients may be granted for direct DPS calls.
+const GRANTS_PERCENT: u64 = 10;
+/// Lifetime of a grant. All valid grants add up to one minute of the scope's budget. Clients use them only
+/// when they reach no node, and the cluster then uses little itself.
+pub const GRANT_TTL: Duration = Duration::from_secs(60 * 100 / GRANTS_PERCENT);
+/// Bucket capacity, in milliseconds of refill.
+const BURST_MS: u32 = 5_000;
+/// Initial content, in milliseconds of refill. The previous leader may have just emptied its own buckets.
+const START_MS: u32 = 1_000;
+/// Back-off after throttling without `Retry-After`.
+const THROTTLED_DEFAULT: Duration = Duration::from_secs(10);
+/// Lower bound for `Retry-After`.
+const THROTTLED_MIN: Duration = Duration::from_secs(1);
+/// Upper bound for `Retry-After`.
+const THROTTLED_MAX: Duration = Duration::from_secs(3_600);
+/// Maximum operations per charge, and the minimum capacity of a bucket.
+const OPERATIONS_MAX: u64 = 2;
+
+/// Identifies a token bucket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum BudgetKey {
+    /// All operations at a DPS instance.
+    Scope(ScopeNo),
+    /// Device registrations that migrations cause at a DPS instance.
+    Registrations(ScopeNo),
+    /// A hub's registry operations.
+    Hub(HubNo),
+    HubQueries(HubNo),
+    HubMethods(HubNo),
+    HubTwins(HubNo),
+    /// The part of a scope's budget that read-through may use.
+    ReadThrough(ScopeNo),
+    /// The part of a scope's budget that clients may be granted.
+    Grants(ScopeNo),
+    /// Enrollment writes, which also count against `Scope`. This bucket starts empty, because the previous
+    /// leader's writes may still be in flight.
+    Writes(ScopeNo),
+}
+
+/// Berth's share of each Azure quota. All rates are operations per minute.
+#[derive(Debug, Default)]
+pub struct Quotas(pub QuotaConfig);
+
+impl Quotas {
+    pub fn scope_rate(&self, scope: &Scope) -> u64 {
+        self.0.operation_budget(scope)
+    }
+
+    pub fn read_through_rate(&self, scope: &Scope) -> u64 {
+        self.scope_rate(scope) * READ_THROUGH_PERCENT / 100
+    }
+
+    fn grant_rate(&self, scope: &Scope) -> u64 {
+        self.scope_rate(scope) * GRANTS_PERCENT / 100
+    }
+
+    pub fn query_rate(&self, hub: &Hub) -> u64 {
+        let per_unit = match hub.tier {
+            Tier::B3 | Tier::S3 => QUERIES_PER_MINUTE_TIER_3,
+            _ => QUERIES_PER_MINUTE,
+        };
+        self.0.hub_factor(hub) * per_unit * hub_units(hub) * HUB_PERCENT / 100
+    }
+
+    pub fn method_rate(&self, hub: &Hub) -> u64 {
+        let per_unit = match hub.tier {
+            Tier::B3 | Tier::S3 => METHODS_PER_SECOND_TIER_3,
+            Tier::B2 | Tier::S2 => METHODS_PER_SECOND_TIER_2,
+            _ => METHODS_PER_SECOND,
+        };
+        self.0.hub_factor(hub) * 60 * per_unit * hub_units(hub) * HUB_PERCENT / 100
+    }
+
+    pub fn twin_rate(&self, hub: &Hub) -> u64 {
+        let units = hub_units(hub);
+        let per_second = match hub.tier {
+            Tier::B3 | Tier::S3 => TWINS_PER_SECOND_TIER_3 * units,
+            Tier::B2 | Tier::S2 => TWINS_PER_SECOND.max(TWINS_PER_SECOND_TIER_2 * units),
+            _ => TWINS_PER_SECOND,
+        };
+        self.0.hub_factor(hub) * 60 * per_second * HUB_PERCENT / 100
+    }
+
+    pub fn registry_rate(&self, hub: &Hub) -> u64 {
+        self.0.hub_registry(hub) * HUB_PERCENT / 100
+    }
+}
+
+/// A bucket and its operations per minute.
+pub type Rate = (BudgetKey, u64);
+
+/// The bucket that refused a charge, and the time until it can succeed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BudgetError {
+    Spent(BudgetKey, Duration),
+    Throttled(BudgetKey, Duration),
+}
+
+impl BudgetKey {
+    /// Returns the scope if this bucket limits all calls to it.
+    pub fn scope(self) -> Option<ScopeNo> {
+        match self {
+            Self::Scope(no) => Some(no),
+            Self::Hub(_)
+            | Self::HubQueries(_)
+            | Self::HubMethods(_)
+            | Self::HubTwins(_)
+            | Self::ReadThrough(_)
+            | Self::Grants(_)
+            | Self::Registrations(_)
+            | Self::Writes(_) => None,
+        }
+    }
+}
+
+impl BudgetError {
+    pub fn wait(&self) -> Duration {
+        let (Self::Spent(_, wait) | Self::Throttled(_, wait)) = self;
+        *wait
+    }
+}
+
+/// The buckets of one term. The topology bounds their number.
+#[derive(Debug, Default)]
+pub struct Budgets {
+    buckets: BTreeMap<BudgetKey, Bucket>,
+    started_ms: u64,
+}
+
+#[derive(Debug)]
+struct Bucket {
+    tokens: TokenBucket,
+    throttled_until_ms: u64,
+}
+
+impl Budgets {
+    pub fn new(now_ms: u64) -> Self {
+        Self { buckets: BTreeMap::new(), started_ms: now_ms }
+    }
+
+    /// Charges all buckets or none. Returns the operations left in the first.
+    pub fn take(&mut self, rates: &[Rate], operations: u64, now_ms: u64) -> Result<u64, BudgetError> {
+        if let Some(error) = self.refusal(rates, operations, now_ms) {
+            return Err(error);
+        }
+        let cost = operations.min(OPERATIONS_MAX);
+        for (key, _) in rates {
+            if let Some(bucket) = self.buckets.get_mut(key) {
+                bucket.tokens.take(cost);
+            }
+        }
+        let first = rates.first().and_then(|(key, _)| self.buckets.get(key));
+        Ok(first.map_or(0, |bucket| bucket.tokens.available()))
+    }
+
+    /// Returns the error that [`Self::take`] would return, without charging.
+    pub fn refusal(&mut self, rates: &[Rate], operations: u64, now_ms: u64) -> Option<BudgetError> {
+        let cost = operations.min(OPERATIONS_MAX);
+        let refusals = rates.iter().filter_map(|(key, per_minute)| {
+            let bucket = self.refill(*key, *per_minute, now_ms);
+            if let Some(wait) = bucket.throttled_for(now_ms) {
+                return Some(BudgetError::Throttled(*key, wait));
+            }
+            Some(BudgetError::Spent(*key, bucket.tokens.wait(refill_rate(*per_minute), cost)?))
+        });
+        refusals.max_by_key(BudgetError::wait)
+    }
+
+    /// Grants up to `requested` DPS operations to a client from spare budget. Returns the number granted and,
+    /// if that is fewer, a retry delay.
+    pub fn grant(
+        &mut self,
+        quotas: &Quotas,
+        scope: &Scope,
+        requested: u32,
+        now_ms: u64,
+    ) -> (u32, Option<Duration>) {
+        let all = (BudgetKey::Scope(scope.no), quotas.scope_rate(scope));
+        let rates = [all, (BudgetKey::Grants(scope.no), quotas.grant_rate(scope))];
+        for granted in 0..requested {
+            let result = self.spare(all, 1, now_ms);
+            let result = result.and_then(|()| self.take(&rates, 1, now_ms).map_err(|error| error.wait()));
+            if let Err(wait) = result {
+                return (granted, Some(wait));
+            }
+        }
+        (requested, None)
+    }
+
+    /// Returns one unused operation to each bucket.
+    pub fn refund(&mut self, rates: &[Rate]) {
+        for (key, _) in rates {
+            self.buckets.entry(*key).and_modify(|bucket| bucket.tokens.refund(1));
+        }
+    }
+
+    /// Returns the remaining back-off.
+    pub fn throttled_for(&self, key: BudgetKey, now_ms: u64) -> Option<Duration> {
+        self.buckets.get(&key).and_then(|bucket| bucket.throttled_for(now_ms))
+    }
+
+    /// Returns the available operations and the end of any back-off.
+    pub fn left(&self, key: BudgetKey, per_minute: u64, now_ms: u64) -> (u64, Option<u64>) {
+        let new = self.new_bucket(key, per_minute);
+        let bucket = self.buckets.get(&key).unwrap_or(&new);
+        let mut tokens = bucket.tokens;
+        tokens.refill(refill_rate(per_minute), now_ms);
+        match bucket.throttled_for(now_ms) {
+            Some(pause) => (0, Some(now_ms.saturating_add(millis(pause)))),
+            None => (tokens.available(), None),
+        }
+    }
+
+    /// Checks that the bucket has `operations` on top of the reserve for reports. Otherwise returns the time
+    /// to wait.
+    pub fn spare(&mut self, (key, per_minute): Rate, operations: u64, now_ms: u64) -> Result<(), Duration> {
+        let bucket = self.refill(key, per_minute, now_ms);
+        let wait = bucket.tokens.wait_for_spare(refill_rate(per_minute), operations);
+        bucket.throttled_for(now_ms).or(wait).map_or(Ok(()), Err)
+    }
+
+    /// Starts or extends a back-off after throttling, and returns its length.
+    pub fn back_off(&mut self, key: BudgetKey, retry_after: Option<Duration>, now_ms: u64) -> Duration {
+        // Callers treat a zero delay as a permanent failure.
+        let pause = retry_after.unwrap_or(THROTTLED_DEFAULT).clamp(THROTTLED_MIN, THROTTLED_MAX);
+        let Some(bucket) = self.buckets.get_mut(&key) else { return pause };
+        let pause = bucket.throttled_for(now_ms).unwrap_or_default().max(pause);
+        bucket.throttled_until_ms = now_ms.saturating_add(millis(pause));
+        bucket.tokens.clear();
+        pause
+    }
+
+    /// Creates a bucket that has been filling since the term began. A new leader thus has write budget when
+    /// its fence opens.
+    fn new_bucket(&self, key: BudgetKey, per_minute: u64) -> Bucket {
+        let tokens = match key {
+            BudgetKey::Writes(_) => TokenBucket::empty(self.started_ms),
+            _ => TokenBucket::full(RefillRate::new(per_minute, START_MS, OPERATIONS_MAX), self.started_ms),
+        };
+        Bucket { tokens, throttled_until_ms: 0 }
+    }
+
+    /// Refills a bucket and returns it.
+    fn refill(&mut self, key: BudgetKey, per_minute: u64, now_ms: u64) -> &mut Bucket {
+        let new = self.new_bucket(key, per_minute);
+        let bucket = self.buckets.entry(key).or_insert(new);
+        bucket.tokens.refill(refill_rate(per_minute), now_ms);
+        bucket
+    }
+}
+
+impl Bucket {
+    /// Ignores a back-off above the maximum, which only a clock step backwards can cause.
+    fn throttled_for(&self, now_ms: u64) -> Option<Duration> {
+        let remaining_ms = self.throttled_until_ms.saturating_sub(now_ms);
+        (1..=millis(THROTTLED_MAX)).contains(&remaining_ms).then(|| Duration::from_millis(remaining_ms))
+    }
+}
+
+fn refill_rate(per_minute: u64) -> RefillRate {
+    RefillRate::new(per_minute, BURST_MS, OPERATIONS_MAX)
+}
+
+pub fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn scope() -> Scope {
+        Scope {
+            no: ScopeNo(1),
+            name: berth_core::ScopeName::parse("0ne00000001").unwrap(),
+            service_host: String::new(),
+            credential_ref: String::new(),
+            linked_hubs: Vec::new(),
+            budget_percent: 60,
+            repair: berth_core::RepairRule::Adopt,
+            read_through: true,
+            revision: berth_core::Revision(1),
+        }
+    }
+
+    const SCOPE: BudgetKey = BudgetKey::Scope(ScopeNo(1));
+    const SHARE: BudgetKey = BudgetKey::ReadThrough(ScopeNo(1));
+
+    proptest! {
+        #[test]
+        fn any_minute_stays_within_rate_plus_burst(
+            steps in prop::collection::vec((0..400u64, 1..3u64, any::<bool>()), 1..600),
+            per_minute in 1..2_000u64,
+        ) {
+            let (mut budgets, mut now, mut taken) = (Budgets::new(1_000_000), 1_000_000, Vec::new());
+            let rates = [(SCOPE, per_minute)];
+            for (step, operations, needs_all) in steps {
+                now += step;
+                for _ in 0..40 {
+                    if budgets.take(&rates, operations, now).is_ok() {
+                        let unused = u64::from(operations == 2 && !needs_all);
+                        (0..unused).for_each(|_| budgets.refund(&rates));
+                        (0..operations - unused).for_each(|_| taken.push(now));
+                    }
+                }
+            }
+            let burst = (per_minute * u64::from(BURST_MS / 1_000)).div_ceil(60).max(OPERATIONS_MAX) + 1;
+            for (at, first) in taken.iter().enumerate() {
+                let in_minute = taken[at..].iter().take_while(|t| **t < first + 60_000).count() as u64;
+                prop_assert!(in_minute <= per_minute + burst, "{in_minute} of {per_minute}");
+            }
+        }
+
+        #[test]
+        fn charge_succeeds_after_reported_wait(per_minute in 1..2_000u64, operations in 1..3u64) {
+            let (mut budgets, now) = (Budgets::default(), 5_000);
+            let rates = [(SCOPE, per_minute)];
+            let wait = loop {
+                if let Err(error) = budgets.take(&rates, operations, now) {
+                    let BudgetError::Spent(SCOPE, wait) = error else { panic!("{error:?}") };
+                    break wait;
+                }
+            };
+            let then = now + millis(wait);
+            prop_assert!(budgets.take(&rates, operations, then - 1).is_err());
+            prop_assert!(budgets.take(&rates, operations, then).is_ok());
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn grants_use_a_tenth_of_the_scope_budget(
+            steps in prop::collection::vec((0..20_000u64, 1..100u32, 0..20u64), 1..300),
+            percent in 1..=100u8,
+        ) {
+            let scope = Scope { budget_percent: percent, ..scope() };
+            let (quotas, per_minute) = (Quotas::default(), Quotas::default().scope_rate(&scope));
+            let (mut budgets, mut now, mut granted, mut used) = (Budgets::new(1_000_000), 1_000_000, Vec::new(), Vec::new());
+            for (step, requested, own) in steps {
+                now += step;
+                let (got, retry_after) = budgets.grant(&quotas, &scope, requested, now);
+                prop_assert_eq!(retry_after.is_none(), got == requested);
+                granted.extend((0..got).map(|_| now));
+                used.extend((0..got).map(|_| now));
+                let rates = [(BudgetKey::Scope(scope.no), per_minute)];
+                used.extend((0..own).filter(|_| budgets.take(&rates, 1, now).is_ok()).map(|_| now));
+            }
+            let within = |taken: &[u64], length: u64| {
+                (0..taken.len()).map(|at| taken[at..].iter().take_while(|t| **t < taken[at] + length).count() as u64).max()
+            };
+            let ttl_ms = millis(GRANT_TTL);
+            // Ten minutes at a tenth of the rate, plus the burst.
+            let limit = per_minute + (per_minute / 10 * u64::from(BURST_MS / 1_000) / 60).max(OPERATIONS_MAX) + 1;
+            prop_assert!(within(&granted, ttl_ms).unwrap_or(0) <= limit, "{limit}");
+            let limit = per_minute + (per_minute * u64::from(BURST_MS / 1_000) / 60).max(OPERATIONS_MAX) + 1;
+            prop_assert!(within(&used, 60_000).unwrap_or(0) <= limit, "{limit}");
+        }
+    }
+
+    #[test]
+    fn refused_charge_takes_from_no_bucket() {
+        let mut budgets = Budgets::new(1_000);
+        // The buckets start with ten and two operations.
+        let rates = [(SCOPE, 600), (SHARE, 120)];
+        assert_eq!(budgets.take(&rates, 2, 1_000), Ok(8));
+        assert_eq!(budgets.take(&rates, 2, 1_000), Err(BudgetError::Spent(SHARE, Duration::from_secs(1))));
+        assert_eq!(budgets.take(&rates[..1], 1, 1_000), Ok(7));
+        budgets.refund(&rates);
+        assert_eq!(budgets.take(&rates, 1, 1_000), Ok(7));
+    }
+
+    #[test]
+    fn write_budget_starts_empty_and_fills_during_fence() {
+        let (writes, now) = ([(SCOPE, 600), (BudgetKey::Writes(ScopeNo(1)), 600)], 1_000_000);
+        let mut budgets = Budgets::new(now);
+        let spent = BudgetError::Spent(BudgetKey::Writes(ScopeNo(1)), Duration::from_millis(100));
+        assert_eq!(budgets.take(&writes, 1, now), Err(spent));
+        // Reads have an initial budget.
+        assert_eq!(budgets.take(&writes[..1], 2, now), Ok(8));
+        // A bucket that is first used later has been filling since the term began.
+        let mut budgets = Budgets::new(now);
+        let later = now + millis(berth_consensus::fence::NEW_LEADER_DELAY);
+        let taken = (0..100).take_while(|_| budgets.take(&writes[1..], 1, later).is_ok()).count();
+        assert_eq!(taken, 27, "2.7 s at ten per second");
+    }
+
+    #[test]
+    fn spare_keeps_half_the_bucket_and_reports_exact_wait() {
+        let (mut budgets, mut now) = (Budgets::default(), 1_000_000);
+        for per_minute in [1, 10, 60, 600, 3_000] {
+            let rate = (BudgetKey::Hub(HubNo(u32::try_from(per_minute).unwrap())), per_minute);
+            for _ in 0..200 {
+                while let Err(wait) = budgets.spare(rate, 2, now) {
+                    assert!(budgets.spare(rate, 2, now + millis(wait) - 1).is_err());
+                    now += millis(wait);
+                }
+                assert!(budgets.take(&[rate], 1, now).is_ok());
+                let full = per_minute * u64::from(BURST_MS / 1_000) / 60;
+                let (left, _) = budgets.left(rate.0, per_minute, now);
+                assert!(left >= full / 2 || full <= 2, "{left} of {full}");
+            }
+        }
+    }
+
+    #[test]
+    fn throttled_bucket_honours_retry_after() {
+        let (mut budgets, rates) = (Budgets::default(), [(SCOPE, 600)]);
+        assert!(budgets.take(&rates, 1, 1_000).is_ok());
+        assert_eq!(budgets.back_off(SCOPE, Some(Duration::from_secs(30)), 1_000), Duration::from_secs(30));
+        // A concurrent call returns a shorter delay.
+        assert_eq!(budgets.back_off(SCOPE, Some(Duration::from_secs(2)), 2_000), Duration::from_secs(29));
+        let throttled = BudgetError::Throttled(SCOPE, Duration::from_millis(1));
+        assert_eq!(budgets.take(&rates, 1, 30_999), Err(throttled));
+        assert_eq!(budgets.throttled_for(SCOPE, 30_999), Some(Duration::from_millis(1)));
+        assert_eq!(budgets.left(SCOPE, 600, 30_999).1, Some(31_000));
+        assert_eq!(budgets.left(SCOPE, 600, 31_000), (50, None));
+        assert!(budgets.take(&rates, 1, 31_000).is_ok());
+        assert_eq!(budgets.back_off(SCOPE, Some(Duration::from_secs(86_400)), 31_000), THROTTLED_MAX);
+        assert!(budgets.take(&rates, 1, 31_000 + millis(THROTTLED_MAX)).is_ok());
+        // A large clock step backwards does not extend the back-off.
+        assert_eq!(budgets.back_off(SCOPE, None, 9_000_000), THROTTLED_DEFAULT);
+        assert!(budgets.take(&rates, 1, 9_000_000 - millis(THROTTLED_MAX)).is_ok());
+        assert_eq!(budgets.throttled_for(SCOPE, 9_000_000 - millis(THROTTLED_MAX)), None);
+    }
+}

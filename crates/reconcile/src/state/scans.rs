@@ -1,0 +1,45 @@
+//! The progress of the scans that find registration IDs.
+
+use berth_core::{Mapping, Origin, Revision, ScopeNo};
+use berth_store::machine::Snapshot;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::outcome::QueryError;
+
+/// The size of a pass, and the state of the directory when it began.
+#[derive(Clone, Copy)]
+pub struct ScanCoverage {
+    pub(crate) pages: u64,
+    revision: Revision,
+    pub devices: u64,
+    pub feature_level: u32,
+}
+
+impl ScanCoverage {
+    pub(crate) fn new(snapshot: &Snapshot, scope: ScopeNo) -> Self {
+        let (revision, devices) = (snapshot.revision(), snapshot.scope_devices(scope));
+        Self { pages: 0, revision, devices, feature_level: feature_level(snapshot) }
+    }
+
+    /// Returns false if the device was imported later. A device's first epoch is the revision that created it.
+    pub fn includes(&self, mapping: Option<&Mapping>) -> bool {
+        mapping.is_none_or(|mapping| mapping.origin != Origin::Imported || mapping.epoch.0 <= self.revision.0)
+    }
+}
+
+/// The deadline for callers, and a channel that closes when the scan ends.
+pub type RunningScan = (Instant, watch::Receiver<()>);
+
+#[derive(Default)]
+pub struct ScanState {
+    /// The last complete pass and its end time.
+    pub(crate) completed: Option<(ScanCoverage, u64)>,
+    /// The error and end time of the last scan, if it failed.
+    pub failed: Option<(QueryError, u64)>,
+    pub running: Option<RunningScan>,
+}
+
+pub fn feature_level(snapshot: &Snapshot) -> u32 {
+    snapshot.cluster().map_or(1, |cluster| cluster.feature_level)
+}

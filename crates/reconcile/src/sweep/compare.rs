@@ -1,0 +1,152 @@
+//! Selects the suspects of a sweep: listed rows and unlisted devices that need verification.
+
+use berth_core::reconcile::ObservedRegistration;
+use berth_core::{
+    DeviceId, EvidenceSource, HubNo, LabelSetNo, Mapping, Origin, RegistrationId, Scope, ScopeNo, Status,
+    Topology,
+};
+
+use super::names::ListedNames;
+use crate::azure::listing::{EnrollmentRow, IdentityRow};
+use crate::state::sweep::SweepTarget;
+
+/// Time that a placed device has to register before its placement is released.
+pub const PLACEMENT_TTL_MS: u64 = 24 * 3_600_000;
+
+/// A device for which Azure and the directory may differ.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Suspect {
+    /// The mapping differs from a listing.
+    Mismatch(DeviceId),
+    /// This hub has an identity, but the device is mapped elsewhere or not at all.
+    StrayIdentity(DeviceId, HubNo),
+    /// DPS has assigned a hub, but the device has no mapping.
+    Unmapped(DeviceId, RegistrationId, ScopeNo),
+    /// The allocation hook placed the device, but it never registered.
+    ExpiredPlacement(DeviceId),
+    /// The enrollment is disabled, but the mapping is not.
+    DisabledEnrollment(DeviceId),
+}
+
+impl Suspect {
+    pub fn device(&self) -> &DeviceId {
+        match self {
+            Self::Mismatch(device)
+            | Self::StrayIdentity(device, _)
+            | Self::Unmapped(device, ..)
+            | Self::ExpiredPlacement(device)
+            | Self::DisabledEnrollment(device) => device,
+        }
+    }
+}
+
+pub fn compare_enrollment(
+    topology: &Topology,
+    scope: &Scope,
+    row: &EnrollmentRow,
+    mapping: Option<&Mapping>,
+) -> Option<Suspect> {
+    if let Some(dps_state) = &row.state {
+        return compare_registration(topology, scope, &row.registration, dps_state, &row.device, mapping);
+    }
+    // The hub listings reveal unmapped devices that have a hub.
+    let mapping = mapping?;
+    let is_in_scope = mapping.scope == Some(scope.no);
+    let contradicts = row.is_disabled && mapping.status == Status::Assigned;
+    (is_in_scope && contradicts).then(|| Suspect::DisabledEnrollment(row.device.clone()))
+}
+
+pub fn compare_registration(
+    topology: &Topology,
+    scope: &Scope,
+    registration: &RegistrationId,
+    dps_state: &ObservedRegistration,
+    enrolled: &DeviceId,
+    mapping: Option<&Mapping>,
+) -> Option<Suspect> {
+    let device = match dps_state {
+        ObservedRegistration::Assigned { device, .. } => device,
+        _ => enrolled,
+    };
+    let Some(mapping) = mapping else {
+        let has_hub = matches!(dps_state, ObservedRegistration::Assigned { .. });
+        return has_hub.then(|| Suspect::Unmapped(device.clone(), registration.clone(), scope.no));
+    };
+    let known = || Some(Suspect::Mismatch(device.clone()));
+    if mapping.scope != Some(scope.no) {
+        // The device belongs to another scope. The hub listings reveal any identity that this scope created.
+        return None;
+    }
+    match dps_state {
+        ObservedRegistration::Assigned { hub, .. } => {
+            let named = topology.resolve_hub(hub).map(|hub| hub.no);
+            let agrees = named.is_some() && named == mapping.hub;
+            // The hub listing reveals whether the identity is disabled.
+            let is_registered = matches!(mapping.status, Status::Assigned | Status::Disabled);
+            if agrees && is_registered { None } else { known() }
+        }
+        ObservedRegistration::Disabled if mapping.status == Status::Disabled => None,
+        ObservedRegistration::Assigning if mapping.status == Status::Enrolling => None,
+        ObservedRegistration::Unassigned
+            if matches!(mapping.status, Status::Unassigned | Status::Enrolling) =>
+        {
+            None
+        }
+        ObservedRegistration::Failed { .. } if mapping.status == Status::Failed => None,
+        _ => known(),
+    }
+}
+
+pub fn compare_identity(hub: HubNo, row: &IdentityRow, mapping: Option<&Mapping>) -> Option<Suspect> {
+    let device = || row.device.clone();
+    let Some(mapping) = mapping.filter(|mapping| mapping.hub == Some(hub)) else {
+        return Some(Suspect::StrayIdentity(device(), hub));
+    };
+    let agrees = match mapping.status {
+        Status::Assigned => row.is_enabled,
+        Status::Disabled => !row.is_enabled,
+        Status::Unassigned | Status::Enrolling | Status::Failed => false,
+    };
+    (!agrees).then(|| Suspect::Mismatch(device()))
+}
+
+/// Returns the listings that should contain a device, each with the device's name in it.
+pub fn expected_listings(
+    device: &DeviceId,
+    mapping: &Mapping,
+) -> impl Iterator<Item = (SweepTarget, String)> {
+    // Before a device registers, it has no identity. In a group, it has no DPS record either.
+    let is_expected = matches!(mapping.status, Status::Assigned | Status::Disabled);
+    let registration = mapping.registration.resolve(device).map(|id| id.to_lowercase());
+    let scope = mapping.scope.map(SweepTarget::Scope).zip(registration);
+    let hub = mapping.hub.map(|hub| (SweepTarget::Hub(hub), device.as_str().to_owned()));
+    [scope, hub].into_iter().flatten().filter(move |_| is_expected)
+}
+
+/// Returns a suspect if a complete listing lacks the device.
+pub fn compare_unlisted(
+    listed: &ListedNames,
+    device: &DeviceId,
+    mapping: &Mapping,
+    now_ms: u64,
+) -> Option<Suspect> {
+    if mapping.status == Status::Enrolling {
+        let lacks_hub = mapping.hub.is_some_and(|hub| listed.lacks(SweepTarget::Hub(hub), device.as_str()));
+        return (lacks_hub && is_expired_placement(mapping, now_ms))
+            .then(|| Suspect::ExpiredPlacement(device.clone()));
+    }
+    let is_lacking = expected_listings(device, mapping).any(|(target, name)| listed.lacks(target, &name));
+    is_lacking.then(|| Suspect::Mismatch(device.clone()))
+}
+
+/// Returns true if the allocation hook placed a new device that has not registered in time.
+pub fn is_expired_placement(mapping: &Mapping, now_ms: u64) -> bool {
+    let is_placement = (mapping.status, mapping.origin, mapping.evidence.source)
+        == (Status::Enrolling, Origin::Placed, EvidenceSource::Hook);
+    // A device with labels existed before its placement and must not be removed.
+    let is_new = mapping.labels == LabelSetNo::EMPTY;
+    is_placement && is_new && now_ms.saturating_sub(mapping.evidence.at.0) > PLACEMENT_TTL_MS
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,245 @@
+//! Runs one sweep: lists the targets, then scans the directory for devices that the listings lack.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use berth_core::{DeviceId, Revision, ScopeNo};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
+
+use super::compare::{Suspect, compare_unlisted};
+use super::names::{HASHES_MAX, ListedNames, hash};
+use crate::reconciler::Reconciler;
+use crate::state::sweep::{SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState, SweepTarget};
+
+/// Maximum concurrent listings. Each target has its own budget.
+const TARGETS_MAX: usize = 16;
+/// Devices to scan before yielding to other tasks.
+pub(super) const STEP_DEVICES: usize = 20_000;
+/// Maximum size of the set of verified devices. Beyond it, some devices are verified twice.
+const VERIFIED_MAX: usize = 1_000_000;
+
+pub(super) struct SweepRun {
+    pub(super) reconciler: Reconciler,
+    pub(super) term: u64,
+    pub(super) seed: u64,
+    pub(super) started_ms: u64,
+    /// Hashes in memory, over all current listings.
+    hash_count: AtomicUsize,
+    verified: Mutex<HashSet<u64>>,
+    /// Remaining pages and pages per minute, by target.
+    expected: Mutex<BTreeMap<SweepTarget, (u64, u64)>>,
+}
+
+impl Reconciler {
+    /// Runs a sweep and finishes its report.
+    pub(super) async fn run_sweep(&self, term: u64, options: SweepOptions) {
+        let (snapshot, started_ms) = (self.directory.newest(), self.clock.now_ms());
+        let plan = self.sweep_plan(&snapshot, &options);
+        let run = SweepRun {
+            reconciler: self.clone(),
+            term,
+            seed: hash(started_ms, SweepTarget::Scope(ScopeNo(0)), "seed"),
+            started_ms,
+            hash_count: AtomicUsize::new(0),
+            verified: Mutex::default(),
+            expected: Mutex::new(
+                plan.iter().map(|item| (item.target, (item.pages, item.per_minute))).collect(),
+            ),
+        };
+        drop(snapshot);
+        tracing::info!(places = plan.len(), "sweep started");
+        let result = run.sweep_targets(plan).await;
+        let result = match result {
+            Ok(()) if options.scope.is_none() && options.hub.is_none() => run.recheck().await,
+            result => result,
+        };
+        let now_ms = self.clock.now_ms();
+        self.sweeps.update_report(|report| {
+            let state = match result {
+                Err(_) if self.sweeps.is_cancelled() => SweepState::Cancelled,
+                Err(_) => SweepState::Interrupted,
+                Ok(()) if report.problems.is_empty() => SweepState::Completed,
+                Ok(()) => SweepState::Incomplete,
+            };
+            report.end(state, now_ms);
+            if state == SweepState::Completed {
+                self.metrics.record_sweep(report.metric_label(), now_ms);
+            }
+            tracing::info!(
+                ?state,
+                pages = report.pages,
+                verified = report.verified,
+                found = report.drift_total(),
+                repaired = report.repaired,
+                adopted = report.adopted,
+                "sweep ended"
+            );
+        });
+    }
+}
+
+impl SweepRun {
+    pub(super) fn update_report(&self, change: impl FnOnce(&mut SweepReport)) {
+        self.reconciler.sweeps.update_report(change);
+    }
+
+    /// Sweeps all scopes and then all hubs, in groups that fit in memory.
+    async fn sweep_targets(&self, plan: Vec<SweepPlan>) -> Result<(), SweepError> {
+        let (hubs, scopes): (Vec<_>, Vec<_>) = plan.into_iter().partition(SweepPlan::is_hub);
+        for mut waiting in [scopes, hubs] {
+            waiting.reverse();
+            while !waiting.is_empty() {
+                let mut group = Vec::new();
+                let mut capacity = HASHES_MAX as u64;
+                while group.len() < TARGETS_MAX
+                    && let Some(next) =
+                        waiting.pop_if(|next| group.is_empty() || next.expected_names() <= capacity)
+                {
+                    capacity = capacity.saturating_sub(next.expected_names());
+                    group.push(next);
+                }
+                self.sweep_group(group).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Lists a group concurrently. A target that exceeds the memory limit is listed again on its own.
+    async fn sweep_group(&self, plans: Vec<SweepPlan>) -> Result<(), SweepError> {
+        self.update_report(|report| report.phase = SweepPhase::Listing);
+        self.hash_count.store(0, Ordering::Relaxed);
+        // Rows that change after this revision are newer than the listings.
+        let start_revision = self.reconciler.directory.newest().revision();
+        let mut listing = FuturesUnordered::new();
+        for plan in &plans {
+            listing.push(async move { (plan, self.list(plan.target).await) });
+        }
+        let (mut listings, mut oversized) = (Vec::new(), Vec::new());
+        while let Some((plan, result)) = listing.next().await {
+            match result {
+                Ok(hashes) => listings.push((plan.target, hashes)),
+                Err(SweepError::MemoryLimit) if plans.len() > 1 => oversized.push(plan),
+                Err(SweepError::MemoryLimit) => {
+                    self.skip_target(plan, "its listing exceeds Azure's device limit")
+                }
+                Err(SweepError::Skipped(problem)) => self.skip_target(plan, &problem),
+                Err(SweepError::Aborted) => return Err(SweepError::Aborted),
+            }
+        }
+        drop(listing);
+        self.verify_unlisted(&plans, ListedNames::new(self.seed, listings), start_revision).await?;
+        for plan in oversized {
+            self.hash_count.store(0, Ordering::Relaxed);
+            match self.list(plan.target).await {
+                Ok(hashes) => {
+                    self.verify_unlisted(
+                        &plans,
+                        ListedNames::new(self.seed, [(plan.target, hashes)]),
+                        start_revision,
+                    )
+                    .await?
+                }
+                Err(SweepError::MemoryLimit) => {
+                    self.skip_target(plan, "its listing exceeds Azure's device limit")
+                }
+                Err(SweepError::Skipped(problem)) => self.skip_target(plan, &problem),
+                Err(SweepError::Aborted) => return Err(SweepError::Aborted),
+            }
+        }
+        Ok(())
+    }
+
+    /// Scans the directory and verifies devices that the listings lack.
+    ///
+    /// Each step uses the newest snapshot. No row is skipped, because a page split moves rows only to later
+    /// pages.
+    async fn verify_unlisted(
+        &self,
+        plans: &[SweepPlan],
+        listed: ListedNames,
+        start_revision: Revision,
+    ) -> Result<(), SweepError> {
+        if listed.is_empty() {
+            return Ok(());
+        }
+        self.update_report(|report| report.phase = SweepPhase::Walking);
+        let listed = self.drop_untrusted(plans, listed, start_revision).await?;
+        let mut page = 0;
+        loop {
+            let snapshot = self.reconciler.directory.newest();
+            let (mut suspects, mut scanned, now_ms) = (Vec::new(), 0, self.reconciler.clock.now_ms());
+            while page < snapshot.device_pages() && scanned < STEP_DEVICES {
+                let visited = snapshot.devices_in_page(page, |device, mapping| {
+                    scanned += 1;
+                    if mapping.revision <= start_revision
+                        && let Ok(device) = DeviceId::parse(device)
+                    {
+                        suspects.extend(compare_unlisted(&listed, &device, &mapping, now_ms));
+                    }
+                });
+                if let Err(SweepError::Skipped(problem)) = visited.map_err(damaged) {
+                    self.update_report(|report| report.add_problem(problem));
+                }
+                page += 1;
+            }
+            let is_last = page >= snapshot.device_pages();
+            drop(snapshot);
+            self.update_report(|report| report.walked += scanned as u64);
+            self.verify_suspects(suspects).await?;
+            if is_last {
+                return Ok(());
+            }
+            self.ensure_running()?;
+            tokio::task::yield_now().await;
+        }
+    }
+
+    pub(super) fn skip_target(&self, plan: &SweepPlan, problem: &str) {
+        let kind = if plan.is_hub() { "hub" } else { "scope" };
+        let problem = format!("{kind} `{}` could not be compared: {problem}", plan.name);
+        tracing::warn!(%problem, "sweep skipped a target");
+        self.update_report(|report| report.add_problem(problem));
+        self.expected.lock().remove(&plan.target);
+    }
+
+    /// Counts `more` hashes against the memory limit.
+    pub(super) fn reserve_hashes(&self, more: usize) -> Result<(), SweepError> {
+        let hash_count = self.hash_count.fetch_add(more, Ordering::Relaxed) + more;
+        if hash_count > HASHES_MAX { Err(SweepError::MemoryLimit) } else { Ok(()) }
+    }
+
+    pub(super) fn page_read(&self, target: SweepTarget) {
+        let mut expected = self.expected.lock();
+        if let Some((pages, _)) = expected.get_mut(&target) {
+            *pages = pages.saturating_sub(1);
+        }
+        let reads = expected.values().map(|(_, per_minute)| *per_minute).min().unwrap_or(1);
+        self.update_report(|report| report.update_estimate(expected.values().copied(), reads));
+    }
+
+    /// Returns true the first time that this sweep encounters the device.
+    pub(super) fn is_first_visit(&self, suspect: &Suspect) -> bool {
+        let mut verified = self.verified.lock();
+        if verified.len() >= VERIFIED_MAX {
+            verified.clear();
+        }
+        verified.insert(hash(self.seed, SweepTarget::Scope(ScopeNo(0)), suspect.device().as_str()))
+    }
+}
+
+/// The reason why part of a sweep ended early.
+#[derive(Debug)]
+pub(super) enum SweepError {
+    /// The term ended or the sweep was cancelled.
+    Aborted,
+    /// This part cannot be compared, for the given reason.
+    Skipped(String),
+    /// The concurrent listings exceed the memory limit. This one may fit on its own.
+    MemoryLimit,
+}
+
+pub(super) fn damaged(damage: impl std::fmt::Display) -> SweepError {
+    SweepError::Skipped(format!("a row of the directory cannot be read: {damage}"))
+}

@@ -1,0 +1,277 @@
+//! Verifies the suspects of a sweep, with the same queries as a report but only on spare budget.
+
+use berth_core::reconcile::{Drift, NoHubReason, ObservedRegistration, VerifyTrigger};
+use berth_core::{
+    Command, DeviceId, HubNo, Mapping, Precondition, RegistrationId, Rejection, Remove, RepairRule, Scope,
+};
+use berth_store::machine::Snapshot;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use tokio::time::Instant;
+
+use super::compare::{Suspect, is_expired_placement};
+use super::run::{SweepError, SweepRun, damaged};
+use crate::enroll::enforce::ENFORCE_READS;
+use crate::outcome::{FailureCause, Finding, Verification};
+use crate::reconciler::has_dps;
+use crate::state::drifts::DriftAspect;
+use crate::state::sweep::SweepPhase;
+use crate::verify::device::VERIFY_WAIT_MAX;
+
+/// Maximum concurrent verifications.
+const CONCURRENCY_MAX: usize = 8;
+
+impl SweepRun {
+    pub(super) async fn verify_suspects(&self, suspects: Vec<Suspect>) -> Result<(), SweepError> {
+        self.update_report(|report| report.waiting += suspects.len() as u64);
+        let verifications = stream::iter(suspects).map(|suspect| async move {
+            let result = self.verify_suspect(suspect).await;
+            self.update_report(|report| report.waiting = report.waiting.saturating_sub(1));
+            match result {
+                Err(SweepError::Aborted) => Err(SweepError::Aborted),
+                Err(SweepError::Skipped(problem)) => {
+                    self.update_report(|report| report.add_problem(problem));
+                    Ok(())
+                }
+                Err(SweepError::MemoryLimit) | Ok(()) => Ok(()),
+            }
+        });
+        verifications.buffer_unordered(CONCURRENCY_MAX).try_collect().await
+    }
+
+    async fn verify_suspect(&self, suspect: Suspect) -> Result<(), SweepError> {
+        let snapshot = self.reconciler.directory.newest();
+        let mapping = snapshot.device(suspect.device()).map_err(damaged)?;
+        // The check of a disabled enrollment is partial, so it does not count as the device's verification.
+        let is_first_visit =
+            !matches!(suspect, Suspect::DisabledEnrollment(_)) && self.is_first_visit(&suspect);
+        match (&suspect, &mapping) {
+            (Suspect::ExpiredPlacement(device), Some(mapping)) => {
+                self.release(&snapshot, device, mapping).await
+            }
+            (Suspect::DisabledEnrollment(device), Some(mapping)) => {
+                self.verify_disabled_enrollment(&snapshot, device, mapping).await
+            }
+            (Suspect::StrayIdentity(device, hub), Some(mapping)) => {
+                let is_verified =
+                    if is_first_visit { self.verify(&snapshot, device, mapping).await? } else { true };
+                if is_verified { self.verify_stray_identity(device, *hub).await } else { Ok(()) }
+            }
+            (suspect, Some(mapping)) => match is_first_visit {
+                true => self.verify(&snapshot, suspect.device(), mapping).await.map(drop),
+                false => Ok(()),
+            },
+            (Suspect::StrayIdentity(device, hub), None) => self.verify_unknown(&snapshot, device, *hub).await,
+            (Suspect::Unmapped(device, registration, scope), None) => {
+                let Some(scope) = snapshot.topology().scope(*scope) else { return Ok(()) };
+                let verification = self.search(device, scope, Some(registration.clone())).await?;
+                self.count(&verification, false);
+                Ok(())
+            }
+            (Suspect::Mismatch(_) | Suspect::ExpiredPlacement(_) | Suspect::DisabledEnrollment(_), None) => {
+                Ok(())
+            }
+        }
+    }
+
+    /// Verifies a device that is in the directory. Returns false on failure.
+    async fn verify(
+        &self,
+        snapshot: &Snapshot,
+        device: &DeviceId,
+        mapping: &Mapping,
+    ) -> Result<bool, SweepError> {
+        self.update_report(|report| report.verified += 1);
+        let verify = || async { self.reconciler.verify_now(device, mapping.epoch).await.into_result() };
+        let verification = self
+            .retry(&self.device_cost(snapshot, mapping), verify)
+            .await?
+            .unwrap_or_else(Verification::from);
+        self.count(&verification, true);
+        if let Finding::Drift(drift) = &verification.finding {
+            self.enforce(snapshot, device, mapping, drift).await?;
+        }
+        Ok(!matches!(verification.finding, Finding::NotVerified { .. }))
+    }
+
+    /// Updates the enrollment if the scope's repair rule is `enforce`.
+    async fn enforce(
+        &self,
+        snapshot: &Snapshot,
+        device: &DeviceId,
+        mapping: &Mapping,
+        drift: &Drift,
+    ) -> Result<(), SweepError> {
+        let scope = mapping.scope.and_then(|no| snapshot.topology().scope(no));
+        let scope = scope.filter(|_| snapshot.meta().azure_hold.is_none());
+        let Some(scope) = scope.filter(|scope| scope.repair == RepairRule::Enforce && drift.is_enforceable())
+        else {
+            return Ok(());
+        };
+        let cost = (self.reconciler.dps_gate(self.term, scope), ENFORCE_READS + 1);
+        match self.retry(&[cost], || self.reconciler.try_enforce(device, mapping.epoch)).await? {
+            Ok(is_written) => self.update_report(|report| report.enforced += u64::from(is_written)),
+            // The drift stays listed. An operator who resolves it sees the reason.
+            Err(error) if error.cause == FailureCause::Permanent => {}
+            Err(_) => self.update_report(|report| report.unverified += 1),
+        }
+        Ok(())
+    }
+
+    /// Searches one scope for a device that is not in the directory.
+    async fn search(
+        &self,
+        device: &DeviceId,
+        scope: &Scope,
+        registration: Option<RegistrationId>,
+    ) -> Result<Verification, SweepError> {
+        let search = || async {
+            let deadline = Instant::now() + VERIFY_WAIT_MAX;
+            self.reconciler
+                .search_scope(self.term, device, registration.clone(), scope, deadline)
+                .await
+                .into_result()
+        };
+        Ok(self.retry(&[self.dps_cost(scope)], search).await?.unwrap_or_else(Verification::from))
+    }
+
+    /// Handles a hub identity that has no mapping: adopts the device if DPS knows it, and records drift
+    /// otherwise.
+    async fn verify_unknown(
+        &self,
+        snapshot: &Snapshot,
+        device: &DeviceId,
+        hub: HubNo,
+    ) -> Result<(), SweepError> {
+        self.update_report(|report| report.verified += 1);
+        let is_linked = |scope: &&Scope| !scope.service_host.is_empty() && scope.linked_hubs.contains(&hub);
+        for scope in snapshot.topology().scopes().filter(is_linked) {
+            let verification = self.search(device, scope, None).await?;
+            if matches!(verification.finding, Finding::Negative { kind: NoHubReason::Unknown, drift: None }) {
+                continue;
+            }
+            self.count(&verification, false);
+            return match verification.finding {
+                // If DPS named another hub, this identity is a leftover.
+                Finding::Changed | Finding::Superseded => self.verify_stray_identity(device, hub).await,
+                _ => Ok(()),
+            };
+        }
+        self.verify_stray_identity(device, hub).await
+    }
+
+    async fn verify_stray_identity(&self, device: &DeviceId, hub: HubNo) -> Result<(), SweepError> {
+        let snapshot = self.reconciler.directory.newest();
+        let Some(hub) = snapshot.topology().hub(hub) else { return Ok(()) };
+        let check = || self.reconciler.check_stray_identity(self.term, device, hub);
+        self.count(&self.retry(&[self.hub_cost(hub)], check).await?.unwrap_or_else(Verification::from), true);
+        Ok(())
+    }
+
+    async fn verify_disabled_enrollment(
+        &self,
+        snapshot: &Snapshot,
+        device: &DeviceId,
+        mapping: &Mapping,
+    ) -> Result<(), SweepError> {
+        self.update_report(|report| report.verified += 1);
+        let check = || self.reconciler.check_disabled_enrollment(self.term, device, mapping.epoch);
+        let result = self.retry(&self.device_cost(snapshot, mapping), check).await?;
+        self.count(&result.unwrap_or_else(Verification::from), true);
+        Ok(())
+    }
+
+    /// Releases a placement whose device never registered.
+    async fn release(
+        &self,
+        snapshot: &Snapshot,
+        device: &DeviceId,
+        mapping: &Mapping,
+    ) -> Result<(), SweepError> {
+        self.wait_for_budget(&self.device_cost(snapshot, mapping)).await?;
+        if !is_expired_placement(mapping, self.reconciler.clock.now_ms())
+            || !has_dps(snapshot, device, mapping)
+        {
+            return Ok(());
+        }
+        let reconciler = &self.reconciler;
+        let Ok(query) = reconciler.device_query(self.term, VerifyTrigger::Sweep, device, mapping.epoch)
+        else {
+            return Ok(());
+        };
+        match reconciler
+            .get_registration(self.term, VerifyTrigger::Sweep, &query.scope, &query.registration)
+            .await
+        {
+            Ok(ObservedRegistration::Unassigned | ObservedRegistration::NotEnrolled) => {}
+            Ok(_) => return self.verify(snapshot, device, mapping).await.map(drop),
+            // The next sweep retries.
+            Err(_) => {
+                self.update_report(|report| report.unverified += 1);
+                return Ok(());
+            }
+        }
+        let precondition = Precondition::Epoch(mapping.epoch);
+        let command = Command::Remove(Remove { device: device.clone(), precondition });
+        match reconciler.propose("the device did not register within a day of its placement", command).await {
+            Ok(Ok(_)) => self.update_report(|report| report.released += 1),
+            Ok(Err(Rejection::EpochMismatch { .. } | Rejection::DeviceUnknown { .. })) => {}
+            Ok(Err(_)) | Err(_) => self.update_report(|report| report.unverified += 1),
+        }
+        Ok(())
+    }
+
+    /// Verifies older drift entries that this sweep has not checked yet.
+    pub(super) async fn recheck(&self) -> Result<(), SweepError> {
+        self.update_report(|report| report.phase = SweepPhase::Rechecking);
+        let unchecked =
+            self.reconciler.with_term(self.term, |state| state.drifts.unchecked_since(self.started_ms));
+        let snapshot = self.reconciler.directory.newest();
+        let mut suspects = Vec::new();
+        for (device, aspect) in unchecked.ok_or(SweepError::Aborted)? {
+            let has_mapping = snapshot.device(&device).map_err(damaged)?.is_some();
+            match aspect {
+                DriftAspect::StrayIdentity(hub) => suspects.push(Suspect::StrayIdentity(device, hub)),
+                DriftAspect::DisabledEnrollment if has_mapping => {
+                    suspects.push(Suspect::DisabledEnrollment(device))
+                }
+                DriftAspect::Main if has_mapping => suspects.push(Suspect::Mismatch(device)),
+                DriftAspect::Main => self.recheck_absent(&snapshot, &device).await?,
+                DriftAspect::DisabledEnrollment | DriftAspect::SecondEnrollment => {
+                    self.reconciler.clear_drift(self.term, &device, aspect);
+                }
+            }
+        }
+        self.verify_suspects(suspects).await
+    }
+
+    /// Verifies the drift of a device that is not in the directory.
+    async fn recheck_absent(&self, snapshot: &Snapshot, device: &DeviceId) -> Result<(), SweepError> {
+        let entry = self
+            .reconciler
+            .with_term(self.term, |state| state.drifts.get(device, DriftAspect::Main).cloned());
+        let scope = entry.flatten().and_then(|entry| entry.scope);
+        let Some(scope) = scope.and_then(|no| snapshot.topology().scope(no)) else {
+            self.reconciler.clear_drift(self.term, device, DriftAspect::Main);
+            return Ok(());
+        };
+        let verification = self.search(device, scope, None).await?;
+        if !matches!(verification.finding, Finding::Drift(_) | Finding::NotVerified { .. }) {
+            self.reconciler.clear_drift(self.term, device, DriftAspect::Main);
+        }
+        self.count(&verification, false);
+        Ok(())
+    }
+
+    /// Adds a result to the report. `was_known` is true if the device was already in the directory.
+    fn count(&self, verification: &Verification, was_known: bool) {
+        self.update_report(|report| match &verification.finding {
+            Finding::Changed if was_known => report.repaired += 1,
+            Finding::Changed => report.adopted += 1,
+            Finding::Drift(drift) | Finding::Negative { drift: Some(drift), .. } => {
+                *report.found.entry(drift.class).or_default() += 1;
+            }
+            Finding::NotVerified { .. } => report.unverified += 1,
+            Finding::Confirmed | Finding::Superseded | Finding::Negative { drift: None, .. } => {}
+        });
+    }
+}

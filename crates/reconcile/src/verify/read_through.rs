@@ -1,0 +1,285 @@
+//! Searches DPS for devices that are not in the directory, and adopts those that have a hub.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use berth_core::reconcile::{
+    DRIFT_TTL_MS, Drift, DriftSide, JudgeInput, NEGATIVE_TTL_MS, NoHubReason, ObservedRegistration, Verdict,
+    VerifyTrigger, judge,
+};
+use berth_core::{Command, DeviceId, Epoch, RegistrationId, Rejection, Scope, ScopeNo, Timestamp};
+use berth_proto::convert::{absence_message, drift_message};
+use berth_proto::error::ApiError;
+use berth_store::machine::Snapshot;
+use tokio::time::{Instant, timeout_at};
+
+use super::device::{VERIFY_WAIT_MAX, drift_class};
+use crate::outcome::{Finding, QueryError, QueryResult, Verification};
+use crate::reconciler::Reconciler;
+use crate::state::budget::millis;
+use crate::state::drifts::DriftAspect;
+
+/// The cache epoch for devices without a mapping. No mapping has this epoch.
+const NO_EPOCH: Epoch = Epoch(0);
+/// Maximum wait for the other scopes after one scope has the device.
+const OTHERS_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// A search for one device in one scope.
+struct DeviceSearch {
+    term: u64,
+    device: DeviceId,
+    /// The ID to try first. `None` if it is unknown and the device ID is not a legal guess.
+    registration: Option<RegistrationId>,
+    /// The scope queried first. The result is also cached under it, because the next search starts there.
+    first: ScopeNo,
+    scope: Scope,
+    snapshot: Snapshot,
+    purpose: VerifyTrigger,
+}
+
+impl Reconciler {
+    /// Returns true if any scope allows read-through.
+    pub fn reads_through(&self, snapshot: &Snapshot) -> bool {
+        snapshot.topology().scopes().any(allows_read_through)
+    }
+
+    /// Searches the scopes that allow read-through. On success, the caller should repeat its lookup.
+    ///
+    /// # Errors
+    /// - [`ApiError::NoHub`] if DPS has no hub for the device.
+    /// - [`ApiError::NotAdopted`] if the directory cannot accept that hub.
+    /// - [`ApiError::Unverified`], [`ApiError::BudgetSpent`] or [`ApiError::Overloaded`] if a query failed.
+    /// - [`ApiError::NotLeader`] on a follower.
+    pub async fn read_through(&self, device: &DeviceId) -> Result<(), ApiError> {
+        let deadline = Instant::now() + VERIFY_WAIT_MAX;
+        let Some(term) = self.leading_term() else { return Err(ApiError::NotLeader { leader: None }) };
+        let snapshot = self.directory.newest();
+        let scopes: Vec<Scope> =
+            snapshot.topology().scopes().filter(|scope| allows_read_through(scope)).cloned().collect();
+        let (mut failure, mut not_adopted, mut no_hub) = (None, None, None);
+        for scope in scopes {
+            let (owned_id, snapshot) = (device.clone(), snapshot.clone());
+            let registration = self.known_registration(term, scope.no, device, None);
+            let purpose = VerifyTrigger::ReadThrough;
+            let search = DeviceSearch {
+                term,
+                purpose,
+                device: owned_id,
+                registration,
+                first: scope.no,
+                scope,
+                snapshot,
+            };
+            let verification = self.search(search, deadline).await;
+            let (name, remember_for) = (device.to_string(), verification.retry_after);
+            match verification.finding {
+                Finding::Changed | Finding::Confirmed | Finding::Superseded => return Ok(()),
+                Finding::Negative { kind: NoHubReason::Unknown, .. } => {}
+                // Another scope may have a hub: a device that moves from test to production is in both.
+                Finding::Negative { kind, .. } => {
+                    let kind = absence_message(kind);
+                    no_hub = Some(ApiError::NoHub { device: name, kind, epoch: 0, remember_for });
+                }
+                // DPS names a hub that the directory cannot accept.
+                Finding::Drift(drift) => {
+                    let hub = drift.theirs.hub.map(|hub| hub.to_string()).unwrap_or_default();
+                    let drift = drift_message(drift.class);
+                    not_adopted = Some(ApiError::NotAdopted { device: name, hub, drift, remember_for });
+                }
+                Finding::NotVerified { problem, cause } => {
+                    failure = Some(cause.into_api_error(device, problem, remember_for));
+                }
+            }
+            if Instant::now() >= deadline {
+                break;
+            }
+        }
+        if failure.is_none() && not_adopted.is_none() {
+            self.clear_drift(term, device, DriftAspect::Main);
+        }
+        // A failure takes precedence, because that scope may have the device.
+        Err(failure.or(not_adopted).or(no_hub).unwrap_or_else(|| unknown_device_error(device)))
+    }
+
+    /// Searches one scope, even if it does not allow read-through. Uses cached results.
+    ///
+    /// `registration` is the device's registration ID, if the caller knows it.
+    pub(crate) async fn search_scope(
+        &self,
+        term: u64,
+        device: &DeviceId,
+        registration: Option<RegistrationId>,
+        scope: &Scope,
+        deadline: Instant,
+    ) -> Verification {
+        let registration = registration.or_else(|| self.known_registration(term, scope.no, device, None));
+        let (device, scope, snapshot) = (device.clone(), scope.clone(), self.directory.newest());
+        let (purpose, first) = (VerifyTrigger::Sweep, scope.no);
+        self.search(DeviceSearch { term, purpose, device, registration, first, scope, snapshot }, deadline)
+            .await
+    }
+
+    async fn search(&self, search: DeviceSearch, deadline: Instant) -> Verification {
+        if let Some(verification) = self.cached_search(&search) {
+            return verification;
+        }
+        let device = search.device.clone();
+        let id =
+            search.registration.as_ref().map_or_else(|| device.to_string(), RegistrationId::to_lowercase);
+        let key = (search.term, search.scope.no, id);
+        if let Err(error) = self.admit(&key, search.purpose, &search.scope) {
+            // Another query may have finished since the first cache lookup.
+            return self.earlier_result(&search).unwrap_or(error.into());
+        }
+        let purpose = search.purpose;
+        let run = |reconciler: Self| async move { reconciler.run_search(search).await };
+        self.run_shared(key, (&device, NO_EPOCH), deadline, purpose, run).await
+    }
+
+    /// Returns the cached finding for an unmapped device, with its remaining lifetime.
+    fn cached_absence(&self, term: u64, scope: ScopeNo, device: &DeviceId) -> Option<(Finding, Duration)> {
+        let (key, now_ms) = ((scope, device.clone()), self.clock.now_ms());
+        self.with_term(term, |state| state.absent.get(&key, NO_EPOCH, now_ms)).flatten()
+    }
+
+    fn cached_search(&self, search: &DeviceSearch) -> Option<Verification> {
+        let (finding, again_after) = self.cached_absence(search.term, search.scope.no, &search.device)?;
+        self.metrics.record_cached_report();
+        Some(Verification { finding, retry_after: again_after })
+    }
+
+    /// Returns the result of an earlier search, which is either cached or already in the directory.
+    fn earlier_result(&self, search: &DeviceSearch) -> Option<Verification> {
+        self.cached_search(search).or_else(|| match self.directory.newest().device(&search.device) {
+            Ok(Some(_)) => Some(Verification::superseded()),
+            Ok(None) | Err(_) => None,
+        })
+    }
+
+    async fn run_search(&self, mut search: DeviceSearch) -> QueryResult<Verification> {
+        if let Some(earlier) = self.earlier_result(&search) {
+            return Ok(earlier);
+        }
+        let id = search.registration.as_ref();
+        let result =
+            self.read_registration(search.term, search.purpose, &search.scope, &search.device, id).await;
+        let (id, registration) = result.inspect_err(|error| {
+            if error.is_from_azure {
+                self.cache_search(
+                    &search,
+                    Verification::from(error.clone()).finding,
+                    millis(error.retry_after),
+                );
+            }
+        })?;
+        search.registration = id;
+        let (search, registration) = self.select_latest_scope(search, registration).await;
+        if self.leading_term() != Some(search.term) {
+            return Err(QueryError::superseded());
+        }
+        let case = JudgeInput {
+            scope: &search.scope,
+            device: &search.device,
+            mapping: None,
+            move_kind: None,
+            registration: &registration,
+            identity: None,
+            trigger: search.purpose,
+            now: Timestamp(self.clock.now_ms()),
+        };
+        Ok(match judge(search.snapshot.topology(), &case) {
+            Verdict::Write(mut assign) => {
+                assign.registration.clone_from(&search.registration);
+                let theirs = DriftSide { hub: assign.hub.clone(), status: assign.status };
+                match self.propose("adopted from DPS", Command::Assign(*assign)).await? {
+                    Ok(_) => {
+                        self.clear_drift(search.term, &search.device, DriftAspect::Main);
+                        Verification::new(Finding::Changed, 0)
+                    }
+                    Err(Rejection::DeviceExists { .. }) => Verification::superseded(),
+                    Err(rejection) => {
+                        tracing::debug!(%rejection, "cannot adopt a device from DPS; recording drift");
+                        let drift =
+                            Drift { class: drift_class(&rejection), ours: DriftSide::default(), theirs };
+                        self.record_not_adopted(&search, drift)
+                    }
+                }
+            }
+            Verdict::Drift(drift) => self.record_not_adopted(&search, drift),
+            Verdict::Negative { kind, ttl_ms: remember_ms, drift } => {
+                self.cache_search(&search, Finding::Negative { kind, drift }, remember_ms)
+            }
+            // `judge` never returns these for a device without a mapping.
+            Verdict::Confirmed | Verdict::QueryIdentity(_) | Verdict::Moved(_) => {
+                self.cache_search(&search, Finding::negative(NoHubReason::Unknown), NEGATIVE_TTL_MS)
+            }
+        })
+    }
+
+    /// Switches a read-through to the scope in which the device registered most recently.
+    async fn select_latest_scope(
+        &self,
+        mut search: DeviceSearch,
+        mut latest: ObservedRegistration,
+    ) -> (DeviceSearch, ObservedRegistration) {
+        let ObservedRegistration::Assigned { updated, .. } = &latest else { return (search, latest) };
+        if search.purpose != VerifyTrigger::ReadThrough {
+            return (search, latest);
+        }
+        let (mut last, deadline) = (*updated, Instant::now() + OTHERS_WAIT_MAX);
+        let others = search.snapshot.topology().scopes().filter(|scope| scope.no != search.first);
+        let others: Vec<Scope> = others.filter(|scope| allows_read_through(scope)).cloned().collect();
+        for scope in others {
+            let cached = self.cached_absence(search.term, scope.no, &search.device);
+            if matches!(cached, Some((Finding::Negative { .. }, _))) {
+                continue;
+            }
+            // A device usually has the same registration ID in every scope.
+            let cached = self.known_registration(search.term, scope.no, &search.device, None);
+            let cached = cached.filter(|id| !id.same_as(search.device.as_str()));
+            let Some(id) = cached.or_else(|| search.registration.clone()) else { continue };
+            // Most devices are in one scope, so a slow scope must not delay the lookup for long.
+            let result = self.get_registration(search.term, search.purpose, &scope, &id);
+            let response = timeout_at(deadline, result).await;
+            if let Ok(Ok(ObservedRegistration::Assigned { hub, device, updated })) = response
+                && device == search.device
+                && updated > last
+            {
+                last = updated;
+                (search.scope, search.registration) = (scope, Some(id));
+                latest = ObservedRegistration::Assigned { hub, device, updated };
+            }
+        }
+        (search, latest)
+    }
+
+    /// Records that DPS has the device on a hub that the directory cannot accept.
+    fn record_not_adopted(&self, search: &DeviceSearch, drift: Drift) -> Verification {
+        self.record_drift(search.term, &search.device, DriftAspect::Main, &drift, Some(search.scope.no));
+        self.cache_search(search, Finding::Drift(drift), DRIFT_TTL_MS)
+    }
+
+    fn cache_search(&self, search: &DeviceSearch, finding: Finding, ttl_ms: u64) -> Verification {
+        let (device, now_ms) = (&search.device, self.clock.now_ms());
+        let stored = self.with_term(search.term, |state| {
+            for scope in BTreeSet::from([search.first, search.scope.no]) {
+                state.absent.put((scope, device.clone()), NO_EPOCH, finding.clone(), ttl_ms, now_ms);
+            }
+        });
+        stored.map_or_else(Verification::superseded, |()| Verification::new(finding, ttl_ms))
+    }
+}
+
+fn allows_read_through(scope: &Scope) -> bool {
+    scope.read_through && !scope.service_host.is_empty()
+}
+
+fn unknown_device_error(device: &DeviceId) -> ApiError {
+    let remember_for = Duration::from_millis(NEGATIVE_TTL_MS);
+    ApiError::NoHub {
+        device: device.to_string(),
+        kind: absence_message(NoHubReason::Unknown),
+        epoch: 0,
+        remember_for,
+    }
+}

@@ -1,0 +1,90 @@
+//! Detects the moves of handover members that have no DPS.
+//!
+//! Such a member has moved when its new hub has an enabled identity and its old hub does not. The leader
+//! queries both, because identities can be created long in advance and a report is not evidence.
+
+use berth_core::migration::MoveKind;
+use berth_core::reconcile::{CONFIRMED_TTL_MS, ObservedIdentity, VerifyTrigger};
+use berth_core::{DeviceId, Epoch, HubNo, Mapping, MemberEvent, MigrationNo, ScopeNo};
+use berth_store::machine::Snapshot;
+use tokio::time::Instant;
+
+use crate::outcome::{Finding, QueryError, QueryResult, Verification};
+use crate::reconciler::{Reconciler, has_dps};
+
+/// The hub to which a member may have moved, and the event to record if it has.
+pub struct OtherHub {
+    hub: HubNo,
+    /// The hub in the mapping.
+    current: HubNo,
+    event: MemberEvent,
+    migration: MigrationNo,
+}
+
+/// Returns `None` unless the device is a released handover member without DPS.
+pub(crate) fn other_hub(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> Option<OtherHub> {
+    let member = mapping.member.filter(|_| !has_dps(snapshot, device, mapping))?;
+    let is_at_target = mapping.hub == Some(member.target);
+    let (hub, event) = match snapshot.migrations().move_kind(mapping)? {
+        MoveKind::Handover | MoveKind::Return if !is_at_target => (member.target, MemberEvent::Arrived),
+        MoveKind::Return => (member.source, MemberEvent::Returned),
+        MoveKind::Handover | MoveKind::CutOver => return None,
+    };
+    Some(OtherHub { hub, current: mapping.hub?, event, migration: member.migration })
+}
+
+impl Reconciler {
+    /// Verifies a reported member at both hubs. Returns `None` if this check does not apply to the device.
+    pub(crate) async fn verify_at_both_hubs(
+        &self,
+        term: u64,
+        device: &DeviceId,
+        epoch: Epoch,
+        deadline: Instant,
+    ) -> Option<Verification> {
+        let snapshot = self.directory.newest();
+        let mapping = snapshot.device(device).ok().flatten().filter(|mapping| mapping.epoch == epoch)?;
+        let other = other_hub(&snapshot, device, &mapping)?;
+        drop(snapshot);
+        // The key cannot collide with a registration ID, which has no spaces.
+        let key = (term, ScopeNo(0), format!("device {device}"));
+        let owned_id = device.clone();
+        let run = |reconciler: Self| async move {
+            reconciler.query_both_hubs(term, &owned_id, epoch, &other).await
+        };
+        Some(self.run_shared(key, (device, epoch), deadline, VerifyTrigger::Report, run).await)
+    }
+
+    async fn query_both_hubs(
+        &self,
+        term: u64,
+        device: &DeviceId,
+        epoch: Epoch,
+        other: &OtherHub,
+    ) -> QueryResult<Verification> {
+        if let Some(cached) = self.cached_finding(term, VerifyTrigger::Report, device, epoch) {
+            return Ok(cached);
+        }
+        let snapshot = self.directory.newest();
+        let hubs = snapshot.topology().hub(other.current).zip(snapshot.topology().hub(other.hub));
+        let (old_hub, new_hub) = hubs.ok_or_else(QueryError::superseded)?;
+        let identity_at = |hub| async move {
+            self.get_identity(term, hub, device)
+                .await
+                .inspect_err(|error| self.cache_failure(term, device, epoch, error))
+        };
+        let result = if identity_at(old_hub).await? == ObservedIdentity::Enabled {
+            Verification::new(Finding::Confirmed, CONFIRMED_TTL_MS)
+        } else if identity_at(new_hub).await? == ObservedIdentity::Enabled {
+            return self
+                .record_move(other.migration, (device, epoch), other.event, VerifyTrigger::Report)
+                .await;
+        } else {
+            let problem =
+                format!("the device is moving to hub `{}`, which does not have it yet", new_hub.name);
+            QueryError::temporary(problem).into()
+        };
+        self.cache_finding(term, device, epoch, result.finding.clone(), CONFIRMED_TTL_MS);
+        Ok(result)
+    }
+}

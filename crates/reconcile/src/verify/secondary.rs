@@ -1,0 +1,128 @@
+//! Checks that a normal verification omits: an identity on a foreign hub, a disabled enrollment of an enabled device,
+//! and devices without DPS. They update the drift list and never change a mapping.
+
+use berth_core::reconcile::{
+    DRIFT_TTL_MS, Drift, DriftClass, DriftSide, NEGATIVE_TTL_MS, NoHubReason, ObservedIdentity,
+    ObservedRegistration, Verdict, VerifyTrigger,
+};
+use berth_core::{DeviceId, Epoch, Hub, Mapping, ScopeNo, Status};
+
+use crate::outcome::{Finding, QueryError, QueryResult, Verification};
+use crate::reconciler::{Reconciler, directory_side};
+use crate::state::drifts::DriftAspect;
+
+impl Reconciler {
+    /// Checks whether `hub` has an identity of a device that is not mapped to it.
+    pub(crate) async fn check_stray_identity(
+        &self,
+        term: u64,
+        device: &DeviceId,
+        hub: &Hub,
+    ) -> QueryResult<Verification> {
+        let mapping = self.mapping(device)?;
+        let ours = mapping
+            .as_ref()
+            .map(|mapping| directory_side(&self.directory.newest(), mapping))
+            .unwrap_or_default();
+        // The device's main drift entry may already name this hub.
+        let drifted_to = self
+            .with_term(term, |state| state.drifts.get(device, DriftAspect::Main)?.drift.theirs.hub.clone());
+        let name = Some(hub.name.clone());
+        let status = match ours.hub == name || drifted_to.flatten() == name {
+            true => None,
+            false => identity_status(self.get_identity(term, hub, device).await?),
+        };
+        let class = if mapping.is_some() { DriftClass::Duplicate } else { DriftClass::Orphan };
+        let drift = status.map(|_| Drift { class, ours, theirs: DriftSide { hub: name, status } });
+        Ok(self.update_drift(
+            term,
+            device,
+            DriftAspect::StrayIdentity(hub.no),
+            drift,
+            mapping.and_then(|mapping| mapping.scope),
+        ))
+    }
+
+    /// Checks whether an enabled device has a disabled enrollment.
+    pub(crate) async fn check_disabled_enrollment(
+        &self,
+        term: u64,
+        device: &DeviceId,
+        epoch: Epoch,
+    ) -> QueryResult<Verification> {
+        let query = self.device_query(term, VerifyTrigger::Sweep, device, epoch)?;
+        let read = || self.authority.enrollment(&query.scope, &query.registration);
+        let drift = match self.dps_gate(term, &query.scope).call("get enrollment", read).await? {
+            Some(state @ ObservedRegistration::Disabled) => {
+                match self.judge_with_hub(&query, &state).await? {
+                    Verdict::Drift(drift) if drift.class == DriftClass::Disabled => Some(drift),
+                    // A normal verification finds any other mismatch.
+                    _ => None,
+                }
+            }
+            _ => None,
+        };
+        Ok(self.update_drift(term, device, DriftAspect::DisabledEnrollment, drift, Some(query.scope.no)))
+    }
+
+    /// Compares a device without DPS with its hub. An application that enables or disables such a device must update
+    /// the directory itself.
+    pub(super) async fn verify_by_hub(
+        &self,
+        term: u64,
+        device: &DeviceId,
+        mapping: &Mapping,
+    ) -> QueryResult<Verification> {
+        let snapshot = self.directory.newest();
+        let Some(hub) = mapping.hub.and_then(|no| snapshot.topology().hub(no)) else {
+            return Err(QueryError::permanent("the device is in no scope with a DPS host, and on no hub"));
+        };
+        let status = identity_status(self.get_identity(term, hub, device).await?);
+        if status == Some(mapping.status) {
+            self.clear_drift(term, device, DriftAspect::Main);
+            return Ok(match mapping.status {
+                Status::Disabled => Verification::new(Finding::negative(NoHubReason::Disabled), 0),
+                _ => Verification::new(Finding::Confirmed, 0),
+            });
+        }
+        let class = if status.is_some() { DriftClass::Disabled } else { DriftClass::Missing };
+        let drift = Drift {
+            class,
+            ours: directory_side(&snapshot, mapping),
+            theirs: DriftSide { hub: None, status },
+        };
+        self.record_drift(term, device, DriftAspect::Main, &drift, mapping.scope);
+        Ok(match status {
+            None => Verification::new(
+                Finding::Negative { kind: NoHubReason::Missing, drift: Some(drift) },
+                NEGATIVE_TTL_MS,
+            ),
+            Some(_) => Verification::new(Finding::Drift(drift), DRIFT_TTL_MS),
+        })
+    }
+
+    /// Records or clears one drift entry, and returns the matching finding.
+    pub(super) fn update_drift(
+        &self,
+        term: u64,
+        device: &DeviceId,
+        aspect: DriftAspect,
+        drift: Option<Drift>,
+        scope: Option<ScopeNo>,
+    ) -> Verification {
+        let Some(drift) = drift else {
+            self.clear_drift(term, device, aspect);
+            return Verification::new(Finding::Confirmed, 0);
+        };
+        let recorded = self.record_drift(term, device, aspect, &drift, scope);
+        Verification::new(recorded.map_or(Finding::Superseded, |()| Finding::Drift(drift)), 0)
+    }
+}
+
+fn identity_status(identity: ObservedIdentity) -> Option<Status> {
+    match identity {
+        ObservedIdentity::Enabled => Some(Status::Assigned),
+        ObservedIdentity::Disabled => Some(Status::Disabled),
+        ObservedIdentity::Missing => None,
+    }
+}

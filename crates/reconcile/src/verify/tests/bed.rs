@@ -1,0 +1,135 @@
+//! A reconciler on a single node, without an Azure behind it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use berth_consensus::directory::{Directory, DirectoryParts, NodeName};
+use berth_consensus::fence::Fence;
+use berth_consensus::metrics::WorkMetrics;
+use berth_consensus::raft::identity::IdentityStore;
+use berth_consensus::raft::{
+    Clock, ClusterSeed, MachineAdaptor, RaftNode, RaftNodeOptions, StartMode, SystemClock, TcpDial,
+};
+use berth_core::{
+    Assign, Command, DeviceId, Epoch, EvidenceSource, HubName, Origin, Precondition, ScopeName,
+};
+use berth_proto::{convert, v1};
+use berth_store::disk::DataDir;
+use berth_store::log::{LogStore, PurgeGate};
+use berth_store::machine::Machine;
+use berth_store::raft::BerthNode;
+use tempfile::TempDir;
+use uuid::Uuid;
+
+use crate::{Authority, Quotas, Reconciler};
+
+const HUBS: [&str; 2] = ["hub-1.azure-devices.net", "hub-2.azure-devices.net"];
+const SCOPE: &str = "0ne1";
+
+struct NoAzure;
+
+impl Authority for NoAzure {}
+
+pub(super) struct TestBed {
+    pub(super) reconciler: Reconciler,
+    _dir: TempDir,
+}
+
+impl TestBed {
+    /// Starts a leader whose directory has two hubs and a scope.
+    pub(super) async fn start() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let clock: Arc<dyn Clock> = Arc::new(SystemClock);
+        let (raft, directory) = start_node(&dir, &clock).await;
+        let fence = Arc::new(Fence::new(directory.clone(), Arc::clone(&raft), Arc::clone(&clock)));
+        let quotas = Quotas(Default::default());
+        let reconciler =
+            Reconciler::new(directory, raft, fence, Arc::new(NoAzure), clock, Arc::default(), quotas);
+        let hub = |name: &str| v1::DesiredHub {
+            name: name.to_owned(),
+            stamp: Some("stamp-1".to_owned()),
+            ..Default::default()
+        };
+        let scope = v1::DesiredScope {
+            name: SCOPE.to_owned(),
+            service_host: Some("dps.example".to_owned()),
+            linked_hubs: Some(v1::DesiredLinkedHubs { hubs: HUBS.map(str::to_owned).into() }),
+            ..Default::default()
+        };
+        let desired = v1::DesiredTopology {
+            stamps: vec![v1::DesiredStamp { name: "stamp-1".to_owned(), ..Default::default() }],
+            hubs: HUBS.map(hub).into(),
+            scopes: vec![scope],
+            ..Default::default()
+        };
+        let edit = convert::desired_edit(Some(desired), false).unwrap();
+        reconciler.propose("", Command::Topology(edit)).await.unwrap().unwrap();
+        Self { reconciler, _dir: dir }
+    }
+
+    /// Assigns `device` to `HUBS[hub]` and returns its epoch.
+    pub(super) async fn assign(&self, device: &str, hub: usize) -> Epoch {
+        let device = DeviceId::parse(device).unwrap();
+        let assign = Assign {
+            device: device.clone(),
+            hub: Some(HubName::parse(HUBS[hub]).unwrap()),
+            status: None,
+            labels: None,
+            merge_labels: false,
+            provenance: None,
+            scope: Some(ScopeName::parse(SCOPE).unwrap()),
+            registration: None,
+            precondition: Precondition::default(),
+            origin: Origin::Placed,
+            evidence: EvidenceSource::Operator,
+        };
+        self.reconciler.propose("", Command::Assign(assign)).await.unwrap().unwrap();
+        self.reconciler.directory.newest().device(&device).unwrap().unwrap().epoch
+    }
+
+    pub(super) async fn stop(self) {
+        self.reconciler.stop().await;
+        self.reconciler.raft.shutdown().await;
+    }
+}
+
+/// Returns once the node accepts writes.
+async fn start_node(dir: &TempDir, clock: &Arc<dyn Clock>) -> (Arc<RaftNode<Machine>>, Directory) {
+    let data = Arc::new(DataDir::lock(dir.path()).unwrap());
+    let identity = Arc::new(IdentityStore::open(data.path(), "n1", Uuid::now_v7()).unwrap());
+    let log = LogStore::open(&data.path().join("log"), PurgeGate::closed()).unwrap();
+    let (machine, _) = Machine::open(&data, &log, Default::default()).unwrap();
+    let (handle, work) = (machine.handle(), Arc::new(WorkMetrics::register(&mut Default::default())));
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    let options = RaftNodeOptions {
+        start: StartMode::Single,
+        node: BerthNode { name: "n1".to_owned(), peer_addr: address.clone(), client_addr: address },
+        listener,
+        security: Default::default(),
+        timing: Default::default(),
+        dial: Arc::new(TcpDial),
+        clock: Arc::clone(clock),
+        seed: ClusterSeed { cluster_id: Uuid::now_v7(), hash_key: [7; 16] },
+        audit: Default::default(),
+        snapshot_bytes_per_second: None,
+        work: Arc::clone(&work),
+    };
+    let view = Arc::new(MachineAdaptor::new(handle.clone()));
+    let raft = Arc::new(RaftNode::start(options, identity, log, machine, view).await.unwrap());
+    let directory = Directory::new(DirectoryParts {
+        node: NodeName { id: raft.id(), name: "n1".to_owned() },
+        reader: handle.reader(),
+        raft: Arc::clone(&raft),
+        clock: Arc::clone(clock),
+        space: Default::default(),
+        work,
+    });
+    let ready = async {
+        while directory.barrier().await.is_err() || directory.check_writes().is_err() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), ready).await.unwrap();
+    (raft, directory)
+}

@@ -1,5 +1,0 @@
-//! Tests the listeners over loopback sockets.
-
-mod abuse;
-mod bounds;
-mod node;

@@ -1,0 +1,59 @@
+//! Connects the HTTP/JSON API and the console to a connection's gRPC handler.
+
+use std::sync::Arc;
+
+use berth_edge::listener::{Account, Handler, RequestBody, ResponseFuture, WebHandler, meter_data};
+use berth_web::{AllowedHosts, Reservation, Transport};
+use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use http::{Method, Request, Response, Version};
+use http_body_util::Full;
+use hyper::body::Incoming;
+use tokio::time::Instant;
+use tonic::Status;
+use tonic::body::Body;
+
+/// Serves the requests that name one of the allowed hosts.
+#[derive(Debug, Default)]
+pub struct Web(pub AllowedHosts);
+
+impl WebHandler for Web {
+    fn serves(&self, request: &Request<Incoming>) -> bool {
+        request.version() < Version::HTTP_2
+            || request.method() != Method::POST
+            || berth_web::owns_path(request.uri().path())
+    }
+
+    fn serve(&self, request: Request<Incoming>, handler: Handler, account: Arc<Account>) -> ResponseFuture {
+        account.record_call(Instant::now());
+        berth_web::serve(request.map(Body::new), Arc::new(LocalTransport { handler, account }), &self.0)
+            .map(Ok)
+            .boxed()
+    }
+}
+
+/// Runs calls as if they had arrived on the HTTP client's connection.
+struct LocalTransport {
+    handler: Handler,
+    account: Arc<Account>,
+}
+
+impl Transport for LocalTransport {
+    fn call(&self, request: Request<Bytes>) -> BoxFuture<'static, Response<Body>> {
+        let request = request.map(|messages| RequestBody::Right(Full::new(messages)));
+        (self.handler)(request, Arc::clone(&self.account)).map(|Ok(response)| response).boxed()
+    }
+
+    fn is_tls(&self) -> bool {
+        self.account.is_tls()
+    }
+
+    fn reserve(&self, bytes: usize) -> Result<Reservation, Status> {
+        Ok(Box::new(self.account.try_charge(bytes)?))
+    }
+
+    fn meter(&self, data: Bytes) -> Bytes {
+        meter_data(data, &self.account)
+    }
+}
