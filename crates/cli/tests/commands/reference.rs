@@ -138,7 +138,7 @@ fn cli_page_is_current() {
     check_page("cli.md", "Command reference", &command_section(&root, "berth", &root));
 }
 
-/// Renders an annotated TOML file. `# text` describes the settings below it, and `#key = value` is an example.
+/// Renders an annotated TOML file. `# text` describes the setting below it, and `#key = value` is an example.
 fn settings_section(title: &str, file: &str) -> String {
     const HEADER: [&str; 3] = ["Setting", "Default or example", "Description"];
     let source = fs::read_to_string(repo_path(file)).unwrap();
@@ -162,9 +162,8 @@ fn settings_section(title: &str, file: &str) -> String {
             let is_example =
                 line.starts_with('#') || value.starts_with("\"/etc/") || section.starts_with("[policies.");
             let value = if is_example { format!("Example: `{value}`") } else { code(value) };
-            let description =
-                if comment.is_empty() { "See above.".to_owned() } else { join_comment(&comment) };
-            rows.push([code(key), value, description]);
+            assert!(!comment.is_empty(), "`{key}` in {file} has no comment");
+            rows.push([code(key), value, join_comment(&comment)]);
         } else {
             assert!(line.is_empty(), "unsupported line in {file}: {line}");
         }
