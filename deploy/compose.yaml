@@ -1,17 +1,11 @@
 # Three nodes and a gateway on one machine, for evaluation. In production, give each node its own machine and disk.
 #
-#   (build the image `berth` first: see deploy/Dockerfile)
-#   berth certs create deploy/certs --client admin,gateway
-#   cp deploy/access.toml deploy/certs/node/
-#   cp deploy/compose-gateway.toml deploy/certs/gateway/gateway.toml     (add your hubs to the copy)
-#   openssl rand -base64 -out deploy/certs/gateway/service.key 32
-#   openssl req -x509 -newkey rsa:2048 -nodes -days 365 -subj /CN=localhost -addext subjectAltName=DNS:localhost \
-#     -keyout deploy/certs/gateway/server.key -out deploy/certs/gateway/server.crt
-#   chmod -R g+rX,o= deploy/certs/node deploy/certs/gateway
-#   echo "CERTS_GID=$(id -g)" > deploy/.env          (with rootless Docker, use 0)
+# Build the image `berth` as deploy/Dockerfile describes. Then run:
+#   deploy/compose-setup
 #   docker compose -p berth -f deploy/compose.yaml up -d
 #   berth --tls deploy/certs/admin --endpoints 127.0.0.1:7410,127.0.0.1:7420,127.0.0.1:7430 cluster status
 #
+# Add your hubs' credentials to deploy/certs/gateway/gateway.toml, and restart the gateway.
 # Probes and metrics need no credentials: curl http://127.0.0.1:7412/readyz
 # The gateway serves https://localhost:7443. Azure's SDKs need port 443, so change the published port for them.
 x-tls: &tls
@@ -28,7 +22,7 @@ x-node: &node
   # Allows time to transfer leadership and write a final checkpoint.
   stop_grace_period: 60s
   # The image's user reads the key through its group.
-  group_add: ["${CERTS_GID:?run the commands at the top of compose.yaml}"]
+  group_add: ["${CERTS_GID:?run deploy/compose-setup}"]
   ulimits:
     # File descriptors for client connections, the log and the page store.
     nofile: 65536

@@ -15,9 +15,8 @@ class Compose(Sandbox):
     def test_documented_commands_start_nodes_and_gateway(self) -> None:
         text = (DEPLOY / "compose.yaml").read_text()
         deploy = shutil.copytree(DEPLOY, self.work / "deploy")
-        header = text[text.index("#   berth certs create") : text.index("#   echo")]
-        commands = "\n".join(line.removeprefix("#").split("  (")[0] for line in header.splitlines())
-        run("sh", "-ec", f'berth() {{ "$0" "$@"; }}\n{commands}', BERTH, cwd=self.work)
+        (self.work / "berth").symlink_to(BERTH)
+        run("sh", "-c", 'PATH="$PWD:$PATH" deploy/compose-setup', cwd=self.work)
         # Stands in for `group_add`.
         run("chgrp", "-R", str(USER), deploy / "certs")
         for name, service in yaml.safe_load(text)["services"].items():
