@@ -19,7 +19,7 @@ import type { LookupResult__Output } from './generated/berth/v1/LookupResult';
 import type { ReportResponse__Output } from './generated/berth/v1/ReportResponse';
 import type { ProtoGrpcType } from './generated/lookup_service';
 
-// Any node answers any lookup. One that is away is passed over, and an election waited for.
+// Any node serves any lookup. The retries skip an unavailable node and wait for an election.
 const SERVICE_CONFIG = {
   loadBalancingConfig: [{ round_robin: {} }],
   methodConfig: [
@@ -37,7 +37,7 @@ const SERVICE_CONFIG = {
 };
 const DEADLINE_MS = 10_000;
 
-/** What an operation throws when a hub said 404001: it does not have the device, and nothing ran. */
+/** An operation throws this for error 404001: the hub does not have the device, and the call did not run. */
 export class DeviceNotFound extends Error {}
 
 /**
@@ -95,7 +95,7 @@ function channelSecurity(): [grpc.ChannelCredentials, grpc.ChannelOptions] {
   return [credentials, { 'grpc.ssl_target_name_override': name, 'grpc.default_authority': name }];
 }
 
-/** Asks the directory with each call, and keeps nothing: a device may have moved since. */
+/** Looks up the device for each call. It caches nothing, because devices move. */
 export class Devices {
   private readonly lookups;
 
@@ -105,7 +105,7 @@ export class Devices {
     const { berth } = grpc.loadPackageDefinition(read) as unknown as ProtoGrpcType;
     const channelOptions = {
       'grpc.service_config': JSON.stringify(SERVICE_CONFIG),
-      // Without a name of its own a call would carry the whole list as its host, which no server takes.
+      // The default authority would be the whole address list, which is not a valid host.
       'grpc.default_authority': 'berth',
     };
     const [credentials, tlsOptions] = channelSecurity();
@@ -114,7 +114,7 @@ export class Devices {
     );
   }
 
-  /** The hub to call now, and the epoch that fences it. Rejects with a grpc.ServiceError where there is none. */
+  /** Returns the device's hub and epoch. Rejects with a grpc.ServiceError if it has no hub. */
   async hubOf(deviceId: string): Promise<LookupResult__Output> {
     const lookups = await this.lookups;
     const answer = await new Promise<LookupResponse__Output>((resolve, reject) => {
@@ -123,14 +123,14 @@ export class Devices {
     return answer.found!;
   }
 
-  /** Runs an operation at the device's hub; once more at another one, where the directory then names another. */
+  /** Runs an operation at the device's hub. If the device is not there, reports it and retries at its new hub. */
   async withDevice<T>(deviceId: string, operation: (hub: string) => Promise<T>): Promise<T> {
     const at = await this.hubOf(deviceId);
     try {
       return await operation(at.hub);
     } catch (error) {
       if (!(error instanceof DeviceNotFound)) throw error;
-      // The directory has Azure asked, once for all who report the device.
+      // Berth queries Azure once for all callers that report this device.
       const seen = { device_id: deviceId, hub: at.hub, epoch: at.epoch, observation: 'HUB_OBSERVATION_NOT_FOUND' } as const;
       const lookups = await this.lookups;
       const told = await new Promise<ReportResponse__Output>((resolve, reject) => {
@@ -159,7 +159,7 @@ async function main() {
   const endpoints = (process.env.BERTH_ENDPOINTS ?? '127.0.0.1:7400').split(',');
   const devices = new Devices(endpoints, process.env.BERTH_PROTO ?? '../../../proto');
   for (const device of process.argv.slice(2)) {
-    // In life: a direct method by the connection string of that hub.
+    // A real operation would call the hub, for example to invoke a direct method.
     console.log(device, await devices.withDevice(device, async (hub) => hub));
   }
   await devices.close();

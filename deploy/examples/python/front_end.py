@@ -18,7 +18,7 @@ import grpc
 from berth.v1 import lookup_service_pb2 as lookup
 from berth.v1 import lookup_service_pb2_grpc as services
 
-# Any node answers any lookup. One that is away is passed over, and an election waited for.
+# Any node serves any lookup. The retries skip an unavailable node and wait for an election.
 SERVICE_CONFIG = {
     "loadBalancingConfig": [{"round_robin": {}}],
     "methodConfig": [
@@ -38,7 +38,7 @@ DEADLINE_SECONDS = 10
 
 
 class DeviceNotFound(Exception):
-    """What an operation raises when a hub said 404001: it does not have the device, and nothing ran."""
+    """An operation raises this for error 404001: the hub does not have the device, and the call did not run."""
 
 
 def channel_target(endpoints):
@@ -98,26 +98,26 @@ def open_channel(target: str, options: list[tuple[str, str]]) -> grpc.Channel:
 
 
 class Devices:
-    """Asks the directory with each call, and keeps nothing: a device may have moved since."""
+    """Looks up the device for each call. It caches nothing, because devices move."""
 
     def __init__(self, endpoints):
-        # Without a name of its own a call would carry the whole list as its host, which no server takes.
+        # The default authority would be the whole address list, which is not a valid host.
         options = [("grpc.service_config", json.dumps(SERVICE_CONFIG)), ("grpc.default_authority", "berth")]
         channel = open_channel(channel_target(endpoints), options)
         self._lookups = services.LookupServiceStub(channel)
 
     def hub_of(self, device_id):
-        """The hub to call now, and the epoch that fences it. Raises grpc.RpcError where there is none."""
+        """Returns the device's hub and epoch. Raises grpc.RpcError if it has no hub."""
         asked = lookup.LookupRequest(device_id=device_id)
         return self._lookups.Lookup(asked, timeout=DEADLINE_SECONDS, wait_for_ready=True).found
 
     def with_device(self, device_id, operation):
-        """Runs `operation(hub)` at the device's hub; once more at another one, where the directory then names another."""
+        """Runs `operation(hub)` at the device's hub. If the device is not there, reports it and retries at its new hub."""
         at = self.hub_of(device_id)
         try:
             return operation(at.hub)
         except DeviceNotFound:
-            # The directory has Azure asked, once for all who report the device.
+            # Berth queries Azure once for all callers that report this device.
             seen = lookup.ReportRequest(
                 device_id=device_id, hub=at.hub, epoch=at.epoch, observation=lookup.HUB_OBSERVATION_NOT_FOUND
             )
@@ -131,7 +131,7 @@ if __name__ == "__main__":
     try:
         devices = Devices(os.environ.get("BERTH_ENDPOINTS", "127.0.0.1:7400").split(","))
         for device in sys.argv[1:]:
-            # In life: a direct method by the connection string of that hub.
+            # A real operation would call the hub, for example to invoke a direct method.
             print(device, devices.with_device(device, lambda hub: hub))
     except grpc.RpcError as error:
         sys.exit(f"{error.code().name}: {error.details()}")
