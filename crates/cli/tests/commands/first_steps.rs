@@ -36,18 +36,16 @@ fn everyday_commands_work_in_order() {
             .map(|word| word.replace("deploy/", DEPLOY).replace("devices.jsonl", &devices))
             .collect();
         let args: Vec<&str> = command.iter().map(String::as_str).collect();
-        // The sweep fails without Azure credentials.
-        let expected_code = u8::from(matches!(args[..], ["reconcile", "sweep", ..]));
         let started = Instant::now();
         let output = loop {
             let output = bed.berth(&args);
             // Members need a moment to settle. A person would not type this fast, so retry.
             let is_early = matches!(args[..], ["migrate", "complete", ..]);
-            if output.code == expected_code || !is_early || started.elapsed() > TIMEOUT {
+            if output.code == 0 || !is_early || started.elapsed() > TIMEOUT {
                 break output;
             }
         };
-        assert_eq!(output.code, expected_code, "{args:?}: {}{}", output.out, output.err);
+        assert_eq!(output.code, 0, "{args:?}: {}{}", output.out, output.err);
     }
     bed.json(&["hub", "uncordon", "test-1.azure-devices.net"]);
     let again = bed.json(&["import", &devices]);
