@@ -14,10 +14,11 @@ mod messages;
 mod paced;
 mod prepare;
 mod progress;
-mod raw;
+pub mod raw;
 mod reconcile;
 mod report;
 mod resolve;
+pub mod round;
 mod work;
 
 use std::time::Duration;
@@ -30,9 +31,10 @@ use berth_commands::screen::Screen;
 use clap::{Args, Subcommand};
 
 use echo::{EchoMethod, EchoMode};
-use load::{LoadGenerator, Round};
+use load::LoadGenerator;
 use progress::PhaseProgress;
 use report::BenchReport;
+use round::Round;
 
 const ROUND_DURATION: Duration = Duration::from_secs(2);
 /// The warm-up is excluded from the results.
@@ -210,15 +212,18 @@ async fn lookup(
         None => work::Workload::lookup(load.devices, consistency),
         Some(batch) => work::Workload::batch(load.devices, batch, consistency),
     };
-    let generator = LoadGenerator::new(channels, load.in_flight, work)?;
+    let generator = LoadGenerator::new(channels, load.in_flight, work);
     // The sample checks that the cluster responds, and gives the echo service its response.
     let sample = generator.sample().await?;
     let method = if batch.is_some() { EchoMethod::BatchLookup } else { EchoMethod::Lookup };
-    let echo =
-        args.compare_echo.map(|mode| echo::EchoProcess::start(mode, method, &sample.response)).transpose()?;
+    let start_echo = |mode| {
+        let binary = std::env::current_exe().map_err(echo::start_failure)?;
+        echo::EchoProcess::start(&binary, mode, method, &sample.response)
+    };
+    let echo = args.compare_echo.map(start_echo).transpose()?;
     let baseline = if let Some(echo) = &echo {
         let channels = raw::connect(&[echo.address()], load.connections).await?;
-        Some(LoadGenerator::new(channels, load.in_flight, generator.work.as_echo())?)
+        Some(LoadGenerator::new(channels, load.in_flight, generator.work.as_echo()))
     } else if args.compare_plain {
         Some(plain_baseline(common, load, generator.work.clone()).await?)
     } else {
@@ -226,12 +231,10 @@ async fn lookup(
     };
     let (baseline_name, (mut rounds, baseline_rounds)) = if args.compare_json {
         let connections = common.endpoints.iter().cycle().take(load.connections);
-        let json = json::JsonLoad {
-            callers: connections.flat_map(|endpoint| vec![endpoint.clone(); load.in_flight]).collect(),
-            devices: load.devices,
-            empty_histogram: generator.empty_histogram.clone(),
-        };
-        ("grpc", alternate_rounds(async |time| json.round(time).await, Some(&generator), load.seconds).await)
+        let callers: Vec<&str> =
+            connections.flat_map(|endpoint| vec![endpoint.as_str(); load.in_flight]).collect();
+        let round = async |time| json::round(&callers, load.devices, time).await;
+        ("grpc", alternate_rounds(round, Some(&generator), load.seconds).await)
     } else {
         let rounds =
             alternate_rounds(async |time| generator.round(time).await, baseline.as_ref(), load.seconds).await;
@@ -249,7 +252,7 @@ async fn lookup(
         .with_baseline(baseline_name, &baseline_rounds);
     // Failed baseline calls would inflate the ratio.
     rounds.extend(baseline_rounds);
-    let (code, ratio) = (print_report(&report, &rounds, screen)?, report.ratio());
+    let (code, ratio) = (print_report(&report, &rounds, screen)?, report.ratio);
     if code == EXIT_DONE && args.compare_plain && batch.is_none() && ratio < TLS_RATIO_MIN {
         screen.print_diagnostic(&format!(
             "TLS reached {ratio} of the plain rate; the target is {TLS_RATIO_MIN}"
@@ -268,7 +271,7 @@ async fn plain_baseline(
     let endpoints: Vec<&str> =
         common.endpoints.iter().map(|address| address.trim().trim_start_matches("https://")).collect();
     let generator =
-        LoadGenerator::new(raw::connect(&endpoints, load.connections).await?, load.in_flight, work)?;
+        LoadGenerator::new(raw::connect(&endpoints, load.connections).await?, load.in_flight, work);
     generator.sample().await.map_err(|failure| Failure {
         message: format!("--compare-plain needs nodes that run with --insecure ({})", failure.message),
         ..failure
@@ -311,7 +314,7 @@ async fn assign(common: &GlobalArgs, args: &AssignBench, screen: &mut Screen) ->
         raw::connect_with(std::slice::from_ref(&leader), connections, &common.credentials()?).await?;
     let work = work::Workload::assign(args.devices, args.batch);
     let in_flight = callers.div_ceil(connections);
-    let generator = LoadGenerator::new(channels, in_flight, work)?;
+    let generator = LoadGenerator::new(channels, in_flight, work);
     generator.sample().await?;
 
     generator.round(WARM_UP).await;

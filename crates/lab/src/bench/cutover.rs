@@ -138,7 +138,7 @@ async fn measure(
         let channels = raw::connect(&nodes.addresses(), usize::from(args.connections)).await?;
         let linearizable = berth_client::linearizable().unwrap_or_default();
         let work = work::Workload::lookup(largest.devices(), linearizable);
-        let generator = LoadGenerator::new(channels, usize::from(args.in_flight), work)?;
+        let generator = LoadGenerator::new(channels, usize::from(args.in_flight), work);
         generator.sample().await?;
         let schedule = (args.turns, Duration::from_secs(args.quiet.into()));
         let impact = lookups::measure(largest, schedule, &generator, seed, &cluster, nodes).await?;

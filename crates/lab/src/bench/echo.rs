@@ -5,6 +5,7 @@
 
 use std::convert::Infallible;
 use std::io::{BufRead, BufReader, Read, Write};
+use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -20,13 +21,14 @@ use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::body::Body;
 use tonic::codec::Codec;
-use tonic::server::{NamedService, UnaryService};
+use tonic::server::UnaryService;
 use tonic::{Request, Response, Status};
 use tonic_prost::ProstCodec;
 
 use super::raw::RawCodec;
 
-pub(super) const ECHO_PATH: &str = "/berth.bench.Echo/Call";
+/// The service responds at every path. Older builds respond only at this one.
+pub const ECHO_PATH: &str = "/berth.bench.Echo/Call";
 // These four limits match those of a node.
 const STREAMS_MAX: u32 = 256;
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
@@ -37,7 +39,7 @@ const RESPONSE_BYTES_MAX: usize = 4 << 20;
 
 /// Message handling of the echo service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum EchoMode {
+pub enum EchoMode {
     /// Decode and encode protobuf messages
     Messages,
     /// Transfer bytes without decoding
@@ -46,7 +48,7 @@ pub(super) enum EchoMode {
 
 /// The RPC that the echo service imitates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(super) enum EchoMethod {
+pub enum EchoMethod {
     /// `Lookup`
     Lookup,
     /// `BatchLookup`
@@ -69,7 +71,6 @@ pub struct EchoArgs {
 
 /// Reads the response from stdin and prints the listen address. Serves until the parent closes stdin.
 pub async fn serve(args: EchoArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let failed = |error: std::io::Error| Failure::refused(format!("cannot start the echo service: {error}"));
     if args.answer_bytes > RESPONSE_BYTES_MAX {
         return Err(Failure::usage(format!(
             "--answer-bytes is {}; at most {RESPONSE_BYTES_MAX} are allowed",
@@ -77,11 +78,11 @@ pub async fn serve(args: EchoArgs, screen: &mut Screen) -> Result<u8, Failure> {
         )));
     }
     let mut response = vec![0; args.answer_bytes];
-    std::io::stdin().lock().read_exact(&mut response).map_err(failed)?;
+    std::io::stdin().lock().read_exact(&mut response).map_err(start_failure)?;
     let echo = EchoService::new(args.echoed, args.method, response.into())
         .map_err(|error| Failure::refused(format!("cannot decode the recorded response: {error}")))?;
-    let listener = TcpListener::bind("127.0.0.1:0").await.map_err(failed)?;
-    let address = listener.local_addr().map_err(failed)?;
+    let listener = TcpListener::bind("127.0.0.1:0").await.map_err(start_failure)?;
+    let address = listener.local_addr().map_err(start_failure)?;
     writeln!(screen.stdout(), "{address}")?;
     screen.flush()?;
     let (exit_sender, parent_exited) = tokio::sync::oneshot::channel::<()>();
@@ -123,10 +124,6 @@ impl EchoService {
             }
         })
     }
-}
-
-impl NamedService for EchoService {
-    const NAME: &'static str = "berth.bench.Echo";
 }
 
 impl tonic::codegen::Service<http::Request<Body>> for EchoService {
@@ -180,7 +177,7 @@ impl<R, T: Clone> UnaryService<R> for FixedResponse<T> {
 }
 
 /// The echo service as a child process, which is killed on drop.
-pub(super) struct EchoProcess {
+pub struct EchoProcess {
     child: Child,
     /// The child exits when this pipe closes.
     _stdin: Option<ChildStdin>,
@@ -188,11 +185,14 @@ pub(super) struct EchoProcess {
 }
 
 impl EchoProcess {
-    /// Runs the current executable as `berth bench-echo`.
-    pub(super) fn start(echoed: EchoMode, method: EchoMethod, response: &[u8]) -> Result<Self, Failure> {
-        let failed =
-            |error: std::io::Error| Failure::refused(format!("cannot start the echo service: {error}"));
-        let mut child = Command::new(std::env::current_exe().map_err(failed)?)
+    /// Runs `berth bench-echo` with the given `berth` binary.
+    pub fn start(
+        binary: &Path,
+        echoed: EchoMode,
+        method: EchoMethod,
+        response: &[u8],
+    ) -> Result<Self, Failure> {
+        let mut child = Command::new(binary)
             .arg("bench-echo")
             .args(["--echoed", &flag_value(&echoed)])
             .args(["--method", &flag_value(&method)])
@@ -201,12 +201,12 @@ impl EchoProcess {
             .stdout(Stdio::piped())
             .stderr(Stdio::inherit())
             .spawn()
-            .map_err(failed)?;
+            .map_err(start_failure)?;
         let mut stdin = child.stdin.take();
-        stdin.as_mut().map(|stdin| stdin.write_all(response)).transpose().map_err(failed)?;
+        stdin.as_mut().map(|stdin| stdin.write_all(response)).transpose().map_err(start_failure)?;
         let mut line = String::new();
         let read = child.stdout.take().map(|stdout| BufReader::new(stdout).read_line(&mut line));
-        read.transpose().map_err(failed)?;
+        read.transpose().map_err(start_failure)?;
         let address = line.trim().to_owned();
         let echo = Self { child, _stdin: stdin, address };
         if echo.address.is_empty() {
@@ -215,9 +215,13 @@ impl EchoProcess {
         Ok(echo)
     }
 
-    pub(super) fn address(&self) -> &str {
+    pub fn address(&self) -> &str {
         &self.address
     }
+}
+
+pub(super) fn start_failure(error: std::io::Error) -> Failure {
+    Failure::refused(format!("cannot start the echo service: {error}"))
 }
 
 fn flag_value(value: &impl ValueEnum) -> String {

@@ -18,13 +18,11 @@ use berth_commands::screen::Screen;
 use berth_edge::metrics::cpu_seconds;
 use berth_emulator::Command as EmulatorCommand;
 use clap::Args;
-use hdrhistogram::Histogram;
 use rcgen::{CertifiedKey, generate_simple_self_signed};
-use tokio::task::JoinSet;
 
-use super::load::Round;
 use super::progress::PhaseProgress;
-use super::report::{BenchReport, latency};
+use super::report::BenchReport;
+use super::round::{Round, latency};
 use super::{ROUND_DURATION, WARM_UP, reconcile, round_to_thousandths};
 use crate::testbed::azure::{FIELD_HUB_1, SMALL_FLEET, device_id};
 use crate::testbed::gateway::{HOST, POLICY, connect_app, write_key_file};
@@ -104,7 +102,7 @@ async fn measure(
     let total = (u64::from(args.seconds) / (5 * ROUND_DURATION.as_secs())).max(1);
     let progress = PhaseProgress::new("iterations", total);
     for _ in 0..total {
-        lookups.push(lookup_round(&cluster, ROUND_DURATION).await?);
+        lookups.push(lookup_round(&cluster, ROUND_DURATION).await);
         single_direct.push(twin_round(&direct, 1, ROUND_DURATION).await?);
         single.push(twin_round(&proxied, 1, ROUND_DURATION).await?);
         concurrent_direct.push(twin_round(&direct, callers, ROUND_DURATION).await?);
@@ -229,53 +227,39 @@ fn spawn(
     Ok((GatewayProcess { child, amqp: amqp_app }, app))
 }
 
-pub(super) fn empty_round() -> Result<Round, Failure> {
-    let empty_histogram = Histogram::new_with_max(60_000_000, 3);
-    Ok(Round::new(empty_histogram.map_err(|e| Failure::refused(format!("cannot measure latencies: {e}")))?))
-}
-
 /// Measures sequential lookups, which are the directory's share of a gateway call.
-async fn lookup_round(cluster: &berth_client::Client, duration: Duration) -> Result<Round, Failure> {
-    let (mut round, started) = (empty_round()?, Instant::now());
-    for number in (0..DEVICES).cycle() {
-        let call_started = Instant::now();
-        if call_started >= started + duration {
-            break;
-        }
-        match cluster.lookup(&device_id(number), berth_client::linearizable()).await {
-            Ok(_) => round.record_success(call_started.elapsed()),
-            Err(error) => round.record_error(error.to_string()),
-        }
-    }
-    round.seconds = started.elapsed().as_secs_f64();
-    Ok(round)
+async fn lookup_round(cluster: &berth_client::Client, duration: Duration) -> Round {
+    Round::run(1, &|_, mut meter| {
+        let (cluster, mut ids) = (cluster.clone(), (0..DEVICES).cycle().map(device_id));
+        Box::pin(async move {
+            meter.start();
+            while meter.elapsed() < duration
+                && let Some(id) = ids.next()
+            {
+                let response = cluster.lookup(&id, berth_client::linearizable()).await;
+                meter.record(response.map(drop).map_err(|error| error.to_string()));
+            }
+            meter
+        })
+    })
+    .await
 }
 
 /// Measures twin reads by `callers` concurrent callers.
 async fn twin_round(service: &hub::Service, callers: usize, duration: Duration) -> Result<Round, Failure> {
     let devices = (0..DEVICES).map(device).collect::<Result<Arc<[DeviceId]>, Failure>>()?;
-    let (started, mut tasks) = (Instant::now(), JoinSet::new());
-    for caller in 0..callers {
+    let round = Round::run(callers, &|caller, mut meter| {
         let (service, devices) = (service.attempts(1), Arc::clone(&devices));
-        let mut round = empty_round()?;
-        tasks.spawn(async move {
-            for device in devices.iter().cycle().skip(caller * 61) {
-                let call_started = Instant::now();
-                if call_started >= started + duration {
-                    break;
-                }
-                match service.twin(device).await {
-                    Ok(_) => round.record_success(call_started.elapsed()),
-                    Err(error) => round.record_error(error.to_string()),
-                }
+        Box::pin(async move {
+            let mut devices = devices.iter().cycle().skip(caller * 61);
+            meter.start();
+            while meter.elapsed() < duration
+                && let Some(device) = devices.next()
+            {
+                meter.record(service.twin(device).await.map(drop).map_err(|error| error.to_string()));
             }
-            round
-        });
-    }
-    let mut round = empty_round()?;
-    while let Some(part) = tasks.join_next().await {
-        round.add(&part.map_err(|e| Failure::refused(format!("a caller task failed: {e}")))?);
-    }
-    round.seconds = started.elapsed().as_secs_f64();
-    Ok(round)
+            meter
+        })
+    });
+    Ok(round.await)
 }

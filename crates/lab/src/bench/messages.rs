@@ -14,10 +14,10 @@ use berth_emulator::Command;
 use clap::Args;
 use futures_util::{FutureExt, StreamExt, stream};
 
-use super::gateway::{self, DEVICES, empty_round, gateway_cpu_seconds};
-use super::load::Round;
+use super::gateway::{self, DEVICES, gateway_cpu_seconds};
 use super::progress::PhaseProgress;
 use super::report::BenchReport;
+use super::round::Round;
 use super::{ROUND_DURATION, WARM_UP, reconcile, round_to_thousandths};
 use crate::testbed::azure::{FIELD_HUB_1, SMALL_FLEET, device_id};
 use crate::testbed::gateway::connect_amqp;
@@ -108,7 +108,7 @@ async fn measure(
         .with("hub_latency_ms", args.hub_latency)
         .with("gateway_cpu_us_per_call", round_to_thousandths(cpu_us / f64::from(sends.max(1))));
     rounds.extend(direct_rounds.into_iter().chain(warm_up));
-    let (code, ratio) = (super::print_report(&report, &rounds, screen)?, report.ratio());
+    let (code, ratio) = (super::print_report(&report, &rounds, screen)?, report.ratio);
     if code != EXIT_DONE || ratio >= RATIO_MIN {
         return Ok(code);
     }
@@ -127,7 +127,7 @@ async fn send_round(
 ) -> Result<Round, Failure> {
     let message = |number| Message::new([b'x'; BODY_BYTES]).with_to(&Address::device(device_id(number)));
     let messages: Vec<Message> = (0..DEVICES).map(message).collect();
-    let (mut round, queued_before, started) = (empty_round()?, azure.queued_messages(), Instant::now());
+    let (mut round, queued_before, started) = (Round::default(), azure.queued_messages(), Instant::now());
     let sends = messages.into_iter().cycle().map_while(|message| {
         let now = Instant::now();
         let timed = move |result| (result, now.elapsed());

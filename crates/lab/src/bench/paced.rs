@@ -11,8 +11,9 @@ use berth_client::Channel;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
-use super::load::{CHECK_EVERY, LoadGenerator, Round};
+use super::load::{CHECK_EVERY, LoadGenerator};
 use super::raw;
+use super::round::Round;
 use super::work::{RequestScratch, Workload};
 
 /// A node's limit of concurrent streams per connection.
@@ -46,7 +47,7 @@ impl PacedLoad {
             per_second: per_second.max(1.0),
             next: AtomicU64::new(0),
             transitions: Mutex::new(vec![(started, 0)]),
-            rounds: (0..phases).map(|_| Mutex::new(Round::new(generator.empty_histogram.clone()))).collect(),
+            rounds: (0..phases).map(|_| Mutex::default()).collect(),
             stop: AtomicBool::new(false),
         });
         let mut callers = JoinSet::new();
@@ -72,12 +73,7 @@ impl PacedLoad {
                 first.lock().record_error(error.to_string());
             }
         }
-        let take = |round: &Mutex<Round>| {
-            let mut round = round.lock();
-            let empty = Round::new(hdrhistogram::Histogram::new_from(&round.latencies_us));
-            std::mem::replace(&mut *round, empty)
-        };
-        self.state.rounds.iter().map(take).collect()
+        self.state.rounds.iter().map(|round| std::mem::take(&mut *round.lock())).collect()
     }
 }
 

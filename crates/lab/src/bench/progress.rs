@@ -3,7 +3,7 @@
 use berth_commands::progress::{rate, round_rate};
 use indicatif::{HumanCount, ProgressBar, ProgressStyle};
 
-use super::load::Round;
+use super::round::Round;
 
 /// A progress bar on stderr. It is hidden unless stderr is a terminal, and cleared on drop.
 pub(super) struct PhaseProgress(ProgressBar);
@@ -30,7 +30,7 @@ impl PhaseProgress {
 
     /// Sets the completed rounds and shows the call rate of the last one.
     pub(super) fn set_rounds(&self, rounds: &[Round]) {
-        let per_second = rounds.last().map_or(0.0, |round| rate(round.calls, round.seconds));
+        let per_second = rounds.last().map_or(0.0, Round::rate);
         self.draw(rounds.len() as u64, &format!("{} calls/s", HumanCount(round_rate(per_second))));
     }
 

@@ -52,10 +52,7 @@ impl Decoder for RawCodec {
 }
 
 /// Opens plain connections without credentials.
-pub(super) async fn connect<A: AsRef<str>>(
-    endpoints: &[A],
-    connections: usize,
-) -> Result<Vec<Channel>, Failure> {
+pub async fn connect<A: AsRef<str>>(endpoints: &[A], connections: usize) -> Result<Vec<Channel>, Failure> {
     connect_with(endpoints, connections, &Credentials::default()).await
 }
 
@@ -72,7 +69,8 @@ pub(super) async fn connect_with<A: AsRef<str>>(
     Ok(channels)
 }
 
-pub(super) async fn call(channel: &Channel, path: &PathAndQuery, message: Bytes) -> Result<Bytes, Status> {
+/// Makes a unary call.
+pub async fn call(channel: &Channel, path: &PathAndQuery, message: Bytes) -> Result<Bytes, Status> {
     let mut grpc = tonic::client::Grpc::new(channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
     grpc.ready().await.map_err(|error| Status::unavailable(root_cause(&error)))?;
     grpc.unary(Request::new(message), path.clone(), RawCodec).await.map(tonic::Response::into_inner)

@@ -22,9 +22,10 @@ use prost::Message;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use super::load::{LoadGenerator, Round};
+use super::load::LoadGenerator;
 use super::progress::PhaseProgress;
 use super::report::BenchReport;
+use super::round::Round;
 use super::{ROUND_DURATION, WARM_UP, prepare, raw, work};
 use crate::testbed::azure::{FIELD_HUB_1, FIELD_HUB_2, SMALL_FLEET, device_id, write_field_file};
 use crate::testbed::{self, EmulatedAzure, LocalCluster, client};
@@ -95,7 +96,7 @@ async fn measure(
         channels,
         usize::from(args.in_flight),
         work::Workload::lookup(devices, linearizable),
-    )?;
+    );
     lookups.sample().await?;
     lookups.round(WARM_UP).await;
 

@@ -1,20 +1,19 @@
 //! `berth bench resolve`: compares the batching [`Resolver`] with one call per lookup.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_client::{Resolver, ResolverOptions, Source, linearizable};
 use berth_commands::failure::Failure;
 use berth_commands::options::GlobalArgs;
 use berth_commands::screen::Screen;
 use clap::Args;
-use hdrhistogram::Histogram;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use tokio::task::JoinSet;
 
-use super::load::{LoadGenerator, Round};
+use super::load::LoadGenerator;
 use super::progress::PhaseProgress;
-use super::report::{BenchReport, latency};
+use super::report::BenchReport;
+use super::round::{Meter, Round, latency};
 use super::work::Workload;
 use super::{ROUND_DURATION, WARM_UP, prepare, print_report, raw, round_to_thousandths, validate_load};
 
@@ -55,12 +54,12 @@ pub(super) async fn run(
     let channels = raw::connect_with(&common.endpoints, connections, &credentials).await?;
     let work = Workload::lookup(args.devices, linearizable().unwrap_or_default());
     let single =
-        LoadGenerator::new(raw::connect_with(&nodes, nodes.len(), &credentials).await?, 1, work.clone())?;
-    let concurrent = LoadGenerator::new(channels, args.callers.div_ceil(connections), work)?;
+        LoadGenerator::new(raw::connect_with(&nodes, nodes.len(), &credentials).await?, 1, work.clone());
+    let concurrent = LoadGenerator::new(channels, args.callers.div_ceil(connections), work);
     concurrent.sample().await?;
 
-    let resolve = async |callers, duration| {
-        resolver_round(&resolver, callers, args.devices, duration, &concurrent.empty_histogram).await
+    let resolve = |callers, duration| {
+        Round::run(callers, &|_, meter| Box::pin(run_caller(resolver.clone(), args.devices, duration, meter)))
     };
     resolve(args.callers, WARM_UP).await;
     concurrent.round(WARM_UP).await;
@@ -96,44 +95,16 @@ pub(super) async fn run(
     print_report(&report, &rounds, screen)
 }
 
-async fn resolver_round(
-    resolver: &Resolver,
-    callers: usize,
-    devices: u64,
-    duration: Duration,
-    empty_histogram: &Histogram<u64>,
-) -> Round {
-    let started = Instant::now();
-    let mut tasks = JoinSet::new();
-    for _ in 0..callers {
-        let round = Round::new(empty_histogram.clone());
-        tasks.spawn(run_caller(resolver.clone(), devices, started + duration, round));
-    }
-    let mut round = Round::new(empty_histogram.clone());
-    while let Some(part) = tasks.join_next().await {
-        match part {
-            Ok(part) => round.add(&part),
-            Err(error) => round.record_error(error.to_string()),
-        }
-    }
-    round.seconds = started.elapsed().as_secs_f64();
-    round
-}
-
-async fn run_caller(resolver: Resolver, devices: u64, end: Instant, mut round: Round) -> Round {
+async fn run_caller(resolver: Resolver, devices: u64, duration: Duration, mut meter: Meter) -> Meter {
     let mut random = SmallRng::seed_from_u64(rand::random());
-    let mut call_started = Instant::now();
-    while call_started < end {
+    meter.start();
+    while meter.elapsed() < duration {
         let response = resolver.resolve(&prepare::device_id(random.random_range(0..devices))).await;
-        let ended = Instant::now();
-        match response {
-            Ok(found) if found.source == Source::Linearizable => round.record_success(ended - call_started),
-            Ok(found) => {
-                round.record_error(format!("expected a linearizable result, got {:?}", found.source))
-            }
-            Err(error) => round.record_error(error.to_string()),
-        }
-        call_started = ended;
+        meter.record(match response {
+            Ok(found) if found.source == Source::Linearizable => Ok(()),
+            Ok(found) => Err(format!("expected a linearizable result, got {:?}", found.source)),
+            Err(error) => Err(error.to_string()),
+        });
     }
-    round
+    meter
 }

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::migration::{StagingMethod, TimedMigration};
 use super::population::Population;
-use crate::bench::report::median;
+use crate::bench::round::median;
 use crate::testbed::{LocalCluster, TIMEOUT};
 
 const FLIPS_PER_CYCLE: u32 = 2;

@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 use super::flips::wait_idle;
 use super::migration::{StagingMethod, TimedMigration};
 use super::population::Population;
-use crate::bench::load::{LoadGenerator, Round};
+use crate::bench::load::LoadGenerator;
 use crate::bench::paced::PacedLoad;
 use crate::bench::progress::PhaseProgress;
-use crate::bench::report::{latency, median};
+use crate::bench::round::{Round, latency, median};
 use crate::bench::{ROUND_DURATION, WARM_UP, round_to_thousandths};
 use crate::testbed::LocalCluster;
 
@@ -54,10 +54,9 @@ impl LookupImpact {
             "errors": self.errors,
         });
         for (name, round) in PHASES.iter().zip(&self.rounds) {
-            let rounds = std::slice::from_ref(round);
-            fields[format!("{name}_p50_us")] = latency(rounds, 0.5).into();
-            fields[format!("{name}_p99_us")] = latency(rounds, 0.99).into();
-            fields[format!("{name}_max_us")] = latency(rounds, 1.0).into();
+            fields[format!("{name}_p50_us")] = round.latency_us(0.5).into();
+            fields[format!("{name}_p99_us")] = round.latency_us(0.99).into();
+            fields[format!("{name}_max_us")] = round.latency_us(1.0).into();
             fields[format!("{name}_calls")] = round.calls.into();
             fields[format!("{name}_seconds")] = round_to_thousandths(round.seconds).into();
         }
@@ -83,7 +82,7 @@ pub(super) async fn measure(
         progress.set_rounds(&rounds);
     }
     drop(progress);
-    let rates: Vec<f64> = rounds.iter().map(|round| rate(round.calls, round.seconds)).collect();
+    let rates: Vec<f64> = rounds.iter().map(Round::rate).collect();
     let max_per_second = median(&rates);
     let per_second = max_per_second / 2.0;
 

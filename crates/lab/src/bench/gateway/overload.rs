@@ -16,9 +16,9 @@ use berth_emulator::Command as EmulatorCommand;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use super::{DEVICES, device, empty_round, twin_round};
-use crate::bench::load::Round;
+use super::{DEVICES, device, twin_round};
 use crate::bench::progress::PhaseProgress;
+use crate::bench::round::Round;
 use crate::bench::{ROUND_DURATION, round_to_thousandths};
 use crate::testbed::{EmulatedAzure, TIMEOUT};
 
@@ -59,7 +59,7 @@ pub(super) async fn measure(azure: &EmulatedAzure, app: &hub::Service) -> Result
     set_hub_latency(HUB_LATENCY_MS).await?;
     // Estimate capacity at half the limit, because a permit is released slightly after its response arrives.
     let baseline = twin_round(app, CONCURRENCY_LIMIT / 2, ROUND_DURATION).await?;
-    let limit = 2.0 * rate(baseline.calls, baseline.seconds);
+    let limit = 2.0 * baseline.rate();
     let stats = offer_load(app, LOAD_FACTOR * limit).await?;
     let recovered = measure_recovery(app, stats.end).await?;
     set_hub_latency(0).await?;
@@ -67,7 +67,7 @@ pub(super) async fn measure(azure: &EmulatedAzure, app: &hub::Service) -> Result
     let OverloadStats { accepted, shed, .. } = stats;
     let offered = accepted.calls + accepted.errors + shed;
     let share = |count: u64| round_to_thousandths(rate(count, 1.0) / rate(offered.max(1), 1.0));
-    let per_second = rate(accepted.calls, accepted.seconds);
+    let per_second = accepted.rate();
     let capacity_share = per_second / limit.max(1.0);
     let mut missed = Vec::new();
     if capacity_share < GOODPUT_MIN {
@@ -85,7 +85,6 @@ pub(super) async fn measure(azure: &EmulatedAzure, app: &hub::Service) -> Result
             recovered.as_millis()
         ));
     }
-    let latency = |round: &Round, quantile| round.latencies_us.value_at_quantile(quantile);
     let results = json!({
         "places": CONCURRENCY_LIMIT,
         "limit_per_second": round_rate(limit),
@@ -95,10 +94,10 @@ pub(super) async fn measure(azure: &EmulatedAzure, app: &hub::Service) -> Result
         "answered_share": share(accepted.calls),
         "shed_share": share(shed),
         "other": accepted.errors,
-        "answered_p50_us": latency(&accepted, 0.5),
-        "answered_p99_us": latency(&accepted, 0.99),
-        "quiet_p50_us": latency(&baseline, 0.5),
-        "quiet_p99_us": latency(&baseline, 0.99),
+        "answered_p50_us": accepted.latency_us(0.5),
+        "answered_p99_us": accepted.latency_us(0.99),
+        "quiet_p50_us": baseline.latency_us(0.5),
+        "quiet_p99_us": baseline.latency_us(0.99),
         "recovered_ms": round_rate(recovered.as_secs_f64() * 1e3),
     });
     Ok(OverloadReport { results, missed, rounds: [baseline, accepted] })
@@ -113,7 +112,7 @@ async fn offer_load(app: &hub::Service, per_second: f64) -> Result<OverloadStats
     for _ in 0..CALLERS {
         let progress = Arc::clone(&progress);
         let (app, devices, next) = (app.attempts(1), Arc::clone(&devices), Arc::clone(&next));
-        let mut stats = OverloadStats { accepted: empty_round()?, shed: 0, end: started + LOAD_DURATION };
+        let mut stats = OverloadStats { accepted: Round::default(), shed: 0, end: started + LOAD_DURATION };
         tasks.spawn(async move {
             loop {
                 let number = next.fetch_add(1, Ordering::Relaxed);
@@ -133,7 +132,7 @@ async fn offer_load(app: &hub::Service, per_second: f64) -> Result<OverloadStats
             }
         });
     }
-    let mut total = OverloadStats { accepted: empty_round()?, shed: 0, end: started + LOAD_DURATION };
+    let mut total = OverloadStats { accepted: Round::default(), shed: 0, end: started + LOAD_DURATION };
     while let Some(stats) = tasks.join_next().await {
         let stats = stats.map_err(|e| Failure::refused(format!("a caller task failed: {e}")))?;
         total.accepted.add(&stats.accepted);
