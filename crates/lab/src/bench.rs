@@ -30,6 +30,7 @@ use berth_commands::parse;
 use berth_commands::screen::Screen;
 use clap::{Args, Subcommand};
 
+use crate::CommandFuture;
 use echo::{EchoMethod, EchoMode};
 use load::LoadGenerator;
 use progress::PhaseProgress;
@@ -155,7 +156,11 @@ struct ImportBench {
     devices: u64,
 }
 
-pub async fn run(common: &GlobalArgs, args: BenchArgs, screen: &mut Screen) -> Result<u8, Failure> {
+pub fn run<'a>(common: &'a GlobalArgs, args: BenchArgs, screen: &'a mut Screen) -> CommandFuture<'a> {
+    Box::pin(dispatch(common, args, screen))
+}
+
+async fn dispatch(common: &GlobalArgs, args: BenchArgs, screen: &mut Screen) -> Result<u8, Failure> {
     use BenchCommand::{Assign, Batch, Import, Lookup, Resolve};
     if matches!(args.command, Lookup(_) | Batch(_) | Resolve(_) | Assign(_) | Import(_)) {
         screen.print_note(

@@ -28,6 +28,7 @@ use indicatif::HumanCount;
 
 use self::steps::{Steps, check};
 use self::topology::{PREFIX, SOURCE_HUB, TARGET_HUB, check_device_count};
+use crate::CommandFuture;
 use crate::testbed::{self, EmulatedAzure, LocalCluster, azure, client};
 
 /// The capacity of one hub.
@@ -46,9 +47,11 @@ pub struct DemoArgs {
     keep: bool,
 }
 
-pub async fn run(common: &GlobalArgs, args: DemoArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let mut steps = Steps::new(screen);
-    run_on_test_bed(common, &args, &mut steps).await.map_err(|failure| steps.fail(failure))
+pub fn run<'a>(common: &'a GlobalArgs, args: DemoArgs, screen: &'a mut Screen) -> CommandFuture<'a> {
+    Box::pin(async move {
+        let mut steps = Steps::new(screen);
+        run_on_test_bed(common, &args, &mut steps).await.map_err(|failure| steps.fail(failure))
+    })
 }
 
 async fn run_on_test_bed(common: &GlobalArgs, args: &DemoArgs, steps: &mut Steps<'_>) -> Result<u8, Failure> {

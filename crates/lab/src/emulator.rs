@@ -17,6 +17,7 @@ use serde_json::json;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::control::ControlCommand;
+use crate::CommandFuture;
 
 /// One DPS instance, two hubs and 1,000 devices. The file is a symlink to `deploy/emulator.toml`, so that
 /// `cargo package` includes it.
@@ -45,10 +46,10 @@ pub struct EmulatorArgs {
     control: Option<ControlCommand>,
 }
 
-pub async fn run(args: EmulatorArgs, screen: &mut Screen) -> Result<u8, Failure> {
+pub fn run(args: EmulatorArgs, screen: &mut Screen) -> CommandFuture<'_> {
     match args.control {
-        Some(control) => control::run(control, screen).await,
-        None => serve(args, screen).await,
+        Some(control) => Box::pin(control::run(control, screen)),
+        None => Box::pin(serve(args, screen)),
     }
 }
 

@@ -26,6 +26,7 @@ use tonic::{Request, Response, Status};
 use tonic_prost::ProstCodec;
 
 use super::raw::RawCodec;
+use crate::CommandFuture;
 
 /// The service responds at every path. Older builds respond only at this one.
 pub const ECHO_PATH: &str = "/berth.bench.Echo/Call";
@@ -70,7 +71,11 @@ pub struct EchoArgs {
 }
 
 /// Reads the response from stdin and prints the listen address. Serves until the parent closes stdin.
-pub async fn serve(args: EchoArgs, screen: &mut Screen) -> Result<u8, Failure> {
+pub fn serve(args: EchoArgs, screen: &mut Screen) -> CommandFuture<'_> {
+    Box::pin(serve_until_parent_exits(args, screen))
+}
+
+async fn serve_until_parent_exits(args: EchoArgs, screen: &mut Screen) -> Result<u8, Failure> {
     if args.answer_bytes > RESPONSE_BYTES_MAX {
         return Err(Failure::usage(format!(
             "--answer-bytes is {}; at most {RESPONSE_BYTES_MAX} are allowed",
