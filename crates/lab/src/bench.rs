@@ -30,7 +30,7 @@ use berth_commands::parse;
 use berth_commands::screen::Screen;
 use clap::{Args, Subcommand};
 
-use crate::CommandFuture;
+use crate::{CommandFuture, unoptimized_notice};
 use echo::{EchoMethod, EchoMode};
 use load::LoadGenerator;
 use progress::PhaseProgress;
@@ -161,7 +161,10 @@ pub fn run<'a>(common: &'a GlobalArgs, args: BenchArgs, screen: &'a mut Screen) 
 }
 
 async fn dispatch(common: &GlobalArgs, args: BenchArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    use BenchCommand::{Assign, Batch, Import, Lookup, Resolve};
+    use BenchCommand::{Assign, Batch, Clean, Import, Lookup, Resolve};
+    if let Some(notice) = unoptimized_notice("bench").filter(|_| !matches!(args.command, Clean(_))) {
+        screen.print_note(&notice);
+    }
     if matches!(args.command, Lookup(_) | Batch(_) | Resolve(_) | Assign(_) | Import(_)) {
         screen.print_note(
             "This benchmark adds hubs and devices to the cluster. Remove them with `berth bench clean`.",

@@ -28,8 +28,8 @@ use indicatif::HumanCount;
 
 use self::steps::{Steps, check};
 use self::topology::{PREFIX, SOURCE_HUB, TARGET_HUB, check_device_count};
-use crate::CommandFuture;
 use crate::testbed::{self, EmulatedAzure, LocalCluster, azure, client};
+use crate::{CommandFuture, unoptimized_notice};
 
 /// The capacity of one hub.
 const DEVICES_MAX: u64 = 1_000_000;
@@ -56,6 +56,9 @@ pub fn run<'a>(common: &'a GlobalArgs, args: DemoArgs, screen: &'a mut Screen) -
 
 async fn run_on_test_bed(common: &GlobalArgs, args: &DemoArgs, steps: &mut Steps<'_>) -> Result<u8, Failure> {
     let started = Instant::now();
+    if let Some(notice) = unoptimized_notice("demo") {
+        steps.print(&notice)?;
+    }
     steps.print("Directory")?;
     steps.begin("Start three nodes and an Azure emulator");
     let mut dir = testbed::temp_dir()?;
