@@ -12,7 +12,7 @@ mod json;
 mod load;
 mod messages;
 mod paced;
-mod prepare;
+pub mod prepare;
 mod progress;
 pub mod raw;
 mod reconcile;

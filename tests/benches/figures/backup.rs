@@ -20,7 +20,7 @@ pub async fn measure() {
     cluster.wait_all_ready().await;
     let caller = Caller::new(&cluster.endpoints());
     caller.create_hubs(2).await;
-    fill(&cluster, 0, devices).await;
+    fill(&cluster, devices).await;
     assert!(write(&caller, 0, 0).await);
     let dir = cluster.nodes()[0].data_dir.display().to_string();
     let backup = format!("backup --out {dir}.berth --endpoints {}", cluster.nodes()[0].client);

@@ -22,20 +22,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use berth_proto::convert::pack_ids;
+use berth_client::{Client, Options};
+use berth_commands::screen::{Format, Screen, StderrHandle};
 use berth_proto::v1;
 use berth_proto::v1::cluster_service_client::ClusterServiceClient;
-use berth_proto::v1::device_service_client::DeviceServiceClient;
 use berth_tests::load::{Caller, Load, WriteAttempt, read_at};
-use berth_tests::process::{Cluster, ClusterOptions, Health, eventually, files_below};
-use tonic::Code;
+use berth_tests::process::{Cluster, ClusterOptions, Health, WAIT_TIMEOUT, eventually, files_below};
 
-const BINARY: &str = env!("CARGO_BIN_EXE_berth_under_test");
 const KILLS: usize = 20;
 const TRANSFERS: usize = 20;
 /// The two directory sizes whose memory use is compared.
 const DEVICES: [u64; 2] = [1_000_000, 3_000_000];
-const BATCH: u64 = 10_000;
 const RETRY_DELAY: Duration = Duration::from_millis(2);
 
 fn main() {
@@ -62,7 +59,7 @@ fn main() {
 }
 
 fn binary() -> String {
-    berth_tests::process::binary_under_test(BINARY)
+    berth_tests::process::binary_under_test(option_env!("CARGO_BIN_EXE_berth_under_test").unwrap_or_default())
 }
 
 fn production_options() -> ClusterOptions {
@@ -202,12 +199,9 @@ async fn devices() {
     let options = ClusterOptions { checkpoint_seconds: 5, ..production_options() };
     let mut cluster = Cluster::start(binary(), 3, options);
     cluster.wait_all_ready().await;
-    Caller::new(&cluster.endpoints()).create_hubs(1).await;
     let mut resident = Vec::new();
-    let mut count = 0;
     for target in DEVICES {
-        fill(&cluster, count, target).await;
-        count = target;
+        fill(&cluster, target).await;
         wait_for_checkpoints(&cluster).await;
         resident.push((0..3).map(|index| cluster.memory(index).resident).collect::<Vec<u64>>());
         for index in 0..3 {
@@ -250,35 +244,20 @@ async fn devices() {
             times.push(started.elapsed());
         }
         println!(
-            "start of a {label} node with {count} devices until it serves: {}",
+            "start of a {label} node with {} devices until it serves: {}",
+            DEVICES[1],
             median_and_worst(&mut times)
         );
     }
 }
 
-/// Assigns devices with IDs of 16 bytes.
-async fn fill(cluster: &Cluster, from: u64, to: u64) {
-    let leader = cluster.leader().await;
-    let mut client = DeviceServiceClient::new(cluster.channel(leader));
-    for first in (from..to).step_by(BATCH as usize) {
-        let ids = (first..first + BATCH).map(|no| format!("device-{no:09}"));
-        let packed = v1::PackedAssignment {
-            hub: "hub-0.example.net".to_owned(),
-            packed_device_ids: pack_ids(ids),
-            ..Default::default()
-        };
-        let request = v1::BatchAssignRequest {
-            request_id: uuid::Uuid::now_v7().to_string(),
-            reason: "bench".to_owned(),
-            packed: vec![packed],
-            ..Default::default()
-        };
-        // The request ID makes retries safe.
-        while let Err(status) = client.batch_assign(request.clone()).await {
-            assert_eq!(status.code(), Code::Unavailable, "{status}");
-            tokio::time::sleep(RETRY_DELAY).await;
-        }
-    }
+/// Creates any missing ones of the first `devices` devices of `berth bench`. Their IDs have 16 bytes.
+async fn fill(cluster: &Cluster, devices: u64) {
+    let leader = cluster.endpoints()[cluster.leader().await].to_string();
+    let client =
+        Client::connect(&[leader], Options { deadline: WAIT_TIMEOUT, ..Options::default() }).unwrap();
+    let mut screen = Screen::new(Format::Table, Box::new(std::io::sink()), StderrHandle::default());
+    berth_lab::bench::prepare::devices(&client, devices, &mut screen).await.unwrap();
 }
 
 /// Waits until every node has checkpointed all entries. Then gives the allocator time to release memory.

@@ -1,75 +1,96 @@
-//! Runs the same work on Berth and on the other systems.
+//! Runs the same work on Berth and on another system or another build.
 
-use std::time::Duration;
+use berth_tests::process::Cli;
 
-use crate::Measurement::{Batch, Memory, Resolver, Single, Unary, Writes};
+use crate::Measurement::{self, Batch, Memory, Resolver, Single, Unary, Writes};
 use crate::Options;
 use crate::directory::Directory;
-use crate::echo::Echo;
 use crate::etcd::Etcd;
-use crate::load::{self, BATCH, ONE_CALLER, Target, UNARY};
+use crate::load::{self, BATCH, ONE_CALLER, SETTLE, Shape, Target, UNARY};
 use crate::redis::Redis;
 
-/// Time for the servers to finish their background work after loading.
-const SETTLE: Duration = Duration::from_secs(10);
+/// Each measurement's title, its shape, and the `berth bench` command of that shape.
+///
+/// Writes come last, because they change the hubs that the reads expect and slow down etcd's reads.
+const RATES: [(Measurement, &str, Shape, &str); 5] = [
+    (Single, "lookups, one caller", ONE_CALLER, "lookup --connections 1 --in-flight 1"),
+    (Unary, "lookups, 4 x 64 callers", UNARY, "lookup"),
+    (Batch, "devices in batches of 128, 4 x 8 callers", BATCH, "batch --batch 128 --in-flight 8"),
+    (Resolver, "Resolver, 256 callers", UNARY, "resolve"),
+    (Writes, "writes, 4 x 64 callers", UNARY, "assign --batch 1"),
+];
 
-/// Starts only the systems that the selected measurements need.
 pub async fn run(binary: &str, options: &Options) {
-    let includes_any = |measurements: &[_]| measurements.iter().any(|one| options.includes(*one));
-    if !includes_any(&[Memory, Single, Unary, Batch, Resolver, Writes]) {
+    if !options.includes_any(&[Memory, Single, Unary, Batch, Resolver, Writes]) {
         return;
     }
-    let &Options { devices, rounds, .. } = options;
-    eprintln!("loading {devices} devices");
-    let etcd = if includes_any(&[Single, Writes]) { Some(Etcd::start(devices).await) } else { None };
-    let redis =
-        if includes_any(&[Memory, Batch, Resolver]) { Some(Redis::start(devices).await) } else { None };
-    let mut builds = Vec::new();
-    for (name, binary) in [("Berth", Some(binary)), ("baseline", options.baseline.as_deref())] {
-        let Some(binary) = binary else { continue };
-        let directory = Directory::start(binary, 3, None).await;
-        println!("{name}, empty: {}", directory.memory());
-        directory.import(0..devices).await;
-        builds.push((name, directory));
+    eprintln!("loading {} devices", options.devices);
+    match &options.baseline {
+        Some(baseline) => with_build([binary, baseline], options).await,
+        None => with_peers(binary, options).await,
     }
+}
+
+/// Starts only the systems that the selected measurements need.
+async fn with_peers(binary: &str, options: &Options) {
+    let &Options { devices, rounds, .. } = options;
+    let etcd = if options.includes_any(&[Single, Writes]) { Some(Etcd::start(devices).await) } else { None };
+    let redis = if options.includes_any(&[Memory, Batch, Resolver]) {
+        Some(Redis::start(devices).await)
+    } else {
+        None
+    };
+    let directory = Directory::start(binary, 3, None).await;
+    println!("Berth, empty: {}", directory.memory());
+    directory.import(0..devices).await;
     tokio::time::sleep(SETTLE).await;
 
     if let Some(redis) = redis.as_ref().filter(|_| options.includes(Memory)) {
-        let peer = redis.memory();
+        let (own, peer) = (directory.memory(), redis.memory());
         println!("Redis: {peer}");
-        for (name, directory) in &builds {
-            let own = directory.memory();
-            println!("{name}: {own}; {name} / Redis: {:.2}", own.resident as f64 / peer.resident as f64);
-        }
+        println!("Berth: {own}; Berth / Redis: {:.2}", own.resident as f64 / peer.resident as f64);
     }
-    let echo = Echo::start(binary, &builds[0].1.sample_response().await);
-    // Writes come last, because they change the hubs that the reads expect.
-    for (measurement, title, shape) in [
-        (Single, "lookups, one caller", ONE_CALLER),
-        (Unary, "lookups, 4 x 64 callers", UNARY),
-        (Batch, "devices in batches of 128, 4 x 8 callers", BATCH),
-        (Resolver, "Resolver, 256 callers", UNARY),
-        (Writes, "writes, 4 x 64 callers", UNARY),
-    ] {
-        if !options.includes(measurement) {
-            continue;
-        }
-        let mut targets = Vec::new();
-        for (name, directory) in &builds {
-            let call = match measurement {
-                Resolver => directory.resolve(),
-                Writes => directory.assign().await,
-                _ => directory.lookup().await,
-            };
-            targets.push(Target { name, devices, call });
-        }
+    for (measurement, title, shape, _) in RATES.into_iter().filter(|row| options.includes(row.0)) {
+        let call = match measurement {
+            Resolver => directory.resolve(),
+            Writes => directory.assign().await,
+            _ => directory.lookup().await,
+        };
+        let own = Target { name: "Berth", devices, call };
         let (name, call) = match measurement {
             Single => ("etcd", etcd.as_ref().unwrap().get().await),
             Writes => ("etcd", etcd.as_ref().unwrap().put().await),
-            Unary => ("echo", echo.lookup()),
+            Unary => ("echo", directory.echo(binary).await),
             _ => ("Redis", redis.as_ref().unwrap().get()),
         };
-        targets.push(Target { name, devices, call });
-        load::compare(title, shape, rounds, &targets).await;
+        load::compare(title, shape, rounds, [&own, &Target { name, devices, call }]).await;
+    }
+}
+
+/// Each round is a run of `berth bench`, so the build of this program does not affect the rates.
+async fn with_build(binaries: [&str; 2], options: &Options) {
+    let names = ["Berth", "baseline"];
+    let directories =
+        [Directory::start(binaries[0], 3, None).await, Directory::start(binaries[1], 3, None).await];
+    let bench = async |client: usize, cluster: usize, command: &str| {
+        let cluster = &directories[cluster].cluster;
+        let leader = cluster.endpoints()[cluster.leader().await];
+        let cli = Cli::new(binaries[client]).env("BERTH_ENDPOINTS", leader.to_string());
+        let line = format!("bench {command} --seconds 2 --devices {}", options.devices);
+        tokio::task::block_in_place(|| cli.json(&line))["per_second"].as_f64().unwrap()
+    };
+    for build in 0..2 {
+        // The first run creates the devices.
+        bench(build, build, "lookup").await;
+    }
+    tokio::time::sleep(SETTLE).await;
+
+    for (name, directory) in names.iter().zip(&directories).filter(|_| options.includes(Memory)) {
+        println!("{name}: {}", directory.memory());
+    }
+    for (measurement, title, _, command) in RATES.into_iter().filter(|row| options.includes(row.0)) {
+        // `Resolver` is part of the build. Otherwise, the baseline's load generator calls both clusters.
+        let rate = async |build| bench(if measurement == Resolver { build } else { 1 }, build, command).await;
+        load::interleave(title, names, options.rounds, rate).await;
     }
 }

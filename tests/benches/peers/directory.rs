@@ -3,20 +3,20 @@
 use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::ops::Range;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use berth_client::{Client, Resolver, ResolverOptions, Source};
+use berth_lab::bench::echo::{ECHO_PATH, EchoMethod, EchoMode, EchoProcess};
 use berth_proto::v1;
-use berth_proto::v1::device_service_client::DeviceServiceClient;
-use berth_proto::v1::lookup_service_client::LookupServiceClient;
 use berth_tests::load::Caller;
 use berth_tests::process::{Cluster, ClusterOptions, Memory, Network};
-use bytes::{Buf, BufMut};
-use prost::DecodeError;
-use prost::encoding::{DecodeContext, WireType, skip_field};
+use prost::Message;
 
 use crate::fleet;
 use crate::load::{self, Call};
+
+const LOOKUP: &str = "/berth.v1.LookupService/Lookup";
 
 pub struct Directory {
     pub cluster: Cluster,
@@ -54,32 +54,44 @@ impl Directory {
         nodes.max_by_key(|memory| memory.resident).unwrap()
     }
 
-    /// Returns a real response for the echo service to repeat.
-    pub async fn sample_response(&self) -> v1::LookupResponse {
-        let mut client = LookupServiceClient::new(self.cluster.long_timeout_channel(0));
-        client.lookup(lookup_request(0)).await.unwrap().into_inner()
+    /// Starts a bare tonic service that repeats one of this cluster's responses, and calls it.
+    pub async fn echo(&self, binary: &str) -> Call {
+        let channel = load::channels(self.cluster.endpoints()[0]).await.remove(0);
+        let response =
+            load::unary::<v1::LookupResponse>(channel, LOOKUP, lookup_request(0)).await.encode_to_vec();
+        let echo =
+            EchoProcess::start(Path::new(binary), EchoMode::Messages, EchoMethod::Lookup, &response).unwrap();
+        load::call_on(load::channels(echo.address()).await, move |channel, devices| {
+            // The process runs until the returned `Call` is dropped.
+            let _running = &echo;
+            async move {
+                let response: v1::LookupResponse =
+                    load::unary(channel, ECHO_PATH, lookup_request(devices[0])).await;
+                assert!(response.result.is_some());
+            }
+        })
     }
 
     /// Calls the leader.
     pub async fn lookup(&self) -> Call {
-        self.lookup_at(self.cluster.leader().await)
+        self.lookup_at(self.cluster.leader().await).await
     }
 
     /// Sends `Lookup` for one device, or `BatchLookup` for several.
-    pub fn lookup_at(&self, node: usize) -> Call {
-        load::call_on(load::channels(self.cluster.endpoints()[node]), async |channel, devices| {
+    pub async fn lookup_at(&self, node: usize) -> Call {
+        load::call_on(load::channels(self.cluster.endpoints()[node]).await, async |channel, devices| {
             if let [device] = devices[..] {
-                let mut client = LookupServiceClient::new(channel);
-                match client.lookup(lookup_request(device)).await.unwrap().into_inner().result {
+                match load::unary::<v1::LookupResponse>(channel, LOOKUP, lookup_request(device)).await.result
+                {
                     Some(v1::lookup_response::Result::Found(found)) => {
                         return fleet::assert_hub(device, found.hub.as_bytes());
                     }
                     result => panic!("device {device}: {result:?}"),
                 }
             }
-            let call =
-                load::unary(channel, "/berth.v1.LookupService/BatchLookup", StringBatch::new(&devices));
-            let batch: v1::BatchLookupResponse = call.await.unwrap();
+            let batch: v1::BatchLookupResponse =
+                load::unary(channel, "/berth.v1.LookupService/BatchLookup", fleet::encode_ids(2, &devices))
+                    .await;
             assert_eq!((batch.hub_numbers.len(), batch.negatives.len()), (devices.len(), 0));
             for (device, number) in devices.into_iter().zip(batch.hub_numbers) {
                 fleet::assert_hub(device, batch.hubs[number as usize - 1].hub.as_bytes());
@@ -102,7 +114,7 @@ impl Directory {
     /// Assigns a device to a random hub.
     pub async fn assign(&self) -> Call {
         let leader = self.cluster.endpoints()[self.cluster.leader().await];
-        load::call_on(load::channels(leader), async |channel, devices| {
+        load::call_on(load::channels(leader).await, async |channel, devices| {
             let assignment = v1::DeviceAssignment {
                 device_id: fleet::device_id(devices[0]),
                 hub: fleet::hub(rand::random()).to_owned(),
@@ -113,52 +125,17 @@ impl Directory {
                 assignment: Some(assignment),
                 ..Default::default()
             };
-            DeviceServiceClient::new(channel).assign(request).await.unwrap();
+            load::unary::<v1::AssignResponse>(
+                channel,
+                "/berth.v1.DeviceService/Assign",
+                request.encode_to_vec(),
+            )
+            .await;
         })
     }
 }
 
 /// Lookups are linearizable by default.
-pub fn lookup_request(device: u64) -> v1::LookupRequest {
-    let device = v1::lookup_request::Device::DeviceId(fleet::device_id(device));
-    v1::LookupRequest { device: Some(device), consistency: None }
-}
-
-/// An encoded `BatchLookupRequest` with `device_ids`. The generated type would allocate a string for each ID.
-struct StringBatch(Vec<u8>);
-
-impl StringBatch {
-    fn new(devices: &[u64]) -> Self {
-        let mut bytes = Vec::with_capacity(18 * devices.len());
-        for &device in devices {
-            // Field 2 with a length of 16.
-            bytes.extend_from_slice(&[0x12, 16]);
-            bytes.extend_from_slice(&fleet::id_bytes(device));
-        }
-        Self(bytes)
-    }
-}
-
-impl prost::Message for StringBatch {
-    fn encode_raw(&self, buffer: &mut impl BufMut) {
-        buffer.put_slice(&self.0);
-    }
-
-    fn encoded_len(&self) -> usize {
-        self.0.len()
-    }
-
-    fn merge_field(
-        &mut self,
-        tag: u32,
-        kind: WireType,
-        buffer: &mut impl Buf,
-        context: DecodeContext,
-    ) -> Result<(), DecodeError> {
-        skip_field(kind, tag, buffer, context)
-    }
-
-    fn clear(&mut self) {
-        self.0.clear();
-    }
+fn lookup_request(device: u64) -> Vec<u8> {
+    fleet::encode_ids(1, &[device])
 }

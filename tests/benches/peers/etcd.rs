@@ -2,8 +2,11 @@
 
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
+use berth_lab::bench::raw;
 use berth_tests::process::eventually;
+use http::uri::PathAndQuery;
 use prost::Message;
 use tempfile::TempDir;
 
@@ -11,15 +14,20 @@ use crate::fleet;
 use crate::load::{self, Call};
 use crate::server::{Server, free_addresses};
 
+const NODES: usize = 3;
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Ranges are linearizable by default.
+const RANGE: &str = "/etcdserverpb.KV/Range";
+
 pub struct Etcd {
     clients: Vec<SocketAddr>,
-    _servers: Vec<Server>,
-    _dir: TempDir,
+    peers: Vec<SocketAddr>,
+    servers: Vec<Server>,
+    dir: TempDir,
 }
 
-/// A `RangeRequest` without a value, or a `PutRequest`. Ranges are linearizable by default.
 #[derive(Message)]
-struct KeyRequest {
+struct PutRequest {
     #[prost(string, tag = "1")]
     key: String,
     #[prost(string, tag = "2")]
@@ -47,7 +55,7 @@ struct TxnRequest {
 #[derive(Message)]
 struct RequestOp {
     #[prost(message, optional, tag = "2")]
-    put: Option<KeyRequest>,
+    put: Option<PutRequest>,
 }
 
 #[derive(Message)]
@@ -65,11 +73,25 @@ struct ResponseHeader {
 }
 
 impl Etcd {
+    /// Starts a cluster, fills it and restarts it.
     pub async fn start(devices: u64) -> Self {
         let dir = TempDir::with_prefix("berth-etcd-").unwrap();
-        let mut clients = free_addresses(6);
-        let peers = clients.split_off(3);
-        let members: Vec<_> = (0..3).map(|n| format!("n{n}=http://{}", peers[n])).collect();
+        let mut clients = free_addresses(2 * NODES);
+        let mut etcd = Self { peers: clients.split_off(NODES), clients, servers: Vec::new(), dir };
+        etcd.spawn();
+        let put_all = load::call_on(load::channels(etcd.leader().await).await, async |channel, devices| {
+            let puts = devices.into_iter().map(|device| RequestOp { put: Some(put_request(device, device)) });
+            let request = TxnRequest { success: puts.collect() };
+            load::unary::<()>(channel, "/etcdserverpb.KV/Txn", request.encode_to_vec()).await;
+        });
+        load::fill(put_all, devices).await;
+        etcd.restart().await;
+        etcd
+    }
+
+    fn spawn(&mut self) {
+        let Self { clients, peers, dir, .. } = &*self;
+        let members: Vec<_> = (0..NODES).map(|n| format!("n{n}=http://{}", peers[n])).collect();
         let spawn = |n: usize| {
             Server::spawn(
                 Command::new("etcd")
@@ -83,14 +105,24 @@ impl Etcd {
                     .stderr(Stdio::null()),
             )
         };
-        let etcd = Self { _servers: (0..3).map(spawn).collect(), clients, _dir: dir };
-        let put_all = load::call_on(load::channels(etcd.leader().await), async |channel, devices| {
-            let puts = devices.into_iter().map(|device| RequestOp { put: Some(put_request(device, device)) });
-            let request = TxnRequest { success: puts.collect() };
-            load::unary::<_, ()>(channel, "/etcdserverpb.KV/Txn", request).await.unwrap();
-        });
-        load::fill(put_all, devices).await;
-        etcd
+        self.servers = (0..NODES).map(spawn).collect();
+    }
+
+    /// After heavy writes, etcd 3.4 serves reads at less than half of its usual rate until it restarts.
+    async fn restart(&mut self) {
+        // A node that lags or is killed would repeat some of the writes after its start.
+        self.wait_healthy().await;
+        tokio::task::block_in_place(|| self.servers.drain(..).for_each(Server::stop));
+        self.spawn();
+        self.wait_healthy().await;
+    }
+
+    /// Waits until each node serves a linearizable read, and so has applied all writes.
+    async fn wait_healthy(&self) {
+        for &node in &self.clients {
+            let range = eventually(|| probe::<RangeResponse>(node, RANGE, range_request(0))).await;
+            assert_eq!(range.expect("an etcd node did not become healthy").kvs.len(), 1, "etcd lacks a key");
+        }
     }
 
     async fn leader(&self) -> SocketAddr {
@@ -98,9 +130,8 @@ impl Etcd {
         let leader = eventually(|| {
             let node = nodes.next().unwrap();
             async move {
-                let call =
-                    load::unary(load::channels(node).remove(0), "/etcdserverpb.Maintenance/Status", ());
-                let status: StatusResponse = call.await.ok()?;
+                let status: StatusResponse =
+                    probe(node, "/etcdserverpb.Maintenance/Status", Vec::new()).await?;
                 (status.header?.member_id == status.leader).then_some(node)
             }
         });
@@ -108,22 +139,40 @@ impl Etcd {
     }
 
     pub async fn get(&self) -> Call {
-        load::call_on(load::channels(self.leader().await), async |channel, devices| {
-            let request = KeyRequest { key: fleet::device_id(devices[0]), value: String::new() };
-            let range: RangeResponse = load::unary(channel, "/etcdserverpb.KV/Range", request).await.unwrap();
+        load::call_on(load::channels(self.leader().await).await, async |channel, devices| {
+            let range: RangeResponse = load::unary(channel, RANGE, range_request(devices[0])).await;
             fleet::assert_hub(devices[0], range.kvs.first().expect("etcd lacks a key").value.as_bytes());
         })
     }
 
-    /// Assigns a device to a random hub.
+    /// Assigns a device to a random hub. Measure reads first, because writes slow them down.
     pub async fn put(&self) -> Call {
-        load::call_on(load::channels(self.leader().await), async |channel, devices| {
+        load::call_on(load::channels(self.leader().await).await, async |channel, devices| {
             let request = put_request(devices[0], rand::random_range(0..fleet::HUBS));
-            load::unary::<_, ()>(channel, "/etcdserverpb.KV/Put", request).await.unwrap();
+            load::unary::<()>(channel, "/etcdserverpb.KV/Put", request.encode_to_vec()).await;
         })
     }
 }
 
-fn put_request(device: u64, record: u64) -> KeyRequest {
-    KeyRequest { key: fleet::device_id(device), value: fleet::record(record) }
+/// Calls a node that may still be starting.
+async fn probe<Response: Message + Default>(
+    node: SocketAddr,
+    path: &'static str,
+    request: Vec<u8>,
+) -> Option<Response> {
+    let call = async {
+        let channels = raw::connect(&[node.to_string()], 1).await.ok()?;
+        let response =
+            raw::call(&channels[0], &PathAndQuery::from_static(path), request.into()).await.ok()?;
+        Response::decode(response).ok()
+    };
+    tokio::time::timeout(PROBE_TIMEOUT, call).await.ok()?
+}
+
+fn range_request(device: u64) -> Vec<u8> {
+    fleet::encode_ids(1, &[device])
+}
+
+fn put_request(device: u64, record: u64) -> PutRequest {
+    PutRequest { key: fleet::device_id(device), value: fleet::record(record) }
 }

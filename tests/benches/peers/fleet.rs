@@ -18,6 +18,17 @@ pub fn id_bytes(mut device: u64) -> [u8; 16] {
     id
 }
 
+/// Encodes a protobuf message that has only these IDs, in the string field `field`. Prost would allocate each ID.
+pub fn encode_ids(field: u8, devices: &[u64]) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(18 * devices.len());
+    for &device in devices {
+        // Wire type 2, and a length of 16.
+        bytes.extend_from_slice(&[(field << 3) | 2, 16]);
+        bytes.extend_from_slice(&id_bytes(device));
+    }
+    bytes
+}
+
 /// Returns the hub of a device.
 pub fn hub(device: u64) -> &'static str {
     static NAMES: LazyLock<Vec<String>> =

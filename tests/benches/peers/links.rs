@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
+use berth_lab::bench::round::median;
 use berth_tests::process::Network;
 use tokio::task::JoinSet;
 
 use crate::directory::Directory;
-use crate::load::median;
 
 const ROUND_TRIP: Duration = Duration::from_millis(20);
 const CALLS_PER_CALLER: usize = 100;
@@ -21,7 +21,7 @@ pub async fn latency(binary: &str) {
     println!("lookup latency in peer round trips of {ROUND_TRIP:?}");
     for (role, node) in [("leader", leader), ("follower", (leader + 1) % 3)] {
         for callers in [1, 16] {
-            let call = directory.lookup_at(node);
+            let call = directory.lookup_at(node).await;
             let tasks = (0..callers).map(|caller| {
                 let call = call.clone();
                 async move {
@@ -35,8 +35,8 @@ pub async fn latency(binary: &str) {
                     latencies
                 }
             });
-            let mut latencies = JoinSet::from_iter(tasks).join_all().await.concat();
-            println!("  {role:<10} {callers:>2} callers: {:.2}", median(&mut latencies));
+            let latencies = JoinSet::from_iter(tasks).join_all().await.concat();
+            println!("  {role:<10} {callers:>2} callers: {:.2}", median(&latencies));
         }
     }
 }

@@ -1,16 +1,22 @@
-//! A closed-loop load generator that alternates between systems.
+//! Runs the load generator of `berth bench` on several systems in turn.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use berth_client::Channel;
+use berth_lab::bench::raw;
+use berth_lab::bench::round::{Round, median};
+use bytes::Bytes;
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
+use http::uri::PathAndQuery;
+use prost::Message;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
-use tokio::task::JoinSet;
-use tonic::transport::Channel;
 
 pub const CONNECTIONS: usize = 4;
+/// Time for the servers to finish their background work after loading.
+pub const SETTLE: Duration = Duration::from_secs(10);
 const ROUND: Duration = Duration::from_secs(1);
 const WARM_UP: Duration = Duration::from_millis(500);
 
@@ -43,86 +49,75 @@ where
     Arc::new(move |caller, devices| call(connections[caller % connections.len()].clone(), devices).boxed())
 }
 
-/// Returns lazy gRPC connections.
-pub fn channels(address: impl std::fmt::Display) -> Vec<Channel> {
-    let endpoint = Channel::from_shared(format!("http://{address}")).unwrap();
-    (0..CONNECTIONS).map(|_| endpoint.connect_lazy()).collect()
+pub async fn channels(address: impl ToString) -> Vec<Channel> {
+    raw::connect(&[address.to_string()], CONNECTIONS).await.unwrap()
 }
 
-/// Makes a unary gRPC call without a generated client.
-pub async fn unary<Request, Response>(
+/// Sends an encoded gRPC request and decodes the response. Panics if the call fails.
+pub async fn unary<Response: Message + Default>(
     channel: Channel,
     path: &'static str,
-    request: Request,
-) -> Result<Response, tonic::Status>
-where
-    Request: prost::Message + 'static,
-    Response: prost::Message + Default + 'static,
-{
-    let mut grpc = tonic::client::Grpc::new(channel);
-    grpc.ready().await.map_err(|error| tonic::Status::unavailable(error.to_string()))?;
-    let (path, codec) = (http::uri::PathAndQuery::from_static(path), tonic_prost::ProstCodec::default());
-    grpc.unary(tonic::Request::new(request), path, codec).await.map(tonic::Response::into_inner)
+    request: Vec<u8>,
+) -> Response {
+    let response: Bytes =
+        raw::call(&channel, &PathAndQuery::from_static(path), request.into()).await.unwrap();
+    Response::decode(response).unwrap()
 }
 
-/// Runs interleaved rounds. Prints each target's median rate, and the median ratio of the first target to it.
-pub async fn compare(title: &str, shape: Shape, rounds: u32, targets: &[Target]) {
+/// Warms up the targets, then compares their rates.
+pub async fn compare(title: &str, shape: Shape, rounds: u32, targets: [&Target; 2]) {
     for target in targets {
         rate(target, shape, WARM_UP).await;
     }
-    let mut rates = vec![Vec::new(); targets.len()];
+    let names = targets.map(|target| target.name);
+    interleave(title, names, rounds, async |index| rate(targets[index], shape, ROUND).await).await;
+}
+
+/// Measures two systems in turn. Prints their median rates, and the median and range of the rounds' ratios.
+pub async fn interleave(title: &str, names: [&str; 2], rounds: u32, rate: impl AsyncFn(usize) -> f64) {
+    let mut rates = [Vec::new(), Vec::new()];
     for round in 0..rounds as usize {
-        // Rotate the order, so that no target always follows the same one.
-        for index in (0..targets.len()).map(|index| (index + round) % targets.len()) {
-            rates[index].push(rate(&targets[index], shape, ROUND).await);
+        // Alternate the order, so that a drift in the machine's speed favours neither system.
+        for index in [round % 2, 1 - round % 2] {
+            rates[index].push(rate(index).await);
         }
     }
     println!("{title}");
-    for (index, target) in targets.iter().enumerate() {
-        print!("  {:<10} {:>10.0}/s", target.name, median(&mut rates[index].clone()));
-        if index > 0 {
-            let mut ratios: Vec<f64> = rates[0].iter().zip(&rates[index]).map(|(a, b)| a / b).collect();
-            let (ratio, low, high) = (median(&mut ratios), ratios[0], ratios[ratios.len() - 1]);
-            print!("   {} / {}: {ratio:.2} ({low:.2} to {high:.2})", targets[0].name, target.name);
-        }
-        println!();
+    for (name, rates) in names.iter().zip(&rates) {
+        println!("  {name:<10} {:>10.0}/s", median(rates));
     }
+    let mut ratios: Vec<f64> = rates[0].iter().zip(&rates[1]).map(|(a, b)| a / b).collect();
+    ratios.sort_by(f64::total_cmp);
+    let (low, high) = (ratios[0], ratios[ratios.len() - 1]);
+    println!("  {}: {:.2} ({low:.2} to {high:.2})", names.join(" / "), median(&ratios));
 }
 
 /// Returns the devices per second of one round.
 pub async fn rate(target: &Target, shape: Shape, duration: Duration) -> f64 {
-    let started = Instant::now();
-    let callers = (0..shape.callers).map(|caller| {
+    let round = Round::run(shape.callers, &|caller, mut meter| {
         let (call, devices) = (Arc::clone(&target.call), target.devices);
-        async move {
-            let (mut random, mut done) = (SmallRng::seed_from_u64(rand::random()), 0);
-            while started.elapsed() < duration {
+        let mut random = SmallRng::seed_from_u64(rand::random());
+        Box::pin(async move {
+            while meter.elapsed() < duration {
                 let chosen = (0..shape.devices_per_call).map(|_| random.random_range(0..devices));
                 call(caller, chosen.collect()).await;
-                done += shape.devices_per_call;
+                meter.record(Ok(()));
             }
-            done
-        }
-    });
-    let done: usize = JoinSet::from_iter(callers).join_all().await.into_iter().sum();
-    done as f64 / started.elapsed().as_secs_f64()
+            meter
+        })
+    })
+    .await;
+    assert_eq!(round.first_error, None, "{}", target.name);
+    round.rate() * shape.devices_per_call as f64
 }
 
 /// Passes each of the first `devices` devices to `call` once, in batches.
 pub async fn fill(call: Call, devices: u64) {
-    let callers = (0..BATCH.callers).map(|caller| {
-        let (call, size) = (Arc::clone(&call), BATCH.devices_per_call);
-        async move {
-            for first in (0..devices).step_by(size).skip(caller).step_by(BATCH.callers) {
-                call(caller, (first..devices).take(size).collect()).await;
-            }
+    let size = BATCH.devices_per_call;
+    let caller = async |caller| {
+        for first in (0..devices).step_by(size).skip(caller).step_by(BATCH.callers) {
+            call(caller, (first..devices).take(size).collect()).await;
         }
-    });
-    JoinSet::from_iter(callers).join_all().await;
-}
-
-/// Sorts `values` and returns the middle one.
-pub fn median(values: &mut [f64]) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values[values.len() / 2]
+    };
+    join_all((0..BATCH.callers).map(&caller)).await;
 }

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! `etcd` and `redis-server` must be on `PATH`. All servers use loopback TCP and a temporary directory.
-//! `BERTH_BINARY` selects another build of Berth.
+//! `BERTH_BINARY` selects another build of Berth. Cargo's `--no-default-features` then skips the link of this one.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -18,7 +18,6 @@
 
 mod compare;
 mod directory;
-mod echo;
 mod etcd;
 mod fleet;
 mod links;
@@ -44,7 +43,7 @@ struct Options {
     /// Rounds per comparison
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Another `berth` binary to include in the comparisons
+    /// Compare with another `berth` binary instead of etcd, Redis and the echo service
     #[arg(long, value_name = "PATH")]
     baseline: Option<String>,
     /// `cargo bench` passes this flag.
@@ -81,12 +80,18 @@ impl Options {
         self.measurements.contains(&measurement)
             || (self.measurements.is_empty() && measurement != Measurement::Huge)
     }
+
+    fn includes_any(&self, measurements: &[Measurement]) -> bool {
+        measurements.iter().any(|measurement| self.includes(*measurement))
+    }
 }
 
 #[tokio::main]
 async fn main() {
     let options = Options::parse();
-    let binary = berth_tests::process::binary_under_test(env!("CARGO_BIN_EXE_berth_under_test"));
+    let binary = berth_tests::process::binary_under_test(
+        option_env!("CARGO_BIN_EXE_berth_under_test").unwrap_or_default(),
+    );
     compare::run(&binary, &options).await;
     if options.includes(Measurement::Links) {
         links::latency(&binary).await;

@@ -43,7 +43,7 @@ pub async fn large(binary: &str, devices: u64) {
     let node = directory.cluster.join();
     directory.cluster.wait_ready(node, Health::Read).await;
     println!("a new node serves lookups after {:.1} s", started.elapsed().as_secs_f64());
-    let target = Target { name: "new node", devices: total, call: directory.lookup_at(node) };
+    let target = Target { name: "new node", devices: total, call: directory.lookup_at(node).await };
     load::rate(&target, load::BATCH, Duration::from_secs(1)).await;
 }
 
@@ -69,7 +69,8 @@ pub async fn huge(binary: &str, options: &Options) {
         targets.push(Target { name, devices, call: directory.lookup().await });
         directories.push(directory);
     }
-    load::compare("lookups on one node, 4 x 64 callers", UNARY, options.rounds, &targets).await;
+    load::compare("lookups on one node, 4 x 64 callers", UNARY, options.rounds, [&targets[0], &targets[1]])
+        .await;
     let directory = &mut directories[0];
     println!("after the lookups: {}", directory.memory());
     assert!(directory.cluster.stop(0).success());
@@ -88,7 +89,7 @@ pub async fn learners(binary: &str) {
         if count > 0 {
             let node = directory.cluster.join();
             directory.cluster.wait_ready(node, Health::Read).await;
-            targets.push(Target { name: "learner", devices: 1, call: directory.lookup_at(node) });
+            targets.push(Target { name: "learner", devices: 1, call: directory.lookup_at(node).await });
         }
         let cpu_time = || directory.cluster.cpu_time(leader);
         let percent_since = |start| 100.0 * Duration::div_duration_f64(cpu_time() - start, LEARNER_ROUND);

@@ -3,6 +3,8 @@
 use std::net::{SocketAddr, TcpListener};
 use std::process::{Child, Command};
 
+use rustix::process::{Pid, Signal, kill_process};
+
 /// A process that is killed on drop.
 pub struct Server(pub Child);
 
@@ -13,6 +15,12 @@ impl Server {
             panic!("cannot start {program}: {error}; on Debian, install etcd-server and redis-server")
         });
         Self(child)
+    }
+
+    /// Sends SIGTERM and waits for the process to exit.
+    pub fn stop(mut self) {
+        kill_process(Pid::from_child(&self.0), Signal::TERM).unwrap();
+        self.0.wait().unwrap();
     }
 }
 

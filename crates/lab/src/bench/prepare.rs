@@ -35,7 +35,7 @@ pub(super) async fn topology(client: &Client) -> Result<(), Failure> {
 }
 
 /// Creates the topology and any missing devices numbered below `devices`.
-pub(super) async fn devices(client: &Client, devices: u64, screen: &mut Screen) -> Result<(), Failure> {
+pub async fn devices(client: &Client, devices: u64, screen: &mut Screen) -> Result<(), Failure> {
     topology(client).await?;
     let mut progress = Progress::new("devices prepared", Some(devices));
     for first in (0..devices).step_by(usize::try_from(BATCH).unwrap_or(usize::MAX)) {
