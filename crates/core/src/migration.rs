@@ -12,6 +12,7 @@ mod next;
 mod ramp;
 mod spec;
 mod state;
+mod target;
 mod traffic;
 mod waves;
 
@@ -19,11 +20,7 @@ pub use conflict::Conflict;
 pub(crate) use enrollment::controlling_scope;
 pub use enrollment::is_without_lever;
 pub use member::{Member, MemberOutcome, MemberPhase, MemberTally, MoveKind};
-pub use next::{
-    MemberSource, NextStep, ROLLBACK_WINDOW_SECONDS, check_target_capacity, choose_target, next_step,
-    next_step_ignoring_abort, no_other_hub,
-};
-pub(crate) use next::{capacity_error, choose_target_with};
+pub use next::{NextStep, ROLLBACK_WINDOW_SECONDS, next_step, next_step_ignoring_abort};
 pub use ramp::{
     AbortBreach, AbortRule, INSTRUCTED_BUCKETS_MAX, LATE_SECONDS_MAX, NUDGE_BYTES_MAX, Nudge, READY_PARTS,
     Ramp,
@@ -37,6 +34,8 @@ pub use state::{
     Chunk, HISTORY_MAX, HUB_PAIRS_MAX, MIGRATIONS_MAX, Migration, MigrationChange, MigrationHead, Migrations,
     OPEN_MIGRATIONS_MAX, OutcomeCounts, PairCounts, Phase, PhaseChange, Wave, WaveState,
 };
+pub use target::{MemberSource, check_target_capacity, choose_target, no_other_hub};
+pub(crate) use target::{capacity_error, choose_target_with};
 pub(crate) use traffic::validate_steps;
 pub use traffic::{
     EndpointKind, EndpointSetting, TRAFFIC_BYTES_MAX, TRAFFIC_ERROR_BYTES_MAX, TRAFFIC_STEPS_MAX,
