@@ -170,8 +170,8 @@ impl<'v, V: View> Ledger<'v, V> {
             return;
         };
         for (&(source, target), counts) in &wave.pairs {
-            let at_source = signed(counts.active.at(false));
-            let at_target = signed(counts.active.at(true));
+            let at_source = signed(counts.active.at_source());
+            let at_target = signed(counts.active.at_target());
             self.add_devices(source, at_target - at_source);
             self.add_devices(target, at_source - at_target);
             if !is_broken("flip_seats") {

@@ -182,14 +182,18 @@ impl MemberTally {
         }
     }
 
-    /// Counts the members mapped to the target (`true`) or the source (`false`).
-    pub fn at(&self, is_at_target: bool) -> u64 {
-        let half = if is_at_target { &self.0[4..] } else { &self.0[..4] };
-        half.iter().fold(0, |sum, count| sum.saturating_add(*count))
+    /// Counts the members that are mapped to their source.
+    pub fn at_source(&self) -> u64 {
+        self.0[..4].iter().copied().fold(0, u64::saturating_add)
+    }
+
+    /// Counts the members that are mapped to their target.
+    pub fn at_target(&self) -> u64 {
+        self.0[4..].iter().copied().fold(0, u64::saturating_add)
     }
 
     pub fn total(&self) -> u64 {
-        self.at(false).saturating_add(self.at(true))
+        self.at_source().saturating_add(self.at_target())
     }
 
     pub fn instructed(&self) -> u64 {
@@ -227,7 +231,7 @@ impl MemberTally {
     /// Returns the counts in the order of [`MemberPhase::ALL`].
     pub fn by_phase(&self, mode: Mode) -> [u64; 4] {
         let instructed = if mode == Mode::Handover { self.awaiting_arrival() } else { 0 };
-        [self.at(false) - instructed, instructed, self.at(true) - self.settled(), self.settled()]
+        [self.at_source() - instructed, instructed, self.at_target() - self.settled(), self.settled()]
     }
 
     #[must_use]

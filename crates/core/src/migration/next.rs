@@ -77,7 +77,7 @@ pub fn next_step_ignoring_abort(migration: &Migration, now: Timestamp) -> NextSt
         Phase::RollingBack
             if head.returns_at_once
                 && migration.spec.mode == Mode::Handover
-                && migration.tally().at(true) > 0 =>
+                && migration.tally().at_target() > 0 =>
         {
             NextStep::ReturnAtOnce
         }

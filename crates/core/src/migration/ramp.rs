@@ -105,7 +105,7 @@ impl Migration {
         let total = tally.total().saturating_add(failed);
         match self.spec.mode {
             Mode::CutOver => self.is_all_released() || reaches_share(tally.settled(), total, parts),
-            Mode::Handover => reaches_share(tally.at(true), total, parts),
+            Mode::Handover => reaches_share(tally.at_target(), total, parts),
         }
     }
 
@@ -115,7 +115,9 @@ impl Migration {
         let tally = self.tally();
         match self.head.phase {
             Phase::Moving => true,
-            Phase::Settling => self.spec.mode == Mode::Handover && tally.at(false) > tally.awaiting_arrival(),
+            Phase::Settling => {
+                self.spec.mode == Mode::Handover && tally.at_source() > tally.awaiting_arrival()
+            }
             _ => false,
         }
     }

@@ -234,8 +234,8 @@ impl PairCounts {
     /// Returns the reservations as `(at target, at source)`.
     pub fn reserved(&self) -> (u64, u64) {
         (
-            self.active.at(false).saturating_add(self.finalized_at_source),
-            self.active.at(true).saturating_add(self.finalized_at_target),
+            self.active.at_source().saturating_add(self.finalized_at_source),
+            self.active.at_target().saturating_add(self.finalized_at_target),
         )
     }
 }
@@ -440,7 +440,7 @@ impl Migrations {
         }
         let released = migration.waves.iter().take(usize::from(migration.head.released));
         let unfinished =
-            released.flat_map(|wave| &wave.pairs).filter(|(_, counts)| counts.active.at(false) > 0);
+            released.flat_map(|wave| &wave.pairs).filter(|(_, counts)| counts.active.at_source() > 0);
         let mut targets = unfinished.filter_map(|((_, target), _)| topology.hub(*target));
         targets.find(|hub| self.is_vacated(topology, hub, migration))
     }

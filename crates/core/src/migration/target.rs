@@ -96,8 +96,8 @@ fn inherited_reservations(view: &impl View, spec: &MigrationSpec, sources: &[&Hu
     };
     let others = view.migrations().open().filter(|_| spec.is_evacuation());
     for ((source, target), counts) in others.flat_map(|other| &other.waves).flat_map(|wave| &wave.pairs) {
-        add(*target, *source, counts.active.at(false));
-        add(*source, *target, counts.active.at(true));
+        add(*target, *source, counts.active.at_source());
+        add(*source, *target, counts.active.at_target());
     }
     inherited
 }

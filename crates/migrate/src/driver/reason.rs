@@ -14,11 +14,11 @@ pub(super) fn step_reason(migration: &Migration, action: &MigrationAction) -> St
         MigrationAction::Release(_) if is_cut_over => {
             format!("automatic: {} members of earlier waves have settled", tally.settled())
         }
-        MigrationAction::Release(_) => format!("automatic: {} members have arrived", tally.at(true)),
+        MigrationAction::Release(_) => format!("automatic: {} members have arrived", tally.at_target()),
         MigrationAction::Settle if is_cut_over => {
-            format!("all {} members are at their targets", tally.at(true))
+            format!("all {} members are at their targets", tally.at_target())
         }
-        MigrationAction::Settle => format!("{} of {} members have arrived", tally.at(true), tally.total()),
+        MigrationAction::Settle => format!("{} of {} members have arrived", tally.at_target(), tally.total()),
         MigrationAction::Complete { .. } if is_cut_over => {
             let minutes = ROLLBACK_WINDOW_SECONDS / 60;
             format!(

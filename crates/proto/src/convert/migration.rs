@@ -482,7 +482,7 @@ fn next_steps(migration: &Migration) -> Vec<v1::MigrationVerb> {
         }
         Phase::Paused => vec![Action::Resume, Action::RollBack],
         // Some members are still at the source, so there is work to pause.
-        Phase::Settling if migration.spec.mode == Mode::Handover && migration.tally().at(false) > 0 => {
+        Phase::Settling if migration.spec.mode == Mode::Handover && migration.tally().at_source() > 0 => {
             vec![Action::Complete, Action::Pause, Action::RollBack]
         }
         Phase::Settling => vec![Action::Complete, Action::RollBack],
