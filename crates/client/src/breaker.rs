@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use berth_core::Backoff;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -13,7 +14,7 @@ const DOUBLINGS_MAX: u32 = 3;
 
 #[derive(Debug)]
 pub(crate) struct Breaker {
-    doublings_max: u32,
+    cooldowns: Backoff,
     state: Mutex<BreakerState>,
     /// Set if a call failed or timed out since the last success. While clear, callers skip the lock.
     is_suspect: AtomicBool,
@@ -71,7 +72,7 @@ impl Default for Breaker {
 impl Breaker {
     pub(crate) fn new(doublings_max: u32) -> Self {
         Self {
-            doublings_max,
+            cooldowns: Backoff::new(COOLDOWN, COOLDOWN * (1 << doublings_max)),
             state: Mutex::default(),
             is_suspect: AtomicBool::default(),
             successes: AtomicU64::default(),
@@ -84,7 +85,7 @@ impl Breaker {
         if !state.is_probing && state.open_until.is_some_and(|open_until| now < open_until) {
             return;
         }
-        let cooldown = COOLDOWN * (1 << state.failures.min(self.doublings_max));
+        let cooldown = self.cooldowns.delay(state.failures);
         state.failures = state.failures.saturating_add(1);
         state.is_probing = false;
         // Jitter keeps clients from returning at the same moment.

@@ -7,6 +7,7 @@
 //! computes the same [`Decision`] for the same command and state.
 
 pub mod allocation;
+mod backoff;
 pub mod balance;
 mod broken;
 pub mod capacity;
@@ -30,6 +31,7 @@ pub mod token_bucket;
 mod topology;
 mod view;
 
+pub use backoff::Backoff;
 pub use command::{
     Assign, BATCH_DEVICES_MAX, Command, Learn, MemberEvent, MemberUpdate, MigrationAction, MigrationStep,
     Precondition, Proposal, Provenance, Remove, StageChunk,

@@ -1,16 +1,17 @@
 //! Schedules the passes over a migration's members, and limits the rate at which moves start.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
-use berth_core::HubNo;
 use berth_core::token_bucket::{RefillRate, TokenBucket};
+use berth_core::{Backoff, HubNo};
 use berth_reconcile::{BULK_WRITE_MAX, millis};
 
 use super::blocked::BlockedMembers;
 use super::members::{ActiveMigration, PendingMember};
 
-/// Minimum and maximum interval between passes. It doubles while no member makes progress.
-const PASS_INTERVALS_MS: (u64, u64) = (5_000, 120_000);
+/// The interval between passes. It doubles while no member makes progress.
+const PASS_INTERVALS: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(120));
 /// Interval after an instructing pass that deferred members.
 const DEFERRED_INTERVAL_MS: u64 = 1_000;
 
@@ -110,8 +111,8 @@ pub(super) struct MemberPass {
     pub(super) not_before_ms: u64,
     /// False for a leader's first pass.
     is_repeated: bool,
-    /// The interval before this pass.
-    waited_ms: u64,
+    /// The position in `PASS_INTERVALS` that follows this pass if it makes no progress.
+    idle_position: u32,
 }
 
 impl MemberPass {
@@ -132,15 +133,14 @@ impl MemberPass {
 
     /// Returns the pass that follows this finished one.
     pub(super) fn next_pass(self, kind: PassKind, now_ms: u64) -> Self {
-        let (shortest, longest) = PASS_INTERVALS_MS;
-        let wait_ms = match kind {
+        let position = if self.has_progress || self.has_deferred { 0 } else { self.idle_position };
+        let (wait_ms, idle_position) = match kind {
             // This is cheap, because the pass visits only uninstructed members.
-            PassKind::Instruct if self.has_deferred => DEFERRED_INTERVAL_MS,
-            _ if self.has_progress || self.has_deferred => shortest,
-            _ => (2 * self.waited_ms).clamp(shortest, longest),
+            PassKind::Instruct if self.has_deferred => (DEFERRED_INTERVAL_MS, 0),
+            _ => (millis(PASS_INTERVALS.delay(position)), position.saturating_add(1)),
         };
         let not_before_ms = self.not_before_ms.max(now_ms + wait_ms);
-        Self { not_before_ms, waited_ms: wait_ms, is_repeated: true, ..Self::default() }
+        Self { not_before_ms, idle_position, is_repeated: true, ..Self::default() }
     }
 
     /// Delays the pass by at least `wait_ms`.

@@ -18,7 +18,7 @@ use berth_core::migration::{
     EndpointSetting, Migration, Phase, TRAFFIC_ERROR_BYTES_MAX, TrafficAction, TrafficBaseline, TrafficDue,
     TrafficEvent, TrafficState, TrafficStep, TrafficUpdate,
 };
-use berth_core::{MigrationAction, MigrationNo, Rejection, Timestamp};
+use berth_core::{Backoff, MigrationAction, MigrationNo, Rejection, Timestamp};
 use berth_reconcile::{AuthorityError, millis, while_leading};
 use berth_store::machine::{Machine, Snapshot};
 
@@ -28,8 +28,7 @@ use super::members::{ACTOR, propose};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Consecutive failures after which the error is recorded in the migration.
 const ATTEMPTS_MAX: u32 = 5;
-/// Delay after the first failure. It doubles with each further one.
-const RETRY_DELAY: Duration = Duration::from_millis(500);
+const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(16));
 /// A longer `Retry-After` is recorded as a failure.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 /// Retry interval after a recorded failure that did not pause the migration.
@@ -221,7 +220,7 @@ impl TrafficSwitcher {
         };
         let retries = self.retries.entry(switch).or_default();
         retries.failures += 1;
-        let wait = retry_after.unwrap_or(RETRY_DELAY * 2u32.pow((retries.failures - 1).min(ATTEMPTS_MAX)));
+        let wait = retry_after.unwrap_or(RETRY_DELAYS.delay(retries.failures - 1));
         if retries.failures >= ATTEMPTS_MAX || wait > RETRY_AFTER_MAX {
             return self.fail(switch, state, cause.to_string()).await;
         }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use berth_core::Backoff;
+
 use crate::error::AzureError;
 
 /// Default attempt limit of a call, including the first attempt.
@@ -14,8 +16,6 @@ pub const WAIT_MAX: Duration = Duration::from_secs(30);
 /// Longest `Retry-After` that a call waits for; DPS can request 120 s. A longer delay is returned with the
 /// error.
 pub const RETRY_AFTER_MAX: Duration = Duration::from_secs(120);
-/// Limits the exponent so that the shift cannot overflow.
-const DOUBLINGS_MAX: u32 = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RetryPolicy {
@@ -54,10 +54,7 @@ pub(crate) fn backoff(
     if retry_after > RETRY_AFTER_MAX {
         return None;
     }
-    let doublings = failures.saturating_sub(1).min(DOUBLINGS_MAX);
-    let ceiling = WAIT_FIRST.saturating_mul(1 << doublings).min(WAIT_MAX);
-    let share = if jitter.is_finite() { jitter.clamp(0.0, 1.0) } else { 1.0 };
-    let wait = retry_after + ceiling.mul_f64(share);
+    let wait = retry_after + Backoff::new(WAIT_FIRST, WAIT_MAX).jittered(failures.saturating_sub(1), jitter);
     (wait < remaining).then_some(wait)
 }
 

@@ -6,6 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use berth_amqp::{ClientError, Feedback};
+use berth_core::Backoff;
 use futures_util::stream::{self, BoxStream};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
@@ -100,16 +101,15 @@ async fn track_hubs(handler: Arc<RequestHandler>, queue: Arc<BatchQueue>) {
 }
 
 async fn read_hub(connection: Arc<HubConnection>, queue: Arc<BatchQueue>) {
-    let mut delay = RETRY_DELAY_MIN;
+    let mut backoff = Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX);
     loop {
         let started = Instant::now();
         let Err(error) = read_link(&connection, &queue).await;
         connection.report(&error);
         if started.elapsed() > RETRY_DELAY_MAX {
-            delay = RETRY_DELAY_MIN;
+            backoff.reset();
         }
-        tokio::time::sleep(delay).await;
-        delay = RETRY_DELAY_MAX.min(delay * 2);
+        tokio::time::sleep(backoff.next_delay()).await;
     }
 }
 

@@ -2,7 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use berth_core::{DeviceId, Epoch, EvidenceSource, MemberEvent, MemberUpdate, MigrationAction, MigrationNo};
+use berth_core::{
+    Backoff, DeviceId, Epoch, EvidenceSource, MemberEvent, MemberUpdate, MigrationAction, MigrationNo,
+};
 use berth_reconcile::has_dps;
 use berth_store::machine::{RowDamage, Snapshot};
 
@@ -10,16 +12,16 @@ use super::throttle::StepThrottle;
 use super::{Driver, StepOutcome};
 use crate::members::{MemberRow, member_rows};
 
-/// First and maximum delay after a scan that found no such member. Later scans matter only if a member loses
+/// Delays after a scan that found no such member. Later scans matter only if a member loses
 /// its DPS, which is rare.
-const RESCAN_DELAYS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(120));
+const RESCAN_DELAYS: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(120));
 /// Chunks per driver step.
 const STEP_CHUNKS: u32 = 4;
 
 /// Delays the next scan of a migration.
 pub(super) struct SettleBackoff {
     until: Instant,
-    length: Duration,
+    delays: Backoff,
     /// The number of released waves. A new wave ends the back-off.
     released: u16,
 }
@@ -37,8 +39,7 @@ impl Driver {
         if backoff.is_some_and(|backoff| Instant::now() < backoff.until) {
             return StepOutcome::Idle;
         }
-        let (shortest, longest) = RESCAN_DELAYS;
-        let length = backoff.map_or(shortest, |backoff| (backoff.length * 2).min(longest));
+        let mut delays = backoff.map_or(RESCAN_DELAYS, |backoff| backoff.delays);
         let first = self.next_chunks.get(&no).copied().filter(|chunk| *chunk < chunks).unwrap_or(0);
         let last = first.saturating_add(STEP_CHUNKS).min(chunks);
         self.next_chunks.insert(no, last);
@@ -74,7 +75,8 @@ impl Driver {
             // Continue with the remaining chunks at once.
             StepOutcome::Idle if last < chunks => StepOutcome::Progress,
             StepOutcome::Idle => {
-                self.backoffs.insert(no, SettleBackoff { until: Instant::now() + length, length, released });
+                let until = Instant::now() + delays.next_delay();
+                self.backoffs.insert(no, SettleBackoff { until, delays, released });
                 StepOutcome::Idle
             }
             outcome => {

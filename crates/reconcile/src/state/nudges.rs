@@ -1,11 +1,11 @@
 //! The schedule on which a device is nudged again.
 
-use berth_core::{HubNo, MigrationNo};
+use std::time::Duration;
 
-/// Minimum interval between the first two nudges of a device. The interval doubles with each nudge.
-const FIRST_INTERVAL_MS: u64 = 60_000;
-/// Maximum number of doublings, which gives an interval of about four hours.
-const DOUBLINGS_MAX: u32 = 8;
+use berth_core::{Backoff, HubNo, MigrationNo};
+
+/// Minimum intervals between the nudges of a device.
+const INTERVALS: Backoff = Backoff::new(Duration::from_mins(1), Duration::from_mins(256));
 /// Maximum number of nudges for one move of a device. The last is sent after about a week.
 pub const NUDGES_PER_MOVE_MAX: u32 = 48;
 
@@ -23,8 +23,8 @@ pub struct NudgeHistory {
 impl NudgeHistory {
     /// Counts one more nudge, or returns `None` if none is due.
     pub fn next(self, now_ms: u64) -> Option<Self> {
-        let gap_ms = FIRST_INTERVAL_MS << self.count.saturating_sub(1).min(DOUBLINGS_MAX);
-        let is_due = self.count == 0 || now_ms.saturating_sub(self.at_ms) >= gap_ms;
+        let interval = INTERVALS.delay(self.count.saturating_sub(1));
+        let is_due = self.count == 0 || Duration::from_millis(now_ms.saturating_sub(self.at_ms)) >= interval;
         (is_due && self.count < NUDGES_PER_MOVE_MAX).then_some(Self {
             count: self.count + 1,
             at_ms: now_ms,
@@ -47,7 +47,7 @@ mod tests {
             }
         }
         assert_eq!(at_ms.len(), NUDGES_PER_MOVE_MAX as usize);
-        let gaps: Vec<u64> = at_ms.windows(2).map(|pair| (pair[1] - pair[0]) / FIRST_INTERVAL_MS).collect();
+        let gaps: Vec<u64> = at_ms.windows(2).map(|pair| (pair[1] - pair[0]) / 60_000).collect();
         assert_eq!(gaps[..10], [1, 2, 4, 8, 16, 32, 64, 128, 256, 256]);
     }
 }

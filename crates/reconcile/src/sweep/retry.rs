@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use berth_core::{Hub, Mapping, Scope};
+use berth_core::{Backoff, Hub, Mapping, Scope};
 use berth_store::machine::Snapshot;
 
 use super::run::{SweepError, SweepRun};
@@ -13,8 +13,8 @@ use crate::outcome::{FailureCause, QueryResult, RETRY_DELAY};
 const ATTEMPTS_MAX: usize = 5;
 /// Interval at which a waiting sweep checks the term and the budget.
 const WAIT_STEP: Duration = Duration::from_secs(5);
-/// First and maximum retry delay while a service is unavailable.
-const RETRY_DELAYS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
+/// Retry delays while a service is unavailable.
+const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
 /// Time after the first failure at which the sweep skips an unavailable service.
 const OUTAGE_MAX: Duration = Duration::from_secs(3_600);
 /// Maximum attempts if responses are invalid.
@@ -27,7 +27,7 @@ type AttemptCost<'a> = (AzureGate<'a>, u64);
 #[derive(Debug, Default)]
 pub(super) struct PageBackoff {
     since_ms: Option<u64>,
-    wait: Duration,
+    unavailable: u32,
     invalid: u32,
 }
 
@@ -38,13 +38,14 @@ impl PageBackoff {
             FailureCause::NoDpsAccess | FailureCause::NoHubAccess => None,
             FailureCause::InvalidResponse => {
                 self.invalid += 1;
-                (self.invalid < INVALID_RESPONSES_MAX).then_some(RETRY_DELAYS.0)
+                (self.invalid < INVALID_RESPONSES_MAX).then_some(RETRY_DELAYS.delay(0))
             }
             _ => {
                 let since_ms = *self.since_ms.get_or_insert(now_ms);
-                self.wait = (self.wait * 2).clamp(RETRY_DELAYS.0, RETRY_DELAYS.1);
+                let delay = RETRY_DELAYS.delay(self.unavailable);
+                self.unavailable += 1;
                 let waited = Duration::from_millis(now_ms.saturating_sub(since_ms));
-                (waited < OUTAGE_MAX).then_some(self.wait)
+                (waited < OUTAGE_MAX).then_some(delay)
             }
         }
     }

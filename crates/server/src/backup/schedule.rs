@@ -9,6 +9,7 @@ use berth_backup::file::Header;
 use berth_backup::target::{AzureAccess, BackupName, Target, Upload};
 use berth_consensus::directory::Directory;
 use berth_consensus::raft::{Clock, RaftNode};
+use berth_core::Backoff;
 use berth_edge::audit::{AuditLog, AuditResult};
 use berth_proto::convert::Consistency;
 use berth_reconcile::while_leading;
@@ -59,27 +60,26 @@ impl Scheduler {
     /// Lists the target on a follower. This keeps the age current, and finds a bad credential before a failover.
     async fn follow(&self, raft: &RaftNode<Machine>) {
         // Short delays at first show a new cluster's first backup promptly.
-        let mut delay = DELAY_MIN;
+        let mut backoff = Backoff::new(DELAY_MIN, LIST_INTERVAL.min(self.config.interval));
         loop {
             if raft.leading_term().is_none() {
                 self.state.record(&self.refresh_age().await);
             }
-            sleep(delay).await;
-            delay = (delay * 2).min(LIST_INTERVAL).min(self.config.interval);
+            sleep(backoff.next_delay()).await;
         }
     }
 
     async fn lead(&self) {
-        let mut retry_delay = DELAY_MIN;
+        let mut backoff = Backoff::new(DELAY_MIN, RETRY_DELAY_MAX.min(self.config.interval));
         loop {
             let result = self.back_up_if_due().await;
             self.state.record(&result);
             if let Err(error) = result {
+                let retry_delay = backoff.next_delay();
                 tracing::warn!(to = %self.config.to, %error, ?retry_delay, "the scheduled backup failed");
                 sleep(retry_delay).await;
-                retry_delay = (retry_delay * 2).min(RETRY_DELAY_MAX).min(self.config.interval);
             } else {
-                retry_delay = DELAY_MIN;
+                backoff.reset();
                 sleep(self.state.until_due().min(LIST_INTERVAL)).await;
             }
         }

@@ -9,6 +9,7 @@ use super::staging::GENERATION_GAP;
 use super::tree::{PageTree, dir_size, run_with_watchdog};
 use super::{DiskError, seal};
 use crate::pages::{HashKey, LoadedTables, RowHash, TableId};
+use berth_core::Backoff;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -180,7 +181,7 @@ fn find_by_generation(
 fn read_pages(dir: &DataDir, pages: &Path, options: &OpenOptions) -> Result<OpenedTree, DiskError> {
     let (path, row_hash, slow_opens) = (pages.to_path_buf(), options.row_hash, dir.slow_opens());
     let timeout = options.open_timeout + Duration::from_secs(dir_size(pages)? / READ_BYTES_PER_SECOND_MIN);
-    let timeout = timeout * 2u32.pow(slow_opens.min(DOUBLINGS_MAX));
+    let timeout = Backoff::new(timeout, Duration::MAX).delay(slow_opens.min(DOUBLINGS_MAX));
     let read = run_with_watchdog(pages, timeout, move || read_newest(&path, row_hash));
     if matches!(read, Err(DiskError::OpenTooSlow { .. })) && slow_opens < DOUBLINGS_MAX {
         dir.set_slow_opens(slow_opens + 1)?;
