@@ -1,42 +1,47 @@
 //! Output files that appear complete or not at all.
 
-use std::fs::{self, File, OpenOptions, TryLockError};
+use std::fs::{self, File, TryLockError};
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+
+use berth_fs::{MODE_DEFAULT, MODE_PRIVATE, Replacement, Step, write_options};
 
 use crate::failure::Failure;
 
 /// A temporary file that `finish` renames into place. Dropping it earlier removes it.
 pub struct AtomicFile {
-    file: File,
+    output: Output,
     path: PathBuf,
-    /// The final path. `None` if no rename is pending.
-    destination: Option<PathBuf>,
+}
+
+enum Output {
+    Replacement(Replacement),
+    /// A target that is not a regular file.
+    Direct(File),
 }
 
 impl AtomicFile {
     /// Follows symbolic links. Writes directly to a target that is not a regular file, such as a pipe.
     pub fn create(target: &Path) -> Result<Self, Failure> {
-        Self::with_mode(target, 0o666)
+        Self::with_mode(target, MODE_DEFAULT)
     }
 
     /// Like [`Self::create`], but only the owner can read the file.
     pub fn create_private(target: &Path) -> Result<Self, Failure> {
-        Self::with_mode(target, 0o600)
+        Self::with_mode(target, MODE_PRIVATE)
     }
 
     fn with_mode(target: &Path, mode: u32) -> Result<Self, Failure> {
         let destination = target.canonicalize().unwrap_or_else(|_| target.to_path_buf());
         if fs::metadata(&destination).is_ok_and(|metadata| !metadata.is_file()) {
-            let file = OpenOptions::new().write(true).open(&destination);
+            let file = write_options(mode).open(&destination);
             let file = file.map_err(|e| Failure::file("write to", target, &e))?;
-            return Ok(Self { file, path: destination, destination: None });
+            return Ok(Self { output: Output::Direct(file), path: destination });
         }
         let mut name = destination.as_os_str().to_owned();
         name.push(".unfinished");
         let path = PathBuf::from(name);
-        let file = OpenOptions::new().write(true).create(true).truncate(false).mode(mode).open(&path);
+        let file = write_options(mode).create(true).truncate(false).open(&path);
         let file = file.map_err(|e| Failure::file("create", &path, &e))?;
         // Some file systems have no locks. That is no reason to fail.
         if let Err(TryLockError::WouldBlock) = file.try_lock() {
@@ -46,7 +51,7 @@ impl AtomicFile {
             )));
         }
         file.set_len(0).map_err(|e| Failure::file("write", &path, &e))?;
-        Ok(Self { file, path, destination: Some(destination) })
+        Ok(Self { output: Output::Replacement(Replacement::new(file, path.clone(), destination)), path })
     }
 
     /// Returns the path of the temporary file.
@@ -55,26 +60,22 @@ impl AtomicFile {
     }
 
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
-        self.file.write_all(bytes).map_err(|e| Failure::file("write", &self.path, &e))
+        let mut file = match &self.output {
+            Output::Replacement(replacement) => replacement.file(),
+            Output::Direct(file) => file,
+        };
+        file.write_all(bytes).map_err(|e| Failure::file("write", &self.path, &e))
     }
 
-    pub fn finish(mut self) -> Result<(), Failure> {
-        let Some(destination) = &self.destination else { return Ok(()) };
-        self.file.sync_all().map_err(|e| Failure::file("write", &self.path, &e))?;
-        fs::rename(&self.path, destination)
-            .map_err(|e| Failure::file("move the output to", destination, &e))?;
-        self.destination = None;
-        // A folder without read permission cannot be synced.
-        let Ok(folder) = File::open(self.path.with_file_name(".")) else { return Ok(()) };
-        folder.sync_all().map_err(|e| Failure::file("sync the folder of", &self.path, &e))
-    }
-}
-
-impl Drop for AtomicFile {
-    fn drop(&mut self) {
-        if self.destination.is_some() {
-            // The caller reports the original error.
-            let _ = fs::remove_file(&self.path);
-        }
+    pub fn finish(self) -> Result<(), Failure> {
+        let Output::Replacement(replacement) = self.output else { return Ok(()) };
+        let destination = replacement.destination().to_path_buf();
+        replacement.commit().or_else(|error| match error.step {
+            Step::Create | Step::Write | Step::Sync => Err(Failure::file("write", &self.path, &error.source)),
+            Step::Rename => Err(Failure::file("move the output to", &destination, &error.source)),
+            // A folder without read permission cannot be synced.
+            Step::OpenDir => Ok(()),
+            Step::SyncDir => Err(Failure::file("sync the folder of", &self.path, &error.source)),
+        })
     }
 }

@@ -186,5 +186,19 @@ impl DiskError {
     }
 }
 
+impl From<berth_fs::Error> for DiskError {
+    fn from(berth_fs::Error { step, path, source }: berth_fs::Error) -> Self {
+        use berth_fs::Step;
+        let action = match step {
+            Step::Sync | Step::SyncDir => return Self::Sync { path, source },
+            Step::Create => "create",
+            Step::Write => "write",
+            Step::Rename => "rename",
+            Step::OpenDir => "open",
+        };
+        Self::Io { action, path, source }
+    }
+}
+
 #[cfg(test)]
 mod tests;

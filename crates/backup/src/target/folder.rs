@@ -3,8 +3,10 @@
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::PathBuf;
+
+use berth_fs::{MODE_PRIVATE, Replacement, sync_parent, write_options};
 
 use super::{Store, Upload};
 
@@ -25,8 +27,8 @@ impl Store for Folder {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
         missing.into_iter().try_for_each(sync_parent)?;
         let partial = self.0.join(format!("{name}{PARTIAL_SUFFIX}"));
-        let file = File::options().write(true).create_new(true).mode(0o600).open(&partial)?;
-        Ok(Box::new(FileUpload { file, partial, destination: self.0.join(name) }))
+        let file = write_options(MODE_PRIVATE).create_new(true).open(&partial)?;
+        Ok(Box::new(FileUpload(Replacement::new(file, partial, self.0.join(name)))))
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn Read + Send>> {
@@ -38,19 +40,11 @@ impl Store for Folder {
     }
 }
 
-fn sync_parent(path: &Path) -> io::Result<()> {
-    File::open(path.parent().unwrap_or(path))?.sync_all()
-}
-
-struct FileUpload {
-    file: File,
-    partial: PathBuf,
-    destination: PathBuf,
-}
+struct FileUpload(Replacement);
 
 impl Write for FileUpload {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.file.write(bytes)
+        self.0.file().write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -60,15 +54,6 @@ impl Write for FileUpload {
 
 impl Upload for FileUpload {
     fn finish(self: Box<Self>) -> io::Result<()> {
-        self.file.sync_all()?;
-        fs::rename(&self.partial, &self.destination)?;
-        sync_parent(&self.destination)
-    }
-}
-
-impl Drop for FileUpload {
-    fn drop(&mut self) {
-        // Frees the space of a failed upload. After `finish`, the path no longer exists.
-        let _ = fs::remove_file(&self.partial);
+        Ok(self.0.commit()?)
     }
 }

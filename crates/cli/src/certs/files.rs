@@ -146,7 +146,5 @@ pub(super) fn create_folder(folder: &Path, mode: u32, files: &[(&str, &str)]) ->
 }
 
 pub(super) fn rename(from: &Path, to: &Path) -> Result<(), Failure> {
-    fs::rename(from, to)
-        .and_then(|()| File::open(to.with_file_name("."))?.sync_all())
-        .map_err(|e| Failure::file("write", to, &e))
+    berth_fs::rename(from, to).map_err(|e| Failure::file("write", to, &e.source))
 }

@@ -2,6 +2,7 @@
 
 use super::stats::FreeSpace;
 use super::{DiskError, tree};
+use berth_fs::{MODE_DEFAULT, replace_file};
 use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Write};
 use std::path::{Path, PathBuf};
@@ -198,12 +199,7 @@ impl DataDir {
         let number = pages_number(active)?;
         let fallback = fallback.map(pages_number).transpose()?;
         let (next, current) = (self.path.join(CURRENT_NEXT), self.path.join(CURRENT));
-        let mut file = File::create(&next).map_err(|e| DiskError::io("create", &next, e))?;
-        file.write_all(encode_current(number, fallback).as_bytes())
-            .map_err(|e| DiskError::io("write", &next, e))?;
-        file.sync_all().map_err(|source| DiskError::Sync { path: next.clone(), source })?;
-        fs::rename(&next, &current).map_err(|e| DiskError::io("rename", &next, e))?;
-        sync_dir(&self.path)
+        Ok(replace_file(&current, &next, MODE_DEFAULT, encode_current(number, fallback).as_bytes())?)
     }
 
     /// All pages directories, active or not, ordered by number.
@@ -307,8 +303,7 @@ impl DataDir {
 
 /// Makes the entries of a directory durable.
 pub(crate) fn sync_dir(dir: &Path) -> Result<(), DiskError> {
-    let file = File::open(dir).map_err(|e| DiskError::io("open", dir, e))?;
-    file.sync_all().map_err(|source| DiskError::Sync { path: dir.to_path_buf(), source })
+    Ok(berth_fs::sync_dir(dir)?)
 }
 
 fn pages_number(pages: &Path) -> Result<u64, DiskError> {

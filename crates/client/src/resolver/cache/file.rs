@@ -5,11 +5,12 @@
 //! one-byte length prefix.
 
 use std::collections::HashMap;
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use berth_fs::{MODE_PRIVATE, replace_file};
 use berth_proto::v1::AcceptState;
 use parking_lot::{Mutex, MutexGuard};
 use ring::hmac;
@@ -134,21 +135,8 @@ impl CacheFile {
 
     /// Signs the contents and atomically replaces the file.
     pub(super) fn write(&self, unsigned: UnsignedFile) -> io::Result<()> {
-        let bytes = self.sign(unsigned);
-        let folder = self.path.parent().filter(|folder| !folder.as_os_str().is_empty());
-        let mut name = self.path.file_name().unwrap_or_default().to_owned();
-        name.push(".new");
-        let temp_path = self.path.with_file_name(name);
-        let mut options = std::fs::OpenOptions::new();
-        options.write(true).create(true).truncate(true);
-        #[cfg(unix)]
-        std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-        let mut file = options.open(&temp_path)?;
-        file.write_all(&bytes)?;
-        file.sync_all()?;
-        std::fs::rename(&temp_path, &self.path)?;
-        // Sync the directory to make the rename durable.
-        std::fs::File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+        let temporary = self.path.with_added_extension("new");
+        Ok(replace_file(&self.path, &temporary, MODE_PRIVATE, &self.sign(unsigned))?)
     }
 
     /// Derives a per-file key from the salt in the header.

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::fs::File;
+use std::io;
 use std::path::Path;
 
+use berth_fs::{MODE_DEFAULT, replace_file};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -30,14 +31,8 @@ pub(super) fn read(path: &Path) -> Result<Option<Identity>, IdentityError> {
 
 /// Replaces the file atomically. A crash leaves either the old or the new version.
 pub(super) fn write(path: &Path, identity: &Identity) -> Result<(), IdentityError> {
-    let fail = |source| io_error("write", path, source);
-    let next = path.with_extension("next");
-    let mut file = File::create(&next).map_err(fail)?;
-    file.write_all(render(identity).as_bytes()).map_err(fail)?;
-    file.sync_all().map_err(fail)?;
-    fs::rename(&next, path).map_err(fail)?;
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(fail)
+    replace_file(path, &path.with_extension("next"), MODE_DEFAULT, render(identity).as_bytes())
+        .map_err(|error| io_error("write", path, error.source))
 }
 
 pub(super) fn render(identity: &Identity) -> String {
