@@ -25,7 +25,6 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 use raft_log::RaftLog;
 use raft_log::api::raft_log_writer::RaftLogWriter;
-use rustix::fs::Advice;
 
 use crate::raft::{LogId, Vote, log_id};
 
@@ -281,14 +280,16 @@ fn sync_all(dir: &Path) -> io::Result<()> {
 /// Evicts the log from the OS cache, so replay reads the disk.
 ///
 /// After a failed sync, the OS can keep the unwritten data cached and mark it clean. A restarted node would
-/// then acknowledge entries that a power failure loses.
+/// then acknowledge entries that a power failure loses. Only Linux supports the eviction.
 fn evict_os_cache(dir: &Path) -> io::Result<()> {
     sync_all(dir)?;
+    #[cfg(target_os = "linux")]
     for file in std::fs::read_dir(dir)? {
         let file = file?;
         if file.file_type()?.is_file() {
             // Some file systems do not support this advice.
-            let _ = rustix::fs::fadvise(std::fs::File::open(file.path())?, 0, None, Advice::DontNeed);
+            let advice = rustix::fs::Advice::DontNeed;
+            let _ = rustix::fs::fadvise(std::fs::File::open(file.path())?, 0, None, advice);
         }
     }
     Ok(())

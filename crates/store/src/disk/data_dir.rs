@@ -138,13 +138,10 @@ impl DataDir {
     }
 
     /// Allocates the reserve. Unlike the ballast, it is kept while the node runs, so other programs cannot take
-    /// the space. The file's length stays 0, and nothing is written.
+    /// the space.
     pub fn create_reserve(&self) -> Result<(), DiskError> {
         let path = self.path.join(RESERVE);
-        let file = OpenOptions::new().create(true).append(true).open(&path);
-        let flags = rustix::fs::FallocateFlags::KEEP_SIZE;
-        file.and_then(|file| Ok(rustix::fs::fallocate(file, flags, 0, RESERVE_BYTES)?))
-            .map_err(|e| DiskError::io("allocate", &path, e))
+        allocate(&path, RESERVE_BYTES).map_err(|e| DiskError::io("allocate", &path, e))
     }
 
     /// Releases the reserve and the ballast if the disk is too full to start. Returns true in that case.
@@ -334,6 +331,22 @@ fn encode_current(number: u64, fallback: Option<u64>) -> String {
 fn parse_number(name: &str, prefix: &str) -> Option<u64> {
     let number: u64 = name.strip_prefix(prefix)?.parse().ok()?;
     (format!("{prefix}{number}") == name).then_some(number)
+}
+
+/// Allocates space for a file. Its length stays 0, and nothing is written.
+#[cfg(target_os = "linux")]
+fn allocate(path: &Path, bytes: u64) -> std::io::Result<()> {
+    let file = OpenOptions::new().create(true).append(true).open(path)?;
+    Ok(rustix::fs::fallocate(file, rustix::fs::FallocateFlags::KEEP_SIZE, 0, bytes)?)
+}
+
+/// Allocates space for a file by filling it, unless it is already full.
+#[cfg(not(target_os = "linux"))]
+fn allocate(path: &Path, bytes: u64) -> std::io::Result<()> {
+    if fs::metadata(path).is_ok_and(|metadata| metadata.len() == bytes) {
+        return Ok(());
+    }
+    write_zeros(path, bytes)
 }
 
 fn write_zeros(path: &Path, bytes: u64) -> std::io::Result<()> {

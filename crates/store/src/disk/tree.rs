@@ -83,10 +83,11 @@ impl PageTree {
     }
 
     /// Makes all writes durable. On Linux, sled's flush only starts the write-back.
+    ///
+    /// On macOS, only `F_FULLFSYNC` is durable. The syncs of [`File`] use it, but a plain `fsync` does not.
     pub(crate) fn sync(&self) -> Result<(), DiskError> {
         self.db.flush().map_err(|e| store_error("flush", &self.dir, &e))?;
-        rustix::fs::fdatasync(&self.file)
-            .map_err(|errno| DiskError::Sync { path: self.dir.join("db"), source: errno.into() })
+        self.file.sync_data().map_err(|source| DiskError::Sync { path: self.dir.join("db"), source })
     }
 
     /// Closes the tree and syncs its files, which then no longer change. Returns `false` if it is still in
@@ -106,8 +107,7 @@ impl PageTree {
             std::thread::sleep(LOCK_RETRY_INTERVAL);
         }
         // Sync the original descriptor: one opened after a write-back error may not report that error.
-        rustix::fs::fdatasync(&file)
-            .map_err(|errno| DiskError::Sync { path: dir.join("db"), source: errno.into() })?;
+        file.sync_data().map_err(|source| DiskError::Sync { path: dir.join("db"), source })?;
         sync_files(&dir)?;
         Ok(true)
     }
