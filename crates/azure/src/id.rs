@@ -2,87 +2,60 @@
 //!
 //! Registration IDs and device IDs are separate types. DPS ignores case, IoT Hub does not, and they allow
 //! different characters (DPS concepts, "Registration ID"; IoT Hub developer guide, "Identity registry").
+//!
+//! The formats come from `berth-core`. These types add serde, and guarantee that a value is safe in a URL path.
 
 use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::str::FromStr;
 
+pub use berth_core::IdError;
+use berth_core::id::{ARM, DEVICE, IdFormat, REGISTRATION, SCOPE, has_dps_ending, has_host_labels};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Maximum length of a registration, enrollment group, device or module ID.
-pub const ID_CHARS_MAX: usize = 128;
+pub const ID_CHARS_MAX: usize = DEVICE.length_max;
+pub const ID_SCOPE_CHARS_MAX: usize = SCOPE.length_max;
+pub const ARM_NAME_CHARS_MAX: usize = ARM.length_max;
 /// The DNS limit, excluding the port.
 pub const HOST_CHARS_MAX: usize = 253;
 /// Azure's etags are shorter than 100 bytes.
 pub const ETAG_BYTES_MAX: usize = 1_024;
-pub const ID_SCOPE_CHARS_MAX: usize = 32;
 /// DPS's operation IDs have about 60 characters.
 pub const OPERATION_ID_CHARS_MAX: usize = 256;
-pub const ARM_NAME_CHARS_MAX: usize = 260;
-/// Maximum length of the input that an error quotes.
-const QUOTED_CHARS_MAX: usize = 64;
 
 /// Encodes all but RFC 3986's unreserved characters. IDs can contain `#`, `?` and `%`.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const PUNCTUATION: &[u8] = br##"!"#$%&'()*+,-./:;<=>?@[\]^_`{|}~"##;
 
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{kind} `{value}` {problem}")]
-pub struct IdError {
-    /// The type of identifier, such as `device ID`.
-    pub kind: &'static str,
-    /// The input, truncated to 64 characters.
-    pub value: String,
-    pub problem: String,
-}
-
-impl IdError {
-    fn new(kind: &'static str, value: &str, problem: impl Into<String>) -> Self {
-        let mut quoted: String = value.chars().take(QUOTED_CHARS_MAX).collect();
-        if quoted.len() < value.len() {
-            quoted.push('…');
-        }
-        Self { kind, value: quoted, problem: problem.into() }
-    }
-}
+static HOST: IdFormat = IdFormat::new("host name", HOST_CHARS_MAX, b"-.", "letters, digits, - and .");
+static ETAG: IdFormat = IdFormat::new("etag", ETAG_BYTES_MAX, PUNCTUATION, "visible ASCII characters");
+static OPERATION: IdFormat =
+    IdFormat::new("operation ID", OPERATION_ID_CHARS_MAX, PUNCTUATION, "visible ASCII characters");
 
 /// Percent-encodes one segment of a path, or one value of a query.
 pub(crate) fn encoded(text: &str) -> String {
     utf8_percent_encode(text, ESCAPED).to_string()
 }
 
-/// URL parsers resolve these segments, so the path would address a different resource.
-fn is_dot_segment(text: &str) -> bool {
-    text == "." || text == ".."
-}
-
-fn check(
-    kind: &'static str,
-    text: &str,
-    chars_max: usize,
-    allowed: impl Fn(u8) -> bool,
-    alphabet: &str,
-) -> Result<(), IdError> {
-    if text.is_empty() {
-        return Err(IdError::new(kind, text, format!("is empty; it needs 1 to {chars_max} characters")));
-    }
-    if let Some(character) =
-        text.chars().find(|character| u8::try_from(*character).map_or(true, |byte| !allowed(byte)))
-    {
-        return Err(IdError::new(kind, text, format!("contains {character:?}; allowed are {alphabet}")));
-    }
-    if text.len() > chars_max {
-        return Err(IdError::new(
-            kind,
-            text,
-            format!("is {} characters long; at most {chars_max} are allowed", text.len()),
-        ));
-    }
-    if is_dot_segment(text) {
-        return Err(IdError::new(kind, text, "means a folder in a URL path; choose another name"));
-    }
-    Ok(())
+/// Returns `text` if it has the format and can be a path segment. Errors call it a `kind`.
+fn check(kind: &'static str, text: &str, format: &IdFormat) -> Result<Box<str>, IdError> {
+    let IdFormat { length_max, alphabet_description, .. } = format;
+    let problem = if text.is_empty() {
+        format!("is empty; it needs 1 to {length_max} characters")
+    } else if let Some(character) = text.chars().find(|character| !format.allows(*character)) {
+        format!("contains {character:?}; allowed are {alphabet_description}")
+    } else if text.len() > *length_max {
+        format!("is {} characters long; at most {length_max} are allowed", text.len())
+    } else if text == "." || text == ".." {
+        // URL parsers resolve these segments, so the path would address a different resource.
+        "means a folder in a URL path; choose another name".to_owned()
+    } else {
+        return Ok(text.into());
+    };
+    Err(IdError::new(kind, text, problem))
 }
 
 /// Implements the string conversions and serde traits of an identifier.
@@ -134,23 +107,17 @@ impl_string_id!(
     ArmName
 );
 
-fn check_dps(kind: &'static str, text: &str) -> Result<(), IdError> {
-    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._:".contains(&byte);
-    check(kind, text, ID_CHARS_MAX, allowed, "ASCII letters, digits and - . _ :")?;
-    if text.ends_with(|last: char| !(last.is_ascii_alphanumeric() || last == '-')) {
-        return Err(IdError::new(kind, text, "does not end in a letter, a digit or a dash"));
-    }
-    Ok(())
-}
-
 /// Implements a DPS identifier, which preserves case but ignores it in comparisons.
 macro_rules! impl_case_insensitive_id {
     ($($name:ident, $kind:literal);*) => {$(
         impl $name {
             /// Accepts 1 to 128 ASCII letters, digits and `-._:`. The last must be a letter, a digit or `-`.
             pub fn new(text: &str) -> Result<Self, IdError> {
-                check_dps($kind, text)?;
-                Ok(Self(text.into()))
+                let id = check($kind, text, &REGISTRATION)?;
+                if !has_dps_ending(text) {
+                    return Err(IdError::new($kind, text, "does not end in a letter, a digit or a dash"));
+                }
+                Ok(Self(id))
             }
 
             /// Returns the canonical form, for use as a key.
@@ -197,11 +164,6 @@ pub struct EnrollmentGroupId(Box<str>);
 
 impl_case_insensitive_id!(RegistrationId, "registration ID"; EnrollmentGroupId, "enrollment group ID");
 
-fn check_hub(kind: &'static str, text: &str) -> Result<(), IdError> {
-    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-.+%_#*?!(),=@$':;".contains(&byte);
-    check(kind, text, ID_CHARS_MAX, allowed, "ASCII letters, digits and - . + % _ # * ? ! ( ) , = @ $ ' : ;")
-}
-
 /// A device's ID in an IoT hub. Case-sensitive.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DeviceId(Box<str>);
@@ -209,8 +171,7 @@ pub struct DeviceId(Box<str>);
 impl DeviceId {
     /// Accepts 1 to 128 ASCII letters, digits and ``-.+%_#*?!(),=@$':;``.
     pub fn new(text: &str) -> Result<Self, IdError> {
-        check_hub("device ID", text)?;
-        Ok(Self(text.into()))
+        check(DEVICE.kind, text, &DEVICE).map(Self)
     }
 }
 
@@ -227,8 +188,7 @@ pub struct ModuleId(Box<str>);
 
 impl ModuleId {
     pub fn new(text: &str) -> Result<Self, IdError> {
-        check_hub("module ID", text)?;
-        Ok(Self(text.into()))
+        check("module ID", text, &DEVICE).map(Self)
     }
 }
 
@@ -239,28 +199,16 @@ pub struct HostName(Box<str>);
 impl HostName {
     /// Accepts a DNS name or IPv4 address with an optional `:port`, but no scheme or path.
     pub fn new(text: &str) -> Result<Self, IdError> {
-        const KIND: &str = "host name";
-        let (name, port) = match text.split_once(':') {
-            Some((name, port)) => (name, Some(port)),
-            None => (text, None),
-        };
-        let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-.".contains(&byte);
-        check(KIND, name, HOST_CHARS_MAX, allowed, "letters, digits, - and .")
-            .map_err(|error| IdError::new(KIND, text, error.problem))?;
-        let has_valid_labels = name
-            .split('.')
-            .all(|label| (1..=63).contains(&label.len()) && !label.starts_with('-') && !label.ends_with('-'));
-        if !has_valid_labels {
-            return Err(IdError::new(
-                KIND,
-                text,
-                "has a label that is empty, is too long, or starts or ends with a dash",
-            ));
+        let (name, port) = text.split_once(':').map_or((text, None), |(name, port)| (name, Some(port)));
+        check(HOST.kind, name, &HOST).map_err(|error| IdError::new(HOST.kind, text, error.problem))?;
+        if !has_host_labels(name) {
+            let problem = "has a label that is empty, is too long, or starts or ends with a dash";
+            return Err(IdError::new(HOST.kind, text, problem));
         }
         if port.is_some_and(|port| {
             !port.bytes().all(|byte| byte.is_ascii_digit()) || port.parse::<u16>().is_err()
         }) {
-            return Err(IdError::new(KIND, text, "has an invalid port; expected a number up to 65535"));
+            return Err(IdError::new(HOST.kind, text, "has an invalid port; expected a number up to 65535"));
         }
         Ok(Self(text.to_ascii_lowercase().into()))
     }
@@ -310,14 +258,7 @@ pub struct IdScope(Box<str>);
 impl IdScope {
     /// Accepts 1 to 32 ASCII letters and digits.
     pub fn new(text: &str) -> Result<Self, IdError> {
-        check(
-            "ID scope",
-            text,
-            ID_SCOPE_CHARS_MAX,
-            |byte| byte.is_ascii_alphanumeric(),
-            "ASCII letters and digits",
-        )?;
-        Ok(Self(text.into()))
+        check(SCOPE.kind, text, &SCOPE).map(Self)
     }
 }
 
@@ -328,11 +269,10 @@ pub struct Etag(Box<str>);
 impl Etag {
     /// Accepts 1 to 1,024 visible ASCII characters, except the wildcard `*`.
     pub fn new(text: &str) -> Result<Self, IdError> {
-        check("etag", text, ETAG_BYTES_MAX, |byte| byte.is_ascii_graphic(), "visible ASCII characters")?;
         if text.trim_matches('"') == "*" {
-            return Err(IdError::new("etag", text, "is a wildcard; use IfMatch::Any"));
+            return Err(IdError::new(ETAG.kind, text, "is a wildcard; use IfMatch::Any"));
         }
-        Ok(Self(text.into()))
+        check(ETAG.kind, text, &ETAG).map(Self)
     }
 }
 
@@ -343,14 +283,7 @@ pub struct OperationId(Box<str>);
 impl OperationId {
     /// Accepts 1 to 256 visible ASCII characters.
     pub fn new(text: &str) -> Result<Self, IdError> {
-        check(
-            "operation ID",
-            text,
-            OPERATION_ID_CHARS_MAX,
-            |b| b.is_ascii_graphic(),
-            "visible ASCII characters",
-        )?;
-        Ok(Self(text.into()))
+        check(OPERATION.kind, text, &OPERATION).map(Self)
     }
 }
 
@@ -361,12 +294,11 @@ pub struct ArmName(Box<str>);
 impl ArmName {
     /// Accepts 1 to 260 ASCII letters, digits and `-_.()`, without a trailing dot.
     pub fn new(text: &str) -> Result<Self, IdError> {
-        let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.()".contains(&byte);
-        check("ARM name", text, ARM_NAME_CHARS_MAX, allowed, "ASCII letters, digits and - _ . ( )")?;
+        let name = check("ARM name", text, &ARM)?;
         if text.ends_with('.') {
             return Err(IdError::new("ARM name", text, "ends in a dot"));
         }
-        Ok(Self(text.into()))
+        Ok(Self(name))
     }
 }
 
@@ -421,6 +353,9 @@ mod tests {
         assert!(Etag::new("AAAAAAAAAAE=").is_ok());
         for invalid in ["", "*", "\"*\"", "a\r\nb", "a b", "é"] {
             assert!(Etag::new(invalid).is_err(), "{invalid:?}");
+        }
+        for character in '\0'..='\u{ff}' {
+            assert_eq!(Etag::new(&format!("a{character}")).is_ok(), character.is_ascii_graphic());
         }
     }
 

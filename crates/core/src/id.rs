@@ -1,4 +1,4 @@
-//! Identifier types. Each is validated on construction.
+//! Identifier types. Each is validated on construction. The Azure client shares the public formats.
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ pub struct IdError {
 }
 
 impl IdError {
-    pub(crate) fn new(kind: &'static str, value: &str, problem: impl Into<String>) -> Self {
+    pub fn new(kind: &'static str, value: &str, problem: impl Into<String>) -> Self {
         let mut shown: String = value.chars().take(ERROR_CHARS_MAX).collect();
         if shown.len() < value.len() {
             shown.push('…');
@@ -52,14 +52,25 @@ impl Alphabet {
     }
 }
 
-struct IdFormat {
-    kind: &'static str,
-    length_max: usize,
+/// The maximum length and the alphabet of a kind of identifier.
+pub struct IdFormat {
+    pub kind: &'static str,
+    pub length_max: usize,
     alphabet: Alphabet,
-    alphabet_description: &'static str,
+    pub alphabet_description: &'static str,
 }
 
 impl IdFormat {
+    /// Describes identifiers of ASCII letters, digits and `symbols`. Errors quote `kind` and `alphabet_description`.
+    pub const fn new(
+        kind: &'static str,
+        length_max: usize,
+        symbols: &[u8],
+        alphabet_description: &'static str,
+    ) -> Self {
+        Self { kind, length_max, alphabet: Alphabet::alphanumeric_and(symbols), alphabet_description }
+    }
+
     fn check(&self, text: &str) -> Result<(), IdError> {
         if text.is_empty() {
             return Err(IdError::new(
@@ -82,6 +93,21 @@ impl IdFormat {
             }
         }
     }
+
+    pub fn allows(&self, character: char) -> bool {
+        u8::try_from(character).is_ok_and(|byte| self.alphabet.has(byte))
+    }
+}
+
+/// Returns true if the parts between dots are valid DNS labels. It does not check the alphabet.
+pub fn has_host_labels(text: &str) -> bool {
+    text.split('.')
+        .all(|part| (1..=63).contains(&part.len()) && !part.starts_with('-') && !part.ends_with('-'))
+}
+
+/// Returns true if `text` ends in a letter, a digit or `-`, as DPS requires of its IDs.
+pub fn has_dps_ending(text: &str) -> bool {
+    text.ends_with(|last: char| last.is_ascii_alphanumeric() || last == '-')
 }
 
 macro_rules! text_id {
@@ -117,48 +143,25 @@ macro_rules! text_id {
     };
 }
 
-static DEVICE: IdFormat = IdFormat {
-    kind: "device ID",
-    length_max: 128,
-    alphabet: Alphabet::alphanumeric_and(b"-.+%_#*?!(),=@$':;"),
-    alphabet_description: "ASCII letters, digits and - . + % _ # * ? ! ( ) , = @ $ ' : ;",
-};
-static REGISTRATION: IdFormat = IdFormat {
-    kind: "registration ID",
-    length_max: 128,
-    alphabet: Alphabet::alphanumeric_and(b"-._:"),
-    alphabet_description: "ASCII letters, digits and - . _ :",
-};
-static HUB: IdFormat = IdFormat {
-    kind: "hub name",
-    length_max: 128,
-    alphabet: Alphabet::alphanumeric_and(b"-."),
-    alphabet_description: "ASCII letters, digits, - and .",
-};
-static STAMP: IdFormat = IdFormat {
-    kind: "stamp name",
-    length_max: 63,
-    alphabet: Alphabet::alphanumeric_and(b"-._"),
-    alphabet_description: "ASCII letters, digits and - . _",
-};
-static SCOPE: IdFormat = IdFormat {
-    kind: "ID scope",
-    length_max: 32,
-    alphabet: Alphabet::alphanumeric_and(b""),
-    alphabet_description: "ASCII letters and digits",
-};
-static ROUTE: IdFormat = IdFormat {
-    kind: "route key",
-    length_max: 253,
-    alphabet: Alphabet::alphanumeric_and(b"!#$%&()*+,-./:;=?@[]_~"),
-    alphabet_description: "printable ASCII without space, quotes, \\ < > { } | ^",
-};
-static ARM: IdFormat = IdFormat {
-    kind: "name in Azure Resource Manager",
-    length_max: 260,
-    alphabet: Alphabet::alphanumeric_and(b"-_.()"),
-    alphabet_description: "ASCII letters, digits and - _ . ( )",
-};
+pub static DEVICE: IdFormat = IdFormat::new(
+    "device ID",
+    128,
+    b"-.+%_#*?!(),=@$':;",
+    "ASCII letters, digits and - . + % _ # * ? ! ( ) , = @ $ ' : ;",
+);
+pub static REGISTRATION: IdFormat =
+    IdFormat::new("registration ID", 128, b"-._:", "ASCII letters, digits and - . _ :");
+static HUB: IdFormat = IdFormat::new("hub name", 128, b"-.", "ASCII letters, digits, - and .");
+static STAMP: IdFormat = IdFormat::new("stamp name", 63, b"-._", "ASCII letters, digits and - . _");
+pub static SCOPE: IdFormat = IdFormat::new("ID scope", 32, b"", "ASCII letters and digits");
+static ROUTE: IdFormat = IdFormat::new(
+    "route key",
+    253,
+    b"!#$%&()*+,-./:;=?@[]_~",
+    "printable ASCII without space, quotes, \\ < > { } | ^",
+);
+pub static ARM: IdFormat =
+    IdFormat::new("name in Azure Resource Manager", 260, b"-_.()", "ASCII letters, digits and - _ . ( )");
 
 text_id! {
     /// A device's ID in its hub's identity registry. Case-sensitive, 1 to 128 characters.
@@ -174,9 +177,9 @@ text_id! {
     /// The value keeps its case, but DPS ignores case. Compare with [`RegistrationId::same_as`].
     RegistrationId(Box<str>), |text| {
         REGISTRATION.check(text)?;
-        match text.bytes().last() {
-            Some(last) if last.is_ascii_alphanumeric() || last == b'-' => Ok(text.into()),
-            _ => Err(IdError::new("registration ID", text, "must end in a letter, a digit or -")),
+        match has_dps_ending(text) {
+            true => Ok(text.into()),
+            false => Err(IdError::new("registration ID", text, "must end in a letter, a digit or -")),
         }
     }
 }
@@ -184,8 +187,7 @@ text_id! {
     /// Host name of an IoT hub, converted to lower case.
     HubName(Arc<str>), |text| {
         HUB.check(text)?;
-        let is_valid_label = |part: &str| !part.is_empty() && part.len() <= 63 && !part.starts_with('-') && !part.ends_with('-');
-        if !text.split('.').all(is_valid_label) {
+        if !has_host_labels(text) {
             let problem = "is not a host name: parts between dots need 1 to 63 characters and neither start nor end with -";
             return Err(IdError::new("hub name", text, problem));
         }

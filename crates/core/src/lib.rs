@@ -15,7 +15,7 @@ mod command;
 pub mod cost;
 mod decide;
 mod delta;
-mod id;
+pub mod id;
 mod label;
 pub mod limits;
 mod mapping;
