@@ -171,9 +171,9 @@ impl HostClient {
         let mut last_error = "no earlier attempt".to_owned();
         let mut renewed = false;
         // If an earlier attempt of a write took effect, it may be the cause of a later error.
-        let mut perhaps_served = false;
-        let finish = |error: AzureError, perhaps_served: bool| {
-            if perhaps_served { error.with_unknown_outcome() } else { error }
+        let mut may_have_run = false;
+        let finish = |error: AzureError, may_have_run: bool| {
+            if may_have_run { error.with_unknown_outcome() } else { error }
         };
         loop {
             let failed = match self.attempt(request, &place, deadline, &mut sent, &last_error).await {
@@ -188,19 +188,19 @@ impl HostClient {
             }
             if failed.rejected_header.is_some() && !renewed && sent < self.client.attempts_max {
                 renewed = true;
-                perhaps_served |= !request.is_read && error.outcome_unknown();
+                may_have_run |= !request.is_read && error.outcome_unknown();
                 last_error = error.to_string();
                 continue;
             }
             if !retry::may_retry(&error, request.retry_policy) {
-                return Err(finish(error, perhaps_served));
+                return Err(finish(error, may_have_run));
             }
             let (jitter, retry_after) = (clock.draw(), error.retry_after());
             let Some(wait) = retry::backoff(sent, self.client.attempts_max, jitter, retry_after, remaining)
             else {
-                return Err(finish(error, perhaps_served));
+                return Err(finish(error, may_have_run));
             };
-            perhaps_served |= !request.is_read && error.outcome_unknown();
+            may_have_run |= !request.is_read && error.outcome_unknown();
             tracing::debug!(operation = place.operation, host = %place.host, sent, ?wait, %error, "retrying request");
             last_error = error.to_string();
             clock.pause(wait).await;

@@ -4,15 +4,15 @@
 mod code;
 mod envelope;
 mod redact;
+mod response;
 
 use std::fmt;
 use std::time::Duration;
 
-use http::{HeaderMap, StatusCode};
-
 pub(crate) use code::ResourceKind;
 pub use code::{Conflicting, Missing};
 pub(crate) use redact::{masked_prefix, redact};
+pub(crate) use response::{ErrorResponse, is_from_azure, retry_after};
 
 use crate::id::HostName;
 use crate::secret::CredentialError;
@@ -102,8 +102,13 @@ impl fmt::Display for ErrorDetails {
 
 /// The error of a call to Azure.
 ///
-/// In all variants, `told` is Azure's error response and `place` identifies the call. `perhaps_served` means
-/// that an earlier attempt of the same write may have taken effect.
+/// Match on the variant, and prefer the accessors to the fields. `place` identifies the call.
+///
+/// | Field or variant | Accessor |
+/// |---|---|
+/// | `told` | [`Self::details`] |
+/// | `perhaps_served` | [`Self::earlier_attempt_may_have_run`] |
+/// | `Nonsense` | [`Self::is_invalid_response`] |
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AzureError {
     /// The resource does not exist. IoT Hub also returns this for a disabled device (404001).
@@ -184,48 +189,8 @@ impl AzureError {
         Self::Invalid { operation, problem: problem.into() }
     }
 
-    pub(crate) fn from_response(
-        place: CallTarget,
-        resource_kind: ResourceKind,
-        response: ErrorResponse<'_>,
-    ) -> Self {
-        let parsed = envelope::parse(response.headers, response.body);
-        let status = response.status.as_u16();
-        let is_from_azure = parsed.is_from_azure(status);
-        // A proxy can also return 404. That must not be taken as proof that a device is gone.
-        if status == 404 && !is_from_azure {
-            return Self::Nonsense {
-                place,
-                status,
-                expected: "an Azure error",
-                problem: "the response has no matching Azure error code".to_owned(),
-                begins: masked_prefix(response.body),
-            };
-        }
-        // Infer the resource from the request only if Azure produced the error.
-        let resource_kind = if is_from_azure { resource_kind } else { ResourceKind::Other };
-        let header = |name: &str| response.headers.get(name).and_then(|value| value.to_str().ok());
-        let retry_after = retry_after(response.headers, response.now).or_else(|| {
-            // IoT Hub states the delay only in the message.
-            (status == 429).then(|| envelope::delay_in_message(&parsed.message)).flatten()
-        });
-        let told = Box::new(ErrorDetails {
-            place,
-            status,
-            code: parsed.code,
-            name: parsed.name,
-            message: redact(&parsed.message, MESSAGE_CHARS_MAX),
-            tracking_id: parsed.tracking_id,
-            request_id: header("x-ms-request-id").map(|id| redact(id, NAME_CHARS_MAX)),
-            retry_after,
-            attempts: response.attempts,
-            perhaps_served: false,
-        });
-        code::classify(resource_kind, told)
-    }
-
     /// Returns Azure's error response, if there was one.
-    pub fn told_by_azure(&self) -> Option<&ErrorDetails> {
+    pub fn details(&self) -> Option<&ErrorDetails> {
         match self {
             Self::NotFound { told, .. }
             | Self::NotOnline { told }
@@ -240,13 +205,24 @@ impl AzureError {
         }
     }
 
+    /// Deprecated name of [`Self::details`].
+    #[doc(hidden)]
+    pub fn told_by_azure(&self) -> Option<&ErrorDetails> {
+        self.details()
+    }
+
     /// Returns Azure's error code, such as 404001.
     pub fn code(&self) -> Option<u32> {
-        self.told_by_azure().and_then(|details| details.code)
+        self.details().and_then(|details| details.code)
     }
 
     pub fn is_missing(&self, resource: Missing) -> bool {
         matches!(self, Self::NotFound { missing, .. } if *missing == resource)
+    }
+
+    /// Returns `true` if the response is malformed, or is a 404 that did not come from Azure.
+    pub fn is_invalid_response(&self) -> bool {
+        matches!(self, Self::Nonsense { .. })
     }
 
     /// Returns the step at which connecting failed, if it was name resolution or the TLS handshake.
@@ -288,7 +264,7 @@ impl AzureError {
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
             Self::OverBudget { retry_after, .. } => *retry_after,
-            _ => self.told_by_azure().and_then(|details| details.retry_after),
+            _ => self.details().and_then(|details| details.retry_after),
         }
     }
 
@@ -297,16 +273,29 @@ impl AzureError {
     /// For example, a retry fails with [`AzureError::PreconditionFailed`] or [`AzureError::NotFound`] if the
     /// first attempt succeeded and its response was lost.
     pub fn outcome_unknown(&self) -> bool {
+        self.last_attempt_may_have_run() || self.earlier_attempt_may_have_run()
+    }
+
+    fn last_attempt_may_have_run(&self) -> bool {
+        matches!(
+            self,
+            Self::Unavailable { .. }
+                | Self::Broken { .. }
+                | Self::Nonsense { .. }
+                | Self::TooLong { .. }
+                | Self::Deadline { in_flight: true, .. }
+        )
+    }
+
+    /// Returns `true` if the error records that an earlier attempt of this write may have taken effect. Use
+    /// [`Self::outcome_unknown`] to decide whether a write can be repeated.
+    pub fn earlier_attempt_may_have_run(&self) -> bool {
         match self {
-            Self::Unavailable { .. } | Self::Broken { .. } | Self::Nonsense { .. } | Self::TooLong { .. } => {
-                true
-            }
-            Self::Deadline { in_flight, perhaps_served, .. } => *in_flight || *perhaps_served,
-            Self::Connect { perhaps_served, .. }
+            Self::Deadline { perhaps_served, .. }
+            | Self::Connect { perhaps_served, .. }
             | Self::OverBudget { perhaps_served, .. }
             | Self::Credential { perhaps_served, .. } => *perhaps_served,
-            Self::Invalid { .. } | Self::TooManyPages { .. } => false,
-            _ => self.told_by_azure().is_some_and(|details| details.perhaps_served),
+            _ => self.details().is_some_and(|details| details.perhaps_served),
         }
     }
 
@@ -334,31 +323,6 @@ impl AzureError {
         }
         self
     }
-}
-
-/// Returns `true` if an error response came from Azure and not from a proxy.
-pub(crate) fn is_from_azure(status: StatusCode, headers: &HeaderMap, body: &[u8]) -> bool {
-    envelope::parse(headers, body).is_from_azure(status.as_u16())
-}
-
-pub(crate) struct ErrorResponse<'a> {
-    pub(crate) status: StatusCode,
-    pub(crate) headers: &'a HeaderMap,
-    pub(crate) body: &'a [u8],
-    /// Time since the Unix epoch.
-    pub(crate) now: Duration,
-    pub(crate) attempts: u32,
-}
-
-/// Parses `Retry-After` as seconds or a date (RFC 9110, 10.2.3) and caps it at [`RETRY_AFTER_TOLD_MAX`].
-pub(crate) fn retry_after(headers: &HeaderMap, now: Duration) -> Option<Duration> {
-    let text = headers.get(http::header::RETRY_AFTER)?.to_str().ok()?.trim();
-    if let Ok(seconds) = text.parse::<u64>() {
-        return Some(Duration::from_secs(seconds).min(RETRY_AFTER_TOLD_MAX));
-    }
-    let date = httpdate::parse_http_date(text).ok()?;
-    let retry_at = date.duration_since(std::time::UNIX_EPOCH).ok()?;
-    Some(retry_at.saturating_sub(now).min(RETRY_AFTER_TOLD_MAX))
 }
 
 #[cfg(test)]

@@ -220,7 +220,7 @@ impl HubError {
                 Err(GatewayError::new(HubErrorCode::ServerError, message))
             }
             // An intermediary responded. Its 404 must not be mistaken for a missing device.
-            Some(_) if matches!(error, AzureError::Nonsense { .. }) => {
+            Some(_) if error.is_invalid_response() => {
                 tracing::warn!(hub, %error, "response did not come from an IoT hub");
                 let message = format!("the response did not come from {hub}; the call may have run");
                 Err(GatewayError::new(HubErrorCode::GatewayTimeout, message))
@@ -293,7 +293,7 @@ impl HubFailure for HubError {
         };
         match &failure.error {
             AzureError::Deadline { in_flight: false, .. } => HubFailureKind::Unreached,
-            AzureError::Nonsense { .. } => HubFailureKind::Unknown,
+            error if error.is_invalid_response() => HubFailureKind::Unknown,
             error => error.seen(),
         }
     }

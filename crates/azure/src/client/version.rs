@@ -76,7 +76,7 @@ fn refuses_version(
     result: &Result<ServiceReply, AzureError>,
 ) -> bool {
     let is_version_error = |error: &AzureError| {
-        error.told_by_azure().filter(|details| details.status == 400).is_some_and(|details| {
+        error.details().filter(|details| details.status == 400).is_some_and(|details| {
             let mut texts = details.name.iter().chain([&details.message]);
             details.code == Some(INVALID_VERSION)
                 || texts.any(|text| text.to_ascii_lowercase().contains("version"))

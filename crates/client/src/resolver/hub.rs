@@ -37,27 +37,19 @@ pub trait HubFailure {
 
 impl HubFailure for AzureError {
     fn seen(&self) -> HubFailureKind {
-        // An earlier request of the same call may have run, regardless of the last error.
-        if self.told_by_azure().is_some_and(|response| response.perhaps_served) {
-            return HubFailureKind::Unknown;
-        }
         match self {
+            Self::Credential { .. } => HubFailureKind::Final,
+            // An earlier request of the same call may have run, regardless of the last error.
+            _ if self.earlier_attempt_may_have_run() => HubFailureKind::Unknown,
             Self::NotFound { missing: Missing::Device, .. } if self.code() == Some(DEVICE_NOT_FOUND) => {
                 HubFailureKind::NotFound
             }
             Self::NotOnline { .. } => HubFailureKind::Offline,
-            Self::Throttled { told: response } => {
-                HubFailureKind::Throttled { retry_after: response.retry_after }
+            Self::Throttled { .. } | Self::OverBudget { .. } => {
+                HubFailureKind::Throttled { retry_after: self.retry_after() }
             }
-            Self::OverBudget { retry_after, perhaps_served: false, .. } => {
-                HubFailureKind::Throttled { retry_after: *retry_after }
-            }
-            Self::Connect { perhaps_served: false, .. } => HubFailureKind::Unreached,
-            Self::OverBudget { .. }
-            | Self::Connect { .. }
-            | Self::Unavailable { .. }
-            | Self::Broken { .. }
-            | Self::Deadline { .. } => HubFailureKind::Unknown,
+            Self::Connect { .. } => HubFailureKind::Unreached,
+            Self::Unavailable { .. } | Self::Broken { .. } | Self::Deadline { .. } => HubFailureKind::Unknown,
             _ => HubFailureKind::Final,
         }
     }

@@ -237,16 +237,14 @@ impl AuthorityError {
 }
 
 pub fn classify_error(error: AzureError) -> AuthorityError {
-    let problem = error.to_string();
+    let (problem, retry_after) = (error.to_string(), error.retry_after());
     match error {
-        AzureError::Throttled { told: response } => {
-            AuthorityError::Throttled { problem, retry_after: response.retry_after }
-        }
+        AzureError::Throttled { .. } => AuthorityError::Throttled { problem, retry_after },
         AzureError::Unauthorized { .. } | AzureError::Forbidden { .. } | AzureError::Credential { .. } => {
             AuthorityError::NoAccess(problem)
         }
-        AzureError::Unavailable { told: response } if response.retry_after.is_some() => {
-            AuthorityError::Throttled { problem, retry_after: response.retry_after }
+        AzureError::Unavailable { .. } if retry_after.is_some() => {
+            AuthorityError::Throttled { problem, retry_after }
         }
         AzureError::Unavailable { .. }
         | AzureError::Deadline { .. }

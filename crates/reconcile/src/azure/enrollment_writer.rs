@@ -254,7 +254,7 @@ fn opposite(endpoint: HubEndpoint) -> HubEndpoint {
 }
 
 fn is_bad_request(error: &AzureError) -> bool {
-    error.told_by_azure().is_some_and(|response| response.status == 400)
+    error.details().is_some_and(|response| response.status == 400)
 }
 
 /// Returns `true` if the result identifies every item that failed.

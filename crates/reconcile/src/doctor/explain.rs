@@ -116,7 +116,7 @@ impl Access<'_> {
             ("WRONG_KEY", "Azure rejects the key or its policy name".to_owned(), fix)
         };
         // The error's own text blames the key, which may contradict this diagnosis.
-        let detail = error.told_by_azure().map(ToString::to_string).unwrap_or_default();
+        let detail = error.details().map(ToString::to_string).unwrap_or_default();
         Some(Check { detail, ..self.subject.problem(kind, &message, &fix) })
     }
 
