@@ -32,6 +32,21 @@ struct Destination {
     is_disabled: bool,
 }
 
+/// A bulk call sends each item at most twice.
+#[derive(Clone, Copy)]
+enum Pass {
+    /// Sends all items to the hubs that the directory names.
+    Mapped,
+    /// Follows the devices that those hubs did not have. Their items did not run, so a second attempt is safe.
+    FollowMissing,
+}
+
+/// An item whose hub did not have the device.
+struct MissingItem<'a> {
+    item: &'a BulkItem,
+    hub: String,
+}
+
 struct BulkCall<'a> {
     proxy: &'a Proxy,
     request: &'a BufferedRequest,
@@ -48,11 +63,9 @@ impl Proxy {
         let call =
             BulkCall { proxy: self, request: &request, hubs: self.online_hubs(request.deadline).await? };
         let mut result = BulkResult::default();
-        let missing = call.run(items.iter().collect(), false, &mut result).await;
-        // These items did not run, so it is safe to send them again.
-        for (item, hub) in
-            call.run(missing.into_iter().map(|(item, _)| item).collect(), true, &mut result).await
-        {
+        let missing = call.run(Pass::Mapped, items.iter().collect(), &mut result).await;
+        let missing = missing.into_iter().map(|missing| missing.item).collect();
+        for MissingItem { item, hub } in call.run(Pass::FollowMissing, missing, &mut result).await {
             let error = moving_error(&hub);
             result.errors.push(item.error(error.code.name(), &error.message));
         }
@@ -61,17 +74,20 @@ impl Proxy {
 }
 
 impl BulkCall<'_> {
-    /// Sends one request to each hub. Returns the items whose hub did not have the device, with that hub.
+    /// Sends one request to each hub. Adds all outcomes to `result`, except those of the missing items.
     async fn run<'i>(
         &self,
+        pass: Pass,
         items: Vec<&'i BulkItem>,
-        is_retry: bool,
         result: &mut BulkResult,
-    ) -> Vec<(&'i BulkItem, String)> {
+    ) -> Vec<MissingItem<'i>> {
         // Save half the time for the writes.
         let deadline = Instant::now() + self.request.remaining() / 2;
         let destinations = fan_out(items.iter().map(|item| async move {
-            if is_retry { self.follow(item, deadline).await } else { self.locate(item, deadline).await }
+            match pass {
+                Pass::Mapped => self.locate(item, deadline).await,
+                Pass::FollowMissing => self.follow(item, deadline).await,
+            }
         }));
         let destinations: Vec<_> = destinations.collect().await;
         let (mut by_hub, mut disabled) = (BTreeMap::<String, Vec<&BulkItem>>::new(), Vec::new());
@@ -95,7 +111,7 @@ impl BulkCall<'_> {
             result.warnings.extend(part.warnings);
             for error in part.errors {
                 match items.iter().find(|item| item.is_missing(&error)) {
-                    Some(item) => missing.push((*item, hub.clone())),
+                    Some(&item) => missing.push(MissingItem { item, hub: hub.clone() }),
                     None => result.errors.push(error),
                 }
             }
@@ -139,17 +155,22 @@ impl BulkCall<'_> {
             ResolveError::NoHub(no_hub) => no_hub,
             ResolveError::Failed(error) => return Err(directory_unavailable(&error)),
         };
-        let mapped = self.proxy.disabled_hub(&no_hub, deadline).await?;
-        let is_disabled = mapped.is_some();
-        let hub = match mapped {
-            Some(hub) if self.proxy.has_device(&hub, item.device.as_str(), deadline).await? => Some(hub),
-            None if !is_unmapped(&no_hub) => None,
-            mapped => {
-                let found = self.proxy.find_unmapped(&item.device, &no_hub, deadline).await?;
-                found.or(mapped.filter(|_| item.may_create_device()))
-            }
-        };
-        let hub = hub.ok_or_else(|| no_hub_error(&no_hub, item.may_create_device()))?;
+        let not_found = || no_hub_error(&no_hub, item.may_create_device());
+        let disabled_at = self.proxy.disabled_hub(&no_hub, deadline).await?;
+        let is_disabled = disabled_at.is_some();
+        if !is_disabled && !is_unmapped(&no_hub) {
+            return Err(not_found());
+        }
+        if let Some(hub) = &disabled_at
+            && self.proxy.has_device(hub, item.device.as_str(), deadline).await?
+        {
+            return Ok(Destination { hub: hub.clone(), is_disabled });
+        }
+        if let Some(hub) = self.proxy.find_unmapped(&item.device, &no_hub, deadline).await? {
+            return Ok(Destination { hub, is_disabled });
+        }
+        // No hub has the identity. An item can create it again at a disabled device's hub.
+        let hub = disabled_at.filter(|_| item.may_create_device()).ok_or_else(not_found)?;
         Ok(Destination { hub, is_disabled })
     }
 
