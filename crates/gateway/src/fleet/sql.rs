@@ -1,14 +1,13 @@
 //! Checks that a query can be merged across hubs, and rewrites it so that every row names its device.
 
-use std::iter::Peekable;
-use std::str::CharIndices;
-
 pub(super) const DEVICE_ID: &str = "deviceId";
 /// The column that the gateway adds to a projection without the device ID.
 pub(super) const ADDED_ID: &str = "berthDeviceId";
 const AGGREGATES: [&str; 5] = ["count", "sum", "avg", "min", "max"];
 /// Collections allowed after `FROM`.
 const SOURCES: [&str; 2] = ["devices", "devices.modules"];
+/// Tokens that can follow a column. They show that a word such as `top` names a column.
+const AFTER_COLUMN: [&str; 3] = [",", "as", "from"];
 
 /// The query that each hub runs.
 #[derive(Debug, PartialEq, Eq)]
@@ -24,98 +23,141 @@ impl HubQuery {
     /// The error is a message for the caller.
     pub(super) fn new(query: &str) -> Result<Self, &'static str> {
         check_mergeable(query)?;
-        let tokens: Vec<_> = QueryTokens::new(query).collect();
-        let token = |index: usize| tokens.get(index).map_or("", |(_, token)| *token);
-        let is = |index: usize, word: &str| token(index).eq_ignore_ascii_case(word);
-        let has_top = is(1, "top") && ![",", "as", "from"].iter().any(|word| is(2, word));
-        let top = has_top.then(|| token(2).parse()).transpose().map_err(|_| "TOP needs a number of rows")?;
-        let first = if has_top { 3 } else { 1 };
-        let from = (first + 1..tokens.len()).find(|index| is(*index, "from")).filter(|_| is(0, "select"));
-        let from = from.ok_or("expected a query of the form SELECT … FROM devices")?;
-        let (columns, rest) = (query[tokens[first].0..tokens[from].0].trim_end(), &query[tokens[from].0..]);
-        let has_id = tokens[first..from]
-            .split(|(_, token)| *token == ",")
-            .any(|column| matches!(column, [(_, "*" | DEVICE_ID)]));
-        if has_id {
+        let mut cursor = Cursor::new(query);
+        let is_select = cursor.is_at(&["select"]);
+        cursor.next();
+        let top = take_top(&mut cursor)?;
+        let columns = take_columns(&mut cursor).filter(|_| is_select);
+        let columns = columns.ok_or("expected a query of the form SELECT … FROM devices")?;
+        let rest = cursor.rest;
+        if selects_device_id(columns) {
             return Ok(Self { text: format!("SELECT {columns} {rest}"), id_field: DEVICE_ID, top });
         }
         if columns.contains(ADDED_ID) {
             return Err("the gateway reserves the column name `berthDeviceId`; also select `deviceId`");
         }
-        let alias = if is(from + 2, "as") { from + 3 } else { from + 2 };
-        let prefix =
-            if is(alias, "") || is(alias, "where") { String::new() } else { format!("{}.", token(alias)) };
+        let prefix = take_alias(&mut cursor).map(|alias| format!("{alias}.")).unwrap_or_default();
         let text = format!("SELECT {columns}, {prefix}{DEVICE_ID} AS {ADDED_ID} {rest}");
         Ok(Self { text, id_field: ADDED_ID, top })
     }
 }
 
-/// Checks that each row of the result depends on only one device.
+/// Consumes an optional `TOP count`.
+fn take_top(cursor: &mut Cursor<'_>) -> Result<Option<usize>, &'static str> {
+    if !cursor.is_at_modifier(&["top"]) {
+        return Ok(None);
+    }
+    cursor.next();
+    cursor.next().and_then(|count| count.parse().ok()).map(Some).ok_or("TOP needs a number of rows")
+}
+
+/// Consumes at least one token, and stops at `FROM`. Returns the consumed text, or `None` without a `FROM`.
+fn take_columns<'a>(cursor: &mut Cursor<'a>) -> Option<&'a str> {
+    let start = cursor.rest;
+    cursor.next()?;
+    while !cursor.is_at(&["from"]) {
+        cursor.next()?;
+    }
+    start.strip_suffix(cursor.rest).map(str::trim_end)
+}
+
+/// Consumes `FROM source [[AS] alias]`, and returns the alias.
+fn take_alias<'a>(cursor: &mut Cursor<'a>) -> Option<&'a str> {
+    let (_from, _source) = (cursor.next(), cursor.next());
+    cursor.eat("as");
+    if cursor.is_at(&["where"]) { None } else { cursor.next() }
+}
+
+fn selects_device_id(columns: &str) -> bool {
+    let tokens: Vec<_> = Cursor::new(columns).collect();
+    tokens.split(|token| *token == ",").any(|column| matches!(column, ["*" | DEVICE_ID]))
+}
+
+/// Checks that each row of the result depends on only one device. The hubs report all other errors.
 fn check_mergeable(query: &str) -> Result<(), &'static str> {
-    let tokens: Vec<String> = QueryTokens::new(query).map(|(_, token)| token.to_lowercase()).collect();
-    let token = |index: usize| tokens.get(index).map(String::as_str).unwrap_or_default();
-    for index in 0..tokens.len() {
-        match (token(index), token(index + 1)) {
-            (name, "(") if AGGREGATES.contains(&name) => {
-                return Err(
-                    "the query aggregates rows, which is not supported across hubs; fetch the rows, or \
-                     query each hub",
-                );
-            }
-            ("group" | "order", "by") => {
-                return Err(
-                    "the query groups or orders rows, which is not supported across hubs; query each hub",
-                );
-            }
-            ("distinct" | "value", next)
-                if (index == 1 || (index == 3 && token(1) == "top"))
-                    && !["from", ",", "as"].contains(&next) =>
-            {
-                return Err("DISTINCT and VALUE are not supported across hubs; select the fields");
-            }
-            ("from", source) if !SOURCES.contains(&source) => {
-                return Err(
-                    "only `devices` and `devices.modules` can be queried across hubs; query the hub directly",
-                );
-            }
-            _ => {}
+    let mut cursor = Cursor::new(query);
+    let _select = cursor.next();
+    if cursor.eat("top") {
+        let _count = cursor.next();
+    }
+    if cursor.is_at_modifier(&["distinct", "value"]) {
+        return Err("DISTINCT and VALUE are not supported across hubs; select the fields");
+    }
+    let mut cursor = Cursor::new(query);
+    while let Some(token) = cursor.next() {
+        if is_any(token, &AGGREGATES) && cursor.is_at(&["("]) {
+            return Err(
+                "the query aggregates rows, which is not supported across hubs; fetch the rows, or query each hub",
+            );
+        }
+        if is_any(token, &["group", "order"]) && cursor.is_at(&["by"]) {
+            return Err(
+                "the query groups or orders rows, which is not supported across hubs; query each hub",
+            );
+        }
+        if is_any(token, &["from"]) && !cursor.is_at(&SOURCES) {
+            return Err(
+                "only `devices` and `devices.modules` can be queried across hubs; query the hub directly",
+            );
         }
     }
-    // The hubs report all other errors.
     Ok(())
 }
 
-/// Splits a query into words and symbols, with their byte offsets. Each string literal becomes `''`.
-struct QueryTokens<'a> {
-    text: &'a str,
-    rest: Peekable<CharIndices<'a>>,
+fn is_any(token: &str, words: &[&str]) -> bool {
+    words.iter().any(|word| token.eq_ignore_ascii_case(word))
 }
 
-impl<'a> QueryTokens<'a> {
+/// A position in a query. It yields words, symbols, and string literals as `''`.
+#[derive(Clone)]
+struct Cursor<'a> {
+    /// The text from the next token on.
+    rest: &'a str,
+}
+
+impl<'a> Cursor<'a> {
     fn new(text: &'a str) -> Self {
-        Self { text, rest: text.char_indices().peekable() }
+        Self { rest: text.trim_start() }
+    }
+
+    /// Returns true if the next token is one of `words`, in any case.
+    fn is_at(&self, words: &[&str]) -> bool {
+        self.clone().next().is_some_and(|token| is_any(token, words))
+    }
+
+    /// Like [`Self::is_at`], but false if the word is the name of a column.
+    fn is_at_modifier(&self, words: &[&str]) -> bool {
+        let mut ahead = self.clone();
+        ahead.next().is_some_and(|token| is_any(token, words)) && !ahead.is_at(&AFTER_COLUMN)
+    }
+
+    /// Consumes the next token if it is `word`.
+    fn eat(&mut self, word: &str) -> bool {
+        self.is_at(&[word]) && self.next().is_some()
     }
 }
 
-impl<'a> Iterator for QueryTokens<'a> {
-    type Item = (usize, &'a str);
+impl<'a> Iterator for Cursor<'a> {
+    type Item = &'a str;
 
-    fn next(&mut self) -> Option<Self::Item> {
-        let (start, first) = self.rest.find(|(_, char)| !char.is_whitespace())?;
-        if first == '\'' || first == '"' {
-            while let Some((_, '\\')) = self.rest.find(|(_, char)| *char == first || *char == '\\') {
-                self.rest.next();
-            }
-            return Some((start, "''"));
-        }
+    fn next(&mut self) -> Option<&'a str> {
         let is_word_char = |char: char| char.is_alphanumeric() || matches!(char, '_' | '$' | '.');
-        let mut end = start + first.len_utf8();
-        if is_word_char(first) {
-            while let Some((at, char)) = self.rest.next_if(|(_, char)| is_word_char(*char)) {
-                end = at + char.len_utf8();
+        let mut chars = self.rest.chars();
+        let (token, rest) = match chars.next()? {
+            quote @ ('\'' | '"') => {
+                // A backslash escapes the next character.
+                while chars.find(|char| *char == quote || *char == '\\') == Some('\\') {
+                    chars.next();
+                }
+                ("''", chars.as_str())
             }
-        }
-        Some((start, self.text.get(start..end)?))
+            first if is_word_char(first) => {
+                self.rest.split_at(self.rest.find(|char| !is_word_char(char)).unwrap_or(self.rest.len()))
+            }
+            symbol => self.rest.split_at(symbol.len_utf8()),
+        };
+        *self = Self::new(rest);
+        Some(token)
     }
 }
 
