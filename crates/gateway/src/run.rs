@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use berth_auth::tls::Tls;
 use berth_client::{Client, Options, Resolver, ResolverOptions, Source, v1};
-use futures_util::future::OptionFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use http_body_util::{Either, Full};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::net::TcpListener;
@@ -82,7 +82,12 @@ impl Drop for AbortOnDrop {
 
 impl Gateway {
     /// Loads the keys and certificate, and starts serving. Use [`Gateway::ready`] to wait for the directory.
-    pub async fn start(config: Config) -> Result<Self, StartError> {
+    pub fn start(config: Config) -> BoxFuture<'static, Result<Self, StartError>> {
+        // Each crate that awaits an `async fn` compiles it again. A boxed future is compiled only here.
+        Box::pin(Self::bind_and_spawn(config))
+    }
+
+    async fn bind_and_spawn(config: Config) -> Result<Self, StartError> {
         let certificate =
             config.tls.as_ref().map(|tls| Tls::server(&tls.certificate_file, &tls.key_file)).transpose()?;
         let metrics = Metrics::new();
@@ -165,13 +170,17 @@ impl Gateway {
 
     /// Shuts down gracefully. Reports "not ready", stops accepting connections and drains calls and messages
     /// for up to 34 seconds. The probe listener stops last.
-    pub async fn shutdown(mut self) {
-        self.readiness.send_replace(Readiness::Stopping);
-        self.stop.send_replace(true);
-        self.messages.stop();
-        self.calls.join().await;
-        self.stop_probes.send_replace(true);
-        self.probes.join().await;
+    pub fn shutdown(mut self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            self.readiness.send_replace(Readiness::Stopping);
+            self.stop.send_replace(true);
+            self.messages.stop();
+            self.calls.join().await;
+            self.stop_probes.send_replace(true);
+            self.probes.join().await;
+            // The other tasks run until here.
+            drop(self);
+        })
     }
 }
 
