@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::io;
+#[cfg(target_os = "linux")]
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -33,8 +34,9 @@ impl Notifier {
 }
 
 fn send(socket: &OsString, state: &str) -> io::Result<()> {
-    // A leading @ stands for the zero byte of an abstract name.
+    // A leading @ stands for the zero byte of an abstract name, which only Linux has.
     let addr = match socket.as_bytes() {
+        #[cfg(target_os = "linux")]
         [b'@', name @ ..] => SocketAddr::from_abstract_name(name)?,
         _ => SocketAddr::from_pathname(socket)?,
     };
@@ -48,6 +50,7 @@ fn send(socket: &OsString, state: &str) -> io::Result<()> {
 mod tests {
     use super::*;
 
+    #[cfg(target_os = "linux")]
     fn receive(socket: &UnixDatagram) -> String {
         let mut buffer = [0; 64];
         let length = socket.recv(&mut buffer).unwrap();
@@ -55,6 +58,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn notifies_path_and_abstract_sockets() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("notify");
