@@ -20,7 +20,8 @@ use berth_proto::ReadToken;
 use berth_proto::convert::Consistency;
 use berth_proto::disk;
 use berth_proto::error::{ApiError, LeaderHint, rejection_reason};
-use berth_store::machine::{AzureHold, DirectoryReader, Machine, MachinePosition, Snapshot, ViewQuery};
+use berth_store::machine::{AzureHold, DirectoryReader, MachinePosition, Snapshot, ViewQuery};
+use futures_util::future::BoxFuture;
 use tonic::Code;
 
 pub use pins::{PINS_MAX, PinnedSnapshot, Pins};
@@ -44,7 +45,7 @@ pub struct Directory {
 struct DirectoryInner {
     node: NodeName,
     reader: DirectoryReader,
-    raft: Arc<RaftNode<Machine>>,
+    raft: Arc<RaftNode>,
     serving: ReadGate,
     pins: Pins,
     clock: Arc<dyn Clock>,
@@ -63,7 +64,7 @@ pub struct NodeName {
 pub struct DirectoryParts {
     pub node: NodeName,
     pub reader: DirectoryReader,
-    pub raft: Arc<RaftNode<Machine>>,
+    pub raft: Arc<RaftNode>,
     pub clock: Arc<dyn Clock>,
     pub space: SpaceGate,
     pub work: Arc<WorkMetrics>,
@@ -237,15 +238,20 @@ impl Directory {
 
     /// Like [`Directory::propose`], but returns the full rejection. An [`ApiError`] lists only the first
     /// rejected items of a batch.
-    pub async fn try_propose(&self, proposal: Proposal) -> Result<Result<Outcome, Rejection>, ApiError> {
-        let devices = device_count(&proposal.command);
-        let result = self.commit(proposal).await;
-        match &result {
-            Ok(Ok(_)) => self.inner.work.record_accepted_write(devices),
-            Ok(Err(rejection)) => self.inner.work.record_failed_write(rejection_reason(rejection)),
-            Err(error) => self.inner.work.record_failed_write(error.reason()),
-        }
-        result
+    pub fn try_propose(
+        &self,
+        proposal: Proposal,
+    ) -> BoxFuture<'_, Result<Result<Outcome, Rejection>, ApiError>> {
+        Box::pin(async move {
+            let devices = device_count(&proposal.command);
+            let result = self.commit(proposal).await;
+            match &result {
+                Ok(Ok(_)) => self.inner.work.record_accepted_write(devices),
+                Ok(Err(rejection)) => self.inner.work.record_failed_write(rejection_reason(rejection)),
+                Err(error) => self.inner.work.record_failed_write(error.reason()),
+            }
+            result
+        })
     }
 
     async fn commit(&self, mut proposal: Proposal) -> Result<Result<Outcome, Rejection>, ApiError> {
@@ -331,22 +337,24 @@ impl Directory {
     }
 
     /// Like [`Directory::dry_run`], but returns the full rejection.
-    pub async fn try_dry_run(
+    pub fn try_dry_run(
         &self,
         mut proposal: Proposal,
-    ) -> Result<(FreshSnapshot, Result<Outcome, Rejection>), ApiError> {
-        let fresh = self.barrier().await?;
-        if let Err(rejection) = downlevel::adapt(&fresh.snapshot, &mut proposal.command) {
-            return Ok((fresh, Err(rejection)));
-        }
-        let bytes = disk::encode_proposal(&proposal).map_err(|e| ApiError::invalid("request", e))?;
-        // Decoding computes the payload hash, which is needed to recognize a retry.
-        let proposal = disk::decode_proposal(&bytes).map_err(|e| ApiError::invalid("request", e))?;
-        let meta = fresh.snapshot.meta();
-        let now = meta.log_time.max(berth_core::Timestamp(self.inner.clock.now_ms()));
-        let query = DryRun { proposal: &proposal, revision: meta.revision.next(), now };
-        let decision = fresh.snapshot.view(query).map_err(|damage| data_loss(&damage))?;
-        Ok((fresh, decision))
+    ) -> BoxFuture<'_, Result<(FreshSnapshot, Result<Outcome, Rejection>), ApiError>> {
+        Box::pin(async move {
+            let fresh = self.barrier().await?;
+            if let Err(rejection) = downlevel::adapt(&fresh.snapshot, &mut proposal.command) {
+                return Ok((fresh, Err(rejection)));
+            }
+            let bytes = disk::encode_proposal(&proposal).map_err(|e| ApiError::invalid("request", e))?;
+            // Decoding computes the payload hash, which is needed to recognize a retry.
+            let proposal = disk::decode_proposal(&bytes).map_err(|e| ApiError::invalid("request", e))?;
+            let meta = fresh.snapshot.meta();
+            let now = meta.log_time.max(berth_core::Timestamp(self.inner.clock.now_ms()));
+            let query = DryRun { proposal: &proposal, revision: meta.revision.next(), now };
+            let decision = fresh.snapshot.view(query).map_err(|damage| data_loss(&damage))?;
+            Ok((fresh, decision))
+        })
     }
 
     pub fn token(&self, snapshot: &Snapshot, revision: Revision) -> Option<ReadToken> {

@@ -16,7 +16,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_store::machine::{AzureHold, Machine};
+use berth_store::machine::AzureHold;
 use parking_lot::Mutex;
 
 use crate::directory::Directory;
@@ -72,13 +72,13 @@ impl FenceError {
 /// Every write to Azure must get a permit here immediately before it starts.
 pub struct Fence {
     directory: Directory,
-    raft: Arc<RaftNode<Machine>>,
+    raft: Arc<RaftNode>,
     clock: Arc<dyn Clock>,
     tracker: Mutex<TermTracker>,
 }
 
 impl Fence {
-    pub fn new(directory: Directory, raft: Arc<RaftNode<Machine>>, clock: Arc<dyn Clock>) -> Self {
+    pub fn new(directory: Directory, raft: Arc<RaftNode>, clock: Arc<dyn Clock>) -> Self {
         Self { directory, raft, clock, tracker: Mutex::default() }
     }
 

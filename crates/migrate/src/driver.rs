@@ -15,7 +15,7 @@ use berth_consensus::raft::{Clock, RaftNode};
 use berth_core::migration::{Migration, NextStep, next_step, next_step_ignoring_abort};
 use berth_core::{MigrationAction, MigrationNo, Rejection, Revision, Timestamp};
 use berth_reconcile::while_leading;
-use berth_store::machine::{AzureHold, Machine, Snapshot};
+use berth_store::machine::{AzureHold, Snapshot};
 
 use self::reason::step_reason;
 use self::select::SelectorScan;
@@ -32,7 +32,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The leader task that advances migrations through their phases.
 pub struct Driver {
     directory: Directory,
-    raft: Arc<RaftNode<Machine>>,
+    raft: Arc<RaftNode>,
     clock: Arc<dyn Clock>,
     /// Extra wait after the DNS TTL of a Traffic Manager change.
     traffic_margin: Duration,
@@ -54,7 +54,7 @@ enum StepOutcome {
 impl Driver {
     pub fn new(
         directory: Directory,
-        raft: Arc<RaftNode<Machine>>,
+        raft: Arc<RaftNode>,
         clock: Arc<dyn Clock>,
         traffic_margin: Duration,
     ) -> Self {

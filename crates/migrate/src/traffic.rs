@@ -20,7 +20,7 @@ use berth_core::migration::{
 };
 use berth_core::{Backoff, MigrationAction, MigrationNo, Rejection, Timestamp};
 use berth_reconcile::{AuthorityError, millis, while_leading};
-use berth_store::machine::{Machine, Snapshot};
+use berth_store::machine::Snapshot;
 
 use super::arm::{ArmClient, ArmError};
 use super::members::{ACTOR, propose};
@@ -38,7 +38,7 @@ const FAILED_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Clone)]
 pub struct TrafficSwitcher {
     directory: Directory,
-    raft: Arc<RaftNode<Machine>>,
+    raft: Arc<RaftNode>,
     fence: Arc<Fence>,
     arm: Option<Arc<ArmClient>>,
     clock: Arc<dyn Clock>,
@@ -63,7 +63,7 @@ impl TrafficSwitcher {
     /// `arm` is `None` if no credential is configured.
     pub fn new(
         directory: Directory,
-        raft: Arc<RaftNode<Machine>>,
+        raft: Arc<RaftNode>,
         fence: Arc<Fence>,
         arm: Option<ArmClient>,
         clock: Arc<dyn Clock>,

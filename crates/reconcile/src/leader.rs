@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use berth_consensus::directory::Directory;
 use berth_consensus::raft::RaftNode;
-use berth_store::machine::Machine;
 use tokio::time::timeout;
 
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -16,7 +15,7 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The task starts after a read barrier, so it sees all writes of earlier leaders. When the term ends, the task is
 /// dropped and not polled again. It must therefore be cancel-safe.
 pub async fn while_leading<F: Future<Output = ()>>(
-    raft: &RaftNode<Machine>,
+    raft: &RaftNode,
     directory: &Directory,
     mut task: impl FnMut(u64) -> F,
 ) {

@@ -11,7 +11,7 @@ use berth_core::reconcile::{Drift, DriftSide, VerifyTrigger};
 use berth_core::{
     Command, DeviceId, Epoch, Mapping, Outcome, Proposal, RegistrationId, Rejection, Scope, ScopeNo,
 };
-use berth_store::machine::{Machine, Snapshot};
+use berth_store::machine::Snapshot;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -48,7 +48,7 @@ pub struct Reconciler(Arc<ReconcilerState>);
 
 pub struct ReconcilerState {
     pub directory: Directory,
-    pub raft: Arc<RaftNode<Machine>>,
+    pub raft: Arc<RaftNode>,
     pub(super) fence: Arc<Fence>,
     pub(super) authority: Arc<dyn Authority>,
     pub(super) clock: Arc<dyn Clock>,
@@ -74,7 +74,7 @@ impl Deref for Reconciler {
 impl Reconciler {
     pub fn new(
         directory: Directory,
-        raft: Arc<RaftNode<Machine>>,
+        raft: Arc<RaftNode>,
         fence: Arc<Fence>,
         authority: Arc<dyn Authority>,
         clock: Arc<dyn Clock>,

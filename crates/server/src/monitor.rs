@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use berth_consensus::directory::{Directory, UNCONFIRMED_MAX};
 use berth_consensus::raft::{Clock, RaftNode};
 use berth_edge::listener::AccessControl;
-use berth_store::machine::{Machine, MachineHandle};
+use berth_store::machine::MachineHandle;
 use parking_lot::Mutex;
 
 use crate::backup::state::ScheduleState;
@@ -30,7 +30,7 @@ const OBSERVE_INTERVAL: Duration = Duration::from_secs(1);
 const LEADER_INTERVAL: Duration = Duration::from_millis(50);
 
 pub struct Monitor {
-    raft: Arc<RaftNode<Machine>>,
+    raft: Arc<RaftNode>,
     machine: MachineHandle,
     directory: Directory,
     access: Arc<AccessControl>,
@@ -45,7 +45,7 @@ pub struct Monitor {
 
 impl Monitor {
     pub(crate) fn new(
-        raft: Arc<RaftNode<Machine>>,
+        raft: Arc<RaftNode>,
         machine: MachineHandle,
         directory: Directory,
         access: Arc<AccessControl>,

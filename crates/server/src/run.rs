@@ -19,7 +19,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use berth_store::machine::{Machine, MachineHandle};
+use berth_store::machine::MachineHandle;
 use berth_store::raft::BerthNode;
 use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
@@ -57,7 +57,7 @@ const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running node.
 pub struct Node {
-    raft: Arc<RaftNode<Machine>>,
+    raft: Arc<RaftNode>,
     machine: MachineHandle,
     directory: Directory,
     health: Health,
@@ -331,7 +331,7 @@ impl Node {
         &self.directory
     }
 
-    pub fn raft(&self) -> &RaftNode<Machine> {
+    pub fn raft(&self) -> &RaftNode {
         &self.raft
     }
 

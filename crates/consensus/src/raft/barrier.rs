@@ -28,14 +28,13 @@ use std::time::{Duration, Instant};
 
 use berth_store::log::CurrentTerm;
 use berth_store::raft::{BerthConfig, BerthNode, LogId, Vote};
-use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::raft::linearizable_read::LinearizerOption;
 use parking_lot::Mutex;
 
 use super::heartbeats::{is_quorum, vote_and_voters};
-use super::machine::RaftMachine;
+use super::machine::Raft;
 use super::network::PeerLinks;
 use super::quorum::current_role;
 use super::read_index::{ReadBarrier, ReadError, Role};
@@ -45,8 +44,8 @@ const LEADERS_MAX: usize = 8;
 /// If the preferred voters have not responded after this long, the leader also asks the others.
 const HEDGE_AFTER: Duration = Duration::from_millis(25);
 
-pub struct RaftBarrier<SM: RaftMachine> {
-    raft: Raft<BerthConfig, SM>,
+pub struct RaftBarrier {
+    raft: Raft,
     links: Arc<PeerLinks>,
     id: u64,
     term: CurrentTerm,
@@ -56,7 +55,7 @@ pub struct RaftBarrier<SM: RaftMachine> {
     preferred: Mutex<BTreeSet<u64>>,
 }
 
-impl<SM: RaftMachine> ReadBarrier for RaftBarrier<SM> {
+impl ReadBarrier for RaftBarrier {
     async fn confirm(&self) -> Result<(LogId, Role), ReadError> {
         for _ in 0..LEADERS_MAX {
             let (id, leader) = self.leader().ok_or(ReadError::NoLeader)?;
@@ -82,8 +81,8 @@ impl<SM: RaftMachine> ReadBarrier for RaftBarrier<SM> {
     }
 }
 
-impl<SM: RaftMachine> RaftBarrier<SM> {
-    pub(super) fn new(raft: Raft<BerthConfig, SM>, links: Arc<PeerLinks>, term: CurrentTerm) -> Self {
+impl RaftBarrier {
+    pub(super) fn new(raft: Raft, links: Arc<PeerLinks>, term: CurrentTerm) -> Self {
         let id = *raft.node_id();
         Self { raft, links, id, term, has_confirmed: AtomicBool::new(false), preferred: Mutex::default() }
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use berth_proto::error::ApiError;
 use berth_proto::internal as pb;
 use berth_store::raft::{BerthNode, LogId, SnapshotHandle, SnapshotMeta};
+use futures_util::future::BoxFuture;
 use futures_util::future::join_all;
 use tokio::time::Instant;
 use tonic::Code;
@@ -135,30 +136,32 @@ pub async fn resolve_node(
 /// A node calls this if it lost its pages but kept its log. Its applied position jumps ahead, while its log
 /// and vote are unchanged. A checkpoint that ends before `purged` is skipped, because it would leave a gap
 /// before the log.
-pub async fn fetch_checkpoint(
-    links: &PeerLinks,
-    view: &dyn MachineView,
+pub fn fetch_checkpoint<'a>(
+    links: &'a PeerLinks,
+    view: &'a dyn MachineView,
     purged: Option<LogId>,
-) -> Result<(SnapshotMeta, SnapshotHandle), FetchError> {
-    let peers = links.identity_store().identity().peers;
-    if peers.is_empty() {
-        return Err(FetchError::NoPeers);
-    }
-    let mut errors = Vec::new();
-    for (peer, addr) in peers.into_iter().take(PEERS_QUERIED_MAX) {
-        let received = match links.fetch_snapshot(peer, &addr).await {
-            Ok(parts) => snapshot::receive(view, parts, purged).await,
-            Err(status) => Err(status),
-        };
-        match received {
-            Ok(received) => return Ok((received.meta, received.handle)),
-            Err(status) => {
-                tracing::warn!(peer, addr, status = %status.message(), "peer has no usable checkpoint");
-                errors.push(format!("node {peer} at {addr}: {}", status.message()));
+) -> BoxFuture<'a, Result<(SnapshotMeta, SnapshotHandle), FetchError>> {
+    Box::pin(async move {
+        let peers = links.identity_store().identity().peers;
+        if peers.is_empty() {
+            return Err(FetchError::NoPeers);
+        }
+        let mut errors = Vec::new();
+        for (peer, addr) in peers.into_iter().take(PEERS_QUERIED_MAX) {
+            let received = match links.fetch_snapshot(peer, &addr).await {
+                Ok(parts) => snapshot::receive(view, parts, purged).await,
+                Err(status) => Err(status),
+            };
+            match received {
+                Ok(received) => return Ok((received.meta, received.handle)),
+                Err(status) => {
+                    tracing::warn!(peer, addr, status = %status.message(), "peer has no usable checkpoint");
+                    errors.push(format!("node {peer} at {addr}: {}", status.message()));
+                }
             }
         }
-    }
-    Err(FetchError::NoUsableCheckpoint(errors))
+        Err(FetchError::NoUsableCheckpoint(errors))
+    })
 }
 
 async fn bootstrap(

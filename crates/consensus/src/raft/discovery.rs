@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use berth_store::raft::{BerthConfig, BerthNode};
+use berth_store::raft::BerthNode;
 use futures_util::future::join_all;
+use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
-use openraft::{Raft, ServerState};
 use parking_lot::Mutex;
 
 use super::bootstrap::StartMode;
-use super::machine::RaftMachine;
+use super::machine::Raft;
 use super::membership::{FIELD_BYTES_MAX, MembershipManager, NODES_MAX};
 use super::network::PeerLinks;
 
@@ -54,15 +54,15 @@ impl AddressBook {
     }
 }
 
-pub(super) struct Discovery<SM: RaftMachine> {
-    pub raft: Raft<BerthConfig, SM>,
+pub(super) struct Discovery {
+    pub raft: Raft,
     pub links: Arc<PeerLinks>,
-    pub membership: MembershipManager<SM>,
+    pub membership: MembershipManager,
     pub start: StartMode,
     pub local: BerthNode,
 }
 
-impl<SM: RaftMachine> Discovery<SM> {
+impl Discovery {
     /// Runs until Raft's runtime shuts down.
     pub(super) async fn run(self) {
         let addresses = self.links.addresses();

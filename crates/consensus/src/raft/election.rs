@@ -7,23 +7,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_store::raft::BerthConfig;
+use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
-use openraft::{Raft, ServerState};
 use tokio::time::Instant;
 
-use super::machine::RaftMachine;
+use super::machine::Raft;
 use super::network::PeerLinks;
 use super::timing::Timing;
 use super::vote_guard::{RETRY_PAUSE, VoteGuard};
 
 /// Starts a pre-vote whenever the election timeout expires. Runs until Raft stops.
-pub(super) async fn run<SM: RaftMachine>(
-    raft: Raft<BerthConfig, SM>,
-    links: Arc<PeerLinks>,
-    guard: Arc<VoteGuard>,
-    timing: Timing,
-) {
+pub(super) async fn run(raft: Raft, links: Arc<PeerLinks>, guard: Arc<VoteGuard>, timing: Timing) {
     let id = *raft.node_id();
     let mut metrics = raft.server_metrics();
     let mut last_campaign = None;

@@ -6,12 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_store::machine::FIRST_LEVEL;
-use berth_store::raft::BerthConfig;
 use futures_util::future::join_all;
-use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 
-use super::machine::{Clock, RaftMachine};
+use super::machine::{Clock, Raft};
 use super::membership::{MembershipManager, SILENCE_MAX};
 use super::network::PeerLinks;
 use super::status::NodeStatus;
@@ -22,10 +20,10 @@ pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub const UPGRADE_DELAY: Duration = Duration::from_secs(600);
 
 /// Acts only on the leader. Runs until the cluster reaches this build's highest level or Raft stops.
-pub(super) async fn watch<SM: RaftMachine>(
-    raft: Raft<BerthConfig, SM>,
+pub(super) async fn watch(
+    raft: Raft,
     links: Arc<PeerLinks>,
-    membership: MembershipManager<SM>,
+    membership: MembershipManager,
     clock: Arc<dyn Clock>,
 ) {
     // `Ok` holds the level that all nodes support, and since when. `Err` holds the last logged obstacle.

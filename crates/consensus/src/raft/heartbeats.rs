@@ -11,12 +11,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use berth_store::raft::{BerthConfig, Vote};
-use openraft::Raft;
+use berth_store::raft::Vote;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;
 
-use super::machine::RaftMachine;
+use super::machine::Raft;
 
 /// Timeout for a quorum to acknowledge a heartbeat, allowing for lost ones. A peer responds only after it has
 /// synced its earlier entries, which can take many heartbeat intervals.
@@ -91,7 +90,7 @@ pub(super) fn is_quorum(voters: &[BTreeSet<u64>], includes: impl Fn(u64) -> bool
 }
 
 /// Returns the current vote and the voter sets. A joint configuration has two sets.
-pub(super) fn vote_and_voters<SM: RaftMachine>(raft: &Raft<BerthConfig, SM>) -> (Vote, Vec<BTreeSet<u64>>) {
+pub(super) fn vote_and_voters(raft: &Raft) -> (Vote, Vec<BTreeSet<u64>>) {
     let metrics = raft.server_metrics();
     let metrics = metrics.borrow_watched();
     (metrics.vote, metrics.membership_config.membership().get_joint_config().clone())

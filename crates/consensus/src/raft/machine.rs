@@ -9,7 +9,6 @@ use berth_store::raft::{BerthConfig, LogId, SnapshotHandle, SnapshotMeta};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
-use openraft::storage::RaftStateMachine;
 use tokio::sync::watch;
 use uuid::Uuid;
 
@@ -19,10 +18,15 @@ pub const SNAPSHOT_PART_BYTES_MAX: usize = 1024 * 1024;
 /// The data of a snapshot, in parts of at most [`SNAPSHOT_PART_BYTES_MAX`].
 pub type SnapshotSource = BoxStream<'static, io::Result<Bytes>>;
 
-/// A state machine that uses Berth's snapshot handles.
-pub trait RaftMachine: RaftStateMachine<BerthConfig, SnapshotData = SnapshotHandle> {}
+/// The state machine under Raft. It is not a type parameter, because each crate that used the node would then compile
+/// openraft again.
+#[cfg(not(test))]
+pub type RaftMachine = berth_store::machine::Machine;
+/// This crate's tests run Raft over a minimal state machine.
+#[cfg(test)]
+pub type RaftMachine = super::tests::MemoryMachine;
 
-impl<T: RaftStateMachine<BerthConfig, SnapshotData = SnapshotHandle>> RaftMachine for T {}
+pub(crate) type Raft = openraft::Raft<BerthConfig, RaftMachine>;
 
 /// The read side of the state machine.
 ///

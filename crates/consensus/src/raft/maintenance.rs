@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use berth_store::machine::FIRST_LEVEL;
 use berth_store::payload::{Genesis, RaiseLevel};
-use berth_store::raft::{BerthConfig, BerthNode, Payload};
+use berth_store::raft::{BerthNode, Payload};
+use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
-use openraft::{Raft, ServerState};
 
 use super::identity::read_uuid;
-use super::machine::{Clock, RaftMachine};
+use super::machine::{Clock, Raft};
 use super::membership::MembershipManager;
 use super::network::PeerLinks;
 use super::read_index::wait_for_applied;
@@ -25,10 +25,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Timeout for one attempt to write an initial entry.
 const GENESIS_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub struct MaintenanceTask<SM: RaftMachine> {
-    pub raft: Raft<BerthConfig, SM>,
+pub struct MaintenanceTask {
+    pub raft: Raft,
     pub links: Arc<PeerLinks>,
-    pub membership: MembershipManager<SM>,
+    pub membership: MembershipManager,
     pub clock: Arc<dyn Clock>,
     pub local: BerthNode,
     pub hash_key: [u8; 16],
@@ -42,7 +42,7 @@ struct MembershipView {
     joint: bool,
 }
 
-impl<SM: RaftMachine> MaintenanceTask<SM> {
+impl MaintenanceTask {
     /// Runs until Raft stops.
     pub async fn run(self) {
         let mut metrics = self.raft.server_metrics();

@@ -8,13 +8,14 @@ use berth_edge::audit::AuditLog;
 use berth_store::machine::FeatureLevels;
 use berth_store::payload::{Admit, RaiseLevel};
 use berth_store::raft::{BerthConfig, BerthNode, LogId, Payload};
+use futures_util::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
-use openraft::{ChangeMembers, Raft, RaftMetrics, ServerState};
+use openraft::{ChangeMembers, RaftMetrics, ServerState};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::machine::{Clock, MachineView, RaftMachine};
+use super::machine::{Clock, MachineView, Raft};
 use super::read_index::wait_for_applied;
 use super::status::{NodeStatus, current_leader};
 
@@ -52,15 +53,15 @@ pub struct JoiningNode {
 }
 
 /// Changes the membership. Clones share one lock.
-pub struct MembershipManager<SM: RaftMachine> {
-    raft: Raft<BerthConfig, SM>,
+pub struct MembershipManager {
+    raft: Raft,
     view: Arc<dyn MachineView>,
     clock: Arc<dyn Clock>,
     change_lock: Arc<Mutex<()>>,
     audit: AuditLog,
 }
 
-impl<SM: RaftMachine> Clone for MembershipManager<SM> {
+impl Clone for MembershipManager {
     fn clone(&self) -> Self {
         Self {
             raft: self.raft.clone(),
@@ -72,14 +73,9 @@ impl<SM: RaftMachine> Clone for MembershipManager<SM> {
     }
 }
 
-impl<SM: RaftMachine> MembershipManager<SM> {
+impl MembershipManager {
     #[must_use]
-    pub fn new(
-        raft: Raft<BerthConfig, SM>,
-        view: Arc<dyn MachineView>,
-        clock: Arc<dyn Clock>,
-        audit: AuditLog,
-    ) -> Self {
+    pub fn new(raft: Raft, view: Arc<dyn MachineView>, clock: Arc<dyn Clock>, audit: AuditLog) -> Self {
         Self { raft, view, clock, change_lock: Arc::default(), audit }
     }
 
@@ -180,72 +176,78 @@ impl<SM: RaftMachine> MembershipManager<SM> {
     }
 
     /// Promotes a learner that has caught up to a voter.
-    pub async fn promote(&self, id: u64) -> Result<(), MembershipError> {
-        let _guard = self.lock_changes().await?;
-        self.check_leader()?;
-        let members = self.members();
-        if members.voters.contains(&id) && !members.joint {
+    pub fn promote(&self, id: u64) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(async move {
+            let _guard = self.lock_changes().await?;
+            self.check_leader()?;
+            let members = self.members();
+            if members.voters.contains(&id) && !members.joint {
+                self.check_responds(id).await?;
+                return self.check_quorum(&members.voters).await;
+            }
+            if !members.nodes.contains_key(&id) {
+                return Err(MembershipError::UnknownNode(id));
+            }
             self.check_responds(id).await?;
-            return self.check_quorum(&members.voters).await;
-        }
-        if !members.nodes.contains_key(&id) {
-            return Err(MembershipError::UnknownNode(id));
-        }
-        self.check_responds(id).await?;
-        self.check_caught_up(id).await?;
-        let voters = members.voters.into_iter().chain([id]).collect();
-        self.check_new_quorum(&voters).await?;
-        self.change(ChangeMembers::AddVoterIds([id].into())).await
+            self.check_caught_up(id).await?;
+            let voters = members.voters.into_iter().chain([id]).collect();
+            self.check_new_quorum(&voters).await?;
+            self.change(ChangeMembers::AddVoterIds([id].into())).await
+        })
     }
 
     /// Removes a node. A leader that removes itself steps down after the change commits.
-    pub async fn remove(&self, id: u64) -> Result<(), MembershipError> {
-        let _guard = self.lock_changes().await?;
-        self.check_leader()?;
-        let members = self.members();
-        if !members.nodes.contains_key(&id) {
-            return Err(MembershipError::UnknownNode(id));
-        }
-        if !members.voters.contains(&id) {
-            return self.change(ChangeMembers::RemoveNodes([id].into())).await;
-        }
-        if members.voters.len() == 1 {
-            return Err(MembershipError::LastVoter(id));
-        }
-        let voters = members.voters.into_iter().filter(|voter| *voter != id).collect();
-        self.check_new_quorum(&voters).await?;
-        self.change(ChangeMembers::RemoveVoters([id].into())).await
+    pub fn remove(&self, id: u64) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(async move {
+            let _guard = self.lock_changes().await?;
+            self.check_leader()?;
+            let members = self.members();
+            if !members.nodes.contains_key(&id) {
+                return Err(MembershipError::UnknownNode(id));
+            }
+            if !members.voters.contains(&id) {
+                return self.change(ChangeMembers::RemoveNodes([id].into())).await;
+            }
+            if members.voters.len() == 1 {
+                return Err(MembershipError::LastVoter(id));
+            }
+            let voters = members.voters.into_iter().filter(|voter| *voter != id).collect();
+            self.check_new_quorum(&voters).await?;
+            self.change(ChangeMembers::RemoveVoters([id].into())).await
+        })
     }
 
     /// Transfers leadership to a voter and waits until it leads. If it already leads, this only checks the
     /// quorum.
-    pub async fn transfer(&self, to: u64) -> Result<(), MembershipError> {
-        let _guard = self.lock_changes().await?;
-        self.check_leader()?;
-        let members = self.members();
-        if !members.nodes.contains_key(&to) {
-            return Err(MembershipError::UnknownNode(to));
-        }
-        if !members.voters.contains(&to) {
-            return Err(MembershipError::NotVoter(to));
-        }
-        if to == *self.raft.node_id() {
-            return self.check_quorum(&members.voters).await;
-        }
-        let checks = tokio::join!(
-            self.check_responds(to),
-            self.check_quorum(&members.voters),
-            self.check_caught_up(to)
-        );
-        checks.0.and(checks.1).and(checks.2)?;
-        let term = self.status().term;
-        self.check_leader()?;
-        let record = audit::begin_node_change(&self.audit, "cluster.transfer", to, &members.nodes);
-        self.raft.trigger().transfer_leader(to).await.map_err(|_| MembershipError::Stopped)?;
-        tokio::spawn(recover_failed_transfer(self.raft.clone(), term));
-        let result =
-            self.raft.wait(Some(TRANSFER_TIMEOUT)).current_leader(to, "leadership is transferred").await;
-        record.observe(result.map(drop).map_err(|_| MembershipError::TransferTimeout(to)))
+    pub fn transfer(&self, to: u64) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(async move {
+            let _guard = self.lock_changes().await?;
+            self.check_leader()?;
+            let members = self.members();
+            if !members.nodes.contains_key(&to) {
+                return Err(MembershipError::UnknownNode(to));
+            }
+            if !members.voters.contains(&to) {
+                return Err(MembershipError::NotVoter(to));
+            }
+            if to == *self.raft.node_id() {
+                return self.check_quorum(&members.voters).await;
+            }
+            let checks = tokio::join!(
+                self.check_responds(to),
+                self.check_quorum(&members.voters),
+                self.check_caught_up(to)
+            );
+            checks.0.and(checks.1).and(checks.2)?;
+            let term = self.status().term;
+            self.check_leader()?;
+            let record = audit::begin_node_change(&self.audit, "cluster.transfer", to, &members.nodes);
+            self.raft.trigger().transfer_leader(to).await.map_err(|_| MembershipError::Stopped)?;
+            tokio::spawn(recover_failed_transfer(self.raft.clone(), term));
+            let result =
+                self.raft.wait(Some(TRANSFER_TIMEOUT)).current_leader(to, "leadership is transferred").await;
+            record.observe(result.map(drop).map_err(|_| MembershipError::TransferTimeout(to)))
+        })
     }
 
     /// Fails unless the node responds to a new heartbeat.
@@ -409,7 +411,7 @@ impl<SM: RaftMachine> MembershipManager<SM> {
 ///
 /// openraft cannot cancel a transfer. The leader rejects all requests for the rest of its term, while its heartbeats keep
 /// the followers from electing another leader.
-async fn recover_failed_transfer<SM: RaftMachine>(raft: Raft<BerthConfig, SM>, term: u64) {
+async fn recover_failed_transfer(raft: Raft, term: u64) {
     let is_over = move |metrics: &RaftMetrics<BerthConfig>| metrics.current_term > term;
     if raft.wait(Some(TRANSFER_ABANDON_AFTER)).metrics(is_over, "the term ends").await.is_err() {
         raft.runtime_config().heartbeat(false);

@@ -9,10 +9,11 @@ use berth_edge::listener;
 use berth_proto::internal as pb;
 use berth_store::log::LogStore;
 use berth_store::machine::FIRST_LEVEL;
-use berth_store::raft::{BerthConfig, BerthNode};
+use berth_store::raft::BerthNode;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
-use openraft::{Raft, ServerState};
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
 use uuid::Uuid;
@@ -26,7 +27,7 @@ use super::feature_upgrade;
 use super::grouper::{CommittedCommand, Grouper, WriteError};
 use super::heartbeats::vote_and_voters;
 use super::identity::{PeerRejection, SharedIdentity};
-use super::machine::{Clock, MachineView, RaftMachine};
+use super::machine::{Clock, MachineView, Raft, RaftMachine};
 use super::maintenance::MaintenanceTask;
 use super::membership::{JoiningNode, MembershipError, MembershipManager};
 use super::network::{PeerLinks, PeerNetwork};
@@ -110,10 +111,10 @@ pub enum NodeStopReason {
     Corrupt(String),
 }
 
-pub struct RaftNode<SM: RaftMachine> {
+pub struct RaftNode {
     id: u64,
-    raft: Raft<BerthConfig, SM>,
-    membership: MembershipManager<SM>,
+    raft: Raft,
+    membership: MembershipManager,
     grouper: Grouper,
     reads: ReadIndex,
     identity_store: SharedIdentity,
@@ -126,54 +127,57 @@ pub struct RaftNode<SM: RaftMachine> {
     runtime: Mutex<Option<Runtime>>,
 }
 
-impl<SM: RaftMachine> RaftNode<SM> {
+impl RaftNode {
     /// Starts Raft. Bootstrapping or joining waits for peers, but this does not wait for an election.
-    pub async fn start(
+    pub fn start(
         options: RaftNodeOptions,
         identity_store: SharedIdentity,
         log: LogStore,
-        machine: SM,
+        machine: RaftMachine,
         view: Arc<dyn MachineView>,
-    ) -> Result<Self, RaftStartError> {
-        let identity = identity_store.identity();
-        if let (Some(id), true, true) = (identity.node_id, identity.has_participated, log.is_blank()) {
-            return Err(RaftStartError::LogLost(id));
-        }
-        let runtime = RuntimeGuard(Some(
-            Builder::new_multi_thread()
-                .worker_threads(THREADS)
-                .thread_name("berth-raft")
-                .enable_all()
-                .build()?,
-        ));
-        let Some(threads) = runtime.0.as_ref() else {
-            return Err(RaftStartError::Fatal("no threads".into()));
-        };
-        let silence_max = silence_max(&options.timing);
-        let assembled =
-            threads.spawn(assemble(options, Arc::clone(&identity_store), log, machine, view)).await;
-        let parts = match assembled.unwrap_or_else(|error| Err(RaftStartError::Fatal(error.to_string()))) {
-            Ok(parts) => parts,
-            Err(error) => {
-                // The log stays open until the last task ends, and a retry must be able to open it.
-                runtime.stop().await;
-                return Err(error);
+    ) -> BoxFuture<'static, Result<Self, RaftStartError>> {
+        Box::pin(async move {
+            let identity = identity_store.identity();
+            if let (Some(id), true, true) = (identity.node_id, identity.has_participated, log.is_blank()) {
+                return Err(RaftStartError::LogLost(id));
             }
-        };
-        let RaftParts { id, raft, membership, grouper, reads, links, forwarded, disk_space } = parts;
-        let runtime = Mutex::new(runtime.into_inner());
-        Ok(Self {
-            id,
-            raft,
-            membership,
-            grouper,
-            reads,
-            identity_store,
-            links,
-            forwarded,
-            disk_space,
-            silence_max,
-            runtime,
+            let runtime = RuntimeGuard(Some(
+                Builder::new_multi_thread()
+                    .worker_threads(THREADS)
+                    .thread_name("berth-raft")
+                    .enable_all()
+                    .build()?,
+            ));
+            let Some(threads) = runtime.0.as_ref() else {
+                return Err(RaftStartError::Fatal("no threads".into()));
+            };
+            let silence_max = silence_max(&options.timing);
+            let assembled =
+                threads.spawn(assemble(options, Arc::clone(&identity_store), log, machine, view)).await;
+            let parts = match assembled.unwrap_or_else(|error| Err(RaftStartError::Fatal(error.to_string())))
+            {
+                Ok(parts) => parts,
+                Err(error) => {
+                    // The log stays open until the last task ends, and a retry must be able to open it.
+                    runtime.stop().await;
+                    return Err(error);
+                }
+            };
+            let RaftParts { id, raft, membership, grouper, reads, links, forwarded, disk_space } = parts;
+            let runtime = Mutex::new(runtime.into_inner());
+            Ok(Self {
+                id,
+                raft,
+                membership,
+                grouper,
+                reads,
+                identity_store,
+                links,
+                forwarded,
+                disk_space,
+                silence_max,
+                runtime,
+            })
         })
     }
 
@@ -259,33 +263,35 @@ impl<SM: RaftMachine> RaftNode<SM> {
     }
 
     /// Forwards a call to the leader, without retries. Returns `None` if no other node is known to lead.
-    pub async fn forward(
+    pub fn forward(
         &self,
         call: pb::ForwardRequest,
-    ) -> Option<Result<pb::ForwardResponse, tonic::Status>> {
-        let (leader, node) = self.leader().filter(|(leader, _)| *leader != self.id)?;
-        Some(self.links.forward(leader, &node, call).await)
+    ) -> BoxFuture<'_, Option<Result<pb::ForwardResponse, tonic::Status>>> {
+        Box::pin(async move {
+            let (leader, node) = self.leader().filter(|(leader, _)| *leader != self.id)?;
+            Some(self.links.forward(leader, &node, call).await)
+        })
     }
 
     /// Sends a call to another member.
-    pub async fn call_peer(
-        &self,
+    pub fn call_peer<'a>(
+        &'a self,
         peer: u64,
-        node: &BerthNode,
+        node: &'a BerthNode,
         call: pb::ForwardRequest,
         timeout: Duration,
-    ) -> Result<pb::ForwardResponse, tonic::Status> {
-        self.links.call(peer, node, call, timeout).await
+    ) -> BoxFuture<'a, Result<pb::ForwardResponse, tonic::Status>> {
+        Box::pin(async move { self.links.call(peer, node, call, timeout).await })
     }
 
     #[must_use]
-    pub fn membership(&self) -> &MembershipManager<SM> {
+    pub fn membership(&self) -> &MembershipManager {
         &self.membership
     }
 
     /// Triggers a checkpoint, after which the log is purged. Does not wait for completion.
-    pub async fn checkpoint(&self) -> Result<(), MembershipError> {
-        self.raft.trigger().snapshot().await.map_err(|_| MembershipError::Stopped)
+    pub fn checkpoint(&self) -> BoxFuture<'_, Result<(), MembershipError>> {
+        Box::pin(async move { self.raft.trigger().snapshot().await.map_err(|_| MembershipError::Stopped) })
     }
 
     #[must_use]
@@ -294,76 +300,83 @@ impl<SM: RaftMachine> RaftNode<SM> {
     }
 
     /// Waits until Raft fails or the cluster rejects this node.
-    pub async fn wait_for_stop(&self) -> NodeStopReason {
-        let mut expulsion = self.identity_store.expulsion();
-        let mut metrics = self.raft.metrics();
-        loop {
-            if let Err(fatal) = &metrics.borrow_watched().running_state {
-                return NodeStopReason::Failed(fatal.to_string());
-            }
-            tokio::select! {
-                changed = metrics.changed() => if changed.is_err() {
-                    return NodeStopReason::Failed("its core task exited".to_owned());
-                },
-                rejection = expulsion.wait_for(Option::is_some) => {
-                    match rejection.ok().and_then(|rejection| rejection.clone()) {
-                        Some(PeerRejection::Removed { from }) => return NodeStopReason::Removed(from),
-                        Some(rejection) => return NodeStopReason::IdentityRejected(rejection),
-                        None => {}
+    pub fn wait_for_stop(&self) -> BoxFuture<'_, NodeStopReason> {
+        Box::pin(async move {
+            let mut expulsion = self.identity_store.expulsion();
+            let mut metrics = self.raft.metrics();
+            loop {
+                if let Err(fatal) = &metrics.borrow_watched().running_state {
+                    return NodeStopReason::Failed(fatal.to_string());
+                }
+                tokio::select! {
+                    changed = metrics.changed() => if changed.is_err() {
+                        return NodeStopReason::Failed("its core task exited".to_owned());
+                    },
+                    rejection = expulsion.wait_for(Option::is_some) => {
+                        match rejection.ok().and_then(|rejection| rejection.clone()) {
+                            Some(PeerRejection::Removed { from }) => return NodeStopReason::Removed(from),
+                            Some(rejection) => return NodeStopReason::IdentityRejected(rejection),
+                            None => {}
+                        }
                     }
                 }
             }
-        }
+        })
     }
 
     /// Admits the node at `peer_addr`, which was started with `--join`, and returns its ID. Idempotent.
     ///
     /// `name` and `client_addr` must be empty or match the values that the node reports.
-    pub async fn add_learner(
-        &self,
-        peer_addr: &str,
-        name: &str,
-        client_addr: &str,
-    ) -> Result<u64, MembershipError> {
-        let ineligible = |problem| MembershipError::Ineligible { peer_addr: peer_addr.to_owned(), problem };
-        let hello = self.links.hello(peer_addr).await.map_err(|status| MembershipError::Unreachable {
-            peer_addr: peer_addr.to_owned(),
-            cause: status.message().to_owned(),
-        })?;
-        let theirs = super::identity::read_uuid(&hello.cluster);
-        if theirs.is_some() && theirs != self.identity_store.identity().cluster {
-            return Err(ineligible("that node belongs to another cluster"));
-        }
-        let incarnation = super::identity::read_uuid(&hello.incarnation)
-            .ok_or_else(|| ineligible("that node reports no data directory ID"))?;
-        for (field, expected, actual) in
-            [("name", name, &hello.name), ("client address", client_addr, &hello.client_addr)]
-        {
-            if !expected.is_empty() && expected != actual {
-                return Err(MembershipError::NodeMismatch {
-                    peer_addr: peer_addr.to_owned(),
-                    field,
-                    expected: expected.to_owned(),
-                    actual: actual.clone(),
-                });
+    pub fn add_learner<'a>(
+        &'a self,
+        peer_addr: &'a str,
+        name: &'a str,
+        client_addr: &'a str,
+    ) -> BoxFuture<'a, Result<u64, MembershipError>> {
+        Box::pin(async move {
+            let ineligible =
+                |problem| MembershipError::Ineligible { peer_addr: peer_addr.to_owned(), problem };
+            let hello = self.links.hello(peer_addr).await.map_err(|status| MembershipError::Unreachable {
+                peer_addr: peer_addr.to_owned(),
+                cause: status.message().to_owned(),
+            })?;
+            let theirs = super::identity::read_uuid(&hello.cluster);
+            if theirs.is_some() && theirs != self.identity_store.identity().cluster {
+                return Err(ineligible("that node belongs to another cluster"));
             }
-        }
-        let node = BerthNode {
-            name: hello.name.clone(),
-            peer_addr: peer_addr.to_owned(),
-            client_addr: hello.client_addr.clone(),
-        };
-        let feature_level = hello.feature_level.max(FIRST_LEVEL);
-        self.membership.admit(JoiningNode { incarnation, node, feature_level }).await.map(|(_, id)| id)
+            let incarnation = super::identity::read_uuid(&hello.incarnation)
+                .ok_or_else(|| ineligible("that node reports no data directory ID"))?;
+            for (field, expected, actual) in
+                [("name", name, &hello.name), ("client address", client_addr, &hello.client_addr)]
+            {
+                if !expected.is_empty() && expected != actual {
+                    return Err(MembershipError::NodeMismatch {
+                        peer_addr: peer_addr.to_owned(),
+                        field,
+                        expected: expected.to_owned(),
+                        actual: actual.clone(),
+                    });
+                }
+            }
+            let node = BerthNode {
+                name: hello.name.clone(),
+                peer_addr: peer_addr.to_owned(),
+                client_addr: hello.client_addr.clone(),
+            };
+            let feature_level = hello.feature_level.max(FIRST_LEVEL);
+            self.membership.admit(JoiningNode { incarnation, node, feature_level }).await.map(|(_, id)| id)
+        })
     }
 
     /// Transfers leadership to the best successor and returns its ID.
-    pub async fn transfer_to_any(&self) -> Result<u64, MembershipError> {
-        if !self.is_leader() {
-            return Err(MembershipError::NotLeader { leader: self.leader() });
-        }
-        let successor = self.successor().ok_or(MembershipError::LastVoter(self.id))?;
-        self.membership.transfer(successor).await.map(|()| successor)
+    pub fn transfer_to_any(&self) -> BoxFuture<'_, Result<u64, MembershipError>> {
+        Box::pin(async move {
+            if !self.is_leader() {
+                return Err(MembershipError::NotLeader { leader: self.leader() });
+            }
+            let successor = self.successor().ok_or(MembershipError::LastVoter(self.id))?;
+            self.membership.transfer(successor).await.map(|()| successor)
+        })
     }
 
     /// Sets the disk space that this node reports to peers.
@@ -372,50 +385,63 @@ impl<SM: RaftMachine> RaftNode<SM> {
     }
 
     /// Queries the disk space of the other voters.
-    pub async fn query_disk_space(&self) -> VoterDiskSpace {
-        let voters: Vec<_> = self.status().members.into_iter().filter(|member| member.voter).collect();
-        let queries = voters.iter().filter(|voter| voter.id != self.id).map(|voter| async move {
-            let hello = self.links.hello(&voter.node.peer_addr).await.ok()?;
-            (hello.node_id == Some(voter.id)).then_some((voter.id, (hello.free_bytes, hello.needed_bytes)))
-        });
-        let reports = futures_util::future::join_all(queries).await.into_iter().flatten();
-        VoterDiskSpace { voters: voters.len(), reports: reports.collect() }
+    pub fn query_disk_space(&self) -> BoxFuture<'_, VoterDiskSpace> {
+        Box::pin(async move {
+            let voters: Vec<_> = self.status().members.into_iter().filter(|member| member.voter).collect();
+            let queries = voters.iter().filter(|voter| voter.id != self.id).map(|voter| async move {
+                let hello = self.links.hello(&voter.node.peer_addr).await.ok()?;
+                (hello.node_id == Some(voter.id))
+                    .then_some((voter.id, (hello.free_bytes, hello.needed_bytes)))
+            });
+            let reports = futures_util::future::join_all(queries).await.into_iter().flatten();
+            VoterDiskSpace { voters: voters.len(), reports: reports.collect() }
+        })
     }
 
     /// Tries to transfer leadership to a voter with enough disk space. Returns whether such a voter exists.
-    pub async fn transfer_for_disk_space(&self, space: &VoterDiskSpace) -> bool {
-        // An unreachable voter has no report, so `is_short` alone would not exclude it.
-        let is_responsive =
-            |member: &MemberStatus| member.response_age.is_some_and(|silence| silence <= self.silence_max);
-        let successor = self.successor_where(|member| is_responsive(member) && !space.is_short(member.id));
-        if let Some(successor) = successor
-            && let Err(error) = self.membership.transfer(successor).await
-        {
-            tracing::warn!(%error, heir = successor, "leadership transfer failed");
-        }
-        successor.is_some()
+    pub fn transfer_for_disk_space<'a>(&'a self, space: &'a VoterDiskSpace) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            // An unreachable voter has no report, so `is_short` alone would not exclude it.
+            let is_responsive = |member: &MemberStatus| {
+                member.response_age.is_some_and(|silence| silence <= self.silence_max)
+            };
+            let successor =
+                self.successor_where(|member| is_responsive(member) && !space.is_short(member.id));
+            if let Some(successor) = successor
+                && let Err(error) = self.membership.transfer(successor).await
+            {
+                tracing::warn!(%error, heir = successor, "leadership transfer failed");
+            }
+            successor.is_some()
+        })
     }
 
     /// Tries to transfer leadership if this node is the leader and another voter exists.
-    pub async fn resign(&self) {
-        if let Some(successor) = self.successor()
-            && let Err(error) = self.membership.transfer(successor).await
-        {
-            tracing::warn!(%error, heir = successor, "leadership transfer failed");
-        }
+    pub fn resign(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Some(successor) = self.successor()
+                && let Err(error) = self.membership.transfer(successor).await
+            {
+                tracing::warn!(%error, heir = successor, "leadership transfer failed");
+            }
+        })
     }
 
     /// Transfers leadership if necessary, then stops Raft.
-    pub async fn shutdown(&self) {
-        self.resign().await;
-        // An error means that Raft has already stopped.
-        let _ = self.raft.shutdown().await;
-        self.stop_threads().await;
+    pub fn shutdown(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.resign().await;
+            // An error means that Raft has already stopped.
+            let _ = self.raft.shutdown().await;
+            self.stop_threads().await;
+        })
     }
 
     /// Stops immediately without notifying peers, like a crash.
-    pub async fn halt(&self) {
-        self.stop_threads().await;
+    pub fn halt(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.stop_threads().await;
+        })
     }
 
     /// On the leader, returns the other voter with the longest log, preferring responsive voters.
@@ -445,7 +471,7 @@ impl<SM: RaftMachine> RaftNode<SM> {
     }
 }
 
-impl<SM: RaftMachine> Drop for RaftNode<SM> {
+impl Drop for RaftNode {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.lock().take() {
             runtime.shutdown_background();
@@ -476,10 +502,10 @@ impl Drop for RuntimeGuard {
     }
 }
 
-struct RaftParts<SM: RaftMachine> {
+struct RaftParts {
     id: u64,
-    raft: Raft<BerthConfig, SM>,
-    membership: MembershipManager<SM>,
+    raft: Raft,
+    membership: MembershipManager,
     grouper: Grouper,
     reads: ReadIndex,
     links: Arc<PeerLinks>,
@@ -492,13 +518,13 @@ fn silence_max(timing: &Timing) -> Duration {
 }
 
 /// Builds the node's components and spawns its tasks. Must run on Raft's runtime.
-async fn assemble<SM: RaftMachine>(
+async fn assemble(
     options: RaftNodeOptions,
     identity_store: SharedIdentity,
     log: LogStore,
-    machine: SM,
+    machine: RaftMachine,
     view: Arc<dyn MachineView>,
-) -> Result<RaftParts<SM>, RaftStartError> {
+) -> Result<RaftParts, RaftStartError> {
     let RaftNodeOptions {
         start,
         node,

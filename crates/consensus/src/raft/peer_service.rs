@@ -12,7 +12,6 @@ use berth_store::machine::FIRST_LEVEL;
 use berth_store::raft::{BerthConfig, BerthNode, LogId, Snapshot};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, StreamExt};
-use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::RaftError;
 use openraft::raft::AppendEntriesResponse;
@@ -27,7 +26,7 @@ use uuid::Uuid;
 use super::barrier::RaftBarrier;
 use super::disk_space::LocalDiskSpace;
 use super::identity::{PeerCaller, PeerRejection, read_uuid, rejection_status, uuid_bytes};
-use super::machine::{Clock, RaftMachine};
+use super::machine::{Clock, Raft};
 use super::membership::{JoiningNode, MembershipError, MembershipManager};
 use super::network::{PEER_MESSAGE_BYTES_MAX, PeerLinks};
 use super::quorum::current_role;
@@ -60,12 +59,12 @@ pub struct ForwardHandlers {
 }
 
 /// State of the peer service. It listens before Raft starts, because bootstrapping needs `Hello`.
-pub struct PeerPort<SM: RaftMachine> {
+pub struct PeerPort {
     links: Arc<PeerLinks>,
     node: BerthNode,
     /// Set once the node knows that it may form or join a cluster.
     hello_enabled: OnceLock<()>,
-    handles: OnceLock<RaftHandles<SM>>,
+    handles: OnceLock<RaftHandles>,
     install_permit: Arc<Semaphore>,
     fetch_permits: Arc<Semaphore>,
     forwarded: Arc<OnceLock<ForwardHandlers>>,
@@ -80,15 +79,15 @@ pub struct PeerPort<SM: RaftMachine> {
 }
 
 /// The components that exist once the node has an ID.
-pub struct RaftHandles<SM: RaftMachine> {
-    pub raft: Raft<BerthConfig, SM>,
-    pub membership: MembershipManager<SM>,
+pub struct RaftHandles {
+    pub raft: Raft,
+    pub membership: MembershipManager,
     pub reads: ReadIndex,
-    pub barrier: Arc<RaftBarrier<SM>>,
+    pub barrier: Arc<RaftBarrier>,
     pub guard: Arc<VoteGuard>,
 }
 
-impl<SM: RaftMachine> PeerPort<SM> {
+impl PeerPort {
     /// Creates a service that rejects all calls until they are enabled.
     #[must_use]
     pub fn new(
@@ -127,7 +126,7 @@ impl<SM: RaftMachine> PeerPort<SM> {
     }
 
     /// Enables all Raft calls.
-    pub fn enable_raft(&self, handles: RaftHandles<SM>) {
+    pub fn enable_raft(&self, handles: RaftHandles) {
         self.enable_hello();
         let _ = self.handles.set(handles);
     }
@@ -184,17 +183,17 @@ impl<SM: RaftMachine> PeerPort<SM> {
         Ok(())
     }
 
-    fn handles(&self) -> Result<&RaftHandles<SM>, Status> {
+    fn handles(&self) -> Result<&RaftHandles, Status> {
         self.handles.get().ok_or_else(|| Status::unavailable("this node is starting; try again shortly"))
     }
 
     /// Checks the envelope and returns the Raft handles.
-    fn check_peer<T>(&self, request: &Request<T>) -> Result<&RaftHandles<SM>, Status> {
+    fn check_peer<T>(&self, request: &Request<T>) -> Result<&RaftHandles, Status> {
         self.identify_peer(request).map(|(handles, _)| handles)
     }
 
     /// Like [`Self::check_peer`], but also returns the caller.
-    fn identify_peer<T>(&self, request: &Request<T>) -> Result<(&RaftHandles<SM>, PeerCaller), Status> {
+    fn identify_peer<T>(&self, request: &Request<T>) -> Result<(&RaftHandles, PeerCaller), Status> {
         let handles = self.handles()?;
         let caller = self.links.identity_store().check(request.metadata(), self.links.view().as_ref())?;
         Ok((handles, caller))
@@ -206,7 +205,7 @@ impl<SM: RaftMachine> PeerPort<SM> {
     /// It has lost the entries that it acknowledged, so its vote could elect a leader that lacks committed
     /// entries. A node with an empty log therefore votes only in the first election, or if the candidate
     /// knows its incarnation.
-    fn check_candidate(&self, request: &Request<pb::VoteRequest>) -> Result<&RaftHandles<SM>, Status> {
+    fn check_candidate(&self, request: &Request<pb::VoteRequest>) -> Result<&RaftHandles, Status> {
         let (handles, caller) = self.identify_peer(request)?;
         let last = request.get_ref().last.as_ref().map_or(0, |last| last.index);
         let is_blank = handles.raft.metrics().borrow_watched().last_log_index.is_none();
@@ -228,7 +227,7 @@ impl<SM: RaftMachine> PeerPort<SM> {
 }
 
 #[tonic::async_trait]
-impl<SM: RaftMachine> PeerService for PeerPort<SM> {
+impl PeerService for PeerPort {
     type AppendStreamStream = BoxStream<'static, Result<pb::AppendResponse, Status>>;
     type FetchSnapshotStream = BoxStream<'static, Result<pb::SnapshotPart, Status>>;
 
@@ -465,7 +464,7 @@ impl<SM: RaftMachine> PeerService for PeerPort<SM> {
 }
 
 /// Returns whether the latest membership is applied, and therefore committed, and excludes node `id`.
-fn is_removed<SM: RaftMachine>(raft: &Raft<BerthConfig, SM>, id: u64) -> bool {
+fn is_removed(raft: &Raft, id: u64) -> bool {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     let membership = &metrics.membership_config;

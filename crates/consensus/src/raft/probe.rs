@@ -7,15 +7,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use berth_store::raft::BerthConfig;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use openraft::Raft;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::MissedTickBehavior;
 
 use super::heartbeats::is_quorum;
-use super::machine::RaftMachine;
+use super::machine::Raft;
 use super::network::PeerLinks;
 use super::timing::Timing;
 
@@ -80,7 +78,7 @@ impl Link {
 }
 
 /// Probes the other voters and updates [`super::network::LinkHealth`]. Runs until Raft's runtime shuts down.
-pub(super) async fn run<SM: RaftMachine>(raft: Raft<BerthConfig, SM>, links: Arc<PeerLinks>, timing: Timing) {
+pub(super) async fn run(raft: Raft, links: Arc<PeerLinks>, timing: Timing) {
     let id = *raft.node_id();
     let mut peers = BTreeMap::<u64, Link>::new();
     let mut voter_sets = Vec::new();

@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use berth_store::raft::{BerthConfig, EntryResults, LogId, Payload};
 use futures_util::future::BoxFuture;
+use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
-use openraft::{Raft, ServerState};
 
 use super::grouper::{Replicate, WriteError};
-use super::machine::RaftMachine;
+use super::machine::Raft;
 use super::read_index::Role;
 use super::status::NodeStatus;
 
@@ -18,13 +18,13 @@ const LEASE_WAIT_MAX: Duration = Duration::from_secs(1);
 /// Retry interval while the lease is expired.
 const LEASE_PAUSE: Duration = Duration::from_millis(5);
 
-pub(super) struct RaftReplicate<SM: RaftMachine> {
+pub(super) struct RaftReplicate {
     pub(super) id: u64,
     pub(super) silence_max: Duration,
-    pub(super) raft: Raft<BerthConfig, SM>,
+    pub(super) raft: Raft,
 }
 
-impl<SM: RaftMachine> Replicate for RaftReplicate<SM> {
+impl Replicate for RaftReplicate {
     fn replicate(&self, payload: Payload) -> BoxFuture<'static, Result<(LogId, EntryResults), WriteError>> {
         let (id, raft, silence_max) = (self.id, self.raft.clone(), self.silence_max);
         Box::pin(async move {
@@ -47,7 +47,7 @@ impl<SM: RaftMachine> Replicate for RaftReplicate<SM> {
     }
 }
 
-pub(super) fn current_role<SM: RaftMachine>(raft: &Raft<BerthConfig, SM>) -> Role {
+pub(super) fn current_role(raft: &Raft) -> Role {
     match raft.metrics().borrow_watched().state {
         ServerState::Leader => Role::Leader,
         ServerState::Learner => Role::Learner,

@@ -7,11 +7,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_store::raft::{BerthConfig, BerthNode};
+use berth_store::raft::BerthNode;
+use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
-use openraft::{Raft, ServerState};
 
-use super::machine::RaftMachine;
+use super::machine::Raft;
 use super::network::{PEERS_QUERIED_MAX, PeerLinks};
 use super::peer_service::PeerPort;
 
@@ -20,11 +20,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs until the cluster rejects this node or Raft stops.
-pub(super) async fn watch<SM: RaftMachine>(
-    raft: Raft<BerthConfig, SM>,
-    links: Arc<PeerLinks>,
-    port: Arc<PeerPort<SM>>,
-) {
+pub(super) async fn watch(raft: Raft, links: Arc<PeerLinks>, port: Arc<PeerPort>) {
     let expulsion = links.identity_store().expulsion();
     while expulsion.borrow().is_none() {
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use berth_proto::error::LeaderHint;
-use berth_store::raft::{BerthConfig, BerthNode, LogId};
+use berth_store::raft::{BerthNode, LogId};
 use openraft::async_runtime::WatchReceiver;
-use openraft::{Instant as _, Raft, ServerState};
+use openraft::{Instant as _, ServerState};
 
-use super::machine::RaftMachine;
+use super::machine::Raft;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeStatus {
@@ -38,7 +38,7 @@ pub struct Leadership {
 impl Leadership {
     /// Returns the view of node `id`. It names `id` only while that node is in the leader state.
     #[must_use]
-    pub fn from_raft<SM: RaftMachine>(id: u64, raft: &Raft<BerthConfig, SM>) -> Option<Self> {
+    pub fn from_raft(id: u64, raft: &Raft) -> Option<Self> {
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         let leader = match metrics.state {
@@ -96,7 +96,7 @@ impl NodeStatus {
 
 /// Returns the leader's ID and addresses, if known.
 #[must_use]
-pub fn current_leader<SM: RaftMachine>(raft: &Raft<BerthConfig, SM>) -> Option<(u64, BerthNode)> {
+pub fn current_leader(raft: &Raft) -> Option<(u64, BerthNode)> {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     let leader = metrics.current_leader?;
@@ -123,7 +123,7 @@ pub struct MemberStatus {
 
 impl NodeStatus {
     #[must_use]
-    pub fn from_raft<SM: RaftMachine>(id: u64, raft: &Raft<BerthConfig, SM>) -> Self {
+    pub fn from_raft(id: u64, raft: &Raft) -> Self {
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();

@@ -8,4 +8,5 @@ mod scenarios;
 mod support;
 
 use crate::raft::{Dial, PeerIo};
+pub(crate) use machine::MemoryMachine;
 pub(crate) use support::until;

@@ -8,12 +8,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use berth_store::raft::{BerthConfig, LogId};
+use berth_store::raft::LogId;
 use futures_util::future::join_all;
-use openraft::Raft;
 use parking_lot::Mutex;
 
-use super::machine::RaftMachine;
+use super::machine::Raft;
 use super::network::PeerLinks;
 use super::read_index::ReadIndex;
 use super::wire;
@@ -45,11 +44,7 @@ enum VoterLog {
 
 impl VoteGuard {
     /// Starts querying the other voters of the stored membership. A new node has none.
-    pub(super) async fn start<SM: RaftMachine>(
-        raft: &Raft<BerthConfig, SM>,
-        links: Arc<PeerLinks>,
-        reads: ReadIndex,
-    ) -> Arc<Self> {
+    pub(super) async fn start(raft: &Raft, links: Arc<PeerLinks>, reads: ReadIndex) -> Arc<Self> {
         let id = *raft.node_id();
         let voters = raft.with_raft_state(move |state| {
             let membership = state.membership_state.effective().membership();

@@ -13,7 +13,6 @@ use berth_core::Backoff;
 use berth_edge::audit::{AuditLog, AuditResult};
 use berth_proto::convert::Consistency;
 use berth_reconcile::while_leading;
-use berth_store::machine::Machine;
 use tokio::time::sleep;
 
 use super::source::{BackupSource, PendingBackup};
@@ -53,12 +52,12 @@ impl Scheduler {
     }
 
     /// Never returns.
-    pub async fn run(self, raft: Arc<RaftNode<Machine>>) {
+    pub async fn run(self, raft: Arc<RaftNode>) {
         tokio::join!(while_leading(&raft, &self.directory, |_| self.lead()), self.follow(&raft));
     }
 
     /// Lists the target on a follower. This keeps the age current, and finds a bad credential before a failover.
-    async fn follow(&self, raft: &RaftNode<Machine>) {
+    async fn follow(&self, raft: &RaftNode) {
         // Short delays at first show a new cluster's first backup promptly.
         let mut backoff = Backoff::new(DELAY_MIN, LIST_INTERVAL.min(self.config.interval));
         loop {

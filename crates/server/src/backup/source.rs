@@ -11,7 +11,7 @@ use berth_consensus::raft::{Clock, RaftNode};
 use berth_proto::convert::Consistency;
 use berth_proto::error::ApiError;
 use berth_store::disk::SnapshotReader;
-use berth_store::machine::{Machine, MachineHandle};
+use berth_store::machine::MachineHandle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::checkpoint::checkpoint_all;
@@ -22,7 +22,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub struct BackupSource {
     directory: Directory,
-    raft: Arc<RaftNode<Machine>>,
+    raft: Arc<RaftNode>,
     machine: MachineHandle,
     clock: Arc<dyn Clock>,
     /// One backup at a time leaves the other snapshot slots to followers.
@@ -45,7 +45,7 @@ pub struct PendingBackup {
 impl BackupSource {
     pub fn new(
         directory: Directory,
-        raft: Arc<RaftNode<Machine>>,
+        raft: Arc<RaftNode>,
         machine: MachineHandle,
         clock: Arc<dyn Clock>,
     ) -> Self {

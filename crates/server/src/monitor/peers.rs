@@ -5,7 +5,6 @@ use std::time::Instant;
 
 use berth_consensus::raft::{Clock, MemberStatus, NodeStatus, RaftNode};
 use berth_proto::v1::NodeSecurity;
-use berth_store::machine::Machine;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 
@@ -30,7 +29,7 @@ struct Contact {
 }
 
 impl Peers {
-    pub(super) async fn poll(&self, raft: &RaftNode<Machine>, clock: &dyn Clock) {
+    pub(super) async fn poll(&self, raft: &RaftNode, clock: &dyn Clock) {
         let members = raft.status().members;
         let polls = members.iter().filter(|member| member.id != raft.id()).map(|member| async move {
             let sent_ms = clock.now_ms();

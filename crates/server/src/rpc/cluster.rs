@@ -10,7 +10,7 @@ use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::cluster_service_server::{ClusterService, ClusterServiceServer};
 use berth_store::log::LogStore;
-use berth_store::machine::{Machine, MachineHandle};
+use berth_store::machine::MachineHandle;
 use berth_store::raft::LogId;
 use tonic::{Request, Response, Status};
 
@@ -25,7 +25,7 @@ const FULLEST_MAX: usize = 3;
 pub struct ClusterApi {
     api: Api,
     directory: Directory,
-    raft: Arc<RaftNode<Machine>>,
+    raft: Arc<RaftNode>,
     machine: MachineHandle,
     log: LogStore,
     monitor: Arc<Monitor>,
@@ -37,7 +37,7 @@ impl ClusterApi {
     pub fn new(
         api: Api,
         directory: Directory,
-        raft: Arc<RaftNode<Machine>>,
+        raft: Arc<RaftNode>,
         machine: MachineHandle,
         log: LogStore,
         monitor: Arc<Monitor>,

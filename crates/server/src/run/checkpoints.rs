@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use berth_consensus::raft::RaftNode;
 use berth_consensus::raft::timing::KEPT_ENTRIES;
-use berth_store::machine::{ApplyWork, Machine, MachineHandle};
+use berth_store::machine::{ApplyWork, MachineHandle};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use crate::backup::checkpoint::checkpoint_all;
@@ -51,7 +51,7 @@ impl ReplayTrigger {
 
 /// If `urgent` is set, the first checkpoint is taken immediately, because no fallback checkpoint is left.
 pub(super) async fn take_checkpoints(
-    raft: Arc<RaftNode<Machine>>,
+    raft: Arc<RaftNode>,
     machine: MachineHandle,
     checkpoint: CheckpointConfig,
     mut urgent: bool,

@@ -9,7 +9,7 @@ use berth_edge::metrics::gauge_value;
 use berth_reconcile::Reconciler;
 use berth_store::disk::DiskError;
 use berth_store::log::LogStore;
-use berth_store::machine::{Machine, MachineHandle};
+use berth_store::machine::MachineHandle;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
@@ -40,7 +40,7 @@ const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct BackgroundTasks {
     /// True if the latest checkpoint was damaged and the node started from the previous one.
     pub(super) fell_back: bool,
-    pub(super) raft: Arc<RaftNode<Machine>>,
+    pub(super) raft: Arc<RaftNode>,
     pub(super) machine: MachineHandle,
     pub(super) log: LogStore,
     pub(super) directory: Directory,
@@ -100,7 +100,7 @@ impl BackgroundTasks {
     }
 }
 
-fn sample_raft(metrics: &Metrics, raft: &RaftNode<Machine>) {
+fn sample_raft(metrics: &Metrics, raft: &RaftNode) {
     let status = raft.status();
     let index = |position: Option<berth_store::raft::LogId>| gauge_value(position.map_or(0, |id| id.index));
     let gauges = &metrics.raft;
@@ -178,7 +178,7 @@ async fn report_read_readiness(directory: &Directory, health: &Health) {
 
 /// Stops reads at every consistency level once the node is removed or Raft fails. The process may take a
 /// while to exit.
-async fn close_on_raft_exit(raft: Arc<RaftNode<Machine>>, directory: Directory) {
+async fn close_on_raft_exit(raft: Arc<RaftNode>, directory: Directory) {
     directory.serving().fail(raft.wait_for_stop().await.to_string());
 }
 
@@ -206,7 +206,7 @@ async fn report_write_readiness(directory: Directory, health: Health) {
 
 /// Monitors free disk space. When it runs low, blocks writes, deletes the ballast file and transfers the leadership.
 async fn watch_disk(
-    raft: Arc<RaftNode<Machine>>,
+    raft: Arc<RaftNode>,
     machine: MachineHandle,
     directory: Directory,
     ballast_bytes: u64,
@@ -302,7 +302,7 @@ async fn update_ballast(
 
 /// Detects latent corruption by recounting the in-memory state and rereading the latest checkpoint.
 struct Scrubber {
-    raft: Arc<RaftNode<Machine>>,
+    raft: Arc<RaftNode>,
     machine: MachineHandle,
     directory: Directory,
     metrics: ScrubMetrics,

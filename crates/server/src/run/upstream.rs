@@ -6,14 +6,13 @@ use berth_consensus::raft::dial::lazy_channel;
 use berth_consensus::raft::identity::SharedIdentity;
 use berth_consensus::raft::{Dial, MachineView, RaftNode};
 use berth_edge::listener::{LeaderRoute, Upstream};
-use berth_store::machine::Machine;
 use parking_lot::Mutex;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 
 /// Follows the leader that Raft reports.
 pub(super) struct LeaderLink {
-    pub(super) raft: Arc<RaftNode<Machine>>,
+    pub(super) raft: Arc<RaftNode>,
     pub(super) identity_store: SharedIdentity,
     pub(super) view: Arc<dyn MachineView>,
     pub(super) dial: Arc<dyn Dial>,

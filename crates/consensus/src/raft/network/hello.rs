@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use berth_auth::tls::Tls;
 use berth_proto::internal as pb;
+use futures_util::future::BoxFuture;
 use tonic::{Code, Status};
 
 use super::{Client, Lane, PeerLinks, with_timeout};
@@ -16,15 +17,19 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 /// Queries the node at a peer address from outside the cluster. The call has no effect on the node.
 ///
 /// Fails with `UNAUTHENTICATED` if a node runs there but cannot be queried with `tls`.
-pub async fn probe_peer(addr: &str, tls: Option<Tls>) -> Result<pb::HelloResponse, Status> {
-    // Every running node responds to a plain call, whatever the state of the certificates.
-    match (probe_with(Arc::new(TcpDial), addr).await, tls) {
-        (Err(status), Some(tls)) if status.code() == Code::Unauthenticated => {
-            let dial = TlsDial { inner: Arc::new(TcpDial), tls, allows_plain: false };
-            probe_with(Arc::new(dial), addr).await.map_err(|status| Status::unauthenticated(status.message()))
+pub fn probe_peer(addr: &str, tls: Option<Tls>) -> BoxFuture<'_, Result<pb::HelloResponse, Status>> {
+    Box::pin(async move {
+        // Every running node responds to a plain call, whatever the state of the certificates.
+        match (probe_with(Arc::new(TcpDial), addr).await, tls) {
+            (Err(status), Some(tls)) if status.code() == Code::Unauthenticated => {
+                let dial = TlsDial { inner: Arc::new(TcpDial), tls, allows_plain: false };
+                probe_with(Arc::new(dial), addr)
+                    .await
+                    .map_err(|status| Status::unauthenticated(status.message()))
+            }
+            (result, _) => result,
         }
-        (result, _) => result,
-    }
+    })
 }
 
 async fn probe_with(dial: Arc<dyn Dial>, addr: &str) -> Result<pb::HelloResponse, Status> {

@@ -190,7 +190,7 @@ pub async fn request_vote(
 }
 
 pub struct RaftTestNode {
-    pub raft: RaftNode<MemoryMachine>,
+    pub raft: RaftNode,
     pub machine: MemoryMachine,
     pub log: LogStore,
 }

@@ -94,7 +94,7 @@ impl TestBed {
 }
 
 /// Returns once the node accepts writes.
-async fn start_node(dir: &TempDir, clock: &Arc<dyn Clock>) -> (Arc<RaftNode<Machine>>, Directory) {
+async fn start_node(dir: &TempDir, clock: &Arc<dyn Clock>) -> (Arc<RaftNode>, Directory) {
     let data = Arc::new(DataDir::lock(dir.path()).unwrap());
     let identity = Arc::new(IdentityStore::open(data.path(), "n1", Uuid::now_v7()).unwrap());
     let log = LogStore::open(&data.path().join("log"), PurgeGate::closed()).unwrap();
