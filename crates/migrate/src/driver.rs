@@ -16,6 +16,7 @@ use berth_core::migration::{Migration, NextStep, next_step, next_step_ignoring_a
 use berth_core::{MigrationAction, MigrationNo, Rejection, Revision, Timestamp};
 use berth_reconcile::while_leading;
 use berth_store::machine::{AzureHold, Snapshot};
+use futures_util::future::BoxFuture;
 
 use self::reason::step_reason;
 use self::select::SelectorScan;
@@ -70,16 +71,18 @@ impl Driver {
     }
 
     /// Runs forever, and works while this node is the leader.
-    pub async fn run(self) {
-        let fresh = || {
-            Self::new(
-                self.directory.clone(),
-                Arc::clone(&self.raft),
-                Arc::clone(&self.clock),
-                self.traffic_margin,
-            )
-        };
-        while_leading(&self.raft, &self.directory, |_| fresh().run_term()).await;
+    pub fn run(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let fresh = || {
+                Self::new(
+                    self.directory.clone(),
+                    Arc::clone(&self.raft),
+                    Arc::clone(&self.clock),
+                    self.traffic_margin,
+                )
+            };
+            while_leading(&self.raft, &self.directory, |_| fresh().run_term()).await;
+        })
     }
 
     async fn run_term(mut self) {

@@ -21,6 +21,7 @@ use berth_core::migration::{
 use berth_core::{Backoff, MigrationAction, MigrationNo, Rejection, Timestamp};
 use berth_reconcile::{AuthorityError, millis, while_leading};
 use berth_store::machine::Snapshot;
+use futures_util::future::BoxFuture;
 
 use super::arm::{ArmClient, ArmError};
 use super::members::{ACTOR, propose};
@@ -72,8 +73,10 @@ impl TrafficSwitcher {
     }
 
     /// Runs forever, and works while this node is the leader.
-    pub async fn run(self) {
-        while_leading(&self.raft, &self.directory, |term| self.clone().run_term(term)).await;
+    pub fn run(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            while_leading(&self.raft, &self.directory, |term| self.clone().run_term(term)).await;
+        })
     }
 
     async fn run_term(mut self, term: u64) {

@@ -15,6 +15,8 @@ use berth_core::migration::{Migration, Mode};
 use berth_core::{MigrationAction, MigrationNo, ScopeNo};
 use berth_reconcile::{BULK_WRITE_MAX, Reconciler, millis, missing_dps_reason, while_leading};
 use berth_store::machine::{RowDamage, Snapshot};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
@@ -62,14 +64,16 @@ impl MemberMover {
     }
 
     /// Runs forever, and works while this node is the leader.
-    pub async fn run(self) {
-        while_leading(&self.reconciler.raft, &self.directory, |term| self.run_term(term)).await;
+    pub fn run(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            while_leading(&self.reconciler.raft, &self.directory, |term| self.run_term(term)).await;
+        })
     }
 
     async fn run_term(&self, term: u64) {
         let (mut tasks, mut served) = (JoinSet::new(), BTreeSet::new());
         let (limiter, index) = (Arc::default(), Arc::default());
-        tasks.spawn(maintain_index(self.directory.clone(), Arc::clone(&index)));
+        tasks.spawn(maintain_index(self.directory.clone(), Arc::clone(&index)).boxed());
         loop {
             // The worker for `None` only reports that members without a scope are blocked.
             for scope in self.directory.newest().topology().scopes().map(|scope| Some(scope.no)).chain([None])
@@ -86,7 +90,7 @@ impl MemberMover {
                         nudges: NudgeTasks::default(),
                         last_started: None,
                     };
-                    tasks.spawn(worker.run());
+                    tasks.spawn(worker.run().boxed());
                 }
             }
             tokio::time::sleep(SCOPE_CHECK_INTERVAL).await;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use berth_core::reconcile::CLOCK_SKEW_MARGIN_MS;
 use berth_store::payload::Payload;
+use futures_util::future::BoxFuture;
 use futures_util::future::join_all;
 
 use super::leader::while_leading;
@@ -19,14 +20,16 @@ const EARLIEST_MS: u64 = 1_767_225_600_000;
 
 impl Reconciler {
     /// Checks the log's clock while this node leads. Never returns.
-    pub async fn watch_log_clock(self) {
-        while_leading(&self.raft, &self.directory, |_| async {
-            loop {
-                self.reset_log_clock_if_ahead().await;
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
+    pub fn watch_log_clock(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            while_leading(&self.raft, &self.directory, |_| async {
+                loop {
+                    self.reset_log_clock_if_ahead().await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+            })
+            .await;
         })
-        .await;
     }
 
     async fn reset_log_clock_if_ahead(&self) {

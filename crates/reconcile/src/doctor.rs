@@ -18,6 +18,7 @@ use berth_proto::error::ApiError;
 use berth_proto::internal::probe_request::Target;
 use berth_proto::internal::{self as peer, ProbeRequest, ProbeResult};
 use berth_proto::v1::Check;
+use futures_util::future::BoxFuture;
 use futures_util::future::join_all;
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, timeout_at};
@@ -63,48 +64,54 @@ impl Doctor {
     }
 
     /// Runs all checks on all nodes. Fails on a follower.
-    pub async fn diagnose(&self, time_limit: Duration) -> Result<Vec<Check>, ApiError> {
-        let (deadline, directory) = (Instant::now() + time_limit, &self.reconciler.directory);
-        let not_leader = || ApiError::NotLeader { leader: directory.leader() };
-        let term = self.reconciler.leading_term().ok_or_else(not_leader)?;
-        let Ok(_running) = timeout_at(deadline, self.running.lock()).await else {
-            let check =
-                Subject("Azure".to_owned()).incomplete("another diagnosis is running", "try again later");
-            return Ok(vec![check]);
-        };
-        let snapshot = directory.barrier().await?.snapshot;
-        let mut diagnosis = Diagnosis {
-            doctor: self,
-            topology: snapshot.topology(),
-            term,
-            deadline,
-            nodes: Vec::new(),
-            permits: Semaphore::new(CONCURRENCY_MAX),
-            starting: Mutex::default(),
-        };
-        let nodes = diagnosis.check_nodes().await;
-        let (scopes, hubs) = tokio::join!(diagnosis.check_scopes(), diagnosis.check_hubs());
-        Ok(check::merge([nodes, scopes, hubs].concat()))
+    pub fn diagnose(&self, time_limit: Duration) -> BoxFuture<'_, Result<Vec<Check>, ApiError>> {
+        Box::pin(async move {
+            let (deadline, directory) = (Instant::now() + time_limit, &self.reconciler.directory);
+            let not_leader = || ApiError::NotLeader { leader: directory.leader() };
+            let term = self.reconciler.leading_term().ok_or_else(not_leader)?;
+            let Ok(_running) = timeout_at(deadline, self.running.lock()).await else {
+                let check =
+                    Subject("Azure".to_owned()).incomplete("another diagnosis is running", "try again later");
+                return Ok(vec![check]);
+            };
+            let snapshot = directory.barrier().await?.snapshot;
+            let mut diagnosis = Diagnosis {
+                doctor: self,
+                topology: snapshot.topology(),
+                term,
+                deadline,
+                nodes: Vec::new(),
+                permits: Semaphore::new(CONCURRENCY_MAX),
+                starting: Mutex::default(),
+            };
+            let nodes = diagnosis.check_nodes().await;
+            let (scopes, hubs) = tokio::join!(diagnosis.check_scopes(), diagnosis.check_hubs());
+            Ok(check::merge([nodes, scopes, hubs].concat()))
+        })
     }
 
     /// Runs one probe on this node. The leader has already charged it.
-    pub async fn probe(&self, request: ProbeRequest) -> Result<ProbeResult, ApiError> {
-        // The settings probe comes first, so its barrier covers the whole run.
-        if matches!(request.target, Some(Target::Settings(_))) {
-            self.reconciler.directory.barrier().await?;
-        }
-        let snapshot = self.reconciler.directory.newest();
-        let topology = snapshot.topology();
-        let unknown = || ApiError::invalid("target", "is not in the topology");
-        let result = match request.target.ok_or_else(unknown)? {
-            Target::Settings(_) => self.prober.probe_settings(topology).await,
-            Target::Scope(name) => {
-                let scope = ScopeName::parse(&name).ok().and_then(|name| topology.scope_named(&name));
-                self.prober.probe_scope(scope.ok_or_else(unknown)?).await
+    pub fn probe(&self, request: ProbeRequest) -> BoxFuture<'_, Result<ProbeResult, ApiError>> {
+        Box::pin(async move {
+            // The settings probe comes first, so its barrier covers the whole run.
+            if matches!(request.target, Some(Target::Settings(_))) {
+                self.reconciler.directory.barrier().await?;
             }
-            Target::Hub(name) => self.prober.probe_hub(&HubName::parse(&name).map_err(|_| unknown())?).await,
-        };
-        result.map_err(|error| ApiError::invalid("target", error))
+            let snapshot = self.reconciler.directory.newest();
+            let topology = snapshot.topology();
+            let unknown = || ApiError::invalid("target", "is not in the topology");
+            let result = match request.target.ok_or_else(unknown)? {
+                Target::Settings(_) => self.prober.probe_settings(topology).await,
+                Target::Scope(name) => {
+                    let scope = ScopeName::parse(&name).ok().and_then(|name| topology.scope_named(&name));
+                    self.prober.probe_scope(scope.ok_or_else(unknown)?).await
+                }
+                Target::Hub(name) => {
+                    self.prober.probe_hub(&HubName::parse(&name).map_err(|_| unknown())?).await
+                }
+            };
+            result.map_err(|error| ApiError::invalid("target", error))
+        })
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use berth_proto::error::ApiError;
 use berth_store::machine::AzureHold;
 use berth_store::payload::Payload;
+use futures_util::future::BoxFuture;
 
 use super::leader::while_leading;
 use super::reconciler::Reconciler;
@@ -16,13 +17,15 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 impl Reconciler {
     /// Sweeps while this node leads a cluster that is on hold. Never returns.
-    pub async fn watch_hold(self) {
-        while_leading(&self.raft, &self.directory, |_| async {
-            self.sweep_until_released().await;
-            // Only a restore sets the hold.
-            std::future::pending().await
+    pub fn watch_hold(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            while_leading(&self.raft, &self.directory, |_| async {
+                self.sweep_until_released().await;
+                // Only a restore sets the hold.
+                std::future::pending().await
+            })
+            .await;
         })
-        .await;
     }
 
     async fn sweep_until_released(&self) {
@@ -51,10 +54,16 @@ impl Reconciler {
     }
 
     /// Ends the hold on all nodes. Call it only during a hold, which implies feature level 3.
-    pub async fn release_hold(&self, actor: &str, reason: &str) -> Result<(), ApiError> {
-        let written = self.raft.membership().write(Payload::release_hold(self.clock.now_ms())).await;
-        written.map_err(|error| ApiError::NoQuorum { cause: error.to_string() })?;
-        tracing::info!(who = actor, reason, "the Azure hold ended");
-        Ok(())
+    pub fn release_hold<'a>(
+        &'a self,
+        actor: &'a str,
+        reason: &'a str,
+    ) -> BoxFuture<'a, Result<(), ApiError>> {
+        Box::pin(async move {
+            let written = self.raft.membership().write(Payload::release_hold(self.clock.now_ms())).await;
+            written.map_err(|error| ApiError::NoQuorum { cause: error.to_string() })?;
+            tracing::info!(who = actor, reason, "the Azure hold ended");
+            Ok(())
+        })
     }
 }

@@ -20,6 +20,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use berth_azure::KeySource;
+use futures_util::future::BoxFuture;
 use http::{Request, Uri};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::Incoming;
@@ -69,26 +70,28 @@ impl Hook {
         let _ = self.allocator.set(allocator);
     }
 
-    pub async fn handle(&self, request: Request<Incoming>) -> Response {
-        let result = match self.calls.try_acquire(1) {
-            None => Err(HookError::Overloaded { limit: self.calls.limit() }),
-            Some(_permit) => match tokio::time::timeout(CALL_TIMEOUT, self.allocate(request)).await {
-                Ok(result) => result,
-                Err(_) => Err(HookError::unavailable("the allocation timed out")),
-            },
-        };
-        match result {
-            Ok((call, allocated)) => {
-                self.metrics.record_call(if allocated.placed { "placed" } else { "held" });
-                response::success(call.offered_name(&allocated.hub))
+    pub fn handle(&self, request: Request<Incoming>) -> BoxFuture<'_, Response> {
+        Box::pin(async move {
+            let result = match self.calls.try_acquire(1) {
+                None => Err(HookError::Overloaded { limit: self.calls.limit() }),
+                Some(_permit) => match tokio::time::timeout(CALL_TIMEOUT, self.allocate(request)).await {
+                    Ok(result) => result,
+                    Err(_) => Err(HookError::unavailable("the allocation timed out")),
+                },
+            };
+            match result {
+                Ok((call, allocated)) => {
+                    self.metrics.record_call(if allocated.placed { "placed" } else { "held" });
+                    response::success(call.offered_name(&allocated.hub))
+                }
+                Err(error) => {
+                    self.metrics.record_call(error.outcome());
+                    // Log only the outcome, because the message may quote the request.
+                    tracing::debug!(outcome = error.outcome(), "the allocation hook refused a call");
+                    response::error(&error)
+                }
             }
-            Err(error) => {
-                self.metrics.record_call(error.outcome());
-                // Log only the outcome, because the message may quote the request.
-                tracing::debug!(outcome = error.outcome(), "the allocation hook refused a call");
-                response::error(&error)
-            }
-        }
+        })
     }
 
     async fn allocate(&self, request: Request<Incoming>) -> Result<(HookCall, HubAllocation), HookError> {

@@ -12,6 +12,7 @@ use berth_core::{
     Command, DeviceId, Epoch, Mapping, Outcome, Proposal, RegistrationId, Rejection, Scope, ScopeNo,
 };
 use berth_store::machine::Snapshot;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -108,8 +109,10 @@ impl Reconciler {
     }
 
     /// Starts the fence timer and the budgets as soon as a term begins. Never returns.
-    pub async fn watch_terms(self) {
-        self.fence.watch(|term| self.with_term(term, |_| ()).unwrap_or_default()).await;
+    pub fn watch_terms(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            self.fence.watch(|term| self.with_term(term, |_| ()).unwrap_or_default()).await;
+        })
     }
 
     /// Aborts all queries in flight and waits for their tasks to end.
@@ -140,7 +143,7 @@ impl Reconciler {
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
-        tasks.spawn(task);
+        tasks.spawn(futures_util::FutureExt::boxed(task));
     }
 
     /// Runs `access` on the state of `term`. Returns `None` if a later term has replaced that state.

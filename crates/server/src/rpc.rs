@@ -145,7 +145,7 @@ impl Api {
                 peer::forward_response::Answer::HindrancesRead(self.read_block_reasons(&request)?)
             }
             Some(peer::forward_request::Call::Probe(request)) => {
-                peer::forward_response::Answer::Probe(Box::pin(self.doctor.probe(request)).await?)
+                peer::forward_response::Answer::Probe(self.doctor.probe(request).await?)
             }
             None => return Err(ApiError::invalid("call", "is not supported by this version")),
         };

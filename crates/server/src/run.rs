@@ -21,6 +21,7 @@ use std::time::{Duration, SystemTime};
 
 use berth_store::machine::MachineHandle;
 use berth_store::raft::BerthNode;
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -150,7 +151,9 @@ impl Node {
         };
         for (socket, routes) in http_listeners {
             let listener = listener::Listener::new(socket, tls.http.clone());
-            listeners.spawn(http::serve(listener, routes, context.clone(), wait_for_stop(stopping.clone())));
+            listeners.spawn(
+                http::serve(listener, routes, context.clone(), wait_for_stop(stopping.clone())).boxed(),
+            );
         }
 
         let storage = open::open(&config, &deps, &local_node).await?;
@@ -217,7 +220,7 @@ impl Node {
             Arc::clone(&access),
             tls.certificates,
         );
-        tasks.spawn(Arc::clone(&monitor).run(Arc::clone(&deps.clock), metrics.monitor.clone()));
+        tasks.spawn(Arc::clone(&monitor).run(Arc::clone(&deps.clock), metrics.monitor.clone()).boxed());
         if let Some(scheduler) = Scheduler::new(
             &config,
             backups.clone(),
@@ -227,7 +230,7 @@ impl Node {
         )? {
             metrics.registry.register_collector(scheduler.state.clone());
             monitor.backups.get_or_init(|| scheduler.state.clone());
-            tasks.spawn(scheduler.run(Arc::clone(&raft)));
+            tasks.spawn(scheduler.run(Arc::clone(&raft)).boxed());
         }
         let corruption = watch::Sender::new(None);
         let background = tasks::BackgroundTasks {

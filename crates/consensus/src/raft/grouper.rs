@@ -14,6 +14,7 @@ use berth_proto::error::rejection_reason;
 use berth_store::payload::{COMMAND_BYTES_MAX, FRAME_BYTES_MAX, FRAME_COMMANDS_MAX};
 use berth_store::raft::{BerthNode, CommandResult, EntryResults, LogId, Payload};
 use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -111,7 +112,7 @@ impl Grouper {
         let (queue, submissions) = mpsc::channel(IN_FLIGHT_COMMANDS_MAX);
         let pending = VecDeque::new();
         let task = GroupingTask { replicate, clock, work, audit, pending, pending_bytes: 0 };
-        tokio::spawn(task.run(submissions));
+        tokio::spawn(task.run(submissions).boxed());
         Self { queue, load: Arc::default() }
     }
 

@@ -8,6 +8,7 @@ use berth_edge::audit::AuditLog;
 use berth_store::machine::FeatureLevels;
 use berth_store::payload::{Admit, RaiseLevel};
 use berth_store::raft::{BerthConfig, BerthNode, LogId, Payload};
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{ChangeMembers, RaftMetrics, ServerState};
@@ -243,7 +244,7 @@ impl MembershipManager {
             self.check_leader()?;
             let record = audit::begin_node_change(&self.audit, "cluster.transfer", to, &members.nodes);
             self.raft.trigger().transfer_leader(to).await.map_err(|_| MembershipError::Stopped)?;
-            tokio::spawn(recover_failed_transfer(self.raft.clone(), term));
+            tokio::spawn(recover_failed_transfer(self.raft.clone(), term).boxed());
             let result =
                 self.raft.wait(Some(TRANSFER_TIMEOUT)).current_leader(to, "leadership is transferred").await;
             record.observe(result.map(drop).map_err(|_| MembershipError::TransferTimeout(to)))

@@ -11,6 +11,7 @@ use berth_store::log::LogStore;
 use berth_store::machine::FIRST_LEVEL;
 use berth_store::raft::BerthNode;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
@@ -589,7 +590,7 @@ async fn assemble(
         start,
         local: node.clone(),
     };
-    tokio::spawn(discovery.run());
+    tokio::spawn(discovery.run().boxed());
     let maintenance = MaintenanceTask {
         raft: raft.clone(),
         links: Arc::clone(&links),
@@ -598,17 +599,15 @@ async fn assemble(
         local: node,
         hash_key: seed.hash_key,
     };
-    tokio::spawn(maintenance.run());
-    tokio::spawn(probe::run(raft.clone(), Arc::clone(&links), timing));
-    tokio::spawn(election::run(raft.clone(), Arc::clone(&links), guard, timing));
+    tokio::spawn(maintenance.run().boxed());
+    tokio::spawn(probe::run(raft.clone(), Arc::clone(&links), timing).boxed());
+    tokio::spawn(election::run(raft.clone(), Arc::clone(&links), guard, timing).boxed());
     removal::notify_former_peers(&links);
-    tokio::spawn(removal::watch(raft.clone(), Arc::clone(&links), port));
-    tokio::spawn(feature_upgrade::watch(
-        raft.clone(),
-        Arc::clone(&links),
-        membership.clone(),
-        Arc::clone(&clock),
-    ));
+    tokio::spawn(removal::watch(raft.clone(), Arc::clone(&links), port).boxed());
+    tokio::spawn(
+        feature_upgrade::watch(raft.clone(), Arc::clone(&links), membership.clone(), Arc::clone(&clock))
+            .boxed(),
+    );
     let grouper = Grouper::start(
         RaftReplicate { id: node_id, raft: raft.clone(), silence_max: silence_max(&timing) },
         clock,

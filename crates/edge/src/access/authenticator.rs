@@ -8,6 +8,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use berth_auth::tls::CertificateIdentity;
 use berth_auth::token::TokenError;
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -97,25 +98,27 @@ impl Authenticator {
     }
 
     /// Reloads the role file and refreshes the signing keys. Never returns.
-    pub async fn run(self: Arc<Self>) {
-        let Some(path) = &self.path else { return std::future::pending().await };
-        let (mut previous, mut is_applied) = (None, false);
-        loop {
-            self.policy.load().issuers().for_each(|(_, verifier)| verifier.refresh_if_due());
-            tokio::time::sleep(POLL_INTERVAL).await;
-            let owned = path.clone();
-            let Ok(text) = tokio::task::spawn_blocking(move || RoleFile::read_text(&owned)).await else {
-                continue;
-            };
-            let current = Some(text.as_deref().map(digest).map_err(ToString::to_string));
-            // Wait for two equal reads. A half-written file can be valid, and would revoke the missing callers.
-            if current != previous {
-                (previous, is_applied) = (current, false);
-            } else if !is_applied {
-                is_applied = true;
-                self.apply(text.and_then(|text| RoleFile::parse(&text, path)));
+    pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let Some(path) = &self.path else { return std::future::pending().await };
+            let (mut previous, mut is_applied) = (None, false);
+            loop {
+                self.policy.load().issuers().for_each(|(_, verifier)| verifier.refresh_if_due());
+                tokio::time::sleep(POLL_INTERVAL).await;
+                let owned = path.clone();
+                let Ok(text) = tokio::task::spawn_blocking(move || RoleFile::read_text(&owned)).await else {
+                    continue;
+                };
+                let current = Some(text.as_deref().map(digest).map_err(ToString::to_string));
+                // Wait for two equal reads. A half-written file can be valid, and would revoke the missing callers.
+                if current != previous {
+                    (previous, is_applied) = (current, false);
+                } else if !is_applied {
+                    is_applied = true;
+                    self.apply(text.and_then(|text| RoleFile::parse(&text, path)));
+                }
             }
-        }
+        })
     }
 
     fn apply(&self, file: Result<RoleFile, AccessFileError>) {

@@ -8,6 +8,7 @@ use berth_consensus::fence::FenceError;
 use berth_core::member_check::{CachedEnrollment, RequiredChange};
 use berth_core::reconcile::VerifyTrigger;
 use berth_core::{DeviceId, Epoch};
+use futures_util::future::BoxFuture;
 
 use super::writer::EnrollmentUpdate;
 use crate::azure::authority::WriteMethod;
@@ -32,16 +33,22 @@ pub enum Enforcement {
 }
 
 impl Reconciler {
-    pub async fn enforce(&self, device: &DeviceId, epoch: Epoch) -> Enforcement {
-        match self.try_enforce(device, epoch).await {
-            Ok(true) => Enforcement::Written,
-            Ok(false) => Enforcement::UpToDate,
-            Err(QueryError { cause: FailureCause::Permanent, problem, .. }) => Enforcement::NoLever(problem),
-            Err(QueryError { cause: FailureCause::Superseded, problem, .. }) => {
-                Enforcement::Deferred { problem, retry_after: RETRY_DELAY }
+    pub fn enforce<'a>(&'a self, device: &'a DeviceId, epoch: Epoch) -> BoxFuture<'a, Enforcement> {
+        Box::pin(async move {
+            match self.try_enforce(device, epoch).await {
+                Ok(true) => Enforcement::Written,
+                Ok(false) => Enforcement::UpToDate,
+                Err(QueryError { cause: FailureCause::Permanent, problem, .. }) => {
+                    Enforcement::NoLever(problem)
+                }
+                Err(QueryError { cause: FailureCause::Superseded, problem, .. }) => {
+                    Enforcement::Deferred { problem, retry_after: RETRY_DELAY }
+                }
+                Err(QueryError { problem, retry_after, .. }) => {
+                    Enforcement::Deferred { problem, retry_after }
+                }
             }
-            Err(QueryError { problem, retry_after, .. }) => Enforcement::Deferred { problem, retry_after },
-        }
+        })
     }
 
     /// Returns true if it wrote the enrollment, and false if no write was needed.

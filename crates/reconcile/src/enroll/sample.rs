@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use berth_core::member_check::EnrollmentPolicy;
 use berth_core::{DeviceId, Hub, HubNo, ScopeNo};
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -50,32 +51,34 @@ pub struct SampledEnrollments {
 
 impl Reconciler {
     /// Reads as many of the devices' enrollments as the budget and the time limit allow.
-    pub async fn sample_enrollments(&self, devices: Vec<DeviceId>) -> SampledEnrollments {
-        let Some(term) = self.leading_term() else {
-            return SampledEnrollments {
-                enrollments: Vec::new(),
-                error: Some("the leadership changed".to_owned()),
+    pub fn sample_enrollments(&self, devices: Vec<DeviceId>) -> BoxFuture<'_, SampledEnrollments> {
+        Box::pin(async move {
+            let Some(term) = self.leading_term() else {
+                return SampledEnrollments {
+                    enrollments: Vec::new(),
+                    error: Some("the leadership changed".to_owned()),
+                };
             };
-        };
-        let failures = Mutex::default();
-        let reads = stream::iter(devices).map(|device| self.sample_enrollment(term, device, &failures));
-        let mut reads = std::pin::pin!(reads.buffer_unordered(CONCURRENCY_MAX));
-        let (deadline, mut sample) = (Instant::now() + TIMEOUT, SampledEnrollments::default());
-        loop {
-            match timeout_at(deadline, reads.next()).await {
-                Ok(Some(Ok(read))) => sample.enrollments.push(read),
-                Ok(Some(Err(problem))) => {
-                    sample.error.get_or_insert(problem);
-                }
-                Ok(None) => break,
-                Err(_) => {
-                    let late = || format!("the sample reached its time limit of {} s", TIMEOUT.as_secs());
-                    sample.error.get_or_insert_with(late);
-                    break;
+            let failures = Mutex::default();
+            let reads = stream::iter(devices).map(|device| self.sample_enrollment(term, device, &failures));
+            let mut reads = std::pin::pin!(reads.buffer_unordered(CONCURRENCY_MAX));
+            let (deadline, mut sample) = (Instant::now() + TIMEOUT, SampledEnrollments::default());
+            loop {
+                match timeout_at(deadline, reads.next()).await {
+                    Ok(Some(Ok(read))) => sample.enrollments.push(read),
+                    Ok(Some(Err(problem))) => {
+                        sample.error.get_or_insert(problem);
+                    }
+                    Ok(None) => break,
+                    Err(_) => {
+                        let late = || format!("the sample reached its time limit of {} s", TIMEOUT.as_secs());
+                        sample.error.get_or_insert_with(late);
+                        break;
+                    }
                 }
             }
-        }
-        sample
+            sample
+        })
     }
 }
 

@@ -16,6 +16,7 @@ use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
 use berth_proto::internal::AllocationRefusal;
 use berth_store::machine::ViewQuery;
+use futures_util::future::BoxFuture;
 
 use crate::Reconciler;
 
@@ -87,16 +88,21 @@ impl Allocator {
     }
 
     /// Handles a request that a follower has forwarded.
-    pub async fn handle_forwarded(&self, message: &peer::Allocate) -> Result<peer::Allocated, ApiError> {
-        let (result, placed) = match self.decide(&from_message(message)?).await {
-            Ok(allocated) => (peer::allocated::Result::Hub(allocated.hub.to_string()), allocated.placed),
-            Err(AllocateError::Refused { reason, problem }) => {
-                let refusal = peer::AllocationRefused { reason: reason as i32, problem };
-                (peer::allocated::Result::Refused(refusal), false)
-            }
-            Err(AllocateError::Failed(error)) => return Err(error),
-        };
-        Ok(peer::Allocated { result: Some(result), placed })
+    pub fn handle_forwarded<'a>(
+        &'a self,
+        message: &'a peer::Allocate,
+    ) -> BoxFuture<'a, Result<peer::Allocated, ApiError>> {
+        Box::pin(async move {
+            let (result, placed) = match self.decide(&from_message(message)?).await {
+                Ok(allocated) => (peer::allocated::Result::Hub(allocated.hub.to_string()), allocated.placed),
+                Err(AllocateError::Refused { reason, problem }) => {
+                    let refusal = peer::AllocationRefused { reason: reason as i32, problem };
+                    (peer::allocated::Result::Refused(refusal), false)
+                }
+                Err(AllocateError::Failed(error)) => return Err(error),
+            };
+            Ok(peer::Allocated { result: Some(result), placed })
+        })
     }
 
     async fn decide(&self, request: &AllocationRequest) -> Result<HubAllocation, AllocateError> {

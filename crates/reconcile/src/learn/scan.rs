@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use berth_core::{Mapping, Scope};
 use berth_store::machine::Snapshot;
+use futures_util::future::BoxFuture;
 use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
@@ -37,14 +38,16 @@ pub enum ScanFreshness {
 
 impl Reconciler {
     /// Learns the registration IDs of new devices before a migration is planned or created. Waits at most 3 s.
-    pub async fn learn_registrations(&self) {
-        let Some(term) = self.leading_term() else { return };
-        let scopes = populated_scopes(&self.directory.newest());
-        let mut scans = Vec::new();
-        for scope in &scopes {
-            scans.push(self.await_scan(term, scope, ScanFreshness::SameSize, None));
-        }
-        join_all(scans).await;
+    pub fn learn_registrations(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let Some(term) = self.leading_term() else { return };
+            let scopes = populated_scopes(&self.directory.newest());
+            let mut scans = Vec::new();
+            for scope in &scopes {
+                scans.push(self.await_scan(term, scope, ScanFreshness::SameSize, None));
+            }
+            join_all(scans).await;
+        })
     }
 
     /// Starts scans while an open migration may have members without a registration ID. The driver skips such members.

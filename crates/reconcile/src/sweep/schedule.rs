@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use berth_core::HubNo;
 use berth_store::machine::Snapshot;
+use futures_util::future::BoxFuture;
 use tokio::time::timeout;
 
 use super::names::hash;
@@ -74,8 +75,10 @@ impl Reconciler {
     }
 
     /// Runs requested sweeps, and a periodic one if `interval` is set. Never returns.
-    pub async fn run_sweeps(self, interval: Option<Duration>) {
-        while_leading(&self.raft, &self.directory, |term| self.run_term_sweeps(term, interval)).await;
+    pub fn run_sweeps(self, interval: Option<Duration>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            while_leading(&self.raft, &self.directory, |term| self.run_term_sweeps(term, interval)).await;
+        })
     }
 
     async fn run_term_sweeps(&self, term: u64, interval: Option<Duration>) {

@@ -11,6 +11,7 @@ use berth_core::{
     MigrationStep, Outcome, RegistrationId, Rejection, Scope, Status, Timestamp,
 };
 use berth_store::machine::Snapshot;
+use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
 use crate::outcome::{FailureCause, Finding, QueryError, QueryResult, Verification};
@@ -42,8 +43,8 @@ impl DeviceQuery {
 
 impl Reconciler {
     /// Verifies a reported device, unless a recent finding is cached.
-    pub async fn verify(&self, device: &DeviceId, epoch: Epoch) -> Verification {
-        self.verify_for(VerifyTrigger::Report, device, epoch, VERIFY_WAIT_MAX).await
+    pub fn verify<'a>(&'a self, device: &'a DeviceId, epoch: Epoch) -> BoxFuture<'a, Verification> {
+        Box::pin(async move { self.verify_for(VerifyTrigger::Report, device, epoch, VERIFY_WAIT_MAX).await })
     }
 
     /// Returns true if the device's scope has a DPS host, which [`Self::recheck`] needs.
@@ -52,9 +53,11 @@ impl Reconciler {
     }
 
     /// Verifies a device without a usable hub, on the read-through budget. Returns true if its mapping may have changed.
-    pub async fn recheck(&self, device: &DeviceId, epoch: Epoch) -> bool {
-        let result = self.verify_for(VerifyTrigger::ReadThrough, device, epoch, RECHECK_WAIT_MAX).await;
-        matches!(result.finding, Finding::Changed | Finding::Superseded)
+    pub fn recheck<'a>(&'a self, device: &'a DeviceId, epoch: Epoch) -> BoxFuture<'a, bool> {
+        Box::pin(async move {
+            let result = self.verify_for(VerifyTrigger::ReadThrough, device, epoch, RECHECK_WAIT_MAX).await;
+            matches!(result.finding, Finding::Changed | Finding::Superseded)
+        })
     }
 
     pub(crate) async fn verify_for(

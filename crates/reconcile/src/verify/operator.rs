@@ -6,6 +6,7 @@ use std::time::Duration;
 use berth_core::reconcile::{CONFIRMED_TTL_MS, DriftClass, NoHubReason, VerifyTrigger};
 use berth_core::{DeviceId, Epoch, Hub, Scope};
 use berth_store::machine::Snapshot;
+use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::device::VERIFY_WAIT_MAX;
@@ -40,56 +41,73 @@ pub struct BudgetStatus {
 
 impl Reconciler {
     /// Verifies a device without using the cache. A device without DPS is compared with its hub only.
-    pub async fn verify_now(&self, device: &DeviceId, epoch: Epoch) -> Verification {
-        let Some(term) = self.leading_term() else { return Verification::superseded() };
-        self.with_term(term, |state| state.findings.remove(device));
-        let has_id = match self.ensure_registration(term, device).await {
-            Ok(has_id) => has_id,
-            Err(error) => return error.into(),
-        };
-        match self.directory.newest().device(device) {
-            Ok(Some(mapping)) if mapping.epoch == epoch && !has_id => {
-                self.verify_by_hub(term, device, &mapping).await.unwrap_or_else(Verification::from)
+    pub fn verify_now<'a>(&'a self, device: &'a DeviceId, epoch: Epoch) -> BoxFuture<'a, Verification> {
+        Box::pin(async move {
+            let Some(term) = self.leading_term() else { return Verification::superseded() };
+            self.with_term(term, |state| state.findings.remove(device));
+            let has_id = match self.ensure_registration(term, device).await {
+                Ok(has_id) => has_id,
+                Err(error) => return error.into(),
+            };
+            match self.directory.newest().device(device) {
+                Ok(Some(mapping)) if mapping.epoch == epoch && !has_id => {
+                    self.verify_by_hub(term, device, &mapping).await.unwrap_or_else(Verification::from)
+                }
+                _ => self.verify_for(VerifyTrigger::Sweep, device, epoch, VERIFY_WAIT_MAX).await,
             }
-            _ => self.verify_for(VerifyTrigger::Sweep, device, epoch, VERIFY_WAIT_MAX).await,
-        }
+        })
     }
 
     /// Rechecks a device's secondary drift: a disabled enrollment or identities on other hubs.
-    pub async fn recheck_secondary_drift(&self, device: &DeviceId) {
-        let Some(term) = self.leading_term() else { return };
-        for (aspect, _) in self.device_drifts(device) {
-            self.check_aspect(term, device, aspect).await;
-        }
+    pub fn recheck_secondary_drift<'a>(&'a self, device: &'a DeviceId) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let Some(term) = self.leading_term() else { return };
+            for (aspect, _) in self.device_drifts(device) {
+                self.check_aspect(term, device, aspect).await;
+            }
+        })
     }
 
     /// Rechecks one drift entry, and removes it if it no longer applies.
-    pub async fn verify_drift(&self, device: &DeviceId, epoch: Epoch, aspect: DriftAspect) -> Verification {
-        let Some(term) = self.leading_term() else { return Verification::superseded() };
-        if aspect == DriftAspect::Main {
-            return self.verify_now(device, epoch).await;
-        }
-        self.check_aspect(term, device, aspect).await
+    pub fn verify_drift<'a>(
+        &'a self,
+        device: &'a DeviceId,
+        epoch: Epoch,
+        aspect: DriftAspect,
+    ) -> BoxFuture<'a, Verification> {
+        Box::pin(async move {
+            let Some(term) = self.leading_term() else { return Verification::superseded() };
+            if aspect == DriftAspect::Main {
+                return self.verify_now(device, epoch).await;
+            }
+            self.check_aspect(term, device, aspect).await
+        })
     }
 
     /// Searches every scope that has a DPS host for an unmapped device, without using the cache.
     ///
     /// Stops when the device is adopted. Otherwise returns the most informative result.
-    pub async fn search_all_scopes(&self, snapshot: &Snapshot, device: &DeviceId) -> Verification {
-        let Some(term) = self.leading_term() else { return Verification::superseded() };
-        let deadline = Instant::now() + VERIFY_WAIT_MAX;
-        let mut best: Option<Verification> = None;
-        for scope in snapshot.topology().scopes().filter(|scope| !scope.service_host.is_empty()) {
-            self.with_term(term, |state| state.absent.remove(&(scope.no, device.clone())));
-            let verification = self.search_scope(term, device, None, scope, deadline).await;
-            if rank(&verification.finding) == RANK_CONCLUSIVE {
-                return verification;
+    pub fn search_all_scopes<'a>(
+        &'a self,
+        snapshot: &'a Snapshot,
+        device: &'a DeviceId,
+    ) -> BoxFuture<'a, Verification> {
+        Box::pin(async move {
+            let Some(term) = self.leading_term() else { return Verification::superseded() };
+            let deadline = Instant::now() + VERIFY_WAIT_MAX;
+            let mut best: Option<Verification> = None;
+            for scope in snapshot.topology().scopes().filter(|scope| !scope.service_host.is_empty()) {
+                self.with_term(term, |state| state.absent.remove(&(scope.no, device.clone())));
+                let verification = self.search_scope(term, device, None, scope, deadline).await;
+                if rank(&verification.finding) == RANK_CONCLUSIVE {
+                    return verification;
+                }
+                if best.as_ref().is_none_or(|best| rank(&best.finding) < rank(&verification.finding)) {
+                    best = Some(verification);
+                }
             }
-            if best.as_ref().is_none_or(|best| rank(&best.finding) < rank(&verification.finding)) {
-                best = Some(verification);
-            }
-        }
-        best.unwrap_or_else(|| QueryError::permanent("no scope has a DPS host").into())
+            best.unwrap_or_else(|| QueryError::permanent("no scope has a DPS host").into())
+        })
     }
 
     /// Returns up to `count` matching entries after the key `after`, or `None` on a follower.

@@ -11,6 +11,7 @@ use berth_core::{Command, DeviceId, Epoch, RegistrationId, Rejection, Scope, Sco
 use berth_proto::convert::{absence_message, drift_message};
 use berth_proto::error::ApiError;
 use berth_store::machine::Snapshot;
+use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
 use super::device::{VERIFY_WAIT_MAX, drift_class};
@@ -50,55 +51,57 @@ impl Reconciler {
     /// - [`ApiError::NotAdopted`] if the directory cannot accept that hub.
     /// - [`ApiError::Unverified`], [`ApiError::BudgetSpent`] or [`ApiError::Overloaded`] if a query failed.
     /// - [`ApiError::NotLeader`] on a follower.
-    pub async fn read_through(&self, device: &DeviceId) -> Result<(), ApiError> {
-        let deadline = Instant::now() + VERIFY_WAIT_MAX;
-        let Some(term) = self.leading_term() else { return Err(ApiError::NotLeader { leader: None }) };
-        let snapshot = self.directory.newest();
-        let scopes: Vec<Scope> =
-            snapshot.topology().scopes().filter(|scope| allows_read_through(scope)).cloned().collect();
-        let (mut failure, mut not_adopted, mut no_hub) = (None, None, None);
-        for scope in scopes {
-            let (owned_id, snapshot) = (device.clone(), snapshot.clone());
-            let registration = self.known_registration(term, scope.no, device, None);
-            let purpose = VerifyTrigger::ReadThrough;
-            let search = DeviceSearch {
-                term,
-                purpose,
-                device: owned_id,
-                registration,
-                first: scope.no,
-                scope,
-                snapshot,
-            };
-            let verification = self.search(search, deadline).await;
-            let (name, remember_for) = (device.to_string(), verification.retry_after);
-            match verification.finding {
-                Finding::Changed | Finding::Confirmed | Finding::Superseded => return Ok(()),
-                Finding::Negative { kind: NoHubReason::Unknown, .. } => {}
-                // Another scope may have a hub: a device that moves from test to production is in both.
-                Finding::Negative { kind, .. } => {
-                    let kind = absence_message(kind);
-                    no_hub = Some(ApiError::NoHub { device: name, kind, epoch: 0, remember_for });
+    pub fn read_through<'a>(&'a self, device: &'a DeviceId) -> BoxFuture<'a, Result<(), ApiError>> {
+        Box::pin(async move {
+            let deadline = Instant::now() + VERIFY_WAIT_MAX;
+            let Some(term) = self.leading_term() else { return Err(ApiError::NotLeader { leader: None }) };
+            let snapshot = self.directory.newest();
+            let scopes: Vec<Scope> =
+                snapshot.topology().scopes().filter(|scope| allows_read_through(scope)).cloned().collect();
+            let (mut failure, mut not_adopted, mut no_hub) = (None, None, None);
+            for scope in scopes {
+                let (owned_id, snapshot) = (device.clone(), snapshot.clone());
+                let registration = self.known_registration(term, scope.no, device, None);
+                let purpose = VerifyTrigger::ReadThrough;
+                let search = DeviceSearch {
+                    term,
+                    purpose,
+                    device: owned_id,
+                    registration,
+                    first: scope.no,
+                    scope,
+                    snapshot,
+                };
+                let verification = self.search(search, deadline).await;
+                let (name, remember_for) = (device.to_string(), verification.retry_after);
+                match verification.finding {
+                    Finding::Changed | Finding::Confirmed | Finding::Superseded => return Ok(()),
+                    Finding::Negative { kind: NoHubReason::Unknown, .. } => {}
+                    // Another scope may have a hub: a device that moves from test to production is in both.
+                    Finding::Negative { kind, .. } => {
+                        let kind = absence_message(kind);
+                        no_hub = Some(ApiError::NoHub { device: name, kind, epoch: 0, remember_for });
+                    }
+                    // DPS names a hub that the directory cannot accept.
+                    Finding::Drift(drift) => {
+                        let hub = drift.theirs.hub.map(|hub| hub.to_string()).unwrap_or_default();
+                        let drift = drift_message(drift.class);
+                        not_adopted = Some(ApiError::NotAdopted { device: name, hub, drift, remember_for });
+                    }
+                    Finding::NotVerified { problem, cause } => {
+                        failure = Some(cause.into_api_error(device, problem, remember_for));
+                    }
                 }
-                // DPS names a hub that the directory cannot accept.
-                Finding::Drift(drift) => {
-                    let hub = drift.theirs.hub.map(|hub| hub.to_string()).unwrap_or_default();
-                    let drift = drift_message(drift.class);
-                    not_adopted = Some(ApiError::NotAdopted { device: name, hub, drift, remember_for });
-                }
-                Finding::NotVerified { problem, cause } => {
-                    failure = Some(cause.into_api_error(device, problem, remember_for));
+                if Instant::now() >= deadline {
+                    break;
                 }
             }
-            if Instant::now() >= deadline {
-                break;
+            if failure.is_none() && not_adopted.is_none() {
+                self.clear_drift(term, device, DriftAspect::Main);
             }
-        }
-        if failure.is_none() && not_adopted.is_none() {
-            self.clear_drift(term, device, DriftAspect::Main);
-        }
-        // A failure takes precedence, because that scope may have the device.
-        Err(failure.or(not_adopted).or(no_hub).unwrap_or_else(|| unknown_device_error(device)))
+            // A failure takes precedence, because that scope may have the device.
+            Err(failure.or(not_adopted).or(no_hub).unwrap_or_else(|| unknown_device_error(device)))
+        })
     }
 
     /// Searches one scope, even if it does not allow read-through. Uses cached results.

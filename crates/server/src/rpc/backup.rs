@@ -11,6 +11,7 @@ use berth_proto::convert::Consistency;
 use berth_proto::error::ApiError;
 use berth_proto::v1::{BackupRequest, BackupResponse, BackupSummary};
 use bytes::Bytes;
+use futures_util::FutureExt;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -34,18 +35,21 @@ pub(super) async fn start(source: BackupSource, request: BackupRequest) -> Resul
     let reservation = source.reserve(Consistency::from_message(request.consistency.as_ref())?).await?;
     let (sender, receiver) = mpsc::channel(MESSAGES_AHEAD_MAX);
     audit::note_object("directory", serde_json::json!({ "encrypted": !request.recipients.is_empty() }));
-    tokio::spawn(audit::inherit(async move {
-        let pending = tokio::select! {
-            pending = source.prepare(reservation) => pending,
-            () = keep_alive(&sender) => return,
-        };
-        let last = match pending {
-            Ok(pending) => send_file(pending, recipients, sender.clone()).await,
-            Err(error) => Err(error),
-        };
-        // This fails only if the client is gone.
-        let _ = sender.send_timeout(last.map_err(Status::from), SEND_TIMEOUT).await;
-    }));
+    tokio::spawn(
+        audit::inherit(async move {
+            let pending = tokio::select! {
+                pending = source.prepare(reservation) => pending,
+                () = keep_alive(&sender) => return,
+            };
+            let last = match pending {
+                Ok(pending) => send_file(pending, recipients, sender.clone()).await,
+                Err(error) => Err(error),
+            };
+            // This fails only if the client is gone.
+            let _ = sender.send_timeout(last.map_err(Status::from), SEND_TIMEOUT).await;
+        })
+        .boxed(),
+    );
     Ok(ReceiverStream::new(receiver))
 }
 

@@ -26,6 +26,7 @@ use berth_proto::v1::{
     OnError, RowError,
 };
 use berth_store::machine::Snapshot;
+use futures_util::FutureExt;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use prost::Message as _;
@@ -117,9 +118,11 @@ impl Api {
         let (responses, receiver) = mpsc::channel(RESPONSE_BUFFER);
         // The reader stops when the stream or the writer ends. The writer stops when the reader ends or the
         // client disconnects.
-        tokio::spawn(read_chunks(options.clone(), messages, chunks, movement.clone()));
+        tokio::spawn(read_chunks(options.clone(), messages, chunks, movement.clone()).boxed());
         let api = self.clone();
-        tokio::spawn(audit::inherit(async move { api.write_chunks(options, parsed, responses).await }));
+        tokio::spawn(
+            audit::inherit(async move { api.write_chunks(options, parsed, responses).await }).boxed(),
+        );
         Ok(ReceiverStream::new(receiver).inspect(move |_| movement.record_response()).boxed())
     }
 

@@ -10,6 +10,7 @@ use berth_reconcile::Reconciler;
 use berth_store::disk::DiskError;
 use berth_store::log::LogStore;
 use berth_store::machine::MachineHandle;
+use futures_util::FutureExt;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
@@ -55,10 +56,10 @@ pub(super) struct BackgroundTasks {
 
 impl BackgroundTasks {
     pub(super) fn spawn(self, tasks: &mut JoinSet<()>) {
-        tasks.spawn(close_on_install(self.machine.clone(), self.directory.clone()));
-        tasks.spawn(open_gate(self.directory.clone(), self.health.clone()));
-        tasks.spawn(report_write_readiness(self.directory.clone(), self.health.clone()));
-        tasks.spawn(close_on_raft_exit(Arc::clone(&self.raft), self.directory.clone()));
+        tasks.spawn(close_on_install(self.machine.clone(), self.directory.clone()).boxed());
+        tasks.spawn(open_gate(self.directory.clone(), self.health.clone()).boxed());
+        tasks.spawn(report_write_readiness(self.directory.clone(), self.health.clone()).boxed());
+        tasks.spawn(close_on_raft_exit(Arc::clone(&self.raft), self.directory.clone()).boxed());
         if let Some(interval) = self.scrub_interval {
             let scrubber = Scrubber {
                 raft: Arc::clone(&self.raft),
@@ -67,22 +68,23 @@ impl BackgroundTasks {
                 metrics: self.scrubs,
                 corruption: self.corruption,
             };
-            tasks.spawn(scrubber.run(interval));
+            tasks.spawn(scrubber.run(interval).boxed());
         }
-        tasks.spawn(take_checkpoints(
-            Arc::clone(&self.raft),
-            self.machine.clone(),
-            self.checkpoint,
-            self.fell_back,
-        ));
-        tasks.spawn(watch_disk(
-            self.raft,
-            self.machine.clone(),
-            self.directory.clone(),
-            self.ballast_bytes,
-            self.space,
-        ));
-        tasks.spawn(reclaim_memory(self.machine, self.directory));
+        tasks.spawn(
+            take_checkpoints(Arc::clone(&self.raft), self.machine.clone(), self.checkpoint, self.fell_back)
+                .boxed(),
+        );
+        tasks.spawn(
+            watch_disk(
+                self.raft,
+                self.machine.clone(),
+                self.directory.clone(),
+                self.ballast_bytes,
+                self.space,
+            )
+            .boxed(),
+        );
+        tasks.spawn(reclaim_memory(self.machine, self.directory).boxed());
     }
 
     /// Updates the gauges on every scrape.

@@ -6,6 +6,7 @@ use berth_auth::tls::{CERTIFICATE_FILE, KEY_FILE, Tls, TlsError};
 use berth_consensus::raft::dial::{Dial, TlsDial};
 use berth_edge::audit::AuditLog;
 use berth_edge::listener::{ListenerSecurity, WebHandler};
+use futures_util::FutureExt;
 use tokio::task::JoinSet;
 
 use crate::config::Config;
@@ -33,7 +34,7 @@ impl NodeTls {
         let http =
             http.map(|dir| Tls::server(&dir.join(CERTIFICATE_FILE), &dir.join(KEY_FILE))).transpose()?;
         for tls in node.iter().chain(&http) {
-            tasks.spawn(tls.clone().reload_loop());
+            tasks.spawn(tls.clone().reload_loop().boxed());
         }
         let names = settings.http_hosts.iter().chain(&config.advertise).map(String::as_str);
         let web: Arc<dyn WebHandler> = Arc::new(Web(berth_web::AllowedHosts::new(names)));

@@ -19,6 +19,7 @@ use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::stage_migration_request::Message;
 use berth_store::machine::Snapshot;
+use futures_util::FutureExt;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use tokio::sync::mpsc;
@@ -122,7 +123,7 @@ impl Api {
             errors: Vec::new(),
         };
         let (responses, receiver) = mpsc::channel(RESPONSE_BUFFER);
-        tokio::spawn(audit::inherit(staging.run(messages, responses, movement.clone())));
+        tokio::spawn(audit::inherit(staging.run(messages, responses, movement.clone())).boxed());
         Ok(ReceiverStream::new(receiver).inspect(move |_| movement.record_response()).boxed())
     }
 

@@ -9,6 +9,7 @@ use berth_proto::convert::{Consistency, migration_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_store::machine::Snapshot;
+use futures_util::FutureExt;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
@@ -39,7 +40,7 @@ impl Api {
         // The first update must include all writes that completed before the call.
         self.directory.find(Consistency::Linearizable, find).await?;
         let (responses, receiver) = mpsc::channel(RESPONSE_BUFFER);
-        tokio::spawn(self.clone().send_updates(no, responses));
+        tokio::spawn(self.clone().send_updates(no, responses).boxed());
         Ok(ReceiverStream::new(receiver))
     }
 
