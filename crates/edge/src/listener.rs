@@ -60,7 +60,7 @@ pub use registry::ListenerLimits;
 pub use secure::Acceptor;
 pub use secure::{Listener, ListenerSecurity, WebHandler};
 pub use send::meter_data;
-pub use services::Services;
+pub use services::{BoxedService, Services};
 pub use stream::MaybeTls;
 
 use crate::metrics::MetricsRegistry;

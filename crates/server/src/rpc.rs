@@ -8,6 +8,7 @@ mod cluster;
 mod common;
 mod cost;
 mod device;
+mod dispatch;
 mod doctor;
 mod drift;
 mod export;
@@ -22,6 +23,7 @@ mod names;
 mod reconcile;
 mod replies;
 mod report;
+mod routes;
 mod routing;
 mod scan;
 mod sweep;
@@ -34,18 +36,14 @@ use berth_core::{DeviceId, Epoch};
 use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
 use berth_proto::v1;
-use berth_proto::v1::device_service_server::DeviceServiceServer;
-use berth_proto::v1::migration_service_server::MigrationServiceServer;
-use berth_proto::v1::reconcile_service_server::ReconcileServiceServer;
-use berth_proto::v1::topology_service_server::TopologyServiceServer;
 use tokio::task::JoinSet;
 
 pub use cluster::ClusterApi;
 pub use lookup_router::LookupRouter;
+pub use routes::services;
 
 use berth_consensus::directory::Directory;
 use berth_consensus::raft::peer_service::ForwardHandler;
-use berth_edge::listener::REQUEST_BYTES_MAX;
 use berth_reconcile::hook::Allocator;
 use berth_reconcile::{Doctor, Reconciler};
 use replies::LocalReplies;
@@ -154,31 +152,6 @@ impl Api {
 
     pub fn lookup_service(&self) -> LookupRouter {
         LookupRouter(Arc::new(self.clone()))
-    }
-
-    pub fn device_service(&self) -> DeviceServiceServer<Self> {
-        DeviceServiceServer::new(self.clone())
-            .max_decoding_message_size(REQUEST_BYTES_MAX)
-            .max_encoding_message_size(RESPONSE_BYTES_MAX)
-    }
-
-    pub fn topology_service(&self) -> TopologyServiceServer<Self> {
-        TopologyServiceServer::new(self.clone())
-            .max_decoding_message_size(REQUEST_BYTES_MAX)
-            .max_encoding_message_size(RESPONSE_BYTES_MAX)
-    }
-
-    pub fn migration_service(&self) -> MigrationServiceServer<Self> {
-        MigrationServiceServer::new(self.clone())
-            .max_decoding_message_size(REQUEST_BYTES_MAX)
-            .max_encoding_message_size(RESPONSE_BYTES_MAX)
-    }
-
-    /// Reconcile requests are small, so they use the size limit of a single lookup.
-    pub fn reconcile_service(&self) -> ReconcileServiceServer<Self> {
-        ReconcileServiceServer::new(self.clone())
-            .max_decoding_message_size(LOOKUP_BYTES_MAX)
-            .max_encoding_message_size(RESPONSE_BYTES_MAX)
     }
 }
 

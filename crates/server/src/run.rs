@@ -51,7 +51,7 @@ use crate::http;
 use crate::http::HttpRoutes;
 use crate::metrics::Metrics;
 use crate::monitor::Monitor;
-use crate::rpc::{Api, ClusterApi};
+use crate::rpc::{self, Api, ClusterApi};
 
 /// Time limit for the checkpoint at shutdown. Skipping it is safe, because the log has the same data.
 const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -393,23 +393,9 @@ impl Node {
 }
 
 /// Builds all gRPC services except lookups.
-fn routes(api: &Api, cluster: ClusterApi, health: &Health) -> Result<listener::Services, StartError> {
+fn routes(api: &Arc<Api>, cluster: ClusterApi, health: &Health) -> Result<listener::Services, StartError> {
     let (v1, v1alpha) = health::reflection().map_err(|e| StartError::Reflection(e.to_string()))?;
-    let routes = listener::Services::new()
-        .with(api.device_service())
-        .with(api.topology_service())
-        .with(api.routing_service())
-        .with(api.reconcile_service())
-        .with(api.doctor_service())
-        .with(api.drift_service())
-        .with(api.fleet_service())
-        .with(api.access_service())
-        .with(api.migration_service())
-        .with(cluster.service())
-        .with(health.service())
-        .with(v1)
-        .with(v1alpha);
-    Ok(routes)
+    Ok(rpc::services(api, &Arc::new(cluster)).with(health.service()).with(v1).with(v1alpha))
 }
 
 fn local_addr(listener: &TcpListener) -> Result<SocketAddr, StartError> {

@@ -20,7 +20,8 @@ use super::call::Call;
 use super::{audit, errors};
 use crate::audit::AuditLog;
 
-type BoxedService = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
+/// A service with its type erased.
+pub type BoxedService = BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>;
 type BoxedFuture = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
 
 /// Services by name.
@@ -48,7 +49,7 @@ impl Services {
 
     /// Adds a generated server.
     #[must_use]
-    pub fn with<S>(mut self, service: S) -> Self
+    pub fn with<S>(self, service: S) -> Self
     where
         S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>
             + NamedService
@@ -58,7 +59,13 @@ impl Services {
             + 'static,
         S::Future: Send + 'static,
     {
-        Arc::make_mut(&mut self.0).services.push((S::NAME, BoxCloneSyncService::new(service)));
+        self.with_name(S::NAME, BoxCloneSyncService::new(service))
+    }
+
+    /// Adds a service under its full protobuf name.
+    #[must_use]
+    pub fn with_name(mut self, name: &'static str, service: BoxedService) -> Self {
+        Arc::make_mut(&mut self.0).services.push((name, service));
         self
     }
 

@@ -4,16 +4,10 @@ use std::sync::Arc;
 
 use berth_edge::access::Caller;
 use berth_proto::v1;
-use berth_proto::v1::access_service_server::{AccessService, AccessServiceServer};
+use berth_proto::v1::access_service_server::AccessService;
 use tonic::{Request, Response, Status};
 
-use super::{Api, LOOKUP_BYTES_MAX};
-
-impl Api {
-    pub fn access_service(&self) -> AccessServiceServer<Self> {
-        AccessServiceServer::new(self.clone()).max_decoding_message_size(LOOKUP_BYTES_MAX)
-    }
-}
+use super::Api;
 
 #[tonic::async_trait]
 impl AccessService for Api {

@@ -8,7 +8,7 @@ use berth_consensus::raft::RaftNode;
 use berth_proto::convert::{Consistency, Envelope, duration_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
-use berth_proto::v1::cluster_service_server::{ClusterService, ClusterServiceServer};
+use berth_proto::v1::cluster_service_server::ClusterService;
 use berth_store::log::LogStore;
 use berth_store::machine::MachineHandle;
 use berth_store::raft::LogId;
@@ -44,10 +44,6 @@ impl ClusterApi {
         backups: BackupSource,
     ) -> Self {
         Self { api, directory, raft, machine, log, monitor, backups, started: Instant::now() }
-    }
-
-    pub fn service(self) -> ClusterServiceServer<Self> {
-        ClusterServiceServer::new(self)
     }
 
     /// Builds a header for the latest local state, with no age bound.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use berth_proto::error::ApiError;
 use berth_proto::v1;
-use berth_proto::v1::doctor_service_server::{DoctorService, DoctorServiceServer};
+use berth_proto::v1::doctor_service_server::DoctorService;
 use tonic::{Request, Response, Status};
 
 use super::Api;
@@ -13,12 +13,6 @@ use super::Api;
 const TIME_LIMIT_DEFAULT: Duration = Duration::from_secs(25);
 /// Shorter than the maximum deadline of an admin call.
 const TIME_LIMIT_MAX: Duration = Duration::from_secs(540);
-
-impl Api {
-    pub fn doctor_service(&self) -> DoctorServiceServer<Self> {
-        DoctorServiceServer::new(self.clone())
-    }
-}
 
 #[tonic::async_trait]
 impl DoctorService for Api {

@@ -2,17 +2,11 @@
 
 use berth_proto::convert::drift_message;
 use berth_proto::v1;
-use berth_proto::v1::drift_service_server::{DriftService, DriftServiceServer};
+use berth_proto::v1::drift_service_server::DriftService;
 use tonic::{Request, Response, Status};
 
 use super::reconcile::drift_record;
-use super::{Api, LOOKUP_BYTES_MAX, parse_device_id};
-
-impl Api {
-    pub fn drift_service(&self) -> DriftServiceServer<Self> {
-        DriftServiceServer::new(self.clone()).max_decoding_message_size(LOOKUP_BYTES_MAX)
-    }
-}
+use super::{Api, parse_device_id};
 
 #[tonic::async_trait]
 impl DriftService for Api {

@@ -1,18 +1,11 @@
 //! `FleetService`: plans and reports that cover all devices.
 
 use berth_proto::v1;
-use berth_proto::v1::fleet_service_server::{FleetService, FleetServiceServer};
+use berth_proto::v1::fleet_service_server::FleetService;
 use tonic::{Request, Response, Status};
 
+use super::Api;
 use super::common::request_actor;
-use super::{Api, LOOKUP_BYTES_MAX};
-
-impl Api {
-    /// Fleet requests are small, so they use the size limit of a single lookup.
-    pub fn fleet_service(&self) -> FleetServiceServer<Self> {
-        FleetServiceServer::new(self.clone()).max_decoding_message_size(LOOKUP_BYTES_MAX)
-    }
-}
 
 #[tonic::async_trait]
 impl FleetService for Api {

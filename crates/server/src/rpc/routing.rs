@@ -2,23 +2,14 @@
 //!
 //! It is a separate service because an older node would ignore a new field in an existing request.
 
-use berth_edge::listener::REQUEST_BYTES_MAX;
 use berth_proto::convert::routing_messages;
 use berth_proto::error::ApiError;
 use berth_proto::v1;
-use berth_proto::v1::routing_service_server::{RoutingService, RoutingServiceServer};
+use berth_proto::v1::routing_service_server::RoutingService;
 use tonic::{Request, Response, Status};
 
+use super::Api;
 use super::common::request_actor;
-use super::{Api, RESPONSE_BYTES_MAX};
-
-impl Api {
-    pub fn routing_service(&self) -> RoutingServiceServer<Self> {
-        RoutingServiceServer::new(self.clone())
-            .max_decoding_message_size(REQUEST_BYTES_MAX)
-            .max_encoding_message_size(RESPONSE_BYTES_MAX)
-    }
-}
 
 #[tonic::async_trait]
 impl RoutingService for Api {

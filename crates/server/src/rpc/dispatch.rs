@@ -1,0 +1,231 @@
+//! Decodes a call, runs its handler and encodes the response.
+//!
+//! A generated server compiles tonic's whole call path once for each method. Here all unary methods share one copy,
+//! which works on encoded messages.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use berth_edge::listener::{BoxedService, ResponseFuture};
+use bytes::{Buf, BufMut, Bytes};
+use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, Stream};
+use prost::Message;
+use tonic::body::Body;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::server::Grpc;
+use tonic::{Request, Response, Status, Streaming};
+use tonic_prost::ProstCodec;
+use tower::service_fn;
+
+type Reply<'a, R> = BoxFuture<'a, Result<Response<R>, Status>>;
+/// A method of a generated service trait.
+type Handler<S, Q, R> = for<'a> fn(&'a S, Request<Q>) -> Reply<'a, R>;
+type EncodedHandler = Arc<dyn Fn(Request<Bytes>) -> Reply<'static, Bytes> + Send + Sync>;
+type Route =
+    Box<dyn Fn(http::Request<Body>, SizeLimits) -> BoxFuture<'static, http::Response<Body>> + Send + Sync>;
+
+/// Maximum sizes of one message, in bytes.
+#[derive(Clone, Copy)]
+pub(super) struct SizeLimits {
+    pub(super) request: usize,
+    pub(super) response: usize,
+}
+
+/// The methods of one service. Each is added under its Rust name, such as `batch_assign` for `BatchAssign`.
+pub(super) struct MethodRouter {
+    name: &'static str,
+    limits: SizeLimits,
+    /// By request path.
+    routes: HashMap<String, Route>,
+}
+
+impl MethodRouter {
+    pub(super) fn new(name: &'static str, limits: SizeLimits) -> Self {
+        Self { name, limits, routes: HashMap::new() }
+    }
+
+    pub(super) fn name(&self) -> &'static str {
+        self.name
+    }
+
+    pub(super) fn unary<S, Q, R>(self, method: &str, state: &Arc<S>, handler: Handler<S, Q, R>) -> Self
+    where
+        S: Send + Sync + 'static,
+        Q: Message + Default + 'static,
+        R: Message + 'static,
+    {
+        let state = Arc::clone(state);
+        let encoded: EncodedHandler = Arc::new(move |request| {
+            let state = Arc::clone(&state);
+            Box::pin(async move {
+                let (metadata, extensions, bytes) = request.into_parts();
+                let message = Q::decode(bytes).map_err(decode_error)?;
+                let response = handler(&state, Request::from_parts(metadata, extensions, message)).await?;
+                Ok(response.map(|message| message.encode_to_vec().into()))
+            })
+        });
+        self.add_encoded(method, encoded)
+    }
+
+    pub(super) fn server_streaming<S, Q, R, O>(
+        self,
+        method: &str,
+        state: &Arc<S>,
+        handler: Handler<S, Q, O>,
+    ) -> Self
+    where
+        S: Send + Sync + 'static,
+        Q: Message + Default + 'static,
+        R: Message + 'static,
+        O: Stream<Item = Result<R, Status>> + Send + 'static,
+    {
+        let call = bind(state, handler);
+        self.add(
+            method,
+            Box::new(move |request, limits| {
+                let service = service_fn(call.clone());
+                Box::pin(async move {
+                    grpc(ProstCodec::default(), limits).server_streaming(service, request).await
+                })
+            }),
+        )
+    }
+
+    pub(super) fn client_streaming<S, Q, R>(
+        self,
+        method: &str,
+        state: &Arc<S>,
+        handler: Handler<S, Streaming<Q>, R>,
+    ) -> Self
+    where
+        S: Send + Sync + 'static,
+        Q: Message + Default + 'static,
+        R: Message + 'static,
+    {
+        let call = bind(state, handler);
+        self.add(
+            method,
+            Box::new(move |request, limits| {
+                let service = service_fn(call.clone());
+                Box::pin(async move {
+                    grpc(ProstCodec::default(), limits).client_streaming(service, request).await
+                })
+            }),
+        )
+    }
+
+    pub(super) fn streaming<S, Q, R, O>(
+        self,
+        method: &str,
+        state: &Arc<S>,
+        handler: Handler<S, Streaming<Q>, O>,
+    ) -> Self
+    where
+        S: Send + Sync + 'static,
+        Q: Message + Default + 'static,
+        R: Message + 'static,
+        O: Stream<Item = Result<R, Status>> + Send + 'static,
+    {
+        let call = bind(state, handler);
+        self.add(
+            method,
+            Box::new(move |request, limits| {
+                let service = service_fn(call.clone());
+                Box::pin(async move { grpc(ProstCodec::default(), limits).streaming(service, request).await })
+            }),
+        )
+    }
+
+    pub(super) fn into_service(self) -> BoxedService {
+        let router = Arc::new(self);
+        BoxedService::new(service_fn(move |request| router.call(request)))
+    }
+
+    fn call(&self, request: http::Request<Body>) -> ResponseFuture {
+        match self.routes.get(request.uri().path()) {
+            Some(route) => route(request, self.limits).map(Ok::<_, Infallible>).boxed(),
+            // Clients recognize a method of a later release by the empty message.
+            None => std::future::ready(Ok(Status::unimplemented("").into_http())).boxed(),
+        }
+    }
+
+    fn add_encoded(self, method: &str, handler: EncodedHandler) -> Self {
+        self.add(
+            method,
+            Box::new(move |request, limits| {
+                let handler = Arc::clone(&handler);
+                let service = service_fn(move |request| handler(request));
+                Box::pin(async move { grpc(BytesCodec, limits).unary(service, request).await })
+            }),
+        )
+    }
+
+    fn add(mut self, method: &str, route: Route) -> Self {
+        let mut path = format!("/{}/", self.name);
+        for (initial, rest) in method.split('_').filter_map(|word| word.split_at_checked(1)) {
+            path.extend([&initial.to_ascii_uppercase(), rest]);
+        }
+        self.routes.insert(path, route);
+        self
+    }
+}
+
+/// Binds a handler to its state.
+fn bind<S: Send + Sync + 'static, Q: Send + 'static, R: 'static>(
+    state: &Arc<S>,
+    handler: Handler<S, Q, R>,
+) -> impl Fn(Request<Q>) -> Reply<'static, R> + Clone + use<S, Q, R> {
+    let state = Arc::clone(state);
+    move |request| {
+        let state = Arc::clone(&state);
+        Box::pin(async move { handler(&state, request).await })
+    }
+}
+
+fn grpc<C: Codec>(codec: C, limits: SizeLimits) -> Grpc<C> {
+    Grpc::new(codec).max_decoding_message_size(limits.request).max_encoding_message_size(limits.response)
+}
+
+/// gRPC prescribes `INTERNAL` for a message that cannot be parsed.
+fn decode_error(error: prost::DecodeError) -> Status {
+    Status::internal(error.to_string())
+}
+
+/// Passes encoded messages through.
+struct BytesCodec;
+
+impl Codec for BytesCodec {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = Self;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self {
+        Self
+    }
+
+    fn decoder(&mut self) -> Self {
+        Self
+    }
+}
+
+impl Encoder for BytesCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.put(message);
+        Ok(())
+    }
+}
+
+impl Decoder for BytesCodec {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
+    }
+}

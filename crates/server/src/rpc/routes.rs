@@ -1,0 +1,87 @@
+//! Lists the methods of every public service except `LookupService`, with their message size limits.
+
+use std::sync::Arc;
+
+use berth_edge::listener::{REQUEST_BYTES_MAX, Services};
+use berth_proto::v1::access_service_server::AccessService;
+use berth_proto::v1::cluster_service_server::ClusterService;
+use berth_proto::v1::device_service_server::DeviceService;
+use berth_proto::v1::doctor_service_server::DoctorService;
+use berth_proto::v1::drift_service_server::DriftService;
+use berth_proto::v1::fleet_service_server::FleetService;
+use berth_proto::v1::migration_service_server::MigrationService;
+use berth_proto::v1::reconcile_service_server::ReconcileService;
+use berth_proto::v1::routing_service_server::RoutingService;
+use berth_proto::v1::topology_service_server::TopologyService;
+
+use super::dispatch::{MethodRouter, SizeLimits};
+use super::{Api, ClusterApi, LOOKUP_BYTES_MAX, RESPONSE_BYTES_MAX};
+
+/// gRPC's usual limits.
+const DEFAULT: SizeLimits = SizeLimits { request: 4 * 1024 * 1024, response: usize::MAX };
+/// For services whose requests are no larger than a single lookup.
+const SMALL: SizeLimits = SizeLimits { request: LOOKUP_BYTES_MAX, ..DEFAULT };
+const RECONCILE: SizeLimits = SizeLimits { response: RESPONSE_BYTES_MAX, ..SMALL };
+const BULK: SizeLimits = SizeLimits { request: REQUEST_BYTES_MAX, response: RESPONSE_BYTES_MAX };
+
+/// Routes the methods of a generated service trait to its implementation in `$state`.
+macro_rules! service {
+    ($state:ident, $service:ident, $limits:ident { $($kind:ident: $($method:ident),+;)+ }) => {
+        MethodRouter::new(concat!("berth.v1.", stringify!($service)), $limits)
+            $($(.$kind(stringify!($method), $state, |state, request| $service::$method(state, request)))+)+
+    };
+}
+
+/// Returns the services. The test `each_rpc_admits_exactly_its_roles` fails if the list lacks a method of the protos.
+pub fn services(api: &Arc<Api>, cluster: &Arc<ClusterApi>) -> Services {
+    let add =
+        |services: Services, router: MethodRouter| services.with_name(router.name(), router.into_service());
+    routers(api, cluster).into_iter().fold(Services::new(), add)
+}
+
+fn routers(api: &Arc<Api>, cluster: &Arc<ClusterApi>) -> Vec<MethodRouter> {
+    vec![
+        service!(api, AccessService, SMALL {
+            unary: who_am_i;
+        }),
+        service!(cluster, ClusterService, DEFAULT {
+            unary: status, add_learner, promote, remove_node, transfer_leader, digest;
+            server_streaming: backup;
+        }),
+        service!(api, DeviceService, BULK {
+            unary: assign, batch_assign, get, list, remove;
+            server_streaming: export;
+            streaming: import;
+        }),
+        service!(api, DoctorService, DEFAULT {
+            unary: diagnose;
+        }),
+        service!(api, DriftService, SMALL {
+            unary: get_drift_summary;
+        }),
+        service!(api, FleetService, SMALL {
+            unary: plan_balance, create_balance, get_cost;
+        }),
+        service!(api, MigrationService, BULK {
+            unary: create_migration, get_migration, list_migrations, seal_migration, start_migration,
+                release_wave, pause_migration, resume_migration, cancel_migration, roll_back_migration,
+                complete_migration, forget_migration, evacuate, list_members;
+            server_streaming: watch_migration;
+            client_streaming: plan_migration;
+            streaming: stage_migration;
+        }),
+        service!(api, ReconcileService, RECONCILE {
+            unary: reconcile_device, list_drift, resolve_drift, start_sweep, get_sweep, cancel_sweep,
+                resume_azure_writes, get_budget, grant_operations;
+        }),
+        service!(api, RoutingService, BULK {
+            unary: lookup_with_routing, batch_lookup_with_routing, apply_with_routing;
+        }),
+        service!(api, TopologyService, BULK {
+            unary: create_stamp, get_stamp, list_stamps, update_stamp, delete_stamp, create_hub, get_hub,
+                list_hubs, update_hub, delete_hub, create_scope, get_scope, list_scopes, update_scope,
+                delete_scope, create_route, get_route, list_routes, update_route, delete_route, apply,
+                set_state, get_capacity, suggest_placement;
+        }),
+    ]
+}
