@@ -6,22 +6,24 @@ use berth_proto::v1;
 use berth_proto::v1::cluster_service_client::ClusterServiceClient;
 use tonic::Streaming;
 
-use crate::call::{CallError, CallKind, Client};
+use crate::call::{CallKind, Client};
 use crate::error::{AttemptError, Error};
 use crate::node::Node;
+use crate::request::{Request, stream_request};
 
 impl Client {
     /// Streams a backup file from any one node.
     pub async fn backup(&self, request: v1::BackupRequest) -> Result<BackupStream, Error> {
-        let call = |channel, mut message: tonic::Request<v1::BackupRequest>| async move {
-            // The timeout applies only to opening the stream.
-            message.metadata_mut().remove("grpc-timeout");
-            ClusterServiceClient::new(channel).backup(message).await
-        };
-        let (responses, node) =
-            self.run(CallKind::Read, &request, call).await.map_err(CallError::into_error)?;
-        Ok(BackupStream { node, responses })
+        let (responses, node) = self.send(CallKind::Read, backup_request(request)).await?;
+        Ok(BackupStream { node, responses: responses.downcast()? })
     }
+}
+
+fn backup_request(request: v1::BackupRequest) -> Request {
+    Request::stream("BackupRequest", move |channel, metadata| {
+        let request = stream_request(metadata, request.clone());
+        async move { ClusterServiceClient::new(channel).backup(request).await }
+    })
 }
 
 /// The parts of a backup file.

@@ -8,52 +8,24 @@ use std::time::Duration;
 use berth_proto::error::{ApiError, token_from_details};
 use berth_proto::v1;
 use tokio::time::Instant;
-use tonic::{Code, Response, Status};
+use tonic::Code;
 use tracing::Instrument as _;
 
 use crate::backoff::Backoff;
 use crate::budget::RetryBudget;
-use crate::channel::Channel;
 use crate::counters::ClientCounters;
 use crate::credentials::Credentials;
 use crate::error::{AttemptError, ConnectFailures, Error, RetryClass};
-use crate::message::{HasHeader, Mutation};
 use crate::node::{Node, NodePool};
 use crate::options::Options;
+use crate::request::{AnyResponse, Request};
 use crate::request_id::RequestIdGenerator;
 use crate::session::{ReadPosition, Session};
-
-/// Defines a [`Client`] method for each unary RPC of a service. `$kind` is the method that sends the request.
-/// Write `name = rpc` if the method and the RPC have different names.
-macro_rules! calls {
-    (@rpc $service:ident $name:ident) => { $service::$name };
-    (@rpc $service:ident $name:ident $rpc:ident) => { $service::$rpc };
-    (
-        $service:ident;
-        $($kind:ident $(#[$doc:meta])* $name:ident $(= $rpc:ident)? ($request:ident) -> $response:ident;)+
-    ) => {
-        impl Client {
-            $(
-                $(#[$doc])*
-                pub async fn $name(&self, request: v1::$request) -> Result<v1::$response, Error> {
-                    let call = |channel, request| async move {
-                        let send = calls!(@rpc $service $name $($rpc)?);
-                        send(&mut $service::new(channel), request).await
-                    };
-                    self.$kind(request, call).await
-                }
-            )+
-        }
-    };
-}
-pub(crate) use calls;
 
 /// Maximum leader hints followed without a delay. Two nodes that name each other must not cause a busy loop.
 const HINTS_MAX: u32 = 4;
 /// Maximum attempts while no node is reachable, which suggests wrong addresses or a stopped cluster.
 const UNREACHABLE_ATTEMPTS_MAX: u32 = 24;
-/// How often a write replaces a request ID whose timestamp the cluster rejected.
-const ID_REPLACEMENTS_MAX: u32 = 2;
 /// Caps deadlines, so that callers can pass `Duration::MAX` for "no deadline".
 pub(crate) const DEADLINE_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// How far past the cluster's expiry cutoff a replacement ID is dated: half the tolerated clock lead.
@@ -141,10 +113,6 @@ impl Client {
         self.deadline
     }
 
-    pub(crate) fn observe(&self, response: &impl HasHeader) {
-        self.session.observe(response.header());
-    }
-
     /// Returns the error that replaces a response that [`Client::accept_response`] rejected.
     pub(crate) fn rejection(&self, header: Option<&v1::ResponseHeader>) -> ApiError {
         self.check_restore_epoch(header).err().unwrap_or_else(foreign_cluster_error)
@@ -173,141 +141,6 @@ impl Client {
         should_switch
     }
 
-    pub(crate) async fn read<Q, R, F, Fut>(&self, request: Q, call: F) -> Result<R, Error>
-    where
-        Q: Clone,
-        R: HasHeader,
-        F: Fn(Channel, tonic::Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>>,
-    {
-        self.read_from_own_cluster(CallKind::Read, &request, call).await
-    }
-
-    pub(crate) async fn hedged_read<Q, R, F, Fut>(&self, request: Q, call: F) -> Result<R, Error>
-    where
-        Q: Clone,
-        R: HasHeader,
-        F: Fn(Channel, tonic::Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>>,
-    {
-        self.read_from_own_cluster(CallKind::Lookup, &request, call).await
-    }
-
-    /// Repeats a read until a node of the session's cluster responds. An address may have been reassigned to
-    /// another cluster that maps the same devices differently.
-    async fn read_from_own_cluster<Q, R, F, Fut>(
-        &self,
-        kind: CallKind<'_>,
-        request: &Q,
-        call: F,
-    ) -> Result<R, Error>
-    where
-        Q: Clone,
-        R: HasHeader,
-        F: Fn(Channel, tonic::Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>>,
-    {
-        let (deadline, options) = (Instant::now() + self.deadline, self.options());
-        let mut backoff = Backoff::new(options.backoff_first, options.backoff_max);
-        let mut retry_client = None;
-        loop {
-            let client = retry_client.as_ref().unwrap_or(self);
-            let (response, node) = client.run(kind, request, &call).await.map_err(CallError::into_error)?;
-            if self.accept_response(response.header(), &node) {
-                return Ok(response);
-            }
-            // The other nodes may be in an election, so back off.
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            tokio::time::sleep(backoff.next(rand::random(), None).min(remaining)).await;
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            if remaining.is_zero() {
-                return Err(Error::Refused {
-                    code: Code::Unavailable,
-                    reason: Box::new(self.rejection(response.header())),
-                });
-            }
-            retry_client = Some(self.with_deadline(remaining));
-        }
-    }
-
-    /// Sends a call that only the leader serves and that is safe to retry.
-    pub(crate) async fn call_leader<Q, R, F, Fut>(&self, request: Q, call: F) -> Result<R, Error>
-    where
-        Q: Clone,
-        R: HasHeader,
-        F: Fn(Channel, tonic::Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>>,
-    {
-        let call = |channel, request| self.unless_superseded(call(channel, request));
-        // Without a request ID, the call never fails with an unknown outcome.
-        let (response, node) =
-            self.run(CallKind::Write(""), &request, call).await.map_err(CallError::into_error)?;
-        self.accept_response(response.header(), &node);
-        Ok(response)
-    }
-
-    /// Sends a write, generating a request ID if it has none. A generated ID is replaced only if the cluster
-    /// rejects its timestamp and no earlier attempt can have written.
-    pub(crate) async fn write<Q, R, F, Fut>(&self, request: Q, call: F) -> Result<R, Error>
-    where
-        Q: Mutation,
-        R: HasHeader,
-        F: Fn(Channel, tonic::Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>>,
-    {
-        let call = |channel, request| self.unknown_if_superseded(call(channel, request));
-        let (response, node) = self.write_at(request, call).await?;
-        self.accept_response(response.header(), &node);
-        Ok(response)
-    }
-
-    /// Like [`Client::write`], but also returns the node that responded.
-    pub(crate) async fn write_at<Q, R, F, Fut>(
-        &self,
-        mut request: Q,
-        call: F,
-    ) -> Result<(R, Arc<Node>), Error>
-    where
-        Q: Mutation,
-        F: Fn(Channel, tonic::Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>>,
-    {
-        let is_generated = request.request_id().is_empty();
-        if is_generated {
-            request.set_request_id(self.request_ids.next());
-        }
-        let mut replacements = 0;
-        loop {
-            // A dry run cannot have an unknown outcome.
-            let id = request.request_id().to_owned();
-            let kind = if request.validate_only() { CallKind::Write("") } else { CallKind::Write(&id) };
-            match self.run(kind, &request, &call).await {
-                Ok(response) => return Ok(response),
-                Err(CallError::RequestId(attempt)) if is_generated && replacements < ID_REPLACEMENTS_MAX => {
-                    replacements += 1;
-                    self.sync_clock(&attempt);
-                    request.set_request_id(self.request_ids.next());
-                }
-                Err(error) => return Err(error.into_error()),
-            }
-        }
-    }
-
-    /// Sends a membership or leadership change. See [`CallKind::Admin`].
-    pub(crate) async fn admin_call<Q, R, F, Fut>(&self, request: Q, call: F) -> Result<R, Error>
-    where
-        Q: Clone,
-        R: HasHeader,
-        F: Fn(Channel, tonic::Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>>,
-    {
-        let call = |channel, request| self.unknown_if_superseded(call(channel, request));
-        let (response, node) =
-            self.run(CallKind::Admin, &request, call).await.map_err(CallError::into_error)?;
-        self.accept_response(response.header(), &node);
-        Ok(response)
-    }
-
     pub(crate) fn sync_clock(&self, attempt: &AttemptError) {
         match &attempt.reason {
             ApiError::Rejected(berth_core::Rejection::RequestIdExpired { kept_since, .. }) => {
@@ -321,34 +154,19 @@ impl Client {
     }
 
     /// Retries a call until it succeeds, fails permanently or runs out of time.
-    pub(crate) fn run<Q, R, F, Fut>(
+    pub(crate) fn run(
         &self,
         kind: CallKind<'_>,
-        request: &Q,
-        call: F,
-    ) -> impl Future<Output = Result<(R, Arc<Node>), CallError>>
-    where
-        Q: Clone,
-        F: Fn(Channel, tonic::Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>>,
-    {
-        // The request type identifies the RPC, for example `LookupRequest`.
-        let request_type = std::any::type_name::<Q>().rsplit("::").next();
-        let span = tracing::debug_span!("call", request = request_type);
-        self.retry_loop(kind, request, call).instrument(span)
+        request: &Request,
+    ) -> impl Future<Output = Result<(AnyResponse, Arc<Node>), CallError>> {
+        self.retry_loop(kind, request).instrument(tracing::debug_span!("call", request = request.name))
     }
 
-    async fn retry_loop<Q, R, F, Fut>(
+    async fn retry_loop(
         &self,
         kind: CallKind<'_>,
-        request: &Q,
-        call: F,
-    ) -> Result<(R, Arc<Node>), CallError>
-    where
-        Q: Clone,
-        F: Fn(Channel, tonic::Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>>,
-    {
+        request: &Request,
+    ) -> Result<(AnyResponse, Arc<Node>), CallError> {
         let options = self.options();
         let started = Instant::now();
         let deadline = started + self.deadline;
@@ -380,14 +198,13 @@ impl Client {
                 }
                 _ => remaining,
             };
-            // Boxed because messages can be large, and this future is embedded in every caller's future.
             let response = match kind {
                 CallKind::Lookup => {
-                    let (response, responder) = Box::pin(self.hedged(&node, request, &call, timeout)).await;
+                    let (response, responder) = self.hedged(&node, request, timeout).await;
                     node = responder;
                     response
                 }
-                _ => Box::pin(self.attempt(&node, request, &call, timeout)).await,
+                _ => self.attempt(&node, request, timeout).await,
             };
             let attempt = match response {
                 Ok(response) => {

@@ -16,6 +16,7 @@ use tonic::transport::{self, Endpoint};
 use tower::{BoxError, Service, ServiceExt as _, service_fn};
 
 use crate::credentials::{BearerToken, Credentials};
+use crate::dispatch::Pending;
 use crate::error::{AttemptError, EndpointError, Error, TlsFailure};
 
 /// Pings detect half-open idle connections.
@@ -42,15 +43,7 @@ pub struct Channel {
 impl Channel {
     /// Connects to the node at `address`. `timeout` applies to the TCP connection.
     pub async fn connect(address: &str, credentials: Credentials, timeout: Duration) -> Result<Self, Error> {
-        let dialer = Dialer::new(&[address], credentials, timeout)?;
-        let (endpoint, token) = (dialer.endpoint(address)?, dialer.credentials.token.clone());
-        match endpoint.connect_with_connector(service_fn(move |uri| dialer.clone().dial(uri))).await {
-            Ok(inner) => Ok(Self { inner, token }),
-            Err(error) => {
-                let attempt = AttemptError::from_status(&tonic::Status::from_error(error.into()), address);
-                Err(attempt.into_error())
-            }
-        }
+        Dialer::new(&[address], credentials, timeout)?.connect(address).await
     }
 }
 
@@ -106,6 +99,21 @@ impl Dialer {
         tcp.set_keepalive(Some(KEEP_ALIVE_INTERVAL));
         tcp.set_connect_timeout(Some(timeout));
         Ok(Self { tcp, credentials, has_warned: Arc::default() })
+    }
+
+    #[inline(never)]
+    fn connect(self, address: &str) -> Pending<'_, Channel> {
+        Box::pin(async move {
+            let (endpoint, token) = (self.endpoint(address)?, self.credentials.token.clone());
+            match endpoint.connect_with_connector(service_fn(move |uri| self.clone().dial(uri))).await {
+                Ok(inner) => Ok(Channel { inner, token }),
+                Err(error) => {
+                    let attempt =
+                        AttemptError::from_status(&tonic::Status::from_error(error.into()), address);
+                    Err(attempt.into_error())
+                }
+            }
+        })
     }
 
     /// Returns a channel that connects on first use.

@@ -1,33 +1,27 @@
 //! Cluster status and membership calls.
 
 use berth_proto::v1;
-use berth_proto::v1::access_service_client::AccessServiceClient;
-use berth_proto::v1::cluster_service_client::ClusterServiceClient;
-use berth_proto::v1::doctor_service_client::DoctorServiceClient;
 
-use crate::call::{CallError, CallKind, Client, calls};
+use crate::call::{CallKind, Client};
+use crate::dispatch::calls;
 use crate::error::{EndpointError, Error};
+use crate::request::Request;
 
 calls! {
-    ClusterServiceClient;
-    read /// Returns the cluster status as seen by any one node.
-    status(StatusRequest) -> StatusResponse;
-    admin_call /// Adds a non-voting node.
-    add_learner(AddLearnerRequest) -> AddLearnerResponse;
-    admin_call /// Promotes a caught-up learner to voter.
-    promote(PromoteRequest) -> PromoteResponse;
-    admin_call /// Removes a node permanently.
-    remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
-    admin_call /// Transfers leadership to another voter.
-    transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse;
-    read /// Returns the digest of any one replica.
-    digest(DigestRequest) -> DigestResponse;
-}
-
-calls! {
-    AccessServiceClient;
-    read /// Returns the name and roles that any one node gives to this client.
-    who_am_i(WhoAmIRequest) -> WhoAmIResponse;
+    /// Returns the cluster status as seen by any one node.
+    pub status(StatusRequest) -> StatusResponse;
+    /// Adds a non-voting node.
+    pub add_learner(AddLearnerRequest) -> AddLearnerResponse;
+    /// Promotes a caught-up learner to voter.
+    pub promote(PromoteRequest) -> PromoteResponse;
+    /// Removes a node permanently.
+    pub remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
+    /// Transfers leadership to another voter.
+    pub transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse;
+    /// Returns the digest of any one replica.
+    pub digest(DigestRequest) -> DigestResponse;
+    /// Returns the name and roles that any one node gives to this client.
+    pub who_am_i(WhoAmIRequest) -> WhoAmIResponse;
 }
 
 impl Client {
@@ -42,11 +36,7 @@ impl Client {
     /// Returns the cluster status as seen by the node at `endpoint`.
     pub async fn status_of(&self, endpoint: &str) -> Result<v1::StatusResponse, Error> {
         let node = self.node_at(endpoint)?;
-        let call = |channel, request| async move { ClusterServiceClient::new(channel).status(request).await };
-        let request = v1::StatusRequest {};
-        let (response, _) =
-            self.run(CallKind::OnceAt(&node), &request, call).await.map_err(CallError::into_error)?;
-        Ok(response)
+        self.send(CallKind::OnceAt(&node), Request::new(v1::StatusRequest {})).await?.0.downcast()
     }
 
     /// Returns the digest of the replica at `endpoint`.
@@ -56,29 +46,20 @@ impl Client {
         request: v1::DigestRequest,
     ) -> Result<v1::DigestResponse, Error> {
         let node = self.node_at(endpoint)?;
-        let call = |channel, request| async move { ClusterServiceClient::new(channel).digest(request).await };
-        let (response, _) =
-            self.run(CallKind::ReadAt(&node), &request, call).await.map_err(CallError::into_error)?;
-        Ok(response)
+        self.send(CallKind::ReadAt(&node), Request::new(request)).await?.0.downcast()
     }
 
     /// Runs the read-only Azure checks of `berth doctor`. Use a deadline above the request's time limit.
     pub async fn diagnose(&self, request: v1::DiagnoseRequest) -> Result<v1::DiagnoseResponse, Error> {
         // The call outlasts the attempt timeout, so first find a node that responds.
-        let status =
-            |channel, request| async move { ClusterServiceClient::new(channel).status(request).await };
-        let (_, node) =
-            self.run(CallKind::Read, &v1::StatusRequest {}, status).await.map_err(CallError::into_error)?;
-        let call =
-            |channel, request| async move { DoctorServiceClient::new(channel).diagnose(request).await };
-        let result =
-            match self.run(CallKind::OnceAt(&node), &request, call).await.map_err(CallError::into_error) {
-                Err(error) if matches!(error.api_error(), Some(crate::ApiError::NotLeader { .. })) => {
-                    self.run(CallKind::Admin, &request, call).await.map_err(CallError::into_error)
-                }
-                result => result,
-            };
-        result.map(|(response, _)| response)
+        let (_, node) = self.send(CallKind::Read, Request::new(v1::StatusRequest {})).await?;
+        let result = match self.send(CallKind::OnceAt(&node), Request::new(request)).await {
+            Err(error) if matches!(error.api_error(), Some(crate::ApiError::NotLeader { .. })) => {
+                self.send(CallKind::Admin, Request::new(request)).await
+            }
+            result => result,
+        };
+        result?.0.downcast()
     }
 
     fn node_at(&self, endpoint: &str) -> Result<std::sync::Arc<crate::node::Node>, Error> {

@@ -2,58 +2,32 @@
 
 use std::sync::Arc;
 
+use berth_proto::method::PAGE_BYTES_MAX;
 use berth_proto::v1;
 use berth_proto::v1::device_service_client::DeviceServiceClient;
 use tonic::Streaming;
 
-use crate::call::{CallError, CallKind, Client};
+use crate::call::{CallKind, Client};
+use crate::dispatch::calls;
 use crate::error::{AttemptError, Error};
 use crate::node::Node;
-use crate::pages::{DevicePages, PAGE_BYTES_MAX};
+use crate::pages::DevicePages;
+use crate::request::{Request, stream_request};
 
-/// Maximum encoded batch size. The server's own limit is 3 MiB.
-const BATCH_BYTES_MAX: usize = 4 << 20;
-
-impl Client {
+calls! {
     /// Creates or moves one device. Generates a request ID if the request has none.
     ///
     /// After [`Error::OutcomeUnknown`], retry only with the ID in the error.
-    pub async fn assign(&self, request: v1::AssignRequest) -> Result<v1::AssignResponse, Error> {
-        self.write(request, |channel, request| async move {
-            DeviceServiceClient::new(channel).assign(request).await
-        })
-        .await
-    }
-
+    pub assign(AssignRequest) -> AssignResponse;
     /// Creates or moves up to 10,000 devices atomically. Retries work as for [`Client::assign`].
-    pub async fn batch_assign(
-        &self,
-        request: v1::BatchAssignRequest,
-    ) -> Result<v1::BatchAssignResponse, Error> {
-        let call = |channel, request| async move {
-            let mut service = DeviceServiceClient::new(channel).max_encoding_message_size(BATCH_BYTES_MAX);
-            service.batch_assign(request).await
-        };
-        self.write(request, call).await
-    }
-
+    pub batch_assign(BatchAssignRequest) -> BatchAssignResponse;
     /// Returns a device's full mapping, regardless of its status. Fails with NOT_FOUND for an unknown device.
-    pub async fn get(&self, request: v1::GetRequest) -> Result<v1::GetResponse, Error> {
-        self.read(
-            request,
-            |channel, request| async move { DeviceServiceClient::new(channel).get(request).await },
-        )
-        .await
-    }
-
+    pub get(GetRequest) -> GetResponse;
     /// Removes one device. Retries work as for [`Client::assign`].
-    pub async fn remove(&self, request: v1::RemoveRequest) -> Result<v1::RemoveResponse, Error> {
-        self.write(request, |channel, request| async move {
-            DeviceServiceClient::new(channel).remove(request).await
-        })
-        .await
-    }
+    pub remove(RemoveRequest) -> RemoveResponse;
+}
 
+impl Client {
     /// Lists devices page by page, all pages at one revision, on one node.
     pub fn list(&self, request: v1::ListRequest) -> DevicePages {
         DevicePages::new(self, request)
@@ -79,18 +53,13 @@ pub struct ExportStream {
 
 impl ExportStream {
     async fn open(client: &Client, kind: CallKind<'_>, request: v1::ExportRequest) -> Result<Self, Error> {
-        let call = |channel, mut message: tonic::Request<v1::ExportRequest>| async move {
-            // The timeout applies only to opening the stream.
-            message.metadata_mut().remove("grpc-timeout");
-            DeviceServiceClient::new(channel).max_decoding_message_size(PAGE_BYTES_MAX).export(message).await
-        };
-        let (responses, node) = client.run(kind, &request, call).await.map_err(CallError::into_error)?;
+        let (responses, node) = client.send(kind, export_request(request.clone())).await?;
         Ok(Self {
             client: client.clone(),
             node,
             snapshot_token: request.snapshot_token.clone(),
             request,
-            responses,
+            responses: responses.downcast()?,
             is_complete: false,
         })
     }
@@ -126,4 +95,13 @@ impl ExportStream {
         };
         Self::open(&self.client, CallKind::ReadAt(&self.node), request).await
     }
+}
+
+fn export_request(request: v1::ExportRequest) -> Request {
+    Request::stream("ExportRequest", move |channel, metadata| {
+        let request = stream_request(metadata, request.clone());
+        async move {
+            DeviceServiceClient::new(channel).max_decoding_message_size(PAGE_BYTES_MAX).export(request).await
+        }
+    })
 }

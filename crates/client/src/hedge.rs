@@ -13,9 +13,9 @@ use tonic::{Code, Response, Status};
 
 use crate::breaker::PendingCall;
 use crate::call::{Client, header_from_details};
-use crate::channel::Channel;
 use crate::error::{AttemptError, RetryClass};
 use crate::node::Node;
+use crate::request::{AnyResponse, Request};
 use crate::trace;
 
 impl Client {
@@ -29,47 +29,32 @@ impl Client {
         request
     }
 
-    pub(crate) async fn attempt<Q, R, F, Fut>(
+    pub(crate) async fn attempt(
         &self,
         node: &Arc<Node>,
-        request: &Q,
-        call: &F,
+        request: &Request,
         time_limit: Duration,
-    ) -> Result<Response<R>, AttemptError>
-    where
-        Q: Clone,
-        F: Fn(Channel, tonic::Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>>,
-    {
+    ) -> Result<Response<AnyResponse>, AttemptError> {
         let pending = node.begin_call(time_limit);
-        let response = timeout(
-            time_limit,
-            send_request(node, self.request_with_actor(request.clone()), call, time_limit),
-        )
-        .await;
+        let response =
+            timeout(time_limit, self.send_request(node, request, self.request_with_actor(()), time_limit))
+                .await;
         response
             .unwrap_or_else(|_| Err(timeout_status(time_limit)))
             .map_err(|status| self.record_failure(&status, node, pending))
     }
 
     /// Like [`Client::attempt`], but hedges if the node is slow. Also returns the node that responded.
-    pub(crate) async fn hedged<Q, R, F, Fut>(
+    pub(crate) async fn hedged(
         &self,
         node: &Arc<Node>,
-        request: &Q,
-        call: &F,
+        request: &Request,
         time_limit: Duration,
-    ) -> (Result<Response<R>, AttemptError>, Arc<Node>)
-    where
-        Q: Clone,
-        F: Fn(Channel, tonic::Request<Q>) -> Fut,
-        Fut: Future<Output = Result<Response<R>, Status>>,
-    {
+    ) -> (Result<Response<AnyResponse>, AttemptError>, Arc<Node>) {
         let pending = node.begin_call(time_limit);
         let (hedge_at, deadline) =
             (pending.started() + self.options().hedge_after, pending.started() + time_limit);
-        let first =
-            std::pin::pin!(send_request(node, tonic::Request::new(request.clone()), call, time_limit));
+        let first = std::pin::pin!(self.send_request(node, request, tonic::Request::new(()), time_limit));
         // Reuse one timer for the hedge and the deadline. Each new timer may wake another thread.
         let mut timer = std::pin::pin!(sleep_until(hedge_at.min(deadline)));
         let first = match select(first, timer.as_mut()).await {
@@ -96,8 +81,7 @@ impl Client {
         self.counters.hedges.fetch_add(1, Ordering::Relaxed);
         let remaining = deadline.saturating_duration_since(Instant::now());
         let second_pending = other.begin_call(remaining);
-        let second =
-            std::pin::pin!(send_request(&other, tonic::Request::new(request.clone()), call, remaining));
+        let second = std::pin::pin!(self.send_request(&other, request, tonic::Request::new(()), remaining));
         match select(select(first, second), timer.as_mut()).await {
             Either::Left((Either::Left((response, second)), _)) => {
                 match self.final_result(response, node, pending) {
@@ -134,12 +118,12 @@ impl Client {
     }
 
     /// Returns `None` for a retryable error, in which case the caller waits for the other node.
-    fn final_result<R>(
+    fn final_result(
         &self,
-        response: Result<Response<R>, Status>,
+        response: Result<Response<AnyResponse>, Status>,
         node: &Arc<Node>,
         pending: PendingCall,
-    ) -> Option<Result<Response<R>, AttemptError>> {
+    ) -> Option<Result<Response<AnyResponse>, AttemptError>> {
         match response.map_err(|status| self.record_failure(&status, node, pending)) {
             Err(attempt) if attempt.retry != RetryClass::Final => None,
             result => Some(result),
@@ -168,23 +152,22 @@ impl Client {
         }
         attempt
     }
-}
 
-/// Sends a request with its timeout and trace context.
-async fn send_request<Q, R, F, Fut>(
-    node: &Node,
-    mut message: tonic::Request<Q>,
-    call: &F,
-    time_limit: Duration,
-) -> Result<Response<R>, Status>
-where
-    F: Fn(Channel, tonic::Request<Q>) -> Fut,
-    Fut: Future<Output = Result<Response<R>, Status>>,
-{
-    message.set_timeout(time_limit);
-    trace::inject(message.metadata_mut());
-    let connection = node.connection();
-    call(connection.channel.clone(), message).await
+    /// Sends a request with its timeout and trace context.
+    async fn send_request(
+        &self,
+        node: &Node,
+        request: &Request,
+        mut metadata: tonic::Request<()>,
+        time_limit: Duration,
+    ) -> Result<Response<AnyResponse>, Status> {
+        metadata.set_timeout(time_limit);
+        trace::inject(metadata.metadata_mut());
+        let connection = node.connection();
+        let response = request.send(connection.channel.clone(), metadata).await?;
+        self.check_superseded(response.get_ref(), request.if_superseded)?;
+        Ok(response)
+    }
 }
 
 async fn race_timer<R>(

@@ -15,6 +15,7 @@ use tonic::Streaming;
 
 use crate::backoff::Backoff;
 use crate::call::Client;
+use crate::dispatch::{Callback, Pending};
 use crate::error::{AttemptError, ConnectFailures, Error, RetryClass};
 use crate::node::Node;
 
@@ -73,7 +74,8 @@ impl Client {
         chunks: mpsc::Receiver<v1::ImportChunk>,
         on_ack: impl FnMut(&v1::ImportResponse),
     ) -> Result<ImportTotals, Error> {
-        self.run_import(ImportState::default(), start, chunks, on_ack).await
+        Callback::drive(on_ack, |on_ack| self.start_import(ImportState::default(), start, chunks, on_ack))
+            .await
     }
 
     /// Resumes an interrupted import with its original ID. `chunks` must start at the first unacknowledged
@@ -90,7 +92,18 @@ impl Client {
         on_ack: impl FnMut(&v1::ImportResponse),
     ) -> Result<ImportTotals, Error> {
         let state = ImportState { maybe_written: CHUNKS_IN_FLIGHT_MAX, ..ImportState::default() };
-        self.run_import(state, start, chunks, on_ack).await
+        Callback::drive(on_ack, |on_ack| self.start_import(state, start, chunks, on_ack)).await
+    }
+
+    #[inline(never)]
+    fn start_import(
+        &self,
+        state: ImportState,
+        start: v1::ImportStart,
+        chunks: mpsc::Receiver<v1::ImportChunk>,
+        on_ack: Callback<v1::ImportResponse>,
+    ) -> Pending<'_, ImportTotals> {
+        Box::pin(self.run_import(state, start, chunks, on_ack))
     }
 
     async fn run_import(
@@ -98,7 +111,7 @@ impl Client {
         mut state: ImportState,
         mut start: v1::ImportStart,
         mut chunks: mpsc::Receiver<v1::ImportChunk>,
-        mut on_ack: impl FnMut(&v1::ImportResponse),
+        on_ack: Callback<v1::ImportResponse>,
     ) -> Result<ImportTotals, Error> {
         if start.import_id.is_empty() {
             start.import_id = self.new_request_id();
@@ -112,7 +125,7 @@ impl Client {
         loop {
             let chunks_before = state.totals.chunks;
             let node = self.nodes.leader();
-            let status = match state.run_stream(&node, &start, &mut chunks, &mut on_ack, self).await {
+            let status = match state.run_stream(&node, &start, &mut chunks, &on_ack, self).await {
                 Ok(()) => {
                     if !state.is_forwarded {
                         self.nodes.set_leader(&node);
@@ -221,7 +234,7 @@ impl ImportState {
         node: &Arc<Node>,
         start: &v1::ImportStart,
         chunks: &mut mpsc::Receiver<v1::ImportChunk>,
-        on_ack: &mut impl FnMut(&v1::ImportResponse),
+        on_ack: &Callback<v1::ImportResponse>,
         client: &Client,
     ) -> Result<(), StreamInterruption> {
         // The start and all unacknowledged chunks fit, so that sending never waits.
@@ -276,9 +289,10 @@ impl ImportState {
                             return Err(interruption(superseded.into()));
                         }
                         self.record_ack(&ack)?;
-                        client.observe(&ack);
-                        on_ack(&ack);
-                        if ack.refused > 0 && start.on_error() != v1::OnError::Continue {
+                        client.session.observe(ack.header.as_ref());
+                        let has_refused = ack.refused > 0;
+                        on_ack.call(ack).await;
+                        if has_refused && start.on_error() != v1::OnError::Continue {
                             self.totals.stopped = true;
                             return Ok(());
                         }

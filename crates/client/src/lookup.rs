@@ -8,14 +8,26 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::call::{CallError, CallKind, Client};
+use crate::call::{CallKind, Client};
+use crate::dispatch::calls;
 use crate::error::{AttemptError, Error};
 use crate::node::Node;
+use crate::request::{Request, stream_request};
 
-/// Maximum size of a batch response. 10,000 rows take far less.
-const BATCH_BYTES_MAX: usize = 8 << 20;
 /// Capacity of a stream's send queue. The server processes at most 256 lookups of a stream at a time.
 const STREAM_QUEUE_MAX: usize = 256;
+
+calls! {
+    /// Like [`Client::lookup`], with a prepared request.
+    pub lookup_request(LookupRequest) -> LookupResponse;
+    /// Reports a failure at a hub and returns the mapping to use next. Any node accepts it, and retries are
+    /// safe.
+    ///
+    /// Fails with ABORTED if the epoch is newer than the mapping's, and with NOT_FOUND for an unknown device.
+    pub report(ReportRequest) -> ReportResponse;
+    send_batch(BatchLookupRequest) -> BatchLookupResponse;
+    send_route(LookupRouteRequest) -> LookupRouteResponse;
+}
 
 impl Client {
     /// Looks up a device by its device ID. A linearizable lookup of an unknown device fails with NOT_FOUND.
@@ -41,12 +53,6 @@ impl Client {
         self.lookup_request(v1::LookupRequest { device, consistency }).await
     }
 
-    /// Like [`Client::lookup`], with a prepared request.
-    pub async fn lookup_request(&self, request: v1::LookupRequest) -> Result<v1::LookupResponse, Error> {
-        let call = |channel, request| async move { LookupServiceClient::new(channel).lookup(request).await };
-        self.hedged_read(request, call).await
-    }
-
     /// Looks up at most 10,000 devices at one revision. Returns one result per ID, in order. A device without
     /// a hub yields a negative result, not an error.
     pub async fn batch_lookup(
@@ -55,11 +61,7 @@ impl Client {
     ) -> Result<v1::BatchLookupResponse, Error> {
         let ids = request.device_ids.len();
         let is_packed = !request.packed_device_ids.is_empty();
-        let call = |channel, request| async move {
-            let mut service = LookupServiceClient::new(channel).max_decoding_message_size(BATCH_BYTES_MAX);
-            service.batch_lookup(request).await
-        };
-        let response = self.hedged_read(request, call).await?;
+        let response = self.send_batch(request).await?;
         let rows = response.hub_numbers.len();
         if response.epochs.len() != rows || response.revisions.len() != rows || (!is_packed && rows != ids) {
             let problem = format!("{rows} results for {ids} IDs");
@@ -68,37 +70,14 @@ impl Client {
         Ok(response)
     }
 
-    /// Reports a failure at a hub and returns the mapping to use next. Any node accepts it, and retries are
-    /// safe.
-    ///
-    /// Fails with ABORTED if the epoch is newer than the mapping's, and with NOT_FOUND for an unknown device.
-    pub async fn report(&self, request: v1::ReportRequest) -> Result<v1::ReportResponse, Error> {
-        let call = |channel, request| async move { LookupServiceClient::new(channel).report(request).await };
-        self.read(request, call).await
-    }
-
     /// Opens a stream of tagged lookups to one node. The stream does not fail over: open a new one if it
     /// breaks.
     pub async fn lookup_stream(&self) -> Result<LookupStream, Error> {
         let node = self.nodes.any();
         let (requests, queue) = mpsc::channel(STREAM_QUEUE_MAX);
         // The receiver can be used only once, so the call makes a single attempt.
-        let queue = Arc::new(parking_lot::Mutex::new(Some(queue)));
-        let call = |channel, message: tonic::Request<()>| {
-            let queue = Arc::clone(&queue);
-            async move {
-                let queue = queue.lock().take();
-                let queue = queue.ok_or_else(|| tonic::Status::internal("the stream was opened twice"))?;
-                let (mut metadata, extensions, ()) = message.into_parts();
-                // The timeout applies only to opening the stream.
-                metadata.remove("grpc-timeout");
-                let request = tonic::Request::from_parts(metadata, extensions, ReceiverStream::new(queue));
-                LookupServiceClient::new(channel).lookup_stream(request).await
-            }
-        };
-        let (responses, node) =
-            self.run(CallKind::OnceAt(&node), &(), call).await.map_err(CallError::into_error)?;
-        Ok(LookupStream { client: self.clone(), node, requests, responses })
+        let (responses, node) = self.send(CallKind::OnceAt(&node), lookup_stream_request(queue)).await?;
+        Ok(LookupStream { client: self.clone(), node, requests, responses: responses.downcast()? })
     }
 
     /// Returns the app endpoint of the stamp that serves a host or tenant. Fails with NOT_FOUND for an
@@ -108,11 +87,15 @@ impl Client {
         key: &str,
         consistency: Option<v1::Consistency>,
     ) -> Result<v1::LookupRouteResponse, Error> {
-        let request = v1::LookupRouteRequest { key: key.to_owned(), consistency };
-        let call =
-            |channel, request| async move { LookupServiceClient::new(channel).lookup_route(request).await };
-        self.hedged_read(request, call).await
+        self.send_route(v1::LookupRouteRequest { key: key.to_owned(), consistency }).await
     }
+}
+
+fn lookup_stream_request(queue: mpsc::Receiver<v1::LookupStreamRequest>) -> Request {
+    Request::stream_once("LookupStreamRequest", move |channel, metadata| async move {
+        let request = stream_request(metadata, ReceiverStream::new(queue));
+        LookupServiceClient::new(channel).lookup_stream(request).await
+    })
 }
 
 /// A stream of tagged lookups to one node. Responses can arrive in any order.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_proto::convert::ACTOR_KEY;
+use berth_proto::method::HasHeader;
 use berth_proto::v1;
 use berth_proto::v1::migration_service_client::MigrationServiceClient;
 use berth_proto::v1::plan_migration_request::Message as PlanMessage;
@@ -13,10 +14,12 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Streaming};
 
-use crate::call::{CallError, CallKind, Client, calls};
+use crate::call::{CallKind, Client};
+use crate::dispatch::{Callback, Pending, calls};
 use crate::error::{AttemptError, Error, RetryClass};
 use crate::node::Node;
 use crate::pages::MemberPages;
+use crate::request::{Request, Write};
 
 /// Recommended maximum IDs per staging chunk. One response lists at most this many rejected devices.
 pub const STAGE_CHUNK_IDS_MAX: usize = 2_000;
@@ -29,33 +32,32 @@ const STAGE_CHUNK_BYTES_MAX: usize = 4 << 20;
 const PLAN_TIMEOUT: Duration = Duration::from_secs(600);
 
 calls! {
-    MigrationServiceClient;
-    write /// Creates a migration in the PLANNED phase.
-    create_migration(CreateMigrationRequest) -> CreateMigrationResponse;
-    read /// Reads a migration.
-    migration = get_migration(GetMigrationRequest) -> GetMigrationResponse;
-    read /// Lists a page of migrations by number. Each page is read at its own revision.
-    migrations = list_migrations(ListMigrationsRequest) -> ListMigrationsResponse;
-    write /// Marks the member list as complete.
-    seal_migration(SealMigrationRequest) -> SealMigrationResponse;
-    write /// Releases the first wave.
-    start_migration(StartMigrationRequest) -> StartMigrationResponse;
-    write /// Releases the next wave.
-    release_wave(ReleaseWaveRequest) -> ReleaseWaveResponse;
-    write /// Pauses a migration. No new moves start until it resumes.
-    pause_migration(PauseMigrationRequest) -> PauseMigrationResponse;
-    write /// Resumes a paused migration.
-    resume_migration(ResumeMigrationRequest) -> ResumeMigrationResponse;
-    write /// Cancels a migration before any member has moved.
-    cancel_migration(CancelMigrationRequest) -> CancelMigrationResponse;
-    write /// Starts a rollback. Returns before the members are back at their sources.
-    roll_back_migration(RollBackMigrationRequest) -> RollBackMigrationResponse;
-    write /// Completes a migration. It can no longer be rolled back.
-    complete_migration(CompleteMigrationRequest) -> CompleteMigrationResponse;
-    write /// Deletes the record of a migration that has ended.
-    forget_migration(ForgetMigrationRequest) -> ForgetMigrationResponse;
-    write /// Moves all devices off a hub or stamp.
-    evacuate(EvacuateRequest) -> EvacuateResponse;
+    /// Creates a migration in the PLANNED phase.
+    pub create_migration(CreateMigrationRequest) -> CreateMigrationResponse;
+    /// Reads a migration.
+    pub migration(GetMigrationRequest) -> GetMigrationResponse;
+    /// Lists a page of migrations by number. Each page is read at its own revision.
+    pub migrations(ListMigrationsRequest) -> ListMigrationsResponse;
+    /// Marks the member list as complete.
+    pub seal_migration(SealMigrationRequest) -> SealMigrationResponse;
+    /// Releases the first wave.
+    pub start_migration(StartMigrationRequest) -> StartMigrationResponse;
+    /// Releases the next wave.
+    pub release_wave(ReleaseWaveRequest) -> ReleaseWaveResponse;
+    /// Pauses a migration. No new moves start until it resumes.
+    pub pause_migration(PauseMigrationRequest) -> PauseMigrationResponse;
+    /// Resumes a paused migration.
+    pub resume_migration(ResumeMigrationRequest) -> ResumeMigrationResponse;
+    /// Cancels a migration before any member has moved.
+    pub cancel_migration(CancelMigrationRequest) -> CancelMigrationResponse;
+    /// Starts a rollback. Returns before the members are back at their sources.
+    pub roll_back_migration(RollBackMigrationRequest) -> RollBackMigrationResponse;
+    /// Completes a migration. It can no longer be rolled back.
+    pub complete_migration(CompleteMigrationRequest) -> CompleteMigrationResponse;
+    /// Deletes the record of a migration that has ended.
+    pub forget_migration(ForgetMigrationRequest) -> ForgetMigrationResponse;
+    /// Moves all devices off a hub or stamp.
+    pub evacuate(EvacuateRequest) -> EvacuateResponse;
 }
 
 impl Client {
@@ -72,11 +74,30 @@ impl Client {
     pub async fn stage_migration(
         &self,
         start: v1::StageMigrationStart,
-        mut chunks: mpsc::Receiver<v1::StageMigrationChunk>,
-        mut on_response: impl FnMut(&v1::StageMigrationResponse),
+        chunks: mpsc::Receiver<v1::StageMigrationChunk>,
+        on_response: impl FnMut(&v1::StageMigrationResponse),
     ) -> Result<v1::StageMigrationResponse, Error> {
-        let (stream, node) = self.write_at(start, open_staging).await?;
-        let StagingStream { requests, mut responses } = stream;
+        Callback::drive(on_response, |callback| self.start_staging(start, chunks, callback)).await
+    }
+
+    #[inline(never)]
+    fn start_staging(
+        &self,
+        start: v1::StageMigrationStart,
+        chunks: mpsc::Receiver<v1::StageMigrationChunk>,
+        on_response: Callback<v1::StageMigrationResponse>,
+    ) -> Pending<'_, v1::StageMigrationResponse> {
+        Box::pin(self.run_staging(start, chunks, on_response))
+    }
+
+    async fn run_staging(
+        &self,
+        start: v1::StageMigrationStart,
+        mut chunks: mpsc::Receiver<v1::StageMigrationChunk>,
+        on_response: Callback<v1::StageMigrationResponse>,
+    ) -> Result<v1::StageMigrationResponse, Error> {
+        let (stream, node) = self.write_at(staging_write(start)).await?;
+        let StagingStream { requests, mut responses } = stream.downcast()?;
         let mut requests = Some(requests);
         let mut last = None;
         loop {
@@ -110,7 +131,7 @@ impl Client {
             match response {
                 Ok(Some(response)) => {
                     self.observe_stream(response.header.as_ref(), &node)?;
-                    on_response(&response);
+                    on_response.call(response.clone()).await;
                     last = Some(response);
                 }
                 Ok(None) => break,
@@ -136,22 +157,11 @@ impl Client {
         let mut nodes_left = self.nodes.count().max(1);
         loop {
             let node = self.nodes.any();
-            let call = |channel, start: tonic::Request<v1::PlanMigrationStart>| {
-                let (metadata, extensions, start) = start.into_parts();
-                let start = v1::PlanMigrationRequest { message: Some(PlanMessage::Start(start)) };
-                let chunks = ReceiverStream::new(chunks())
-                    .map(|chunk| v1::PlanMigrationRequest { message: Some(PlanMessage::Chunk(chunk)) });
-                let messages = tokio_stream::once(start).chain(chunks);
-                let request = tonic::Request::from_parts(metadata, extensions, messages);
-                let service = MigrationServiceClient::new(channel);
-                let mut service = service.max_encoding_message_size(STAGE_CHUNK_BYTES_MAX);
-                self.unless_superseded(async move { service.plan_migration(request).await })
-            };
             nodes_left -= 1;
-            match client.run(CallKind::OnceAt(&node), &start, call).await.map_err(CallError::into_error) {
+            match client.send(CallKind::OnceAt(&node), plan_request(start.clone(), chunks())).await {
                 Ok((response, _)) => {
-                    self.observe(&response);
-                    return Ok(response);
+                    self.session.observe(response.header());
+                    return response.downcast();
                 }
                 Err(error) if nodes_left == 0 || !(error.is_unavailable() || error.is_tls_failure()) => {
                     return Err(error);
@@ -176,10 +186,37 @@ impl Client {
     }
 }
 
+fn plan_request(start: v1::PlanMigrationStart, chunks: mpsc::Receiver<v1::StageMigrationChunk>) -> Request {
+    let messages = tokio_stream::once(PlanMessage::Start(start))
+        .chain(ReceiverStream::new(chunks).map(PlanMessage::Chunk))
+        .map(|message| v1::PlanMigrationRequest { message: Some(message) });
+    let open = move |channel, metadata: tonic::Request<()>| async move {
+        let mut service =
+            MigrationServiceClient::new(channel).max_encoding_message_size(STAGE_CHUNK_BYTES_MAX);
+        service.plan_migration(metadata.map(|()| messages)).await
+    };
+    Request::stream_once("PlanMigrationStart", open).retry_if_superseded()
+}
+
 /// A staging stream that the leader has accepted.
 struct StagingStream {
     requests: mpsc::Sender<v1::StageMigrationRequest>,
     responses: Streaming<v1::StageMigrationResponse>,
+}
+
+impl HasHeader for StagingStream {}
+
+fn staging_write(start: v1::StageMigrationStart) -> Write {
+    Write {
+        request_id: start.request_id.clone(),
+        validate_only: start.validate_only,
+        with_id: Box::new(move |id| {
+            let start = v1::StageMigrationStart { request_id: id.to_owned(), ..start.clone() };
+            Request::stream("StageMigrationStart", move |channel, metadata| {
+                open_staging(channel, metadata.map(|()| start.clone()))
+            })
+        }),
+    }
 }
 
 /// Sends only the start message, so that a redirect to the leader happens before any chunk is consumed.

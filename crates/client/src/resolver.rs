@@ -22,11 +22,13 @@ use std::sync::Arc;
 
 use berth_proto::convert::BOUNDED_AGE_MAX;
 use berth_proto::v1;
+use futures_util::future::BoxFuture;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::budget::RetryBudget;
 use crate::call::{Client, DEADLINE_MAX};
+use crate::dispatch::Pending;
 use crate::error::Error;
 
 pub use cache::{KNOWN_DEVICES_MAX, LastKnownFile, LastKnownOptions};
@@ -146,7 +148,8 @@ impl Resolver {
         if device_ids.is_empty() {
             return Ok(Vec::new());
         }
-        self.shared.resolve_batch(device_ids, consistency.as_ref(), self.deadline(), self.last_resort).await
+        let device_ids: Vec<&str> = device_ids.iter().map(S::as_ref).collect();
+        self.resolve_batch(&device_ids, consistency.as_ref()).await
     }
 
     /// Saves the cache file now, if one is configured. Call this before the process exits. The resolver also
@@ -165,14 +168,27 @@ impl Resolver {
         Instant::now() + self.shared.client.deadline()
     }
 
-    async fn resolve_until(
-        &self,
-        device_id: &str,
-        consistency: Option<&v1::Consistency>,
+    // These two futures are boxed, so that other crates do not compile them again.
+    #[inline(never)]
+    fn resolve_until<'a>(
+        &'a self,
+        device_id: &'a str,
+        consistency: Option<&'a v1::Consistency>,
         deadline: Instant,
-    ) -> Result<Resolved, ResolveError> {
-        let result = self.shared.resolve(device_id, consistency, deadline, self.last_resort).await;
-        self.shared.counters.record(&result);
-        result
+    ) -> BoxFuture<'a, Result<Resolved, ResolveError>> {
+        Box::pin(async move {
+            let result = self.shared.resolve(device_id, consistency, deadline, self.last_resort).await;
+            self.shared.counters.record(&result);
+            result
+        })
+    }
+
+    #[inline(never)]
+    fn resolve_batch<'a>(
+        &'a self,
+        device_ids: &'a [&'a str],
+        consistency: Option<&'a v1::Consistency>,
+    ) -> Pending<'a, Vec<Result<Resolved, NoHub>>> {
+        Box::pin(self.shared.resolve_batch(device_ids, consistency, self.deadline(), self.last_resort))
     }
 }

@@ -5,10 +5,9 @@
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use tokio::sync::watch;
-use tonic::{Response, Status};
 
 use crate::call::Client;
-use crate::message::HasHeader;
+use crate::request::{AnyResponse, IfSuperseded};
 use crate::session::ReadPosition;
 
 impl Client {
@@ -30,28 +29,19 @@ impl Client {
         }
     }
 
-    /// Turns the response of a superseded node into an error that is retried on another node.
-    pub(crate) async fn unless_superseded<R: HasHeader>(
+    /// Turns the response of a superseded node into the error of an attempt.
+    pub(crate) fn check_superseded(
         &self,
-        call: impl Future<Output = Result<Response<R>, Status>>,
-    ) -> Result<Response<R>, Status> {
-        let response = call.await?;
-        self.check_restore_epoch(response.get_ref().header())?;
-        Ok(response)
-    }
-
-    /// Like [`Client::unless_superseded`], for a write. The restored data may include it, so its outcome is unknown.
-    pub(crate) async fn unknown_if_superseded<R: HasHeader>(
-        &self,
-        call: impl Future<Output = Result<Response<R>, Status>>,
-    ) -> Result<Response<R>, Status> {
-        let response = call.await?;
-        self.check_restore_epoch(response.get_ref().header()).map_err(|error| ApiError::OutcomeUnknown {
-            request_id: None,
-            cause: error.to_string(),
-            timed_out: false,
-        })?;
-        Ok(response)
+        response: &AnyResponse,
+        rule: IfSuperseded,
+    ) -> Result<(), ApiError> {
+        match rule {
+            IfSuperseded::Return => Ok(()),
+            IfSuperseded::Retry => self.check_restore_epoch(response.header()),
+            IfSuperseded::Unknown => self.check_restore_epoch(response.header()).map_err(|error| {
+                ApiError::OutcomeUnknown { request_id: None, cause: error.to_string(), timed_out: false }
+            }),
+        }
     }
 
     /// Advances the session to a message of a stream. Fails if `node` is superseded.

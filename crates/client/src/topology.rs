@@ -1,59 +1,58 @@
 //! Topology calls: stamps, hubs, scopes, routes, capacity and placement.
 
 use berth_proto::v1;
-use berth_proto::v1::topology_service_client::TopologyServiceClient;
 
-use crate::call::{Client, calls};
+use crate::call::Client;
+use crate::dispatch::calls;
 use crate::error::Error;
 
 calls! {
-    TopologyServiceClient;
-    write /// Creates a stamp.
-    create_stamp(CreateStampRequest) -> CreateStampResponse;
-    read /// Reads a stamp.
-    get_stamp(GetStampRequest) -> GetStampResponse;
-    read /// Lists stamps by name.
-    list_stamps(ListStampsRequest) -> ListStampsResponse;
-    write /// Changes the masked fields of a stamp.
-    update_stamp(UpdateStampRequest) -> UpdateStampResponse;
-    write /// Deletes a stamp that nothing refers to.
-    delete_stamp(DeleteStampRequest) -> DeleteStampResponse;
-    write /// Creates a hub.
-    create_hub(CreateHubRequest) -> CreateHubResponse;
-    read /// Reads a hub.
-    get_hub(GetHubRequest) -> GetHubResponse;
-    read /// Lists hubs by name.
-    list_hubs(ListHubsRequest) -> ListHubsResponse;
-    write /// Changes the masked fields of a hub.
-    update_hub(UpdateHubRequest) -> UpdateHubResponse;
-    write /// Deletes a hub that nothing refers to.
-    delete_hub(DeleteHubRequest) -> DeleteHubResponse;
-    write /// Creates a scope.
-    create_scope(CreateScopeRequest) -> CreateScopeResponse;
-    read /// Reads a scope.
-    get_scope(GetScopeRequest) -> GetScopeResponse;
-    read /// Lists scopes by name.
-    list_scopes(ListScopesRequest) -> ListScopesResponse;
-    write /// Changes the masked fields of a scope.
-    update_scope(UpdateScopeRequest) -> UpdateScopeResponse;
-    write /// Deletes a scope that nothing refers to.
-    delete_scope(DeleteScopeRequest) -> DeleteScopeResponse;
-    write /// Creates a route.
-    create_route(CreateRouteRequest) -> CreateRouteResponse;
-    read /// Reads a route.
-    get_route(GetRouteRequest) -> GetRouteResponse;
-    read /// Lists routes by key.
-    list_routes(ListRoutesRequest) -> ListRoutesResponse;
-    write /// Changes a route.
-    update_route(UpdateRouteRequest) -> UpdateRouteResponse;
-    write /// Deletes a route.
-    delete_route(DeleteRouteRequest) -> DeleteRouteResponse;
-    write /// Applies a topology description in one revision.
-    apply(ApplyRequest) -> ApplyResponse;
-    write /// Cordons, uncordons, drains or takes offline a stamp or hub.
-    set_state(SetStateRequest) -> SetStateResponse;
-    read /// Returns the usage and cost of stamps and hubs.
-    get_capacity(GetCapacityRequest) -> GetCapacityResponse;
-    read /// Suggests hubs for new devices.
-    suggest_placement(SuggestPlacementRequest) -> SuggestPlacementResponse;
+    /// Creates a stamp.
+    pub create_stamp(CreateStampRequest) -> CreateStampResponse;
+    /// Reads a stamp.
+    pub get_stamp(GetStampRequest) -> GetStampResponse;
+    /// Lists stamps by name.
+    pub list_stamps(ListStampsRequest) -> ListStampsResponse;
+    /// Changes the masked fields of a stamp.
+    pub update_stamp(UpdateStampRequest) -> UpdateStampResponse;
+    /// Deletes a stamp that nothing refers to.
+    pub delete_stamp(DeleteStampRequest) -> DeleteStampResponse;
+    /// Creates a hub.
+    pub create_hub(CreateHubRequest) -> CreateHubResponse;
+    /// Reads a hub.
+    pub get_hub(GetHubRequest) -> GetHubResponse;
+    /// Lists hubs by name.
+    pub list_hubs(ListHubsRequest) -> ListHubsResponse;
+    /// Changes the masked fields of a hub.
+    pub update_hub(UpdateHubRequest) -> UpdateHubResponse;
+    /// Deletes a hub that nothing refers to.
+    pub delete_hub(DeleteHubRequest) -> DeleteHubResponse;
+    /// Creates a scope.
+    pub create_scope(CreateScopeRequest) -> CreateScopeResponse;
+    /// Reads a scope.
+    pub get_scope(GetScopeRequest) -> GetScopeResponse;
+    /// Lists scopes by name.
+    pub list_scopes(ListScopesRequest) -> ListScopesResponse;
+    /// Changes the masked fields of a scope.
+    pub update_scope(UpdateScopeRequest) -> UpdateScopeResponse;
+    /// Deletes a scope that nothing refers to.
+    pub delete_scope(DeleteScopeRequest) -> DeleteScopeResponse;
+    /// Creates a route.
+    pub create_route(CreateRouteRequest) -> CreateRouteResponse;
+    /// Reads a route.
+    pub get_route(GetRouteRequest) -> GetRouteResponse;
+    /// Lists routes by key.
+    pub list_routes(ListRoutesRequest) -> ListRoutesResponse;
+    /// Changes a route.
+    pub update_route(UpdateRouteRequest) -> UpdateRouteResponse;
+    /// Deletes a route.
+    pub delete_route(DeleteRouteRequest) -> DeleteRouteResponse;
+    /// Applies a topology description in one revision.
+    pub apply(ApplyRequest) -> ApplyResponse;
+    /// Cordons, uncordons, drains or takes offline a stamp or hub.
+    pub set_state(SetStateRequest) -> SetStateResponse;
+    /// Returns the usage and cost of stamps and hubs.
+    pub get_capacity(GetCapacityRequest) -> GetCapacityResponse;
+    /// Suggests hubs for new devices.
+    pub suggest_placement(SuggestPlacementRequest) -> SuggestPlacementResponse;
 }

@@ -9,6 +9,7 @@
 pub mod convert;
 pub mod disk;
 pub mod error;
+pub mod method;
 mod nudge;
 pub mod token;
 

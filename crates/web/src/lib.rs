@@ -7,7 +7,6 @@ mod api;
 mod console;
 mod guard;
 mod input;
-mod methods;
 mod problem;
 mod queries;
 mod rpc;

@@ -2,11 +2,11 @@
 
 use berth_json::plan::{ENROLLMENTS_MAX, Plan, PlanContext};
 use berth_json::waiting::{Sample, Waiting};
+use berth_proto::method::PLAN_MIGRATION;
 use berth_proto::v1;
 use v1::plan_migration_request::Message;
 
 use crate::input::pack_ids;
-use crate::methods::Method;
 use crate::problem::Problem;
 use crate::rpc::Rpc;
 
@@ -68,7 +68,7 @@ pub(crate) async fn plan(
     let requests = Vec::from_iter(
         messages.into_iter().map(|message| v1::PlanMigrationRequest { message: Some(message) }),
     );
-    let response: v1::PlanMigrationResponse = rpc.call_at(v1::PlanMigrationRequest::PATH, &requests).await?;
+    let response: v1::PlanMigrationResponse = rpc.call_at(PLAN_MIGRATION, &requests).await?;
     let plan = response.plan.as_ref().ok_or_else(Problem::incomplete)?;
     let capacity = if plan.costs.is_empty() { Default::default() } else { capacity(rpc, "").await? };
     let line = |ordinal| is_listed.then_some(ordinal + 1);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use berth_proto::convert::ACTOR_KEY;
+use berth_proto::method::Method;
 use bytes::{Buf, Bytes};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, TE};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
@@ -12,7 +13,6 @@ use tonic::body::Body;
 use tonic::{Code, Status};
 
 use crate::Transport;
-use crate::methods::Method;
 use crate::problem::Problem;
 
 /// Size of the gRPC message prefix: a compression flag and a length.
@@ -60,7 +60,7 @@ impl Rpc {
     }
 
     pub(crate) async fn call<M: Method>(&self, request: M) -> Result<M::Response, Problem> {
-        self.call_at(M::PATH, &[request]).await
+        self.call_at(M::INFO.path, &[request]).await
     }
 
     /// Calls a method that returns one message.
@@ -73,8 +73,12 @@ impl Rpc {
     }
 
     /// Calls a method that returns a stream.
-    pub(crate) async fn stream<M: Method>(&self, requests: &[M]) -> Result<Responses, Problem> {
-        self.open(M::PATH, encode(requests)).await
+    pub(crate) async fn stream(
+        &self,
+        path: &'static str,
+        requests: &[impl Message],
+    ) -> Result<Responses, Problem> {
+        self.open(path, encode(requests)).await
     }
 
     async fn open(&self, path: &'static str, messages: Bytes) -> Result<Responses, Problem> {

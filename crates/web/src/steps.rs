@@ -1,6 +1,7 @@
 //! Runs the actions of a migration. The API and the console share them.
 
 use berth_json::migration::{Staging, done, is_listed};
+use berth_proto::method::STAGE_MIGRATION;
 use berth_proto::v1;
 use v1::stage_migration_request::Message;
 
@@ -144,7 +145,7 @@ async fn send_members(
     let requests = Vec::from_iter(
         messages.into_iter().map(|message| v1::StageMigrationRequest { message: Some(message) }),
     );
-    let mut responses = rpc.stream(&requests).await?;
+    let mut responses = rpc.stream(STAGE_MIGRATION, &requests).await?;
     let done = if ids.is_some() { done::STAGED } else { done::SELECTING };
     let staging = ids.map(|ids| Staging { devices: ids.len() as u64, ..Staging::default() });
     let mut result = StepResult { done: done.into(), staging, ..Default::default() };

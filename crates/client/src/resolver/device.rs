@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use berth_proto::v1::report_response::Result as ReportResult;
 use berth_proto::v1::{self, DriftClass, HubObservation, ReportFinding};
+use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::Resolver;
@@ -70,7 +71,7 @@ impl Resolver {
             let (action, outcome) = match rules::action_for_error(kind, call.repeatable) {
                 Some(action) => (action, ReportOutcome::default()),
                 None => {
-                    let outcome = self.report_failure(&at, kind, deadline).await;
+                    let outcome = self.start_report(&at, kind, deadline).await;
                     (rules::action_after_report(kind, &at, &outcome, history), outcome)
                 }
             };
@@ -162,6 +163,17 @@ impl Resolver {
             }
         }
         self.resolve_until(device_id, consistency, deadline).await
+    }
+
+    /// Boxes the report, so that callers of `with_device` do not compile it again.
+    #[inline(never)]
+    fn start_report<'a>(
+        &'a self,
+        at: &'a Resolved,
+        kind: HubFailureKind,
+        deadline: Instant,
+    ) -> BoxFuture<'a, ReportOutcome> {
+        Box::pin(self.report_failure(at, kind, deadline))
     }
 
     /// Reports a hub failure to the cluster, which returns the mapping to use next.

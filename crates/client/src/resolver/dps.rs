@@ -18,7 +18,6 @@ use super::cache::LastKnownCache;
 use super::options::ResolverError;
 use super::response::{self, Resolved, Source};
 use crate::call::Client;
-use crate::error::Error;
 
 const SCOPES_MAX: usize = 8;
 /// Operations held in reserve per scope. The number is small because all clients share the budget.
@@ -257,22 +256,4 @@ fn decode_registration(
         source: Source::Dps,
         age: Duration::ZERO,
     })
-}
-
-impl Client {
-    /// Requests DPS operations from the cluster's budget, for use while the cluster is unavailable. Grants
-    /// expire and cannot be returned.
-    ///
-    /// Fails with NOT_FOUND if the scope does not exist.
-    pub async fn grant_operations(
-        &self,
-        request: v1::GrantOperationsRequest,
-    ) -> Result<v1::GrantOperationsResponse, Error> {
-        use v1::reconcile_service_client::ReconcileServiceClient;
-
-        let call = |channel, request| async move {
-            ReconcileServiceClient::new(channel).grant_operations(request).await
-        };
-        self.call_leader(request, call).await
-    }
 }

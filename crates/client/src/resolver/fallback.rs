@@ -91,9 +91,9 @@ impl ResolverState {
     }
 
     /// Resolves many devices. Skips the DPS fallback, which costs one operation per device.
-    pub(super) async fn resolve_batch<S: AsRef<str> + Sync>(
+    pub(super) async fn resolve_batch(
         &self,
-        device_ids: &[S],
+        device_ids: &[&str],
         consistency: Option<&v1::Consistency>,
         deadline: Instant,
         last_resort: Source,
@@ -118,7 +118,7 @@ impl ResolverState {
         }
         if last_resort >= Source::LastKnown {
             self.sync_cache();
-            let cached = device_ids.iter().map(|id| self.cache.get(id.as_ref()).map(Ok));
+            let cached = device_ids.iter().map(|id| self.cache.get(id).map(Ok));
             if let Some(cached) = cached.collect() {
                 return Ok(cached);
             }
@@ -149,7 +149,7 @@ impl ResolverState {
         tokio::spawn(async move {
             let deadline = Instant::now() + shared.options.patience;
             // `lookup_batch` updates the breaker.
-            let _ = shared.lookup_batch(&[device_id], consistency.as_ref(), deadline).await;
+            let _ = shared.lookup_batch(&[&device_id], consistency.as_ref(), deadline).await;
         });
     }
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use berth_proto::error::ApiError;
+use berth_proto::method::HasHeader;
 use berth_proto::v1;
 use berth_proto::v1::consistency::Level;
 use tokio::time::{Instant, timeout_at};
@@ -17,7 +18,6 @@ use super::fallback::may_wait_for_azure;
 use super::response::{self, NoHub, ResolveError, Resolved, Source};
 use crate::call::Client;
 use crate::error::Error;
-use crate::message::HasHeader;
 use crate::options::at_least;
 use crate::session::ReadPosition;
 
@@ -133,9 +133,9 @@ impl ResolverState {
     }
 
     /// Looks up many devices at one revision.
-    pub(super) async fn lookup_batch<S: AsRef<str> + Sync>(
+    pub(super) async fn lookup_batch(
         &self,
-        device_ids: &[S],
+        device_ids: &[&str],
         consistency: Option<&v1::Consistency>,
         deadline: Instant,
     ) -> Result<Vec<Result<Resolved, NoHub>>, Error> {
@@ -144,7 +144,7 @@ impl ResolverState {
             Some(packed) => v1::BatchLookupRequest { packed_device_ids: packed.into(), ..Default::default() },
             // Send the IDs unpacked, so that the server reports the invalid one.
             None => {
-                let device_ids = device_ids.iter().map(|id| id.as_ref().to_owned()).collect();
+                let device_ids = device_ids.iter().map(|id| (*id).to_owned()).collect();
                 v1::BatchLookupRequest { device_ids, ..Default::default() }
             }
         };

@@ -176,15 +176,14 @@ pub(super) fn decode_error(device_id: &str, error: Error) -> ResolveError {
 }
 
 /// Decodes a batch response into one result per ID, in request order.
-pub(super) fn decode_batch<S: AsRef<str>>(
-    device_ids: &[S],
+pub(super) fn decode_batch(
+    device_ids: &[&str],
     response: &v1::BatchLookupResponse,
     source: Source,
 ) -> Result<Vec<Result<Resolved, NoHub>>, Error> {
     let age = age_bound(response.header.as_ref());
     let mut negatives = response.negatives.iter().peekable();
-    let row = |(index, id): (usize, &S)| {
-        let id = id.as_ref();
+    let row = |(index, &id): (usize, &&str)| {
         if let Some(negative) = negatives.next_if(|negative| negative.index as usize == index) {
             let proto =
                 negative.negative.as_ref().ok_or_else(|| protocol_error("negative result is empty"))?;

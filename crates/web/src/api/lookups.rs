@@ -3,6 +3,7 @@
 use berth_json::lookup::{BatchRow, Lookup, Report, batch_rows};
 use berth_json::names::Name;
 use berth_json::topology::RouteLookup;
+use berth_proto::method::{BATCH_LOOKUP_WITH_ROUTING, LOOKUP_WITH_ROUTING};
 use berth_proto::v1;
 use v1::lookup_request::Device;
 
@@ -10,7 +11,6 @@ use super::call::{Call, Consistency, Empty, Read, inputs};
 use super::reply::Json;
 use super::{Route, get, post};
 use crate::input::check_count;
-use crate::methods::{BATCH_LOOKUP_WITH_ROUTING, LOOKUP_WITH_ROUTING};
 use crate::problem::Problem;
 
 pub(super) fn routes() -> Vec<Route> {
@@ -80,7 +80,7 @@ async fn lookup(call: Call, query: LookupQuery, _: Empty) -> Result<Json<Lookup>
     let request = v1::LookupRequest { device: Some(device), consistency: query.consistency.0 };
     let (response, routing) = if query.routing {
         let response: v1::LookupWithRoutingResponse =
-            call.rpc.call_at(LOOKUP_WITH_ROUTING, &[request]).await?;
+            call.rpc.call_at(LOOKUP_WITH_ROUTING.path, &[request]).await?;
         (response.lookup.unwrap_or_default(), Some(response.endpoints))
     } else {
         (call.rpc.call(request).await?, None)
@@ -95,7 +95,7 @@ async fn batch(call: Call, query: BatchQuery, body: BatchBody) -> Result<Json<Ve
         v1::BatchLookupRequest { consistency: query.consistency.0, device_ids, ..Default::default() };
     let (response, routing) = if query.routing {
         let response: v1::BatchLookupWithRoutingResponse =
-            call.rpc.call_at(BATCH_LOOKUP_WITH_ROUTING, &[request]).await?;
+            call.rpc.call_at(BATCH_LOOKUP_WITH_ROUTING.path, &[request]).await?;
         (response.lookup.unwrap_or_default(), Some(response.routing))
     } else {
         (call.rpc.call(request).await?, None)

@@ -6,6 +6,7 @@ use berth_json::migration::{
 };
 use berth_json::names::Name;
 use berth_json::plan::Plan;
+use berth_proto::method::WATCH_MIGRATION;
 use berth_proto::v1;
 
 use super::call::{Call, Consistency, Empty, Read, Write, inputs};
@@ -121,7 +122,8 @@ async fn members(call: Call, query: MemberQuery, _: Empty) -> Result<Page<Vec<Me
 }
 
 async fn watch(call: Call, _: Empty, _: Empty) -> Result<Lines<Migration>, Problem> {
-    let mut updates = call.rpc.stream(&[v1::WatchMigrationRequest { name: call.migration()? }]).await?;
+    let mut updates =
+        call.rpc.stream(WATCH_MIGRATION, &[v1::WatchMigrationRequest { name: call.migration()? }]).await?;
     Ok(Lines(Box::pin(async_stream::try_stream! {
         while let Some(v1::WatchMigrationResponse { migration, .. }) = updates.next().await? {
             yield Migration::new(&migration.ok_or_else(Problem::incomplete)?);

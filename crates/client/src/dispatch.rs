@@ -1,0 +1,178 @@
+//! Sends each kind of method through the retry loop.
+//!
+//! The compiler generates the code of an `async fn` in every crate that awaits it, together with everything that it
+//! awaits. Public methods therefore only await a boxed future, which they get from a plain function.
+
+use std::sync::Arc;
+
+use berth_proto::method::{Caller, Kind, Method};
+use futures_util::future::BoxFuture;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tonic::Code;
+
+use crate::backoff::Backoff;
+use crate::call::{CallError, CallKind, Client};
+use crate::error::Error;
+use crate::node::Node;
+use crate::request::{AnyResponse, Request, Write};
+
+/// How often a write replaces a request ID whose timestamp the cluster rejected.
+const ID_REPLACEMENTS_MAX: u32 = 2;
+
+pub(crate) type Pending<'a, T = AnyResponse> = BoxFuture<'a, Result<T, Error>>;
+
+/// Defines a [`Client`] method for each unary RPC. The request type selects the RPC.
+macro_rules! calls {
+    ($($(#[$doc:meta])* $visibility:vis $name:ident($request:ident) -> $response:ident;)+) => {
+        impl Client {$(
+            $(#[$doc])*
+            $visibility async fn $name(&self, request: v1::$request) -> Result<v1::$response, Error> {
+                // This function is not generic, so the encoder and the decoder are compiled in this crate.
+                #[inline(never)]
+                fn start(client: &Client, request: v1::$request) -> $crate::dispatch::Pending<'_> {
+                    client.start(request)
+                }
+                start(self, request).await?.downcast()
+            }
+        )+}
+    };
+}
+pub(crate) use calls;
+
+#[doc(hidden)]
+impl Caller for Client {
+    type Error = Error;
+
+    async fn call<M: Method>(&self, request: M) -> Result<M::Response, Error> {
+        self.start(request).await?.downcast()
+    }
+}
+
+impl Client {
+    pub(crate) fn start<M: Method>(&self, message: M) -> Pending<'_> {
+        if const { matches!(M::INFO.kind, Kind::Write) } {
+            self.write(Write::new(message))
+        } else {
+            self.dispatch(M::INFO.kind, Request::new(message))
+        }
+    }
+
+    /// Sends a call that has no request ID.
+    #[inline(never)]
+    pub(crate) fn dispatch(&self, kind: Kind, request: Request) -> Pending<'_> {
+        let kind = match kind {
+            Kind::Read => return Box::pin(self.read_from_own_cluster(CallKind::Read, request)),
+            Kind::Lookup => return Box::pin(self.read_from_own_cluster(CallKind::Lookup, request)),
+            // Without a request ID, the call never fails with an unknown outcome.
+            Kind::Leader => CallKind::Write(""),
+            Kind::Write | Kind::Admin => CallKind::Admin,
+        };
+        Box::pin(async move {
+            let (response, node) = self.send(kind, request).await?;
+            self.accept_response(response.header(), &node);
+            Ok(response)
+        })
+    }
+
+    /// Runs the retry loop, and also returns the node that responded. Does not advance the session.
+    #[inline(never)]
+    pub(crate) fn send<'a>(
+        &'a self,
+        kind: CallKind<'a>,
+        request: Request,
+    ) -> Pending<'a, (AnyResponse, Arc<Node>)> {
+        Box::pin(async move { self.run(kind, &request).await.map_err(CallError::into_error) })
+    }
+
+    /// Repeats a read until a node of the session's cluster responds. An address may have been reassigned to
+    /// another cluster that maps the same devices differently.
+    async fn read_from_own_cluster(
+        &self,
+        kind: CallKind<'_>,
+        request: Request,
+    ) -> Result<AnyResponse, Error> {
+        let (deadline, options) = (Instant::now() + self.deadline(), self.options());
+        let mut backoff = Backoff::new(options.backoff_first, options.backoff_max);
+        let mut retry_client = None;
+        loop {
+            let client = retry_client.as_ref().unwrap_or(self);
+            let (response, node) = client.run(kind, &request).await.map_err(CallError::into_error)?;
+            if self.accept_response(response.header(), &node) {
+                return Ok(response);
+            }
+            // The other nodes may be in an election, so back off.
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            tokio::time::sleep(backoff.next(rand::random(), None).min(remaining)).await;
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
+                return Err(Error::Refused {
+                    code: Code::Unavailable,
+                    reason: Box::new(self.rejection(response.header())),
+                });
+            }
+            retry_client = Some(self.with_deadline(remaining));
+        }
+    }
+
+    #[inline(never)]
+    fn write(&self, write: Write) -> Pending<'_> {
+        Box::pin(async move {
+            let (response, node) = self.write_at(write).await?;
+            self.accept_response(response.header(), &node);
+            Ok(response)
+        })
+    }
+
+    /// Sends a write, and also returns the node that responded. Generates a request ID if the write has none.
+    ///
+    /// A generated ID is replaced only if the cluster rejects its timestamp and no earlier attempt can have written.
+    pub(crate) async fn write_at(&self, write: Write) -> Result<(AnyResponse, Arc<Node>), Error> {
+        let is_generated = write.request_id.is_empty();
+        let mut id = if is_generated { self.new_request_id() } else { write.request_id };
+        let mut replacements = 0;
+        loop {
+            // A dry run cannot have an unknown outcome.
+            let kind = CallKind::Write(if write.validate_only { "" } else { &id });
+            let result = self.run(kind, &(write.with_id)(&id)).await;
+            match result {
+                Err(CallError::RequestId(attempt)) if is_generated && replacements < ID_REPLACEMENTS_MAX => {
+                    replacements += 1;
+                    self.sync_clock(&attempt);
+                    id = self.new_request_id();
+                }
+                result => return result.map_err(CallError::into_error),
+            }
+        }
+    }
+}
+
+/// Hands the messages of a stream to the caller's callback. The callback need not be `Send`, so the boxed future
+/// cannot hold it.
+pub(crate) struct Callback<M>(mpsc::Sender<M>);
+
+impl<M> Callback<M> {
+    /// Runs the future that `start` returns, and passes its messages to `on_message`.
+    pub(crate) async fn drive<'a, T>(
+        mut on_message: impl FnMut(&M),
+        start: impl FnOnce(Self) -> Pending<'a, T>,
+    ) -> Result<T, Error> {
+        let (sender, mut messages) = mpsc::channel(1);
+        let mut work = start(Self(sender));
+        std::future::poll_fn(|context| {
+            let poll = work.as_mut().poll(context);
+            if let Ok(message) = messages.try_recv() {
+                on_message(&message);
+            }
+            poll
+        })
+        .await
+    }
+
+    /// Returns after the callback has run.
+    pub(crate) async fn call(&self, message: M) {
+        // Neither step can fail, because the receiver outlives the future. Capacity returns when the message is taken.
+        let _ = self.0.send(message).await;
+        let _ = self.0.reserve().await;
+    }
+}
