@@ -103,16 +103,23 @@ async fn collect(mut body: Body, rpc: &Rpc) -> Result<Buffered, Problem> {
 }
 
 /// Decodes a JSON object. An empty body counts as `{}`.
+#[inline(never)]
 pub(crate) fn json<T: DeserializeOwned>(data: &[u8]) -> Result<T, Problem> {
     let mut deserializer = serde_json::Deserializer::from_slice(json_object(data)?);
-    let value = serde_path_to_error::deserialize(&mut deserializer).map_err(|error| {
-        match error.inner().classify() {
-            Category::Data => field_problem(&error.path().to_string(), error.inner(), "body"),
-            _ => Problem::invalid("body", format_args!("invalid JSON: {}", error.inner())),
-        }
-    })?;
-    deserializer.end().map_err(|error| Problem::invalid("body", format_args!("invalid JSON: {error}")))?;
+    let value = serde_path_to_error::deserialize(&mut deserializer).map_err(json_problem)?;
+    deserializer.end().map_err(invalid_json)?;
     Ok(value)
+}
+
+fn json_problem(error: serde_path_to_error::Error<serde_json::Error>) -> Problem {
+    match error.inner().classify() {
+        Category::Data => field_problem(error.path(), error.inner(), "body"),
+        _ => invalid_json(error.into_inner()),
+    }
+}
+
+fn invalid_json(error: serde_json::Error) -> Problem {
+    Problem::invalid("body", format_args!("invalid JSON: {error}"))
 }
 
 fn json_object(data: &[u8]) -> Result<&[u8], Problem> {
@@ -127,19 +134,20 @@ fn json_object(data: &[u8]) -> Result<&[u8], Problem> {
 }
 
 /// Decodes a query string or a form.
+#[inline(never)]
 pub(crate) fn form<T: DeserializeOwned>(data: &[u8]) -> Result<T, Problem> {
     serde_path_to_error::deserialize(serde_html_form::Deserializer::from_bytes(data))
-        .map_err(|error| field_problem(&error.path().to_string(), error.inner(), "query"))
+        .map_err(|error| field_problem(error.path(), error.inner(), "query"))
 }
 
 /// serde reports a missing or repeated field at its parent's path.
-fn field_problem(path: &str, error: &dyn std::fmt::Display, root: &str) -> Problem {
-    let message = error.to_string();
+fn field_problem(path: &serde_path_to_error::Path, error: &dyn std::fmt::Display, root: &str) -> Problem {
+    let (path, message) = (path.to_string(), error.to_string());
     let named = message.strip_prefix("missing field `").or_else(|| message.strip_prefix("duplicate field `"));
-    match (path, named.and_then(|rest| rest.split('`').next())) {
+    match (path.as_str(), named.and_then(|rest| rest.split('`').next())) {
         (".", name) => Problem::invalid(name.unwrap_or(root), &message),
         (_, Some(name)) => Problem::invalid(format_args!("{path}.{name}"), &message),
-        (_, None) => Problem::invalid(path, &message),
+        (_, None) => Problem::invalid(&path, &message),
     }
 }
 

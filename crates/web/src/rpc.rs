@@ -5,6 +5,7 @@ use std::sync::Arc;
 use berth_proto::convert::ACTOR_KEY;
 use berth_proto::method::Method;
 use bytes::{Buf, Bytes};
+use futures_util::future::BoxFuture;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, TE};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
 use http_body_util::BodyExt;
@@ -60,7 +61,7 @@ impl Rpc {
     }
 
     pub(crate) async fn call<M: Method>(&self, request: M) -> Result<M::Response, Problem> {
-        self.call_at(M::INFO.path, &[request]).await
+        decode(self.unary(M::INFO.path, encode(&[request])).await?)
     }
 
     /// Calls a method that returns one message.
@@ -69,7 +70,13 @@ impl Rpc {
         path: &'static str,
         requests: &[impl Message],
     ) -> Result<R, Problem> {
-        decode(self.open(path, encode(requests)).await?.only_message().await?)
+        decode(self.unary(path, encode(requests)).await?)
+    }
+
+    /// The future is boxed, so that its state is not part of every handler.
+    #[inline(never)]
+    fn unary(&self, path: &'static str, messages: Bytes) -> BoxFuture<'_, Result<Bytes, Problem>> {
+        Box::pin(async move { self.open(path, messages).await?.only_message().await })
     }
 
     /// Calls a method that returns a stream.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use http::header::{ALLOW, IF_MATCH, IF_NONE_MATCH};
-use http::{Method, Request, Response, StatusCode};
+use http::{Method, Request, Response, StatusCode, Uri};
 use percent_encoding::percent_decode_str;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::de::DeserializeOwned;
@@ -44,14 +44,13 @@ impl Route {
     where
         Q: DeserializeOwned + JsonSchema,
         B: DeserializeOwned + JsonSchema,
-        R: Reply,
+        R: Reply + 'static,
         F: Future<Output = Result<R, Problem>> + Send + 'static,
     {
+        // This closure is compiled for each route. The functions that it calls are compiled once for each type.
         let handler: Box<Handler> = Box::new(move |call, body| {
-            let uri = call.uri.clone();
-            let query = input::form(uri.query().unwrap_or_default().as_bytes())?;
-            let reply = handler(call, query, input::json(body)?);
-            Ok(Box::pin(async move { Ok(reply.await?.into_response(&uri)) }))
+            let (uri, query, body) = decode(&call, body)?;
+            Ok(into_answer(Box::pin(handler(call, query, body)), uri))
         });
         let (query, body, response) = (Q::json_schema, B::json_schema, R::describe);
         Self { method, path, operation_id, summary, conditions: &[], query, body, response, handler }
@@ -60,6 +59,23 @@ impl Route {
     pub(super) fn obeys(self, conditions: &'static [&'static str]) -> Self {
         Self { conditions, ..self }
     }
+}
+
+#[inline(never)]
+fn decode<Q: DeserializeOwned, B: DeserializeOwned>(
+    call: &Call,
+    body: &[u8],
+) -> Result<(Uri, Q, B), Problem> {
+    let query = input::form(call.uri.query().unwrap_or_default().as_bytes())?;
+    Ok((call.uri.clone(), query, input::json(body)?))
+}
+
+#[inline(never)]
+fn into_answer<R: Reply + 'static>(
+    reply: BoxFuture<'static, Result<R, Problem>>,
+    uri: Uri,
+) -> BoxFuture<'static, Answer> {
+    Box::pin(async move { Ok(reply.await?.into_response(&uri)) })
 }
 
 /// The routes of each path.
