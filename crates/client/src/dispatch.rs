@@ -47,6 +47,10 @@ impl Caller for Client {
     async fn call<M: Method>(&self, request: M) -> Result<M::Response, Error> {
         self.start(request).await?.downcast()
     }
+
+    fn missing(part: &str) -> Error {
+        Error::Protocol { problem: format!("{part} is missing") }
+    }
 }
 
 impl Client {

@@ -17,6 +17,7 @@ mod traffic;
 mod waiting;
 mod watch;
 
+use berth_ops::action::Action;
 use clap::{Args, Subcommand};
 
 use crate::failure::Failure;
@@ -82,22 +83,23 @@ struct NameArgs {
 
 pub async fn run(common: &GlobalArgs, args: MigrateArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
-    match args.command {
-        MigrateCommand::Plan(args) => plan::run(&client, *args, screen).await,
-        MigrateCommand::Create(args) => create::run(&client, *args, screen).await,
-        MigrateCommand::Stage(args) => stage::run(&client, args, screen).await,
-        MigrateCommand::Seal(args) => actions::seal(&client, args, screen).await,
-        MigrateCommand::Start(args) => actions::start(&client, args, screen).await,
-        MigrateCommand::Release(args) => actions::release(&client, args, screen).await,
-        MigrateCommand::Pause(args) => actions::pause(&client, args, screen).await,
-        MigrateCommand::Resume(args) => actions::resume(&client, args, screen).await,
-        MigrateCommand::Cancel(args) => actions::cancel(&client, args, screen).await,
-        MigrateCommand::Rollback(args) => actions::roll_back(&client, args, screen).await,
-        MigrateCommand::Complete(args) => actions::complete(&client, args, screen).await,
-        MigrateCommand::Forget(args) => actions::forget(&client, args, screen).await,
-        MigrateCommand::List(args) => inspect::list(&client, args, screen).await,
-        MigrateCommand::Status(args) => inspect::status(&client, args, screen).await,
-        MigrateCommand::Members(args) => inspect::members(&client, args, screen).await,
-        MigrateCommand::Watch(args) => watch::run(&client, args.name, screen).await,
-    }
+    let (step, action) = match args.command {
+        MigrateCommand::Plan(args) => return plan::run(&client, *args, screen).await,
+        MigrateCommand::Create(args) => return create::run(&client, *args, screen).await,
+        MigrateCommand::Stage(args) => return stage::run(&client, args, screen).await,
+        MigrateCommand::List(args) => return inspect::list(&client, args, screen).await,
+        MigrateCommand::Status(args) => return inspect::status(&client, args, screen).await,
+        MigrateCommand::Members(args) => return inspect::members(&client, args, screen).await,
+        MigrateCommand::Watch(args) => return watch::run(&client, args.name, screen).await,
+        MigrateCommand::Seal(step) => (step, Action::Seal),
+        MigrateCommand::Start(args) => (args.step, Action::Start { accept_no_lever: args.accept_no_lever }),
+        MigrateCommand::Release(args) => (args.step, Action::Release { wave: args.wave }),
+        MigrateCommand::Pause(step) => (step, Action::Pause),
+        MigrateCommand::Resume(step) => (step, Action::Resume),
+        MigrateCommand::Cancel(step) => (step, Action::Cancel),
+        MigrateCommand::Rollback(args) => (args.step, Action::RollBack { at_once: args.now }),
+        MigrateCommand::Complete(args) => (args.step, Action::Complete { stragglers_max: args.stragglers }),
+        MigrateCommand::Forget(step) => (step, Action::Forget),
+    };
+    actions::run(&client, step, action, screen).await
 }

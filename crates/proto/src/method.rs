@@ -74,6 +74,9 @@ pub trait Caller: Sync {
     type Error;
 
     fn call<M: Method>(&self, request: M) -> impl Future<Output = Result<M::Response, Self::Error>> + Send;
+
+    /// Returns the error for a response that lacks `part`.
+    fn missing(part: &str) -> Self::Error;
 }
 
 macro_rules! has_header {

@@ -10,7 +10,7 @@ mod input;
 mod problem;
 mod queries;
 mod rpc;
-mod steps;
+mod staging;
 
 use std::sync::Arc;
 

@@ -2,6 +2,7 @@
 
 use berth_json::plan::{ENROLLMENTS_MAX, Plan, PlanContext};
 use berth_json::waiting::{Sample, Waiting};
+use berth_ops::read;
 use berth_proto::method::PLAN_MIGRATION;
 use berth_proto::v1;
 use v1::plan_migration_request::Message;
@@ -10,24 +11,8 @@ use crate::input::pack_ids;
 use crate::problem::Problem;
 use crate::rpc::Rpc;
 
-/// Reads all pages of the capacity report. The size of the topology bounds their number.
 pub(crate) async fn capacity(rpc: &Rpc, stamp: &str) -> Result<v1::GetCapacityResponse, Problem> {
-    let mut all = v1::GetCapacityResponse::default();
-    let mut request = v1::GetCapacityRequest { stamp: stamp.to_owned(), ..Default::default() };
-    loop {
-        let page = rpc.call(request.clone()).await?;
-        all.stamps.extend(page.stamps);
-        all.hubs.extend(page.hubs);
-        if page.next_page_token.is_empty() {
-            return Ok(all);
-        }
-        request.page_token = page.next_page_token;
-    }
-}
-
-pub(crate) async fn migration(rpc: &Rpc, name: &str) -> Result<v1::Migration, Problem> {
-    let request = v1::GetMigrationRequest { name: name.to_owned(), consistency: None };
-    rpc.call(request).await?.migration.ok_or_else(Problem::incomplete)
+    read::capacity(rpc, v1::GetCapacityRequest { stamp: stamp.to_owned(), ..Default::default() }).await
 }
 
 /// Samples the pending members. If they cannot be listed, the result is empty.

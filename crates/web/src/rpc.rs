@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use berth_proto::convert::ACTOR_KEY;
-use berth_proto::method::Method;
+use berth_proto::method::{Caller, Method};
 use bytes::{Buf, Bytes};
 use futures_util::future::BoxFuture;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, TE};
@@ -95,6 +95,18 @@ impl Rpc {
         *request.headers_mut() = self.headers.clone();
         let (parts, body) = self.transport.call(request).await.into_parts();
         Ok(Responses { is_complete: has_ended(&parts.headers)?, body, unread: Bytes::new() })
+    }
+}
+
+impl Caller for Rpc {
+    type Error = Problem;
+
+    fn call<M: Method>(&self, request: M) -> impl Future<Output = Result<M::Response, Problem>> + Send {
+        Self::call(self, request)
+    }
+
+    fn missing(_: &str) -> Problem {
+        Problem::incomplete()
     }
 }
 

@@ -2,6 +2,7 @@
 
 use berth_client::{Client, v1};
 use berth_json::migration::done;
+use berth_ops::action::accepts_members;
 use clap::{ArgGroup, Args};
 use v1::migration_place::Place;
 use v1::migration_spec::Population;
@@ -168,10 +169,6 @@ pub(super) async fn run(client: &Client, args: CreateArgs, screen: &mut Screen) 
             actions::print_result(name, done::CREATED, dry_run, header, migration, screen)
         }
     }
-}
-
-fn accepts_members(migration: &v1::Migration) -> bool {
-    matches!(migration.phase(), v1::MigrationPhase::Planned | v1::MigrationPhase::Staging)
 }
 
 /// Rejects malformed IDs before anything is written.

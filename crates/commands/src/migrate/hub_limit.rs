@@ -1,8 +1,9 @@
 //! Warns when a new migration takes a hub past Azure's device limit.
 
-use berth_client::{Client, Error, v1};
+use berth_client::{Client, v1};
 use berth_core::limits::HUB_DEVICES_MAX;
 use berth_core::plan::hub_limit_warning;
+use berth_ops::read;
 
 use super::ids::IdList;
 use super::plan;
@@ -16,7 +17,8 @@ pub(super) async fn check(
     ids: Option<&IdList>,
 ) -> Result<Vec<String>, Failure> {
     // A plan scans the directory, so skip it if the whole fleet fits on one hub.
-    if used_capacity(client).await? <= HUB_DEVICES_MAX {
+    let hubs = read::capacity(client, v1::GetCapacityRequest::default()).await?.hubs;
+    if hubs.iter().map(|hub| hub.devices + hub.reserved).sum::<u64>() <= HUB_DEVICES_MAX {
         return Ok(Vec::new());
     }
     let start = v1::PlanMigrationStart { spec, ..Default::default() };
@@ -35,17 +37,4 @@ pub(super) fn report(warnings: Vec<String>, screen: &mut Screen) {
         screen.print_diagnostic(&format!("warning: {warning}"));
     }
     screen.attach("warnings", warnings.into());
-}
-
-/// Counts the devices and reservations on all hubs.
-async fn used_capacity(client: &Client) -> Result<u64, Error> {
-    let (mut request, mut used) = (v1::GetCapacityRequest::default(), 0);
-    loop {
-        let page = client.get_capacity(request.clone()).await?;
-        used += page.hubs.iter().map(|hub| hub.devices + hub.reserved).sum::<u64>();
-        if page.next_page_token.is_empty() {
-            return Ok(used);
-        }
-        request.page_token = page.next_page_token;
-    }
 }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use berth_client::{ApiError, Client, Error, v1};
 use berth_core::Rejection;
 use berth_json::migration::done;
+use berth_ops::action::{Action, Context, accepts_members};
 use clap::{Args, ValueEnum};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -96,23 +97,14 @@ async fn stage_selected(
     write: &WriteArgs,
     screen: &mut Screen,
 ) -> Result<u8, Failure> {
-    let start = v1::StageMigrationStart {
-        request_id: write.request_id.clone(),
-        reason: write.reason.clone(),
-        validate_only: write.dry_run,
-        name: name.to_owned(),
-        ..Default::default()
-    };
+    let start = actions::context(name, write).into_staging();
     let (_, no_chunks) = mpsc::channel(1);
     let response = client.stage_migration(start, no_chunks, |_| ()).await?;
     let (header, mut migration) = (response.header.as_ref(), response.migration);
-    let is_staging = |migration: &v1::Migration| {
-        matches!(migration.phase(), v1::MigrationPhase::Planned | v1::MigrationPhase::Staging)
-    };
     // Wait, so that a `migrate start` right after this command succeeds.
     let deadline = Instant::now() + SELECTION_TIMEOUT;
     let mut progress = Progress::new("devices staged", None);
-    while !write.dry_run && migration.as_ref().is_some_and(is_staging) && Instant::now() < deadline {
+    while !write.dry_run && migration.as_ref().is_some_and(accepts_members) && Instant::now() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;
         // The request was accepted, so a failed read is not an error.
         let Ok(read) = actions::read(client, name).await else { break };
@@ -130,7 +122,7 @@ async fn stage_selected(
         let phase = present::migration_phase(stopped.phase);
         return Err(Failure::refused(format!("{name} was not staged and is {phase}: {reason}")));
     }
-    let is_staged = write.dry_run || !migration.as_ref().is_some_and(is_staging);
+    let is_staged = write.dry_run || !migration.as_ref().is_some_and(accepts_members);
     let done = if is_staged { done::STAGED } else { done::SELECTING };
     actions::print_result(name, done, write.dry_run, header, migration.as_ref(), screen)
 }
@@ -247,12 +239,7 @@ impl Staging<'_> {
         let is_complete = !stop_on_error || summary.rejected() == 0;
         let mut migration = actions::read(self.client, self.name).await?;
         if seal && is_complete {
-            let request = v1::SealMigrationRequest {
-                reason: self.write.reason.clone(),
-                name: self.name.to_owned(),
-                ..Default::default()
-            };
-            let sealed = self.client.seal_migration(request).await?;
+            let sealed = Action::Seal.run(self.client, self.context(&self.write.reason)).await?;
             migration = sealed.migration.unwrap_or(migration);
         }
         self.print_summary(&summary, Some(&migration), screen)?;
@@ -265,6 +252,11 @@ impl Staging<'_> {
             )));
         }
         Ok(if summary.rejected() > 0 { EXIT_REFUSED } else { EXIT_DONE })
+    }
+
+    /// Staging makes several writes, so each gets its own request ID.
+    fn context(&self, reason: &str) -> Context {
+        Context { name: self.name.to_owned(), reason: reason.to_owned(), ..Context::default() }
     }
 
     fn rejected_list(&self, summary: &StageSummary) -> Failure {
@@ -282,13 +274,10 @@ impl Staging<'_> {
         if !self.is_new || self.write.dry_run {
             return failure;
         }
-        let (name, reason) = (self.name.to_owned(), "its devices were rejected".to_owned());
-        let cancel =
-            v1::CancelMigrationRequest { name: name.clone(), reason: reason.clone(), ..Default::default() };
-        let forget = v1::ForgetMigrationRequest { name, reason, ..Default::default() };
+        let context = self.context("its devices were rejected");
         let delete = async {
-            self.client.cancel_migration(cancel).await?;
-            self.client.forget_migration(forget).await.map(drop)
+            Action::Cancel.run(self.client, context.clone()).await?;
+            Action::Forget.run(self.client, context).await.map(drop)
         };
         match delete.await {
             Ok(()) => failure,

@@ -2,6 +2,7 @@
 
 use berth_json::migration::{MigrationChange, Staging};
 use berth_json::names::Name;
+use berth_ops::action::{Action, Context, Outcome};
 use berth_proto::v1;
 use http::Method;
 use schemars::JsonSchema;
@@ -12,23 +13,19 @@ use super::call::{Call, Empty, IF_MATCH, Write, inputs};
 use super::reply::Versioned;
 use super::{Route, delete, post};
 use crate::problem::Problem;
-use crate::steps::{self, Step, StepContext};
+use crate::staging;
 
 pub(super) fn routes() -> Vec<Route> {
-    let stage = |StageBody { device_ids, on_error, seal }| Step::Stage {
-        ids: device_ids,
-        on_error: on_error.map_or(0, Name::number),
-        seal: seal.unwrap_or(true),
-    };
-    let seal = |Empty {}| Step::Seal;
-    let start = |StartBody { accept_no_lever }| Step::Start { accept_no_lever };
-    let release = |ReleaseBody { wave }| Step::Release { wave };
-    let (pause, resume, cancel) = (|Empty {}| Step::Pause, |Empty {}| Step::Resume, |Empty {}| Step::Cancel);
-    let roll_back = |RollBackBody { now }| Step::RollBack { at_once: now };
-    let complete = |CompleteBody { stragglers }| Step::Complete { stragglers_max: stragglers };
-    let forget = |Empty {}| Step::Forget;
+    let seal = |Empty {}| Action::Seal;
+    let start = |StartBody { accept_no_lever }| Action::Start { accept_no_lever };
+    let release = |ReleaseBody { wave }| Action::Release { wave };
+    let (pause, resume, cancel) =
+        (|Empty {}| Action::Pause, |Empty {}| Action::Resume, |Empty {}| Action::Cancel);
+    let roll_back = |RollBackBody { now }| Action::RollBack { at_once: now };
+    let complete = |CompleteBody { stragglers }| Action::Complete { stragglers_max: stragglers };
+    let forget = |Empty {}| Action::Forget;
     vec![
-        action(post("/v1/migrations/{number}/stage"), "stageMigration", "Add members", stage).obeys(&[]),
+        Route::new(post("/v1/migrations/{number}/stage"), "stageMigration", "Add members", stage),
         action(post("/v1/migrations/{number}/seal"), "sealMigration", "Finalize the member list", seal),
         action(post("/v1/migrations/{number}/start"), "startMigration", "Start the first wave", start),
         action(post("/v1/migrations/{number}/release"), "releaseWave", "Start the next wave", release),
@@ -107,23 +104,33 @@ fn action<B: DeserializeOwned + JsonSchema + 'static>(
     at: (Method, &'static str),
     operation_id: &'static str,
     summary: &'static str,
-    step: fn(B) -> Step,
+    action: fn(B) -> Action,
 ) -> Route {
-    Route::new(at, operation_id, summary, move |call, write, body| run(call, write, step(body)))
+    Route::new(at, operation_id, summary, move |call, write, body| run(call, write, action(body)))
         .obeys(&[IF_MATCH])
 }
 
-async fn run(call: Call, write: Write, step: Step) -> Result<Versioned<MigrationAction>, Problem> {
-    let name = call.migration()?;
-    let context = StepContext {
-        name: name.clone(),
-        request_id: call.request_id(),
-        reason: write.reason,
-        dry_run: write.dry_run,
-        expected_revision: call.if_match()?.unwrap_or(0),
-    };
-    let result = steps::run(&call.rpc, step, context).await?;
-    let migration = result.migration.as_ref();
-    let change = MigrationChange::new(&name, &result.done, write.dry_run, result.header.as_ref(), migration);
-    Ok(Versioned(MigrationAction { change, staging: result.staging }, migration.map(|after| after.revision)))
+async fn run(call: Call, write: Write, action: Action) -> Result<Versioned<MigrationAction>, Problem> {
+    let context = context(&call, write)?;
+    let outcome = action.run(&call.rpc, context.clone()).await?;
+    Ok(reply(&context, &outcome, None))
+}
+
+async fn stage(call: Call, write: Write, body: StageBody) -> Result<Versioned<MigrationAction>, Problem> {
+    let context = context(&call, write)?;
+    let (on_error, seal) = (body.on_error.map_or(0, Name::number), body.seal.unwrap_or(true));
+    let start = v1::StageMigrationStart { on_error, seal, ..context.clone().into_staging() };
+    let (outcome, staging) = staging::stage(&call.rpc, start, body.device_ids.as_deref()).await?;
+    Ok(reply(&context, &outcome, staging))
+}
+
+fn context(call: &Call, Write { reason, dry_run }: Write) -> Result<Context, Problem> {
+    let (name, expected_revision) = (call.migration()?, call.if_match()?.unwrap_or(0));
+    Ok(Context { name, request_id: call.request_id(), reason, dry_run, expected_revision })
+}
+
+fn reply(context: &Context, outcome: &Outcome, staging: Option<Staging>) -> Versioned<MigrationAction> {
+    let (header, migration) = (outcome.header.as_ref(), outcome.migration.as_ref());
+    let change = MigrationChange::new(&context.name, &outcome.done, context.dry_run, header, migration);
+    Versioned(MigrationAction { change, staging }, migration.map(|after| after.revision))
 }

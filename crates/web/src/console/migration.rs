@@ -12,7 +12,6 @@ use super::text::{self, count, link, percent, words};
 use super::widgets::{self, Tone, card, fact, heading, object, phase_badge, stat, table};
 use super::{View, Visit, migration_action};
 use crate::problem::Problem;
-use crate::queries;
 
 /// A shorter run gives no useful rate.
 const PACE_SECONDS_MIN: u64 = 5;
@@ -27,7 +26,7 @@ struct Query {
 pub(super) async fn read(visit: &Visit) -> Result<v1::Migration, Problem> {
     let name =
         parse::migration(&visit.query::<Query>()?.id).map_err(|problem| Problem::invalid("id", problem))?;
-    queries::migration(&visit.rpc, &name).await
+    berth_ops::read::migration(&visit.rpc, &name).await
 }
 
 pub(super) fn title(migration: &v1::Migration) -> String {

@@ -2,6 +2,7 @@
 
 use berth_json::migration::{is_cut_over, is_listed, number, wave_members};
 use berth_json::next_steps::{pending_members, uncordon_command};
+use berth_ops::action::{Action, Context, next_wave};
 use berth_proto::v1;
 use http::StatusCode;
 use maud::{Markup, html};
@@ -12,7 +13,7 @@ use super::text::{counted, utc, words};
 use super::widgets::{self, migration_link};
 use super::{Visit, migration};
 use crate::problem::Problem;
-use crate::steps::{self, Step, StepContext};
+use crate::staging;
 
 /// Each verb's name in a link, its label and its button's class.
 const VERBS: [(Verb, &str, &str, &str); 10] = [
@@ -54,14 +55,17 @@ pub(super) async fn propose(
         return Ok(None);
     };
     let migration = migration::read(visit).await?;
-    let (step, effect, options) = describe(verb, &migration, query);
+    let (action, effect, options) = describe(verb, &migration, query);
     let back = migration_link(&migration.name);
     let run = async {
         let Change { request_id, reason, dry_run } = change;
         let context =
-            StepContext { name: migration.name.clone(), request_id, reason, dry_run, expected_revision: 0 };
+            Context { name: migration.name.clone(), request_id, reason, dry_run, expected_revision: 0 };
         check_unchanged(&migration, query.seen)?;
-        steps::run(&visit.rpc, step, context).await?;
+        match action {
+            Some(action) => action.run(&visit.rpc, context).await?,
+            None => Box::pin(staging::stage(&visit.rpc, context.into_staging(), None)).await?.0,
+        };
         let next = if verb == Verb::Forget { "migrations".to_owned() } else { back.clone() };
         Ok(Done { effect, next: Some(next) })
     };
@@ -81,9 +85,13 @@ fn check_unchanged(migration: &v1::Migration, seen: u64) -> Result<(), Problem> 
     Err(Problem::new(StatusCode::PRECONDITION_FAILED, "REVISION_MISMATCH", detail))
 }
 
-/// Returns the step, its effect and the form fields that modify it.
-fn describe(verb: Verb, migration: &v1::Migration, query: &Query) -> (Step, Markup, Option<Markup>) {
-    let wave = steps::next_wave(migration);
+/// Returns the action, its effect and the form fields that modify it. The action is `None` for staging.
+fn describe(
+    verb: Verb,
+    migration: &v1::Migration,
+    query: &Query,
+) -> (Option<Action>, Markup, Option<Markup>) {
+    let wave = next_wave(migration);
     let size = counted(migration.waves.get(wave as usize).map_or(0, |wave| wave_members(wave).0), "device");
     let release = match is_cut_over(migration) {
         true => format!(
@@ -94,13 +102,13 @@ fn describe(verb: Verb, migration: &v1::Migration, query: &Query) -> (Step, Mark
         ),
     };
     let mut options = None;
-    let (step, effect) = match verb {
+    let (action, effect) = match verb {
         Verb::Stage | Verb::Unspecified => (
-            Step::Stage { ids: None, on_error: 0, seal: false },
+            None,
             "The leader selects the members and reserves capacity for them. No device moves yet.".to_owned(),
         ),
         Verb::Seal => (
-            Step::Seal,
+            Some(Action::Seal),
             format!("The member list becomes final with {}.", counted(migration.population, "device")),
         ),
         Verb::Start => {
@@ -110,22 +118,24 @@ fn describe(verb: Verb, migration: &v1::Migration, query: &Query) -> (Step, Mark
             );
             let is_needed = migration.without_lever > 0;
             options = is_needed.then(|| widgets::checkbox("accept_no_lever", &label, query.accept_no_lever));
-            (Step::Start { accept_no_lever: query.accept_no_lever }, release)
+            (Some(Action::Start { accept_no_lever: query.accept_no_lever }), release)
         }
-        Verb::Release => (Step::Release { wave: Some(wave) }, release),
+        Verb::Release => (Some(Action::Release { wave: Some(wave) }), release),
         Verb::Pause => (
-            Step::Pause,
+            Some(Action::Pause),
             "Berth stops instructing members. Devices that were already instructed may still move."
                 .to_owned(),
         ),
-        Verb::Resume => (Step::Resume, "The migration continues where it was paused.".to_owned()),
-        Verb::Cancel => (Step::Cancel, "The migration ends and releases its reserved capacity.".to_owned()),
+        Verb::Resume => (Some(Action::Resume), "The migration continues where it was paused.".to_owned()),
+        Verb::Cancel => {
+            (Some(Action::Cancel), "The migration ends and releases its reserved capacity.".to_owned())
+        }
         Verb::RollBack => {
             let label = "Switch all mappings back now, without waiting for devices to register";
             options = (!is_cut_over(migration)).then(|| widgets::checkbox("now", label, query.now));
             let moved = counted(migration::progress(migration).1, "device");
             (
-                Step::RollBack { at_once: query.now },
+                Some(Action::RollBack { at_once: query.now }),
                 format!("All members return to their source hubs, including {moved} at the target."),
             )
         }
@@ -139,16 +149,16 @@ fn describe(verb: Verb, migration: &v1::Migration, query: &Query) -> (Step, Mark
                 "The migration ends with {}. It cannot be rolled back afterwards.",
                 counted(pending, "straggler")
             );
-            (Step::Complete { stragglers_max: allowed }, effect)
+            (Some(Action::Complete { stragglers_max: allowed }), effect)
         }
         Verb::Forget => (
-            Step::Forget,
+            Some(Action::Forget),
             "Berth deletes the migration's history and member list. No device moves.".to_owned(),
         ),
     };
     let keeps_cordon = matches!(verb, Verb::Cancel | Verb::RollBack) && uncordon_command(migration).is_some();
     (
-        step,
+        action,
         html! { p { (effect) } @if keeps_cordon { p { "The source stays cordoned until you uncordon it." } } },
         options,
     )

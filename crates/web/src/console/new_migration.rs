@@ -3,6 +3,7 @@
 use berth_json::migration::Place;
 use berth_json::parse;
 use berth_json::plan::Plan;
+use berth_ops::action::accepts_members;
 use berth_proto::v1;
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
@@ -14,8 +15,7 @@ use super::widgets::{
 };
 use super::{View, Visit, plan};
 use crate::problem::Problem;
-use crate::steps::{self, Step, StepContext};
-use crate::{input, queries};
+use crate::{input, queries, staging};
 
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -149,18 +149,11 @@ async fn create(visit: &Visit, form: &Form, change: &Change) -> Result<String, P
         plan_token: form.plan_token.clone(),
     };
     let migration = visit.rpc.call(request).await?.migration.ok_or_else(Problem::incomplete)?;
-    let accepts_members =
-        matches!(migration.phase(), v1::MigrationPhase::Planned | v1::MigrationPhase::Staging);
-    if accepts_members && !form.ids().is_empty() {
-        let step = Step::Stage { ids: Some(form.ids()), on_error: v1::OnError::Continue.into(), seal: true };
-        let context = StepContext {
-            name: migration.name.clone(),
-            request_id,
-            reason,
-            dry_run: false,
-            expected_revision: 0,
-        };
-        steps::run(&visit.rpc, step, context).await?;
+    if accepts_members(&migration) && !form.ids().is_empty() {
+        let (name, on_error) = (migration.name.clone(), v1::OnError::Continue.into());
+        let start =
+            v1::StageMigrationStart { request_id, reason, validate_only: false, name, on_error, seal: true };
+        staging::stage(&visit.rpc, start, Some(&form.ids())).await?;
     }
     Ok(migration.name)
 }

@@ -1,0 +1,6 @@
+//! Operations that the command line, the HTTP API and the console share.
+//!
+//! They make their calls through a [`Caller`](berth_proto::method::Caller). This Rust API is internal.
+
+pub mod action;
+pub mod read;

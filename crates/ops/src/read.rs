@@ -1,0 +1,26 @@
+//! Reads that several operations need.
+
+use berth_proto::method::Caller;
+use berth_proto::v1;
+
+pub async fn migration<C: Caller>(caller: &C, name: &str) -> Result<v1::Migration, C::Error> {
+    let request = v1::GetMigrationRequest { name: name.to_owned(), consistency: None };
+    caller.call(request).await?.migration.ok_or_else(|| C::missing("the migration"))
+}
+
+/// Reads all pages of the capacity report. The size of the topology bounds their number.
+pub async fn capacity<C: Caller>(
+    caller: &C,
+    mut request: v1::GetCapacityRequest,
+) -> Result<v1::GetCapacityResponse, C::Error> {
+    let mut all = v1::GetCapacityResponse::default();
+    loop {
+        let page = caller.call(request.clone()).await?;
+        all.stamps.extend(page.stamps);
+        all.hubs.extend(page.hubs);
+        if page.next_page_token.is_empty() {
+            return Ok(v1::GetCapacityResponse { header: page.header, ..all });
+        }
+        request.page_token = page.next_page_token;
+    }
+}
