@@ -12,6 +12,7 @@ mod next;
 mod plan;
 mod ramp;
 mod render;
+mod spec;
 mod stage;
 mod traffic;
 mod waiting;

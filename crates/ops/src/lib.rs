@@ -4,3 +4,4 @@
 
 pub mod action;
 pub mod read;
+pub mod spec;

@@ -10,7 +10,6 @@ mod openapi;
 mod reconcile;
 mod reply;
 mod router;
-mod spec;
 
 use std::sync::LazyLock;
 

@@ -75,7 +75,7 @@ pub async fn run(common: &GlobalArgs, args: BalanceArgs, screen: &mut Screen) ->
     }
     let client = common.client()?;
     let empty = match &args.empty {
-        Some(name) => Some(v1::MigrationPlace { place: Some(resolve_place(&client, name).await?) }),
+        Some(name) => Some(resolve_place(&client, name).await?.into_message()),
         None => None,
     };
     let spec = Some(v1::BalanceSpec {

@@ -2,10 +2,10 @@
 
 use berth_client::{ApiError, Client, Error, v1};
 use berth_core::Rejection;
-use berth_json::migration::done;
+use berth_json::migration::{Place, done};
 use berth_json::plan::evacuation_spec;
+use berth_ops::spec::TrafficInput;
 use clap::Args;
-use v1::migration_place::Place;
 
 use super::{actions, hub_limit, plan, traffic, watch};
 use crate::failure::{EXIT_NOT_FOUND, Failure};
@@ -43,7 +43,7 @@ pub struct EvacuateArgs {
     #[arg(long = "route", value_name = "KEY")]
     routes: Vec<String>,
     #[arg(long = "traffic", value_name = "ENDPOINT=CHANGE", help = traffic::HELP, value_parser = traffic::parse_step)]
-    traffic: Vec<v1::TrafficStep>,
+    traffic: Vec<TrafficInput>,
     /// Display name of the migration
     #[arg(long, default_value = "", hide_default_value = true)]
     name: String,
@@ -66,11 +66,11 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
         request_id: args.request_id,
         reason: args.reason,
         validate_only: args.dry_run,
-        source: Some(v1::MigrationPlace { place: Some(source) }),
-        target: Some(v1::MigrationPlace { place: Some(target) }),
+        source: Some(source.into_message()),
+        target: Some(target.into_message()),
         overcommit: args.overcommit,
         routes: args.routes,
-        traffic: args.traffic,
+        traffic: args.traffic.into_iter().map(TrafficInput::into_message).collect(),
         display_name: args.name,
     };
     let planned = args.dry_run.then(|| evacuation_spec(&request));

@@ -12,8 +12,8 @@ use tokio::sync::mpsc;
 use v1::migration_place::Place;
 use v1::migration_spec::Population;
 
-use super::create::SpecArgs;
 use super::ids::{IdList, LineIndex, shell_quote};
+use super::spec::SpecArgs;
 use super::{ramp, render, traffic};
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
 use crate::options::ReadArgs;

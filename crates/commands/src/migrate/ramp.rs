@@ -3,27 +3,28 @@
 use std::time::Duration;
 
 use berth_client::v1;
+use berth_json::{format, parse};
+use berth_ops::spec::RampInput;
 use clap::Args;
 
-use super::render;
+use super::spec::checked;
 use crate::failure::Failure;
-use crate::parse;
 
 /// Flags for pacing, abort thresholds and nudges.
-#[derive(Debug, Args, Default, PartialEq, Eq)]
+#[derive(Debug, Args)]
 pub(super) struct RampArgs {
     /// Maximum number of device moves to start per minute (handover only)
     #[arg(long, value_name = "DEVICES", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
     /// With --automatic, start the next wave when this share of earlier waves has arrived [default: 95%]
-    #[arg(long, value_name = "PERCENT", value_parser = parse::share)]
-    ready: Option<u32>,
+    #[arg(long, value_name = "PERCENT", value_parser = checked(parse::share))]
+    ready: Option<String>,
     /// Pause if more than this share of members moved to a third hub or was changed outside the migration
-    #[arg(long, value_name = "PERCENT", value_parser = parse::share)]
-    abort_failed: Option<u32>,
+    #[arg(long, value_name = "PERCENT", value_parser = checked(parse::share))]
+    abort_failed: Option<String>,
     /// Pause if more than this share of members with updated enrollments is late; requires --late-after
-    #[arg(long, value_name = "PERCENT", value_parser = parse::share, requires = "late_after")]
-    abort_late: Option<u32>,
+    #[arg(long, value_name = "PERCENT", value_parser = checked(parse::share), requires = "late_after")]
+    abort_late: Option<String>,
     /// Time after its enrollment update at which a pending device is late, such as 30m
     #[arg(long, value_name = "TIME", value_parser = parse::duration, requires = "abort_late")]
     late_after: Option<Duration>,
@@ -40,39 +41,33 @@ pub(super) struct RampArgs {
 }
 
 impl RampArgs {
-    pub(super) fn into_message(self) -> Result<Option<v1::MigrationRamp>, Failure> {
-        if self == Self::default() {
-            return Ok(None);
-        }
-        let has_rule = self.abort_failed.is_some() || self.abort_late.is_some();
-        if self.abort_rolls_back && !has_rule {
+    pub(super) fn into_input(self) -> Result<Option<RampInput>, Failure> {
+        if self.abort_rolls_back && self.abort_failed.is_none() && self.abort_late.is_none() {
             let problem = "--abort-rolls-back needs a threshold; add --abort-failed or --abort-late";
             return Err(Failure::usage(problem));
         }
-        let late_after = self.late_after.map(|after| {
-            let seconds = i64::try_from(after.as_secs()).unwrap_or(i64::MAX);
-            prost_types::Duration { seconds, nanos: 0 }
-        });
-        let abort = has_rule.then_some(v1::AbortRule {
-            failed_basis_points: self.abort_failed,
-            late_basis_points: self.abort_late,
-            late_after,
-            roll_back: self.abort_rolls_back,
-        });
-        Ok(Some(v1::MigrationRamp {
-            devices_per_minute: self.rate.unwrap_or_default(),
-            ready_basis_points: self.ready,
-            abort,
-            nudge_method: self.nudge.unwrap_or_default(),
-            nudge_property: self.nudge_property.unwrap_or_default(),
-        }))
+        let ramp = RampInput {
+            rate: self.rate,
+            ready: self.ready,
+            abort_failed: self.abort_failed,
+            abort_late: self.abort_late,
+            late_after_seconds: self.late_after.map(|after| after.as_secs().try_into().unwrap_or(u32::MAX)),
+            abort_rolls_back: self.abort_rolls_back,
+            nudge: self.nudge,
+            nudge_property: self.nudge_property,
+        };
+        Ok((ramp != RampInput::default()).then_some(ramp))
+    }
+
+    pub(super) fn into_message(self) -> Result<Option<v1::MigrationRamp>, Failure> {
+        Ok(self.into_input()?.map(RampInput::into_message).transpose()?)
     }
 }
 
 /// Returns the flags that reproduce a ramp. Unset flags have an empty value.
 pub(super) fn flags(ramp: &v1::MigrationRamp) -> Vec<(&'static str, String)> {
     let rule = ramp.abort.unwrap_or_default();
-    let percent = |basis_points: Option<u32>| basis_points.map_or_else(String::new, render::percent);
+    let percent = |basis_points: Option<u32>| basis_points.map_or_else(String::new, format::percent);
     let rate = if ramp.devices_per_minute == 0 { String::new() } else { ramp.devices_per_minute.to_string() };
     let late_after = rule.late_after.map_or_else(String::new, |after| format!("{}s", after.seconds));
     vec![

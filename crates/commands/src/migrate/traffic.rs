@@ -3,8 +3,8 @@
 use berth_client::v1;
 pub(super) use berth_json::migration::format_traffic_step as format_step;
 use berth_json::migration::traffic_change as change;
-
-use crate::present;
+use berth_json::names::{self, Name};
+use berth_ops::spec::TrafficInput;
 
 /// Help text of `--traffic`.
 pub(super) const HELP: &str = "\
@@ -13,7 +13,7 @@ ENDPOINT is SUBSCRIPTION/GROUP/PROFILE/KIND/NAME, where KIND is azure, external 
 CHANGE is weight:N (1 to 1000), on, off, or a combination such as weight:500,on";
 
 /// Parses `SUBSCRIPTION/GROUP/PROFILE/KIND/ENDPOINT=weight:500,on`.
-pub(super) fn parse_step(text: &str) -> Result<v1::TrafficStep, String> {
+pub(super) fn parse_step(text: &str) -> Result<TrafficInput, String> {
     let invalid = || {
         format!(
             "`{text}` is not an endpoint change; use SUBSCRIPTION/GROUP/PROFILE/KIND/ENDPOINT=weight:500, \
@@ -32,11 +32,11 @@ pub(super) fn parse_step(text: &str) -> Result<v1::TrafficStep, String> {
         "nested" => v1::TrafficEndpointKind::Nested,
         _ => return Err(format!("`{kind}` is not an endpoint kind; use azure, external or nested")),
     };
-    let mut step = v1::TrafficStep {
+    let mut step = TrafficInput {
         subscription: subscription.to_owned(),
         resource_group: resource_group.to_owned(),
         profile: profile.to_owned(),
-        kind: kind.into(),
+        kind: Name::new(kind.into()),
         endpoint: endpoint.to_owned(),
         weight: None,
         enabled: None,
@@ -67,15 +67,12 @@ fn parse_switch(word: &str) -> Option<bool> {
     }
 }
 
-fn stage(traffic: &v1::MigrationTraffic) -> &'static str {
-    present::traffic_stage(traffic.stage)
-}
-
 /// Describes the state of an endpoint change in one line.
 pub(super) fn line(traffic: &v1::MigrationTraffic) -> String {
     let step = traffic.step.clone().unwrap_or_default();
     let desired = change(step.weight, step.enabled, " ").join(", ");
-    let mut line = format!("{}/{}: {desired}: {}", step.profile, step.endpoint, stage(traffic));
+    let mut line =
+        format!("{}/{}: {desired}: {}", step.profile, step.endpoint, names::traffic_stage(traffic.stage));
     if let Some(time) = &traffic.time {
         line.push_str(&format!(" at {time}"));
     }
@@ -102,7 +99,7 @@ mod tests {
             "sub/group/fleet/azure/green=off",
             "0a-b/my(group)/fleet/nested/g.1=weight:1,on",
         ] {
-            assert_eq!(format_step(&parse_step(text).unwrap()), text);
+            assert_eq!(format_step(&parse_step(text).unwrap().into_message()), text);
         }
         for (invalid, problem) in [
             ("", "use SUBSCRIPTION"),
@@ -125,7 +122,9 @@ mod tests {
     fn line_shows_times_previous_state_and_error() {
         let time = |seconds| Some(prost_types::Timestamp { seconds, nanos: 0 });
         let mut traffic = v1::MigrationTraffic {
-            step: parse_step("sub/group/fleet/external/green=weight:500").ok(),
+            step: parse_step("sub/group/fleet/external/green=weight:500")
+                .ok()
+                .map(TrafficInput::into_message),
             stage: v1::TrafficStage::Done.into(),
             before: Some(v1::TrafficBefore { weight: Some(5), enabled: Some(true), ttl: None }),
             time: time(0),

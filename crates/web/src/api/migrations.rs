@@ -6,12 +6,12 @@ use berth_json::migration::{
 };
 use berth_json::names::Name;
 use berth_json::plan::Plan;
+use berth_ops::spec::{Invalid, SpecInput, TrafficInput};
 use berth_proto::method::WATCH_MIGRATION;
 use berth_proto::v1;
 
 use super::call::{Call, Consistency, Empty, Read, Write, inputs};
 use super::reply::{Json, Lines, Page, Versioned};
-use super::spec::{SpecInput, TrafficInput};
 use super::{Route, get, post};
 use crate::problem::Problem;
 use crate::queries;
@@ -131,8 +131,12 @@ async fn watch(call: Call, _: Empty, _: Empty) -> Result<Lines<Migration>, Probl
     })))
 }
 
+fn invalid_spec(Invalid { field, problem }: Invalid) -> Problem {
+    Problem::invalid(format_args!("spec.{field}"), problem)
+}
+
 async fn plan(call: Call, read: Read, body: PlanBody) -> Result<Json<Plan>, Problem> {
-    let (spec, ids) = (body.spec.into_message()?, body.device_ids.unwrap_or_default());
+    let (spec, ids) = (body.spec.into_message().map_err(invalid_spec)?, body.device_ids.unwrap_or_default());
     queries::plan(&call.rpc, spec, &ids, read.consistency.0).await.map(Json)
 }
 
@@ -142,7 +146,7 @@ async fn create(call: Call, write: Write, body: CreateBody) -> Result<Json<Migra
         reason: write.reason,
         validate_only: write.dry_run,
         display_name: body.display_name.unwrap_or_default(),
-        spec: Some(body.spec.into_message()?),
+        spec: Some(body.spec.into_message().map_err(invalid_spec)?),
         plan_token: body.plan_token.unwrap_or_default(),
     };
     let v1::CreateMigrationResponse { header, migration } = call.rpc.call(request).await?;

@@ -1,13 +1,14 @@
 //! The form that plans and creates a migration.
 
+use berth_json::format::{nonzero, text};
 use berth_json::migration::Place;
-use berth_json::parse;
+use berth_json::names::Name;
 use berth_json::plan::Plan;
 use berth_ops::action::accepts_members;
+use berth_ops::spec::{Invalid, RampInput, SelectorInput, SpecInput};
 use berth_proto::v1;
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
-use v1::migration_spec::Population;
 
 use super::action::{Change, can_resend, confirm_fields};
 use super::widgets::{
@@ -43,53 +44,37 @@ impl Form {
     }
 
     fn spec(&self) -> Result<v1::MigrationSpec, Problem> {
-        let invalid = |field: &'static str| move |problem: String| Problem::invalid(field, problem);
-        let mut selector = v1::DeviceSelector {
-            labels: input::labels("labels", input::words(&self.labels))?,
-            ..Default::default()
-        };
-        match Some(&self.from)
-            .filter(|from| !from.is_empty())
-            .map(|from| parse_place("source", from))
-            .transpose()?
-        {
-            Some(Place::Hub(name)) => selector.hub = name,
-            Some(Place::Stamp(name)) => selector.stamp = name,
+        let labels = input::labels("labels", input::words(&self.labels))?;
+        let mut selector = SelectorInput { labels, percent: text(self.percent.trim()), ..Default::default() };
+        match text(&self.from).map(|from| parse_place("source", &from)).transpose()? {
+            Some(Place::Hub(name)) => selector.hub = text(&name),
+            Some(Place::Stamp(name)) => selector.stamp = text(&name),
             None => {}
         }
-        if !self.percent.trim().is_empty() {
-            selector.basis_points = parse::percent(self.percent.trim()).map_err(invalid("sample"))?;
-        }
-        let population = match (selector == v1::DeviceSelector::default(), self.ids().is_empty()) {
-            (false, true) => Population::Selector(selector),
-            (true, false) => Population::Listed(v1::ListedPopulation {}),
-            _ => {
-                return Err(Problem::invalid(
-                    "devices",
-                    "either select them by source and labels, or list their IDs",
-                ));
-            }
-        };
-        let devices_per_minute = match self.rate.trim() {
-            "" => 0,
-            rate => rate.parse().map_err(|_| {
-                Problem::invalid("rate limit", format_args!("`{rate}` is not a whole number"))
-            })?,
-        };
-        let ramp = v1::MigrationRamp {
-            devices_per_minute,
-            nudge_method: self.nudge.trim().to_owned(),
-            ..Default::default()
-        };
-        Ok(v1::MigrationSpec {
-            mode: if self.cut_over { v1::MigrationMode::CutOver } else { v1::MigrationMode::Handover }.into(),
-            population: Some(population),
-            target: Some(parse_place("target", &self.to)?.into_message()),
-            waves: parse::waves(input::words(&self.waves)).map_err(invalid("waves"))?,
+        let rate = text(self.rate.trim()).map_or(Ok(0), |rate| {
+            rate.parse()
+                .map_err(|_| Problem::invalid("rate limit", format_args!("`{rate}` is not a whole number")))
+        })?;
+        let ramp = RampInput { rate: nonzero(rate), nudge: text(self.nudge.trim()), ..Default::default() };
+        let spec = SpecInput {
+            mode: self.cut_over.then(|| Name::new(v1::MigrationMode::CutOver.into())),
+            listed: !self.ids().is_empty(),
+            selector: (selector != SelectorInput::default()).then_some(selector),
+            target: parse_place("target", &self.to)?,
+            waves: input::words(&self.waves).map(str::to_owned).collect(),
+            routes: Vec::new(),
+            traffic: Vec::new(),
             cordon_source: self.cordon_source,
+            overcommit: false,
             automatic: self.automatic,
-            ramp: (ramp != v1::MigrationRamp::default()).then_some(ramp),
-            ..Default::default()
+            ramp: (ramp != RampInput::default()).then_some(ramp),
+        };
+        spec.into_message().map_err(|Invalid { field, problem }| match field {
+            "selector" => {
+                Problem::invalid("devices", "either select them by source and labels, or list their IDs")
+            }
+            "selector.percent" => Problem::invalid("sample", problem),
+            _ => Problem::invalid(field, problem),
         })
     }
 }

@@ -1,0 +1,197 @@
+//! Flags that specify a new migration, for `berth migrate plan` and `berth migrate create`.
+
+use berth_client::{Client, v1};
+use berth_json::migration::Place;
+use berth_json::names::Name;
+use berth_json::parse;
+use berth_ops::spec::{Invalid, SelectorInput, SpecInput, TrafficInput};
+use clap::{ArgGroup, Args};
+
+use super::evacuate::resolve_place;
+use super::ids::{IdArgs, IdList};
+use super::ramp::RampArgs;
+use super::traffic;
+use crate::failure::Failure;
+
+/// Specification of a migration.
+#[derive(Debug, Args)]
+#[command(
+    group(ArgGroup::new("population").required(true).multiple(true)
+        .args(["ids", "ids_file", "from", "hub", "stamp", "scope", "labels", "status", "percent", "all"])),
+    group(ArgGroup::new("selector").multiple(true).conflicts_with_all(["ids", "ids_file"])
+        .args(["from", "hub", "stamp", "scope", "labels", "status", "percent", "all", "cordon_source"]))
+)]
+pub(super) struct SpecArgs {
+    #[command(flatten)]
+    listed: IdArgs,
+    #[command(flatten)]
+    selector: SelectorArgs,
+    #[command(flatten)]
+    target: TargetArgs,
+    #[command(flatten)]
+    mode: ModeArgs,
+    #[command(flatten)]
+    ramp: RampArgs,
+    /// Wave size: a device count, a percentage such as 5%, or rest; repeat for each wave
+    #[arg(long = "wave", value_name = "SIZE", value_parser = checked(parse::wave))]
+    waves: Vec<String>,
+    /// Route to switch to the target stamp with the last cut-over wave, or when a handover completes
+    /// (repeatable)
+    #[arg(long = "route", value_name = "KEY")]
+    routes: Vec<String>,
+    #[arg(long = "traffic", value_name = "ENDPOINT=CHANGE", help = traffic::HELP, value_parser = traffic::parse_step)]
+    traffic: Vec<TrafficInput>,
+    /// Cordon the source hub or stamp when the migration is created
+    #[arg(long)]
+    cordon_source: bool,
+    /// Reserve capacity beyond the target's hard limit
+    #[arg(long)]
+    overcommit: bool,
+    /// Let the leader stage, start and complete the migration; implies --accept-no-lever. A completed
+    /// migration cannot be rolled back
+    #[arg(long)]
+    automatic: bool,
+}
+
+#[derive(Debug, Args)]
+struct SelectorArgs {
+    /// Select devices on this hub
+    #[arg(long, alias = "from-hub")]
+    hub: Option<String>,
+    /// Select devices in this stamp
+    #[arg(long, alias = "from-stamp")]
+    stamp: Option<String>,
+    /// Select devices on this hub or stamp
+    #[arg(long, value_name = "HUB|STAMP", conflicts_with_all = ["hub", "stamp"])]
+    from: Option<String>,
+    /// Select devices in this scope
+    #[arg(long)]
+    scope: Option<String>,
+    /// Select devices with this label (repeatable; all must match)
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = crate::parse::label)]
+    labels: Vec<(String, String)>,
+    /// Select devices with this status
+    #[arg(long, value_parser = crate::parse::status)]
+    status: Option<v1::MappingStatus>,
+    /// Select a deterministic sample of the matching devices, such as 5% or 0.25%
+    #[arg(long, value_name = "PERCENT", value_parser = checked(parse::percent))]
+    percent: Option<String>,
+    /// Select all devices; required if there is no other selector
+    #[arg(long)]
+    all: bool,
+}
+
+#[derive(Debug, Args)]
+#[group(required = true, multiple = false)]
+struct TargetArgs {
+    /// Target hub or stamp
+    #[arg(long, value_name = "HUB|STAMP")]
+    to: Option<String>,
+    /// Host name of the target hub
+    #[arg(long, value_name = "HUB")]
+    to_hub: Option<String>,
+    /// Target stamp; members go to its hubs that have free capacity
+    #[arg(long, value_name = "STAMP")]
+    to_stamp: Option<String>,
+}
+
+#[derive(Debug, Args)]
+#[group(multiple = false)]
+struct ModeArgs {
+    /// Switch all mappings of a wave atomically, then update the enrollments
+    #[arg(long)]
+    cut_over: bool,
+    /// Update the enrollments first, and switch each mapping when its device arrives at the target (default)
+    #[arg(long)]
+    #[allow(dead_code, reason = "handover is the default, so the flag has no effect")]
+    handover: bool,
+}
+
+impl SpecArgs {
+    /// Returns the specification and the listed devices, if any.
+    pub(super) async fn into_spec(
+        mut self,
+        client: &Client,
+    ) -> Result<(v1::MigrationSpec, Option<IdList>), Failure> {
+        if let Some(source) = &self.selector.from {
+            match resolve_place(client, source).await? {
+                Place::Hub(hub) => self.selector.hub = Some(hub),
+                Place::Stamp(stamp) => self.selector.stamp = Some(stamp),
+            }
+        }
+        let listed = self.listed.into_list()?;
+        let spec = SpecInput {
+            mode: self.mode.cut_over.then(|| Name::new(v1::MigrationMode::CutOver.into())),
+            listed: listed.is_some(),
+            selector: listed.is_none().then(|| self.selector.into_input()).transpose()?,
+            target: match self.target {
+                TargetArgs { to_hub: Some(hub), .. } => Place::Hub(hub),
+                TargetArgs { to_stamp: Some(stamp), .. } => Place::Stamp(stamp),
+                TargetArgs { to, .. } => resolve_place(client, &to.unwrap_or_default()).await?,
+            },
+            waves: self.waves,
+            routes: self.routes,
+            traffic: self.traffic,
+            cordon_source: self.cordon_source,
+            overcommit: self.overcommit,
+            automatic: self.automatic,
+            ramp: self.ramp.into_input()?,
+        };
+        Ok((spec.into_message()?, listed))
+    }
+}
+
+impl SelectorArgs {
+    fn into_input(self) -> Result<SelectorInput, Failure> {
+        let filter = SelectorInput {
+            hub: self.hub,
+            stamp: self.stamp,
+            scope: self.scope,
+            labels: self.labels.into_iter().collect(),
+            status: self.status.map(|status| Name::new(status.into())),
+            ..SelectorInput::default()
+        };
+        match (filter != SelectorInput::default(), self.all) {
+            (false, false) => Err(Failure::usage(
+                "--percent alone samples all devices; confirm with --all, or add --hub, --stamp, --scope, \
+                 --label or --status",
+            )),
+            (true, true) => Err(Failure::usage(
+                "--all selects every device and cannot be combined with a filter; remove one of them",
+            )),
+            _ => Ok(SelectorInput { percent: self.percent, everything: self.all, ..filter }),
+        }
+    }
+}
+
+/// Makes a flag's parser that keeps the text. A malformed value then fails before the command connects.
+pub(super) fn checked<T>(
+    parse: fn(&str) -> Result<T, String>,
+) -> impl Fn(&str) -> Result<String, String> + Clone {
+    move |text| parse(text).map(|_| text.to_owned())
+}
+
+impl From<Invalid> for Failure {
+    fn from(Invalid { field, problem }: Invalid) -> Self {
+        let flag = if field == "waves" { "wave" } else { field.rsplit('.').next().unwrap_or(field) };
+        Self::usage(format!("--{} {problem}", flag.replace('_', "-")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rest_wave_is_appended_once() {
+        let read = |texts: &[&str]| {
+            let spec = serde_json::json!({ "listed": true, "target": { "hub": "h" }, "waves": texts });
+            serde_json::from_value::<SpecInput>(spec).unwrap().into_message().map_err(Failure::from)
+        };
+        let waves = |texts: &[&str]| read(texts).unwrap().waves;
+        assert_eq!(waves(&["100", "5%"]), waves(&["100", "5%", "rest"]));
+        assert_eq!(waves(&["100", "5%"]).len(), 3);
+        assert_eq!(waves(&[]), [], "the cluster defaults to a single wave");
+        assert!(read(&["rest", "5%"]).unwrap_err().message.contains("--wave rest"));
+    }
+}
