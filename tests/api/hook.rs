@@ -27,6 +27,16 @@ fn topology() -> v1::DesiredTopology {
     topology
 }
 
+/// Returns settings that enable the hook, and the folder of its secret.
+fn hook_settings() -> (Settings, TempDir) {
+    let secrets = tempfile::tempdir().unwrap();
+    let path = secrets.path().join("hook");
+    std::fs::write(&path, SECRET).unwrap();
+    let azure =
+        AzureSettings { hook_secret: Some(format!("file:{}", path.display())), ..AzureSettings::default() };
+    (Settings { azure, ..Settings::default() }, secrets)
+}
+
 /// A node with the hook enabled.
 struct HookTest {
     server: TestNode,
@@ -35,14 +45,7 @@ struct HookTest {
 
 impl HookTest {
     async fn start() -> Self {
-        let secrets = tempfile::tempdir().unwrap();
-        let path = secrets.path().join("hook");
-        std::fs::write(&path, SECRET).unwrap();
-        let azure = AzureSettings {
-            hook_secret: Some(format!("file:{}", path.display())),
-            ..AzureSettings::default()
-        };
-        let settings = Settings { azure, ..Settings::default() };
+        let (settings, secrets) = hook_settings();
         let mut server = TestNode::with_settings(settings, Dependencies::default()).await;
         server.topology.apply(apply(topology())).await.unwrap();
         Self { server, secrets }

@@ -10,18 +10,15 @@ mod reports;
 mod topology;
 
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, TcpListener};
-use std::sync::atomic::{AtomicU16, Ordering};
 
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::device_service_client::DeviceServiceClient;
 use berth_proto::v1::lookup_service_client::LookupServiceClient;
 use berth_proto::v1::topology_service_client::TopologyServiceClient;
-use berth_server::config::{Config, LimitSettings, Settings};
-use berth_server::health::Readiness;
-use berth_server::run::{Dependencies, Node};
-use tempfile::TempDir;
+use berth_server::config::{LimitSettings, Settings};
+use berth_server::run::Dependencies;
+use berth_tests::node::{NodeBuilder, RunningNode};
 use tonic::Status;
 use tonic::transport::Channel;
 
@@ -30,8 +27,7 @@ struct TestNode {
     lookups: LookupServiceClient<Channel>,
     devices: DeviceServiceClient<Channel>,
     topology: TopologyServiceClient<Channel>,
-    node: Node,
-    _dir: TempDir,
+    node: RunningNode,
 }
 
 impl TestNode {
@@ -45,7 +41,7 @@ impl TestNode {
     }
 
     async fn with_settings(settings: Settings, injected: Dependencies) -> Self {
-        let mut server = Self::open(tempfile::tempdir().unwrap(), settings, injected).await;
+        let mut server = Self::open(NodeBuilder::new(settings, injected)).await;
         // The first write must succeed once the node reports that it serves writes.
         server.topology.apply(apply(initial_topology())).await.unwrap();
         server
@@ -53,35 +49,19 @@ impl TestNode {
 
     /// Restarts the node on the same data directory.
     async fn restart(self, injected: Dependencies) -> Self {
-        let Self { node, _dir: dir, .. } = self;
-        node.shutdown().await;
-        Self::open(dir, Settings::default(), injected).await
+        let mut builder = self.node.shutdown().await;
+        builder.dependencies = injected;
+        Self::open(builder).await
     }
 
-    async fn open(dir: TempDir, settings: Settings, injected: Dependencies) -> Self {
-        let settings = Settings {
-            data_dir: Some(dir.path().to_path_buf()),
-            node_name: Some("n1".to_owned()),
-            listen: Some("127.0.0.1:0".to_owned()),
-            peer_listen: Some("127.0.0.1:0".to_owned()),
-            http_listen: Some("127.0.0.1:0".to_owned()),
-            ..settings
-        };
-        let config = Config::from_settings([settings]).unwrap();
-        let node = Node::start(config, injected).await.unwrap();
-        node.health().watch_read().wait_for(|serving| *serving == Readiness::Ready).await.unwrap();
-        node.health().watch_write().wait_for(|serving| *serving == Readiness::Ready).await.unwrap();
-        let channel = Channel::from_shared(format!("http://{}", node.addresses().client))
-            .unwrap()
-            .connect()
-            .await
-            .unwrap();
+    async fn open(builder: NodeBuilder) -> Self {
+        let node = builder.start().await;
+        let channel = node.channel();
         Self {
             lookups: LookupServiceClient::new(channel.clone()),
             devices: DeviceServiceClient::new(channel.clone()),
             topology: TopologyServiceClient::new(channel),
             node,
-            _dir: dir,
         }
     }
 
@@ -159,13 +139,4 @@ fn expect_error<T: std::fmt::Debug>(response: Result<tonic::Response<T>, Status>
 
 fn request_id() -> String {
     uuid::Uuid::now_v7().to_string()
-}
-
-/// Returns a free loopback address. Each call uses a different IP, so another test cannot take the port
-/// before the node binds it.
-fn free_address() -> String {
-    static HOSTS: AtomicU16 = AtomicU16::new(1);
-    let [high, low] = HOSTS.fetch_add(1, Ordering::Relaxed).to_be_bytes();
-    let listener = TcpListener::bind(SocketAddr::from(([127, 1, high, low], 0))).unwrap();
-    listener.local_addr().unwrap().to_string()
 }

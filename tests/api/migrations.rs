@@ -33,13 +33,11 @@ impl MigrationTest {
     async fn start(devices: usize) -> Self {
         let mut server = TestNode::start().await;
         fill(&mut server, HUB_1, "d", devices).await;
-        Self::new(server).await
+        Self::new(server)
     }
 
-    async fn new(server: TestNode) -> Self {
-        let uri = format!("http://{}", server.node.addresses().client);
-        let channel = Channel::from_shared(uri).unwrap().connect().await.unwrap();
-        Self { server, migrations: MigrationServiceClient::new(channel) }
+    fn new(server: TestNode) -> Self {
+        Self { migrations: MigrationServiceClient::new(server.node.channel()), server }
     }
 
     async fn create(&mut self, spec: v1::MigrationSpec) -> v1::Migration {
@@ -396,7 +394,7 @@ async fn migration_resumes_after_restart() {
     test.create(automatic).await;
     let MigrationTest { server, .. } = test;
     let server = server.restart(Dependencies::default()).await;
-    let mut test = MigrationTest::new(server).await;
+    let mut test = MigrationTest::new(server);
     test.wait_for_phase("migrations/1", v1::MigrationPhase::Settling).await;
     let done = test.complete("migrations/1").await;
     assert_eq!((done.population, done.outcomes.unwrap().settled), (MANY as u64, MANY as u64));

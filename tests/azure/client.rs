@@ -13,7 +13,7 @@ async fn dps_fallback_stays_within_its_grant() {
     let bed = TestBed::real_time("", 1).await;
     bed.seed_and_assign("d-", HUBS[0], 2).await;
     let options = Options { deadline: Duration::from_secs(2), ..Options::default() };
-    let client = Client::connect(&[bed.node.addresses().client.to_string()], options).unwrap();
+    let client = Client::connect(&[bed.node.endpoint()], options).unwrap();
     let options = ResolverOptions {
         patience: Duration::from_millis(300),
         last_known: LastKnownOptions { devices_max: 0, ..LastKnownOptions::default() },
@@ -61,7 +61,7 @@ async fn dps_fallback_does_not_return_the_device_host() {
     let link = "hub-a.device.azure-devices.net";
     let bed = TestBed::configured("", |config| config.dps[0].hubs[0].host = link.to_owned()).await;
     bed.seed_and_assign("d-", link, 1).await;
-    let client = Client::connect(&[bed.node.addresses().client.to_string()], Options::default()).unwrap();
+    let client = bed.node.client();
     let dps = vec![DpsAccess { scope: SCOPE.to_owned(), service: bed.dps.clone() }];
     let resolver = Resolver::new(client, ResolverOptions { dps, ..ResolverOptions::default() }).unwrap();
     let granted = berth_tests::process::eventually(|| async {

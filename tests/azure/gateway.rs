@@ -74,7 +74,7 @@ fn settings(bed: &TestBed) -> Settings {
     Settings {
         listen: Some("127.0.0.1:0".to_owned()),
         http_listen: Some("127.0.0.1:0".to_owned()),
-        endpoints: Some(vec![bed.node.addresses().client.to_string()]),
+        endpoints: Some(vec![bed.node.endpoint()]),
         hosts: Some(vec![HOST.to_owned()]),
         policies: Some(policies.map(|(name, policy)| (name.to_owned(), policy)).into_iter().collect()),
         azure: AzureSettings {

@@ -11,9 +11,8 @@ use berth_emulator::RunningEmulator;
 use berth_proto::v1;
 use berth_proto::v1::device_service_client::DeviceServiceClient;
 use berth_proto::v1::topology_service_client::TopologyServiceClient;
-use berth_server::config::{AzureSettings, Config, Settings};
-use berth_server::health::Readiness;
-use berth_server::run::{Dependencies, Node};
+use berth_server::config::{AzureSettings, Settings};
+use berth_tests::node::{NodeBuilder, RunningNode};
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -30,8 +29,7 @@ struct HookTest {
     _running: Arc<RunningEmulator>,
     dps: dps::Service,
     client: Client,
-    node: Option<Node>,
-    settings: Settings,
+    node: RunningNode,
     _dir: TempDir,
 }
 
@@ -51,10 +49,6 @@ impl HookTest {
         let hub =
             |name: &str, file: &str| (name.to_owned(), format!("file:{}", dir.path().join(file).display()));
         let settings = Settings {
-            data_dir: Some(dir.path().join("data")),
-            listen: Some("127.0.0.1:0".to_owned()),
-            peer_listen: Some("127.0.0.1:0".to_owned()),
-            http_listen: Some("127.0.0.1:0".to_owned()),
             azure: AzureSettings {
                 authority_file: Some(ca),
                 all_at: Some(running.https_address().to_string()),
@@ -64,15 +58,11 @@ impl HookTest {
             },
             ..Settings::default()
         };
-        let node = start(&settings).await;
-        let mut test = Self { azure, _running: running, dps, client, node: Some(node), settings, _dir: dir };
+        let node = NodeBuilder::with_settings(settings).start().await;
+        let mut test = Self { azure, _running: running, dps, client, node, _dir: dir };
         let reference = format!("file:{}", test._dir.path().join("dps").display());
         test.apply(HUBS.map(|name| (name, 100)), Some(reference)).await;
         test
-    }
-
-    fn node(&self) -> &Node {
-        self.node.as_ref().unwrap()
     }
 
     /// Applies a topology with the given hard capacity for each hub.
@@ -101,14 +91,13 @@ impl HookTest {
             ..v1::DesiredTopology::default()
         };
         let request = v1::ApplyRequest { desired: Some(desired), ..v1::ApplyRequest::default() };
-        let address = format!("http://{}", self.node().addresses().client);
-        TopologyServiceClient::connect(address).await.unwrap().apply(request).await.unwrap();
+        TopologyServiceClient::new(self.node.channel()).apply(request).await.unwrap();
     }
 
     /// Creates or replaces an enrollment whose webhook is the node's current address.
     async fn enroll(&self, id: &str, device: Option<&str>, code: &str) {
         let url =
-            format!("http://{}/hooks/dps/allocate?scope={SCOPE}&code={code}", self.node().addresses().http);
+            format!("http://{}/hooks/dps/allocate?scope={SCOPE}&code={code}", self.node.addresses().http);
         let enrollment = json!({
             "registrationId": id,
             "deviceId": device,
@@ -138,18 +127,10 @@ impl HookTest {
     }
 
     fn mapped_hub(&self, device: &str) -> Option<String> {
-        let snapshot = self.node().directory().newest();
+        let snapshot = self.node.directory().newest();
         let mapping = snapshot.device(&device.parse::<DeviceId>().unwrap()).unwrap()?;
         mapping.hub.and_then(|no| snapshot.topology().hub(no)).map(|hub| hub.name.to_string())
     }
-}
-
-async fn start(settings: &Settings) -> Node {
-    let config = Config::from_settings([settings.clone()]).unwrap();
-    let node = Node::start(config, Dependencies::default()).await.unwrap();
-    node.health().watch_read().wait_for(|serving| *serving == Readiness::Ready).await.unwrap();
-    node.health().watch_write().wait_for(|serving| *serving == Readiness::Ready).await.unwrap();
-    node
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -166,8 +147,8 @@ async fn devices_register_on_the_hub_that_the_hook_chooses() {
     assert_eq!(test.mapped_hub("Valve#2").as_deref(), Some(HUBS[1]));
 
     // The mapping stays `Enrolling` until Azure confirms it.
-    let address = format!("http://{}", test.node().addresses().client);
-    let mut devices = DeviceServiceClient::connect(address.clone()).await.unwrap();
+    let channel = test.node.channel();
+    let mut devices = DeviceServiceClient::new(channel.clone());
     let get = |id: &str| v1::GetRequest {
         device: Some(v1::get_request::Device::DeviceId(id.to_owned())),
         ..v1::GetRequest::default()
@@ -180,7 +161,7 @@ async fn devices_register_on_the_hub_that_the_hook_chooses() {
         epoch: placed.epoch,
         observation: v1::HubObservation::NotFound as i32,
     };
-    let mut lookups = v1::lookup_service_client::LookupServiceClient::connect(address).await.unwrap();
+    let mut lookups = v1::lookup_service_client::LookupServiceClient::new(channel);
     let response = lookups.report(report).await.unwrap().into_inner();
     assert_eq!(response.finding(), v1::ReportFinding::Changed, "{response:?}");
     let confirmed = devices.get(get("Valve#2")).await.unwrap().into_inner().mapping.unwrap();
@@ -196,7 +177,7 @@ async fn devices_register_on_the_hub_that_the_hook_chooses() {
         tokio::spawn(async move { device.register(None).await })
     };
     let was_rejected = || {
-        let metrics = test.node().addresses().http;
+        let metrics = test.node.addresses().http;
         async move {
             let mut stream = tokio::net::TcpStream::connect(metrics).await.unwrap();
             use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -215,13 +196,12 @@ async fn devices_register_on_the_hub_that_the_hook_chooses() {
     assert_eq!(operation.registration_state.unwrap().state.assigned_hub.unwrap().as_str(), HUBS[1]);
 
     // After a node restart, the device keeps its hub although the other hub has more free capacity.
-    test.node.take().unwrap().shutdown().await;
-    test.node = Some(start(&test.settings).await);
+    test.node = test.node.shutdown().await.start().await;
     test.apply([(HUBS[0], 900), (HUBS[1], 9)], None).await;
     test.enroll("valve-2", Some("Valve#2"), SECRET).await;
     assert_eq!(test.expect_assigned("valve-2").await, (HUBS[1].to_owned(), "Valve#2".to_owned()));
     assert_eq!(test.mapped_hub("Valve#2").as_deref(), Some(HUBS[1]));
-    test.node.unwrap().shutdown().await;
+    test.node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -233,7 +213,7 @@ async fn wrong_secret_or_unlinked_hub_fails_registration() {
     assert_eq!(failed.registration_state.unwrap().state.error_code, Some(400_209));
     assert_eq!(test.mapped_hub("pump-1"), None);
     // The directory has the device on a hub that the enrollment does not allow.
-    let address = format!("http://{}", test.node().addresses().client);
+    let channel = test.node.channel();
     let assignment = v1::DeviceAssignment {
         device_id: "pump-2".to_owned(),
         hub: HUBS[0].to_owned(),
@@ -241,7 +221,7 @@ async fn wrong_secret_or_unlinked_hub_fails_registration() {
         ..v1::DeviceAssignment::default()
     };
     let assign = v1::AssignRequest { assignment: Some(assignment), ..v1::AssignRequest::default() };
-    DeviceServiceClient::connect(address).await.unwrap().assign(assign).await.unwrap();
+    DeviceServiceClient::new(channel).assign(assign).await.unwrap();
     test.enroll("pump-2", None, SECRET).await;
     let id = RegistrationId::new("pump-2").unwrap();
     let mut enrollment = test.dps.enrollment(&id).await.unwrap();
@@ -254,5 +234,5 @@ async fn wrong_secret_or_unlinked_hub_fails_registration() {
     assert_eq!(state.error_code, Some(400_207));
     assert!(state.error_message.unwrap().contains("409"), "{:?}", failed.status);
     assert_eq!(test.mapped_hub("pump-2").as_deref(), Some(HUBS[0]), "the mapping must not change");
-    test.node.unwrap().shutdown().await;
+    test.node.shutdown().await;
 }

@@ -1,15 +1,12 @@
 //! Hub aliases and device IDs with `;` in commands, at both feature levels.
 
-use berth_client::{Client, Options, v1};
+use berth_client::v1;
 use berth_core::model::Model;
 use berth_core::{
     Command, HubName, HubPatch, ObjectPatch, ObjectPrecondition, Proposal, StampPatch, Timestamp,
     TopologyEdit, View as _,
 };
-use berth_server::config::{Config, Settings};
-use berth_server::health::Readiness;
-use berth_server::run::{Dependencies, Node};
-use berth_store::machine::MachineOptions;
+use berth_tests::node::NodeBuilder;
 
 const NAMES: [&str; 3] = ["a.device.azure-devices.us", "A.azure-devices.us", "a.service.azure-devices.us"];
 
@@ -59,22 +56,10 @@ fn level_1_log_replays_with_exact_names() {
 #[tokio::test(flavor = "multi_thread")]
 async fn aliases_work_at_both_levels_and_semicolons_need_level_2() {
     for feature_level in [1, 2] {
-        let dir = tempfile::tempdir().unwrap();
-        let any = || Some("127.0.0.1:0".to_owned());
-        let settings = Settings {
-            data_dir: Some(dir.path().join("data")),
-            listen: any(),
-            peer_listen: any(),
-            http_listen: any(),
-            ..Settings::default()
-        };
-        let injected = Dependencies {
-            machine: MachineOptions { feature_level, ..MachineOptions::default() },
-            ..Dependencies::default()
-        };
-        let node = Node::start(Config::from_settings([settings]).unwrap(), injected).await.unwrap();
-        node.health().watch_write().wait_for(|serving| *serving == Readiness::Ready).await.unwrap();
-        let client = Client::connect(&[node.addresses().client.to_string()], Options::default()).unwrap();
+        let mut builder = NodeBuilder::default();
+        builder.dependencies.machine.feature_level = feature_level;
+        let node = builder.start().await;
+        let client = node.client();
         let linked_hubs = Some(v1::DesiredLinkedHubs { hubs: NAMES.map(str::to_owned).into() });
         let desired = Some(v1::DesiredTopology {
             stamps: vec![v1::DesiredStamp { name: "s".to_owned(), ..Default::default() }],

@@ -43,13 +43,11 @@ impl MigrationTest {
         bed.seed_and_assign("unit-", HUBS[0], DEVICES).await;
         // Make later writes newer than the seeded registrations.
         bed.clock.advance(Duration::from_secs(300));
-        Self::new(bed).await
+        Self::new(bed)
     }
 
-    pub(super) async fn new(bed: TestBed) -> Self {
-        let uri = format!("http://{}", bed.node.addresses().client);
-        let channel = Channel::from_shared(uri).unwrap().connect().await.unwrap();
-        Self { bed, migrations: MigrationServiceClient::new(channel) }
+    pub(super) fn new(bed: TestBed) -> Self {
+        Self { migrations: MigrationServiceClient::new(bed.node.channel()), bed }
     }
 
     async fn evacuate(&mut self) {

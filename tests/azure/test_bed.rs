@@ -11,15 +11,15 @@ use std::time::{Duration, Instant};
 use berth_azure::id::{DeviceId, HostName};
 use berth_azure::{ClientClock, Credential, Endpoints, KeySource, Transport, dps, hub};
 use berth_client::v1::SweepState;
-use berth_client::{Client, Options, v1};
+use berth_client::{Client, v1};
 use berth_consensus::raft::{Clock, SystemClock};
 use berth_emulator::{
     Clock as _, Command, Config, Emulator, FailNext, RunningEmulator, SystemRandomness, WallClock,
 };
 use berth_reconcile::AzureAuthority;
-use berth_server::config::{AzureConfig, AzureSettings, Config as NodeConfig, Settings};
-use berth_server::health::Readiness;
-use berth_server::run::{Dependencies, Node};
+use berth_server::config::{AzureConfig, AzureSettings, Settings};
+use berth_server::run::Dependencies;
+use berth_tests::node::{NodeBuilder, RunningNode};
 use futures_util::future::BoxFuture;
 use tempfile::TempDir;
 
@@ -106,13 +106,11 @@ pub(super) struct TestBed {
     pub(super) azure: RunningEmulator,
     pub(super) dps: dps::Service,
     pub(super) hubs: BTreeMap<&'static str, hub::Service>,
-    pub(super) node: Node,
+    pub(super) node: RunningNode,
     pub(super) client: Client,
     pub(super) dir: TempDir,
     /// The listener of [`SILENT_DPS`].
     _silent: TcpListener,
-    settings: Settings,
-    injected: Box<dyn Fn() -> Dependencies + Send + Sync>,
 }
 
 fn emulator_config(fleet: &str) -> Config {
@@ -220,10 +218,6 @@ impl TestBed {
         std::fs::write(&hook_secret, HOOK_SECRET).unwrap();
         std::fs::write(&authorities, azure.ca_pem()).unwrap();
         let settings = Settings {
-            data_dir: Some(dir.path().join("data")),
-            listen: Some("127.0.0.1:0".to_owned()),
-            peer_listen: Some("127.0.0.1:0".to_owned()),
-            http_listen: Some("127.0.0.1:0".to_owned()),
             // Disable scheduled sweeps, which a clock jump would trigger in the middle of a test.
             azure: AzureSettings {
                 sweep_every: Some("0".to_owned()),
@@ -238,43 +232,39 @@ impl TestBed {
             },
             ..Settings::default()
         };
-        let (authority, time) = (Arc::new(authority), clock.clone());
-        let injected = Box::new(move || Dependencies {
+        let injected = Dependencies {
             clock: match factor {
-                None => Arc::new(FastForwardClock(time.clone())),
+                None => Arc::new(FastForwardClock(clock.clone())),
                 Some(_) => Arc::new(SystemClock),
             },
-            authority: Some(authority.clone()),
+            authority: Some(Arc::new(authority)),
             ..Dependencies::default()
-        });
-        let (node, client) = start_node(&settings, injected()).await;
+        };
+        let node = NodeBuilder::new(settings, injected).start().await;
+        let bed = Self { clock, azure, dps, hubs, client: node.client(), node, dir, _silent: silent };
+        bed.apply_topology().await;
+        bed
+    }
+
+    async fn apply_topology(&self) {
         let mut desired = topology();
-        let path = dir.path().join(DPS);
-        desired.scopes[0].credential_ref = Some(format!("file:{}", path.display()));
-        client.apply(v1::ApplyRequest { desired: Some(desired), ..Default::default() }).await.unwrap();
-        Self { clock, azure, dps, hubs, node, client, dir, _silent: silent, settings, injected }
+        desired.scopes[0].credential_ref = Some(format!("file:{}", self.dir.path().join(DPS).display()));
+        self.client.apply(v1::ApplyRequest { desired: Some(desired), ..Default::default() }).await.unwrap();
     }
 
     /// Restarts the node, which begins a new Raft term.
     pub(super) async fn restart(self) -> Self {
-        self.node.shutdown().await;
-        let (node, client) = start_node(&self.settings, (self.injected)()).await;
-        Self { node, client, ..self }
+        let node = self.node.shutdown().await.start().await;
+        Self { client: node.client(), node, ..self }
     }
 
     /// Replaces the node with an empty one that supports only this feature level.
-    pub(super) async fn recreate_at_level(mut self, level: u32) -> Self {
-        let injected = self.injected;
-        self.injected = Box::new(move || {
-            let mut injected = injected();
-            injected.machine.feature_level = level;
-            injected
-        });
-        self.settings.data_dir = Some(self.dir.path().join("recreated"));
-        let bed = self.restart().await;
-        let mut desired = topology();
-        desired.scopes[0].credential_ref = Some(format!("file:{}", bed.dir.path().join(DPS).display()));
-        bed.client.apply(v1::ApplyRequest { desired: Some(desired), ..Default::default() }).await.unwrap();
+    pub(super) async fn recreate_at_level(self, level: u32) -> Self {
+        let mut old = self.node.shutdown().await;
+        old.dependencies.machine.feature_level = level;
+        let node = NodeBuilder::new(old.settings, old.dependencies).start().await;
+        let bed = Self { client: node.client(), node, ..self };
+        bed.apply_topology().await;
         bed
     }
 
@@ -344,13 +334,6 @@ impl TestBed {
         self.azure.stop().await.unwrap();
         drop(self.dir);
     }
-}
-
-async fn start_node(settings: &Settings, injected: Dependencies) -> (Node, Client) {
-    let node = Node::start(NodeConfig::from_settings([settings.clone()]).unwrap(), injected).await.unwrap();
-    node.health().watch_write().wait_for(|serving| *serving == Readiness::Ready).await.unwrap();
-    let client = Client::connect(&[node.addresses().client.to_string()], Options::default()).unwrap();
-    (node, client)
 }
 
 pub(super) fn ids(prefix: &str, count: u32) -> impl Iterator<Item = String> + use<'_> {

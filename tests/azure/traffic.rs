@@ -93,7 +93,7 @@ impl TrafficTest {
             profile: endpoint("fleet"),
         };
         let profile = Service::new(client, HostName::new(ARM_HOST).unwrap(), credential, name);
-        Self { base: MigrationTest::new(bed).await, profile }
+        Self { base: MigrationTest::new(bed), profile }
     }
 
     /// Starts a two-wave cut-over to stamp `t` and releases the first wave.
@@ -374,7 +374,7 @@ async fn new_leader_resumes_interrupted_endpoint_update() {
     let TrafficTest { base, profile } = test;
     let bed = base.bed.restart().await;
     bed.run(latency(0)).await;
-    let mut test = TrafficTest { base: MigrationTest::new(bed).await, profile };
+    let mut test = TrafficTest { base: MigrationTest::new(bed), profile };
     let done = test.wait_for_stages(&[Done]).await;
     let before = done.traffic[0].before.unwrap();
     assert_eq!(

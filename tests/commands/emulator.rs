@@ -2,6 +2,8 @@
 
 use serde_json::Value;
 
+use rustix::process::{Pid, Signal, kill_process};
+
 use super::{CommandOutput, berth_at};
 
 /// Kills the process on drop.
@@ -12,7 +14,7 @@ struct EmulatorProcess {
 
 impl EmulatorProcess {
     fn start() -> Self {
-        let mut process = std::process::Command::new(env!("CARGO_BIN_EXE_berth"))
+        let mut process = std::process::Command::new(env!("CARGO_BIN_EXE_berth_under_test"))
             .args([
                 "emulator",
                 "--listen",
@@ -68,8 +70,7 @@ fn emulator_starts_accepts_commands_and_stops() {
     unknown.assert_exit(3, &["unknown operation `nosuch`", "dps.registration.get"]);
     let bounds = emulator.control(&["throttle", "on", "--factor", "0"]);
     assert_eq!((bounds.code, bounds.err.contains("factor")), (1, true), "{}", bounds.err);
-    let id = emulator.process.id().to_string();
-    assert!(std::process::Command::new("kill").arg(id).status().unwrap().success());
+    kill_process(Pid::from_child(&emulator.process), Signal::TERM).unwrap();
     assert!(emulator.process.wait().unwrap().success(), "SIGTERM causes a clean exit");
     assert_eq!(emulator.control(&["now"]).code, 4, "the emulator has stopped");
 }

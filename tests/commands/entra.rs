@@ -128,7 +128,7 @@ impl Deployment {
             self.cloud
         );
         let log = self.dir.path().join(format!("{}.log", args[0]));
-        let child = Command::new(env!("CARGO_BIN_EXE_berth"))
+        let child = Command::new(env!("CARGO_BIN_EXE_berth_under_test"))
             .args(args)
             .args(["--listen", "127.0.0.1:0", "--http-listen", "127.0.0.1:0", "--config"])
             .arg(self.write("config.toml", &config))

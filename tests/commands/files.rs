@@ -1,8 +1,9 @@
 //! Files as Azure's tools, spreadsheets and Windows write them.
 
+use berth_server::config::Settings;
 use serde_json::{Value, json};
 
-use super::{CANARY, CommandOutput, Settings, TestBed};
+use super::{CANARY, CommandOutput, TestBed};
 
 /// Writes a file as `>` does in Windows PowerShell.
 fn utf16_file(bed: &TestBed, name: &str, text: &str) -> String {

@@ -6,8 +6,8 @@ use serde_json::{Value, json};
 
 use super::{CommandOutput, OutputBuffer, TIMEOUT, TestBed, berth_at};
 
-const MANUAL: &str = include_str!("../../../../docs/operations.md");
-const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/");
+const MANUAL: &str = include_str!("../../docs/operations.md");
+const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/");
 
 /// The manual's everyday commands, split into arguments.
 fn commands() -> Vec<Vec<String>> {

@@ -19,11 +19,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use berth_server::config::{Config, Settings};
-use berth_server::health::Readiness;
-use berth_server::run::{Dependencies, Node};
+use berth_tests::node::{BlockingNode, NodeBuilder};
 use serde_json::Value;
-use tokio::runtime::Runtime;
 
 /// A fake device key that must never appear in output or on disk.
 const CANARY: &str = "Q0FOQVJZLWtleS10aGF0LW11c3QtbmV2ZXItYXBwZWFy";
@@ -32,8 +29,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A single-node cluster and a temporary directory.
 struct TestBed {
-    runtime: Runtime,
-    node: Option<Node>,
+    node: BlockingNode,
     endpoint: String,
     dir: tempfile::TempDir,
 }
@@ -76,27 +72,8 @@ impl Write for OutputBuffer {
 
 impl TestBed {
     fn new() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let runtime =
-            tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-        let settings = Settings {
-            data_dir: Some(dir.path().join("data")),
-            listen: Some("127.0.0.1:0".to_owned()),
-            peer_listen: Some("127.0.0.1:0".to_owned()),
-            http_listen: Some("127.0.0.1:0".to_owned()),
-            ..Settings::default()
-        };
-        let config = Config::from_settings([settings]).unwrap();
-        let node = runtime.block_on(async {
-            let node = Node::start(config, Dependencies::default()).await.unwrap();
-            for mut health in [node.health().watch_read(), node.health().watch_write()] {
-                let ready = health.wait_for(|serving| *serving == Readiness::Ready);
-                tokio::time::timeout(TIMEOUT, ready).await.expect("the node should become ready").unwrap();
-            }
-            node
-        });
-        let endpoint = node.addresses().client.to_string();
-        Self { runtime, node: Some(node), endpoint, dir }
+        let node = NodeBuilder::default().start_blocking();
+        Self { endpoint: node.endpoint(), node, dir: tempfile::tempdir().unwrap() }
     }
 
     fn file(&self, name: &str, text: &str) -> String {
@@ -143,14 +120,6 @@ impl TestBed {
         let output = bed.berth(&["apply", "-f", &file]);
         assert_eq!(output.code, 0, "{}", output.err);
         bed
-    }
-}
-
-impl Drop for TestBed {
-    fn drop(&mut self) {
-        if let Some(node) = self.node.take() {
-            let _ = self.runtime.block_on(async { tokio::time::timeout(TIMEOUT, node.shutdown()).await });
-        }
     }
 }
 

@@ -73,7 +73,7 @@ fn create_empty(bed: &TestBed) -> String {
         ..Default::default()
     };
     let request = v1::CreateMigrationRequest { spec: Some(spec), ..Default::default() };
-    let created = bed.runtime.block_on(async {
+    let created = bed.node.runtime.block_on(async {
         let client = Client::connect(&[&bed.endpoint], Options::default()).unwrap();
         client.create_migration(request).await.unwrap().migration.unwrap()
     });
@@ -413,7 +413,7 @@ fn create_stages_and_seals_listed_devices() {
 #[test]
 fn create_retry_with_request_id_is_idempotent() {
     let bed = bed_with_devices(10);
-    let client = bed.runtime.block_on(async { Client::connect(&[&bed.endpoint], Options::default()) });
+    let client = bed.node.runtime.block_on(async { Client::connect(&[&bed.endpoint], Options::default()) });
     let (staged, refused) = {
         let client = client.unwrap();
         (client.new_request_id(), client.new_request_id())

@@ -7,10 +7,10 @@ use berth_server::config::{Config, Settings};
 use berth_server::metrics::Metrics;
 use clap::{Arg, Command};
 
-const UPDATE: &str = "BERTH_UPDATE_DOCS=1 cargo test -p berth --test commands reference::";
+const UPDATE: &str = "BERTH_UPDATE_DOCS=1 cargo test --workspace --test commands reference::";
 
 fn repo_path(path: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
 }
 
 fn check_page(name: &str, title: &str, body: &str) {

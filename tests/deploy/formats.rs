@@ -4,48 +4,21 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use berth_server::config::{Config, Settings};
-use berth_server::health::Readiness;
-use berth_server::run::{Dependencies, Node};
-use berth_tests::process::WAIT_TIMEOUT;
+use berth_server::config::Settings;
+use berth_tests::node::{NodeBuilder, RunningNode};
+use berth_tests::process::copy_dir;
 use serde_json::Value;
 
-fn copy_dir(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
-        if entry.path().is_dir() {
-            copy_dir(&entry.path(), &to.join(entry.file_name()));
-        } else {
-            fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
-        }
-    }
-}
-
-async fn start(data_dir: &Path) -> Node {
-    let any_port = || Some("127.0.0.1:0".to_owned());
-    let settings = Settings {
-        node_name: Some("n1".to_owned()),
-        data_dir: Some(data_dir.to_owned()),
-        listen: any_port(),
-        peer_listen: any_port(),
-        http_listen: any_port(),
-        ..Settings::default()
-    };
-    let node =
-        Node::start(Config::from_settings([settings]).unwrap(), Dependencies::default()).await.unwrap();
-    let mut health = node.health().watch_read();
-    tokio::time::timeout(WAIT_TIMEOUT, health.wait_for(|state| *state == Readiness::Ready))
-        .await
-        .unwrap()
-        .unwrap();
-    node
+async fn start(data_dir: &Path) -> RunningNode {
+    let settings = Settings { data_dir: Some(data_dir.to_owned()), ..Settings::default() };
+    NodeBuilder::with_settings(settings).start().await
 }
 
 /// Runs `berth` against the node. Returns stdout on success, and stderr on failure.
-fn berth(node: &Node, args: &str) -> Result<String, String> {
+fn berth(node: &RunningNode, args: &str) -> Result<String, String> {
     let output = Command::new(env!("CARGO_BIN_EXE_berth_under_test"))
         .args(args.split(' '))
-        .args(["--output", "jsonl", "--endpoints", &node.addresses().client.to_string()])
+        .args(["--output", "jsonl", "--endpoints", &node.endpoint()])
         .output()
         .unwrap();
     let text = |bytes| String::from_utf8(bytes).unwrap();

@@ -6,14 +6,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use berth_proto::v1;
-use berth_server::config::{Config, Settings};
-use berth_server::health::Readiness;
-use berth_server::run::{Dependencies, Node};
+use berth_tests::node::{BlockingNode, NodeBuilder};
 use bytes::{Buf, BufMut, Bytes};
 use futures_util::stream;
 use prost::Message;
 use rand::RngExt;
-use tempfile::TempDir;
 use tonic::client::Grpc;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
@@ -26,71 +23,23 @@ use crate::wire::{assignments, desired, packed};
 /// Detects a node that hangs.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An in-process single-node cluster.
-struct SingleNode {
-    runtime: tokio::runtime::Runtime,
-    node: Option<Node>,
-    dir: TempDir,
-}
-
-impl SingleNode {
-    fn start() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let runtime =
-            tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-        let any_port = || Some("127.0.0.1:0".to_owned());
-        let settings = Settings {
-            data_dir: Some(dir.path().join("data")),
-            listen: any_port(),
-            peer_listen: any_port(),
-            http_listen: any_port(),
-            ..Settings::default()
+/// Sends raw messages in one call. Returns the final status code and message.
+fn call(node: &BlockingNode, channel: &Channel, path: &'static str, messages: Vec<Bytes>) -> (Code, String) {
+    node.runtime.block_on(async {
+        let mut grpc = Grpc::new(channel.clone());
+        grpc.ready().await.expect("the node accepts calls");
+        let call = async {
+            let request = Request::new(stream::iter(messages));
+            let mut responses =
+                grpc.streaming(request, PathAndQuery::from_static(path), RawCodec).await?.into_inner();
+            while responses.message().await?.is_some() {}
+            Ok::<(), Status>(())
         };
-        let config = Config::from_settings([settings]).unwrap();
-        let node = runtime.block_on(async {
-            let node = Node::start(config, Dependencies::default()).await.unwrap();
-            for mut health in [node.health().watch_read(), node.health().watch_write()] {
-                let ready = health.wait_for(|serving| *serving == Readiness::Ready);
-                tokio::time::timeout(CALL_TIMEOUT, ready)
-                    .await
-                    .expect("the node becomes ready in time")
-                    .unwrap();
-            }
-            node
-        });
-        Self { runtime, node: Some(node), dir }
-    }
-
-    fn address(&self) -> String {
-        self.node.as_ref().unwrap().addresses().client.to_string()
-    }
-
-    /// Sends raw messages in one call. Returns the final status code and message.
-    fn call(&self, channel: &Channel, path: &'static str, messages: Vec<Bytes>) -> (Code, String) {
-        self.runtime.block_on(async {
-            let mut grpc = Grpc::new(channel.clone());
-            grpc.ready().await.expect("the node accepts calls");
-            let call = async {
-                let request = Request::new(stream::iter(messages));
-                let mut responses =
-                    grpc.streaming(request, PathAndQuery::from_static(path), RawCodec).await?.into_inner();
-                while responses.message().await?.is_some() {}
-                Ok::<(), Status>(())
-            };
-            match tokio::time::timeout(CALL_TIMEOUT, call).await.expect("the call finishes in time") {
-                Ok(()) => (Code::Ok, String::new()),
-                Err(status) => (status.code(), status.message().to_owned()),
-            }
-        })
-    }
-}
-
-impl Drop for SingleNode {
-    fn drop(&mut self) {
-        if let Some(node) = self.node.take() {
-            self.runtime.block_on(node.shutdown());
+        match tokio::time::timeout(CALL_TIMEOUT, call).await.expect("the call finishes in time") {
+            Ok(()) => (Code::Ok, String::new()),
+            Err(status) => (status.code(), status.message().to_owned()),
         }
-    }
+    })
 }
 
 /// A gRPC codec that passes bytes through unchanged.
@@ -263,10 +212,10 @@ fn calls(fuzz: &mut Fuzzer) -> Vec<(&'static str, Vec<Vec<u8>>)> {
 #[test]
 fn mutated_requests_cause_no_internal_error() {
     let mut fuzz = Fuzzer::new("client requests", 3);
-    let node = SingleNode::start();
+    let node = NodeBuilder::default().start_blocking();
     let channel = {
         let _runtime = node.runtime.enter();
-        Channel::from_shared(format!("http://{}", node.address())).unwrap().connect_lazy()
+        node.channel()
     };
     let calls = calls(&mut fuzz);
     let corpus: Vec<Vec<u8>> = calls.iter().flat_map(|(_, messages)| messages.clone()).collect();
@@ -287,7 +236,7 @@ fn mutated_requests_cause_no_internal_error() {
                 .collect(),
             false => vec![Bytes::from(mutated.clone())],
         };
-        let (code, message) = node.call(&channel, path, sent);
+        let (code, message) = call(&node, &channel, path, sent);
         // tonic also reports protobuf decoding errors as INTERNAL.
         let is_decode_error = message.contains("failed to decode Protobuf message");
         let is_expected =
@@ -299,7 +248,7 @@ fn mutated_requests_cause_no_internal_error() {
     println!("client requests: {succeeded} succeeded");
     assert!(succeeded > fuzz.rounds / 20, "too few calls succeeded");
     let recount = v1::DigestRequest { consistency: None, recount: true }.encode_to_vec();
-    let (code, message) = node.call(&channel, "/berth.v1.ClusterService/Digest", vec![recount.into()]);
+    let (code, message) = call(&node, &channel, "/berth.v1.ClusterService/Digest", vec![recount.into()]);
     assert_eq!(code, Code::Ok, "the recount failed: {message}");
 }
 
@@ -334,16 +283,16 @@ hubs:
 #[test]
 fn mutated_topology_file_applies_or_fails_cleanly() {
     let mut fuzz = Fuzzer::new("topology files", 8);
-    let node = SingleNode::start();
+    let node = NodeBuilder::default().start_blocking();
     for round in 0..fuzz.rounds {
         let (name, original) = [("t.toml", TOPOLOGY), ("t.yaml", TOPOLOGY_YAML)][round as usize % 2];
         let bytes = fuzz.mutate(original.as_bytes(), TOPOLOGY.as_bytes());
         let _dump = fuzz.dump_on_panic("a topology file", &bytes);
-        let path = node.dir.path().join(name);
+        let path = node.dir().join(name);
         std::fs::write(&path, &bytes).unwrap();
         let (out, err) = (CapturedOutput::default(), CapturedOutput::default());
         let args =
-            ["berth", "apply", "--dry-run", "--endpoints", &node.address(), "-f", path.to_str().unwrap()]
+            ["berth", "apply", "--dry-run", "--endpoints", &node.endpoint(), "-f", path.to_str().unwrap()]
                 .map(str::to_owned);
         let code = berth::run_with(args, Box::new(out), Box::new(err.clone()));
         let message = String::from_utf8(err.0.lock().unwrap().clone()).expect("stderr is UTF-8");

@@ -9,9 +9,8 @@ use berth_core::{
     MigrationAction, MigrationNo, MigrationStep, ObjectPatch, ObjectPrecondition, Origin, PlaceState,
     Precondition, Registration, Revision, StageChunk, Status, Timestamp, TopologyEdit, View, WaveNo,
 };
+use berth_tests::strategies::{DEVICES, HUBS, REGISTRATIONS, SCOPES, START_TIME, anonymous, histories};
 use proptest::prelude::*;
-
-use crate::strategies::{DEVICES, HUBS, REGISTRATIONS, SCOPES, START_TIME, anonymous, histories};
 
 fn request() -> impl Strategy<Value = AllocationRequest> {
     let hub = || prop::sample::select(&HUBS[..]).prop_map(|name| name.parse::<HubName>().unwrap());
@@ -173,7 +172,7 @@ fn request_for(id: &str, device: Option<&str>) -> AllocationRequest {
 }
 
 pub(crate) fn small_model() -> Model {
-    let edit = crate::strategies::small_world();
+    let edit = berth_tests::strategies::small_world();
     model_after(&[(anonymous(Command::Topology(edit)), START_TIME)])
 }
 

@@ -1,9 +1,16 @@
+//! Balance plans.
+
+use std::collections::BTreeMap;
+
+use berth_core::balance::*;
+use berth_core::limits::QuotaConfig;
+use berth_core::{
+    Capacity, Cost, Hub, HubName, HubNo, Labels, PlaceState, Revision, Scope, ScopeName, ScopeNo, Seats,
+    Stamp, StampName, StampNo, Topology, TopologyChange,
+};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
-
-use super::*;
-use crate::{Capacity, Cost, PlaceState, Revision, Scope, ScopeName, Stamp, StampName, TopologyChange};
 
 #[derive(Debug, Clone, Default)]
 struct HubCase {
@@ -199,6 +206,10 @@ fn fewest_moves(hubs: &[(u64, u64)]) -> u64 {
     levels.filter_map(moves_at).min().unwrap()
 }
 
+fn empties(goal: Goal, hub: &Hub) -> bool {
+    goal == Goal::EmptyHub(hub.no) || goal == Goal::EmptyStamp(hub.stamp)
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Default::default() })]
 
@@ -211,7 +222,7 @@ proptest! {
             let [source, target] = [&planned.source, &planned.target].map(|name| topology.hub_named(name).unwrap());
             let [from, to] = [source, target].map(|hub| topology.stamp(hub.stamp).unwrap());
             prop_assert!(source.no != target.no && source.state != PlaceState::Offline);
-            prop_assert!(spec.goal == Goal::Even || spec.goal.empties(source) && !spec.goal.empties(target));
+            prop_assert!(spec.goal == Goal::Even || empties(spec.goal, source) && !empties(spec.goal, target));
             prop_assert_eq!(target.state, PlaceState::Active);
             prop_assert!(from.labels == to.labels || !spec.across.is_empty());
             prop_assert!(target.capacity.soft.is_none_or(|soft| staged.hub_seats(target.no).taken() <= soft));
@@ -230,7 +241,7 @@ proptest! {
         prop_assert_eq!(plan.hubs.iter().map(|hub| hub.after).sum::<u64>(), world.cohorts.values().sum::<u64>());
         for (hub, usage) in world.topology.hubs().zip(&plan.hubs) {
             prop_assert_eq!(usage.after, completed.hub_seats(hub.no).devices);
-            prop_assert!(!(plan.meets_goal && spec.goal.empties(hub)) || usage.after == 0);
+            prop_assert!(!(plan.meets_goal && empties(spec.goal, hub)) || usage.after == 0);
         }
     }
 

@@ -1,4 +1,6 @@
-use super::*;
+//! The linearizability checker accepts valid histories and explains invalid ones.
+
+use berth_tests::history::*;
 
 /// `span` holds the request and response times.
 fn write(span: (u64, u64), items: &[(Device, Hub)], outcome: OpOutcome) -> Op {
@@ -337,7 +339,7 @@ fn failure_report_holds_the_smallest_part_and_saves_the_history() {
     let stale = read((40, 50), 12, &[(1, Some((7, 10, 10)))]);
     let noise = (20..200).map(|n| accepted((n * 10, n * 10 + 5), &[(1, n as Hub), (2, 3)], n));
     let ops = with(two_writes(), noise.chain([stale.clone()]));
-    assert_eq!(report::smallest_part(&ops, &first_violation(&ops)), with(two_writes(), [stale.clone()]));
+    assert_eq!(smallest_part(&ops, &first_violation(&ops)), with(two_writes(), [stale.clone()]));
 
     let panic = std::panic::catch_unwind(|| assert_linearizable(&ops, 1)).unwrap_err();
     let message = panic.downcast_ref::<String>().unwrap();

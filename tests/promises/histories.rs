@@ -1,8 +1,8 @@
 //! Property tests over random command sequences.
 
-use crate::strategies::{TimedProposal, histories, hostile_proposal};
 use crate::support::{CheckedModel, StepResult};
 use berth_core::{Command, Rejection, Timestamp, View, decide};
+use berth_tests::strategies::{TimedProposal, histories, hostile_proposal};
 use proptest::prelude::*;
 
 proptest! {
@@ -28,15 +28,15 @@ proptest! {
     }
 
     #[test]
-    fn batch_of_one_equals_single_assign(history in histories(30), assign in crate::strategies::assign()) {
+    fn batch_of_one_equals_single_assign(history in histories(30), assign in berth_tests::strategies::assign()) {
         let mut checked = CheckedModel::new(4);
         for (proposal, now) in &history {
             checked.step(proposal, *now);
         }
-        let now = Timestamp(crate::strategies::START_TIME.0 + 10_000);
+        let now = Timestamp(berth_tests::strategies::START_TIME.0 + 10_000);
         let mut other = checked.model.clone();
-        let single = checked.step(&crate::strategies::anonymous(Command::Assign(assign.clone())), now);
-        let batch = other.propose(&crate::strategies::anonymous(Command::BatchAssign(vec![assign])), now);
+        let single = checked.step(&berth_tests::strategies::anonymous(Command::Assign(assign.clone())), now);
+        let batch = other.propose(&berth_tests::strategies::anonymous(Command::BatchAssign(vec![assign])), now);
         prop_assert_eq!(&checked.model, &other);
         match (single, batch) {
             (StepResult::Accepted(a), Ok(b)) => prop_assert_eq!(a.revision(), b.revision()),

@@ -1,11 +1,11 @@
 //! Edge cases of label sets, registration IDs and case variants of device IDs.
 
-use crate::strategies::{HUBS, SCOPES, START_TIME, anonymous, small_world};
 use berth_core::model::Model;
 use berth_core::{
     Assign, CASE_VARIANTS_MAX, Command, EvidenceSource, LabelSetNo, Labels, Origin, Outcome, Precondition,
     Rejection, Remove, View,
 };
+use berth_tests::strategies::{HUBS, SCOPES, START_TIME, anonymous, small_world};
 
 fn new_model() -> Model {
     let mut model = Model::default();

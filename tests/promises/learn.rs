@@ -6,11 +6,11 @@ use berth_core::{
     Assign, Command, DeviceId, EvidenceSource, Learn, MemberEvent, MemberUpdate, MigrationAction,
     MigrationNo, Origin, Precondition, Proposal, Rejection, View,
 };
+use berth_tests::strategies::{DEVICES, HUBS, REGISTRATIONS, SCOPES, anonymous, histories};
 use proptest::prelude::*;
 use proptest::sample::select;
 
 use crate::allocation::{after_history, apply_action, import_device, small_model, start_migration};
-use crate::strategies::{DEVICES, HUBS, REGISTRATIONS, SCOPES, anonymous, histories};
 use crate::support::{CheckedModel, check_state};
 
 fn proposal(pairs: &[(&str, &str)]) -> Proposal {

@@ -12,9 +12,9 @@ use berth_core::{
     MigrationAction, MigrationNo, MigrationStep, ObjectPatch, ObjectPrecondition, Origin, PlaceState,
     Precondition, Rejection, ScopePatch, StageChunk, StampPatch, Timestamp, TopologyEdit, View, WaveNo,
 };
+use berth_tests::migration_steps::initial_devices;
+use berth_tests::strategies::{HUBS, SCOPES, STAMPS, START_TIME, anonymous, small_world};
 
-use crate::migration_steps::initial_devices;
-use crate::strategies::{HUBS, SCOPES, STAMPS, START_TIME, anonymous, small_world};
 use crate::support::{CheckedModel, StepResult};
 
 const START: MigrationAction = MigrationAction::Start { accepts_no_lever: false };

@@ -4,7 +4,6 @@
 //! and checks progress. `BERTH_SEED=N` replays one run, and `BERTH_RUNS=N` sets the number of runs.
 //!
 //! The model assumes what the write fence provides: DPS never applies a write after its call has ended.
-#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod cluster;
 mod simulation;

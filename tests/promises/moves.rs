@@ -14,10 +14,10 @@ use berth_core::{
     ObjectRef, Origin, Outcome, Precondition, Remove, StageChunk, Status, Timestamp, TopologyEdit, View,
     WaveNo,
 };
+use berth_tests::migration_steps::{Intention, initial_devices, intention};
+use berth_tests::strategies::{HUBS, START_TIME, anonymous, small_world};
 use proptest::prelude::*;
 
-use crate::migration_steps::{Intention, initial_devices, intention};
-use crate::strategies::{HUBS, START_TIME, anonymous, small_world};
 use crate::support::{CheckedModel, StepResult, effective_mappings};
 use run::{MigrationRun, cut_over};
 

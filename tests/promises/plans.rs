@@ -15,12 +15,11 @@ use berth_core::{
     ObjectPrecondition, Origin, Precondition, Registration, Rejection, Remove, Revision, ScopePatch,
     StageChunk, StampPatch, Status, Tier, Timestamp, TopologyEdit, View, WaveNo,
 };
+use berth_tests::migration_steps::{Intention, initial_devices, intention, resolve_intention, spec};
+use berth_tests::strategies::{DEVICES, HUBS, SCOPES, START_TIME, anonymous, small_world};
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::select;
-
-use crate::migration_steps::{Intention, initial_devices, intention, resolve_intention, spec};
-use crate::strategies::{DEVICES, HUBS, SCOPES, START_TIME, anonymous, small_world};
 
 const UNKNOWN_DEVICES: [&str; 2] = ["unknown-1", "unknown-2"];
 

@@ -11,9 +11,8 @@ use berth_core::{
     Mapping, MemberEvent, MigrationNo, ObjectPatch, Origin, Precondition, Registration, RepairRule, Revision,
     Scope, ScopeName, ScopePatch, StampPatch, Status, Timestamp, TopologyEdit, WaveNo,
 };
+use berth_tests::strategies::anonymous;
 use proptest::prelude::*;
-
-use crate::strategies::anonymous;
 
 /// The mapped hub, two other linked hubs, an unlinked hub and a hub that is not in the topology.
 const HUBS: [&str; 5] = ["a.example", "b.example", "c.example", "unlinked.example", "stranger.example"];

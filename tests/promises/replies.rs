@@ -1,11 +1,11 @@
 //! Request deduplication: a retry returns the first outcome, and an expired request is never executed.
 
-use crate::strategies::{HUBS, START_TIME, anonymous, request_id, small_world};
 use berth_core::model::Model;
 use berth_core::{
     Assign, Command, Decision, EvidenceSource, Origin, Outcome, Precondition, Proposal, REPLIES_MAX,
     REQUEST_ID_AHEAD_MS_MAX, Rejection, Remove, Timestamp, View, decide,
 };
+use berth_tests::strategies::{HUBS, START_TIME, anonymous, request_id, small_world};
 
 fn new_model(replies_max: u64) -> Model {
     let mut model = Model::with_replies_max(replies_max);

@@ -1,12 +1,12 @@
 //! Topology edits: atomicity, diffs, partial patches and protection of objects in use.
 
-use crate::strategies::{HUBS, ROUTES, SCOPES, STAMPS, START_TIME, anonymous, histories, small_world};
 use berth_core::model::Model;
 use berth_core::{
     Assign, Command, DiffAction, EvidenceSource, HubPatch, Labels, ObjectKind, ObjectPatch,
     ObjectPrecondition, ObjectRef, Origin, Outcome, PlaceState, Precondition, Rejection, Remove, RoutePatch,
     StampPatch, TopologyEdit,
 };
+use berth_tests::strategies::{HUBS, ROUTES, SCOPES, STAMPS, START_TIME, anonymous, histories, small_world};
 use proptest::prelude::*;
 
 fn new_model() -> Model {
@@ -233,7 +233,7 @@ fn edit_naming_object_twice_is_rejected() {
 
 proptest! {
     #[test]
-    fn accepted_edit_is_idempotent(history in histories(30), request in crate::strategies::edit()) {
+    fn accepted_edit_is_idempotent(history in histories(30), request in berth_tests::strategies::edit()) {
         let mut checked = crate::support::CheckedModel::new(4);
         for (proposal, now) in &history {
             checked.step(proposal, *now);

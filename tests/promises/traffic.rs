@@ -14,10 +14,10 @@ use berth_core::{
     ArmName, ChunkNo, Command, DeviceId, HubName, MigrationAction, MigrationNo, MigrationStep, Rejection,
     StageChunk, Timestamp, WaveNo,
 };
+use berth_tests::migration_steps::initial_devices;
+use berth_tests::strategies::{HUBS, START_TIME, anonymous, small_world};
 use proptest::prelude::*;
 
-use crate::migration_steps::initial_devices;
-use crate::strategies::{HUBS, START_TIME, anonymous, small_world};
 use crate::support::{CheckedModel, StepResult};
 
 const TTL_SECONDS: u32 = 60;

@@ -1,4 +1,5 @@
 pub(crate) mod migration;
+mod reply;
 mod row;
 
 use berth_core::{
@@ -8,12 +9,11 @@ use berth_core::{
     Reply, RequestId, Revision, Route, RouteKey, RoutePatch, Scope, ScopeName, ScopeNo, ScopePatch,
     SoftLimit, Stamp, StampName, StampNo, StampPatch, Status, Tier, TopologyEdit,
 };
+use berth_proto::disk::*;
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use proptest::sample::select;
-
-use super::*;
 
 fn device() -> impl Strategy<Value = DeviceId> {
     "[a-zA-Z0-9+%_#*?!(),=@$':;.-]{1,128}".prop_map(|text| DeviceId::parse(&text).unwrap())
@@ -381,9 +381,7 @@ proptest! {
 
 /// Returns the encoded size of a reply before truncation.
 fn untruncated_len(reply: &Reply) -> usize {
-    let outcome_len = prost::Message::encoded_len(&super::reply::disk_outcome(&reply.outcome));
-    // The payload hash and the format byte precede the outcome.
-    size_of::<u128>() + 1 + outcome_len
+    reply::HEADER_BYTES + prost::Message::encoded_len(&disk_outcome(&reply.outcome))
 }
 
 #[test]

@@ -1,15 +1,16 @@
+use std::time::Duration;
+
 use berth_core::migration::Phase;
 use berth_core::{
     ChunkNo, Epoch, HubName, ItemRejection, MigrationNo, ObjectKind, PlaceState, Rejection, Revision,
     Timestamp, WaveNo,
 };
-use std::time::Duration;
+use berth_proto::error::*;
+use berth_proto::token::ReadToken;
+use berth_proto::v1::ItemError;
+use berth_proto::v1::{DriftClass, NegativeKind};
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
-
-use super::*;
-use crate::token::ReadToken;
-use crate::v1::ItemError;
 
 fn text(text: &str) -> String {
     text.to_owned()
@@ -372,8 +373,11 @@ fn missing_metadata_falls_back_to_status_fields() {
 
 #[test]
 fn reason_without_variant_round_trips() {
-    let error =
-        ApiError::with_reason(Code::FailedPrecondition, crate::v1::ErrorReason::DirectoryWentBack, "text");
+    let error = ApiError::with_reason(
+        Code::FailedPrecondition,
+        berth_proto::v1::ErrorReason::DirectoryWentBack,
+        "text",
+    );
     let status = Status::from(error.clone());
     assert_eq!(status.get_details_error_info().unwrap().reason, "DIRECTORY_WENT_BACK");
     assert_eq!(ApiError::from(status), error);

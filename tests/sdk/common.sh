@@ -22,8 +22,7 @@ need_node() { install_node "$here/node" "$sdks/node" || { echo "the Node SDKs we
 
 need_berth() {
     [ -z "${BERTH_BINARY:-}" ] || return
-    # Build with the tests to reuse their compiled dependencies.
-    cargo test -q --workspace --test commands --no-run --manifest-path "$here/../../Cargo.toml" || exit 2
+    cargo build -q --manifest-path "$here/../../Cargo.toml" || exit 2
     BERTH_BINARY=${CARGO_TARGET_DIR:-$here/../../target}/debug/berth
 }
 

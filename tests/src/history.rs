@@ -19,7 +19,7 @@ mod sources;
 
 use std::fmt;
 
-pub use report::assert_linearizable;
+pub use report::{assert_linearizable, smallest_part};
 
 /// A device number, chosen by the test.
 pub type Device = u32;
@@ -203,6 +203,3 @@ pub struct HistorySummary {
 pub fn check(ops: &[Op]) -> Result<HistorySummary, Vec<Violation>> {
     check::run(ops)
 }
-
-#[cfg(test)]
-mod tests;

@@ -1,5 +1,5 @@
-//! Support for integration tests: proptest strategies, a process harness, a load generator and a
-//! linearizability checker.
+//! Support for integration tests: proptest strategies, in-process nodes, a process harness, a load
+//! generator and a linearizability checker.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "tests print their seed and measurements")]
 
@@ -9,5 +9,6 @@ pub mod history;
 pub mod issuer;
 pub mod load;
 pub mod migration_steps;
+pub mod node;
 pub mod process;
 pub mod strategies;

@@ -5,8 +5,6 @@
 
 mod explain;
 mod solver;
-#[cfg(test)]
-mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -14,8 +14,6 @@ mod migration_command;
 mod object;
 mod reply;
 mod row;
-#[cfg(test)]
-pub(crate) mod tests;
 mod topology_edit;
 mod traffic;
 
@@ -32,7 +30,7 @@ pub use object::{
     decode_hub, decode_label_set, decode_route, decode_scope, decode_stamp, encode_hub, encode_label_set,
     encode_route, encode_scope, encode_stamp,
 };
-pub use reply::{REPLY_BYTES_MAX, decode_reply, encode_reply};
+pub use reply::{REPLY_BYTES_MAX, decode_reply, disk_outcome, encode_reply};
 pub use row::{MAPPING_BYTES_MAX, decode_mapping, encode_mapping};
 
 /// An encoding or decoding error. `type_name` describes the value, such as "device row".

@@ -3,8 +3,6 @@
 mod metadata;
 mod rejection;
 mod status;
-#[cfg(test)]
-mod tests;
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
 //! A three-node cluster that shares one mock of Azure, and scenarios that run on it.
 
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,93 +9,45 @@ use berth_proto::v1;
 use berth_proto::v1::device_service_client::DeviceServiceClient;
 use berth_proto::v1::reconcile_service_client::ReconcileServiceClient;
 use berth_proto::v1::topology_service_client::TopologyServiceClient;
-use berth_server::config::{Config, Settings};
-use berth_server::health::Readiness;
-use berth_server::run::{Dependencies, Node};
-use futures_util::future::join_all;
-use tempfile::TempDir;
-use tonic::transport::Channel;
+use berth_server::config::Settings;
+use berth_server::run::Dependencies;
+use berth_tests::node::{NodeBuilder, RunningCluster, RunningNode};
 
 use super::mock_authority::MockAuthority;
-use super::test_bed::{SCOPE, assigned, lookup_client, negative_of, request, topology};
-use crate::{HUB_1, HUB_2, apply, assignment, free_address};
+use super::test_bed::{SCOPE, assigned, lookup_client, negative_of, reconcile_client, request, topology};
+use crate::{HUB_1, HUB_2, apply, assignment};
 
 /// Ends an attempt that would otherwise wait forever for a query after an unexpected election.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct TestCluster {
-    pub nodes: Vec<Node>,
+    running: RunningCluster,
     pub authority: MockAuthority,
-    _dirs: Vec<TempDir>,
+}
+
+impl Deref for TestCluster {
+    type Target = RunningCluster;
+
+    fn deref(&self) -> &RunningCluster {
+        &self.running
+    }
 }
 
 impl TestCluster {
     pub async fn start() -> Self {
         let authority = MockAuthority::new();
-        let peers: Vec<(String, String)> = (1..=3).map(|n| (format!("n{n}"), free_address())).collect();
-        let list: Vec<String> = peers.iter().map(|(name, addr)| format!("{name}={addr}")).collect();
-        let dirs: Vec<TempDir> = peers.iter().map(|_| tempfile::tempdir().unwrap()).collect();
-        let starting = peers.iter().zip(&dirs).map(|((name, addr), dir)| {
-            let settings = Settings {
-                data_dir: Some(dir.path().to_path_buf()),
-                node_name: Some(name.clone()),
-                listen: Some("127.0.0.1:0".to_owned()),
-                peer_listen: Some(addr.clone()),
-                http_listen: Some("127.0.0.1:0".to_owned()),
-                bootstrap: Some(list.join(",")),
-                ..Settings::default()
-            };
-            let injected =
-                Dependencies { authority: Some(Arc::new(authority.clone())), ..Dependencies::default() };
-            async move { Node::start(Config::from_settings([settings]).unwrap(), injected).await.unwrap() }
-        });
-        let nodes = join_all(starting).await;
-        for node in &nodes {
-            node.health().watch_read().wait_for(|serving| *serving == Readiness::Ready).await.unwrap();
-            node.health().watch_write().wait_for(|serving| *serving == Readiness::Ready).await.unwrap();
-        }
-        Self { nodes, authority, _dirs: dirs }
-    }
-
-    fn current_leader(&self) -> Option<&Node> {
-        self.nodes.iter().find(|node| node.raft().is_leader() && !node.raft().lacks_quorum())
-    }
-
-    /// Waits until there is a leader.
-    pub async fn leader(&self) -> &Node {
-        loop {
-            match self.current_leader() {
-                Some(leader) => return leader,
-                None => tokio::task::yield_now().await,
-            }
-        }
-    }
-
-    /// Transfers leadership to `to`, or to any other node. Returns the new leader.
-    pub async fn transfer<'a>(&'a self, from: &Node, to: Option<&'a Node>) -> &'a Node {
-        let any = self.nodes.iter().find(|node| node.raft().id() != from.raft().id());
-        let successor = to.or(any).unwrap();
-        while from.raft().is_leader() || !successor.raft().is_leader() {
-            // On a busy machine a third node may have become the leader.
-            let _ = self.leader().await.raft().membership().transfer(successor.raft().id()).await;
-            tokio::task::yield_now().await;
-        }
-        successor
+        let injected =
+            Dependencies { authority: Some(Arc::new(authority.clone())), ..Dependencies::default() };
+        Self { running: NodeBuilder::new(Settings::default(), injected).start_cluster().await, authority }
     }
 
     /// Writes the topology.
     pub async fn set_up(&self) {
-        loop {
-            let address = format!("http://{}", self.leader().await.addresses().client);
-            let mut topologies = TopologyServiceClient::connect(address).await.unwrap();
-            if topologies.apply(apply(topology())).await.is_ok() {
-                return;
-            }
-        }
+        self.apply(topology()).await;
     }
 
     pub async fn stop(self) {
-        join_all(self.nodes.into_iter().map(Node::shutdown)).await;
+        self.running.stop().await;
     }
 
     /// Sends the same reports and lookups to every node, and asserts one DPS query per device. Returns
@@ -103,9 +56,9 @@ impl TestCluster {
         let initial_term = self.leader().await.raft().status().term;
         let epoch = loop {
             let leader = self.leader().await;
-            let channel = format!("http://{}", leader.addresses().client);
-            let mut topologies = TopologyServiceClient::connect(channel.clone()).await.unwrap();
-            let mut devices = DeviceServiceClient::connect(channel).await.unwrap();
+            let channel = leader.channel();
+            let mut topologies = TopologyServiceClient::new(channel.clone());
+            let mut devices = DeviceServiceClient::new(channel);
             let row = v1::DeviceAssignment { scope: SCOPE.to_owned(), ..assignment("d-1", HUB_1) };
             let assign = |row| v1::AssignRequest { assignment: Some(row), ..v1::AssignRequest::default() };
             let idle = v1::DeviceAssignment { scope: SCOPE.to_owned(), ..assignment("idle-1", "") };
@@ -120,7 +73,7 @@ impl TestCluster {
         self.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
         self.authority.set_identity("d-1", Ok(ObservedIdentity::Missing));
         for node in &self.nodes {
-            let mut lookups = lookup_client(node).await;
+            let mut lookups = lookup_client(node);
             let response = loop {
                 let request = request("d-1", HUB_1, epoch, v1::HubObservation::NotFound);
                 match lookups.report(request).await {
@@ -139,7 +92,7 @@ impl TestCluster {
         self.authority.set_registration("new-1", Ok(Some(assigned("new-1", HUB_2, None))));
         self.authority.set_registration("idle-1", Ok(Some(assigned("idle-1", HUB_2, None))));
         for (node, device) in self.nodes.iter().flat_map(|node| [(node, "new-1"), (node, "idle-1")]) {
-            let mut lookups = lookup_client(node).await;
+            let mut lookups = lookup_client(node);
             let found = loop {
                 let device = Some(v1::lookup_request::Device::DeviceId(device.to_owned()));
                 match lookups.lookup(v1::LookupRequest { device, consistency: None }).await {
@@ -161,8 +114,7 @@ impl TestCluster {
         }
         let mut lists = Vec::new();
         for node in self.nodes.iter().filter(|node| !node.raft().is_leader()) {
-            let address = format!("http://{}", node.addresses().client);
-            let mut client = ReconcileServiceClient::connect(address).await.unwrap();
+            let mut client = ReconcileServiceClient::new(node.channel());
             let listed = client.list_drift(v1::ListDriftRequest::default()).await;
             let listed = listed.map(|listed| listed.into_inner().drifts).map_err(|status| status.to_string());
             lists.push(listed.map(|rows| rows.iter().map(v1::DriftRecord::class).collect::<Vec<_>>()));
@@ -176,9 +128,7 @@ impl TestCluster {
         self.stop().await;
         is_one_term
     }
-}
 
-impl TestCluster {
     /// Transfers leadership while a sweep waits for Azure.
     pub async fn check_transfer_during_sweep(self, row: v1::DeviceAssignment) {
         let row = v1::DeviceAssignment { scope: SCOPE.to_owned(), ..row };
@@ -203,10 +153,10 @@ impl TestCluster {
         let device = &row.device_id;
         let old_leader = loop {
             let leader = self.leader().await;
-            let channel = format!("http://{}", leader.addresses().client);
-            let mut topologies = TopologyServiceClient::connect(channel.clone()).await.unwrap();
-            let mut devices = DeviceServiceClient::connect(channel.clone()).await.unwrap();
-            let mut client = ReconcileServiceClient::connect(channel).await.unwrap();
+            let channel = leader.channel();
+            let mut topologies = TopologyServiceClient::new(channel.clone());
+            let mut devices = DeviceServiceClient::new(channel.clone());
+            let mut client = ReconcileServiceClient::new(channel);
             let assign = v1::AssignRequest { assignment: Some(row.clone()), ..v1::AssignRequest::default() };
             // DPS names another hub without a newer timestamp, which is drift.
             self.authority.set_registration(device, Ok(Some(assigned(device, HUB_2, None))));
@@ -229,7 +179,7 @@ impl TestCluster {
         let Some(term) = successor.raft().leading_term() else { return false };
         let Some(initial) = get_sweep_in_term(successor, term).await else { return false };
         assert_eq!(initial.sweep, None);
-        let mut client = reconcile_client(successor).await;
+        let mut client = reconcile_client(successor);
         while let Err(status) = client.start_sweep(v1::StartSweepRequest::default()).await {
             assert_eq!(status.code(), tonic::Code::Unavailable, "{status:?}");
             if successor.raft().leading_term() != Some(term) {
@@ -261,8 +211,8 @@ impl TestCluster {
 }
 
 /// Returns the leader's last sweep, or `None` if `term` has ended.
-async fn get_sweep_in_term(leader: &Node, term: u64) -> Option<v1::GetSweepResponse> {
-    let mut client = reconcile_client(leader).await;
+async fn get_sweep_in_term(leader: &RunningNode, term: u64) -> Option<v1::GetSweepResponse> {
+    let mut client = reconcile_client(leader);
     loop {
         let response = client.get_sweep(v1::GetSweepRequest {}).await;
         if leader.raft().leading_term() != Some(term) {
@@ -274,8 +224,4 @@ async fn get_sweep_in_term(leader: &Node, term: u64) -> Option<v1::GetSweepRespo
             Err(status) => assert_eq!(status.code(), tonic::Code::Unavailable, "{status:?}"),
         }
     }
-}
-
-async fn reconcile_client(node: &Node) -> ReconcileServiceClient<Channel> {
-    ReconcileServiceClient::connect(format!("http://{}", node.addresses().client)).await.unwrap()
 }

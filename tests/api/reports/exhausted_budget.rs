@@ -7,7 +7,7 @@ use berth_proto::v1;
 use berth_proto::v1::device_service_client::DeviceServiceClient;
 use berth_proto::v1::topology_service_client::TopologyServiceClient;
 use berth_proto::v1::{HubObservation, NodeRole, ReportFinding};
-use berth_server::run::Node;
+use berth_tests::node::RunningNode;
 
 use super::cluster::TestCluster;
 use super::test_bed::{SCOPE, TestBed, assigned, hub_of, lookup_client, node_metric, request, topology};
@@ -58,9 +58,9 @@ async fn joined_and_cached_reports_need_no_budget() {
 }
 
 /// Sends a report, retrying during elections.
-async fn report(node: &Node, id: &str, epoch: u64) -> v1::ReportResponse {
+async fn report(node: &RunningNode, id: &str, epoch: u64) -> v1::ReportResponse {
     loop {
-        let mut lookups = lookup_client(node).await;
+        let mut lookups = lookup_client(node);
         match lookups.report(request(id, HUB_1, epoch, HubObservation::NotFound)).await {
             Ok(response) => return response.into_inner(),
             Err(status) => assert_eq!(status.code(), tonic::Code::Unavailable, "{status:?}"),
@@ -71,9 +71,9 @@ async fn report(node: &Node, id: &str, epoch: u64) -> v1::ReportResponse {
 /// Applies the topology and assigns the devices. Returns their epochs.
 async fn set_up(cluster: &TestCluster, ids: &[&str]) -> Vec<u64> {
     'again: loop {
-        let address = format!("http://{}", cluster.leader().await.addresses().client);
-        let mut topologies = TopologyServiceClient::connect(address.clone()).await.unwrap();
-        let mut devices = DeviceServiceClient::connect(address).await.unwrap();
+        let channel = cluster.leader().await.channel();
+        let mut topologies = TopologyServiceClient::new(channel.clone());
+        let mut devices = DeviceServiceClient::new(channel);
         if topologies.apply(small_budget()).await.is_err() {
             continue;
         }

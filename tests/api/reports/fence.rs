@@ -7,20 +7,15 @@ use berth_proto::v1;
 use berth_proto::v1::device_service_client::DeviceServiceClient;
 use berth_proto::v1::reconcile_service_client::ReconcileServiceClient;
 use berth_proto::v1::{DriftEnd, DriftResolution, ReportFinding};
-use berth_server::run::Node;
 use tonic::Code;
 use tonic::transport::Channel;
 
 use super::cluster::TestCluster;
-use super::test_bed::{SCOPE, TestBed, assigned, node_metric};
+use super::test_bed::{SCOPE, TestBed, assigned, node_metric, reconcile_client};
 use crate::{HUB_1, HUB_2, assignment};
 
 /// Time that a new leader waits before its first write.
 const FENCE_DELAY: Duration = Duration::from_millis(2_700);
-
-async fn reconcile_client(node: &Node) -> ReconcileServiceClient<Channel> {
-    ReconcileServiceClient::connect(format!("http://{}", node.addresses().client)).await.unwrap()
-}
 
 async fn enforce(
     client: &mut ReconcileServiceClient<Channel>,
@@ -34,7 +29,7 @@ async fn enforce(
 #[tokio::test(flavor = "multi_thread")]
 async fn new_leader_delays_azure_writes() {
     let mut bed = TestBed::start().await;
-    let mut client = reconcile_client(&bed.server.node).await;
+    let mut client = reconcile_client(&bed.server.node);
     bed.enroll("d-1", HUB_1).await;
     let before = bed.clock.start_ms() - 1;
     bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, Some(before)))));
@@ -68,9 +63,8 @@ async fn deposed_leader_does_not_write() {
     let assign = v1::AssignRequest { assignment: Some(row), ..v1::AssignRequest::default() };
     let (leader, enforcing) = 'leader: loop {
         let leader = cluster.leader().await;
-        let address = format!("http://{}", leader.addresses().client);
-        let mut devices = DeviceServiceClient::connect(address).await.unwrap();
-        let mut client = reconcile_client(leader).await;
+        let mut devices = DeviceServiceClient::new(leader.channel());
+        let mut client = reconcile_client(leader);
         let device = v1::ReconcileDeviceRequest { device_id: "d-1".to_owned() };
         if devices.assign(assign.clone()).await.is_err() || client.reconcile_device(device).await.is_err() {
             continue;

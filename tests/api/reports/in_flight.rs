@@ -128,16 +128,11 @@ async fn node_restarts_after_crash_during_query() {
     let (mut lookups, request) = (bed.server.lookups.clone(), bed.request("d-1", HUB_1, epoch));
     let report = tokio::spawn(async move { lookups.report(request).await });
     bed.authority.wait_for_calls(1).await;
-    let TestBed { server: TestNode { node, _dir: dir, .. }, clock, authority } = bed;
-    node.halt().await;
+    let TestBed { server, clock, authority } = bed;
+    let halted = server.node.halt().await;
     drop(report.await.unwrap());
     // The pending query must not keep the data directory locked.
-    let injected = Dependencies {
-        clock: Arc::new(clock.clone()),
-        authority: Some(Arc::new(authority.clone())),
-        ..Dependencies::default()
-    };
-    let server = TestNode::open(dir, Settings::default(), injected).await;
+    let server = TestNode::open(halted).await;
     let mut bed = TestBed { server, clock, authority };
     bed.authority.release();
     let mapping = bed.server.get("d-1").await.unwrap();

@@ -43,8 +43,7 @@ async fn stage_handover(migrations: &mut MigrationServiceClient<Channel>) {
 async fn report_detects_arrival_of_unscoped_member() {
     let mut bed = TestBed::start().await;
     let epoch = bed.server.assign("unscoped", HUB_1).await.epoch;
-    let uri = format!("http://{}", bed.server.node.addresses().client);
-    let mut migrations = MigrationServiceClient::connect(uri).await.unwrap();
+    let mut migrations = MigrationServiceClient::new(bed.server.node.channel());
     stage_handover(&mut migrations).await;
 
     // Starting requires `accept_no_lever`. The member list and the history then show the reason.

@@ -22,8 +22,7 @@ struct OperatorTest {
 impl OperatorTest {
     async fn start() -> Self {
         let bed = TestBed::start().await;
-        let address = format!("http://{}", bed.server.node.addresses().client);
-        Self { bed, client: ReconcileServiceClient::connect(address).await.unwrap() }
+        Self { client: ReconcileServiceClient::new(bed.server.node.channel()), bed }
     }
 
     async fn reconcile(&mut self, id: &str) -> Result<v1::ReconcileDeviceResponse, ApiError> {

@@ -23,8 +23,7 @@ struct SweepTest {
 impl SweepTest {
     async fn start() -> Self {
         let bed = TestBed::start().await;
-        let address = format!("http://{}", bed.server.node.addresses().client);
-        Self { bed, client: ReconcileServiceClient::connect(address).await.unwrap() }
+        Self { client: ReconcileServiceClient::new(bed.server.node.channel()), bed }
     }
 
     async fn start_sweep(

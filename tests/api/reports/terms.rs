@@ -4,7 +4,7 @@ use berth_core::reconcile::ObservedIdentity;
 use berth_proto::convert::Consistency;
 use berth_proto::v1;
 use berth_proto::v1::{HubObservation, ReportFinding};
-use berth_server::run::Node;
+use berth_tests::node::RunningNode;
 
 use super::cluster::TestCluster;
 use super::read_through::lookup_request;
@@ -14,7 +14,7 @@ use crate::{HUB_1, HUB_2};
 /// Returns the device's hub and epoch, retrying during elections.
 async fn look_up(cluster: &TestCluster, device: &str) -> (String, u64) {
     loop {
-        let mut lookups = lookup_client(cluster.leader().await).await;
+        let mut lookups = lookup_client(cluster.leader().await);
         match lookups.lookup(lookup_request(device, Consistency::Linearizable)).await {
             Ok(response) => match response.into_inner().result {
                 Some(v1::lookup_response::Result::Found(found)) => return (found.hub, found.epoch),
@@ -39,7 +39,7 @@ async fn query_result_from_earlier_term_is_dropped() {
         cluster.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, None))));
         cluster.authority.hold();
         let first = cluster.leader().await;
-        let mut lookups = lookup_client(first).await;
+        let mut lookups = lookup_client(first);
         let calls = cluster.authority.calls();
         let message = request("d-1", HUB_1, epoch, HubObservation::NotFound);
         let report = tokio::spawn(async move { lookups.report(message).await });
@@ -63,7 +63,7 @@ async fn query_result_from_earlier_term_is_dropped() {
         assert_eq!(cluster.authority.calls(), calls);
         // A report in the new term starts a new query.
         loop {
-            let mut lookups = lookup_client(cluster.leader().await).await;
+            let mut lookups = lookup_client(cluster.leader().await);
             match lookups.report(request("d-1", HUB_1, epoch, HubObservation::NotFound)).await {
                 Ok(response) if response.get_ref().finding() == ReportFinding::NotVerified => {}
                 Ok(response) => {
@@ -86,7 +86,7 @@ async fn only_the_leader_exports_drift_metrics() {
     let line = "berth_reconcile_drift{class=\"HUB_UNKNOWN\"}";
     let first = loop {
         let leader = cluster.leader().await;
-        let mut lookups = lookup_client(leader).await;
+        let mut lookups = lookup_client(leader);
         let status = lookups.lookup(lookup_request("far", Consistency::Linearizable)).await.unwrap_err();
         if status.code() == tonic::Code::FailedPrecondition && node_metric(leader, line).await == 1 {
             break leader;
@@ -109,8 +109,8 @@ async fn reelected_leader_starts_with_empty_state() {
     let (_, epoch) = look_up(&cluster, "d-1").await;
     let make_request = || request("d-1", HUB_1, epoch, HubObservation::NotFound);
     // Reports the device until the leader finds its identity missing.
-    let find_missing = async |leader: &Node| {
-        let mut lookups = lookup_client(leader).await;
+    let find_missing = async |leader: &RunningNode| {
+        let mut lookups = lookup_client(leader);
         loop {
             match lookups.report(make_request()).await {
                 Ok(response) if response.get_ref().finding() == ReportFinding::Negative => return,
@@ -136,7 +136,7 @@ async fn reelected_leader_starts_with_empty_state() {
     let calls = cluster.authority.calls();
     cluster.authority.hold();
     let leader = cluster.leader().await;
-    let mut lookups = lookup_client(leader).await;
+    let mut lookups = lookup_client(leader);
     let message = request("d-2", HUB_1, epoch, HubObservation::NotFound);
     let report = tokio::spawn(async move { lookups.report(message).await });
     cluster.authority.wait_for_calls(calls + 1).await;

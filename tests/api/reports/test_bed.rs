@@ -9,9 +9,11 @@ use berth_core::reconcile::ObservedRegistration;
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::lookup_service_client::LookupServiceClient;
+use berth_proto::v1::reconcile_service_client::ReconcileServiceClient;
 use berth_proto::v1::report_response::Result as ReportOutcome;
 use berth_server::config::{AzureSettings, Settings};
 use berth_server::run::{Dependencies, Node};
+use berth_tests::node::RunningNode;
 use futures_util::future::BoxFuture;
 use tonic::transport::Channel;
 
@@ -161,8 +163,12 @@ pub async fn node_metric(node: &Node, name: &str) -> u64 {
     crate::hook::call::metric(node.addresses().http, name).await
 }
 
-pub async fn lookup_client(node: &Node) -> LookupServiceClient<Channel> {
-    LookupServiceClient::connect(format!("http://{}", node.addresses().client)).await.unwrap()
+pub fn lookup_client(node: &RunningNode) -> LookupServiceClient<Channel> {
+    LookupServiceClient::new(node.channel())
+}
+
+pub fn reconcile_client(node: &RunningNode) -> ReconcileServiceClient<Channel> {
+    ReconcileServiceClient::new(node.channel())
 }
 
 pub fn request(device: &str, hub: &str, epoch: u64, observation: v1::HubObservation) -> v1::ReportRequest {

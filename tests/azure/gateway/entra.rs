@@ -61,7 +61,7 @@ async fn access_token_grants_only_the_callers_policy() {
         let details = error.told_by_azure().unwrap();
         assert_eq!((details.status, details.name.as_deref()), (401, Some("IotHubUnauthorized")), "{error}");
     }
-    let forged = app("forged", SigningKey::rsa("k1").token(&claims(READER)));
+    let forged = app("forged", SigningKey::other_rsa("k1").token(&claims(READER)));
     let error = forged.identity(&id).await.unwrap_err();
     assert_eq!(error.told_by_azure().unwrap().name.as_deref(), Some("IotHubUnauthorized"), "{error}");
     let metrics = test.gateway.metrics().unwrap();

@@ -62,7 +62,7 @@ async fn new_leader_settles_members_from_enrollments_alone() {
     test.evacuate().await;
     test.wait_for_enrollments(HUBS[1]).await;
     test.register(HUBS[1], DEVICES).await;
-    let mut test = MigrationTest::new(test.bed.restart().await).await;
+    let mut test = MigrationTest::new(test.bed.restart().await);
     test.wait_for_settled(DEVICES).await;
     test.stop().await;
 }
@@ -88,7 +88,7 @@ async fn rejected_credential_appears_in_history() {
 #[tokio::test(flavor = "multi_thread")]
 async fn late_arrival_is_detected_while_others_are_instructed() {
     const MANY: u32 = 300;
-    let mut test = MigrationTest::new(TestBed::real_time("[throttle]\nfactor = 2.0\n", 2).await).await;
+    let mut test = MigrationTest::new(TestBed::real_time("[throttle]\nfactor = 2.0\n", 2).await);
     test.bed.seed_and_assign("unit-", HUBS[0], MANY).await;
     test.start_handover(v1::MigrationSpec::default()).await;
     let instructed = async |test: &mut MigrationTest| test.get().await.members.unwrap().instructed;

@@ -17,7 +17,7 @@ const FLEET: &str = "[[fleets]]\nid_scope = \"0ne00000001\"\ndevices = 40\nprefi
 
 /// Starts a handover to the second hub, for a simulated group that uses the hook.
 async fn start_group_handover() -> MigrationTest {
-    let mut test = MigrationTest::new(TestBed::start(FLEET).await).await;
+    let mut test = MigrationTest::new(TestBed::start(FLEET).await);
     test.wait_for_connected(0, 40).await;
     // Make later writes newer than the initial registrations.
     test.bed.clock.advance(Duration::from_secs(300));

@@ -28,7 +28,7 @@ fn link(config: &mut Config, hosts: &[&str]) {
 async fn linked(hosts: &[&str], start: &str) -> MigrationTest {
     let bed = TestBed::configured("", |config| link(config, hosts)).await;
     bed.seed_and_assign("unit-", start, DEVICES).await;
-    MigrationTest::new(bed).await
+    MigrationTest::new(bed)
 }
 
 /// Reads an enrollment with its keys, without the fields that DPS sets on each write.
@@ -177,7 +177,7 @@ async fn old_devices_move_on_a_dps_that_refuses_the_new_api_version() {
     let fleet = "[switches]\ndps_api_version_max = \"2021-10-01\"\n[[fleets]]\nid_scope = \"0ne00000001\"\ndevices = 10\n\
                  api_version = \"2018-04-01\"\n[fleets.back_off]\nstart_spread_ms = 1\n";
     let mut test =
-        MigrationTest::new(TestBed::configured(fleet, |config| link(config, &[A, B_DEVICE])).await).await;
+        MigrationTest::new(TestBed::configured(fleet, |config| link(config, &[A, B_DEVICE])).await);
     test.wait_for_connected(0, 10).await;
     test.bed.assign("sim-", A, 10).await;
     test.bed.run(Command::Advance { ms: 60_000 }).await;

@@ -81,7 +81,7 @@ async fn handover_is_paced_by_target_registration_rate() {
     // An S1 hub of one unit.
     const PER_SECOND: f64 = 100.0 * FACTOR as f64 / 60.0;
     let fleet = format!("[throttle]\nfactor = {FACTOR}.0\n{FLEET}").replace("devices = 40", "devices = 80");
-    let mut test = MigrationTest::new(TestBed::real_time(&fleet, FACTOR).await).await;
+    let mut test = MigrationTest::new(TestBed::real_time(&fleet, FACTOR).await);
     test.wait_for_connected(0, 80).await;
     test.bed.assign("sim-", HUBS[0], 80).await;
     let ramp = v1::MigrationRamp { nudge_method: "reprovision".to_owned(), ..Default::default() };

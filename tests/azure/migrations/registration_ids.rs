@@ -42,7 +42,7 @@ async fn enrolled(level: u32) -> MigrationTest {
     for hub in HUBS {
         bed.run(Command::QueryLag { hub: hub.to_owned(), ms: 0 }).await;
     }
-    let test = MigrationTest::new(bed).await;
+    let test = MigrationTest::new(bed);
     test.wait_for_connected(0, DEVICES).await;
     test
 }

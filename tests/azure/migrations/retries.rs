@@ -21,7 +21,7 @@ fn spec() -> v1::MigrationSpec {
 
 impl MigrationTest {
     async fn with_one_device() -> Self {
-        let test = Self::new(TestBed::real_time(FLEET, 100).await).await;
+        let test = Self::new(TestBed::real_time(FLEET, 100).await);
         test.wait_for_connected(0, 1).await;
         test.bed.assign("sim-", HUBS[0], 1).await;
         test

@@ -12,7 +12,7 @@ use berth_core::migration::{Mode, NextStep, next_step};
 use berth_core::reconcile::{ObservedRegistration, Verdict};
 use berth_core::{ChunkNo, Epoch, HubNo, MemberEvent, MigrationAction, Timestamp};
 
-use crate::cluster::{Cluster, DEVICES, SOURCE, TARGET, device_id};
+use super::cluster::{Cluster, DEVICES, SOURCE, TARGET, device_id};
 
 /// SplitMix64.
 struct Random(u64);

@@ -5,10 +5,10 @@ use berth_core::{
     ChunkNo, Command, DeviceId, EvidenceSource, HubName, MemberEvent, MemberUpdate, MigrationAction,
     MigrationNo, MigrationStep, StageChunk, Timestamp, View, WaveNo,
 };
+use berth_tests::migration_steps::{Intention, initial_devices, resolve_intention};
+use berth_tests::strategies::{HUBS, START_TIME, anonymous, small_world};
 
 use super::ShadowModel;
-use crate::migration_steps::{Intention, initial_devices, resolve_intention};
-use crate::strategies::{HUBS, START_TIME, anonymous, small_world};
 use crate::support::{CheckedModel, StepResult};
 
 pub(super) struct MigrationRun {

@@ -1,15 +1,26 @@
 use std::sync::Arc;
+use std::time::Duration;
 
-use berth_core::migration::{Member, MigrationChange, MigrationHead, Migrations, Ramp};
-use berth_core::{
-    Capacity, DeviceId, Epoch, Evidence, EvidenceSource, Hub, LabelSetNo, Origin, PlaceState, Registration,
-    Stamp, Status, Tier, TopologyChange, WaveNo,
+use berth_core::migration::{
+    Chunk, MIGRATION_NAME_BYTES_MAX, Member, MemberOutcome, MemberTally, MigrationChange, MigrationHead,
+    MigrationSpec, Migrations, Mode, OutcomeCounts, Phase, PhaseChange, Population, ROUTES_MAX, Ramp,
+    Selector, Target, WAVES_MAX, WaveSize,
 };
+use berth_core::{
+    Capacity, DeviceId, Epoch, Evidence, EvidenceSource, Hub, HubName, HubNo, LabelSetNo, Labels, Mapping,
+    MigrationAction, MigrationNo, Origin, PlaceState, Registration, Revision, RouteKey, Stamp, StampName,
+    StampNo, Status, Tier, Timestamp, Topology, TopologyChange, WaveNo,
+};
+use berth_proto::convert::*;
+use berth_proto::error::ApiError;
+use berth_proto::v1;
+use berth_proto::v1::migration_place::Place;
+use berth_proto::v1::migration_spec::Population as PopulationMessage;
+use berth_proto::v1::wave_size::Size;
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 
-use super::*;
-use crate::disk::tests::migration::ramp;
+use crate::disk::migration::ramp;
 
 fn place() -> impl Strategy<Value = v1::MigrationPlace> {
     let place =

@@ -11,12 +11,12 @@ use berth_core::{
     LABELS_MAX, Labels, MemberEvent, MemberUpdate, MigrationAction, MigrationNo, MigrationStep, Proposal,
     Revision, RouteKey, ScopeName, StageChunk, StampName, StampNo, Status, Timestamp, WaveNo,
 };
+use berth_proto::disk::*;
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use super::super::*;
 use super::{device, hub, labels, route, scope, stamp, status};
 
 /// Maximum size of a row value in the store.
@@ -535,11 +535,11 @@ fn counts_missing_from_older_format_are_zero() {
     use prost::Message;
     let mut bytes = vec![1];
     let disk =
-        crate::internal::DiskTriple { pointing: vec![7, 8], folded_at_target: 9, ..Default::default() };
+        berth_proto::internal::DiskTriple { pointing: vec![7, 8], folded_at_target: 9, ..Default::default() };
     bytes.extend_from_slice(&disk.encode_to_vec());
     let pair = decode_pair_counts(&bytes).unwrap();
     assert_eq!(pair.active.counts(), [7, 8, 0, 0, 0, 0, 0, 0]);
-    let more = crate::internal::DiskTriple { pointing: vec![1; 9], ..disk };
+    let more = berth_proto::internal::DiskTriple { pointing: vec![1; 9], ..disk };
     let bytes = [&[1], more.encode_to_vec().as_slice()].concat();
     assert!(decode_pair_counts(&bytes).unwrap_err().is_unknown());
 }

@@ -3,12 +3,12 @@ use berth_core::{
     Epoch, Evidence, EvidenceSource, HubNo, LabelSetNo, Mapping, MigrationNo, Origin, Registration, Revision,
     ScopeNo, Status, Timestamp, WaveNo,
 };
+use berth_proto::disk::*;
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use super::super::*;
 use super::{registration, status};
 
 fn mapping() -> impl Strategy<Value = Mapping> {

@@ -37,7 +37,7 @@ fn save(ops: &[Op], seed: u64) -> std::io::Result<PathBuf> {
 /// Removes operations for as long as the same violation remains (delta debugging).
 ///
 /// A change that a remaining lookup shows keeps its write. Otherwise the part would show violations that never happened.
-pub(super) fn smallest_part(ops: &[Op], violation: &Violation) -> Vec<Op> {
+pub fn smallest_part(ops: &[Op], violation: &Violation) -> Vec<Op> {
     let still_fails = |part: &[Op]| check(part).is_err_and(|found| found.contains(violation));
     let mut part = ops.to_vec();
     part.sort_by_key(|op| op.invoked_ns);

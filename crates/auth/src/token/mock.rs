@@ -3,9 +3,10 @@
 use std::sync::{Arc, Mutex};
 
 use base64::Engine as _;
-use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use num_bigint::BigUint;
 use ring::rand::SystemRandom;
-use ring::rsa::PublicKeyComponents;
+use ring::rsa::{KeyPairComponents, PublicKeyComponents};
 use ring::signature::{
     ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair as _, RSA_PKCS1_SHA256, RsaKeyPair,
 };
@@ -28,15 +29,32 @@ enum KeyPair {
 }
 
 impl SigningKey {
-    /// Generates the key with `openssl`, because ring cannot generate RSA keys.
+    /// Returns the same RSA key on every call.
     pub fn rsa(id: &str) -> Self {
-        let arguments = ["genpkey", "-algorithm", "RSA", "-pkeyopt", "rsa_keygen_bits:2048"];
-        let output = std::process::Command::new("openssl").args(arguments).output();
-        let output = output.expect("this test needs the command `openssl`");
-        let pem = String::from_utf8(output.stdout).unwrap();
-        let text: String = pem.lines().filter(|line| !line.starts_with('-')).collect();
-        let pair = RsaKeyPair::from_pkcs8(&STANDARD.decode(text).unwrap()).unwrap();
-        Self { id: id.to_owned(), pair: KeyPair::Rsa(pair) }
+        Self::rsa_from_primes(id, [105, 179])
+    }
+
+    /// Returns an RSA key that differs from [`Self::rsa`].
+    pub fn other_rsa(id: &str) -> Self {
+        Self::rsa_from_primes(id, [1_397, 3_177])
+    }
+
+    /// Derives a key from the primes 2^1024 - offset, because ring cannot generate RSA keys. Anyone can
+    /// compute such a key, so it protects nothing.
+    fn rsa_from_primes(id: &str, offsets: [u32; 2]) -> Self {
+        let [p, q] = offsets.map(|offset| (BigUint::from(1_u32) << 1_024_u32) - offset);
+        let e = BigUint::from(65_537_u32);
+        let d = e.modinv(&((&p - 1_u32) * (&q - 1_u32))).unwrap();
+        let pair = RsaKeyPair::from_components(&KeyPairComponents {
+            public_key: PublicKeyComponents { n: (&p * &q).to_bytes_be(), e: e.to_bytes_be() },
+            d: d.to_bytes_be(),
+            p: p.to_bytes_be(),
+            q: q.to_bytes_be(),
+            dP: (&d % (&p - 1_u32)).to_bytes_be(),
+            dQ: (&d % (&q - 1_u32)).to_bytes_be(),
+            qInv: q.modinv(&p).unwrap().to_bytes_be(),
+        });
+        Self { id: id.to_owned(), pair: KeyPair::Rsa(pair.unwrap()) }
     }
 
     pub fn p256(id: &str) -> Self {

@@ -35,7 +35,7 @@ fn claims_with(name: &str, value: Value) -> Value {
 
 #[tokio::test]
 async fn valid_token_passes_and_invalid_tokens_get_reasons() {
-    let (issuer, impostor) = (SigningKey::rsa("k1"), SigningKey::rsa("k1"));
+    let (issuer, impostor) = (SigningKey::rsa("k1"), SigningKey::other_rsa("k1"));
     let publisher = MockIssuer::with_keys(&[&issuer]).await;
     let entra = new_validator(&publisher).await;
     let token = issuer.token(&claims(APP));

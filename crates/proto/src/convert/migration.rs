@@ -200,7 +200,7 @@ fn abort_from(
     Some(AbortRule { failed_parts, late, rolls_back: message.roll_back })
 }
 
-fn ramp_message(ramp: &Ramp) -> v1::MigrationRamp {
+pub fn ramp_message(ramp: &Ramp) -> v1::MigrationRamp {
     let abort = ramp.abort.map(|rule| v1::AbortRule {
         failed_basis_points: rule.failed_parts.map(u32::from),
         late_basis_points: rule.late.map(|(parts, _)| parts.into()),
@@ -575,6 +575,3 @@ pub fn member_message(
 fn hub_text(topology: &Topology, hub: Option<HubNo>) -> String {
     hub.and_then(|no| topology.hub(no)).map(|hub| hub.name.to_string()).unwrap_or_default()
 }
-
-#[cfg(test)]
-mod tests;

@@ -71,7 +71,8 @@ fn drop_last_entry(disk: &mut DiskOutcome) -> bool {
     disk.limits.pop().is_some()
 }
 
-pub(super) fn disk_outcome(outcome: &Outcome) -> DiskOutcome {
+/// Returns the stored form of an outcome, before truncation.
+pub fn disk_outcome(outcome: &Outcome) -> DiskOutcome {
     let (limits, kind) = match outcome {
         Outcome::Assigned { epoch, created, moved, over_soft, .. } => {
             (over_soft, Kind::Assigned(DiskAssigned { epoch: epoch.0, created: *created, moved: *moved }))
@@ -169,31 +170,4 @@ fn core_entry(disk: DiskDiffEntry) -> Result<DiffEntry, CodecError> {
         action: decode_enum(TYPE_NAME, disk.action, DiffAction::from_byte)?,
         fields: disk.fields.into_iter().map(field).collect(),
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn bulk_truncation_matches_incremental_truncation() {
-        let bytes_max = REPLY_BYTES_MAX - HASH_BYTES - 1;
-        for (entries, limits) in [(0, 0), (3, 2), (60, 0), (600, 0), (600, 9), (3, 600), (600, 600)] {
-            let field = DiskFieldChange { field: "state".to_owned(), ..Default::default() };
-            let entry = |n: u32| DiskDiffEntry {
-                name: if n.is_multiple_of(2) { n.to_string() } else { String::new() },
-                fields: vec![field.clone()],
-                ..Default::default()
-            };
-            let kind = Kind::TopologyEdited(DiskTopologyEdited { diff: (0..entries).map(entry).collect() });
-            let limits = vec![DiskSoftLimit::default(); limits];
-            let original = DiskOutcome { revision: 7, limits, kind: Some(kind) };
-            let (mut incremental, mut bulk) = (original.clone(), original);
-            truncate_lists(bytes_max / ENTRY_BYTES_MIN, &mut bulk);
-            for disk in [&mut incremental, &mut bulk] {
-                while disk.encoded_len() > bytes_max && drop_last_entry(disk) {}
-            }
-            assert_eq!(incremental, bulk, "{entries} entries");
-        }
-    }
 }

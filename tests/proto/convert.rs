@@ -1,0 +1,5 @@
+mod enums;
+mod migration;
+mod packed;
+mod provenance;
+mod topology;
