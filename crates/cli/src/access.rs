@@ -6,19 +6,41 @@ use std::path::{Path, PathBuf};
 
 use berth_auth::token::{StaticTokenHash, generate_static_token};
 use berth_commands::failure::{EXIT_DONE, Failure};
-use berth_commands::screen::{Column, Format, Screen};
+use berth_commands::screen::{Format, Screen};
+use berth_commands::table::{Column, cell};
 use berth_edge::access::{AccessFileError, IssuerEntry, Role, RoleFile, Roles, parse_name};
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 
-const CALLER_COLUMNS: [Column; 3] =
-    [Column("CALLER", "/name"), Column("ROLES", "/roles"), Column("IS", "/is")];
-const ISSUER_COLUMNS: [Column; 5] = [
-    Column("ISSUER", "/name"),
-    Column("KIND", "/kind"),
-    Column("AUDIENCES", "/audiences"),
-    Column("KEY SOURCE", "/key_source"),
-    Column("KEYS", "/keys"),
+#[derive(Serialize)]
+struct Caller {
+    name: String,
+    roles: Vec<&'static str>,
+    is: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct Issuer {
+    name: String,
+    kind: &'static str,
+    audiences: Vec<String>,
+    key_source: String,
+    /// Number of signing keys, if they were fetched.
+    keys: Option<usize>,
+}
+
+const CALLER_COLUMNS: [Column<Caller>; 3] = [
+    Column::new("CALLER", |caller| cell(&caller.name)),
+    Column::new("ROLES", |caller| cell(&caller.roles)),
+    Column::new("IS", |caller| cell(&caller.is)),
+];
+const ISSUER_COLUMNS: [Column<Issuer>; 5] = [
+    Column::new("ISSUER", |issuer| cell(&issuer.name)),
+    Column::new("KIND", |issuer| cell(&issuer.kind)),
+    Column::new("AUDIENCES", |issuer| cell(&issuer.audiences)),
+    Column::new("KEY SOURCE", |issuer| cell(&issuer.key_source)),
+    Column::optional("KEYS", |issuer| cell(&issuer.keys)),
 ];
 
 #[derive(Debug, Args)]
@@ -70,10 +92,10 @@ async fn check(path: &Path, fetch_keys: bool, screen: &mut Screen) -> Result<(),
     for issuer in &file.issuers {
         issuers.push(describe_issuer(issuer, fetch_keys).await?);
     }
-    let callers: Vec<Value> = file
+    let callers: Vec<_> = file
         .callers
-        .iter()
-        .map(|caller| json!({ "name": caller.name, "roles": role_names(caller.roles), "is": caller.is }))
+        .into_iter()
+        .map(|caller| Caller { name: caller.name, roles: role_names(caller.roles), is: caller.is })
         .collect();
     if screen.format != Format::Table {
         let anonymous = role_names(file.anonymous);
@@ -83,28 +105,23 @@ async fn check(path: &Path, fetch_keys: bool, screen: &mut Screen) -> Result<(),
     }
     screen.print_text(&format!("{} is valid (digest {}).", path.display(), file.digest))?;
     screen.print_text(&format!("Roles without credentials: {}", file.anonymous))?;
-    let issuer_columns = &ISSUER_COLUMNS[..ISSUER_COLUMNS.len() - usize::from(!fetch_keys)];
-    for (columns, rows) in [(issuer_columns, issuers), (&CALLER_COLUMNS[..], callers)] {
-        if !rows.is_empty() {
-            screen.print_text("")?;
-            screen.print_list(columns, &rows)?;
-        }
-    }
+    screen.print_section(&ISSUER_COLUMNS, &issuers)?;
+    screen.print_section(&CALLER_COLUMNS, &callers)?;
     Ok(())
 }
 
-async fn describe_issuer(issuer: &IssuerEntry, fetch_keys: bool) -> Result<Value, Failure> {
+async fn describe_issuer(issuer: &IssuerEntry, fetch_keys: bool) -> Result<Issuer, Failure> {
     let keys = if fetch_keys { Some(issuer.new_verifier().probe_keys().await) } else { None };
     let keys = keys.transpose().map_err(|problem| {
         Failure::refused(format!("cannot fetch the signing keys of issuer `{}`: {problem}", issuer.name))
     })?;
-    Ok(json!({
-        "name": issuer.name,
-        "kind": issuer.kind.as_str(),
-        "audiences": issuer.config.audiences,
-        "key_source": issuer.keys.to_string(),
-        "keys": keys,
-    }))
+    Ok(Issuer {
+        name: issuer.name.clone(),
+        kind: issuer.kind.as_str(),
+        audiences: issuer.config.audiences.clone(),
+        key_source: issuer.keys.to_string(),
+        keys,
+    })
 }
 
 fn create_token(name: &str, roles: Roles, add_to: Option<&Path>, screen: &mut Screen) -> Result<(), Failure> {
@@ -120,11 +137,8 @@ fn create_token(name: &str, roles: Roles, add_to: Option<&Path>, screen: &mut Sc
     } else if screen.format == Format::Table {
         screen.print_note(&format!("Add this entry to the role file on every node:\n\n{entry}"));
     }
-    if screen.format == Format::Table {
-        return Ok(screen.print_text(token.expose())?);
-    }
-    Ok(screen
-        .print_object(&json!({ "name": name, "roles": roles, "token": token.expose(), "is": selector }))?)
+    let object = json!({ "name": name, "roles": roles, "token": token.expose(), "is": selector });
+    Ok(screen.print_result(token.expose(), &object)?)
 }
 
 /// Appends in place, which preserves the file's owner, mode and bind mounts. Returns the new contents.

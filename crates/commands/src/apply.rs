@@ -3,6 +3,8 @@
 use std::path::PathBuf;
 
 use berth_client::v1;
+use berth_json::common::{CapacityWarning, Header};
+use berth_json::format::each;
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -60,8 +62,8 @@ pub async fn run(common: &GlobalArgs, args: ApplyArgs, screen: &mut Screen) -> R
         screen.print_object(&json!({
             "dry_run": args.dry_run,
             "changes": response.changes.iter().map(change_json).collect::<Value>(),
-            "warnings": present::warnings(&response.warnings),
-            "header": present::header(response.header.as_ref()),
+            "warnings": each(&response.warnings, CapacityWarning::new),
+            "header": Header::of(&response.header),
         }))?;
         return Ok(EXIT_DONE);
     }

@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, EXIT_UNAVAILABLE, Failure};
 use crate::options::GlobalArgs;
 use crate::parse;
-use crate::screen::{Column, Format, Screen};
+use crate::screen::{Format, Screen};
+use crate::table::{Column, cell};
 
 /// Flags of `berth cluster`.
 #[derive(Debug, Args)]
@@ -147,10 +148,7 @@ fn add_failure(error: Error) -> Failure {
 }
 
 fn print_result(line: &str, value: Value, screen: &mut Screen) -> Result<u8, Failure> {
-    screen.print_text(line)?;
-    if screen.format != Format::Table {
-        screen.print_object(&value)?;
-    }
+    screen.print_result(line, &value)?;
     Ok(EXIT_DONE)
 }
 
@@ -167,37 +165,53 @@ async fn node_id(client: &Client, node: &str) -> Result<u64, Failure> {
     })
 }
 
+type NodeDigest = (v1::Node, Result<v1::DigestResponse, Error>);
+
+const DIGEST_COLUMNS: [Column<NodeDigest>; 7] = [
+    Column::new("NODE", |(node, _)| cell(&node.id)),
+    Column::new("NAME", |(node, _)| cell(&node.name)),
+    Column::new("APPLIED", |(_, response)| cell(&response.as_ref().ok()?.applied_index)),
+    Column::new("DEVICES", |(_, response)| cell(&response.as_ref().ok()?.devices)),
+    Column::new("DIGEST", |(_, response)| cell(&response.as_ref().ok()?.digest)),
+    Column::new("RECOUNT MATCHES", |(_, response)| cell(&response.as_ref().ok()?.recount.as_ref()?.agrees)),
+    Column::new("", |(_, response)| response.as_ref().err().map(Error::to_string)),
+];
+
+fn digest_json((node, response): &NodeDigest) -> Value {
+    match response {
+        Ok(response) => json!({
+            "id": node.id,
+            "name": node.name,
+            "applied_index": response.applied_index,
+            "devices": response.devices,
+            "digest": response.digest,
+            "recount": response.recount.as_ref().map(|recount| json!({
+                "agrees": recount.agrees,
+                "devices": recount.devices,
+                "digest": recount.digest,
+                "disagreements": recount.disagreements,
+            })),
+        }),
+        Err(error) => json!({ "id": node.id, "name": node.name, "error": error.to_string() }),
+    }
+}
+
 async fn digest(client: &Client, args: DigestArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let status = client.status(v1::StatusRequest {}).await?;
     let request = v1::DigestRequest { consistency: Some(args.consistency), recount: args.recount };
-    let requests = status.nodes.iter().map(|node| {
+    let requests = status.nodes.into_iter().map(|node| {
         let request = request.clone();
-        async move { (node, client.digest_of(&node.client_address, request).await) }
+        async move {
+            let response = client.digest_of(&node.client_address, request).await;
+            (node, response)
+        }
     });
     let results = futures_util::future::join_all(requests).await;
-    let mut rows = Vec::new();
-    let mut code = EXIT_DONE;
-    for (node, response) in &results {
-        rows.push(match response {
-            Ok(response) => json!({
-                "id": node.id,
-                "name": node.name,
-                "applied_index": response.applied_index,
-                "devices": response.devices,
-                "digest": response.digest,
-                "recount": response.recount.as_ref().map(|recount| json!({
-                    "agrees": recount.agrees,
-                    "devices": recount.devices,
-                    "digest": recount.digest,
-                    "disagreements": recount.disagreements,
-                })),
-            }),
-            Err(error) => {
-                code = if error.is_access_denied() { EXIT_REFUSED } else { EXIT_UNAVAILABLE };
-                json!({ "id": node.id, "name": node.name, "error": error.to_string() })
-            }
-        });
-    }
+    let mut code = match results.iter().rev().find_map(|(_, response)| response.as_ref().err()) {
+        None => EXIT_DONE,
+        Some(error) if error.is_access_denied() => EXIT_REFUSED,
+        Some(_) => EXIT_UNAVAILABLE,
+    };
     let digests: Vec<&v1::DigestResponse> =
         results.iter().filter_map(|(_, response)| response.as_ref().ok()).collect();
     let differ = digests.iter().enumerate().any(|(index, first)| {
@@ -208,17 +222,9 @@ async fn digest(client: &Client, args: DigestArgs, screen: &mut Screen) -> Resul
         digests.iter().any(|response| response.recount.as_ref().is_some_and(|recount| !recount.agrees));
     let is_comparable = digests.windows(2).all(|pair| pair[0].applied_index == pair[1].applied_index);
     if screen.format == Format::Table {
-        let columns = [
-            Column("NODE", "/id"),
-            Column("NAME", "/name"),
-            Column("APPLIED", "/applied_index"),
-            Column("DEVICES", "/devices"),
-            Column("DIGEST", "/digest"),
-            Column("RECOUNT MATCHES", "/recount/agrees"),
-            Column("", "/error"),
-        ];
-        screen.print_list(&columns, &rows)?;
+        screen.print_table(&DIGEST_COLUMNS, &results)?;
     } else {
+        let rows: Vec<_> = results.iter().map(digest_json).collect();
         screen.print_object(&json!({ "nodes": rows, "differ": differ, "comparable": is_comparable }))?;
     }
     if differ {

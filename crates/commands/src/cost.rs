@@ -5,11 +5,11 @@ use std::io::{self, Write};
 use berth_client::v1::{self, CostRowKind};
 use berth_json::cost::{CostReport, CostRow};
 use clap::{Args, ValueEnum};
-use serde_json::{Value, json};
 
 use crate::failure::{EXIT_DONE, Failure};
 use crate::options::{GlobalArgs, ReadArgs};
-use crate::screen::{Column, Format, Screen, cell};
+use crate::screen::{Format, Screen};
+use crate::table::{Column, cell};
 
 /// Flags of `berth cost`.
 #[derive(Debug, Args)]
@@ -34,7 +34,16 @@ enum CostFormat {
     Csv,
 }
 
-const AMOUNTS: [&str; 4] = ["fixed_per_month", "variable_per_month", "total_per_month", "per_device_month"];
+const CSV_HEADER: [&str; 8] = [
+    "name",
+    "kind",
+    "currency",
+    "devices",
+    "fixed_per_month",
+    "variable_per_month",
+    "total_per_month",
+    "per_device_month",
+];
 
 pub async fn run(common: &GlobalArgs, args: CostArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
@@ -52,22 +61,28 @@ pub async fn run(common: &GlobalArgs, args: CostArgs, screen: &mut Screen) -> Re
     match (args.format, screen.format) {
         (Some(CostFormat::Csv), _) => screen.stdout().write_all(&to_csv(&response)?)?,
         (_, Format::Table) => print_table(&response, screen)?,
-        _ => screen.print_object(&json!(CostReport::new(&response)))?,
+        _ => screen.print_object(&CostReport::new(&response))?,
     }
     Ok(EXIT_DONE)
 }
 
 /// Converts a report to CSV. It omits the totals, so that a spreadsheet can sum the columns.
-pub fn to_csv(response: &v1::GetCostResponse) -> io::Result<Vec<u8>> {
-    let fields = [["name", "kind", "currency", "devices"], AMOUNTS].concat();
+fn to_csv(response: &v1::GetCostResponse) -> io::Result<Vec<u8>> {
     // Some spreadsheets also split unquoted text at `;`.
     let mut writer =
         csv::WriterBuilder::new().quote_style(csv::QuoteStyle::NonNumeric).from_writer(Vec::new());
-    writer.write_record(&fields)?;
-    for row in &response.rows {
-        let mut json = json!(CostRow::new(row));
-        json["name"] = row.name.as_deref().map(spreadsheet_text).into();
-        writer.write_record(fields.iter().map(|field| cell(json.get(field))))?;
+    writer.write_record(CSV_HEADER)?;
+    for row in response.rows.iter().map(CostRow::new) {
+        writer.write_record([
+            row.name.as_deref().map(spreadsheet_text).unwrap_or_default(),
+            row.kind.to_string(),
+            row.currency.unwrap_or_default(),
+            row.devices.to_string(),
+            row.fixed_per_month,
+            row.variable_per_month,
+            row.total_per_month,
+            row.per_device_month.unwrap_or_default(),
+        ])?;
     }
     writer.into_inner().map_err(csv::IntoInnerError::into_error)
 }
@@ -105,47 +120,48 @@ fn print_table(response: &v1::GetCostResponse, screen: &mut Screen) -> io::Resul
         "hub" => "HUB",
         _ => "LABEL VALUE",
     };
-    let columns = [
-        Column(heading, "/name"),
-        Column("DEVICES", "/devices"),
-        Column("CURRENCY", "/currency"),
-        Column("FIXED", "/fixed_per_month"),
-        Column("VARIABLE", "/variable_per_month"),
-        Column("PER MONTH", "/total_per_month"),
-        Column("PER DEVICE", "/per_device_month"),
+    let columns: [Column<CostRow>; 7] = [
+        Column::new(heading, |row| cell(&row.name)),
+        Column::new("DEVICES", |row| cell(&row.devices)),
+        Column::new("CURRENCY", |row| cell(&row.currency)),
+        Column::new("FIXED", |row| cell(&row.fixed_per_month)),
+        Column::new("VARIABLE", |row| cell(&row.variable_per_month)),
+        Column::new("PER MONTH", |row| cell(&row.total_per_month)),
+        Column::new("PER DEVICE", |row| cell(&row.per_device_month)),
     ];
     let mut rows: Vec<_> = response.rows.iter().chain(&response.totals).collect();
     // The sort is stable, so each total follows its rows.
     rows.sort_by_key(|&row| &row.currency);
     let mut rows: Vec<_> = rows.into_iter().map(table_row).collect();
-    for field in AMOUNTS {
-        align_decimals(&mut rows, field);
-    }
-    screen.print_list(&columns, &rows)
+    align_decimals(&mut rows, |row| Some(&mut row.fixed_per_month));
+    align_decimals(&mut rows, |row| Some(&mut row.variable_per_month));
+    align_decimals(&mut rows, |row| Some(&mut row.total_per_month));
+    align_decimals(&mut rows, |row| row.per_device_month.as_mut());
+    screen.print_table(&columns, &rows)
 }
 
-fn table_row(row: &v1::CostRow) -> Value {
-    let mut json = json!(CostRow::new(row));
-    json["name"] = Value::from(match row.kind() {
+fn table_row(row: &v1::CostRow) -> CostRow {
+    let name = match row.kind() {
         CostRowKind::Unlabeled => "(no label)",
         CostRowKind::Idle => "(empty stamps)",
         CostRowKind::Total => "(total)",
         CostRowKind::Group | CostRowKind::Unspecified => row.name(),
-    });
-    json
+    };
+    CostRow { name: Some(name.to_owned()), ..CostRow::new(row) }
 }
 
 /// Pads the amounts of a column to the same number of digits. Rounding would keep them from adding up.
-fn align_decimals(rows: &mut [Value], field: &str) {
-    fn split(amount: &Value) -> Option<(&str, &str)> {
-        amount.as_str().map(|text| text.split_once('.').unwrap_or((text, "")))
+fn align_decimals(rows: &mut [CostRow], column: fn(&mut CostRow) -> Option<&mut String>) {
+    fn split(amount: &str) -> (&str, &str) {
+        amount.split_once('.').unwrap_or((amount, ""))
     }
-    let (left, right) = rows
+    let amounts: Vec<_> = rows.iter_mut().filter_map(column).collect();
+    let (left, right) = amounts
         .iter()
-        .filter_map(|row| split(&row[field]))
+        .map(|amount| split(amount))
         .fold((1, 2), |(left, right), (whole, fraction)| (whole.len().max(left), fraction.len().max(right)));
-    for row in rows {
-        row[field] =
-            split(&row[field]).map(|(whole, fraction)| format!("{whole:>left$}.{fraction:0<right$}")).into();
+    for amount in amounts {
+        let (whole, fraction) = split(amount);
+        *amount = format!("{whole:>left$}.{fraction:0<right$}");
     }
 }

@@ -4,17 +4,18 @@ mod remove;
 
 use berth_client::{ApiError, Client, Error, v1};
 use berth_core::Rejection;
-use berth_json::device::{Assigned, Device};
+use berth_json::device::{Assigned, Device, Mapping};
+use berth_json::format::each;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
-use serde_json::json;
 
 use crate::failure::{EXIT_DONE, Failure};
 use crate::listing::Listing;
 use crate::options::{GlobalArgs, ReadArgs};
 use crate::parse;
 use crate::present;
-use crate::screen::{Column, Format, Screen};
+use crate::screen::{Format, Screen};
+use crate::table::{Column, cell};
 
 pub use remove::Selection;
 
@@ -173,19 +174,19 @@ impl FilterArgs {
     }
 }
 
-const COLUMNS: [Column; 12] = [
-    Column("DEVICE", "/device_id"),
-    Column("HUB", "/hub"),
-    Column("STAMP", "/stamp"),
-    Column("STATUS", "/status"),
-    Column("EPOCH", "/epoch"),
-    Column("SCOPE", "/scope"),
-    Column("REGISTRATION", "/registration_id"),
-    Column("LABELS", "/labels"),
-    Column("MIGRATION", "/move/migration"),
-    Column("SOURCE", "/move/from"),
-    Column("TARGET", "/move/to"),
-    Column("MOVE PHASE", "/move/phase"),
+const COLUMNS: [Column<Mapping>; 12] = [
+    Column::new("DEVICE", |device| cell(&device.device_id)),
+    Column::new("HUB", |device| cell(&device.hub)),
+    Column::new("STAMP", |device| cell(&device.stamp)),
+    Column::new("STATUS", |device| cell(&device.status)),
+    Column::new("EPOCH", |device| cell(&device.epoch)),
+    Column::new("SCOPE", |device| cell(&device.scope)),
+    Column::new("REGISTRATION", |device| cell(&device.registration_id)),
+    Column::new("LABELS", |device| cell(&device.labels)),
+    Column::optional("MIGRATION", |device| cell(&device.r#move.as_ref()?.migration)),
+    Column::optional("SOURCE", |device| cell(&device.r#move.as_ref()?.from)),
+    Column::optional("TARGET", |device| cell(&device.r#move.as_ref()?.to)),
+    Column::optional("MOVE PHASE", |device| cell(&device.r#move.as_ref()?.phase)),
 ];
 
 pub async fn run(common: &GlobalArgs, args: DeviceArgs, screen: &mut Screen) -> Result<u8, Failure> {
@@ -245,13 +246,10 @@ async fn assign(common: &GlobalArgs, args: AssignArgs, screen: &mut Screen) -> R
     };
     let suffix = if args.write.dry_run { " (dry run)" } else { "" };
     let revision = present::revision(response.header.as_ref());
-    screen.print_text(&format!(
-        "{}: {outcome}, epoch {}, revision {revision}{suffix}",
-        args.id, response.epoch
-    ))?;
-    if screen.format != Format::Table {
-        screen.print_object(&json!(Assigned::new(&args.id, args.write.dry_run, &response)))?;
-    }
+    screen.print_result(
+        &format!("{}: {outcome}, epoch {}, revision {revision}{suffix}", args.id, response.epoch),
+        &Assigned::new(&args.id, args.write.dry_run, &response),
+    )?;
     Ok(EXIT_DONE)
 }
 
@@ -306,11 +304,10 @@ async fn get(common: &GlobalArgs, args: GetArgs, screen: &mut Screen) -> Result<
     };
     let mapping =
         response.mapping.ok_or_else(|| Failure::refused("invalid response: the mapping is missing"))?;
-    let row = match screen.format {
-        Format::Table => present::mapping(&mapping),
-        _ => json!(Device::new(&mapping, &response.header)),
-    };
-    screen.print_object(&row)?;
+    match screen.format {
+        Format::Table => screen.print_object(&Mapping::new(&mapping))?,
+        _ => screen.print_object(&Device::new(&mapping, &response.header))?,
+    }
     Ok(EXIT_DONE)
 }
 
@@ -333,8 +330,35 @@ async fn list(common: &GlobalArgs, args: ListArgs, screen: &mut Screen) -> Resul
                 "berth: listing {PAGE_SIZE} or more devices; use --limit or a filter for fewer, or --ids-only"
             ));
         }
-        listing.add_page(&page.devices, present::mapping)?;
+        listing.add_page(each(&page.devices, Mapping::new))?;
     }
     listing.finish()?;
     Ok(EXIT_DONE)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[test]
+    fn mapping_omits_prefixes_and_uses_null_for_absent_fields() {
+        let json = json!(Mapping::new(&v1::Mapping {
+            device_id: "pump-17".into(),
+            hub: "h1.example".into(),
+            status: v1::MappingStatus::Assigned.into(),
+            epoch: 4,
+            origin: v1::Origin::Imported.into(),
+            evidence: Some(v1::Evidence {
+                source: v1::EvidenceSource::Import.into(),
+                time: Some(prost_types::Timestamp { seconds: 1_700_000_000, nanos: 0 }),
+            }),
+            ..Default::default()
+        }));
+        assert_eq!(json["status"], "ASSIGNED");
+        assert_eq!(json["origin"], "IMPORTED");
+        assert_eq!(json["evidence"], json!({"source": "IMPORT", "time": "2023-11-14T22:13:20Z"}));
+        assert_eq!(json["scope"], Value::Null);
+    }
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use berth_client::{Client, Error, ExportStream, v1};
+use berth_json::device::Mapping;
 use clap::{Args, ValueEnum};
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -106,10 +107,10 @@ async fn export_topology(client: &Client, args: ExportArgs, screen: &mut Screen)
     file.write(text.as_bytes())?;
     file.finish()?;
     let objects = topology.object_count();
-    screen.print_text(&format!("Exported {objects} topology objects to {}.", path.display()))?;
-    if screen.format != Format::Table {
-        screen.print_object(&json!({ "objects": objects, "file": path.display().to_string() }))?;
-    }
+    screen.print_result(
+        &format!("Exported {objects} topology objects to {}.", path.display()),
+        &json!({ "objects": objects, "file": path.display().to_string() }),
+    )?;
     Ok(EXIT_DONE)
 }
 
@@ -163,18 +164,18 @@ async fn export(common: &GlobalArgs, args: ExportArgs, screen: &mut Screen) -> R
     if let (Some(file), Some(path)) = (file, &out_path) {
         file.finish()?;
         let seconds = progress.seconds();
-        screen.print_text(&format!(
-            "Exported {devices} devices at revision {revision} in {seconds:.1} s to {}.",
-            path.display()
-        ))?;
-        if screen.format != Format::Table {
-            screen.print_object(&json!({
+        screen.print_result(
+            &format!(
+                "Exported {devices} devices at revision {revision} in {seconds:.1} s to {}.",
+                path.display()
+            ),
+            &json!({
                 "devices": devices,
                 "revision": revision,
                 "file": path.display().to_string(),
                 "seconds": seconds,
-            }))?;
-        }
+            }),
+        )?;
     }
     Ok(EXIT_DONE)
 }
@@ -266,11 +267,11 @@ impl ExportEncoder {
         match self.format {
             ExportFormat::Json => {
                 self.bytes.extend_from_slice(std::mem::replace(&mut self.separator, b",\n"));
-                let written = serde_json::to_writer(&mut self.bytes, &present::mapping(device));
+                let written = serde_json::to_writer(&mut self.bytes, &json!(Mapping::new(device)));
                 written.map_err(|error| std::io::Error::from(error).into())
             }
             ExportFormat::Jsonl => {
-                serde_json::to_writer(&mut self.bytes, &present::mapping(device))
+                serde_json::to_writer(&mut self.bytes, &json!(Mapping::new(device)))
                     .map_err(std::io::Error::from)?;
                 self.bytes.push(b'\n');
                 Ok(())

@@ -9,6 +9,7 @@ mod compare;
 mod labels;
 mod line;
 mod source;
+mod summary;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,7 +19,6 @@ use berth_client::{ApiError, Client, Error, v1};
 use berth_core::Rejection;
 use clap::{Args, ValueEnum};
 use parking_lot::Mutex;
-use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc};
 
 use crate::device_list::{FileFormat, ListArgs, Skip, Warnings};
@@ -32,6 +32,7 @@ use crate::signals::Signals;
 use chunks::{BadLine, ChunkReader, LineTracker, ReadOutcome};
 use compare::Comparison;
 use source::ImportSource;
+pub use summary::ImportSummary;
 
 /// Maximum number of parsed chunks waiting to be sent.
 const CHUNKS_AHEAD: usize = 4;
@@ -225,17 +226,16 @@ pub async fn run(common: &GlobalArgs, args: ImportArgs, screen: &mut Screen) -> 
     let signals = Signals::new()?;
     let summary =
         import_interruptibly(Some(signals), common, &args, &AckIntervals::default(), screen).await?;
-    print_summary(&summary, &args, screen)?;
-    if summary["stopped"] == true {
-        let (line, problem) = (&summary["stopped_at"]["line"], &summary["stopped_at"]["problem"]);
-        let resume_flags = summary["go_on"].as_str().unwrap_or_default();
+    screen.print_result(&summary.text(), &summary)?;
+    if summary.stopped {
+        let (line, problem) = summary.stopped_at.map(|bad| (bad.line, bad.problem)).unwrap_or_default();
         return Err(Failure::refused(format!(
-            "the import stopped at line {line}: {}; its chunk was not written. Fix the line and resume \
-             with `{resume_flags}`, or use --on-error continue",
-            problem.as_str().unwrap_or_default()
+            "the import stopped at line {line}: {problem}; its chunk was not written. Fix the line and resume \
+             with `{}`, or use --on-error continue",
+            summary.go_on
         )));
     }
-    let bad = summary["bad"].as_u64().unwrap_or(0);
+    let bad = summary.bad;
     if bad > BAD_LINES_LISTED_MAX as u64 && screen.format != Format::Table {
         screen.print_note(&format!(
             "the result lists the first {BAD_LINES_LISTED_MAX} of {bad} rejected lines"
@@ -244,13 +244,13 @@ pub async fn run(common: &GlobalArgs, args: ImportArgs, screen: &mut Screen) -> 
     Ok(if bad > 0 { EXIT_REFUSED } else { EXIT_DONE })
 }
 
-/// Runs an import and returns its JSON summary.
+/// Runs an import and returns its summary.
 pub async fn import_file(
     common: &GlobalArgs,
     args: &ImportArgs,
     acks: &AckIntervals,
     screen: &mut Screen,
-) -> Result<Value, Failure> {
+) -> Result<ImportSummary, Failure> {
     import_interruptibly(None, common, args, acks, screen).await
 }
 
@@ -261,7 +261,7 @@ async fn import_interruptibly(
     args: &ImportArgs,
     acks: &AckIntervals,
     screen: &mut Screen,
-) -> Result<Value, Failure> {
+) -> Result<ImportSummary, Failure> {
     let client = common.client()?;
     let import_id = args.import_id.clone().unwrap_or_else(|| client.new_request_id());
     let (tracker, state) = (Arc::new(LineTracker::default()), Arc::new(Mutex::new(ImportState::default())));
@@ -362,32 +362,29 @@ async fn import_interruptibly(
     let resume_skipped = tracker.resume_skipped();
     let not_devices: u64 = Skip::ALL.into_iter().map(|kind| tracker.skipped(kind)).sum();
     let unwritten = lines.saturating_sub(written + state.bad_count + not_devices + resume_skipped);
-    let mut summary = json!({
-        "import_id": import_id,
-        "dry_run": args.dry_run,
-        "lines": lines,
-        "created": totals.created,
-        "moved": totals.moved,
-        "touched": totals.touched,
-        "unchanged": totals.unchanged,
-        "skipped": totals.skipped,
-        "bad": state.bad_count,
-        "left_out": unwritten,
-        "passed_over": resume_skipped,
-        "warnings": warnings.messages(),
-        "chunks": totals.chunks,
-        "stopped": stopped,
-        "stopped_at": state.stopped_at.as_ref().filter(|_| stopped).map(BadLine::to_json),
-        "go_on": resume_flags,
-        "revision": state.revision,
-        "seconds": (seconds * 1_000.0).round() / 1_000.0,
-        "lines_per_second": round_rate(rate(lines - resume_skipped, seconds)),
-        "bad_lines": state.bad.iter().map(BadLine::to_json).collect::<Value>(),
-    });
-    for kind in Skip::ALL {
-        summary[kind.key()] = tracker.skipped(kind).into();
-    }
-    Ok(summary)
+    Ok(ImportSummary {
+        import_id,
+        dry_run: args.dry_run,
+        lines,
+        created: totals.created,
+        moved: totals.moved,
+        touched: totals.touched,
+        unchanged: totals.unchanged,
+        skipped: totals.skipped,
+        bad: state.bad_count,
+        left_out: unwritten,
+        passed_over: resume_skipped,
+        not_devices: Skip::ALL.into_iter().map(|kind| (kind, tracker.skipped(kind))).collect(),
+        warnings: warnings.messages(),
+        chunks: totals.chunks,
+        stopped,
+        stopped_at: state.stopped_at.filter(|_| stopped),
+        go_on: resume_flags,
+        revision: state.revision,
+        seconds: (seconds * 1_000.0).round() / 1_000.0,
+        lines_per_second: round_rate(rate(lines - resume_skipped, seconds)),
+        bad_lines: state.bad,
+    })
 }
 
 /// Fails early if `--hub` does not exist, instead of rejecting every line.
@@ -487,41 +484,4 @@ async fn drive<T>(
 /// Returns true if the cluster no longer knows whether the chunk was written.
 fn is_id_expired(error: &Error) -> bool {
     matches!(error.api_error(), Some(ApiError::Rejected(Rejection::RequestIdExpired { .. })))
-}
-
-fn print_summary(summary: &Value, args: &ImportArgs, screen: &mut Screen) -> Result<(), Failure> {
-    if screen.format != Format::Table {
-        screen.print_object(summary)?;
-        return Ok(());
-    }
-    let verb = if args.dry_run { "Checked" } else { "Read" };
-    screen.print_text(&format!(
-        "{verb} {} lines in {} s ({}/s): {} created, {} moved, {} updated, {} unchanged, {} skipped, {} \
-         rejected.",
-        summary["lines"],
-        summary["seconds"],
-        summary["lines_per_second"],
-        summary["created"],
-        summary["moved"],
-        summary["touched"],
-        summary["unchanged"],
-        summary["skipped"],
-        summary["bad"],
-    ))?;
-    if summary["passed_over"] != 0 {
-        screen.print_text(&format!("Skipped {} lines before --from-chunk.", summary["passed_over"]))?;
-    }
-    if summary["left_out"] != 0 {
-        screen.print_text(&format!(
-            "{} more lines were not imported because the import stopped.",
-            summary["left_out"]
-        ))?;
-    }
-    for kind in Skip::ALL {
-        let count = &summary[kind.key()];
-        if *count != 0 {
-            screen.print_text(&format!("Not imported: {count} lines are {}.", kind.description()))?;
-        }
-    }
-    Ok(())
 }

@@ -26,6 +26,7 @@ pub mod reconcile;
 pub mod report;
 pub mod screen;
 pub mod signals;
+pub mod table;
 pub mod text;
 pub mod topology;
 pub mod topology_file;

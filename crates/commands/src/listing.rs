@@ -2,28 +2,28 @@
 
 use std::io;
 
-use serde_json::Value;
+use serde::Serialize;
 
-use crate::present;
-use crate::screen::{Column, Format, Screen, cell};
+use crate::screen::{Format, Screen};
+use crate::table::Column;
 
 /// Maximum number of buffered table rows. Column widths depend on all rows, so a longer list becomes several
 /// tables.
 const TABLE_ROWS_MAX: usize = 10_000;
 
-pub(crate) struct Listing<'a> {
-    columns: &'a [Column],
+pub(crate) struct Listing<'a, T> {
+    columns: &'a [Column<T>],
     screen: &'a mut Screen,
     remaining: u64,
     /// Buffered table rows.
-    rows: Vec<Value>,
+    rows: Vec<T>,
     has_output: bool,
     first_column_only: bool,
 }
 
-impl<'a> Listing<'a> {
+impl<'a, T: Serialize> Listing<'a, T> {
     /// A `limit` of 0 means no limit.
-    pub(crate) fn new(columns: &'a [Column], limit: u64, screen: &'a mut Screen) -> Self {
+    pub(crate) fn new(columns: &'a [Column<T>], limit: u64, screen: &'a mut Screen) -> Self {
         let remaining = if limit == 0 { u64::MAX } else { limit };
         Self { columns, screen, remaining, rows: Vec::new(), has_output: false, first_column_only: false }
     }
@@ -44,16 +44,15 @@ impl<'a> Listing<'a> {
     }
 
     /// Prints JSON rows immediately, and buffers table rows.
-    pub(crate) fn add_page<T>(&mut self, page: &[T], row: impl Fn(&T) -> Value) -> io::Result<()> {
-        let limit = usize::try_from(self.remaining).unwrap_or(usize::MAX);
-        let rows = page.iter().take(limit).map(row);
-        self.remaining -= page.len().min(limit) as u64;
+    pub(crate) fn add_page(&mut self, mut rows: Vec<T>) -> io::Result<()> {
+        rows.truncate(usize::try_from(self.remaining).unwrap_or(usize::MAX));
+        self.remaining -= rows.len() as u64;
         match self.screen.format {
-            Format::Jsonl => self.screen.print_list(self.columns, &rows.collect::<Vec<_>>()),
+            Format::Jsonl => self.screen.print_list(self.columns, &rows),
             Format::Json => {
                 for row in rows {
                     let had_output = std::mem::replace(&mut self.has_output, true);
-                    self.screen.print_element(&row, !had_output)?;
+                    self.screen.print_element(&serde_json::to_value(row)?, !had_output)?;
                 }
                 Ok(())
             }
@@ -68,9 +67,11 @@ impl<'a> Listing<'a> {
         let rows = std::mem::take(&mut self.rows);
         self.has_output = true;
         if let Some(column) = self.columns.first().filter(|_| self.first_column_only) {
-            return rows.iter().try_for_each(|row| self.screen.print_text(&cell(row.pointer(column.1))));
+            return rows
+                .iter()
+                .try_for_each(|row| self.screen.print_text(&(column.cell)(row).unwrap_or_default()));
         }
-        self.screen.print_list(present::with_moves(self.columns, &rows), &rows)
+        self.screen.print_table(self.columns, &rows)
     }
 
     /// Prints the buffered rows or closes the JSON array.
@@ -90,12 +91,13 @@ mod tests {
     use std::sync::Arc;
 
     use parking_lot::Mutex;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::screen::StderrHandle;
+    use crate::table::cell;
 
-    const COLUMNS: [Column; 1] = [Column("N", "/n")];
+    const COLUMNS: [Column<Value>; 1] = [Column::new("N", |row| cell(&row["n"]))];
 
     /// Renders `count` rows in pages of three.
     fn render(format: Format, count: usize) -> String {
@@ -114,7 +116,9 @@ mod tests {
         let mut screen = Screen::new(format, Box::new(buffer.clone()), StderrHandle::default());
         let mut listing = Listing::new(&COLUMNS, 0, &mut screen);
         for rows in (0..count).collect::<Vec<_>>().chunks(3) {
-            listing.add_page(rows, |n| json!({ "n": n, "labels": { "a": [] } })).unwrap();
+            listing
+                .add_page(rows.iter().map(|n| json!({ "n": n, "labels": { "a": [] } })).collect())
+                .unwrap();
         }
         listing.finish().unwrap();
         screen.flush().unwrap();

@@ -1,21 +1,22 @@
 //! `berth lookup`: shows the current hub of devices.
 
+pub(crate) mod row;
+
 use std::collections::BTreeMap;
 
 use berth_client::v1::lookup_request::Device;
-use berth_client::{ApiError, Client, Error, v1};
-use berth_json::lookup::{Lookup, Negative, batch_rows};
+use berth_client::{Client, Error, v1};
+use berth_json::lookup::{Lookup, batch_rows};
 use berth_json::topology::Endpoints;
 use clap::Args;
-use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use crate::device_list::{DeviceList, IdListArgs, Options, Purpose, Warnings};
 use crate::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_REFUSED, Failure};
 use crate::listing::Listing;
 use crate::options::{GlobalArgs, ReadArgs};
-use crate::present;
-use crate::screen::{Column, Format, Screen};
+use crate::screen::{Format, Screen};
+use row::{Row, columns};
 
 /// The server's limit of IDs per batch.
 const BATCH_MAX: usize = 10_000;
@@ -49,39 +50,17 @@ pub struct LookupArgs {
     list: IdListArgs,
 }
 
-const COLUMNS: [Column; 11] = [
-    Column("DEVICE", "/device_id"),
-    Column("HUB", "/hub"),
-    Column("STAMP", "/stamp"),
-    Column("STATUS", "/status"),
-    Column("EPOCH", "/epoch"),
-    Column("REVISION", "/revision"),
-    Column("ROUTING", "/routing"),
-    Column("MIGRATION", "/move/migration"),
-    Column("SOURCE", "/move/from"),
-    Column("TARGET", "/move/to"),
-    Column("MOVE PHASE", "/move/phase"),
-];
-
-fn columns(args: &LookupArgs) -> Vec<Column> {
-    COLUMNS.into_iter().filter(|column| args.routing || column.1 != "/routing").collect()
-}
-
 pub async fn run(common: &GlobalArgs, args: LookupArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
     if let ([id], false) = (args.ids.as_slice(), args.stdin) {
         let row = lookup_one(&client, &args, id, screen.format).await?;
-        if screen.format == Format::Table {
-            let rows = std::slice::from_ref(&row);
-            screen.print_list(present::with_moves(&columns(&args), rows), rows)?;
-        } else {
-            screen.print_object(&row)?;
-            // A pipeline hides the exit code, and `jq -r .hub` would silently print `null`.
-            if let (Value::Null, Some(status)) = (&row["hub"], row["status"].as_str()) {
-                screen.print_diagnostic(&format!("no hub for device `{id}`: its status is {status}"));
-            }
+        screen.print_row(&columns(args.routing), &row)?;
+        let summary = row.summary();
+        // A pipeline hides the exit code, and `jq -r .hub` would silently print `null`.
+        if summary.hub.is_none() && screen.format != Format::Table {
+            screen.print_diagnostic(&format!("no hub for device `{id}`: its status is {}", summary.status));
         }
-        return Ok(exit_code(std::slice::from_ref(&row)));
+        return Ok(summary.exit_code());
     }
     if args.registration_id {
         return lookup_all(&args, screen, async |ids| lookup_registrations(&client, &args, &ids).await).await;
@@ -93,16 +72,16 @@ pub async fn run(common: &GlobalArgs, args: LookupArgs, screen: &mut Screen) -> 
 async fn lookup_all(
     args: &LookupArgs,
     screen: &mut Screen,
-    look_up: impl AsyncFn(Vec<String>) -> Result<Vec<Value>, Failure>,
+    look_up: impl AsyncFn(Vec<String>) -> Result<Vec<Row>, Failure>,
 ) -> Result<u8, Failure> {
     let mut code = EXIT_DONE;
     let stderr = screen.stderr();
-    let columns = columns(args);
+    let columns = columns(args.routing);
     let mut listing = Listing::new(&columns, 0, screen);
     for ids in args.ids.chunks(BATCH_MAX) {
         let rows = look_up(ids.to_vec()).await?;
         code = worse_code(code, exit_code(&rows));
-        listing.add_page(&rows, Value::clone)?;
+        listing.add_page(rows)?;
     }
     let warnings = Warnings::default();
     let mut batches = ids_from_stdin(args, warnings.clone());
@@ -115,7 +94,7 @@ async fn lookup_all(
         if !ids.is_empty() {
             let rows = look_up(ids).await?;
             code = worse_code(code, exit_code(&rows));
-            listing.add_page(&rows, Value::clone)?;
+            listing.add_page(rows)?;
         }
     }
     listing.finish()?;
@@ -123,20 +102,21 @@ async fn lookup_all(
     Ok(code)
 }
 
-async fn lookup_one(client: &Client, args: &LookupArgs, id: &str, format: Format) -> Result<Value, Failure> {
+async fn lookup_one(client: &Client, args: &LookupArgs, id: &str, format: Format) -> Result<Row, Failure> {
     let error = match fetch_row(client, args, id).await {
         Ok(row) => return Ok(row),
         Err(error) => error,
     };
     // Table output gets an error message. JSON output gets the same row as in a batch.
-    let row = error.api_error().filter(|_| format != Format::Table).and_then(|error| error_row(id, error));
+    let row =
+        error.api_error().filter(|_| format != Format::Table).and_then(|error| Row::from_error(id, error));
     match row {
         Some(row) => Ok(row),
         None => Err(args.read.explain(client, error).await),
     }
 }
 
-async fn fetch_row(client: &Client, args: &LookupArgs, id: &str) -> Result<Value, Error> {
+async fn fetch_row(client: &Client, args: &LookupArgs, id: &str) -> Result<Row, Error> {
     let device = if args.registration_id {
         let scope = args.scope.clone().unwrap_or_default();
         Device::Registration(v1::RegistrationRef { registration_id: id.to_owned(), scope })
@@ -152,49 +132,26 @@ async fn fetch_row(client: &Client, args: &LookupArgs, id: &str) -> Result<Value
     response_row(id, &response.lookup.unwrap_or_default(), Some(response.endpoints))
 }
 
-fn response_row(id: &str, response: &v1::LookupResponse, routing: Option<Endpoints>) -> Result<Value, Error> {
+fn response_row(id: &str, response: &v1::LookupResponse, routing: Option<Endpoints>) -> Result<Row, Error> {
     let missing = || Error::Protocol { problem: "the lookup result is missing".to_owned() };
-    Ok(json!(Lookup::from_response(id, response, routing).ok_or_else(missing)?))
+    Ok(Row::Single(Box::new(Lookup::from_response(id, response, routing).ok_or_else(missing)?)))
 }
 
 async fn lookup_registrations(
     client: &Client,
     args: &LookupArgs,
     ids: &[String],
-) -> Result<Vec<Value>, Failure> {
+) -> Result<Vec<Row>, Failure> {
     use futures_util::{StreamExt, TryStreamExt};
     let lookups = ids.iter().map(|id| async move {
         fetch_row(client, args, id).await.or_else(|error| {
-            error.api_error().and_then(|error| error_row(id, error)).ok_or_else(|| Failure::from(error))
+            error.api_error().and_then(|error| Row::from_error(id, error)).ok_or_else(|| Failure::from(error))
         })
     });
     futures_util::stream::iter(lookups).buffered(REGISTRATIONS_IN_FLIGHT).try_collect().await
 }
 
-/// Converts an error that concerns only one ID to a row, so that the other lookups can continue.
-fn error_row(id: &str, error: &ApiError) -> Option<Value> {
-    let negative = |kind: v1::NegativeKind, epoch| v1::Negative {
-        kind: kind.into(),
-        confirmed: true,
-        epoch,
-        ..v1::Negative::default()
-    };
-    match error {
-        ApiError::RegistrationUnknown { .. } => {
-            Some(json!(Negative::new(id, &negative(v1::NegativeKind::Unknown, 0))))
-        }
-        ApiError::NoHub { kind, epoch, .. } => Some(json!(Negative::new(id, &negative(*kind, *epoch)))),
-        ApiError::RegistrationAmbiguous { .. } => Some(json!({
-            "device_id": id,
-            "hub": null,
-            "status": "AMBIGUOUS",
-            "problem": error.to_string(),
-        })),
-        _ => None,
-    }
-}
-
-async fn lookup_batch(client: &Client, args: &LookupArgs, ids: Vec<String>) -> Result<Vec<Value>, Failure> {
+async fn lookup_batch(client: &Client, args: &LookupArgs, ids: Vec<String>) -> Result<Vec<Row>, Failure> {
     let requested = ids.clone();
     let request = v1::BatchLookupRequest {
         consistency: Some(args.read.consistency.clone()),
@@ -213,16 +170,11 @@ async fn lookup_batch(client: &Client, args: &LookupArgs, ids: Vec<String>) -> R
     };
     let rows = batch_rows(requested, &response, args.routing.then_some(&routing));
     let rows = rows.ok_or_else(|| Failure::refused("invalid response: a device has no result"))?;
-    Ok(rows.iter().map(|row| json!(row)).collect())
+    Ok(rows.into_iter().map(Row::Batch).collect())
 }
 
-fn exit_code(rows: &[Value]) -> u8 {
-    let code = |row: &Value| match (&row["hub"], row["status"].as_str()) {
-        (Value::Null, Some("UNKNOWN")) => EXIT_NOT_FOUND,
-        (Value::Null, _) => EXIT_REFUSED,
-        _ => EXIT_DONE,
-    };
-    rows.iter().map(code).fold(EXIT_DONE, worse_code)
+fn exit_code(rows: &[Row]) -> u8 {
+    rows.iter().map(|row| row.summary().exit_code()).fold(EXIT_DONE, worse_code)
 }
 
 fn worse_code(a: u8, b: u8) -> u8 {

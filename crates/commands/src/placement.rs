@@ -1,15 +1,16 @@
 //! `berth capacity` and `berth suggest`: capacity usage and placement of new devices.
 
 use berth_client::{Client, v1};
-use berth_json::topology::CapacityReport;
+use berth_json::common::Header;
+use berth_json::topology::{CapacityReport, HubUsage, StampUsage};
 use clap::Args;
 use serde_json::{Value, json};
 
 use crate::failure::{EXIT_DONE, Failure};
 use crate::options::{GlobalArgs, ReadArgs};
 use crate::parse;
-use crate::present;
-use crate::screen::{Column, Format, Screen};
+use crate::screen::{Format, Screen};
+use crate::table::{Column, cell, limit};
 
 /// Flags of `berth capacity`.
 #[derive(Debug, Args)]
@@ -38,47 +39,51 @@ pub struct SuggestArgs {
     read: ReadArgs,
 }
 
+const STAMP_COLUMNS: [Column<StampUsage>; 10] = [
+    Column::new("STAMP", |stamp| cell(&stamp.usage.name)),
+    Column::new("STATE", |stamp| cell(&stamp.usage.state)),
+    Column::new("DEVICES", |stamp| cell(&stamp.usage.devices)),
+    Column::new("RESERVED", |stamp| cell(&stamp.usage.reserved)),
+    Column::new("SOFT LIMIT", |stamp| limit(stamp.usage.capacity.soft)),
+    Column::new("HARD LIMIT", |stamp| limit(stamp.usage.capacity.hard)),
+    Column::new("HEADROOM", |stamp| cell(&stamp.usage.headroom)),
+    Column::new("COST/MONTH", |stamp| cell(&stamp.total_per_month)),
+    Column::new("PER DEVICE", |stamp| cell(&stamp.per_device_month)),
+    Column::new("", |stamp| cell(&stamp.cost.as_ref()?.currency)),
+];
+
+const HUB_COLUMNS: [Column<HubUsage>; 8] = [
+    Column::new("HUB", |hub| cell(&hub.usage.name)),
+    Column::new("STAMP", |hub| cell(&hub.stamp)),
+    Column::new("STATE", |hub| cell(&hub.usage.state)),
+    Column::new("DEVICES", |hub| cell(&hub.usage.devices)),
+    Column::new("RESERVED", |hub| cell(&hub.usage.reserved)),
+    Column::new("SOFT LIMIT", |hub| limit(hub.usage.capacity.soft)),
+    Column::new("HARD LIMIT", |hub| limit(hub.usage.capacity.hard)),
+    Column::new("HEADROOM", |hub| cell(&hub.usage.headroom)),
+];
+
+const PLACEMENT_COLUMNS: [Column<v1::Placement>; 4] = [
+    Column::new("HUB", |placement| cell(&placement.hub)),
+    Column::new("STAMP", |placement| cell(&placement.stamp)),
+    Column::new("HEADROOM", |placement| cell(&placement.headroom)),
+    Column::new("OVER SOFT LIMIT", |placement| cell(&placement.over_soft)),
+];
+
 pub async fn capacity(common: &GlobalArgs, args: CapacityArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let request = v1::GetCapacityRequest {
         stamp: args.stamp.unwrap_or_default(),
         consistency: Some(args.read.consistency),
         ..Default::default()
     };
-    let report = json!(CapacityReport::new(&read_capacity(&common.client()?, request).await?));
-    let rows = |key: &str| report[key].as_array().map_or(&[][..], Vec::as_slice);
-    if screen.format != Format::Table {
+    let report = CapacityReport::new(&read_capacity(&common.client()?, request).await?);
+    if screen.format == Format::Table {
+        screen.print_table(&STAMP_COLUMNS, &report.stamps)?;
+        screen.print_text("")?;
+        screen.print_table(&HUB_COLUMNS, &report.hubs)?;
+    } else {
         screen.print_object(&report)?;
-        return Ok(EXIT_DONE);
     }
-    screen.print_list(
-        &[
-            Column("STAMP", "/name"),
-            Column("STATE", "/state"),
-            Column("DEVICES", "/devices"),
-            Column("RESERVED", "/reserved"),
-            Column("SOFT LIMIT", "/capacity/soft"),
-            Column("HARD LIMIT", "/capacity/hard"),
-            Column("HEADROOM", "/headroom"),
-            Column("COST/MONTH", "/total_per_month"),
-            Column("PER DEVICE", "/per_device_month"),
-            Column("", "/cost/currency"),
-        ],
-        rows("stamps"),
-    )?;
-    screen.print_text("")?;
-    screen.print_list(
-        &[
-            Column("HUB", "/name"),
-            Column("STAMP", "/stamp"),
-            Column("STATE", "/state"),
-            Column("DEVICES", "/devices"),
-            Column("RESERVED", "/reserved"),
-            Column("SOFT LIMIT", "/capacity/soft"),
-            Column("HARD LIMIT", "/capacity/hard"),
-            Column("HEADROOM", "/headroom"),
-        ],
-        rows("hubs"),
-    )?;
     Ok(EXIT_DONE)
 }
 
@@ -109,21 +114,13 @@ pub async fn suggest(common: &GlobalArgs, args: SuggestArgs, screen: &mut Screen
         consistency: Some(args.read.consistency),
     };
     let response = client.suggest_placement(request).await?;
-    let placement = |p: &v1::Placement| json!({ "hub": p.hub, "stamp": p.stamp, "headroom": p.headroom, "over_soft": p.over_soft });
-    let placements: Vec<Value> = response.placements.iter().map(placement).collect();
-    if screen.format == Format::Table {
-        let columns = [
-            Column("HUB", "/hub"),
-            Column("STAMP", "/stamp"),
-            Column("HEADROOM", "/headroom"),
-            Column("OVER SOFT LIMIT", "/over_soft"),
-        ];
-        if !placements.is_empty() {
-            screen.print_list(&columns, &placements)?;
-        }
-    } else {
-        let header = present::header(response.header.as_ref());
-        screen.print_object(&json!({ "placements": placements, "header": header }))?;
+    let placements = response.placements;
+    if screen.format != Format::Table {
+        let placement = |p: &v1::Placement| json!({ "hub": p.hub, "stamp": p.stamp, "headroom": p.headroom, "over_soft": p.over_soft });
+        let placements: Vec<Value> = placements.iter().map(placement).collect();
+        screen.print_object(&json!({ "placements": placements, "header": Header::of(&response.header) }))?;
+    } else if !placements.is_empty() {
+        screen.print_table(&PLACEMENT_COLUMNS, &placements)?;
     }
     if placements.is_empty() {
         if let Some(missing) = missing_labels(&client, &labels).await? {

@@ -5,14 +5,15 @@ mod sweep;
 use berth_client::v1;
 use berth_json::reconcile::{AzureBudget, Drift, Reconciled, Resolved, describe_end};
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::device::WriteArgs;
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
 use crate::options::GlobalArgs;
 use crate::parse;
 use crate::present;
-use crate::screen::{Column, Format, Screen};
+use crate::screen::{Format, Screen};
+use crate::table::{Column, cell};
 
 /// Maximum number of rows per page.
 const PAGE_SIZE: u32 = 1_000;
@@ -106,35 +107,35 @@ struct BudgetArgs {
     hub: Option<String>,
 }
 
-const DEVICE_COLUMNS: [Column; 7] = [
-    Column("DEVICE", "/device_id"),
-    Column("FINDING", "/finding"),
-    Column("HUB", "/mapping/hub"),
-    Column("STATUS", "/mapping/status"),
-    Column("EPOCH", "/mapping/epoch"),
-    Column("DRIFT", "/drift/class"),
-    Column("PROBLEM", "/problem"),
+const DEVICE_COLUMNS: [Column<Reconciled>; 7] = [
+    Column::new("DEVICE", |result| cell(&result.device_id)),
+    Column::new("FINDING", |result| cell(&result.finding)),
+    Column::new("HUB", |result| cell(&result.mapping.as_ref()?.hub)),
+    Column::new("STATUS", |result| cell(&result.mapping.as_ref()?.status)),
+    Column::new("EPOCH", |result| cell(&result.mapping.as_ref()?.epoch)),
+    Column::new("DRIFT", |result| cell(&result.drift.as_ref()?.class)),
+    Column::new("PROBLEM", |result| cell(&result.problem)),
 ];
 
-const DRIFT_COLUMNS: [Column; 8] = [
-    Column("DEVICE", "/device_id"),
-    Column("CLASS", "/class"),
-    Column("BERTH HUB", "/ours/hub"),
-    Column("BERTH STATUS", "/ours/status"),
-    Column("AZURE HUB", "/theirs/hub"),
-    Column("AZURE STATUS", "/theirs/status"),
-    Column("SINCE", "/since"),
-    Column("SCOPE", "/scope"),
+const DRIFT_COLUMNS: [Column<Drift>; 8] = [
+    Column::new("DEVICE", |drift| cell(&drift.device_id)),
+    Column::new("CLASS", |drift| cell(&drift.class)),
+    Column::new("BERTH HUB", |drift| cell(&drift.ours.hub)),
+    Column::new("BERTH STATUS", |drift| cell(&drift.ours.status)),
+    Column::new("AZURE HUB", |drift| cell(&drift.theirs.hub)),
+    Column::new("AZURE STATUS", |drift| cell(&drift.theirs.status)),
+    Column::new("SINCE", |drift| cell(&drift.since)),
+    Column::new("SCOPE", |drift| cell(&drift.scope)),
 ];
 
-const BUDGET_COLUMNS: [Column; 7] = [
-    Column("KIND", "/kind"),
-    Column("NAME", "/name"),
-    Column("SHARE %", "/share_percent"),
-    Column("PER MINUTE", "/per_minute"),
-    Column("REMAINING", "/left"),
-    Column("THROTTLED UNTIL", "/closed_until"),
-    Column("READ-THROUGH", "/read_through_per_minute"),
+const BUDGET_COLUMNS: [Column<AzureBudget>; 7] = [
+    Column::new("KIND", |budget| cell(&budget.kind)),
+    Column::new("NAME", |budget| cell(&budget.name)),
+    Column::new("SHARE %", |budget| cell(&budget.share_percent)),
+    Column::new("PER MINUTE", |budget| cell(&budget.per_minute)),
+    Column::new("REMAINING", |budget| cell(&budget.left)),
+    Column::new("THROTTLED UNTIL", |budget| cell(&budget.closed_until)),
+    Column::new("READ-THROUGH", |budget| cell(&budget.read_through_per_minute)),
 ];
 
 pub async fn run(common: &GlobalArgs, args: ReconcileArgs, screen: &mut Screen) -> Result<u8, Failure> {
@@ -151,25 +152,18 @@ pub async fn run(common: &GlobalArgs, args: ReconcileArgs, screen: &mut Screen) 
 async fn resume(common: &GlobalArgs, args: ResumeArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let request = v1::ResumeAzureWritesRequest { reason: args.reason.unwrap_or_default() };
     let was_on_hold = common.client()?.resume_azure_writes(request).await?.was_on_hold;
-    match screen.format {
-        Format::Table if was_on_hold => {
-            screen.print_text("Writes to Azure and the allocation hook resumed.")?
-        }
-        Format::Table => screen.print_text("Writes to Azure are not on hold.")?,
-        _ => screen.print_object(&json!({ "was_on_hold": was_on_hold }))?,
-    }
+    let text = match was_on_hold {
+        true => "Writes to Azure and the allocation hook resumed.",
+        false => "Writes to Azure are not on hold.",
+    };
+    screen.print_result(text, &json!({ "was_on_hold": was_on_hold }))?;
     Ok(EXIT_DONE)
 }
 
 async fn device(common: &GlobalArgs, args: DeviceArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let request = v1::ReconcileDeviceRequest { device_id: args.id.clone() };
     let response = common.client()?.reconcile_device(request).await?;
-    let row = json!(Reconciled::new(&args.id, &response));
-    if screen.format == Format::Table {
-        screen.print_list(&DEVICE_COLUMNS, std::slice::from_ref(&row))?;
-    } else {
-        screen.print_object(&row)?;
-    }
+    screen.print_row(&DEVICE_COLUMNS, &Reconciled::new(&args.id, &response))?;
     let has_hub = response.mapping.is_some_and(|mapping| mapping.status() == v1::MappingStatus::Assigned);
     Ok(match v1::ReportFinding::try_from(response.finding).unwrap_or_default() {
         v1::ReportFinding::Drift | v1::ReportFinding::Negative | v1::ReportFinding::NotVerified => {
@@ -187,12 +181,12 @@ async fn drift(common: &GlobalArgs, args: DriftArgs, screen: &mut Screen) -> Res
         scope: args.scope.unwrap_or_default(),
         ..Default::default()
     };
-    let mut rows: Vec<Value> = Vec::new();
+    let mut rows = Vec::new();
     loop {
         let remaining = limit - rows.len() as u64;
         request.page_size = u32::try_from(remaining).unwrap_or(PAGE_SIZE).min(PAGE_SIZE);
         let page = client.list_drift(request.clone()).await?;
-        rows.extend(page.drifts.iter().map(|record| json!(Drift::new(record))));
+        rows.extend(page.drifts.iter().map(Drift::new));
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() || rows.len() as u64 >= limit {
             if page.dropped > 0 {
@@ -234,10 +228,8 @@ async fn resolve(common: &GlobalArgs, args: ResolveArgs, screen: &mut Screen) ->
     }
     let outcome = describe_end(response.end());
     let suffix = if args.write.dry_run { " (dry run)" } else { "" };
-    screen.print_text(&format!("{}: {outcome}, epoch {}{suffix}", args.id, response.epoch))?;
-    if screen.format != Format::Table {
-        screen.print_object(&json!(Resolved::new(&args.id, args.write.dry_run, &response)))?;
-    }
+    let text = format!("{}: {outcome}, epoch {}{suffix}", args.id, response.epoch);
+    screen.print_result(&text, &Resolved::new(&args.id, args.write.dry_run, &response))?;
     Ok(EXIT_DONE)
 }
 
@@ -249,10 +241,10 @@ async fn budget(common: &GlobalArgs, args: BudgetArgs, screen: &mut Screen) -> R
         page_size: PAGE_SIZE,
         ..Default::default()
     };
-    let mut rows: Vec<Value> = Vec::new();
+    let mut rows = Vec::new();
     loop {
         let page = client.budget(request.clone()).await?;
-        rows.extend(page.budgets.iter().map(|budget| json!(AzureBudget::new(budget))));
+        rows.extend(page.budgets.iter().map(AzureBudget::new));
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() {
             screen.print_list(&BUDGET_COLUMNS, &rows)?;

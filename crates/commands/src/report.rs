@@ -3,11 +3,12 @@
 use berth_client::v1;
 use berth_json::lookup::Report;
 use clap::{Args, ValueEnum};
-use serde_json::{Value, json};
 
-use crate::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_REFUSED, Failure};
+use crate::failure::Failure;
+use crate::lookup::row::Summary;
 use crate::options::GlobalArgs;
-use crate::screen::{Column, Format, Screen};
+use crate::screen::Screen;
+use crate::table::{Column, cell};
 
 /// Flags of `berth report`.
 #[derive(Debug, Args)]
@@ -38,14 +39,14 @@ enum Observation {
     Disabled,
 }
 
-const COLUMNS: [Column; 7] = [
-    Column("DEVICE", "/device_id"),
-    Column("FINDING", "/finding"),
-    Column("HUB", "/hub"),
-    Column("STATUS", "/status"),
-    Column("EPOCH", "/epoch"),
-    Column("DRIFT", "/drift"),
-    Column("PROBLEM", "/problem"),
+const COLUMNS: [Column<Report>; 7] = [
+    Column::new("DEVICE", |report| cell(Summary::of(&report.result).device_id)),
+    Column::new("FINDING", |report| cell(&report.finding)),
+    Column::new("HUB", |report| cell(Summary::of(&report.result).hub?)),
+    Column::new("STATUS", |report| cell(Summary::of(&report.result).status)),
+    Column::new("EPOCH", |report| cell(&Summary::of(&report.result).epoch)),
+    Column::new("DRIFT", |report| cell(&report.drift)),
+    Column::new("PROBLEM", |report| cell(&report.problem)),
 ];
 
 pub async fn run(common: &GlobalArgs, args: ReportArgs, screen: &mut Screen) -> Result<u8, Failure> {
@@ -62,17 +63,8 @@ pub async fn run(common: &GlobalArgs, args: ReportArgs, screen: &mut Screen) -> 
         observation: observation.into(),
     };
     let response = common.client()?.report(request).await?;
-    let report = Report::from_response(&args.id, &response);
-    let row =
-        json!(report.ok_or_else(|| Failure::refused("invalid response: the report result is missing"))?);
-    if screen.format == Format::Table {
-        screen.print_list(&COLUMNS, std::slice::from_ref(&row))?;
-    } else {
-        screen.print_object(&row)?;
-    }
-    Ok(match (&row["hub"], row["status"].as_str()) {
-        (Value::Null, Some("UNKNOWN")) => EXIT_NOT_FOUND,
-        (Value::Null, _) => EXIT_REFUSED,
-        _ => EXIT_DONE,
-    })
+    let report = Report::from_response(&args.id, &response)
+        .ok_or_else(|| Failure::refused("invalid response: the report result is missing"))?;
+    screen.print_row(&COLUMNS, &report)?;
+    Ok(Summary::of(&report.result).exit_code())
 }

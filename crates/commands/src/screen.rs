@@ -5,9 +5,11 @@ use std::io::{self, BufWriter, IsTerminal, Write};
 use std::sync::Arc;
 
 use clap::ValueEnum;
-use comfy_table::{Table, presets};
 use parking_lot::Mutex;
+use serde::Serialize;
 use serde_json::Value;
+
+use crate::table::{self, Cell, Column};
 
 /// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -19,10 +21,6 @@ pub enum Format {
     /// One JSON value per line.
     Jsonl,
 }
-
-/// A column of a table: its heading, and the JSON pointer of its value in a row.
-#[derive(Clone, Copy)]
-pub struct Column(pub &'static str, pub &'static str);
 
 /// A shared handle to the command's stderr, which background tasks can also use.
 #[derive(Clone)]
@@ -52,6 +50,8 @@ impl fmt::Debug for StderrHandle {
 }
 
 /// The stdout and stderr of a command.
+///
+/// Documents pass through [`Value`], which sorts their keys.
 pub struct Screen {
     pub format: Format,
     out: BufWriter<Box<dyn Write + Send>>,
@@ -70,63 +70,77 @@ impl Screen {
     }
 
     /// Prints rows as a table, a JSON array or JSON lines.
-    pub fn print_list(&mut self, columns: &[Column], rows: &[Value]) -> io::Result<()> {
+    pub fn print_list<T: Serialize>(&mut self, columns: &[Column<T>], rows: &[T]) -> io::Result<()> {
         match self.format {
-            Format::Json => {
-                serde_json::to_writer_pretty(&mut self.out, rows)?;
-                writeln!(self.out)
-            }
-            Format::Jsonl => self.print_json_lines(rows),
-            Format::Table => {
-                let mut table = Table::new();
-                table.load_style(presets::NOTHING).force_no_tty();
-                table.set_header(columns.iter().map(|column| column.0));
-                for row in rows {
-                    table.add_row(columns.iter().map(|column| field(column.1, row.pointer(column.1))));
-                }
-                for line in table.lines() {
-                    writeln!(self.out, "{}", line.trim_end())?;
-                }
-                Ok(())
-            }
+            Format::Table => self.print_table(columns, rows),
+            Format::Json => self.print_json(serde_json::to_value(rows)?),
+            Format::Jsonl => rows.iter().try_for_each(|row| self.print_json(serde_json::to_value(row)?)),
         }
     }
 
+    /// Prints a table with one row, or a JSON object.
+    pub fn print_row<T: Serialize>(&mut self, columns: &[Column<T>], row: &T) -> io::Result<()> {
+        match self.format {
+            Format::Table => self.print_table(columns, std::slice::from_ref(row)),
+            _ => self.print_object(row),
+        }
+    }
+
+    /// Prints `text` in table mode, and `object` otherwise.
+    pub fn print_result(&mut self, text: &str, object: &impl Serialize) -> io::Result<()> {
+        match self.format {
+            Format::Table => self.print_text(text),
+            _ => self.print_object(object),
+        }
+    }
+
+    /// Prints a table, in table mode only.
+    pub fn print_table<T>(&mut self, columns: &[Column<T>], rows: &[T]) -> io::Result<()> {
+        self.print_text(&table::lines(columns, rows).join("\n"))
+    }
+
+    /// Prints a blank line and a table, unless there are no rows.
+    pub fn print_section<T>(&mut self, columns: &[Column<T>], rows: &[T]) -> io::Result<()> {
+        if rows.is_empty() {
+            return Ok(());
+        }
+        self.print_text("")?;
+        self.print_table(columns, rows)
+    }
+
+    /// Prints each field that has a value after its label, in table mode only.
+    pub(crate) fn print_fields(&mut self, label_width: usize, fields: &[(&str, Cell)]) -> io::Result<()> {
+        let mut set = fields.iter().filter_map(|(label, value)| Some((label, value.as_ref()?)));
+        set.try_for_each(|(label, value)| self.print_text(&format!("{label:label_width$}  {value}")))
+    }
+
     /// Prints one element of a streamed JSON array. Call [`Screen::close_array`] after the last one.
-    pub fn print_element(&mut self, object: &Value, is_first: bool) -> io::Result<()> {
+    pub(crate) fn print_element(&mut self, object: &Value, is_first: bool) -> io::Result<()> {
         let text = serde_json::to_string_pretty(object)?.replace('\n', "\n  ");
         write!(self.out, "{}{text}", if is_first { "[\n  " } else { ",\n  " })
     }
 
-    pub fn close_array(&mut self) -> io::Result<()> {
+    pub(crate) fn close_array(&mut self) -> io::Result<()> {
         writeln!(self.out, "\n]")
     }
 
     /// Prints an object as JSON, or as one field per line in table mode.
-    pub fn print_object(&mut self, object: &Value) -> io::Result<()> {
-        match (self.format, object.as_object()) {
+    pub fn print_object(&mut self, object: &impl Serialize) -> io::Result<()> {
+        self.print_value(serde_json::to_value(object)?)
+    }
+
+    fn print_value(&mut self, mut object: Value) -> io::Result<()> {
+        match (self.format, object.as_object_mut()) {
             (Format::Table, Some(fields)) => {
                 let width = fields.keys().map(String::len).max().unwrap_or(0);
-                for (key, value) in fields {
-                    writeln!(
-                        self.out,
-                        "{}",
-                        format!("{key:width$}  {}", field(key, Some(value))).trim_end()
-                    )?;
-                }
-                Ok(())
+                return fields.iter().try_for_each(|(key, value)| {
+                    self.print_text(format!("{key:width$}  {}", table::text(value)).trim_end())
+                });
             }
-            (_, Some(fields)) if !self.attached.is_empty() => {
-                let mut fields = fields.clone();
-                fields.append(&mut self.attached);
-                self.print_object(&fields.into())
-            }
-            (Format::Jsonl, _) => self.print_json_lines(std::slice::from_ref(object)),
-            _ => {
-                serde_json::to_writer_pretty(&mut self.out, object)?;
-                writeln!(self.out)
-            }
+            (_, Some(fields)) => fields.append(&mut self.attached),
+            (_, None) => {}
         }
+        self.print_json(object)
     }
 
     /// Prints a line on stdout, in table mode only.
@@ -137,12 +151,12 @@ impl Screen {
         }
     }
 
-    fn print_json_lines(&mut self, rows: &[Value]) -> io::Result<()> {
-        for row in rows {
-            serde_json::to_writer(&mut self.out, row)?;
-            writeln!(self.out)?;
+    fn print_json(&mut self, value: Value) -> io::Result<()> {
+        match self.format {
+            Format::Jsonl => serde_json::to_writer(&mut self.out, &value)?,
+            _ => serde_json::to_writer_pretty(&mut self.out, &value)?,
         }
-        Ok(())
+        writeln!(self.out)
     }
 
     /// Returns stdout, for output that has its own format.
@@ -173,31 +187,6 @@ pub fn stderr_is_terminal() -> bool {
     io::stderr().is_terminal()
 }
 
-/// Formats the field with this key or JSON pointer. A capacity limit of `null` is shown as `unlimited`.
-fn field(name: &str, value: Option<&Value>) -> String {
-    let limit = |value: &Value| if value.is_null() { "unlimited".to_owned() } else { cell(Some(value)) };
-    match (name, value) {
-        ("/capacity/soft" | "/capacity/hard", Some(value)) => limit(value),
-        ("capacity", Some(value)) => format!("hard={} soft={}", limit(&value["hard"]), limit(&value["soft"])),
-        _ => cell(value),
-    }
-}
-
-/// Formats a JSON value as a table cell.
-pub fn cell(value: Option<&Value>) -> String {
-    match value {
-        None | Some(Value::Null) => String::new(),
-        Some(Value::String(text)) => text.clone(),
-        Some(Value::Object(map)) => map
-            .iter()
-            .map(|(key, value)| format!("{key}={}", cell(Some(value))))
-            .collect::<Vec<_>>()
-            .join(" "),
-        Some(Value::Array(items)) => items.iter().map(|item| cell(Some(item))).collect::<Vec<_>>().join(", "),
-        Some(other) => other.to_string(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::{Arc, Mutex};
@@ -205,6 +194,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::table::cell;
 
     #[derive(Clone, Default)]
     struct OutputBuffer(Arc<Mutex<Vec<u8>>>);
@@ -232,7 +222,10 @@ mod tests {
 
     #[test]
     fn list_renders_as_table_array_or_lines() {
-        let columns = [Column("NAME", "/name"), Column("DEVICES", "/use/devices")];
+        let columns: [Column<Value>; 2] = [
+            Column::new("NAME", |row| cell(&row["name"])),
+            Column::new("DEVICES", |row| cell(&row["use"]["devices"])),
+        ];
         let rows = [json!({"name": "a", "use": {"devices": 7}}), json!({"name": "bb"})];
         assert_eq!(
             printed(Format::Table, |s| s.print_list(&columns, &rows).unwrap()),

@@ -15,14 +15,16 @@ mod state;
 use std::fmt::Debug;
 
 use berth_client::Client;
+use berth_json::common::{Capacity, Header};
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::device::WriteArgs;
 use crate::failure::{EXIT_DONE, Failure};
 use crate::options::GlobalArgs;
 use crate::present;
-use crate::screen::{Column, Format, Screen, cell};
+use crate::screen::{Format, Screen};
+use crate::table::{Column, limit};
 use calls::{ObjectApi, WriteResponse};
 use flags::{DeleteArgs, GetArgs, ObjectInput, StampFilterArgs, UpdateArgs};
 
@@ -35,7 +37,7 @@ pub trait TopologyObject: ObjectApi + Debug {
     const KEY: &'static str = "name";
     const UPDATE_HELP: &'static str;
     const DELETE_HELP: &'static str;
-    const COLUMNS: &'static [Column];
+    const COLUMNS: &'static [Column<Self::Document>];
 
     /// Flags of `list`.
     type List: Args + Debug + Into<StampFilterArgs>;
@@ -45,6 +47,11 @@ pub trait TopologyObject: ObjectApi + Debug {
     type Fields: Args + Debug + Into<ObjectInput<Self>>;
     /// Subcommands specific to this kind.
     type Extra: Subcommand + Debug;
+
+    /// Returns the limits of an object, if its kind has any.
+    fn capacity(_: &Self::Document) -> Option<&Capacity> {
+        None
+    }
 
     async fn run_extra(client: &Client, command: Self::Extra, screen: &mut Screen) -> Result<(), Failure>;
 }
@@ -80,15 +87,15 @@ pub async fn run<K: TopologyObject>(
     let client = common.client()?;
     match args.command {
         ObjectCommand::List(list) => {
-            let rows = all_pages::<K>(&client, list.into()).await?;
-            let has_routing = rows.iter().any(|row| !cell(row.get("routing")).is_empty());
-            let mut columns = K::COLUMNS.to_vec();
-            columns.retain(|column| has_routing || column.1 != "/routing");
-            screen.print_list(&columns, &rows)?;
+            screen.print_list(K::COLUMNS, &all_pages::<K>(&client, &list.into()).await?)?;
         }
         ObjectCommand::Get(get) => {
             let object = K::get(&client, get.name, get.read.consistency).await?;
-            screen.print_object(&object.unwrap_or_default())?;
+            let mut fields = json!(object);
+            if let (Some(capacity), Format::Table) = (object.as_ref().and_then(K::capacity), screen.format) {
+                fields["capacity"] = json!({ "hard": limit(capacity.hard), "soft": limit(capacity.soft) });
+            }
+            screen.print_object(&fields)?;
         }
         ObjectCommand::Create(new) => {
             let ObjectInput { object, write, .. } = new.into();
@@ -112,11 +119,14 @@ pub async fn run<K: TopologyObject>(
     Ok(EXIT_DONE)
 }
 
-async fn all_pages<K: TopologyObject>(client: &Client, list: StampFilterArgs) -> Result<Vec<Value>, Failure> {
+async fn all_pages<K: ObjectApi>(
+    client: &Client,
+    list: &StampFilterArgs,
+) -> Result<Vec<K::Document>, Failure> {
     let mut rows = Vec::new();
     let mut page_token = String::new();
     loop {
-        let (objects, next) = K::list_page(client, &list, page_token).await?;
+        let (objects, next) = Box::pin(K::list_page(client, list, page_token)).await?;
         rows.extend(objects);
         if next.is_empty() {
             return Ok(rows);
@@ -141,18 +151,16 @@ fn print_result<K: TopologyObject>(
     name: &str,
     outcome: &str,
     write: &WriteArgs,
-    (header, object): WriteResponse,
+    (header, object): WriteResponse<K::Document>,
     screen: &mut Screen,
 ) -> Result<(), Failure> {
     let kind = K::NOUN;
     let revision = present::revision(header.as_ref());
     let would = if write.dry_run { "would be " } else { "" };
-    screen.print_text(&format!("{kind} {name}: {would}{outcome} (revision {revision})"))?;
-    if screen.format != Format::Table {
-        let object = object.unwrap_or_else(|| json!({ "name": name, "done": outcome }));
-        screen.print_object(
-            &json!({ kind: object, "dry_run": write.dry_run, "header": present::header(header.as_ref()) }),
-        )?;
-    }
+    let object = object.map_or_else(|| json!({ "name": name, "done": outcome }), |object| json!(object));
+    screen.print_result(
+        &format!("{kind} {name}: {would}{outcome} (revision {revision})"),
+        &json!({ kind: object, "dry_run": write.dry_run, "header": Header::of(&header) }),
+    )?;
     Ok(())
 }

@@ -102,17 +102,17 @@ impl Report {
 /// The current hub of a device in a batch.
 #[derive(Debug, Clone, Serialize, JsonSchema)]
 pub struct BatchFound {
-    device_id: String,
-    hub: String,
-    stamp: String,
-    status: Name<v1::MappingStatus>,
-    epoch: u64,
-    revision: u64,
-    hub_state: Name<v1::AcceptState>,
-    r#move: Option<Move>,
+    pub device_id: String,
+    pub hub: String,
+    pub stamp: String,
+    pub status: Name<v1::MappingStatus>,
+    pub epoch: u64,
+    pub revision: u64,
+    pub hub_state: Name<v1::AcceptState>,
+    pub r#move: Option<Move>,
     /// The hub's routing endpoints, if they were requested.
     #[serde(skip_serializing_if = "Option::is_none")]
-    routing: Option<Endpoints>,
+    pub routing: Option<Endpoints>,
 }
 
 #[derive(Debug, Clone, Serialize, JsonSchema)]

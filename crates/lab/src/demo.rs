@@ -134,11 +134,11 @@ async fn import(
     let import = ImportArgs::from_hub_export(file, SOURCE_HUB.to_owned())
         .with_label_tags(&["region", "ring=site.ring"]);
     let summary = import_file(common, &import, &AckIntervals::default(), steps.screen).await?;
-    let created = summary["created"].as_u64().unwrap_or(0);
+    let created = summary.created;
     check(created == args.devices, || {
         format!("the import created {created} devices; expected {}", args.devices)
     })?;
-    steps.pass(summary["lines_per_second"].as_u64().unwrap_or(0), "devices/s")
+    steps.pass(summary.lines_per_second, "devices/s")
 }
 
 /// Recounts the devices on every node and compares the nodes' digests.

@@ -6,22 +6,35 @@ use std::time::Duration;
 
 use berth_auth::tls::{CA_FILE, CERTIFICATE_FILE, fetch_chain};
 use berth_commands::failure::{EXIT_DONE, EXIT_REFUSED, EXIT_UNAVAILABLE, Failure};
-use berth_commands::screen::{Column, Screen};
+use berth_commands::screen::Screen;
+use berth_commands::table::{Column, cell};
 use ring::digest::{SHA256, digest};
-use serde_json::{Value, json};
+use serde::Serialize;
 use time::OffsetDateTime;
 use tokio::net::TcpStream;
 
 use super::files::{self, Certificate};
 use crate::backup::refused;
 
-const COLUMNS: [Column; 6] = [
-    Column("SOURCE", "/source"),
-    Column("SUBJECT", "/subject"),
-    Column("NAMES", "/names"),
-    Column("ISSUER", "/issuer"),
-    Column("EXPIRES", "/expires_at"),
-    Column("STATUS", "/status"),
+#[derive(Clone, Serialize)]
+struct Row {
+    source: String,
+    subject: String,
+    names: Vec<String>,
+    issuer: String,
+    valid_from: String,
+    expires_at: String,
+    status: &'static str,
+    sha256: String,
+}
+
+const COLUMNS: [Column<Row>; 6] = [
+    Column::new("SOURCE", |row| cell(&row.source)),
+    Column::new("SUBJECT", |row| cell(&row.subject)),
+    Column::new("NAMES", |row| cell(&row.names)),
+    Column::new("ISSUER", |row| cell(&row.issuer)),
+    Column::new("EXPIRES", |row| cell(&row.expires_at)),
+    Column::new("STATUS", |row| cell(&row.status)),
 ];
 const EXPIRY_WARNING: time::Duration = time::Duration::days(30);
 
@@ -39,12 +52,12 @@ pub(super) async fn run(target: &str, timeout: Duration, screen: &mut Screen) ->
         }
     };
     screen.print_list(&COLUMNS, &rows)?;
-    let all_current = rows.iter().all(|row| row["status"] == "CURRENT" || row["status"] == "EXPIRING");
+    let all_current = rows.iter().all(|row| matches!(row.status, "CURRENT" | "EXPIRING"));
     Ok(if all_current { EXIT_DONE } else { EXIT_REFUSED })
 }
 
 /// Lists a TLS folder, or else the main file of each subfolder.
-fn folder_rows(dir: &Path) -> Result<Vec<Value>, Failure> {
+fn folder_rows(dir: &Path) -> Result<Vec<Row>, Failure> {
     let existing = |folder: &Path| {
         [folder.join(CERTIFICATE_FILE), folder.join(CA_FILE)].into_iter().filter(|path| path.exists())
     };
@@ -61,11 +74,11 @@ fn folder_rows(dir: &Path) -> Result<Vec<Value>, Failure> {
     Ok(paths.iter().map(|path| file_rows(path)).collect::<Result<Vec<_>, _>>()?.concat())
 }
 
-fn file_rows(path: &Path) -> Result<Vec<Value>, Failure> {
+fn file_rows(path: &Path) -> Result<Vec<Row>, Failure> {
     Ok(files::read_certificates(path)?.iter().map(|found| row(&path.to_string_lossy(), found)).collect())
 }
 
-async fn port_rows(address: &str, host: &str, timeout: Duration) -> Result<Vec<Value>, Failure> {
+async fn port_rows(address: &str, host: &str, timeout: Duration) -> Result<Vec<Row>, Failure> {
     let unavailable = |error: io::Error| Failure {
         code: EXIT_UNAVAILABLE,
         message: format!("cannot connect to {address}: {error}"),
@@ -79,7 +92,7 @@ async fn port_rows(address: &str, host: &str, timeout: Duration) -> Result<Vec<V
     chain.iter().map(|der| Ok(row(address, &Certificate::parse(der, address)?))).collect()
 }
 
-fn row(source: &str, certificate: &Certificate) -> Value {
+fn row(source: &str, certificate: &Certificate) -> Row {
     let status = match OffsetDateTime::now_utc() {
         now if now < certificate.not_before => "NOT_YET_VALID",
         now if now > certificate.not_after => "EXPIRED",
@@ -88,11 +101,16 @@ fn row(source: &str, certificate: &Certificate) -> Value {
     };
     let sha256: Vec<_> =
         digest(&SHA256, &certificate.der).as_ref().iter().map(|b| format!("{b:02x}")).collect();
-    json!({
-        "source": source, "subject": certificate.subject, "names": certificate.names, "issuer": certificate.issuer,
-        "valid_from": format_date(certificate.not_before), "expires_at": format_date(certificate.not_after),
-        "status": status, "sha256": sha256.concat(),
-    })
+    Row {
+        source: source.to_owned(),
+        subject: certificate.subject.clone(),
+        names: certificate.names.clone(),
+        issuer: certificate.issuer.clone(),
+        valid_from: format_date(certificate.not_before),
+        expires_at: format_date(certificate.not_after),
+        status,
+        sha256: sha256.concat(),
+    }
 }
 
 pub(super) fn format_date(date: OffsetDateTime) -> String {

@@ -3,11 +3,11 @@
 use std::io;
 
 use berth_client::v1;
-use berth_json::cluster::{InsecureCaller, NodeSecurity};
-use serde_json::json;
+use berth_json::cluster::{InsecureCaller, Node};
+use berth_json::format::each;
 
-use super::status::print_table;
-use crate::screen::{Column, Screen};
+use crate::screen::Screen;
+use crate::table::{Column, cell};
 
 pub(super) fn print(nodes: &[v1::Node], screen: &mut Screen) -> io::Result<()> {
     let known: Vec<_> =
@@ -19,21 +19,16 @@ pub(super) fn print(nodes: &[v1::Node], screen: &mut Screen) -> io::Result<()> {
         screen.print_text("")?;
         return screen.print_text("TLS is off, and every caller has full access.");
     }
-    let columns = [
-        Column("NAME", "/name"),
-        Column("TLS", "/security/tls"),
-        Column("ANONYMOUS ROLES", "/security/anonymous_roles"),
-        Column("ROLE FILE", "/security/role_file_digest"),
-        Column("CERTIFICATE EXPIRES", "/security/certificate_expires"),
+    let columns: [Column<Node>; 5] = [
+        Column::new("NAME", |node| cell(&node.name)),
+        Column::new("TLS", |node| {
+            cell(node.security.as_ref().map_or("UNKNOWN", |security| security.tls.as_str()))
+        }),
+        Column::new("ANONYMOUS ROLES", |node| cell(&node.security.as_ref()?.anonymous_roles)),
+        Column::new("ROLE FILE", |node| cell(&node.security.as_ref()?.role_file_digest)),
+        Column::new("CERTIFICATE EXPIRES", |node| cell(&node.security.as_ref()?.certificate_expires)),
     ];
-    let row = |node: &v1::Node| {
-        let security = node
-            .security
-            .as_ref()
-            .map_or_else(|| json!({ "tls": "UNKNOWN" }), |security| json!(NodeSecurity::new(security)));
-        json!({ "name": node.name, "security": security })
-    };
-    print_table(&columns, nodes, row, screen)?;
+    screen.print_section(&columns, &each(nodes, Node::new))?;
     print_insecure_callers(&known, screen)
 }
 
@@ -43,11 +38,7 @@ fn print_insecure_callers(nodes: &[(&str, &v1::NodeSecurity)], screen: &mut Scre
     }
     let mut rows = Vec::new();
     for (name, node) in nodes {
-        rows.extend(
-            node.insecure_callers
-                .iter()
-                .map(|entry| json!({ "node": name, "caller": InsecureCaller::new(entry) })),
-        );
+        rows.extend(node.insecure_callers.iter().map(|caller| (*name, InsecureCaller::new(caller))));
     }
     let omitted: u64 = nodes.iter().map(|(_, node)| node.insecure_callers_omitted).sum();
     screen.print_text("")?;
@@ -55,14 +46,14 @@ fn print_insecure_callers(nodes: &[(&str, &v1::NodeSecurity)], screen: &mut Scre
         return screen.print_text("No caller of a MIXED node has needed `insecure` in the last minute.");
     }
     screen.print_text("These callers needed `insecure` in the last minute:")?;
-    let columns = [
-        Column("ADDRESS", "/caller/address"),
-        Column("NODE", "/node"),
-        Column("PLAIN", "/caller/plain"),
-        Column("NO CREDENTIALS", "/caller/anonymous"),
-        Column("CONNECTIONS", "/caller/connections"),
+    let columns: [Column<(&str, InsecureCaller)>; 5] = [
+        Column::new("ADDRESS", |(_, caller)| cell(&caller.address)),
+        Column::new("NODE", |(node, _)| cell(*node)),
+        Column::new("PLAIN", |(_, caller)| cell(&caller.plain)),
+        Column::new("NO CREDENTIALS", |(_, caller)| cell(&caller.anonymous)),
+        Column::new("CONNECTIONS", |(_, caller)| cell(&caller.connections)),
     ];
-    screen.print_list(&columns, &rows)?;
+    screen.print_table(&columns, &rows)?;
     if omitted > 0 {
         screen.print_text(&format!("and {omitted} more"))?;
     }

@@ -4,22 +4,56 @@ use std::io;
 
 use berth_client::{Client, v1};
 use berth_json::cluster::{ClusterStatus, MigrationSummary, Node, PlaceFill};
-use serde_json::{Value, json};
 
 use super::security;
 use crate::failure::{EXIT_DONE, Failure};
 use crate::present;
-use crate::screen::{Column, Format, Screen};
+use crate::screen::{Format, Screen};
+use crate::table::{Column, cell};
+
+const NODE_COLUMNS: [Column<Node>; 9] = [
+    Column::new("NODE", |node| cell(&node.id)),
+    Column::new("NAME", |node| cell(&node.name)),
+    // JSON output keeps the last known role.
+    Column::new("ROLE", |node| cell(if node.unreachable { "UNREACHABLE" } else { node.role.as_str() })),
+    Column::new("VOTER", |node| cell(&node.voter)),
+    Column::new("CLIENT ADDRESS", |node| cell(&node.client_address)),
+    Column::new("PEER ADDRESS", |node| cell(&node.peer_address)),
+    Column::new("MATCHED", |node| cell(&node.matched_index)),
+    Column::new("LAG", |node| cell(&node.lag)),
+    Column::new("LAST CONTACT (MS)", |node| cell(&node.last_contact_ms)),
+];
+
+const FULLEST_COLUMNS: [Column<PlaceFill>; 6] = [
+    Column::new("FULLEST", |place| cell(&place.name)),
+    Column::new("KIND", |place| cell(&place.kind)),
+    Column::new("DEVICES", |place| cell(&place.devices)),
+    Column::new("RESERVED", |place| cell(&place.reserved)),
+    Column::new("CAPACITY", |place| cell(&place.capacity)),
+    Column::new("USED (%)", |place| cell(&place.used_percent)),
+];
+
+const MIGRATION_COLUMNS: [Column<MigrationSummary>; 7] = [
+    Column::new("MIGRATION", |migration| cell(&migration.id)),
+    Column::new("PHASE", |migration| cell(&migration.phase)),
+    Column::new("STAGED", |migration| cell(migration.members.get("staged")?)),
+    Column::new("INSTRUCTED", |migration| cell(migration.members.get("instructed")?)),
+    Column::new("ARRIVED", |migration| cell(migration.members.get("arrived")?)),
+    Column::new("SETTLED", |migration| cell(migration.members.get("settled")?)),
+    Column::new("ENDED", |migration| cell(migration.members.get("ended")?)),
+];
 
 pub(super) async fn run(client: &Client, screen: &mut Screen) -> Result<u8, Failure> {
     let status = client.status(v1::StatusRequest {}).await?;
+    let document = ClusterStatus::new(&status);
     if screen.format != Format::Table {
-        screen.print_object(&json!(ClusterStatus::new(&status)))?;
+        screen.print_object(&document)?;
         return Ok(EXIT_DONE);
     }
     print_summary(&status, screen)?;
-    print_nodes(&status.nodes, screen)?;
-    print_fleet(&status, screen)?;
+    screen.print_section(&NODE_COLUMNS, &document.nodes)?;
+    screen.print_section(&FULLEST_COLUMNS, &document.fullest)?;
+    screen.print_section(&MIGRATION_COLUMNS, &document.migrations)?;
     security::print(&status.nodes, screen)?;
     for v1::Condition { critical, problem, fix, .. } in &status.conditions {
         screen.print_text("")?;
@@ -84,64 +118,6 @@ fn print_summary(status: &v1::StatusResponse, screen: &mut Screen) -> io::Result
         mib(disk.free_bytes)
     ))?;
     Ok(())
-}
-
-fn print_nodes(nodes: &[v1::Node], screen: &mut Screen) -> io::Result<()> {
-    let columns = [
-        Column("NODE", "/id"),
-        Column("NAME", "/name"),
-        Column("ROLE", "/role"),
-        Column("VOTER", "/voter"),
-        Column("CLIENT ADDRESS", "/client_address"),
-        Column("PEER ADDRESS", "/peer_address"),
-        Column("MATCHED", "/matched_index"),
-        Column("LAG", "/lag"),
-        Column("LAST CONTACT (MS)", "/last_contact_ms"),
-    ];
-    // JSON output keeps the last known role.
-    let row = |member: &v1::Node| {
-        let mut row = json!(Node::new(member));
-        if member.unreachable {
-            row["role"] = json!("UNREACHABLE");
-        }
-        row
-    };
-    print_table(&columns, nodes, row, screen)
-}
-
-fn print_fleet(status: &v1::StatusResponse, screen: &mut Screen) -> io::Result<()> {
-    let columns = [
-        Column("FULLEST", "/name"),
-        Column("KIND", "/kind"),
-        Column("DEVICES", "/devices"),
-        Column("RESERVED", "/reserved"),
-        Column("CAPACITY", "/capacity"),
-        Column("USED (%)", "/used_percent"),
-    ];
-    print_table(&columns, &status.fullest, |place| json!(PlaceFill::new(place)), screen)?;
-    let columns = [
-        Column("MIGRATION", "/id"),
-        Column("PHASE", "/phase"),
-        Column("STAGED", "/members/staged"),
-        Column("INSTRUCTED", "/members/instructed"),
-        Column("ARRIVED", "/members/arrived"),
-        Column("SETTLED", "/members/settled"),
-        Column("ENDED", "/members/ended"),
-    ];
-    print_table(&columns, &status.migrations, |migration| json!(MigrationSummary::new(migration)), screen)
-}
-
-pub(super) fn print_table<T>(
-    columns: &[Column],
-    items: &[T],
-    row: fn(&T) -> Value,
-    screen: &mut Screen,
-) -> io::Result<()> {
-    if items.is_empty() {
-        return Ok(());
-    }
-    screen.print_text("")?;
-    screen.print_list(columns, &Vec::from_iter(items.iter().map(row)))
 }
 
 fn availability(is_available: bool) -> &'static str {

@@ -134,10 +134,8 @@ async fn remove_one(
     };
     let response = client.remove(request).await?;
     let outcome = if write.dry_run { "would be removed" } else { "removed" };
-    screen.print_text(&format!("{id}: {outcome}, its last epoch was {}", response.epoch))?;
-    if screen.format != Format::Table {
-        screen.print_object(&json!(Removed::new(id, write.dry_run, &response)))?;
-    }
+    let text = format!("{id}: {outcome}, its last epoch was {}", response.epoch);
+    screen.print_result(&text, &Removed::new(id, write.dry_run, &response))?;
     Ok(EXIT_DONE)
 }
 

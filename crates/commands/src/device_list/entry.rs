@@ -54,12 +54,18 @@ pub(crate) enum Origin {
 }
 
 /// A valid record that does not describe a device on a hub.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Skip {
     Module,
     Deletion,
     Configuration,
     EnrollmentGroup,
+}
+
+impl serde::Serialize for Skip {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.key())
+    }
 }
 
 impl Skip {

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use berth_client::{CHUNK_ROWS_MAX, v1};
 use parking_lot::Mutex;
 use prost::Message;
-use serde_json::{Value, json};
+use serde::Serialize;
 use tokio::sync::mpsc;
 
 use super::line::ImportLine;
@@ -24,17 +24,11 @@ const TRACKED_DEVICES_MAX: usize = 1 << 25;
 const CHUNK_BYTES_FULL: usize = 3 << 19;
 
 /// A line that was not imported.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(super) struct BadLine {
     /// Line number, from 1.
     pub(super) line: u64,
     pub(super) problem: String,
-}
-
-impl BadLine {
-    pub(super) fn to_json(&self) -> Value {
-        json!({"line": self.line, "problem": self.problem})
-    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

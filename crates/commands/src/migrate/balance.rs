@@ -5,30 +5,33 @@ use std::time::Duration;
 
 use berth_client::{ApiError, v1};
 use berth_core::balance::format_fill;
+use berth_json::common::Header;
+use berth_json::format::{each, text};
 use berth_json::plan::CostChange;
 use berth_proto::convert::duration_message;
 use clap::Args;
 use serde_json::{Value, json};
 
 use super::evacuate::resolve_place;
-use super::plan::format_millis;
+use super::plan::text::{format_cost, format_millis};
 use super::ramp::RampArgs;
 use super::render;
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, EXIT_UNAVAILABLE, Failure};
 use crate::options::GlobalArgs;
-use crate::screen::{Column, Format, Screen, cell};
+use crate::screen::{Format, Screen};
+use crate::table::{Column, cell};
 use crate::{parse, present};
 
 /// Staging millions of devices outlasts the usual timeout. This is the server's maximum for the call.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(300);
 
-const HUB_COLUMNS: [Column; 6] = [
-    Column("HUB", "/hub"),
-    Column("CAPACITY", "/capacity"),
-    Column("DEVICES", "/devices_before"),
-    Column("FULL", "/full_before"),
-    Column("DEVICES AFTER", "/devices_after"),
-    Column("FULL AFTER", "/full_after"),
+const HUB_COLUMNS: [Column<v1::BalanceHub>; 6] = [
+    Column::new("HUB", |hub| cell(&hub.hub)),
+    Column::new("CAPACITY", |hub| cell(&hub.capacity)),
+    Column::new("DEVICES", |hub| cell(&hub.devices_before)),
+    Column::new("FULL", |hub| fill(hub, hub.devices_before)),
+    Column::new("DEVICES AFTER", |hub| cell(&hub.devices_after)),
+    Column::new("FULL AFTER", |hub| fill(hub, hub.devices_after)),
 ];
 
 /// Flags of `berth balance`.
@@ -98,12 +101,11 @@ pub async fn run(common: &GlobalArgs, args: BalanceArgs, screen: &mut Screen) ->
         let response = client.plan_balance(v1::PlanBalanceRequest { spec, consistency: None }).await?;
         (response.header, response.plan.unwrap_or_default())
     };
-    let object = balance_json(header.as_ref(), &plan);
     if screen.format == Format::Table {
-        print_plan(&object, screen)?;
+        print_plan(&plan, screen)?;
         screen.print_text(&conclusion(&plan, args.empty.is_some(), args.automatic))?;
     } else {
-        screen.print_object(&object)?;
+        screen.print_object(&balance_json(header.as_ref(), &plan))?;
     }
     screen.flush()?;
     plan.problems.iter().for_each(|problem| screen.print_diagnostic(problem));
@@ -120,20 +122,20 @@ fn explain(error: berth_client::Error) -> Failure {
 }
 
 /// Converts the response of `PlanBalance` or `CreateBalance` to JSON.
-pub fn balance_json(header: Option<&v1::ResponseHeader>, plan: &v1::BalancePlan) -> Value {
+fn balance_json(header: Option<&v1::ResponseHeader>, plan: &v1::BalancePlan) -> Value {
     json!({
         "meets_goal": plan.meets_goal,
         "moves": plan.moves.iter().map(move_json).collect::<Value>(),
         "hubs": plan.hubs.iter().map(hub_json).collect::<Value>(),
-        "devices": plan.moves.iter().map(|planned| planned.devices).sum::<u64>(),
+        "devices": total_devices(plan),
         "takes_ms": plan.takes.as_ref().map(present::millis),
-        "costs": plan.costs.iter().map(|cost| json!(CostChange::new(cost))).collect::<Value>(),
+        "costs": each(&plan.costs, CostChange::new),
         "pending_devices": plan.pending_devices,
         "deferred_devices": plan.deferred_devices,
         "missing_seats": plan.missing_seats,
         "problems": plan.problems,
         "notes": plan.notes,
-        "header": present::header(header),
+        "header": header.map(Header::new),
     })
 }
 
@@ -144,62 +146,57 @@ fn move_json(planned: &v1::BalanceMove) -> Value {
         "devices": planned.devices,
         "reason": planned.reason,
         "takes_ms": planned.takes.as_ref().map(present::millis),
-        "costs": planned.costs.iter().map(|cost| json!(CostChange::new(cost))).collect::<Value>(),
-        "migration": present::text(&planned.migration),
+        "costs": each(&planned.costs, CostChange::new),
+        "migration": text(&planned.migration),
     })
 }
 
 fn hub_json(hub: &v1::BalanceHub) -> Value {
-    let fill = |devices| hub.capacity.and_then(|capacity| format_fill(devices, capacity));
     json!({
         "hub": hub.hub,
         "capacity": hub.capacity,
         "devices_before": hub.devices_before,
-        "full_before": fill(hub.devices_before),
+        "full_before": fill(hub, hub.devices_before),
         "devices_after": hub.devices_after,
-        "full_after": fill(hub.devices_after),
+        "full_after": fill(hub, hub.devices_after),
     })
 }
 
-fn items(list: &Value) -> &[Value] {
-    list.as_array().map(Vec::as_slice).unwrap_or_default()
+fn fill(hub: &v1::BalanceHub, devices: u64) -> Option<String> {
+    format_fill(devices, hub.capacity?)
 }
 
-fn print_plan(plan: &Value, screen: &mut Screen) -> io::Result<()> {
-    let moves = items(&plan["moves"]);
-    let columns = if moves.is_empty() { &HUB_COLUMNS[..4] } else { &HUB_COLUMNS };
-    screen.print_list(columns, items(&plan["hubs"]))?;
+fn total_devices(plan: &v1::BalancePlan) -> u64 {
+    plan.moves.iter().map(|planned| planned.devices).sum()
+}
+
+fn print_plan(plan: &v1::BalancePlan, screen: &mut Screen) -> io::Result<()> {
+    let columns = if plan.moves.is_empty() { &HUB_COLUMNS[..4] } else { &HUB_COLUMNS };
+    screen.print_table(columns, &plan.hubs)?;
     screen.print_text("")?;
-    for planned in moves {
-        let [from, to, reason] = ["from", "to", "reason"].map(|key| cell(planned.get(key)));
-        let migration =
-            planned["migration"].as_str().map(|name| format!("Migration {}: ", render::number(name)));
-        screen.print_text(&format!(
-            "{}{from} -> {to}: {}",
-            migration.unwrap_or_default(),
-            describe_effects(planned)
-        ))?;
-        screen.print_text(&format!("  {reason}"))?;
+    for v1::BalanceMove { migration, from, to, devices, takes, costs, reason, .. } in &plan.moves {
+        let prefix = match render::number(migration) {
+            "" => String::new(),
+            number => format!("Migration {number}: "),
+        };
+        let effects = describe_effects(*devices, *takes, costs);
+        screen.print_text(&format!("{prefix}{from} -> {to}: {effects}\n  {reason}"))?;
     }
-    if moves.len() > 1 {
-        screen.print_text(&format!("Total: {}", describe_effects(plan)))?;
+    if plan.moves.len() > 1 {
+        let effects = describe_effects(total_devices(plan), plan.takes, &plan.costs);
+        screen.print_text(&format!("Total: {effects}"))?;
     }
-    items(&plan["notes"])
-        .iter()
-        .try_for_each(|note| screen.print_text(&format!("Note: {}", cell(Some(note)))))
+    plan.notes.iter().try_for_each(|note| screen.print_text(&format!("Note: {note}")))
 }
 
 /// Formats the size, time and cost of a move or a plan.
-fn describe_effects(object: &Value) -> String {
-    let amount = |cost: &Value| format!("{} {}", cell(cost.get("per_month")), cell(cost.get("currency")));
-    let amounts: Vec<_> =
-        items(&object["costs"]).iter().map(|cost| amount(cost).trim_end().to_owned()).collect();
-    let cost = match amounts.is_empty() {
-        true => "cost per device not set".to_owned(),
-        false => format!("{} per month", amounts.join(" and ")),
+fn describe_effects(devices: u64, takes: Option<prost_types::Duration>, costs: &[v1::PlannedCost]) -> String {
+    let cost = match costs {
+        [] => "cost per device not set".to_owned(),
+        _ => each(costs, |cost| format_cost(&CostChange::new(cost))).join(" and ") + " per month",
     };
-    let noun = if object["devices"] == 1 { "device" } else { "devices" };
-    format!("{} {noun}, {}, {cost}", object["devices"], format_millis(&object["takes_ms"]))
+    let noun = if devices == 1 { "device" } else { "devices" };
+    format!("{devices} {noun}, {}, {cost}", format_millis(takes.as_ref().map_or(0, present::millis)))
 }
 
 fn conclusion(plan: &v1::BalancePlan, empties: bool, is_automatic: bool) -> String {

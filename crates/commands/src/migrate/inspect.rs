@@ -1,16 +1,17 @@
 //! `berth migrate status`, `list` and `members`.
 
 use berth_client::{Client, v1};
+use berth_json::format::each;
 use berth_json::migration::{ListedMigration, Member, MigrationStatus};
 use clap::Args;
-use serde_json::{Value, json};
 
 use super::{NameArgs, render, waiting};
 use crate::failure::{EXIT_DONE, Failure};
 use crate::listing::Listing;
 use crate::options::ReadArgs;
 use crate::parse;
-use crate::screen::{Column, Format, Screen};
+use crate::screen::{Format, Screen};
+use crate::table::{Column, cell};
 
 const PAGE_SIZE: u32 = 100;
 const MEMBERS_PAGE_SIZE: u32 = 5_000;
@@ -56,28 +57,28 @@ pub(super) struct MembersArgs {
     read: ReadArgs,
 }
 
-const COLUMNS: [Column; 8] = [
-    Column("MIGRATION", "/name"),
-    Column("NAME", "/display_name"),
-    Column("PHASE", "/phase"),
-    Column("MODE", "/spec/mode"),
-    Column("TO", "/spec/target"),
-    Column("MEMBERS", "/population"),
-    Column("SINCE", "/since"),
-    Column("REVISION", "/revision"),
+const COLUMNS: [Column<ListedMigration>; 8] = [
+    Column::new("MIGRATION", |row| cell(&row.migration.name)),
+    Column::new("NAME", |row| cell(&row.migration.display_name)),
+    Column::new("PHASE", |row| cell(&row.migration.phase)),
+    Column::new("MODE", |row| cell(&row.migration.spec.as_ref()?.mode)),
+    Column::new("TO", |row| cell(&row.migration.spec.as_ref()?.target)),
+    Column::new("MEMBERS", |row| cell(&row.migration.population)),
+    Column::new("SINCE", |row| cell(&row.since)),
+    Column::new("REVISION", |row| cell(&row.migration.revision)),
 ];
 
-const MEMBER_COLUMNS: [Column; 10] = [
-    Column("DEVICE", "/device_id"),
-    Column("WAVE", "/wave"),
-    Column("FROM", "/from"),
-    Column("TO", "/to"),
-    Column("PHASE", "/phase"),
-    Column("OUTCOME", "/outcome"),
-    Column("REASON", "/reason"),
-    Column("HUB", "/hub"),
-    Column("EPOCH", "/epoch"),
-    Column("BLOCKED BY", "/hindrance"),
+const MEMBER_COLUMNS: [Column<Member>; 10] = [
+    Column::new("DEVICE", |member| cell(&member.device_id)),
+    Column::new("WAVE", |member| cell(&member.wave)),
+    Column::new("FROM", |member| cell(&member.from)),
+    Column::new("TO", |member| cell(&member.to)),
+    Column::new("PHASE", |member| cell(&member.phase)),
+    Column::new("OUTCOME", |member| cell(&member.outcome)),
+    Column::new("REASON", |member| cell(&member.reason)),
+    Column::new("HUB", |member| cell(&member.hub)),
+    Column::new("EPOCH", |member| cell(&member.epoch)),
+    Column::new("BLOCKED BY", |member| cell(&member.hindrance)),
 ];
 
 pub(super) async fn status(client: &Client, args: StatusArgs, screen: &mut Screen) -> Result<u8, Failure> {
@@ -93,7 +94,7 @@ pub(super) async fn status(client: &Client, args: StatusArgs, screen: &mut Scree
         render::print_status(&migration, &waiting, screen)?;
         return Ok(EXIT_DONE);
     }
-    screen.print_object(&json!(MigrationStatus::new(&migration, waiting, &response.header)))?;
+    screen.print_object(&MigrationStatus::new(&migration, waiting, &response.header))?;
     Ok(EXIT_DONE)
 }
 
@@ -106,12 +107,12 @@ pub(super) async fn list(client: &Client, args: ListArgs, screen: &mut Screen) -
         ..Default::default()
     };
     // The cluster stores at most 4,096 migrations, which bounds this list.
-    let mut rows: Vec<Value> = Vec::new();
+    let mut rows = Vec::new();
     loop {
         let remaining = limit - rows.len() as u64;
         request.page_size = u32::try_from(remaining).unwrap_or(PAGE_SIZE).min(PAGE_SIZE);
         let page = client.migrations(request.clone()).await?;
-        rows.extend(page.migrations.iter().map(|migration| json!(ListedMigration::new(migration))));
+        rows.extend(page.migrations.iter().map(ListedMigration::new));
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() || rows.len() as u64 >= limit {
             screen.print_list(&COLUMNS, &rows)?;
@@ -133,7 +134,7 @@ pub(super) async fn members(client: &Client, args: MembersArgs, screen: &mut Scr
     while !listing.is_full()
         && let Some(page) = pages.next().await?
     {
-        listing.add_page(&page.members, |member| json!(Member::new(member)))?;
+        listing.add_page(each(&page.members, Member::new))?;
     }
     listing.finish()?;
     Ok(EXIT_DONE)

@@ -1,13 +1,13 @@
 //! `berth migrate plan`: previews a migration without writing anything.
 
+pub(super) mod text;
+
 use std::sync::Arc;
 
-use crate::placement;
 use berth_client::{Client, Error, v1};
 use berth_json::plan::{ENROLLMENTS_MAX, Plan, PlanContext};
 use clap::Args;
 use parking_lot::Mutex;
-use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use v1::migration_place::Place;
 use v1::migration_spec::Population;
@@ -17,44 +17,11 @@ use super::spec::SpecArgs;
 use super::{ramp, render, traffic};
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
 use crate::options::ReadArgs;
-use crate::present;
-use crate::progress::format_seconds;
-use crate::screen::{Column, Format, Screen, cell};
+use crate::screen::{Format, Screen};
+use crate::{placement, present};
 
 /// Maximum number of chunks waiting to be sent.
 const CHUNKS_AHEAD: usize = 2;
-
-const WAVE_COLUMNS: [Column; 3] =
-    [Column("WAVE", "/wave"), Column("DEVICES", "/devices"), Column("DURATION", "/takes")];
-
-const RESERVATION_COLUMNS: [Column; 8] = [
-    Column("RESERVE AT", "/name"),
-    Column("KIND", "/kind"),
-    Column("NEEDED", "/needed"),
-    Column("FREE", "/free"),
-    Column("DEVICES", "/devices"),
-    Column("RESERVED", "/reserved"),
-    Column("SOFT LIMIT", "/capacity/soft"),
-    Column("HARD LIMIT", "/capacity/hard"),
-];
-
-const PAIR_COLUMNS: [Column; 3] =
-    [Column("FROM", "/from"), Column("TO", "/to"), Column("DEVICES", "/devices")];
-
-const CONFLICT_COLUMNS: [Column; 4] = [
-    Column("CONFLICT", "/class"),
-    Column("DEVICES", "/devices"),
-    Column("INCLUDED", "/included"),
-    Column("EXAMPLES", "/examples"),
-];
-
-const LIMIT_COLUMNS: [Column; 5] = [
-    Column("LIMIT", "/kind"),
-    Column("RESOURCE", "/at"),
-    Column("UNITS", "/units"),
-    Column("PER MINUTE", "/per_minute"),
-    Column("DURATION", "/takes"),
-];
 
 /// Flags of `berth migrate plan`.
 #[derive(Debug, Args)]
@@ -133,11 +100,11 @@ pub(super) async fn report(
         capacity: &capacity,
         next_steps: next(plan, &response.plan_token).into_iter().collect(),
     };
-    let row = json!(Plan::new(plan, &response, context));
+    let document = Plan::new(plan, &response, context);
     if screen.format == Format::Table {
-        print_plan(mode, &row, screen)?;
+        text::print(mode, &document, screen)?;
     } else {
-        screen.print_object(&row)?;
+        screen.print_object(&document)?;
     }
     Ok(if plan.obstacles.is_empty() { EXIT_DONE } else { EXIT_REFUSED })
 }
@@ -173,145 +140,6 @@ fn validate_ids(ids: &IdList, screen: &mut Screen) -> Result<(), Failure> {
         );
         return Err(Failure::refused(problem));
     }
-    Ok(())
-}
-
-/// Describes the enrollment sample. Returns an empty string if there is none.
-fn describe_enrollments(sample: &Value) -> String {
-    let error = match cell(sample.get("trouble")) {
-        error if error.is_empty() => error,
-        error => format!("; {error}"),
-    };
-    match sample.is_null() {
-        true => String::new(),
-        false => format!("{} of {} sampled{error}", cell(sample.get("read")), cell(sample.get("members"))),
-    }
-}
-
-/// Describes the messages queued on the source hubs. Returns an empty string if no hub responded.
-fn describe_messages(sample: &Value) -> String {
-    let about = if sample["hubs_read"].as_u64() < sample["members"].as_u64() { "about " } else { "" };
-    match cell(sample.get("messages")) {
-        messages if messages.is_empty() => messages,
-        messages => format!(
-            "{about}{messages} queued messages stay on the source hubs ({} devices sampled)",
-            cell(sample.get("hubs_read"))
-        ),
-    }
-}
-
-pub(super) fn format_millis(ms: &Value) -> String {
-    format_seconds(ms.as_u64().unwrap_or(0).div_ceil(1_000))
-}
-
-fn print_plan(mode: v1::MigrationMode, row: &Value, screen: &mut Screen) -> Result<(), Failure> {
-    let rows = |name: &str| row[name].as_array().cloned().unwrap_or_default();
-    let costs = rows("costs").into_iter().map(|cost| {
-        format!("{} {}", cell(cost.get("per_month")), cell(cost.get("currency"))).trim_end().to_owned()
-            + " per month"
-    });
-    let costs = match cell(row.get("without_cost")) {
-        stamps if stamps.is_empty() => costs.collect::<Vec<_>>().join(", "),
-        stamps => format!("unknown: no cost is configured for {stamps}"),
-    };
-    let is_cut_over = mode == v1::MigrationMode::CutOver;
-    let duration = match is_cut_over {
-        true => format!(
-            "each wave switches lookups in one revision; updating Azure takes {}",
-            format_millis(&row["takes_ms"])
-        ),
-        false => format_millis(&row["takes_ms"]),
-    };
-    for (label, value) in [
-        ("revision", row["header"]["revision"].clone()),
-        ("mode", present::migration_mode(mode as i32).into()),
-        ("population", row["population"].clone()),
-        ("members", row["members"].clone()),
-        ("enrollments", describe_enrollments(&row["enrollments"]).into()),
-        ("messages", describe_messages(&row["enrollments"]).into()),
-        ("duration", duration.into()),
-        ("cost", costs.into()),
-    ] {
-        let value = cell(Some(&value));
-        if !value.is_empty() {
-            screen.print_text(&format!("{label:11}  {value}"))?;
-        }
-    }
-    let with_time = |mut row: Value| {
-        row["takes"] = format_millis(&row["takes_ms"]).into();
-        row
-    };
-    for step in rows("traffic") {
-        let ttl = match step["ttl_ms"].is_null() {
-            true => "DNS TTL unknown".to_owned(),
-            false => format!("DNS TTL {}", format_millis(&step["ttl_ms"])),
-        };
-        screen.print_text(&format!("{:11}  {}; {ttl}", "traffic", cell(step.get("written"))))?;
-    }
-    print_table(&WAVE_COLUMNS, rows("waves").into_iter().map(with_time).collect(), screen)?;
-    print_table(&PAIR_COLUMNS, rows("pairs"), screen)?;
-    let unlimited = |mut row: Value| {
-        if row["free"].is_null() {
-            row["free"] = "unlimited".into();
-        }
-        row
-    };
-    print_table(&RESERVATION_COLUMNS, rows("seats").into_iter().map(unlimited).collect(), screen)?;
-    let is_sampled = row["enrollments"]["read"].as_u64() < row["enrollments"]["members"].as_u64();
-    let with_samples = |mut row: Value| {
-        if is_sampled && !row["found"].is_null() {
-            row["devices"] = format!("about {}", cell(row.get("devices"))).into();
-        }
-        row["included"] = if row["excludes"] == true { "no" } else { "yes" }.into();
-        let samples = row["samples"].as_array().cloned().unwrap_or_default();
-        let examples = samples.iter().map(|sample| match sample["line"].as_u64() {
-            Some(line) => format!("{} (line {line})", cell(sample.get("device_id"))),
-            None => cell(sample.get("device_id")),
-        });
-        row["examples"] = examples.collect::<Vec<_>>().join(", ").into();
-        row
-    };
-    print_table(&CONFLICT_COLUMNS, rows("conflicts").into_iter().map(with_samples).collect(), screen)?;
-    let limits = rows("limits").into_iter().map(|mut row| {
-        row["at"] = match (&row["hub"], &row["scope"]) {
-            (Value::Null, Value::Null) => "the migration".into(),
-            (Value::Null, scope) => scope.clone(),
-            (hub, _) => hub.clone(),
-        };
-        with_time(row)
-    });
-    let limits: Vec<Value> = limits.collect();
-    print_table(&LIMIT_COLUMNS, limits.clone(), screen)?;
-    if let Some(bottleneck) = limits.first() {
-        screen.print_text("")?;
-        screen.print_text(&format!(
-            "Bottleneck: {} at {}",
-            cell(bottleneck.get("kind")),
-            cell(bottleneck.get("at"))
-        ))?;
-        for line in bottleneck["arithmetic"].as_array().into_iter().flatten() {
-            screen.print_text(&format!("  {}", cell(Some(line))))?;
-        }
-    }
-    screen.print_text("")?;
-    for (key, label) in [("warnings", "Warning"), ("obstacles", "Obstacle")] {
-        for line in rows(key) {
-            screen.print_text(&format!("{label}: {}", cell(Some(&line))))?;
-        }
-    }
-    for line in rows("next_steps") {
-        screen.print_text(&format!("Next: {}", cell(Some(&line))))?;
-    }
-    Ok(())
-}
-
-/// Prints a blank line and a table, unless there are no rows.
-fn print_table(columns: &[Column], rows: Vec<Value>, screen: &mut Screen) -> Result<(), Failure> {
-    if rows.is_empty() {
-        return Ok(());
-    }
-    screen.print_text("")?;
-    screen.print_list(columns, &rows)?;
     Ok(())
 }
 
@@ -399,7 +227,7 @@ mod tests {
             (3_660_000, "1 h 1 min"),
             (90_000_000, "1 d 1 h"),
         ] {
-            assert_eq!(format_millis(&json!(ms)), expected);
+            assert_eq!(text::format_millis(ms), expected);
         }
         assert_eq!((signed(-1_500_000), signed(0)), ("-1.5".to_owned(), "+0".to_owned()));
         assert_eq!(shell_quote("h-1.example"), "h-1.example");

@@ -1,43 +1,43 @@
 //! Renders migrations as tables.
 
 use berth_client::v1;
+use berth_json::format::nonzero;
 pub(super) use berth_json::format::percent;
-use berth_json::migration::{Migration, PhaseChange, Wave};
+use berth_json::migration::{Migration, PhaseChange, Spec, Wave};
 pub(super) use berth_json::migration::{is_listed, number, wave_members, wave_size as size};
 use berth_json::waiting::Waiting;
 use serde_json::{Value, json};
 
 use super::{next, traffic};
 use crate::failure::Failure;
-use crate::screen::{Column, Screen, cell};
+use crate::screen::Screen;
+use crate::table::{Cell, Column, cell};
 
+const LABEL_WIDTH: usize = 13;
 /// Width of a wave's progress bar.
 const BAR_CHARS: u64 = 20;
 
-const WAVE_COLUMNS: [Column; 10] = [
-    Column("WAVE", "/wave"),
-    Column("SIZE", "/size"),
-    Column("RELEASED", "/released"),
-    Column("AT TARGET", "/bar"),
-    Column("STAGED", "/members/staged"),
-    Column("INSTRUCTED", "/members/instructed"),
-    Column("ARRIVED", "/members/arrived"),
-    Column("SETTLED", "/members/settled"),
-    Column("FINALIZED", "/let_go"),
-    Column("FLIPPED", "/flip_time"),
+/// A row is a wave and its progress bar.
+const WAVE_COLUMNS: [Column<(Wave, String)>; 10] = [
+    Column::new("WAVE", |(wave, _)| cell(&wave.wave)),
+    Column::new("SIZE", |(wave, _)| cell(&wave.size)),
+    Column::new("RELEASED", |(wave, _)| cell(&wave.released)),
+    Column::new("AT TARGET", |(_, bar)| cell(bar)),
+    Column::new("STAGED", |(wave, _)| cell(&wave.members.as_ref()?.staged)),
+    Column::new("INSTRUCTED", |(wave, _)| cell(&wave.members.as_ref()?.instructed)),
+    Column::new("ARRIVED", |(wave, _)| cell(&wave.members.as_ref()?.arrived)),
+    Column::new("SETTLED", |(wave, _)| cell(&wave.members.as_ref()?.settled)),
+    Column::new("FINALIZED", |(wave, _)| cell(&wave.let_go)),
+    Column::new("FLIPPED", |(wave, _)| cell(&wave.flip_time)),
 ];
 
-const HISTORY_COLUMNS: [Column; 5] = [
-    Column("PHASE", "/phase"),
-    Column("REVISION", "/revision"),
-    Column("TIME", "/time"),
-    Column("ACTOR", "/actor"),
-    Column("REASON", "/reason"),
+const HISTORY_COLUMNS: [Column<PhaseChange>; 5] = [
+    Column::new("PHASE", |change| cell(&change.phase)),
+    Column::new("REVISION", |change| cell(&change.revision)),
+    Column::new("TIME", |change| cell(&change.time)),
+    Column::new("ACTOR", |change| cell(&change.actor)),
+    Column::new("REASON", |change| cell(&change.reason)),
 ];
-
-pub(super) fn migration_json(migration: &v1::Migration) -> Value {
-    json!(Migration::new(migration))
-}
 
 fn bar((total, done): (u64, u64)) -> String {
     // `u128` prevents overflow.
@@ -54,95 +54,70 @@ pub(super) fn print_status(
     waiting: &[Waiting],
     screen: &mut Screen,
 ) -> Result<(), Failure> {
-    let row = migration_json(migration);
-    let spec = &row["spec"];
-    let mut mode = vec![spec["mode"].as_str().unwrap_or_default()];
-    for flag in ["cordon_source", "overcommit", "automatic"] {
-        if spec[flag] == true {
-            mode.push(flag);
-        }
-    }
-    let source =
-        if is_listed(migration) { "listed devices".into() } else { without_nulls(&spec["selector"]) };
-    let without_zeros = |counts: &Value| match counts.as_object() {
-        Some(counts) => counts.iter().filter(|(_, count)| **count != 0).map(pair).collect(),
-        None => serde_json::Map::new(),
-    };
-    let counts = migration.outcomes.unwrap_or_default();
-    let stragglers = json!({
-        "not_instructed": counts.not_told,
-        "not_arrived": counts.not_come,
-        "not_settled": counts.not_agreed,
-    });
-    for (label, value) in [
-        ("migration", row["name"].clone()),
-        ("name", row["display_name"].clone()),
-        ("phase", row["phase"].clone()),
-        ("paused in", row["paused_in"].clone()),
-        ("mode", mode.join(", ").into()),
-        ("from", source),
-        ("to", spec["target"].clone()),
-        ("ramp", without_nulls(&spec["ramp"])),
-        ("routes", spec["routes"].clone()),
-        ("old routes", row["turned_routes"].clone()),
-        ("total members", row["population"].clone()),
-        ("no lever", row["without_lever"].as_u64().filter(|members| *members > 0).into()),
-        ("member phases", without_zeros(&row["members"]).into()),
-        ("outcomes", without_zeros(&row["outcomes"]).into()),
-        ("stragglers", without_zeros(&stragglers).into()),
-        ("revision", row["revision"].clone()),
-    ] {
-        let value = cell(Some(&value));
-        if !value.is_empty() {
-            screen.print_text(&format!("{label:13}  {value}"))?;
-        }
-    }
-    for endpoint in &migration.traffic {
-        screen.print_text(&format!("{:13}  {}", "traffic", traffic::line(endpoint)))?;
-    }
-    let waves: Vec<Value> = migration
-        .waves
-        .iter()
-        .enumerate()
-        .map(|(index, entry)| {
-            let (at_target, mut row) = (wave_members(entry), json!(Wave::new(index, entry)));
-            row["bar"] = bar(at_target).into();
-            row
-        })
-        .collect();
+    let document = Migration::new(migration);
+    let mut fields = summary(&document);
+    fields.extend(migration.traffic.iter().map(|endpoint| ("traffic", Some(traffic::line(endpoint)))));
+    screen.print_fields(LABEL_WIDTH, &fields)?;
+    let bars = migration.waves.iter().map(|wave| bar(wave_members(wave)));
     screen.print_text("")?;
-    screen.print_list(&WAVE_COLUMNS, &waves)?;
+    screen.print_table(&WAVE_COLUMNS, &Vec::from_iter(document.waves.into_iter().zip(bars)))?;
     screen.print_text("")?;
-    let history: Vec<Value> =
-        migration.history.iter().map(|change| json!(PhaseChange::new(change))).collect();
-    screen.print_list(&HISTORY_COLUMNS, &history)?;
-    if !waiting.is_empty() {
-        screen.print_text("")?;
-        screen.print_list(
-            &super::waiting::COLUMNS,
-            &Vec::from_iter(waiting.iter().map(|reason| json!(reason))),
-        )?;
-    }
+    screen.print_table(&HISTORY_COLUMNS, &document.history)?;
+    screen.print_section(&super::waiting::COLUMNS, waiting)?;
     if let Some(hint) = next::straggler_hint(migration) {
         screen.print_text(&hint)?;
     }
     next::print(migration, screen)
 }
 
-fn pair((key, value): (&String, &Value)) -> (String, Value) {
-    (key.clone(), value.clone())
+fn summary(migration: &Migration) -> Vec<(&'static str, Cell)> {
+    let spec = migration.spec.as_ref();
+    let source =
+        |spec: &Spec| if spec.listed { cell("listed devices") } else { settings(json!(spec.selector)) };
+    let stragglers = migration.stragglers.as_ref().map(|count| {
+        json!({ "not_instructed": count.not_told, "not_arrived": count.not_come, "not_settled": count.not_agreed })
+    });
+    vec![
+        ("migration", cell(&migration.name)),
+        ("name", cell(&migration.display_name)),
+        ("phase", cell(&migration.phase)),
+        ("paused in", cell(&migration.paused_in)),
+        ("mode", spec.and_then(mode)),
+        ("from", spec.and_then(source)),
+        ("to", spec.and_then(|spec| cell(&spec.target))),
+        ("ramp", spec.and_then(|spec| settings(json!(spec.ramp)))),
+        ("routes", spec.and_then(|spec| cell(&spec.routes))),
+        ("old routes", cell(&migration.turned_routes)),
+        ("total members", cell(&migration.population)),
+        ("no lever", cell(&nonzero(migration.without_lever))),
+        ("member phases", counts(json!(migration.members))),
+        ("outcomes", counts(json!(migration.outcomes))),
+        ("stragglers", stragglers.and_then(counts)),
+        ("revision", cell(&migration.revision)),
+    ]
 }
 
-fn without_nulls(value: &Value) -> Value {
-    let is_set = |value: &Value| match value {
-        Value::Null | Value::Bool(false) => false,
-        Value::Object(fields) => !fields.is_empty(),
-        _ => true,
-    };
-    match value.as_object() {
-        Some(fields) => fields.iter().filter(|(_, value)| is_set(value)).map(pair).collect(),
-        None => value.clone(),
-    }
+fn mode(spec: &Spec) -> Cell {
+    let words = [
+        Some(spec.mode.as_str()),
+        spec.cordon_source.then_some("cordon_source"),
+        spec.overcommit.then_some("overcommit"),
+        spec.automatic.then_some("automatic"),
+    ];
+    cell(&Vec::from_iter(words.into_iter().flatten()))
+}
+
+/// Formats the fields of an object that are set.
+fn settings(mut object: Value) -> Cell {
+    let unset = [Value::Null, json!(false), json!({})];
+    object.as_object_mut()?.retain(|_, value| !unset.contains(value));
+    cell(&object)
+}
+
+/// Formats the fields of an object that are not zero.
+fn counts(mut object: Value) -> Cell {
+    object.as_object_mut()?.retain(|_, count| *count != 0);
+    cell(&object)
 }
 
 #[cfg(test)]

@@ -9,6 +9,9 @@ use std::time::{Duration, Instant};
 
 use berth_client::{ApiError, Client, Error, v1};
 use berth_core::Rejection;
+use berth_json::common::Header;
+use berth_json::format::text;
+use berth_json::migration::Migration;
 use berth_json::migration::done;
 use berth_ops::action::{Action, Context, accepts_members};
 use clap::{Args, ValueEnum};
@@ -467,8 +470,8 @@ impl Staging<'_> {
             }
             return Ok(());
         }
-        let mut row =
-            migration.map_or_else(|| json!({ "name": present::text(self.name) }), render::migration_json);
+        let mut row = migration
+            .map_or_else(|| json!({ "name": text(self.name) }), |migration| json!(Migration::new(migration)));
         let line = |line: &RejectedLine| json!({ "line": line.line, "problem": line.problem });
         row["staging"] = json!({
             "devices": summary.sent + summary.malformed,
@@ -480,7 +483,7 @@ impl Staging<'_> {
             "devices_per_second": round_rate(rate(summary.received, summary.seconds)),
         });
         row["dry_run"] = migration.is_none().into();
-        row["header"] = present::header(summary.header.as_ref());
+        row["header"] = json!(Header::of(&summary.header));
         screen.print_object(&row)?;
         Ok(())
     }

@@ -3,10 +3,13 @@
 use berth_client::{Client, v1};
 use berth_json::waiting::{Sample, Waiting};
 
-use crate::screen::Column;
+use crate::table::{Column, cell};
 
-pub(super) const COLUMNS: [Column; 3] =
-    [Column("SAMPLED", "/members"), Column("EXAMPLE", "/example"), Column("WAITING BECAUSE", "/reason")];
+pub(super) const COLUMNS: [Column<Waiting>; 3] = [
+    Column::new("SAMPLED", |group| cell(&group.members)),
+    Column::new("EXAMPLE", |group| cell(&group.example)),
+    Column::new("WAITING BECAUSE", |group| cell(&group.reason)),
+];
 
 /// Returns one row for each reason, the most frequent first. If members cannot be listed, the result is empty.
 pub(super) async fn reasons(

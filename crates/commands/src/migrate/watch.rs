@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use berth_client::{Client, v1};
+use berth_json::migration::Migration;
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget};
 
 use super::{actions, next, plan, render, traffic};
@@ -36,7 +37,7 @@ pub(super) async fn run(client: &Client, name: String, screen: &mut Screen) -> R
     if screen.format == Format::Table {
         render::print_status(&migration, &[], screen)?;
     } else {
-        screen.print_object(&render::migration_json(&migration))?;
+        screen.print_object(&Migration::new(&migration))?;
     }
     let is_done = migration.phase() == v1::MigrationPhase::Completed || awaits_auto_completion(&migration);
     Ok(if is_done { EXIT_DONE } else { EXIT_REFUSED })

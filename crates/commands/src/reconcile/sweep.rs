@@ -5,13 +5,15 @@ use std::time::Duration;
 use berth_client::{Client, v1};
 use berth_json::reconcile::Sweep;
 use clap::Args;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::json;
 
 use crate::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_REFUSED, Failure};
 use crate::options::GlobalArgs;
 use crate::present;
 use crate::progress::Progress;
-use crate::screen::{Column, Format, Screen};
+use crate::screen::Screen;
+use crate::table::{Column, cell};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -44,12 +46,22 @@ pub(super) struct SweepArgs {
     reason: String,
 }
 
-const PLAN_COLUMNS: [Column; 5] = [
-    Column("KIND", "/kind"),
-    Column("NAME", "/name"),
-    Column("DEVICES", "/devices"),
-    Column("CALLS", "/calls"),
-    Column("SECONDS", "/seconds"),
+/// The estimate for one hub or scope.
+#[derive(Serialize)]
+struct PlanRow {
+    kind: &'static str,
+    name: String,
+    devices: u64,
+    calls: u64,
+    seconds: u64,
+}
+
+const PLAN_COLUMNS: [Column<PlanRow>; 5] = [
+    Column::new("KIND", |row| cell(&row.kind)),
+    Column::new("NAME", |row| cell(&row.name)),
+    Column::new("DEVICES", |row| cell(&row.devices)),
+    Column::new("CALLS", |row| cell(&row.calls)),
+    Column::new("SECONDS", |row| cell(&row.seconds)),
 ];
 
 pub(super) async fn run(common: &GlobalArgs, args: SweepArgs, screen: &mut Screen) -> Result<u8, Failure> {
@@ -83,10 +95,7 @@ pub(super) async fn run(common: &GlobalArgs, args: SweepArgs, screen: &mut Scree
     if args.watch {
         sweep = watch(&client, sweep, screen).await?;
     }
-    match screen.format {
-        Format::Table => summary_lines(&sweep).iter().try_for_each(|line| screen.print_text(line))?,
-        Format::Json | Format::Jsonl => screen.print_object(&json!(Sweep::new(&sweep)))?,
-    }
+    screen.print_result(&summary_lines(&sweep).join("\n"), &Sweep::new(&sweep))?;
     Ok(match sweep.state() {
         v1::SweepState::Incomplete | v1::SweepState::Interrupted if args.watch => EXIT_REFUSED,
         v1::SweepState::Cancelled if args.watch && !args.cancel => EXIT_REFUSED,
@@ -95,33 +104,25 @@ pub(super) async fn run(common: &GlobalArgs, args: SweepArgs, screen: &mut Scree
 }
 
 fn print_plan(response: &v1::StartSweepResponse, screen: &mut Screen) -> Result<u8, Failure> {
-    let rows: Vec<Value> = response.plan.iter().map(plan_row).collect();
+    let rows: Vec<_> = response.plan.iter().map(plan_row).collect();
     let seconds = response.takes.as_ref().map(present::millis).unwrap_or_default() / 1_000;
-    if screen.format == Format::Table {
-        screen.print_list(&PLAN_COLUMNS, &rows)?;
-        screen.print_text(&format!(
-            "Estimate: {} calls and at least {seconds} s. Each mismatch needs extra calls.",
-            response.calls
-        ))?;
-    } else {
-        screen.print_object(&json!({ "calls": response.calls, "seconds": seconds, "plan": rows }))?;
-    }
+    let calls = response.calls;
+    screen.print_table(&PLAN_COLUMNS, &rows)?;
+    screen.print_result(
+        &format!("Estimate: {calls} calls and at least {seconds} s. Each mismatch needs extra calls."),
+        &json!({ "calls": calls, "seconds": seconds, "plan": rows }),
+    )?;
     Ok(EXIT_DONE)
 }
 
-fn plan_row(place: &v1::PlannedPlace) -> Value {
+fn plan_row(place: &v1::PlannedPlace) -> PlanRow {
     let (kind, name) = match &place.place {
         Some(v1::planned_place::Place::Hub(name)) => ("HUB", name.as_str()),
         Some(v1::planned_place::Place::Scope(name)) => ("SCOPE", name.as_str()),
         None => ("UNKNOWN", ""),
     };
-    json!({
-        "kind": kind,
-        "name": name,
-        "devices": place.devices,
-        "calls": place.calls,
-        "seconds": place.takes.as_ref().map(present::millis).unwrap_or_default() / 1_000,
-    })
+    let seconds = place.takes.as_ref().map(present::millis).unwrap_or_default() / 1_000;
+    PlanRow { kind, name: name.to_owned(), devices: place.devices, calls: place.calls, seconds }
 }
 
 /// Polls until the sweep ends. The start time distinguishes it from another leader's sweep with the same

@@ -1,42 +1,55 @@
 //! A common interface to the RPCs for stamps, hubs, scopes and routes.
 
 use berth_client::{Client, Error, v1};
+use berth_json::topology;
 use prost_types::FieldMask;
-use serde_json::Value;
+use serde::Serialize;
 
 use super::flags::StampFilterArgs;
 use crate::device::WriteArgs;
-use crate::present;
 
 const PAGE_SIZE: u32 = 1_000;
 
 /// A page of objects and the next page token, which is empty after the last page.
-pub type PageResult = Result<(Vec<Value>, String), Error>;
+pub type PageResult<T> = Result<(Vec<T>, String), Error>;
 /// The header and the object. A deletion returns no object.
-pub type WriteResponse = (Option<v1::ResponseHeader>, Option<Value>);
-pub type WriteResult = Result<WriteResponse, Error>;
+pub type WriteResponse<T> = (Option<v1::ResponseHeader>, Option<T>);
+pub type WriteResult<T> = Result<WriteResponse<T>, Error>;
 
 /// The RPCs for one kind of object. The messages of all kinds have the same fields, but different types.
-/// Objects are returned as JSON.
 ///
 /// A write fails unless the object was last changed at `revision`. 0 disables the check.
 #[allow(async_fn_in_trait, reason = "no caller needs a Send bound")]
 pub trait ObjectApi: Sized {
+    type Document: Serialize + 'static;
+
     /// The object's name or key.
     fn name(&self) -> &str;
 
-    async fn list_page(client: &Client, list: &StampFilterArgs, page_token: String) -> PageResult;
-    async fn get(client: &Client, name: String, consistency: v1::Consistency)
-    -> Result<Option<Value>, Error>;
-    async fn create(client: &Client, object: Self, write: &WriteArgs) -> WriteResult;
+    async fn list_page(
+        client: &Client,
+        list: &StampFilterArgs,
+        page_token: String,
+    ) -> PageResult<Self::Document>;
+    async fn get(
+        client: &Client,
+        name: String,
+        consistency: v1::Consistency,
+    ) -> Result<Option<Self::Document>, Error>;
+    async fn create(client: &Client, object: Self, write: &WriteArgs) -> WriteResult<Self::Document>;
     async fn update(
         client: &Client,
         object: Self,
         mask: FieldMask,
         revision: u64,
         write: &WriteArgs,
-    ) -> WriteResult;
-    async fn delete(client: &Client, name: String, revision: u64, write: &WriteArgs) -> WriteResult;
+    ) -> WriteResult<Self::Document>;
+    async fn delete(
+        client: &Client,
+        name: String,
+        revision: u64,
+        write: &WriteArgs,
+    ) -> WriteResult<Self::Document>;
 }
 
 /// Builds a write request from the shared flags and the given fields.
@@ -53,7 +66,7 @@ macro_rules! write_request {
 
 /// Implements [`ObjectApi`]. Each entry names the type, its field in messages, its key field, and its RPCs
 /// with their request types. The list RPC also names its filter field, in braces, and its result field.
-/// `with` names another response field that belongs in the JSON.
+/// `with` names another response field that belongs in the document.
 macro_rules! calls {
     ($(
         $object:ident in $field:ident by $key:ident $(with $extra:ident)?:
@@ -64,11 +77,13 @@ macro_rules! calls {
         $delete:ident($delete_request:ident);
     )+) => {$(
         impl ObjectApi for v1::$object {
+            type Document = topology::$object;
+
             fn name(&self) -> &str {
                 &self.$key
             }
 
-            async fn list_page(client: &Client, list: &StampFilterArgs, page_token: String) -> PageResult {
+            async fn list_page(client: &Client, list: &StampFilterArgs, page_token: String) -> PageResult<Self::Document> {
                 let request = v1::$list_request {
                     page_size: PAGE_SIZE,
                     page_token,
@@ -76,34 +91,34 @@ macro_rules! calls {
                     $($filter: list.$filter.clone().unwrap_or_default(),)?
                 };
                 let page = client.$list(request).await?;
-                let objects = page.$objects.iter().map(|object| present::$field(object $(, &page.$extra)?));
+                let objects = page.$objects.iter().map(|object| topology::$object::new(object $(, &page.$extra)?));
                 Ok((objects.collect(), page.next_page_token))
             }
 
-            async fn get(client: &Client, name: String, consistency: v1::Consistency) -> Result<Option<Value>, Error> {
+            async fn get(client: &Client, name: String, consistency: v1::Consistency) -> Result<Option<Self::Document>, Error> {
                 let request = v1::$get_request { $key: name, consistency: Some(consistency) };
                 let response = client.$get(request).await?;
-                Ok(response.$field.map(|object| present::$field(&object $(, &response.$extra)?)))
+                Ok(response.$field.map(|object| topology::$object::new(&object $(, &response.$extra)?)))
             }
 
-            async fn create(client: &Client, object: Self, write: &WriteArgs) -> WriteResult {
+            async fn create(client: &Client, object: Self, write: &WriteArgs) -> WriteResult<Self::Document> {
                 let request = write_request!($create_request, write, $field: Some(object));
                 let response = client.$create(request).await?;
-                Ok((response.header, response.$field.map(|object| present::$field(&object $(, &response.$extra)?))))
+                Ok((response.header, response.$field.map(|object| topology::$object::new(&object $(, &response.$extra)?))))
             }
 
             async fn update(
                 client: &Client, object: Self, mask: FieldMask, revision: u64, write: &WriteArgs,
-            ) -> WriteResult {
+            ) -> WriteResult<Self::Document> {
                 let request = write_request!(
                     $update_request, write,
                     $field: Some(object), update_mask: Some(mask), expected_revision: revision
                 );
                 let response = client.$update(request).await?;
-                Ok((response.header, response.$field.map(|object| present::$field(&object $(, &response.$extra)?))))
+                Ok((response.header, response.$field.map(|object| topology::$object::new(&object $(, &response.$extra)?))))
             }
 
-            async fn delete(client: &Client, name: String, revision: u64, write: &WriteArgs) -> WriteResult {
+            async fn delete(client: &Client, name: String, revision: u64, write: &WriteArgs) -> WriteResult<Self::Document> {
                 let request = write_request!($delete_request, write, $key: name, expected_revision: revision);
                 Ok((client.$delete(request).await?.header, None))
             }

@@ -1,17 +1,21 @@
 //! Renders the whole topology as a file for `berth apply`.
 
 use berth_client::{Client, v1};
+use berth_json::common::Capacity;
+use berth_json::format::each;
+use berth_json::topology::{Hub, Price, Route, Scope, Stamp};
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::calls::ObjectApi;
-use super::flags::StampFilterArgs;
+use super::all_pages;
 use crate::failure::Failure;
 use crate::options::ReadArgs;
+use crate::table::limit;
 
 /// Maximum number of rereads while the topology changes.
 const REREADS_MAX: usize = 5;
 
+/// The entries of a topology file. Empty fields are explicit, so that `apply` resets them.
 #[derive(PartialEq, Serialize)]
 pub(crate) struct TopologyExport {
     stamps: Vec<Value>,
@@ -27,10 +31,10 @@ impl TopologyExport {
         let mut previous = None;
         for _ in 0..=REREADS_MAX {
             let current = Self {
-                stamps: entries::<v1::Stamp>(client, &all).await?,
-                hubs: entries::<v1::Hub>(client, &all).await?,
-                scopes: entries::<v1::Scope>(client, &all).await?,
-                routes: entries::<v1::Route>(client, &all).await?,
+                stamps: each(&all_pages::<v1::Stamp>(client, &all).await?, stamp_entry),
+                hubs: each(&all_pages::<v1::Hub>(client, &all).await?, hub_entry),
+                scopes: each(&all_pages::<v1::Scope>(client, &all).await?, scope_entry),
+                routes: each(&all_pages::<v1::Route>(client, &all).await?, route_entry),
             };
             if previous.as_ref() == Some(&current) {
                 return Ok(current);
@@ -65,38 +69,60 @@ impl TopologyExport {
     }
 }
 
-async fn entries<K: ObjectApi>(client: &Client, all: &StampFilterArgs) -> Result<Vec<Value>, Failure> {
-    let (mut entries, mut token) = (Vec::new(), String::new());
-    loop {
-        let (objects, next) = Box::pin(K::list_page(client, all, token)).await?;
-        entries.extend(objects.into_iter().map(file_entry));
-        if next.is_empty() {
-            return Ok(entries);
-        }
-        token = next;
-    }
+fn stamp_entry(stamp: &Stamp) -> Value {
+    without_nulls(json!({
+        "name": stamp.name,
+        "state": stamp.state.as_str().to_ascii_lowercase(),
+        "labels": stamp.labels,
+        "capacity": capacity_entry(&stamp.capacity),
+        "app_endpoint": stamp.app_endpoint.as_deref().unwrap_or_default(),
+        "cost": stamp.cost.clone().map(|cost| Price { currency: Some(cost.currency.unwrap_or_default()), ..cost }),
+    }))
 }
 
-/// Converts an object's JSON output to a file entry. Empty fields are explicit, so that `apply` resets them.
-fn file_entry(object: Value) -> Value {
-    let Value::Object(fields) = object else { return object };
-    let convert = |(key, value): (String, Value)| {
-        let value = match (key.as_str(), value) {
-            ("revision", _) | ("tier" | "cost", Value::Null) => return None,
-            ("capacity" | "cost", nested) => file_entry(nested),
-            ("soft" | "hard", Value::Null) => "unlimited".into(),
-            // TOML integers are signed.
-            ("soft" | "hard", limit) if !limit.is_i64() => limit.to_string().into(),
-            ("units", Value::Null) => 0.into(),
-            ("state" | "tier" | "repair", Value::String(name)) => name.to_ascii_lowercase().into(),
-            ("linked_hubs", Value::Array(mut hubs)) => {
-                hubs.sort_by(|a, b| a.as_str().cmp(&b.as_str()));
-                hubs.into()
-            }
-            (_, Value::Null) => "".into(),
-            (_, value) => value,
-        };
-        Some((key, value))
+fn hub_entry(hub: &Hub) -> Value {
+    without_nulls(json!({
+        "name": hub.name,
+        "stamp": hub.stamp,
+        "state": hub.state.as_str().to_ascii_lowercase(),
+        "capacity": capacity_entry(&hub.capacity),
+        "tier": hub.tier.map(|tier| tier.as_str().to_ascii_lowercase()),
+        "units": hub.units.unwrap_or(0),
+        "routing": hub.routing,
+    }))
+}
+
+fn scope_entry(scope: &Scope) -> Value {
+    let mut linked_hubs = scope.linked_hubs.clone();
+    linked_hubs.sort();
+    json!({
+        "name": scope.name,
+        "service_host": scope.service_host.as_deref().unwrap_or_default(),
+        "credential_ref": scope.credential_ref.as_deref().unwrap_or_default(),
+        "linked_hubs": linked_hubs,
+        "budget_percent": scope.budget_percent,
+        "repair": scope.repair.as_str().to_ascii_lowercase(),
+        "read_through": scope.read_through,
+    })
+}
+
+fn route_entry(route: &Route) -> Value {
+    json!({ "key": route.key, "stamp": route.stamp })
+}
+
+fn capacity_entry(capacity: &Capacity) -> Value {
+    // TOML integers are signed, so a larger limit is a string.
+    let entry = |devices: Option<u64>| match devices.map(i64::try_from) {
+        Some(Ok(devices)) => json!(devices),
+        _ => json!(limit(devices)),
     };
-    Value::Object(fields.into_iter().filter_map(convert).collect())
+    json!({ "soft": entry(capacity.soft), "hard": entry(capacity.hard) })
+}
+
+/// TOML has no null.
+fn without_nulls(mut entry: Value) -> Value {
+    if let Some(fields) = entry.as_object_mut() {
+        fields.retain(|_, value| !value.is_null());
+    }
+    entry
 }

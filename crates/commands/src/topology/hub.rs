@@ -1,6 +1,8 @@
 //! `berth hub`.
 
 use berth_client::{Client, v1};
+use berth_json::common::Capacity;
+use berth_json::topology::Hub;
 use clap::Args;
 
 use super::TopologyObject;
@@ -9,7 +11,8 @@ use super::state::{self, StateCommand};
 use crate::device::WriteArgs;
 use crate::failure::Failure;
 use crate::parse;
-use crate::screen::{Column, Screen};
+use crate::screen::Screen;
+use crate::table::{Column, cell, limit};
 
 #[derive(Debug, Args)]
 pub struct HubFields {
@@ -73,21 +76,25 @@ impl TopologyObject for v1::Hub {
     const NOUN: &'static str = "hub";
     const UPDATE_HELP: &'static str = "Update the specified fields of a hub";
     const DELETE_HELP: &'static str = "Delete an unused hub";
-    const COLUMNS: &'static [Column] = &[
-        Column("HUB", "/name"),
-        Column("STAMP", "/stamp"),
-        Column("STATE", "/state"),
-        Column("SOFT LIMIT", "/capacity/soft"),
-        Column("HARD LIMIT", "/capacity/hard"),
-        Column("TIER", "/tier"),
-        Column("UNITS", "/units"),
-        Column("ROUTING", "/routing"),
+    const COLUMNS: &'static [Column<Hub>] = &[
+        Column::new("HUB", |hub| cell(&hub.name)),
+        Column::new("STAMP", |hub| cell(&hub.stamp)),
+        Column::new("STATE", |hub| cell(&hub.state)),
+        Column::new("SOFT LIMIT", |hub| limit(hub.capacity.soft)),
+        Column::new("HARD LIMIT", |hub| limit(hub.capacity.hard)),
+        Column::new("TIER", |hub| cell(&hub.tier)),
+        Column::new("UNITS", |hub| cell(&hub.units)),
+        Column::optional("ROUTING", |hub| cell(&hub.routing)),
     ];
 
     type List = StampFilterArgs;
     type New = NewHub;
     type Fields = HubFields;
     type Extra = StateCommand;
+
+    fn capacity(hub: &Hub) -> Option<&Capacity> {
+        Some(&hub.capacity)
+    }
 
     async fn run_extra(client: &Client, command: StateCommand, screen: &mut Screen) -> Result<(), Failure> {
         state::set::<Self>(client, command, v1::set_state_request::Target::Hub, screen).await

@@ -1,15 +1,15 @@
 //! `berth route`.
 
 use berth_client::{Client, v1};
-use berth_json::topology::RouteLookup;
+use berth_json::topology::{Route, RouteLookup};
 use clap::{Args, Subcommand};
-use serde_json::json;
 
 use super::TopologyObject;
 use super::flags::{GetArgs, ObjectInput, StampFilterArgs};
 use crate::device::WriteArgs;
 use crate::failure::Failure;
-use crate::screen::{Column, Screen};
+use crate::screen::Screen;
+use crate::table::{Column, cell};
 
 #[derive(Debug, Subcommand)]
 pub enum RouteCommand {
@@ -42,8 +42,11 @@ impl TopologyObject for v1::Route {
     const KEY: &'static str = "key";
     const UPDATE_HELP: &'static str = "Point a route at another stamp";
     const DELETE_HELP: &'static str = "Delete a route";
-    const COLUMNS: &'static [Column] =
-        &[Column("KEY", "/key"), Column("STAMP", "/stamp"), Column("REVISION", "/revision")];
+    const COLUMNS: &'static [Column<Route>] = &[
+        Column::new("KEY", |route| cell(&route.key)),
+        Column::new("STAMP", |route| cell(&route.stamp)),
+        Column::new("REVISION", |route| cell(&route.revision)),
+    ];
 
     type List = StampFilterArgs;
     type New = RouteFields;
@@ -53,7 +56,7 @@ impl TopologyObject for v1::Route {
     async fn run_extra(client: &Client, command: RouteCommand, screen: &mut Screen) -> Result<(), Failure> {
         let RouteCommand::Lookup(get) = command;
         let response = client.lookup_route(&get.name, Some(get.read.consistency)).await?;
-        screen.print_object(&json!(RouteLookup::new(&response)))?;
+        screen.print_object(&RouteLookup::new(&response))?;
         Ok(())
     }
 }

@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 
 use berth_client::{Client, v1};
+use berth_json::topology::Scope;
 use clap::Args;
 
 use super::TopologyObject;
@@ -11,7 +12,8 @@ use crate::device::WriteArgs;
 use crate::failure::Failure;
 use crate::options::ReadArgs;
 use crate::parse;
-use crate::screen::{Column, Screen};
+use crate::screen::Screen;
+use crate::table::{Column, cell};
 
 #[derive(Debug, Args)]
 pub struct ScopeFields {
@@ -68,12 +70,12 @@ impl TopologyObject for v1::Scope {
     const NOUN: &'static str = "scope";
     const UPDATE_HELP: &'static str = "Update the specified fields of a scope";
     const DELETE_HELP: &'static str = "Delete a scope that no device refers to";
-    const COLUMNS: &'static [Column] = &[
-        Column("SCOPE", "/name"),
-        Column("SERVICE HOST", "/service_host"),
-        Column("LINKED HUBS", "/linked_hubs"),
-        Column("REPAIR", "/repair"),
-        Column("READ THROUGH", "/read_through"),
+    const COLUMNS: &'static [Column<Scope>] = &[
+        Column::new("SCOPE", |scope| cell(&scope.name)),
+        Column::new("SERVICE HOST", |scope| cell(&scope.service_host)),
+        Column::new("LINKED HUBS", |scope| cell(&scope.linked_hubs)),
+        Column::new("REPAIR", |scope| cell(&scope.repair)),
+        Column::new("READ THROUGH", |scope| cell(&scope.read_through)),
     ];
 
     type List = ReadArgs;

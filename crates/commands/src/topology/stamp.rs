@@ -1,6 +1,8 @@
 //! `berth stamp`.
 
 use berth_client::{Client, v1};
+use berth_json::common::Capacity;
+use berth_json::topology::Stamp;
 use clap::Args;
 
 use super::TopologyObject;
@@ -10,7 +12,8 @@ use crate::device::WriteArgs;
 use crate::failure::Failure;
 use crate::options::ReadArgs;
 use crate::parse;
-use crate::screen::{Column, Screen};
+use crate::screen::Screen;
+use crate::table::{Column, cell, limit};
 
 #[derive(Debug, Args)]
 pub struct StampFields {
@@ -71,19 +74,23 @@ impl TopologyObject for v1::Stamp {
     const NOUN: &'static str = "stamp";
     const UPDATE_HELP: &'static str = "Update the specified fields of a stamp";
     const DELETE_HELP: &'static str = "Delete an unused stamp";
-    const COLUMNS: &'static [Column] = &[
-        Column("STAMP", "/name"),
-        Column("STATE", "/state"),
-        Column("SOFT LIMIT", "/capacity/soft"),
-        Column("HARD LIMIT", "/capacity/hard"),
-        Column("LABELS", "/labels"),
-        Column("APP ENDPOINT", "/app_endpoint"),
+    const COLUMNS: &'static [Column<Stamp>] = &[
+        Column::new("STAMP", |stamp| cell(&stamp.name)),
+        Column::new("STATE", |stamp| cell(&stamp.state)),
+        Column::new("SOFT LIMIT", |stamp| limit(stamp.capacity.soft)),
+        Column::new("HARD LIMIT", |stamp| limit(stamp.capacity.hard)),
+        Column::new("LABELS", |stamp| cell(&stamp.labels)),
+        Column::new("APP ENDPOINT", |stamp| cell(&stamp.app_endpoint)),
     ];
 
     type List = ReadArgs;
     type New = StampFields;
     type Fields = StampFields;
     type Extra = StateCommand;
+
+    fn capacity(stamp: &Stamp) -> Option<&Capacity> {
+        Some(&stamp.capacity)
+    }
 
     async fn run_extra(client: &Client, command: StateCommand, screen: &mut Screen) -> Result<(), Failure> {
         state::set::<Self>(client, command, v1::set_state_request::Target::Stamp, screen).await

@@ -3,13 +3,12 @@
 use berth_client::{Client, v1};
 use berth_json::topology::StateChange;
 use clap::{Args, Subcommand};
-use serde_json::json;
 
 use super::TopologyObject;
 use crate::device::WriteArgs;
 use crate::failure::Failure;
 use crate::present;
-use crate::screen::{Format, Screen};
+use crate::screen::Screen;
 
 #[derive(Debug, Subcommand)]
 pub enum StateCommand {
@@ -54,9 +53,7 @@ pub(super) async fn set<K: TopologyObject>(
     let response = client.set_state(request).await?;
     let state = present::accept_state(response.state);
     let adverb = if response.changed { "now" } else { "already" };
-    screen.print_text(&format!("{} {}: {adverb} {state}", K::NOUN, args.name))?;
-    if screen.format != Format::Table {
-        screen.print_object(&json!(StateChange::new(&args.name, args.write.dry_run, &response)))?;
-    }
+    let text = format!("{} {}: {adverb} {state}", K::NOUN, args.name);
+    screen.print_result(&text, &StateChange::new(&args.name, args.write.dry_run, &response))?;
     Ok(())
 }

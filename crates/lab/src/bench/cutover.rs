@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use berth_commands::failure::{EXIT_DONE, EXIT_MISSED, EXIT_REFUSED, Failure};
 use berth_commands::options::GlobalArgs;
-use berth_commands::screen::{Column, Format, Screen};
+use berth_commands::screen::{Format, Screen};
+use berth_commands::table::{Column, cell};
 use berth_server::config::AzureSettings;
 use clap::Args;
 use serde_json::{Value, json};
@@ -164,17 +165,17 @@ async fn measure(
 /// Prints one JSON object, or a table of the sizes followed by the other results.
 fn print_results(mut results: Value, sizes: &[Value], screen: &mut Screen) -> Result<(), Failure> {
     if screen.format == Format::Table {
-        let columns = [
-            Column("DEVICES", "/devices"),
-            Column("FLIPS", "/flips"),
-            Column("P50 us", "/flip_p50_us"),
-            Column("P99 us", "/flip_p99_us"),
-            Column("START us", "/start_p50_us"),
-            Column("ROLLBACK us", "/roll_back_p50_us"),
-            Column("STAGED/s, SELECTED", "/staged_selected_per_second"),
-            Column("STAGED/s, LISTED", "/staged_listed_per_second"),
+        let columns: &[Column<Value>] = &[
+            Column::new("DEVICES", |row| cell(&row["devices"])),
+            Column::new("FLIPS", |row| cell(&row["flips"])),
+            Column::new("P50 us", |row| cell(&row["flip_p50_us"])),
+            Column::new("P99 us", |row| cell(&row["flip_p99_us"])),
+            Column::new("START us", |row| cell(&row["start_p50_us"])),
+            Column::new("ROLLBACK us", |row| cell(&row["roll_back_p50_us"])),
+            Column::new("STAGED/s, SELECTED", |row| cell(&row["staged_selected_per_second"])),
+            Column::new("STAGED/s, LISTED", |row| cell(&row["staged_listed_per_second"])),
         ];
-        screen.print_list(&columns, sizes)?;
+        screen.print_list(columns, sizes)?;
     } else {
         results["sizes"] = sizes.into();
     }

@@ -96,15 +96,15 @@ pub(super) async fn import(
     }
     let fields = json!({
         "bench": "import",
-        "per_second": summary["lines_per_second"],
+        "per_second": summary.lines_per_second,
         "p50_us": intervals.latency_us(0.5),
         "p99_us": intervals.latency_us(0.99),
         "max_us": intervals.latency_us(1.0),
-        "lines": summary["lines"],
-        "seconds": summary["seconds"],
-        "created": summary["created"],
-        "errors": summary["bad"],
-        "chunks": summary["chunks"],
+        "lines": summary.lines,
+        "seconds": summary.seconds,
+        "created": summary.created,
+        "errors": summary.bad,
+        "chunks": summary.chunks,
     });
     Ok(BenchReport { fields: fields.as_object().cloned().unwrap_or_default(), ..BenchReport::default() })
 }

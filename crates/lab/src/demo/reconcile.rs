@@ -91,7 +91,7 @@ async fn import(common: &GlobalArgs, dir: &Path, steps: &mut Steps<'_>) -> Resul
     write_field_file(&file, DEVICES)?;
     let summary =
         import_file(common, &ImportArgs::from_csv(file), &AckIntervals::default(), steps.screen).await?;
-    let created = summary["created"].as_u64().unwrap_or(0);
+    let created = summary.created;
     check(created == u64::from(DEVICES) - 1, || {
         format!("the import created {created} devices; expected {}", DEVICES - 1)
     })?;

@@ -1,19 +1,20 @@
 //! `berth emulator messages`: prints the emulator's message log.
 
 use berth_commands::failure::{EXIT_DONE, Failure};
-use berth_commands::screen::{Column, Format, Screen};
+use berth_commands::screen::{Format, Screen};
+use berth_commands::table::{Column, cell};
 use clap::Args;
 use serde_json::{Value, json};
 
 use super::api::ControlApiArgs;
 
-const COLUMNS: [Column; 6] = [
-    Column("SEQUENCE", "/sequence"),
-    Column("EVENT", "/event"),
-    Column("HUB", "/hub"),
-    Column("DEVICE", "/device"),
-    Column("MESSAGE ID", "/message_id"),
-    Column("BODY", "/body"),
+const COLUMNS: [Column<Value>; 6] = [
+    Column::new("SEQUENCE", |row| cell(&row["sequence"])),
+    Column::new("EVENT", |row| cell(&row["event"])),
+    Column::new("HUB", |row| cell(&row["hub"])),
+    Column::new("DEVICE", |row| cell(&row["device"])),
+    Column::new("MESSAGE ID", |row| cell(&row["message_id"])),
+    Column::new("BODY", |row| cell(&row["body"])),
 ];
 const PREVIEW_CHARS: usize = 40;
 /// Twice the pages of a full log. It ends the listing if messages arrive faster than they are read.

@@ -80,10 +80,10 @@ pub(super) async fn prepare(
     write_file(&file, populations)?;
     let summary = import_file(common, &ImportArgs::from_csv(file), &AckIntervals::default(), screen).await?;
     let total: u64 = populations.iter().map(Population::devices).sum();
-    if summary["created"].as_u64() != Some(total) {
-        return Err(Failure::refused(format!("{} of {total} devices were created", summary["created"])));
+    if summary.created != total {
+        return Err(Failure::refused(format!("{} of {total} devices were created", summary.created)));
     }
-    Ok(summary["lines_per_second"].as_u64().unwrap_or(0))
+    Ok(summary.lines_per_second)
 }
 
 fn write_file(file: &Path, populations: &[Population]) -> Result<(), Failure> {

@@ -155,8 +155,8 @@ async fn import(
     write_fleet_file(&file, FLEET_SIZE)?;
     let summary =
         import_file(common, &ImportArgs::from_csv(file), &AckIntervals::default(), steps.screen).await?;
-    check(summary["created"].as_u64() == Some(FLEET_SIZE.into()), || {
-        format!("the import created {} devices in {PILOT_SCOPE}; expected {FLEET_SIZE}", summary["created"])
+    check(summary.created == u64::from(FLEET_SIZE), || {
+        format!("the import created {} devices in {PILOT_SCOPE}; expected {FLEET_SIZE}", summary.created)
     })
 }
 

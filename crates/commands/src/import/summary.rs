@@ -1,0 +1,60 @@
+//! The result of an import.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use super::chunks::BadLine;
+use crate::device_list::Skip;
+
+#[derive(Debug, Serialize)]
+pub struct ImportSummary {
+    pub(super) import_id: String,
+    pub(super) dry_run: bool,
+    pub lines: u64,
+    pub created: u64,
+    pub(super) moved: u64,
+    pub(super) touched: u64,
+    pub(super) unchanged: u64,
+    pub(super) skipped: u64,
+    pub bad: u64,
+    /// Lines that were read but not written, because the import stopped.
+    pub(super) left_out: u64,
+    /// Lines before `--from-chunk`.
+    pub(super) passed_over: u64,
+    #[serde(flatten)]
+    pub(super) not_devices: BTreeMap<Skip, u64>,
+    pub(super) warnings: Vec<String>,
+    pub chunks: u64,
+    pub(super) stopped: bool,
+    pub(super) stopped_at: Option<BadLine>,
+    /// The flags that resume the import.
+    pub(super) go_on: String,
+    pub(super) revision: u64,
+    pub seconds: f64,
+    pub lines_per_second: u64,
+    pub(super) bad_lines: Vec<BadLine>,
+}
+
+impl ImportSummary {
+    pub(super) fn text(&self) -> String {
+        let Self {
+            lines, seconds, lines_per_second, created, moved, touched, unchanged, skipped, bad, ..
+        } = self;
+        let verb = if self.dry_run { "Checked" } else { "Read" };
+        let mut text = format!(
+            "{verb} {lines} lines in {seconds:?} s ({lines_per_second}/s): {created} created, {moved} moved, \
+             {touched} updated, {unchanged} unchanged, {skipped} skipped, {bad} rejected."
+        );
+        if self.passed_over > 0 {
+            text += &format!("\nSkipped {} lines before --from-chunk.", self.passed_over);
+        }
+        if self.left_out > 0 {
+            text += &format!("\n{} more lines were not imported because the import stopped.", self.left_out);
+        }
+        for (kind, count) in self.not_devices.iter().filter(|(_, count)| **count > 0) {
+            text += &format!("\nNot imported: {count} lines are {}.", kind.description());
+        }
+        text
+    }
+}

@@ -1,0 +1,149 @@
+//! Prints a plan as text and tables.
+
+use std::io;
+
+use berth_client::v1;
+use berth_json::names;
+use berth_json::plan::{
+    Conflict, CostChange, EnrollmentSample, HubPair, Limit, Plan, PlannedWave, Reservation, SampledDevice,
+};
+
+use crate::progress::format_seconds;
+use crate::screen::Screen;
+use crate::table::{Cell, Column, cell, limit};
+
+const LABEL_WIDTH: usize = 11;
+
+const WAVE_COLUMNS: [Column<PlannedWave>; 3] = [
+    Column::new("WAVE", |wave| cell(&wave.wave)),
+    Column::new("DEVICES", |wave| cell(&wave.devices)),
+    Column::new("DURATION", |wave| Some(format_millis(wave.takes_ms))),
+];
+
+const PAIR_COLUMNS: [Column<HubPair>; 3] = [
+    Column::new("FROM", |pair| cell(&pair.from)),
+    Column::new("TO", |pair| cell(&pair.to)),
+    Column::new("DEVICES", |pair| cell(&pair.devices)),
+];
+
+const RESERVATION_COLUMNS: [Column<Reservation>; 8] = [
+    Column::new("RESERVE AT", |place| cell(&place.name)),
+    Column::new("KIND", |place| cell(&place.kind)),
+    Column::new("NEEDED", |place| cell(&place.needed)),
+    Column::new("FREE", |place| limit(place.free)),
+    Column::new("DEVICES", |place| cell(&place.devices)),
+    Column::new("RESERVED", |place| cell(&place.reserved)),
+    Column::new("SOFT LIMIT", |place| limit(place.capacity.soft)),
+    Column::new("HARD LIMIT", |place| limit(place.capacity.hard)),
+];
+
+const LIMIT_COLUMNS: [Column<Limit>; 5] = [
+    Column::new("LIMIT", |limit| cell(&limit.kind)),
+    Column::new("RESOURCE", |limit| cell(resource(limit))),
+    Column::new("UNITS", |limit| cell(&limit.units)),
+    Column::new("PER MINUTE", |limit| cell(&limit.per_minute)),
+    Column::new("DURATION", |limit| Some(format_millis(limit.takes_ms))),
+];
+
+pub(super) fn print(mode: v1::MigrationMode, plan: &Plan, screen: &mut Screen) -> io::Result<()> {
+    print_summary(mode, plan, screen)?;
+    screen.print_section(&WAVE_COLUMNS, &plan.waves)?;
+    screen.print_section(&PAIR_COLUMNS, &plan.pairs)?;
+    screen.print_section(&RESERVATION_COLUMNS, &plan.seats)?;
+    screen.print_section(&conflict_columns(plan), &plan.conflicts)?;
+    screen.print_section(&LIMIT_COLUMNS, &plan.limits)?;
+    if let Some(tightest) = plan.limits.first() {
+        screen.print_text(&format!("\nBottleneck: {} at {}", tightest.kind, resource(tightest)))?;
+        tightest.arithmetic.iter().try_for_each(|line| screen.print_text(&format!("  {line}")))?;
+    }
+    screen.print_text("")?;
+    for (label, lines) in
+        [("Warning", &plan.warnings), ("Obstacle", &plan.obstacles), ("Next", &plan.next_steps)]
+    {
+        lines.iter().try_for_each(|line| screen.print_text(&format!("{label}: {line}")))?;
+    }
+    Ok(())
+}
+
+fn print_summary(mode: v1::MigrationMode, plan: &Plan, screen: &mut Screen) -> io::Result<()> {
+    let mut duration = format_millis(plan.takes_ms);
+    if mode == v1::MigrationMode::CutOver {
+        duration = format!("each wave switches lookups in one revision; updating Azure takes {duration}");
+    }
+    let mut fields = vec![
+        ("revision", plan.header.as_ref().and_then(|header| cell(&header.revision))),
+        ("mode", cell(names::migration_mode(mode.into()))),
+        ("population", cell(&plan.population)),
+        ("members", cell(&plan.members)),
+        ("enrollments", plan.enrollments.as_ref().map(describe_enrollments)),
+        ("messages", plan.enrollments.as_ref().and_then(describe_messages)),
+        ("duration", Some(duration)),
+        ("cost", describe_costs(plan)),
+    ];
+    for traffic in &plan.traffic {
+        let ttl = traffic.ttl_ms.map_or_else(|| "unknown".to_owned(), format_millis);
+        let step = traffic.written.as_deref().unwrap_or_default();
+        fields.push(("traffic", Some(format!("{step}; DNS TTL {ttl}"))));
+    }
+    screen.print_fields(LABEL_WIDTH, &fields)
+}
+
+fn describe_enrollments(sample: &EnrollmentSample) -> String {
+    let error = sample.trouble.as_ref().map(|error| format!("; {error}")).unwrap_or_default();
+    format!("{} of {} sampled{error}", sample.read, sample.members)
+}
+
+/// Describes the messages queued on the source hubs, if a hub responded.
+fn describe_messages(sample: &EnrollmentSample) -> Cell {
+    let (messages, sampled) = (sample.messages?, sample.hubs_read);
+    let about = if u64::from(sampled) < sample.members { "about " } else { "" };
+    Some(format!("{about}{messages} queued messages stay on the source hubs ({sampled} devices sampled)"))
+}
+
+fn describe_costs(plan: &Plan) -> Cell {
+    match cell(&plan.without_cost) {
+        Some(stamps) => Some(format!("unknown: no cost is configured for {stamps}")),
+        None => cell(&Vec::from_iter(plan.costs.iter().map(|cost| format_cost(cost) + " per month"))),
+    }
+}
+
+fn conflict_columns(plan: &Plan) -> [Column<Conflict>; 4] {
+    let is_sampled = plan.enrollments.as_ref().is_some_and(|sample| u64::from(sample.read) < sample.members);
+    [
+        Column::new("CONFLICT", |conflict| cell(&conflict.class)),
+        match is_sampled {
+            true => Column::new("DEVICES", estimated_devices),
+            false => Column::new("DEVICES", |conflict| cell(&conflict.devices)),
+        },
+        Column::new("INCLUDED", |conflict| cell(if conflict.excludes { "no" } else { "yes" })),
+        Column::new("EXAMPLES", |conflict| cell(&Vec::from_iter(conflict.samples.iter().map(example)))),
+    ]
+}
+
+/// Marks a count that is extrapolated from the enrollment sample.
+fn estimated_devices(conflict: &Conflict) -> Cell {
+    let about = if conflict.found.is_some() { "about " } else { "" };
+    Some(format!("{about}{}", conflict.devices))
+}
+
+fn example(device: &SampledDevice) -> String {
+    match device.line {
+        Some(line) => format!("{} (line {line})", device.device_id),
+        None => device.device_id.clone(),
+    }
+}
+
+fn resource(limit: &Limit) -> &str {
+    limit.hub.as_deref().or(limit.scope.as_deref()).unwrap_or("the migration")
+}
+
+pub(in crate::migrate) fn format_cost(cost: &CostChange) -> String {
+    match &cost.currency {
+        Some(currency) => format!("{} {currency}", cost.per_month),
+        None => cost.per_month.clone(),
+    }
+}
+
+pub(in crate::migrate) fn format_millis(ms: u64) -> String {
+    format_seconds(ms.div_ceil(1_000))
+}
