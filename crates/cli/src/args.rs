@@ -2,11 +2,9 @@
 
 use std::ffi::OsString;
 
-use berth_client::v1;
+use berth_commands::ClientCommand;
 use berth_commands::options::GlobalArgs;
 use berth_commands::screen::Format;
-use berth_commands::topology::ObjectArgs;
-use berth_commands::{apply, cluster, device, export, import, lookup, migrate, placement, reconcile, report};
 #[cfg(feature = "lab")]
 use berth_lab::{bench, demo, emulator};
 use clap::parser::ValueSource;
@@ -142,55 +140,8 @@ pub(crate) enum Command {
     /// Run a self-checking demo on an in-process cluster
     #[cfg(feature = "lab")]
     Demo(demo::DemoArgs),
-    /// Look up the current hub of devices
-    #[command(visible_alias = "get")]
-    Lookup(lookup::LookupArgs),
-    /// Report a hub's response for a device, and verify the mapping if they conflict
-    Report(report::ReportArgs),
-    /// Compare the directory with Azure and resolve drift
-    Reconcile(reconcile::ReconcileArgs),
-    /// Migrate devices to another hub or stamp
-    #[command(aliases = ["migration", "migrations"])]
-    Migrate(Box<migrate::MigrateArgs>),
-    /// Close a hub or stamp to new devices and cut over all its devices (for emergencies)
-    Evacuate(migrate::EvacuateArgs),
-    /// Plan moves that even out the hubs or empty one, and optionally create their migrations
-    Balance(Box<migrate::balance::BalanceArgs>),
-    /// Assign, move, show, list and remove devices
-    #[command(alias = "devices")]
-    Device(device::DeviceArgs),
-    /// Import devices from a file
-    Import(import::ImportArgs),
-    /// Export a consistent snapshot of the devices
-    Export(export::ExportArgs),
-    /// Apply a topology file atomically
-    Apply(apply::ApplyArgs),
-    /// Manage stamps
-    #[command(alias = "stamps")]
-    Stamp(ObjectArgs<v1::Stamp>),
-    /// Manage hubs
-    #[command(alias = "hubs")]
-    Hub(ObjectArgs<v1::Hub>),
-    /// Manage provisioning scopes (DPS instances)
-    #[command(alias = "scopes")]
-    Scope(ObjectArgs<v1::Scope>),
-    /// Manage routes from a host or tenant to a stamp
-    #[command(alias = "routes")]
-    Route(ObjectArgs<v1::Route>),
-    /// Show the usage, capacity and cost of stamps and hubs
-    Capacity(placement::CapacityArgs),
-    /// Show the monthly cost by stamp, hub or device label
-    Cost(berth_commands::cost::CostArgs),
-    /// Suggest a hub for new devices
-    Suggest(placement::SuggestArgs),
-    /// Inspect the cluster and manage its nodes
-    Cluster(cluster::ClusterArgs),
-    /// Show the nodes and their health; short for `cluster status`
-    Status,
-    /// Check the cluster, the Azure credentials and the linked hubs, without changing anything
-    Doctor(berth_commands::doctor::DoctorArgs),
-    /// Show the name and roles that a node gives to your credentials
-    Whoami,
+    #[command(flatten)]
+    Client(Box<ClientCommand>),
     /// Create, renew, rotate and show TLS certificates
     Certs(crate::certs::CertsArgs),
     /// Check the role file, or create a static token

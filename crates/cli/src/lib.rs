@@ -24,10 +24,8 @@ use std::time::Duration;
 pub use args::full_command;
 use args::{Cli, Command};
 use berth_commands::failure::{self, EXIT_DONE, EXIT_USAGE, Failure};
+use berth_commands::logging;
 use berth_commands::screen::{self, Screen, StderrHandle};
-use berth_commands::{
-    apply, cluster, device, export, import, logging, lookup, migrate, placement, reconcile, report, topology,
-};
 #[cfg(feature = "lab")]
 use berth_lab::{bench, demo, emulator};
 
@@ -123,32 +121,12 @@ async fn dispatch(cli: Cli, screen: &mut Screen) -> Result<u8, Failure> {
         Command::Console(args) => console::run(&common, args, screen).await,
         #[cfg(feature = "lab")]
         Command::Demo(args) => demo::run(&common, args, screen).await,
-        Command::Lookup(args) => lookup::run(&common, args, screen).await,
-        Command::Report(args) => report::run(&common, args, screen).await,
-        Command::Reconcile(args) => reconcile::run(&common, args, screen).await,
-        Command::Migrate(args) => migrate::run(&common, *args, screen).await,
-        Command::Evacuate(args) => migrate::evacuate(&common, args, screen).await,
-        Command::Balance(args) => migrate::balance::run(&common, *args, screen).await,
-        Command::Device(args) => device::run(&common, args, screen).await,
-        Command::Import(args) => import::run(&common, args, screen).await,
-        Command::Export(args) => export::run(&common, args, screen).await,
-        Command::Apply(args) => apply::run(&common, args, screen).await,
-        Command::Stamp(args) => topology::run(&common, args, screen).await,
-        Command::Hub(args) => topology::run(&common, args, screen).await,
-        Command::Scope(args) => topology::run(&common, args, screen).await,
-        Command::Route(args) => topology::run(&common, args, screen).await,
-        Command::Capacity(args) => placement::capacity(&common, args, screen).await,
-        Command::Cost(args) => berth_commands::cost::run(&common, args, screen).await,
-        Command::Suggest(args) => placement::suggest(&common, args, screen).await,
+        Command::Client(command) => command.run(&common, screen).await,
         Command::Backup(args) => backup::run(&common, args, screen).await,
         Command::Certs(args) => certs::run(&common, args, screen).await,
         Command::Access(args) => access::run(args, screen).await,
         Command::Restore(args) => restore::run(&common, args, screen).await,
         Command::Recover(args) => recover::run(&common, args, screen).await,
-        Command::Cluster(args) => cluster::run(&common, args, screen).await,
-        Command::Doctor(args) => berth_commands::doctor::run(&common, args, screen).await,
-        Command::Whoami => berth_commands::whoami::run(&common, screen).await,
-        Command::Status => cluster::run(&common, cluster::ClusterArgs::STATUS, screen).await,
         #[cfg(feature = "lab")]
         Command::Bench(args) => bench::run(&common, args, screen).await,
         #[cfg(feature = "lab")]

@@ -189,7 +189,7 @@ const COLUMNS: [Column<Mapping>; 12] = [
     Column::optional("MOVE PHASE", |device| cell(&device.r#move.as_ref()?.phase)),
 ];
 
-pub async fn run(common: &GlobalArgs, args: DeviceArgs, screen: &mut Screen) -> Result<u8, Failure> {
+pub(crate) async fn run(common: &GlobalArgs, args: DeviceArgs, screen: &mut Screen) -> Result<u8, Failure> {
     match args.command {
         DeviceCommand::Assign(args) => assign(common, args, screen).await,
         DeviceCommand::Move(MoveArgs { id, to, if_epoch, write }) => {
@@ -281,7 +281,7 @@ fn at_epoch(epoch: u64) -> v1::Precondition {
 }
 
 /// Reads the current mapping of a device.
-pub async fn read(client: &Client, id: &str) -> Result<v1::Mapping, Error> {
+pub(crate) async fn read(client: &Client, id: &str) -> Result<v1::Mapping, Error> {
     let device = Some(v1::get_request::Device::DeviceId(id.to_owned()));
     let response = client.get(v1::GetRequest { device, consistency: berth_client::linearizable() }).await?;
     response.mapping.ok_or_else(|| Error::Protocol { problem: "the mapping is missing".to_owned() })

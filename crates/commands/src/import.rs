@@ -18,6 +18,7 @@ use std::time::Instant;
 use berth_client::{ApiError, Client, Error, v1};
 use berth_core::Rejection;
 use clap::{Args, ValueEnum};
+use futures_util::future::LocalBoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, mpsc};
 
@@ -222,7 +223,7 @@ impl AckIntervals {
     }
 }
 
-pub async fn run(common: &GlobalArgs, args: ImportArgs, screen: &mut Screen) -> Result<u8, Failure> {
+pub(crate) async fn run(common: &GlobalArgs, args: ImportArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let signals = Signals::new()?;
     let summary =
         import_interruptibly(Some(signals), common, &args, &AckIntervals::default(), screen).await?;
@@ -244,14 +245,14 @@ pub async fn run(common: &GlobalArgs, args: ImportArgs, screen: &mut Screen) -> 
     Ok(if bad > 0 { EXIT_REFUSED } else { EXIT_DONE })
 }
 
-/// Runs an import and returns its summary.
-pub async fn import_file(
-    common: &GlobalArgs,
-    args: &ImportArgs,
-    acks: &AckIntervals,
-    screen: &mut Screen,
-) -> Result<ImportSummary, Failure> {
-    import_interruptibly(None, common, args, acks, screen).await
+/// Runs an import and returns its summary. The future is boxed, so that only this crate compiles it.
+pub fn import_file<'a>(
+    common: &'a GlobalArgs,
+    args: &'a ImportArgs,
+    acks: &'a AckIntervals,
+    screen: &'a mut Screen,
+) -> LocalBoxFuture<'a, Result<ImportSummary, Failure>> {
+    Box::pin(import_interruptibly(None, common, args, acks, screen))
 }
 
 /// Runs an import. If a signal interrupts it, the error names the flags that resume it.

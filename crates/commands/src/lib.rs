@@ -2,32 +2,35 @@
 //!
 //! The `berth` crate builds the command tree from this crate and `berth-lab`. This API is internal and unstable.
 
-pub mod apply;
+mod apply;
 pub mod atomic_file;
-pub mod cluster;
+mod cluster;
 mod connect_notice;
-pub mod cost;
+mod cost;
 pub mod device;
 mod device_list;
-pub mod doctor;
-pub mod export;
+mod dispatch;
+mod doctor;
+mod export;
 pub mod failure;
 pub mod import;
 mod listing;
 pub mod logging;
-pub mod lookup;
-pub mod migrate;
+mod lookup;
+mod migrate;
 pub mod options;
 pub mod parse;
-pub mod placement;
+mod placement;
 pub mod present;
 pub mod progress;
-pub mod reconcile;
-pub mod report;
+mod reconcile;
+mod report;
 pub mod screen;
 pub mod signals;
 pub mod table;
 pub mod text;
-pub mod topology;
+mod topology;
 pub mod topology_file;
-pub mod whoami;
+mod whoami;
+
+pub use dispatch::ClientCommand;

@@ -9,6 +9,7 @@ use berth_core::Rejection;
 use berth_json::device::Removed;
 use clap::{ArgGroup, Args};
 use futures_util::StreamExt;
+use futures_util::future::LocalBoxFuture;
 use serde_json::json;
 
 use super::{FilterArgs, PAGE_SIZE, WriteArgs, at_epoch};
@@ -145,7 +146,7 @@ fn too_many() -> Failure {
     ))
 }
 
-/// Devices selected for removal.
+/// Devices selected for removal. The public futures are boxed, so that only this crate compiles them.
 #[derive(Default)]
 pub struct Selection {
     epochs: BTreeMap<String, u64>,
@@ -157,26 +158,28 @@ pub struct Selection {
 
 impl Selection {
     /// Selects devices that match `filter` and whose ID passes `include`. Stops once the limit is exceeded.
-    pub async fn from_filter(
+    pub fn from_filter(
         client: &Client,
         filter: v1::DeviceFilter,
-        include: impl Fn(&str) -> bool,
-    ) -> Result<Self, Failure> {
-        let mut selection = Self::default();
-        let mut pages = client.list(v1::ListRequest {
-            page_size: PAGE_SIZE,
-            filter: Some(filter),
-            consistency: berth_client::linearizable(),
-            ..Default::default()
-        });
-        while !selection.is_over_limit()
-            && let Some(page) = pages.next().await?
-        {
-            for mapping in page.devices.into_iter().filter(|mapping| include(&mapping.device_id)) {
-                selection.add(mapping);
+        include: fn(&str) -> bool,
+    ) -> LocalBoxFuture<'_, Result<Self, Failure>> {
+        Box::pin(async move {
+            let mut selection = Self::default();
+            let mut pages = client.list(v1::ListRequest {
+                page_size: PAGE_SIZE,
+                filter: Some(filter),
+                consistency: berth_client::linearizable(),
+                ..Default::default()
+            });
+            while !selection.is_over_limit()
+                && let Some(page) = pages.next().await?
+            {
+                for mapping in page.devices.into_iter().filter(|mapping| include(&mapping.device_id)) {
+                    selection.add(mapping);
+                }
             }
-        }
-        Ok(selection)
+            Ok(selection)
+        })
     }
 
     async fn from_ids(
@@ -236,7 +239,16 @@ impl Selection {
     }
 
     /// Removes the devices. Returns the number that were kept because their epoch changed.
-    pub async fn remove(&self, client: &Client, reason: &str, screen: &mut Screen) -> Result<u64, Failure> {
+    pub fn remove<'a>(
+        &'a self,
+        client: &'a Client,
+        reason: &'a str,
+        screen: &'a mut Screen,
+    ) -> LocalBoxFuture<'a, Result<u64, Failure>> {
+        Box::pin(self.remove_each(client, reason, screen))
+    }
+
+    async fn remove_each(&self, client: &Client, reason: &str, screen: &mut Screen) -> Result<u64, Failure> {
         let calls = self.epochs.iter().map(|(id, epoch)| async move {
             let request = v1::RemoveRequest {
                 reason: reason.to_owned(),
