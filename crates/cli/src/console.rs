@@ -11,9 +11,11 @@ use berth_commands::failure::{EXIT_DONE, Failure};
 use berth_commands::options::GlobalArgs;
 use berth_commands::screen::Screen;
 use berth_commands::signals::Signals;
+use berth_edge::accept_loop;
 use berth_web::{AllowedHosts, Transport};
 use bytes::Bytes;
 use clap::Args;
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use http::{Request, Response, StatusCode};
 use http_body_util::Full;
@@ -65,19 +67,19 @@ pub(crate) async fn run(common: &GlobalArgs, args: ConsoleArgs, screen: &mut Scr
     }
     screen.flush()?;
 
-    let mut connections = JoinSet::new();
-    loop {
-        let stream = tokio::select! {
-            accepted = listener.accept(), if connections.len() < CONNECTIONS_MAX => accepted?.0,
-            Some(_) = connections.join_next() => continue,
-            _ = signals.next() => return Ok(EXIT_DONE),
-        };
-        let (prefix, cluster) = (prefix.clone(), cluster.clone());
-        let service =
-            hyper::service::service_fn(move |request| serve(request, prefix.clone(), cluster.clone()));
-        let mut http = hyper::server::conn::http1::Builder::new();
-        connections.spawn(http.timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), service));
-    }
+    let mut admit = move |stream, _, tasks: &mut JoinSet<()>| {
+        if tasks.len() < CONNECTIONS_MAX {
+            let (prefix, cluster) = (prefix.clone(), cluster.clone());
+            let service =
+                hyper::service::service_fn(move |request| serve(request, prefix.clone(), cluster.clone()));
+            let mut http = hyper::server::conn::http1::Builder::new();
+            tasks.spawn(
+                http.timer(TokioTimer::new()).serve_connection(TokioIo::new(stream), service).map(drop),
+            );
+        }
+    };
+    accept_loop::run(listener, signals.next().map(drop).boxed(), &mut admit).await;
+    Ok(EXIT_DONE)
 }
 
 async fn serve(

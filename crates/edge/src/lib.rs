@@ -3,6 +3,7 @@
 //! [`listener`] runs the ports and their layers. They use [`access`] to identify callers, [`audit`] to record them and
 //! [`metrics`] to count them.
 
+pub mod accept_loop;
 pub mod access;
 pub mod audit;
 pub mod config_file;

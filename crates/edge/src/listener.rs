@@ -33,7 +33,6 @@ mod stream;
 mod trace;
 
 use std::convert::Infallible;
-use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -170,12 +169,8 @@ impl ClientEdge {
     }
 
     /// Serves clients on `listener` until `stop`, then drains connections for at most five seconds.
-    pub async fn serve(self, listener: impl Into<Listener>, stop: impl Future<Output = ()>) {
-        let Self { handler, limits } = self;
-        let Listener { socket, acceptor } = listener.into();
-        let serve =
-            |accepted| Arc::clone(&acceptor).serve(accepted, Arc::clone(&handler), ConnectionKind::Clients);
-        accept::accept(socket, limits, stop, serve).await;
+    pub fn serve(self, listener: Listener, stop: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
+        serve_grpc(listener, self.limits, self.handler, ConnectionKind::Clients, stop)
     }
 
     /// Adds a sample to each of the edge's metric families, for the reference page.
@@ -225,12 +220,21 @@ where
 ///
 /// Raft's calls skip the client layers. A vote that is refused under load could cost the cluster its leader, and Raft
 /// sets its own deadlines.
-pub async fn serve_peers(listener: impl Into<Listener>, handler: Handler) {
-    let limits = peer_limits();
-    let Listener { socket, acceptor } = listener.into();
-    let serve = |accepted| Arc::clone(&acceptor).serve(accepted, Arc::clone(&handler), ConnectionKind::Peers);
+pub fn serve_peers(listener: Listener, handler: Handler) -> BoxFuture<'static, ()> {
     // The listener needs no drain, because a node hands over leadership before it stops.
-    accept::accept(socket, limits, std::future::pending(), serve).await;
+    serve_grpc(listener, peer_limits(), handler, ConnectionKind::Peers, std::future::pending().boxed())
+}
+
+fn serve_grpc(
+    listener: Listener,
+    limits: ListenerLimits,
+    handler: Handler,
+    kind: ConnectionKind,
+    stop: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, ()> {
+    let Listener { socket, acceptor } = listener;
+    let serve = move |accepted| Arc::clone(&acceptor).serve(accepted, Arc::clone(&handler), kind).boxed();
+    accept::accept(socket, limits, stop, Box::new(serve))
 }
 
 /// Runs a unary call from an unverified peer within the listener's budget.
@@ -248,16 +252,13 @@ pub async fn call_metered(
 }
 
 /// Answers every call on `listener` with `status` until `stop`.
-pub async fn refuse_clients(
+pub fn refuse_clients(
     listener: Listener,
     status: impl Fn() -> Status + Send + Sync + 'static,
-    stop: impl Future<Output = ()>,
-) {
+    stop: BoxFuture<'static, ()>,
+) -> BoxFuture<'static, ()> {
     let handler: Handler = Arc::new(move |_, _| std::future::ready(Ok(errors::response(status()))).boxed());
-    let Listener { socket, acceptor } = listener;
-    let serve =
-        |accepted| Arc::clone(&acceptor).serve(accepted, Arc::clone(&handler), ConnectionKind::Clients);
-    accept::accept(socket, peer_limits(), stop, serve).await;
+    serve_grpc(listener, peer_limits(), handler, ConnectionKind::Clients, stop)
 }
 
 fn peer_limits() -> ListenerLimits {

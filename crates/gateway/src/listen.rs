@@ -1,14 +1,16 @@
-//! The accept loop and the HTTP/1.1 server: optional TLS, connection timeouts and graceful shutdown.
+//! The listeners and the HTTP/1.1 server: optional TLS, connection timeouts and graceful shutdown.
 
 use std::convert::Infallible;
 use std::error::Error;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use berth_amqp::Io;
 use berth_auth::tls::{Protocol, Tls};
+use berth_edge::accept_loop;
 use futures_util::future::BoxFuture;
 use http::{Request, Response, StatusCode};
 use hyper::body::{Body, Incoming};
@@ -37,8 +39,6 @@ const BUFFER_BYTES_MAX: usize = 128 * 1_024;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(34);
 /// AMQP connections have no idle timeout, so only TCP keepalive detects a lost peer.
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
-/// Delay after a failed accept, which usually means that file descriptors ran out.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 pub(crate) type ConnectionResult = Result<(), Box<dyn Error + Send + Sync>>;
 
@@ -114,41 +114,23 @@ impl Listener {
         S: FnOnce(Box<dyn Io>) -> F + Clone + Send + 'static,
         F: Future<Output = ConnectionResult> + Send,
     {
-        let mut connections = JoinSet::new();
-        loop {
-            while connections.try_join_next().is_some() {}
-            let accepted = tokio::select! {
-                accepted = self.socket.accept() => accepted,
-                _ = stop.wait_for(|stop| *stop) => break,
+        let Self { socket, certificate, permits, connections } = self;
+        let mut admit = move |stream, peer: SocketAddr, tasks: &mut JoinSet<()>| {
+            let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
+                return tracing::debug!(%peer, "connection limit reached; connection refused");
             };
-            match accepted {
-                Ok((stream, peer)) => {
-                    let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else {
-                        tracing::debug!(%peer, "connection limit reached; connection refused");
-                        continue;
-                    };
-                    let (certificate, guard) = (self.certificate.clone(), GaugeGuard::new(&self.connections));
-                    let serve = serve.clone();
-                    connections.spawn(async move {
-                        let served =
-                            async { serve(open_stream(stream, certificate, TIMEOUTS.write).await?).await };
-                        if let Err(error) = served.await {
-                            tracing::debug!(%peer, %error, "connection failed");
-                        }
-                        drop((permit, guard));
-                    });
+            let (certificate, guard, serve) =
+                (certificate.clone(), GaugeGuard::new(&connections), serve.clone());
+            tasks.spawn(async move {
+                let served = async { serve(open_stream(stream, certificate, TIMEOUTS.write).await?).await };
+                if let Err(error) = served.await {
+                    tracing::debug!(%peer, %error, "connection failed");
                 }
-                Err(error) => {
-                    tracing::warn!(%error, "cannot accept a connection");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
-                }
-            }
-        }
-        drop(self.socket);
-        let drained = async { while connections.join_next().await.is_some() {} };
-        if tokio::time::timeout(DRAIN_TIMEOUT, drained).await.is_err() {
-            tracing::info!(connections = connections.len(), "drain timed out; closing connections");
-        }
+                drop((permit, guard));
+            });
+        };
+        let stopped = Box::pin(async move { drop(stop.wait_for(|stop| *stop).await) });
+        accept_loop::run(socket, stopped, &mut admit).await.drain(DRAIN_TIMEOUT).await;
     }
 }
 

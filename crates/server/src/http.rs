@@ -2,7 +2,6 @@
 //! that it responds even when the client limits are reached.
 
 use std::convert::Infallible;
-use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -18,6 +17,8 @@ use berth_proto::error::ApiError;
 use berth_proto::v1::ErrorReason;
 use berth_reconcile::hook::{self, Hook};
 use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use http::{HeaderValue, Method, Request, StatusCode, header};
 use http_body_util::Full;
 use hyper::body::Incoming;
@@ -73,7 +74,7 @@ pub async fn serve(
     listener: Listener,
     routes: HttpRoutes,
     context: HttpContext,
-    stop: impl Future<Output = ()>,
+    stop: BoxFuture<'static, ()>,
 ) {
     let state = match routes {
         // This port may be public, so it does not reveal internal addresses.
@@ -90,9 +91,10 @@ pub async fn serve(
         budget: Budget::new(CONNECTIONS_MAX * BUFFER_BYTES_MAX),
     };
     let Listener { socket, acceptor } = listener;
-    let serve =
-        |accepted| detect_protocol(Arc::clone(&acceptor), accepted, Arc::clone(&routes), wrong_port.clone());
-    accept(socket, limits, stop, serve).await;
+    let serve = move |accepted| {
+        detect_protocol(Arc::clone(&acceptor), accepted, Arc::clone(&routes), wrong_port.clone()).boxed()
+    };
+    accept(socket, limits, stop, Box::new(serve)).await;
 }
 
 struct Router {

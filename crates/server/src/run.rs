@@ -402,9 +402,9 @@ fn local_addr(listener: &TcpListener) -> Result<SocketAddr, StartError> {
     listener.local_addr().map_err(StartError::Listener)
 }
 
-async fn wait_for_stop(mut stopping: watch::Receiver<bool>) {
+fn wait_for_stop(mut stopping: watch::Receiver<bool>) -> BoxFuture<'static, ()> {
     // A dropped sender also means stop.
-    let _ = stopping.wait_for(|stop| *stop).await;
+    Box::pin(async move { drop(stopping.wait_for(|stop| *stop).await) })
 }
 
 fn readiness(check: Result<(), berth_proto::error::ApiError>) -> Readiness {

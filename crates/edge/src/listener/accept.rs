@@ -1,26 +1,23 @@
-//! Binds listeners and runs the accept loop, with connection limits and graceful shutdown.
+//! Binds listeners and admits their connections, with connection limits and graceful shutdown.
 
-use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{Id, JoinSet};
 
 use super::budget::Account;
 use super::intake::Intake;
 use super::registry::{ConnectionRegistry, ListenerLimits};
+use crate::accept_loop::{self, Admission};
 
 /// Length of the kernel's accept queue.
 const BACKLOG: u32 = 1_024;
-/// Initial backoff after a failed accept. Without it, the loop would spin when file descriptors run out.
-const BACKOFF_MIN: Duration = Duration::from_millis(10);
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Time that calls in flight get to finish at shutdown.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
 /// Idle time before the first TCP keepalive probe.
@@ -30,8 +27,6 @@ const KEEPALIVE_EVERY: Duration = Duration::from_secs(10);
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 /// Unanswered probes after which the kernel closes the connection.
 const KEEPALIVE_TRIES: u32 = 3;
-/// Time between checks for stalled connections.
-const STALL_CHECK: Duration = Duration::from_secs(1);
 
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
@@ -104,91 +99,68 @@ fn listen_error(addr: SocketAddr, source: io::Error) -> ListenError {
 /// Runs `serve` for each connection until `stop` completes. Open connections then get five seconds to finish.
 ///
 /// At a connection limit, a new connection replaces an idle one or is closed.
-pub async fn accept<S, F>(
+pub fn accept(
     listener: TcpListener,
     limits: ListenerLimits,
-    stop: impl Future<Output = ()>,
-    serve: S,
-) where
-    S: Fn(AcceptedConnection) -> F,
-    F: Future<Output = ()> + Send + 'static,
-{
-    let (shutdown, stopping) = watch::channel(false);
-    let mut connections = JoinSet::<()>::new();
-    let mut stop = pin!(stop);
-    let (mut backoff, mut last_warning) = (BACKOFF_MIN, None);
-    let (limit, per_address, budget) =
-        (limits.connections.limit(), limits.per_address, Arc::clone(&limits.budget));
-    let intake = Arc::<Intake>::default();
-    let mut registry = ConnectionRegistry::new(limits);
-    let mut stall_check = tokio::time::interval(STALL_CHECK);
-    stall_check.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
-        let accepted = tokio::select! {
-            biased;
-            () = &mut stop => break,
-            Some(result) = connections.join_next_with_id() => {
-                registry.close(result.as_ref().map_or_else(tokio::task::JoinError::id, |(id, ())| *id));
-                log_panic(result.map(drop));
-                continue;
-            }
-            _ = stall_check.tick() => {
-                registry.close_stalled();
-                continue;
-            }
-            accepted = listener.accept() => accepted,
+    stop: BoxFuture<'static, ()>,
+    serve: Box<ServeFn>,
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let (shutdown, stopping) = watch::channel(false);
+        let mut admission = LimitedAdmission {
+            registry: ConnectionRegistry::new(limits),
+            intake: Arc::default(),
+            stopping: ListenerShutdown(stopping),
+            last_warning: None,
+            serve,
         };
-        match accepted {
-            Ok((stream, peer)) => {
-                backoff = BACKOFF_MIN;
-                let Some(permit) = registry.admit(peer.ip()) else {
-                    if last_warning
-                        .is_none_or(|last_warning: Instant| last_warning.elapsed() >= WARN_INTERVAL)
-                    {
-                        last_warning = Some(Instant::now());
-                        tracing::warn!(%peer, limit, per_address, "connections are refused: the limit is reached");
-                    }
-                    continue;
-                };
-                if let Err(error) = configure_socket(&stream) {
-                    tracing::debug!(%peer, %error, "cannot configure the accepted socket");
-                    continue;
-                }
-                let stopping = ListenerShutdown(stopping.clone());
-                let account = budget.account(peer);
-                let task = connections.spawn(serve(AcceptedConnection {
-                    stream,
-                    stopping,
-                    account: Arc::clone(&account),
-                    intake: Arc::clone(&intake),
-                }));
-                registry.insert(account, task, permit);
-            }
-            Err(error) if is_connection_error(&error) => {}
-            Err(error) => {
-                tracing::warn!(%error, pause_ms = backoff.as_millis(), "cannot accept a connection; backing off");
-                tokio::select! {
-                    () = &mut stop => break,
-                    () = tokio::time::sleep(backoff) => {}
-                }
-                backoff = (backoff * 2).min(BACKOFF_MAX);
-            }
-        }
-    }
-    drop(listener);
-    drain(connections, &shutdown).await;
+        let connections = accept_loop::run(listener, stop, &mut admission).await;
+        shutdown.send_replace(true);
+        connections.drain(DRAIN_MAX).await;
+    })
 }
 
-async fn drain(mut connections: JoinSet<()>, shutdown: &watch::Sender<bool>) {
-    shutdown.send_replace(true);
-    let drained = tokio::time::timeout(DRAIN_MAX, async {
-        while let Some(result) = connections.join_next().await {
-            log_panic(result);
+/// Serves one connection.
+pub type ServeFn = dyn Fn(AcceptedConnection) -> BoxFuture<'static, ()> + Send;
+
+struct LimitedAdmission {
+    registry: ConnectionRegistry,
+    intake: Arc<Intake>,
+    stopping: ListenerShutdown,
+    last_warning: Option<Instant>,
+    serve: Box<ServeFn>,
+}
+
+impl Admission for LimitedAdmission {
+    fn open(&mut self, stream: TcpStream, peer: SocketAddr, tasks: &mut JoinSet<()>) {
+        let Some(permit) = self.registry.admit(peer.ip()) else {
+            if self.last_warning.is_none_or(|last_warning| last_warning.elapsed() >= WARN_INTERVAL) {
+                self.last_warning = Some(Instant::now());
+                let limits = self.registry.limits();
+                let (limit, per_address) = (limits.connections.limit(), limits.per_address);
+                tracing::warn!(%peer, limit, per_address, "connections are refused: the limit is reached");
+            }
+            return;
+        };
+        if let Err(error) = configure_socket(&stream) {
+            return tracing::debug!(%peer, %error, "cannot configure the accepted socket");
         }
-    });
-    if drained.await.is_err() {
-        tracing::info!(connections = connections.len(), "drain timed out; closing the remaining connections");
-        connections.shutdown().await;
+        let account = self.registry.limits().budget.account(peer);
+        let task = tasks.spawn((self.serve)(AcceptedConnection {
+            stream,
+            stopping: self.stopping.clone(),
+            account: Arc::clone(&account),
+            intake: Arc::clone(&self.intake),
+        }));
+        self.registry.insert(account, task, permit);
+    }
+
+    fn closed(&mut self, task: Id) {
+        self.registry.close(task);
+    }
+
+    fn tick(&mut self) {
+        self.registry.close_stalled();
     }
 }
 
@@ -200,20 +172,6 @@ fn configure_socket(stream: &TcpStream) -> io::Result<()> {
         .with_interval(KEEPALIVE_EVERY)
         .with_retries(KEEPALIVE_TRIES);
     SockRef::from(stream).set_tcp_keepalive(&keepalive)
-}
-
-/// Returns whether an accept error affects only one connection, so that no backoff is needed.
-fn is_connection_error(error: &io::Error) -> bool {
-    use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset, Interrupted};
-    matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset | Interrupted)
-}
-
-fn log_panic(result: Result<(), tokio::task::JoinError>) {
-    if let Err(error) = result
-        && error.is_panic()
-    {
-        tracing::error!(%error, "a connection's task panicked");
-    }
 }
 
 impl ListenerShutdown {

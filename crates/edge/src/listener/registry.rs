@@ -39,6 +39,10 @@ impl ConnectionRegistry {
         Self { limits, open: HashMap::new(), per_address: HashMap::new() }
     }
 
+    pub(super) fn limits(&self) -> &ListenerLimits {
+        &self.limits
+    }
+
     /// Reserves a slot for a connection from `ip`. At a limit, the new connection replaces an idle one.
     pub(super) fn admit(&mut self, ip: IpAddr) -> Option<ConcurrencyPermit> {
         let limiter = Arc::clone(&self.limits.connections);

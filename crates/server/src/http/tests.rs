@@ -19,7 +19,7 @@ async fn start() -> (SocketAddr, Health, oneshot::Sender<()>, tokio::task::JoinH
     };
     let hook = Hook::new(None, Arc::clone(&metrics.hook));
     let context = HttpContext { client_addr: String::new(), metrics, health: health.clone(), hook };
-    let server = tokio::spawn(serve(listener.into(), HttpRoutes::All, context, stopped));
+    let server = tokio::spawn(serve(listener.into(), HttpRoutes::All, context, stopped.boxed()));
     (addr, health, stop, server)
 }
 

@@ -49,7 +49,7 @@ impl StartupReporter<'_> {
         let reason = self.reason.clone();
         let refusal = move || ApiError::NotServing { state: describe(&reason) }.into();
         let temporary = Listener::new(temporary, self.security.clone());
-        self.listeners.spawn(listener::refuse_clients(temporary, refusal, stop.map(drop)));
+        self.listeners.spawn(listener::refuse_clients(temporary, refusal, stop.map(drop).boxed()));
         loop {
             self.report();
             if let Ok(started) = timeout(INTERVAL, &mut start).await {

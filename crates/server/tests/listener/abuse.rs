@@ -174,7 +174,7 @@ async fn peer_port_has_own_limits_and_no_client_layers() {
     let handler: Handler = Arc::new(move |request, _| {
         tower::Service::call(&mut service.clone(), request.map(tonic::body::Body::new))
     });
-    let server = tokio::spawn(serve_peers(listener, handler));
+    let server = tokio::spawn(serve_peers(listener.into(), handler));
     let stream = TcpStream::connect(addr).await.unwrap();
     let (send, connection) = h2::client::handshake(stream).await.unwrap();
     let connection = tokio::spawn(connection);

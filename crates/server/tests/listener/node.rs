@@ -70,7 +70,7 @@ impl TestListener {
             let security = ListenerSecurity { web: Some(Arc::new(Web::default())), ..Default::default() };
             let listener = Listener::new(listener, security);
             ClientEdge::new(&limits, &counted.registry, lookups, rest, access, None)
-                .serve(listener, stopped)
+                .serve(listener, Box::pin(stopped))
                 .await;
         });
         Self { addr, metrics, release, stop: Some(stop), server }
