@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use berth_core::Backoff;
 use berth_proto::error::{ApiError, token_from_details};
 use berth_proto::v1;
 use tokio::time::Instant;
 use tonic::Code;
 use tracing::Instrument as _;
 
-use crate::backoff::Backoff;
 use crate::budget::RetryBudget;
 use crate::counters::ClientCounters;
 use crate::credentials::Credentials;
@@ -289,7 +289,7 @@ impl Client {
                 Duration::ZERO
             } else {
                 (tried_in_round, hints) = (0, 0);
-                backoff.next(rand::random(), retry_after)
+                backoff.next_jittered(rand::random(), retry_after)
             };
             // The retry budget spaces out the retries of concurrent callers.
             let now = Instant::now();
@@ -303,7 +303,7 @@ impl Client {
             }
             // Without a quorum, one caller probes while the others wait.
             while lacks_quorum && self.nodes.all_lack_quorum(Instant::now()) && Instant::now() < deadline {
-                let wait = backoff.next(rand::random(), None);
+                let wait = backoff.next_jittered(rand::random(), None);
                 tokio::time::sleep(wait.min(deadline.saturating_duration_since(Instant::now()))).await;
             }
             node = next_node();

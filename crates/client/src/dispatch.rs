@@ -5,13 +5,13 @@
 
 use std::sync::Arc;
 
+use berth_core::Backoff;
 use berth_proto::method::{Caller, Kind, Method};
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::Code;
 
-use crate::backoff::Backoff;
 use crate::call::{CallError, CallKind, Client};
 use crate::error::Error;
 use crate::node::Node;
@@ -107,7 +107,7 @@ impl Client {
             }
             // The other nodes may be in an election, so back off.
             let remaining = deadline.saturating_duration_since(Instant::now());
-            tokio::time::sleep(backoff.next(rand::random(), None).min(remaining)).await;
+            tokio::time::sleep(backoff.next_jittered(rand::random(), None).min(remaining)).await;
             let remaining = deadline.saturating_duration_since(Instant::now());
             if remaining.is_zero() {
                 return Err(Error::Refused {

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
+use berth_core::Backoff;
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::device_service_client::DeviceServiceClient;
@@ -13,7 +14,6 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::backoff::Backoff;
 use crate::call::Client;
 use crate::dispatch::{Callback, Pending};
 use crate::error::{AttemptError, ConnectFailures, Error, RetryClass};
@@ -199,7 +199,10 @@ impl Client {
             };
             match hint {
                 Some(leader) => self.nodes.set_leader(&leader),
-                None => tokio::time::sleep(backoff.next(rand::random(), attempt.reason.retry_after())).await,
+                None => {
+                    tokio::time::sleep(backoff.next_jittered(rand::random(), attempt.reason.retry_after()))
+                        .await
+                }
             }
         }
     }

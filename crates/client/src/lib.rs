@@ -18,7 +18,6 @@
 
 #![warn(missing_docs)]
 
-mod backoff;
 mod backup;
 mod breaker;
 mod budget;

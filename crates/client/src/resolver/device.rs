@@ -4,6 +4,7 @@
 use std::future::Future;
 use std::time::{Duration, SystemTime};
 
+use berth_core::Backoff;
 use berth_proto::v1::report_response::Result as ReportResult;
 use berth_proto::v1::{self, DriftClass, HubObservation, ReportFinding};
 use futures_util::future::BoxFuture;
@@ -13,7 +14,6 @@ use super::Resolver;
 use super::hub::{Call, DeviceError, HubFailure, HubFailureKind};
 use super::response::{self, NoHub, ResolveError, Resolved, Source};
 use super::rules::{self, RUNS_MAX, ReportOutcome, RetryAction, RetryHistory};
-use crate::backoff::Backoff;
 use crate::call::DEADLINE_MAX;
 use crate::session::ReadPosition;
 
@@ -110,7 +110,7 @@ impl Resolver {
                         None
                     };
                     budget_wait.map(|budget_wait| {
-                        (backoff.next(rand::random(), None) + retry_after).max(budget_wait)
+                        (backoff.next_jittered(rand::random(), None) + retry_after).max(budget_wait)
                     })
                 }
             };
