@@ -24,6 +24,7 @@ use futures_util::TryStreamExt as _;
 use http::{HeaderMap, Method};
 
 use crate::KEY;
+use crate::scenarios::hub_reads::HubReads as _;
 use crate::test_bed::{DPS, HUBS, TestBed, ids};
 
 /// The gateway's host name.

@@ -1,4 +1,4 @@
-//! The IoT Hub service API: identities, twins, queries, direct methods and statistics.
+//! The IoT Hub service API: identities, twins, queries and direct methods.
 
 mod identity;
 mod method;
@@ -13,7 +13,7 @@ pub use method::{
     CONNECT_TIMEOUT_MAX_S, MethodCall, MethodResponse, PAYLOAD_BYTES_MAX, RESPONSE_TIMEOUT_MAX_S,
     RESPONSE_TIMEOUT_MIN_S,
 };
-pub use service::{DeviceStatistics, Service, ServiceStatistics};
+pub use service::Service;
 pub use twin::{Twin, TwinChange, TwinProperties};
 
 pub const API_VERSION: &str = "2021-04-12";

@@ -11,6 +11,8 @@
 mod device_api;
 #[path = "scenarios/dps_service.rs"]
 mod dps_service;
+#[path = "scenarios/hub_reads.rs"]
+pub mod hub_reads;
 #[path = "scenarios/hub_service.rs"]
 mod hub_service;
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures_util::stream::Stream;
 use http::{Method, Response};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::API_VERSION;
@@ -20,7 +20,6 @@ use crate::client::{
 use crate::credential::Credential;
 use crate::error::{AzureError, ResourceKind};
 use crate::id::{DeviceId, HostName};
-use crate::json::Unknown;
 use crate::secret::Secret;
 use crate::transport::AmqpStream;
 
@@ -31,24 +30,6 @@ pub struct Service {
 }
 
 impl_call_options!(Service);
-
-/// Registry counts, which are eventually consistent.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct DeviceStatistics {
-    pub total_device_count: u64,
-    pub enabled_device_count: u64,
-    pub disabled_device_count: u64,
-}
-
-/// The connection count, which is eventually consistent.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct ServiceStatistics {
-    pub connected_device_count: u64,
-    #[serde(flatten)]
-    pub unknown: Unknown,
-}
 
 #[derive(Serialize)]
 struct QueryBody<'a> {
@@ -110,11 +91,6 @@ impl Service {
         self.host_client.send(request).await.map(drop)
     }
 
-    /// Like [`Service::rows`], but parses each row as a twin.
-    pub fn twins(&self, query: Query) -> impl Stream<Item = Result<Page<Twin>, AzureError>> + Send + use<> {
-        self.query(query, &["Twin"], "twins")
-    }
-
     /// Runs a query, such as `SELECT * FROM devices`.
     ///
     /// The index is eventually consistent. A new device can be missing for seconds, and a deleted one can
@@ -167,14 +143,6 @@ impl Service {
         self.host_client.send(request).await?.json("a method response")
     }
 
-    pub async fn device_statistics(&self) -> Result<DeviceStatistics, AzureError> {
-        self.read("get device statistics", &["statistics", "devices"], "device statistics").await
-    }
-
-    pub async fn service_statistics(&self) -> Result<ServiceStatistics, AzureError> {
-        self.read("get service statistics", &["statistics", "service"], "service statistics").await
-    }
-
     /// Forwards a request with this client's credential and streams the response. The timeout includes the
     /// body.
     ///
@@ -203,7 +171,8 @@ impl Service {
         self.host_client.invalidate_token(token);
     }
 
-    async fn read<T: DeserializeOwned>(
+    /// Reads a resource that has no method here. Errors call the response `expected`.
+    pub async fn read<T: DeserializeOwned>(
         &self,
         operation: &'static str,
         segments: &[&str],
@@ -213,7 +182,8 @@ impl Service {
         self.host_client.send(request).await?.json(expected)
     }
 
-    fn query<T: DeserializeOwned + Send>(
+    /// Like [`Service::rows`], but accepts only pages of `item_types`, and parses each row as `T`.
+    pub fn query<T: DeserializeOwned + Send>(
         &self,
         query: Query,
         item_types: &'static [&'static str],

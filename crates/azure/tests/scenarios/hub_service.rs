@@ -11,6 +11,7 @@ use http::{HeaderMap, HeaderValue, Method};
 use http_body_util::BodyExt as _;
 use serde_json::{Value, json};
 
+use super::hub_reads::HubReads as _;
 use super::{
     HUB_DEVICE, ITEM_COUNT, Presence, RequestCounter, ScenarioClients, StepResult, collect_pages, device,
     ensure, etag, expect_error, expect_ok, is_stale,

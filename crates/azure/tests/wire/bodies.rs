@@ -6,6 +6,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::scenarios::hub_reads::{DeviceStatistics, ServiceStatistics};
+
 macro_rules! body {
     ($name:literal) => {
         include_str!(concat!("../bodies/", $name))
@@ -90,8 +92,8 @@ fn hub_and_traffic_manager_bodies_round_trip() {
     assert_eq!(written, without(original, &["modelId"]));
     assert_eq!(twin.properties.unwrap().reported.unwrap()["battery"], 0.3);
     assert_round_trip::<hub::MethodResponse>(body!("hub/method_reply.json"));
-    assert_round_trip::<hub::DeviceStatistics>(body!("hub/statistics_devices.json"));
-    assert_round_trip::<hub::ServiceStatistics>(body!("hub/statistics_service.json"));
+    assert_round_trip::<DeviceStatistics>(body!("hub/statistics_devices.json"));
+    assert_round_trip::<ServiceStatistics>(body!("hub/statistics_service.json"));
     assert_round_trip::<traffic_manager::Endpoint>(body!("arm/endpoint.json"));
     assert_round_trip::<traffic_manager::Profile>(body!("arm/profile.json"));
 }

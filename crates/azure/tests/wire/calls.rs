@@ -8,6 +8,7 @@ use serde_json::{Value, json as value};
 
 use crate::bodies::body;
 use crate::credentials::NumberedTokens;
+use crate::scenarios::hub_reads::HubReads as _;
 use crate::test_bed::{DPS, HUB, KEY, RecordedRequest, TestBed, host, json};
 
 fn registration(text: &str) -> RegistrationId {

@@ -12,6 +12,7 @@ use berth_azure::{
 use futures_util::future::BoxFuture;
 
 use crate::bodies::body;
+use crate::scenarios::hub_reads::HubReads as _;
 use crate::test_bed::{DPS, HUB, KEY, TestBed, host, json};
 
 /// Bytes 31 down to 0.

@@ -6,6 +6,7 @@ use berth_azure::id::{DeviceId, Etag, RegistrationId};
 use berth_azure::{AzureError, IfMatch, RETRY_AFTER_MAX, RequestOutcome, dps, hub};
 
 use crate::bodies::body;
+use crate::scenarios::hub_reads::HubReads as _;
 use crate::test_bed::{Action, DPS, RecordingBudget, TestBed, json};
 
 fn id() -> RegistrationId {
