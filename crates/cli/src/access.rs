@@ -8,17 +8,10 @@ use berth_auth::token::{StaticTokenHash, generate_static_token};
 use berth_commands::failure::{EXIT_DONE, Failure};
 use berth_commands::screen::{Format, Screen};
 use berth_commands::table::{Column, cell};
-use berth_edge::access::{AccessFileError, IssuerEntry, Role, RoleFile, Roles, parse_name};
+use berth_edge::access::{AccessFileError, CallerEntry, IssuerEntry, Role, RoleFile, Roles, parse_name};
 use clap::{Args, Subcommand};
 use serde::Serialize;
 use serde_json::json;
-
-#[derive(Serialize)]
-struct Caller {
-    name: String,
-    roles: Vec<&'static str>,
-    is: Vec<String>,
-}
 
 #[derive(Serialize)]
 struct Issuer {
@@ -30,9 +23,9 @@ struct Issuer {
     keys: Option<usize>,
 }
 
-const CALLER_COLUMNS: [Column<Caller>; 3] = [
+const CALLER_COLUMNS: [Column<CallerEntry>; 3] = [
     Column::new("CALLER", |caller| cell(&caller.name)),
-    Column::new("ROLES", |caller| cell(&caller.roles)),
+    Column::new("ROLES", |caller| cell(&role_names(caller.roles))),
     Column::new("IS", |caller| cell(&caller.is)),
 ];
 const ISSUER_COLUMNS: [Column<Issuer>; 5] = [
@@ -92,13 +85,10 @@ async fn check(path: &Path, fetch_keys: bool, screen: &mut Screen) -> Result<(),
     for issuer in &file.issuers {
         issuers.push(describe_issuer(issuer, fetch_keys).await?);
     }
-    let callers: Vec<_> = file
-        .callers
-        .into_iter()
-        .map(|caller| Caller { name: caller.name, roles: role_names(caller.roles), is: caller.is })
-        .collect();
     if screen.format != Format::Table {
-        let anonymous = role_names(file.anonymous);
+        let caller = |entry: &CallerEntry| json!({ "name": entry.name, "roles": role_names(entry.roles), "is": entry.is });
+        let (anonymous, callers) =
+            (role_names(file.anonymous), Vec::from_iter(file.callers.iter().map(caller)));
         let object =
             json!({ "digest": file.digest, "anonymous": anonymous, "issuers": issuers, "callers": callers });
         return Ok(screen.print_object(&object)?);
@@ -106,7 +96,7 @@ async fn check(path: &Path, fetch_keys: bool, screen: &mut Screen) -> Result<(),
     screen.print_text(&format!("{} is valid (digest {}).", path.display(), file.digest))?;
     screen.print_text(&format!("Roles without credentials: {}", file.anonymous))?;
     screen.print_section(&ISSUER_COLUMNS, &issuers)?;
-    screen.print_section(&CALLER_COLUMNS, &callers)?;
+    screen.print_section(&CALLER_COLUMNS, &file.callers)?;
     Ok(())
 }
 

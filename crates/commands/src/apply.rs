@@ -55,9 +55,7 @@ pub async fn run(common: &GlobalArgs, args: ApplyArgs, screen: &mut Screen) -> R
         prune: args.prune,
     };
     let response = common.client()?.apply_with_routing(request, routing).await?;
-    for warning in &response.warnings {
-        screen.print_diagnostic(&format!("warning: {}", present::describe_warning(warning)));
-    }
+    present::print_warnings(&response.warnings, screen);
     if screen.format != Format::Table {
         screen.print_object(&json!({
             "dry_run": args.dry_run,

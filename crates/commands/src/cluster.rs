@@ -90,8 +90,8 @@ struct DigestArgs {
 
 pub async fn run(common: &GlobalArgs, args: ClusterArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
-    match args.command {
-        ClusterCommand::Status => status::run(&client, screen).await,
+    let (line, object) = match args.command {
+        ClusterCommand::Status => return status::run(&client, screen).await,
         ClusterCommand::Add(add) => {
             let request = v1::AddLearnerRequest {
                 reason: add.reason,
@@ -110,17 +110,17 @@ pub async fn run(common: &GlobalArgs, args: ClusterArgs, screen: &mut Screen) ->
                     "node {id} at {address} is a learner; run `berth cluster promote {id}` to make it a voter"
                 )
             };
-            print_result(&line, json!({ "node_id": id, "peer_address": address }), screen)
+            (line, json!({ "node_id": id, "peer_address": address }))
         }
         ClusterCommand::Promote(args) => {
             let node_id = node_id(&client, &args.node).await?;
             client.promote(v1::PromoteRequest { reason: args.reason, node_id }).await?;
-            print_result(&format!("node {node_id} is now a voter"), json!({ "node_id": node_id }), screen)
+            (format!("node {node_id} is now a voter"), json!({ "node_id": node_id }))
         }
         ClusterCommand::Remove(args) => {
             let node_id = node_id(&client, &args.node).await?;
             client.remove_node(v1::RemoveNodeRequest { reason: args.reason, node_id }).await?;
-            print_result(&format!("node {node_id} was removed"), json!({ "node_id": node_id }), screen)
+            (format!("node {node_id} was removed"), json!({ "node_id": node_id }))
         }
         ClusterCommand::Transfer(args) => {
             let node_id = match &args.node {
@@ -130,10 +130,12 @@ pub async fn run(common: &GlobalArgs, args: ClusterArgs, screen: &mut Screen) ->
             let response =
                 client.transfer_leader(v1::TransferLeaderRequest { reason: args.reason, node_id }).await?;
             let leader = response.leader_id;
-            print_result(&format!("node {leader} is now the leader"), json!({ "leader_id": leader }), screen)
+            (format!("node {leader} is now the leader"), json!({ "leader_id": leader }))
         }
-        ClusterCommand::Digest(args) => digest(&client, args, screen).await,
-    }
+        ClusterCommand::Digest(args) => return digest(&client, args, screen).await,
+    };
+    screen.print_result(&line, &object)?;
+    Ok(EXIT_DONE)
 }
 
 /// Reports an unreachable new node as unavailable, because a retry can succeed once the node runs.
@@ -145,11 +147,6 @@ fn add_failure(error: Error) -> Failure {
     };
     let failure = Failure::from(error);
     if is_unreachable { Failure { code: EXIT_UNAVAILABLE, ..failure } } else { failure }
-}
-
-fn print_result(line: &str, value: Value, screen: &mut Screen) -> Result<u8, Failure> {
-    screen.print_result(line, &value)?;
-    Ok(EXIT_DONE)
 }
 
 /// Resolves a node ID or name to the ID.

@@ -236,9 +236,7 @@ async fn assign(common: &GlobalArgs, args: AssignArgs, screen: &mut Screen) -> R
             args.id
         ));
     }
-    for warning in &response.warnings {
-        screen.print_diagnostic(&format!("warning: {}", present::describe_warning(warning)));
-    }
+    present::print_warnings(&response.warnings, screen);
     let outcome = match (response.created, response.moved) {
         (true, _) => "created",
         (false, true) => "changed",

@@ -333,9 +333,7 @@ async fn import_interruptibly(
             state.unlisted
         ));
     }
-    for warning in &state.warnings {
-        screen.print_diagnostic(&format!("warning: {}", present::describe_warning(warning)));
-    }
+    present::print_warnings(&state.warnings, screen);
 
     let with_resume_hint = |failure: Failure, resume_flags: &str| match failure.is_silent() || args.dry_run {
         true => failure,

@@ -88,42 +88,25 @@ impl<'a, T: Serialize> Listing<'a, T> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use parking_lot::Mutex;
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::screen::StderrHandle;
+    use crate::screen::tests::printed;
     use crate::table::cell;
 
     const COLUMNS: [Column<Value>; 1] = [Column::new("N", |row| cell(&row["n"]))];
 
     /// Renders `count` rows in pages of three.
     fn render(format: Format, count: usize) -> String {
-        #[derive(Clone, Default)]
-        struct OutputBuffer(Arc<Mutex<Vec<u8>>>);
-        impl io::Write for OutputBuffer {
-            fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-                self.0.lock().extend_from_slice(bytes);
-                Ok(bytes.len())
+        printed(format, |screen| {
+            let mut listing = Listing::new(&COLUMNS, 0, screen);
+            for rows in (0..count).collect::<Vec<_>>().chunks(3) {
+                listing
+                    .add_page(rows.iter().map(|n| json!({ "n": n, "labels": { "a": [] } })).collect())
+                    .unwrap();
             }
-            fn flush(&mut self) -> io::Result<()> {
-                Ok(())
-            }
-        }
-        let buffer = OutputBuffer::default();
-        let mut screen = Screen::new(format, Box::new(buffer.clone()), StderrHandle::default());
-        let mut listing = Listing::new(&COLUMNS, 0, &mut screen);
-        for rows in (0..count).collect::<Vec<_>>().chunks(3) {
-            listing
-                .add_page(rows.iter().map(|n| json!({ "n": n, "labels": { "a": [] } })).collect())
-                .unwrap();
-        }
-        listing.finish().unwrap();
-        screen.flush().unwrap();
-        let bytes = buffer.0.lock().clone();
-        String::from_utf8(bytes).unwrap()
+            listing.finish().unwrap();
+        })
     }
 
     #[test]

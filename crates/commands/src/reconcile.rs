@@ -223,9 +223,7 @@ async fn resolve(common: &GlobalArgs, args: ResolveArgs, screen: &mut Screen) ->
         how: resolution.into(),
     };
     let response = common.client()?.resolve_drift(request).await?;
-    for warning in &response.warnings {
-        screen.print_diagnostic(&format!("warning: {}", present::describe_warning(warning)));
-    }
+    present::print_warnings(&response.warnings, screen);
     let outcome = describe_end(response.end());
     let suffix = if args.write.dry_run { " (dry run)" } else { "" };
     let text = format!("{}: {outcome}, epoch {}{suffix}", args.id, response.epoch);

@@ -188,7 +188,7 @@ pub fn stderr_is_terminal() -> bool {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::sync::{Arc, Mutex};
 
     use serde_json::json;
@@ -210,7 +210,7 @@ mod tests {
         }
     }
 
-    fn printed(format: Format, print: impl FnOnce(&mut Screen)) -> String {
+    pub(crate) fn printed(format: Format, print: impl FnOnce(&mut Screen)) -> String {
         let buffer = OutputBuffer::default();
         let mut screen =
             Screen::new(format, Box::new(buffer.clone()), StderrHandle::new(Box::new(io::sink())));

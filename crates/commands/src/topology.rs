@@ -151,7 +151,7 @@ fn print_result<K: TopologyObject>(
     name: &str,
     outcome: &str,
     write: &WriteArgs,
-    (header, object): WriteResponse<K::Document>,
+    (header, object): WriteResponse<K>,
     screen: &mut Screen,
 ) -> Result<(), Failure> {
     let kind = K::NOUN;

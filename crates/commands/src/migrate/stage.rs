@@ -310,9 +310,7 @@ impl Staging<'_> {
                             "the cluster rejected {unlisted} more devices without listing them"
                         ));
                     }
-                    for warning in &summary.warnings {
-                        screen.print_diagnostic(&format!("warning: {}", present::describe_warning(warning)));
-                    }
+                    present::print_warnings(&summary.warnings, screen);
                     return Ok(summary);
                 }
                 Err(error) => error,

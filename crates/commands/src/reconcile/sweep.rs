@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use berth_client::{Client, v1};
+use berth_json::format;
 use berth_json::reconcile::Sweep;
 use clap::Args;
 use serde::Serialize;
@@ -105,7 +106,7 @@ pub(super) async fn run(common: &GlobalArgs, args: SweepArgs, screen: &mut Scree
 
 fn print_plan(response: &v1::StartSweepResponse, screen: &mut Screen) -> Result<u8, Failure> {
     let rows: Vec<_> = response.plan.iter().map(plan_row).collect();
-    let seconds = response.takes.as_ref().map(present::millis).unwrap_or_default() / 1_000;
+    let seconds = seconds(response.takes);
     let calls = response.calls;
     screen.print_table(&PLAN_COLUMNS, &rows)?;
     screen.print_result(
@@ -121,8 +122,12 @@ fn plan_row(place: &v1::PlannedPlace) -> PlanRow {
         Some(v1::planned_place::Place::Scope(name)) => ("SCOPE", name.as_str()),
         None => ("UNKNOWN", ""),
     };
-    let seconds = place.takes.as_ref().map(present::millis).unwrap_or_default() / 1_000;
+    let seconds = seconds(place.takes);
     PlanRow { kind, name: name.to_owned(), devices: place.devices, calls: place.calls, seconds }
+}
+
+fn seconds(duration: Option<prost_types::Duration>) -> u64 {
+    duration.as_ref().map_or(0, present::millis) / 1_000
 }
 
 /// Polls until the sweep ends. The start time distinguishes it from another leader's sweep with the same
@@ -150,27 +155,19 @@ async fn watch(client: &Client, mut sweep: v1::Sweep, screen: &mut Screen) -> Re
 
 /// Describes a sweep in sentences. Omits counters that are zero.
 fn summary_lines(sweep: &v1::Sweep) -> Vec<String> {
-    let time = |time: Option<&prost_types::Timestamp>| time.map_or_else(String::new, ToString::to_string);
+    let time = |time| format::time(time).unwrap_or_default();
     let filter = match (sweep.scope.as_str(), sweep.hub.as_str()) {
         ("", "") => String::new(),
         (scope, "") => format!(" of scope {scope}"),
         (_, hub) => format!(" of hub {hub}"),
     };
     let state = present::sweep_state(sweep.state);
-    let mut lines = vec![match &sweep.ended {
-        Some(_) => format!(
-            "Sweep {}{filter} is {state}: started {}, ended {}.",
-            sweep.number,
-            time(sweep.began.as_ref()),
-            time(sweep.ended.as_ref())
-        ),
-        None => format!(
-            "Sweep {}{filter} is {state}: started {}, about {} s left.",
-            sweep.number,
-            time(sweep.began.as_ref()),
-            sweep.left.as_ref().map(present::millis).unwrap_or_default() / 1_000
-        ),
-    }];
+    let end = match sweep.ended {
+        Some(_) => format!("ended {}", time(sweep.ended)),
+        None => format!("about {} s left", seconds(sweep.left)),
+    };
+    let mut lines =
+        vec![format!("Sweep {}{filter} is {state}: started {}, {end}.", sweep.number, time(sweep.began))];
     lines.push(format!(
         "Azure listed {} entries on {} of about {} pages; {} devices were verified individually.",
         sweep.rows, sweep.pages, sweep.pages_expected, sweep.verified

@@ -11,10 +11,11 @@ use crate::device::WriteArgs;
 const PAGE_SIZE: u32 = 1_000;
 
 /// A page of objects and the next page token, which is empty after the last page.
-pub type PageResult<T> = Result<(Vec<T>, String), Error>;
+pub type PageResult<K> = Result<(Vec<<K as ObjectApi>::Document>, String), Error>;
+pub type GetResult<K> = Result<Option<<K as ObjectApi>::Document>, Error>;
 /// The header and the object. A deletion returns no object.
-pub type WriteResponse<T> = (Option<v1::ResponseHeader>, Option<T>);
-pub type WriteResult<T> = Result<WriteResponse<T>, Error>;
+pub type WriteResponse<K> = (Option<v1::ResponseHeader>, Option<<K as ObjectApi>::Document>);
+pub type WriteResult<K> = Result<WriteResponse<K>, Error>;
 
 /// The RPCs for one kind of object. The messages of all kinds have the same fields, but different types.
 ///
@@ -26,30 +27,17 @@ pub trait ObjectApi: Sized {
     /// The object's name or key.
     fn name(&self) -> &str;
 
-    async fn list_page(
-        client: &Client,
-        list: &StampFilterArgs,
-        page_token: String,
-    ) -> PageResult<Self::Document>;
-    async fn get(
-        client: &Client,
-        name: String,
-        consistency: v1::Consistency,
-    ) -> Result<Option<Self::Document>, Error>;
-    async fn create(client: &Client, object: Self, write: &WriteArgs) -> WriteResult<Self::Document>;
+    async fn list_page(client: &Client, list: &StampFilterArgs, page_token: String) -> PageResult<Self>;
+    async fn get(client: &Client, name: String, consistency: v1::Consistency) -> GetResult<Self>;
+    async fn create(client: &Client, object: Self, write: &WriteArgs) -> WriteResult<Self>;
     async fn update(
         client: &Client,
         object: Self,
         mask: FieldMask,
         revision: u64,
         write: &WriteArgs,
-    ) -> WriteResult<Self::Document>;
-    async fn delete(
-        client: &Client,
-        name: String,
-        revision: u64,
-        write: &WriteArgs,
-    ) -> WriteResult<Self::Document>;
+    ) -> WriteResult<Self>;
+    async fn delete(client: &Client, name: String, revision: u64, write: &WriteArgs) -> WriteResult<Self>;
 }
 
 /// Builds a write request from the shared flags and the given fields.
@@ -83,7 +71,7 @@ macro_rules! calls {
                 &self.$key
             }
 
-            async fn list_page(client: &Client, list: &StampFilterArgs, page_token: String) -> PageResult<Self::Document> {
+            async fn list_page(client: &Client, list: &StampFilterArgs, page_token: String) -> PageResult<Self> {
                 let request = v1::$list_request {
                     page_size: PAGE_SIZE,
                     page_token,
@@ -95,13 +83,13 @@ macro_rules! calls {
                 Ok((objects.collect(), page.next_page_token))
             }
 
-            async fn get(client: &Client, name: String, consistency: v1::Consistency) -> Result<Option<Self::Document>, Error> {
+            async fn get(client: &Client, name: String, consistency: v1::Consistency) -> GetResult<Self> {
                 let request = v1::$get_request { $key: name, consistency: Some(consistency) };
                 let response = client.$get(request).await?;
                 Ok(response.$field.map(|object| topology::$object::new(&object $(, &response.$extra)?)))
             }
 
-            async fn create(client: &Client, object: Self, write: &WriteArgs) -> WriteResult<Self::Document> {
+            async fn create(client: &Client, object: Self, write: &WriteArgs) -> WriteResult<Self> {
                 let request = write_request!($create_request, write, $field: Some(object));
                 let response = client.$create(request).await?;
                 Ok((response.header, response.$field.map(|object| topology::$object::new(&object $(, &response.$extra)?))))
@@ -109,7 +97,7 @@ macro_rules! calls {
 
             async fn update(
                 client: &Client, object: Self, mask: FieldMask, revision: u64, write: &WriteArgs,
-            ) -> WriteResult<Self::Document> {
+            ) -> WriteResult<Self> {
                 let request = write_request!(
                     $update_request, write,
                     $field: Some(object), update_mask: Some(mask), expected_revision: revision
@@ -118,7 +106,7 @@ macro_rules! calls {
                 Ok((response.header, response.$field.map(|object| topology::$object::new(&object $(, &response.$extra)?))))
             }
 
-            async fn delete(client: &Client, name: String, revision: u64, write: &WriteArgs) -> WriteResult<Self::Document> {
+            async fn delete(client: &Client, name: String, revision: u64, write: &WriteArgs) -> WriteResult<Self> {
                 let request = write_request!($delete_request, write, $key: name, expected_revision: revision);
                 Ok((client.$delete(request).await?.header, None))
             }
