@@ -15,7 +15,7 @@ const POLICY: &str = "permissions = [\"ServiceConnect\"]\nprimary_key = \"env:KE
 
 fn berth(bed: &TestBed, line: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_berth_under_test"));
-    command.args(line.split(' ')).current_dir(bed.dir.path());
+    command.args(line.split(' ')).current_dir(bed.node.dir());
     command.env_clear().env("BERTH_ENDPOINTS", &bed.endpoint).env("KEY", CANARY);
     command
 }

@@ -27,7 +27,7 @@ fn commands() -> Vec<Vec<String>> {
 #[test]
 fn everyday_commands_work_in_order() {
     let bed = TestBed::new();
-    let devices = bed.dir.path().join("devices.jsonl").display().to_string();
+    let devices = bed.node.dir().join("devices.jsonl").display().to_string();
     let commands = commands();
     assert!(commands.len() > 18, "{commands:?}");
     for command in commands {

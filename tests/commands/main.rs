@@ -27,11 +27,10 @@ const CANARY: &str = "Q0FOQVJZLWtleS10aGF0LW11c3QtbmV2ZXItYXBwZWFy";
 /// Upper bound on each wait, so that a broken test fails instead of hanging.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A single-node cluster and a temporary directory.
+/// A single-node cluster. Tests write their files next to its data directory.
 struct TestBed {
     node: BlockingNode,
     endpoint: String,
-    dir: tempfile::TempDir,
 }
 
 struct CommandOutput {
@@ -73,11 +72,11 @@ impl Write for OutputBuffer {
 impl TestBed {
     fn new() -> Self {
         let node = NodeBuilder::default().start_blocking();
-        Self { endpoint: node.endpoint(), node, dir: tempfile::tempdir().unwrap() }
+        Self { endpoint: node.endpoint(), node }
     }
 
     fn file(&self, name: &str, text: &str) -> String {
-        let path: PathBuf = self.dir.path().join(name);
+        let path: PathBuf = self.node.dir().join(name);
         std::fs::write(&path, text).unwrap();
         path.display().to_string()
     }
@@ -317,15 +316,15 @@ fn hub_export_imports_and_round_trips_without_keys() {
     assert_eq!((found["labels"]["ring"].as_str(), found["origin"].as_str()), (Some("1"), Some("IMPORTED")));
 
     for format in ["csv", "jsonl"] {
-        let out = bed.dir.path().join(format!("out.{format}")).display().to_string();
+        let out = bed.node.dir().join(format!("out.{format}")).display().to_string();
         let exported = bed.json(&["export", "--out", &out, "--format", format]);
         assert_eq!(exported["devices"], 5_000);
         let again = bed.json(&["import", &out]);
         assert_eq!((again["unchanged"].as_u64(), again["bad"].as_u64()), (Some(5_000), Some(0)), "{format}");
         assert!(!has_bytes(Path::new(&out), CANARY.as_bytes()), "{format}");
     }
-    assert!(has_bytes(&bed.dir.path().join("data"), b"dev-0004"), "the search must find stored data");
-    assert!(!has_bytes(&bed.dir.path().join("data"), CANARY.as_bytes()), "a key is on disk");
+    assert!(has_bytes(&bed.node.dir().join("data"), b"dev-0004"), "the search must find stored data");
+    assert!(!has_bytes(&bed.node.dir().join("data"), CANARY.as_bytes()), "a key is on disk");
 }
 
 /// Returns true if the file, or any file under the directory, contains `bytes`.
@@ -374,7 +373,7 @@ fn registration_lookup_returns_one_row_per_id() {
     assert_eq!(bed.berth(&["lookup", "e"]).code, 1, "an enrolling device has no usable hub");
     assert_eq!(bed.berth(&["lookup", "b"]).code, 1);
 
-    let file = bed.dir.path().join("all.jsonl").display().to_string();
+    let file = bed.node.dir().join("all.jsonl").display().to_string();
     assert_eq!(bed.berth(&["export", "--out", &file]).code, 0);
     let text = std::fs::read_to_string(&file).unwrap();
     assert_eq!(text.lines().filter(|line| serde_json::from_str::<Value>(line).is_ok()).count(), 4, "{text}");

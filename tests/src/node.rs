@@ -119,7 +119,7 @@ impl RunningNode {
         Client::connect(&[self.endpoint()], Options::default()).unwrap()
     }
 
-    /// Returns a temporary directory for the test's own files.
+    /// Returns a temporary directory. It holds the default data directory, `data`.
     pub fn dir(&self) -> &Path {
         self.builder.dir.path()
     }
