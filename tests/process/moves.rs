@@ -5,6 +5,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use berth_proto::convert::pack_ids;
 use berth_proto::v1;
@@ -30,6 +31,8 @@ const DEVICES: u64 = 50_000;
 const WATCHED: u64 = 200;
 /// Minimum successful batch lookups. It is low because a node is down most of the time.
 const LOOKUPS_MIN: u64 = 20;
+/// Without a pause, the monitor takes a core from the nodes under test.
+const LOOKUP_PAUSE: Duration = Duration::from_millis(10);
 const INTERLEAVED_KILLS: u32 = 5;
 const MOVES_BETWEEN_KILLS: u64 = 20;
 /// Cut-over and rollback rounds with a paused follower.
@@ -391,6 +394,7 @@ impl LookupMonitor {
                     assert_atomic(&moves);
                 }
                 counter.fetch_add(1, Ordering::Relaxed);
+                tokio::time::sleep(LOOKUP_PAUSE).await;
             }
         });
         Self { stopped, lookups, task }

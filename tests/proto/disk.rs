@@ -10,37 +10,39 @@ use berth_core::{
     SoftLimit, Stamp, StampName, StampNo, StampPatch, Status, Tier, TopologyEdit,
 };
 use berth_proto::disk::*;
+use berth_tests::strategies::matching;
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
 use proptest::sample::select;
 
 fn device() -> impl Strategy<Value = DeviceId> {
-    "[a-zA-Z0-9+%_#*?!(),=@$':;.-]{1,128}".prop_map(|text| DeviceId::parse(&text).unwrap())
+    matching("[a-zA-Z0-9+%_#*?!(),=@$':;.-]{1,128}").prop_map(|text| DeviceId::parse(&text).unwrap())
 }
 
 fn registration() -> impl Strategy<Value = RegistrationId> {
-    "[a-zA-Z0-9._:-]{0,127}[a-zA-Z0-9-]".prop_map(|text| RegistrationId::parse(&text).unwrap())
+    matching("[a-zA-Z0-9._:-]{0,127}[a-zA-Z0-9-]").prop_map(|text| RegistrationId::parse(&text).unwrap())
 }
 
 fn hub() -> impl Strategy<Value = HubName> {
-    "[a-z][a-z0-9]{0,20}(\\.[a-z0-9]{1,20}){0,3}".prop_map(|text| HubName::parse(&text).unwrap())
+    matching("[a-z][a-z0-9]{0,20}(\\.[a-z0-9]{1,20}){0,3}").prop_map(|text| HubName::parse(&text).unwrap())
 }
 
 fn stamp() -> impl Strategy<Value = StampName> {
-    "[a-zA-Z0-9._-]{1,63}".prop_map(|text| StampName::parse(&text).unwrap())
+    matching("[a-zA-Z0-9._-]{1,63}").prop_map(|text| StampName::parse(&text).unwrap())
 }
 
 fn scope() -> impl Strategy<Value = ScopeName> {
-    "[0-9A-Za-z]{1,32}".prop_map(|text| ScopeName::parse(&text).unwrap())
+    matching("[0-9A-Za-z]{1,32}").prop_map(|text| ScopeName::parse(&text).unwrap())
 }
 
 fn route() -> impl Strategy<Value = RouteKey> {
-    "[a-z0-9.-]{1,60}".prop_map(|text| RouteKey::parse(&text).unwrap())
+    matching("[a-z0-9.-]{1,60}").prop_map(|text| RouteKey::parse(&text).unwrap())
 }
 
 fn labels() -> impl Strategy<Value = Labels> {
-    vec(("[a-z/._-]{1,10}", "[ -~äß]{0,12}"), 0..=8).prop_map(|pairs| Labels::parse(pairs).unwrap())
+    vec((matching("[a-z/._-]{1,10}"), matching("[ -~äß]{0,12}")), 0..=8)
+        .prop_map(|pairs| Labels::parse(pairs).unwrap())
 }
 
 fn request_id() -> impl Strategy<Value = RequestId> {
@@ -68,11 +70,9 @@ fn capacity() -> impl Strategy<Value = Capacity> {
 }
 
 fn cost() -> impl Strategy<Value = Cost> {
-    ("[A-Z]{0,3}", any::<u64>(), any::<u64>()).prop_map(|(currency, fixed_micros, per_device_micros)| Cost {
-        currency,
-        fixed_micros,
-        per_device_micros,
-    })
+    (matching("[A-Z]{0,3}"), any::<u64>(), any::<u64>()).prop_map(
+        |(currency, fixed_micros, per_device_micros)| Cost { currency, fixed_micros, per_device_micros },
+    )
 }
 
 fn precondition() -> impl Strategy<Value = Precondition> {
@@ -120,7 +120,7 @@ fn patch() -> impl Strategy<Value = ObjectPatch> {
         option::of(labels()),
         limit(),
         limit(),
-        option::of(".{0,20}"),
+        option::of(matching(".{0,20}")),
         option::of(cost()),
     )
         .prop_map(|(name, state, labels, capacity_soft, capacity_hard, app_endpoint, cost)| {
@@ -135,7 +135,7 @@ fn patch() -> impl Strategy<Value = ObjectPatch> {
         limit(),
         option::of(select(Tier::ALL)),
         option::of(any::<u32>()),
-        option::of(proptest::collection::btree_map("[a-z]{1,8}", "sb://[a-z]{1,8}", 0..3)),
+        option::of(proptest::collection::btree_map(matching("[a-z]{1,8}"), "sb://[a-z]{1,8}", 0..3)),
     )
         .prop_map(|(name, stamp, state, capacity_soft, capacity_hard, tier, units, routing)| {
             ObjectPatch::Hub(HubPatch {
@@ -151,8 +151,8 @@ fn patch() -> impl Strategy<Value = ObjectPatch> {
         });
     let scope_patch = (
         scope(),
-        option::of(".{0,20}"),
-        option::of(".{0,20}"),
+        option::of(matching(".{0,20}")),
+        option::of(matching(".{0,20}")),
         option::of(vec(hub(), 0..4)),
         option::of(any::<u8>()),
         option::of(repair()),
@@ -213,7 +213,7 @@ fn command() -> impl Strategy<Value = Command> {
 }
 
 fn proposal() -> impl Strategy<Value = Proposal> {
-    (option::of(request_id()), "[ -~]{0,128}", "[ -~]{0,256}", command()).prop_map(
+    (option::of(request_id()), matching("[ -~]{0,128}"), matching("[ -~]{0,256}"), command()).prop_map(
         |(request_id, actor, reason, command)| Proposal {
             request_id,
             payload_hash: 0,
@@ -226,23 +226,16 @@ fn proposal() -> impl Strategy<Value = Proposal> {
 
 fn soft_limit() -> impl Strategy<Value = SoftLimit> {
     let kind = prop_oneof![Just(ObjectKind::Stamp), Just(ObjectKind::Hub)];
-    (kind, "[a-z.]{1,60}", any::<u64>(), any::<u64>()).prop_map(|(kind, name, used, limit)| SoftLimit {
-        kind,
-        name,
-        used,
-        limit,
-    })
+    (kind, matching("[a-z.]{1,60}"), any::<u64>(), any::<u64>())
+        .prop_map(|(kind, name, used, limit)| SoftLimit { kind, name, used, limit })
 }
 
 fn outcome() -> impl Strategy<Value = Outcome> {
-    let field = ("[a-z_]{1,12}", ".{0,20}", ".{0,20}").prop_map(|(field, before, after)| FieldChange {
-        field,
-        before,
-        after,
-    });
+    let field = (matching("[a-z_]{1,12}"), matching(".{0,20}"), matching(".{0,20}"))
+        .prop_map(|(field, before, after)| FieldChange { field, before, after });
     let kind = select(&[ObjectKind::Stamp, ObjectKind::Hub, ObjectKind::Scope, ObjectKind::Route][..]);
     let action = select(&[DiffAction::Created, DiffAction::Updated, DiffAction::Deleted][..]);
-    let entry = (kind, "[a-z.]{1,40}", action, vec(field, 0..4))
+    let entry = (kind, matching("[a-z.]{1,40}"), action, vec(field, 0..4))
         .prop_map(|(kind, name, action, fields)| DiffEntry { kind, name, action, fields });
     let revision = || any::<u64>().prop_map(Revision);
     prop_oneof![
@@ -297,7 +290,7 @@ proptest! {
 
     #[test]
     fn payload_hash_depends_only_on_command(
-        a in proposal(), actor in "[a-z]{0,9}", id in request_id(), other in request_id()
+        a in proposal(), actor in matching("[a-z]{0,9}"), id in request_id(), other in request_id()
     ) {
         let first = Proposal { request_id: Some(id), ..a.clone() };
         let second = Proposal { request_id: Some(other), actor, reason: String::new(), ..a };
@@ -336,7 +329,7 @@ proptest! {
     #[test]
     fn topology_objects_round_trip(
         (no, revision) in any::<(u32, u64)>(), name in stamp(), hub_name in hub(), scope_name in scope(), key in route(),
-        state in state(), labels in labels(), capacity in capacity(), cost in cost(), text in ".{0,40}",
+        state in state(), labels in labels(), capacity in capacity(), cost in cost(), text in matching(".{0,40}"),
         tier in select(Tier::ALL), linked in vec(any::<u32>(), 0..5), repair in repair(), percent in any::<u8>()
     ) {
         let revision = Revision(revision);

@@ -83,7 +83,7 @@ fn cluster_options(dir: &Path, azure: &str, secrets: &PlantedSecrets) -> Cluster
     let hosts = [DPS, DPS_INVALID].iter().chain(&HUBS);
     let addresses: Vec<String> = hosts.map(|host| format!("{host:?} = {azure:?}")).collect();
     let extra_config = format!(
-        "{SLOW_RAFT}[azure]\nplain_http = true\nhook_secret = {hook:?}\naddresses = {{ {} }}\nhub_credentials = {{ {:?} = {hub_file:?}, \
+        "{SLOW_RAFT}[azure]\nplain_http = true\nquota_factor = 100\nhook_secret = {hook:?}\naddresses = {{ {} }}\nhub_credentials = {{ {:?} = {hub_file:?}, \
          {:?} = \"env:PLANTED_HUB\", {:?} = {hub_wrong:?}, {:?} = \"env:PLANTED_WRONG\" }}\n",
         addresses.join(", "),
         HUBS[0],

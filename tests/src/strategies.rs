@@ -131,11 +131,16 @@ pub fn labels() -> impl Strategy<Value = Labels> {
 
 /// Any decodable proposal. Most are invalid.
 pub fn hostile_proposal() -> impl Strategy<Value = Proposal> {
-    let envelope = (option::of(any::<[u8; 16]>()), any::<u128>(), ".{0,20}", ".{0,20}");
+    let envelope = (option::of(any::<[u8; 16]>()), any::<u128>(), matching(".{0,20}"), matching(".{0,20}"));
     (envelope, hostile_command()).prop_map(|((id, payload_hash, actor, reason), command)| {
         let request_id = id.and_then(|bytes| RequestId::from_bytes(with_uuid_v7_bits(bytes)).ok());
         Proposal { request_id, payload_hash, actor, reason, command }
     })
+}
+
+/// Strings that match `pattern`. A literal is a strategy too, but it parses the pattern for every value.
+pub fn matching(pattern: &str) -> BoxedStrategy<String> {
+    proptest::string::string_regex(pattern).unwrap().boxed()
 }
 
 /// Any decodable command.
@@ -203,38 +208,41 @@ fn hostile_edit() -> impl Strategy<Value = TopologyEdit> {
 fn hostile_device() -> impl Strategy<Value = DeviceId> {
     prop_oneof![
         named(&DEVICES),
-        "[A-Za-z0-9.+%_#*?!(),=@$':;-]{1,128}".prop_filter_map("legal", |t| t.parse().ok())
+        matching("[A-Za-z0-9.+%_#*?!(),=@$':;-]{1,128}").prop_filter_map("legal", |t| t.parse().ok())
     ]
 }
 
 fn hostile_registration() -> impl Strategy<Value = RegistrationId> {
     prop_oneof![
         named(&REGISTRATIONS),
-        "[A-Za-z0-9._:-]{0,127}[A-Za-z0-9-]".prop_filter_map("legal", |t| t.parse().ok())
+        matching("[A-Za-z0-9._:-]{0,127}[A-Za-z0-9-]").prop_filter_map("legal", |t| t.parse().ok())
     ]
 }
 
 fn hostile_hub() -> impl Strategy<Value = HubName> {
     prop_oneof![
         named(&HUBS),
-        "[A-Za-z0-9]{1,60}(\\.[a-z0-9]{1,30}){0,2}".prop_filter_map("legal", |t| t.parse().ok())
+        matching("[A-Za-z0-9]{1,60}(\\.[a-z0-9]{1,30}){0,2}").prop_filter_map("legal", |t| t.parse().ok())
     ]
 }
 
 fn hostile_stamp() -> impl Strategy<Value = StampName> {
-    prop_oneof![named(&STAMPS), "[A-Za-z0-9._-]{1,63}".prop_filter_map("legal", |t| t.parse().ok())]
+    prop_oneof![named(&STAMPS), matching("[A-Za-z0-9._-]{1,63}").prop_filter_map("legal", |t| t.parse().ok())]
 }
 
 fn hostile_scope() -> impl Strategy<Value = ScopeName> {
-    prop_oneof![named(&SCOPES), "[A-Za-z0-9]{1,32}".prop_filter_map("legal", |t| t.parse().ok())]
+    prop_oneof![named(&SCOPES), matching("[A-Za-z0-9]{1,32}").prop_filter_map("legal", |t| t.parse().ok())]
 }
 
 fn hostile_route() -> impl Strategy<Value = RouteKey> {
-    prop_oneof![named(&ROUTES), "[!#-&(-;=?-\\[\\]_a-z~]{1,253}".prop_filter_map("legal", |t| t.parse().ok())]
+    prop_oneof![
+        named(&ROUTES),
+        matching("[!#-&(-;=?-\\[\\]_a-z~]{1,253}").prop_filter_map("legal", |t| t.parse().ok())
+    ]
 }
 
 fn hostile_labels() -> impl Strategy<Value = Labels> {
-    vec(("[a-z0-9._/-]{1,63}", "[^\\pC]{0,15}"), 0..8)
+    vec((matching("[a-z0-9._/-]{1,63}"), matching("[^\\pC]{0,15}")), 0..8)
         .prop_map(|pairs| Labels::parse(pairs).unwrap_or_default())
 }
 

@@ -239,7 +239,7 @@ async fn plan_finds_every_enrollment() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn handover_and_rollback_need_no_sweep() {
-    for level in [1, 2] {
+    let runs = [1, 2].map(|level| async move {
         let mut test = imported(level).await;
         let ramp = v1::MigrationRamp { nudge_method: "reprovision".to_owned(), ..Default::default() };
         test.start_handover(v1::MigrationSpec { ramp: Some(ramp), ..Default::default() }).await;
@@ -250,7 +250,8 @@ async fn handover_and_rollback_need_no_sweep() {
         assert_eq!(outcomes.rolled_back, u64::from(DEVICES));
         test.wait_for_connected(0, DEVICES).await;
         test.stop().await;
-    }
+    });
+    futures_util::future::join_all(runs).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,9 +1,10 @@
 use berth_proto::convert::{PackedIds, PackedIdsError, pack_ids};
+use berth_tests::strategies::matching;
 use proptest::prelude::*;
 
 proptest! {
     #[test]
-    fn packed_ids_round_trip(ids in proptest::collection::vec("[a-z0-9:-]{1,128}", 0..40)) {
+    fn packed_ids_round_trip(ids in proptest::collection::vec(matching("[a-z0-9:-]{1,128}"), 0..40)) {
         let packed = pack_ids(&ids);
         let decoded: Result<Vec<&str>, _> = PackedIds::new(&packed).collect();
         prop_assert_eq!(PackedIds::new(&packed).count_ids(), ids.len());

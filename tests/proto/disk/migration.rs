@@ -12,6 +12,7 @@ use berth_core::{
     Revision, RouteKey, ScopeName, StageChunk, StampName, StampNo, Status, Timestamp, WaveNo,
 };
 use berth_proto::disk::*;
+use berth_tests::strategies::matching;
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
@@ -47,7 +48,7 @@ pub(crate) fn ramp() -> impl Strategy<Value = Ramp> {
     let abort = abort.prop_map(|abort| {
         abort.map(|(failed_parts, late, rolls_back)| AbortRule { failed_parts, late, rolls_back })
     });
-    let nudge = ("[a-z]{1,64}", any::<bool>()).prop_map(|(name, is_method)| match is_method {
+    let nudge = (matching("[a-z]{1,64}"), any::<bool>()).prop_map(|(name, is_method)| match is_method {
         true => Nudge::Method(name),
         false => Nudge::Property(name),
     });
@@ -56,7 +57,7 @@ pub(crate) fn ramp() -> impl Strategy<Value = Ramp> {
 }
 
 fn arm_name() -> impl Strategy<Value = ArmName> {
-    "[a-zA-Z0-9_.()-]{0,30}[a-z]".prop_map(|text| ArmName::parse(&text).unwrap())
+    matching("[a-zA-Z0-9_.()-]{0,30}[a-z]").prop_map(|text| ArmName::parse(&text).unwrap())
 }
 
 fn setting() -> impl Strategy<Value = EndpointSetting> {
@@ -84,7 +85,7 @@ fn traffic_steps() -> impl Strategy<Value = Vec<TrafficStep>> {
 }
 
 fn traffic_state() -> impl Strategy<Value = TrafficState> {
-    (select(TrafficStage::ALL), option::of(traffic_before()), any::<u64>(), ".{0,40}").prop_map(
+    (select(TrafficStage::ALL), option::of(traffic_before()), any::<u64>(), matching(".{0,40}")).prop_map(
         |(stage, before, at, trouble)| TrafficState { stage, before, at: Timestamp(at), error: trouble },
     )
 }
@@ -93,8 +94,8 @@ fn traffic_event() -> impl Strategy<Value = TrafficEvent> {
     prop_oneof![
         traffic_before().prop_map(TrafficEvent::Intended),
         select(vec![TrafficEvent::Done, TrafficEvent::Returning, TrafficEvent::Returned]),
-        ".{0,40}".prop_map(TrafficEvent::LeftAlone),
-        ".{0,40}".prop_map(TrafficEvent::Failed),
+        matching(".{0,40}").prop_map(TrafficEvent::LeftAlone),
+        matching(".{0,40}").prop_map(TrafficEvent::Failed),
     ]
 }
 
@@ -134,7 +135,16 @@ pub(super) fn spec() -> impl Strategy<Value = MigrationSpec> {
     ];
     let flags = any::<[bool; 3]>();
     let waves = vec(size, 0..5);
-    (".{0,40}", mode, population, target, waves, (vec(route(), 0..4), traffic_steps()), flags, ramp())
+    (
+        matching(".{0,40}"),
+        mode,
+        population,
+        target,
+        waves,
+        (vec(route(), 0..4), traffic_steps()),
+        flags,
+        ramp(),
+    )
         .prop_map(
             |(
                 name,
@@ -280,7 +290,7 @@ proptest! {
     #[test]
     fn migration_records_round_trip(
         spec in spec(), head in head(), (flips, revision, at) in any::<(u16, u64, u64)>(),
-        counts in any::<[u64; 8]>(), finalized in any::<(u64, u64, u64)>(), phase in phase(), text in ".{0,40}"
+        counts in any::<[u64; 8]>(), finalized in any::<(u64, u64, u64)>(), phase in phase(), text in matching(".{0,40}")
     ) {
         prop_assert_eq!(&decode_migration_spec(&encode_migration_spec(&spec)).unwrap(), &spec);
         prop_assert_eq!(&decode_migration_head(&encode_migration_head(&head)).unwrap(), &head);
