@@ -5,7 +5,6 @@ use berth_json::migration::{MigrationChange, done, number, wave_members};
 use berth_json::names;
 use berth_ops::action::{self, Action, Context};
 use clap::Args;
-use serde_json::json;
 
 use super::{NameArgs, next};
 use crate::device::WriteArgs;
@@ -154,6 +153,6 @@ pub(super) fn print_result(
         }
         return Ok(EXIT_DONE);
     }
-    screen.print_object(&json!(MigrationChange::new(name, done, dry_run, header, migration)))?;
+    screen.print_object(&MigrationChange::new(name, done, dry_run, header, migration))?;
     Ok(EXIT_DONE)
 }

@@ -6,6 +6,7 @@ use std::sync::{Arc, Once, OnceLock};
 
 use berth_client::{STAGE_CHUNK_IDS_MAX, v1};
 use berth_core::DeviceId;
+use berth_json::migration::RefusedLine;
 use clap::Args;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -162,12 +163,12 @@ impl IdList {
     }
 
     /// Returns the number of valid IDs, and calls `on_invalid` for the others.
-    pub(crate) fn scan(&self, mut on_invalid: impl FnMut(RejectedLine)) -> Result<u64, Failure> {
+    pub(crate) fn scan(&self, mut on_invalid: impl FnMut(RefusedLine)) -> Result<u64, Failure> {
         let mut valid = 0;
         self.walk(|(line, id)| {
             match id {
                 Ok(_) => valid += 1,
-                Err(problem) => on_invalid(RejectedLine { line, problem }),
+                Err(problem) => on_invalid(RefusedLine { line, problem }),
             }
             Ok(true)
         })?;
@@ -192,7 +193,7 @@ impl IdList {
         &self,
         chunks: &mpsc::Sender<v1::StageMigrationChunk>,
         line_index: &LineIndex,
-        mut on_invalid: impl FnMut(RejectedLine),
+        mut on_invalid: impl FnMut(RefusedLine),
     ) -> Result<(), Failure> {
         let (mut packed, mut count) = (Vec::new(), 0);
         let mut is_open = true;
@@ -211,7 +212,7 @@ impl IdList {
                     packed.extend_from_slice(id.as_bytes());
                     count += 1;
                 }
-                Err(problem) => on_invalid(RejectedLine { line, problem }),
+                Err(problem) => on_invalid(RefusedLine { line, problem }),
             }
             if count == STAGE_CHUNK_IDS_MAX {
                 count = 0;
@@ -239,14 +240,6 @@ pub(super) fn shell_quote(word: &str) -> String {
 fn validate_id(id: &str) -> Result<String, String> {
     DeviceId::parse(id).map_err(|error| error.to_string())?;
     Ok(id.to_owned())
-}
-
-/// A line with a malformed ID or a rejected device.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct RejectedLine {
-    /// Line number, from 1.
-    pub(crate) line: u64,
-    pub(crate) problem: String,
 }
 
 /// Maps the ordinal of each sent device to its line number.
@@ -307,7 +300,7 @@ mod tests {
 
     use super::*;
 
-    fn sent(ids: &IdList) -> (Vec<usize>, Vec<RejectedLine>, LineIndex) {
+    fn sent(ids: &IdList) -> (Vec<usize>, Vec<RefusedLine>, LineIndex) {
         let (sender, mut receiver) = mpsc::channel(1_000);
         let (line_index, mut bad) = (LineIndex::default(), Vec::new());
         ids.send(&sender, &line_index, |line| bad.push(line)).unwrap();

@@ -3,36 +3,31 @@
 //! With `--on-error stop`, a dry run validates all listed devices before any is staged.
 
 mod preflight;
+mod summary;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use berth_client::{ApiError, Client, Error, v1};
-use berth_core::Rejection;
-use berth_json::common::Header;
-use berth_json::format::text;
-use berth_json::migration::Migration;
-use berth_json::migration::done;
+use berth_client::{Client, Error, v1};
+use berth_json::migration::{RefusedLine, done};
 use berth_ops::action::{Action, Context, accepts_members};
 use clap::{Args, ValueEnum};
 use parking_lot::Mutex;
-use serde_json::{Value, json};
 use tokio::sync::{Notify, mpsc};
 
-use super::ids::{IdArgs, IdList, LineIndex, RejectedLine};
-use super::{NameArgs, actions, next, render};
+use super::ids::{IdArgs, IdList, LineIndex};
+use super::{NameArgs, actions, render};
 use crate::device::WriteArgs;
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
 use crate::present;
-use crate::progress::{Progress, rate, round_rate};
-use crate::screen::{Format, Screen};
+use crate::progress::Progress;
+use crate::screen::Screen;
+use summary::StageSummary;
 
 /// Maximum number of chunks waiting to be sent.
 const CHUNKS_AHEAD: usize = 2;
 /// Maximum number of malformed lines waiting to be printed. The reader blocks when the queue is full.
 const BAD_LINES_AHEAD: usize = 1_000;
-/// Maximum number of rejected lines in the JSON result. All of them are printed on stderr.
-const BAD_LINES_LISTED_MAX: usize = 1_000;
 /// Maximum number of attempts if a started stream breaks.
 const ATTEMPTS_MAX: u32 = 5;
 /// About the duration of an election.
@@ -140,69 +135,6 @@ pub(super) struct Staging<'a> {
     pub(super) write: &'a WriteArgs,
     /// This command created the migration, and deletes it if the list is rejected.
     pub(super) is_new: bool,
-}
-
-/// The result of sending the list once.
-#[derive(Debug, Default)]
-struct StageSummary {
-    sent: u64,
-    received: u64,
-    taken: u64,
-    members_before: u64,
-    /// Devices rejected by the cluster, excluding duplicates.
-    refused: u64,
-    malformed: u64,
-    /// Duplicate IDs.
-    repeated: u64,
-    /// Rejections that the cluster reported individually.
-    reported: u64,
-    bad_lines: Vec<RejectedLine>,
-    /// Lines waiting to be printed on stderr.
-    messages: Vec<String>,
-    warnings: Vec<v1::CapacityWarning>,
-    header: Option<v1::ResponseHeader>,
-    seconds: f64,
-}
-
-impl StageSummary {
-    fn rejected(&self) -> u64 {
-        self.refused + self.malformed
-    }
-
-    fn record_bad_line(&mut self, ids: &IdList, line: RejectedLine) {
-        self.messages.push(format!("{}: {}", ids.location(line.line), line.problem));
-        if self.bad_lines.len() < BAD_LINES_LISTED_MAX {
-            self.bad_lines.push(line);
-        }
-    }
-
-    fn record_response(
-        &mut self,
-        staging: &Staging<'_>,
-        line_index: &LineIndex,
-        response: &v1::StageMigrationResponse,
-    ) {
-        for device in &response.errors {
-            let error = device.error.clone().map(ApiError::from);
-            if error.as_ref().is_some_and(|error| staging.is_repeat(error)) {
-                self.repeated += 1;
-                continue;
-            }
-            let problem =
-                error.map_or_else(|| "the cluster rejected the device".to_owned(), |error| error.to_string());
-            self.reported += 1;
-            self.record_bad_line(
-                staging.ids,
-                RejectedLine { line: line_index.line(device.ordinal), problem },
-            );
-        }
-        self.received = response.received;
-        self.taken = response.taken;
-        self.members_before = response.members_before;
-        self.refused = response.refused.saturating_sub(self.repeated);
-        self.warnings.clone_from(&response.warnings);
-        self.header.clone_from(&response.header);
-    }
 }
 
 impl Staging<'_> {
@@ -421,68 +353,9 @@ impl Staging<'_> {
         Ok((summary, staged))
     }
 
-    fn record_malformed(&self, summary: &Mutex<StageSummary>, line: RejectedLine) {
+    fn record_malformed(&self, summary: &Mutex<StageSummary>, line: RefusedLine) {
         let mut summary = summary.lock();
         summary.malformed += 1;
         summary.record_bad_line(self.ids, line);
-    }
-
-    /// Returns true if the device was rejected only as a duplicate.
-    fn is_repeat(&self, error: &ApiError) -> bool {
-        match error {
-            ApiError::Rejected(Rejection::DuplicateInBatch { .. }) => true,
-            ApiError::Rejected(Rejection::InMigration { migration, .. }) => {
-                migration.to_string() == render::number(self.name)
-            }
-            _ => false,
-        }
-    }
-
-    fn print_summary(
-        &self,
-        summary: &StageSummary,
-        migration: Option<&v1::Migration>,
-        screen: &mut Screen,
-    ) -> Result<(), Failure> {
-        let members_before = summary.members_before + summary.repeated;
-        let (taken, rejected) = (summary.taken, summary.rejected());
-        if screen.format == Format::Table && self.is_new && migration.is_none() {
-            // No migration remains, so the error message is enough.
-            return Ok(());
-        }
-        if screen.format == Format::Table {
-            let verb = if migration.is_none() { "would stage" } else { "staged" };
-            screen.print_text(&format!(
-                "{}: {verb} {taken} devices from {}; {members_before} duplicate or already staged, \
-                 {rejected} rejected",
-                self.name,
-                self.ids.source_name()
-            ))?;
-            if let Some(migration) = migration {
-                let phase = present::migration_phase(migration.phase);
-                screen.print_text(&format!(
-                    "{}: phase {phase} at revision {}",
-                    self.name, migration.revision
-                ))?;
-                next::print(migration, screen)?;
-            }
-            return Ok(());
-        }
-        let mut row = migration
-            .map_or_else(|| json!({ "name": text(self.name) }), |migration| json!(Migration::new(migration)));
-        let line = |line: &RejectedLine| json!({ "line": line.line, "problem": line.problem });
-        row["staging"] = json!({
-            "devices": summary.sent + summary.malformed,
-            "taken": taken,
-            "members_before": members_before,
-            "refused": rejected,
-            "refused_lines": summary.bad_lines.iter().map(line).collect::<Value>(),
-            "seconds": (summary.seconds * 1_000.0).round() / 1_000.0,
-            "devices_per_second": round_rate(rate(summary.received, summary.seconds)),
-        });
-        row["dry_run"] = migration.is_none().into();
-        row["header"] = json!(Header::of(&summary.header));
-        screen.print_object(&row)?;
-        Ok(())
     }
 }

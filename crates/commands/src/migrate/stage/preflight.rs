@@ -6,12 +6,12 @@ use std::time::Instant;
 
 use berth_client::{ApiError, v1};
 use berth_core::{HubName, Rejection};
+use berth_json::migration::RefusedLine;
 use v1::PlanConflictClass::{AtTarget, InMigration, NoHub, Unknown};
 use v1::migration_place::Place;
 
 use super::{StageSummary, Staging};
 use crate::failure::Failure;
-use crate::migrate::ids::RejectedLine;
 use crate::migrate::{mappings, plan, render};
 use crate::screen::Screen;
 
@@ -46,7 +46,7 @@ impl Staging<'_> {
             summary.sent += 1;
             if let Some(problem) = rejection_reason(id, mapping, spec) {
                 summary.refused += 1;
-                summary.record_bad_line(self.ids, RejectedLine { line, problem });
+                summary.record_bad_line(self.ids, RefusedLine { line, problem });
                 summary.messages.drain(..).for_each(|message| screen.print_note(&message));
             }
         })
