@@ -3,6 +3,7 @@
 use berth_client::{Client, v1};
 use berth_json::common::Header;
 use berth_json::topology::{CapacityReport, HubUsage, StampUsage};
+use berth_ops::read;
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -76,7 +77,7 @@ pub async fn capacity(common: &GlobalArgs, args: CapacityArgs, screen: &mut Scre
         consistency: Some(args.read.consistency),
         ..Default::default()
     };
-    let report = CapacityReport::new(&read_capacity(&common.client()?, request).await?);
+    let report = CapacityReport::new(&read::capacity(&common.client()?, request).await?);
     if screen.format == Format::Table {
         screen.print_table(&STAMP_COLUMNS, &report.stamps)?;
         screen.print_text("")?;
@@ -85,23 +86,6 @@ pub async fn capacity(common: &GlobalArgs, args: CapacityArgs, screen: &mut Scre
         screen.print_object(&report)?;
     }
     Ok(EXIT_DONE)
-}
-
-/// Reads all pages of the capacity report.
-pub(crate) async fn read_capacity(
-    client: &Client,
-    mut request: v1::GetCapacityRequest,
-) -> Result<v1::GetCapacityResponse, Failure> {
-    let mut all = v1::GetCapacityResponse::default();
-    loop {
-        let page = client.get_capacity(request.clone()).await?;
-        all.stamps.extend(page.stamps);
-        all.hubs.extend(page.hubs);
-        if page.next_page_token.is_empty() {
-            return Ok(v1::GetCapacityResponse { header: page.header, ..all });
-        }
-        request.page_token = page.next_page_token;
-    }
 }
 
 pub async fn suggest(common: &GlobalArgs, args: SuggestArgs, screen: &mut Screen) -> Result<u8, Failure> {

@@ -48,17 +48,9 @@ pub(super) struct Comparison {
 impl Comparison {
     /// Reads the current size of every hub.
     pub(super) async fn begin(client: &Client, warnings: Warnings) -> Result<Self, Error> {
-        let (mut hubs, mut page_token) = (Vec::new(), String::new());
-        loop {
-            let page =
-                client.get_capacity(v1::GetCapacityRequest { page_token, ..Default::default() }).await?;
-            hubs.extend(page.hubs);
-            page_token = page.next_page_token;
-            if page_token.is_empty() {
-                let consistency = page.header.and_then(|header| berth_client::at_least(header.token));
-                return Ok(Self::new(hubs, consistency, warnings));
-            }
-        }
+        let report = berth_ops::read::capacity(client, v1::GetCapacityRequest::default()).await?;
+        let consistency = report.header.and_then(|header| berth_client::at_least(header.token));
+        Ok(Self::new(report.hubs, consistency, warnings))
     }
 
     fn new(hubs: Vec<v1::Usage>, consistency: Option<v1::Consistency>, warnings: Warnings) -> Self {

@@ -17,8 +17,8 @@ use super::spec::SpecArgs;
 use super::{ramp, render, traffic};
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
 use crate::options::ReadArgs;
+use crate::present;
 use crate::screen::{Format, Screen};
-use crate::{placement, present};
 
 /// Maximum number of chunks waiting to be sent.
 const CHUNKS_AHEAD: usize = 2;
@@ -93,7 +93,7 @@ pub(super) async fn report(
         response.plan.as_ref().ok_or_else(|| Failure::refused("invalid response: the plan is missing"))?;
     let capacity = match plan.costs.is_empty() {
         true => v1::GetCapacityResponse::default(),
-        false => placement::read_capacity(client, v1::GetCapacityRequest::default()).await?,
+        false => berth_ops::read::capacity(client, v1::GetCapacityRequest::default()).await?,
     };
     let context = PlanContext {
         line: &|ordinal| listed.map(|_| line_index.line(ordinal)).filter(|line| *line > 0),
