@@ -180,3 +180,32 @@ impl<M> Callback<M> {
         let _ = self.0.reserve().await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::rc::Rc;
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn callback_runs_before_the_stream_continues() {
+        let last = AtomicU32::new(0);
+        // `Rc` makes the callback `!Send`, which the public methods allow.
+        let shared = Rc::new(&last);
+        let on_message = move |number: &u32| shared.store(*number, Ordering::Relaxed);
+        let last = &last;
+        let work = |callback: Callback<u32>| -> Pending<'_, ()> {
+            Box::pin(async move {
+                // More messages than tokio lets a task handle without yielding.
+                for number in 1..=1_000 {
+                    callback.call(number).await;
+                    assert_eq!(last.load(Ordering::Relaxed), number);
+                }
+                Ok(())
+            })
+        };
+        Callback::drive(on_message, work).await.unwrap();
+        assert_eq!(last.load(Ordering::Relaxed), 1_000);
+    }
+}
