@@ -46,12 +46,14 @@ impl RampArgs {
             let problem = "--abort-rolls-back needs a threshold; add --abort-failed or --abort-late";
             return Err(Failure::usage(problem));
         }
+        let late_after = self.late_after.map(|after| u32::try_from(after.as_secs())).transpose();
         let ramp = RampInput {
             rate: self.rate,
             ready: self.ready,
             abort_failed: self.abort_failed,
             abort_late: self.abort_late,
-            late_after_seconds: self.late_after.map(|after| after.as_secs().try_into().unwrap_or(u32::MAX)),
+            late_after_seconds: late_after
+                .map_err(|_| Failure::usage("--late-after is too long; use a time such as 30m"))?,
             abort_rolls_back: self.abort_rolls_back,
             nudge: self.nudge,
             nudge_property: self.nudge_property,
