@@ -9,6 +9,8 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 pub const FRAGMENT_LEN: usize = 10;
 /// The minimum for hex and decimal encodings, which carry less information per byte.
 const NUMERIC_FRAGMENT_LEN: usize = 48;
+/// A prime, so that every byte of a prefix affects its index.
+const PREFILTER_LEN: u64 = 16_777_213;
 
 #[derive(Default)]
 pub struct SecretScanner {
@@ -19,27 +21,39 @@ pub struct SecretScanner {
 /// All fragments of length `N`.
 struct FragmentSet<const N: usize> {
     fragments: HashSet<[u8; N]>,
-    /// A prefilter indexed by the first three bytes. It avoids most hash lookups.
+    /// A prefilter indexed by the first eight bytes, modulo its length. It avoids most hash lookups.
     prefixes: Vec<bool>,
 }
 
 impl<const N: usize> Default for FragmentSet<N> {
     fn default() -> Self {
-        Self { fragments: HashSet::new(), prefixes: vec![false; 1 << 24] }
+        Self { fragments: HashSet::new(), prefixes: vec![false; PREFILTER_LEN as usize] }
     }
 }
 
 impl<const N: usize> FragmentSet<N> {
     fn add(&mut self, encoding: &[u8]) {
         for fragment in encoding.windows(N) {
-            self.prefixes[prefix_index(fragment)] = true;
+            let prefix = u64::from_be_bytes(*fragment.first_chunk().unwrap());
+            self.prefixes[(prefix % PREFILTER_LEN) as usize] = true;
             self.fragments.insert(fragment.try_into().unwrap());
         }
     }
 
+    /// The loop avoids iterators, because it scans hundreds of megabytes without optimization.
     fn find(&self, text: &[u8]) -> Option<usize> {
-        text.windows(N)
-            .position(|fragment| self.prefixes[prefix_index(fragment)] && self.fragments.contains(fragment))
+        let (prefixes, last) = (self.prefixes.as_slice(), text.len().checked_sub(N)?);
+        let mut prefix = u64::from_be_bytes(*text.first_chunk()?) >> 8;
+        let mut start = 0;
+        while start <= last {
+            prefix = prefix << 8 | text[start + 7] as u64;
+            if prefixes[(prefix % PREFILTER_LEN) as usize] && self.fragments.contains(&text[start..start + N])
+            {
+                return Some(start);
+            }
+            start += 1;
+        }
+        None
     }
 
     /// Asserts that the encoding and each of its halves are found inside other text.
@@ -50,10 +64,6 @@ impl<const N: usize> FragmentSet<N> {
             assert!(self.find(&hidden).is_some(), "the scanner missed an encoding");
         }
     }
-}
-
-fn prefix_index(bytes: &[u8]) -> usize {
-    usize::from(bytes[0]) << 16 | usize::from(bytes[1]) << 8 | usize::from(bytes[2])
 }
 
 /// Encodes every non-alphanumeric byte, as `%2F` or `%2f`.

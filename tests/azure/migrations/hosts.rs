@@ -52,15 +52,14 @@ async fn replace(bed: &TestBed, id: &str, mut fields: Value) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn handover_and_rollback_use_linked_names_and_keep_endpoint() {
-    let cases = [
+    for (links, start, target) in [
         (&[A, B_DEVICE][..], A, B_DEVICE),
         (&[A_DEVICE, B], A_DEVICE, B),
         (&[A, A_DEVICE, B, B_DEVICE], A_DEVICE, B_DEVICE),
         (&[A, A_DEVICE, B, B_DEVICE], A, B),
         (&[A, A_DEVICE, B], A_DEVICE, B),
         (&[A, A_DEVICE, B_DEVICE], A, B_DEVICE),
-    ];
-    let runs = cases.map(|(links, start, target)| async move {
+    ] {
         println!("links {links:?}, start {start}");
         let mut test = linked(links, start).await;
         let selector = v1::DeviceSelector { hub: start.to_uppercase(), ..Default::default() };
@@ -77,8 +76,7 @@ async fn handover_and_rollback_use_linked_names_and_keep_endpoint() {
         test.assert_all_on(A).await;
         assert_eq!(test.enrollment_writes().await, (2 * u64::from(DEVICES), 2));
         test.stop().await;
-    });
-    futures_util::future::join_all(runs).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
