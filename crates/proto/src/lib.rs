@@ -11,6 +11,7 @@ pub mod disk;
 pub mod error;
 pub mod method;
 mod nudge;
+mod raw_codec;
 pub mod token;
 
 mod generated {
@@ -19,6 +20,7 @@ mod generated {
 }
 
 pub use generated::berth::{internal, v1};
+pub use raw_codec::RawCodec;
 pub use token::{PlanToken, ReadToken, SnapshotToken, TokenError};
 
 /// Descriptors of all files in `proto/`, for server reflection.

@@ -13,6 +13,7 @@ use std::task::{Context, Poll};
 use berth_client::v1;
 use berth_commands::failure::{EXIT_DONE, Failure};
 use berth_commands::screen::Screen;
+use berth_proto::RawCodec;
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use futures_util::future::BoxFuture;
@@ -25,7 +26,6 @@ use tonic::server::UnaryService;
 use tonic::{Request, Response, Status};
 use tonic_prost::ProstCodec;
 
-use super::raw::RawCodec;
 use crate::CommandFuture;
 
 /// The service responds at every path. Older builds respond only at this one.

@@ -4,52 +4,14 @@ use std::time::Duration;
 
 use berth_client::{Channel, Credentials};
 use berth_commands::failure::Failure;
-use bytes::{Buf, BufMut, Bytes};
+use berth_proto::RawCodec;
+use bytes::Bytes;
 use http::uri::PathAndQuery;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::{Request, Status};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Far larger than the response to a batch of 10,000 devices.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
-
-/// Passes messages through as bytes.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct RawCodec;
-
-impl Codec for RawCodec {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Encoder for RawCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, item: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.put(item);
-        Ok(())
-    }
-}
-
-impl Decoder for RawCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
-    }
-}
 
 /// Opens plain connections without credentials.
 pub async fn connect<A: AsRef<str>>(endpoints: &[A], connections: usize) -> Result<Vec<Channel>, Failure> {

@@ -8,12 +8,13 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use berth_edge::listener::{BoxedService, ResponseFuture};
-use bytes::{Buf, BufMut, Bytes};
+use berth_proto::RawCodec;
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, Stream};
 use prost::Message;
 use tonic::body::Body;
-use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::codec::Codec;
 use tonic::server::Grpc;
 use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
@@ -157,7 +158,7 @@ impl MethodRouter {
             Box::new(move |request, limits| {
                 let handler = Arc::clone(&handler);
                 let service = service_fn(move |request| handler(request));
-                Box::pin(async move { grpc(BytesCodec, limits).unary(service, request).await })
+                Box::pin(async move { grpc(RawCodec, limits).unary(service, request).await })
             }),
         )
     }
@@ -191,41 +192,4 @@ fn grpc<C: Codec>(codec: C, limits: SizeLimits) -> Grpc<C> {
 /// gRPC prescribes `INTERNAL` for a message that cannot be parsed.
 fn decode_error(error: prost::DecodeError) -> Status {
     Status::internal(error.to_string())
-}
-
-/// Passes encoded messages through.
-struct BytesCodec;
-
-impl Codec for BytesCodec {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Encoder for BytesCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.put(message);
-        Ok(())
-    }
-}
-
-impl Decoder for BytesCodec {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
-    }
 }
