@@ -1,6 +1,6 @@
 //! Berth's wire and disk formats.
 //!
-//! Messages and services are generated from `proto/` at build time. [`v1`] is the public API and allows only
+//! Messages and services are generated from `proto/` by `tests/protogen`. [`v1`] is the public API and allows only
 //! additive changes. [`internal`] is for peers, the log and the disk.
 //!
 //! The other modules convert core types to messages ([`convert`]), gRPC statuses ([`error`]), opaque tokens
@@ -16,7 +16,7 @@ pub mod token;
 
 mod generated {
     #![allow(missing_docs, clippy::all, clippy::pedantic, rustdoc::all)]
-    include!(concat!(env!("OUT_DIR"), "/berth.rs"));
+    include!("../generated/berth.rs");
 }
 
 pub use generated::berth::{internal, v1};
@@ -24,4 +24,4 @@ pub use raw_codec::RawCodec;
 pub use token::{PlanToken, ReadToken, SnapshotToken, TokenError};
 
 /// Descriptors of all files in `proto/`, for server reflection.
-pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/berth_descriptors.bin"));
+pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!("../generated/berth_descriptors.bin");

@@ -1,4 +1,7 @@
-//! Compiles the protos without `protoc`, and writes the descriptor set for server reflection.
+//! Compiles the protos without `protoc` into the folder that its argument names, with a descriptor set for server reflection.
+//!
+//! The output is committed as `crates/proto/generated`, so that a build of Berth compiles no code generator.
+//! `.ci/fix` updates it, and `.ci/run generated` checks it.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};
@@ -9,17 +12,15 @@ use prost::Message;
 const PACKAGES: [&str; 2] = ["berth/v1", "berth/internal"];
 
 fn main() -> Result<(), Box<dyn Error>> {
-    // `proto` links to the workspace's folder. `cargo package` replaces the link with the files.
-    let root = Path::new(&std::env::var("CARGO_MANIFEST_DIR")?).join("proto");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../proto");
     let mut files = Vec::new();
     for package in PACKAGES {
         let folder = root.join(package);
-        println!("cargo::rerun-if-changed={}", folder.display());
         files.extend(proto_files(&folder)?);
     }
 
     let descriptors = protox::compile(&files, [&root])?;
-    let out = PathBuf::from(std::env::var("OUT_DIR")?);
+    let out = PathBuf::from(std::env::args_os().nth(1).ok_or("name the output folder")?);
     std::fs::write(out.join("berth_descriptors.bin"), descriptors.encode_to_vec())?;
 
     tonic_prost_build::configure()
@@ -27,6 +28,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".berth")
         // Ordered maps make the encoding deterministic.
         .btree_map(".berth")
+        .out_dir(out)
+        .emit_rerun_if_changed(false)
         .include_file("berth.rs")
         .compile_fds(descriptors)?;
     Ok(())
@@ -40,7 +43,6 @@ fn proto_files(folder: &Path) -> Result<Vec<PathBuf>, Box<dyn Error>> {
         if path.is_dir() {
             files.extend(proto_files(&path)?);
         } else if path.extension().is_some_and(|extension| extension == "proto") {
-            println!("cargo::rerun-if-changed={}", path.display());
             files.push(path);
         }
     }
