@@ -36,6 +36,9 @@ const WRITE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Time without quorum confirmation after which the node reports itself unready. It spans several elections.
 pub const UNCONFIRMED_MAX: Duration = Duration::from_secs(5);
 
+/// What the rules make of a proposal.
+pub type Verdict = Result<Outcome, Rejection>;
+
 /// One node's handle to the directory. Cheap to clone.
 #[derive(Clone)]
 pub struct Directory {
@@ -238,10 +241,7 @@ impl Directory {
 
     /// Like [`Directory::propose`], but returns the full rejection. An [`ApiError`] lists only the first
     /// rejected items of a batch.
-    pub fn try_propose(
-        &self,
-        proposal: Proposal,
-    ) -> BoxFuture<'_, Result<Result<Outcome, Rejection>, ApiError>> {
+    pub fn try_propose(&self, proposal: Proposal) -> BoxFuture<'_, Result<Verdict, ApiError>> {
         Box::pin(async move {
             let devices = device_count(&proposal.command);
             let result = self.commit(proposal).await;
@@ -340,7 +340,7 @@ impl Directory {
     pub fn try_dry_run(
         &self,
         mut proposal: Proposal,
-    ) -> BoxFuture<'_, Result<(FreshSnapshot, Result<Outcome, Rejection>), ApiError>> {
+    ) -> BoxFuture<'_, Result<(FreshSnapshot, Verdict), ApiError>> {
         Box::pin(async move {
             let fresh = self.barrier().await?;
             if let Err(rejection) = downlevel::adapt(&fresh.snapshot, &mut proposal.command) {
