@@ -11,6 +11,7 @@
 //! - `vote_guard` restricts votes after a restart. `discovery` finds members that have moved.
 
 mod adaptor;
+mod assemble;
 mod barrier;
 pub mod bootstrap;
 pub mod dial;

@@ -1,0 +1,135 @@
+//! Builds the components of a Raft node and spawns their tasks.
+
+use std::sync::{Arc, OnceLock};
+
+use berth_edge::listener;
+use berth_store::log::LogStore;
+use futures_util::FutureExt;
+
+use super::barrier::RaftBarrier;
+use super::bootstrap::{ResolvedNode, resolve_node};
+use super::discovery::Discovery;
+use super::disk_space::LocalDiskSpace;
+use super::feature_upgrade;
+use super::grouper::Grouper;
+use super::identity::SharedIdentity;
+use super::machine::{MachineView, Raft, RaftMachine};
+use super::maintenance::MaintenanceTask;
+use super::membership::MembershipManager;
+use super::network::{PeerLinks, PeerNetwork};
+use super::node::{RaftNodeOptions, RaftStartError, silence_max};
+use super::peer_service::{ForwardHandlers, PeerPort, RaftHandles};
+use super::quorum::RaftReplicate;
+use super::read_index::ReadIndex;
+use super::vote_guard::VoteGuard;
+use super::{election, probe, removal};
+
+pub(super) struct RaftParts {
+    pub(super) id: u64,
+    pub(super) raft: Raft,
+    pub(super) membership: MembershipManager,
+    pub(super) grouper: Grouper,
+    pub(super) reads: ReadIndex,
+    pub(super) links: Arc<PeerLinks>,
+    pub(super) forwarded: Arc<OnceLock<ForwardHandlers>>,
+    pub(super) disk_space: Arc<LocalDiskSpace>,
+}
+
+/// Builds the node's components and spawns its tasks. Must run on Raft's runtime.
+pub(super) async fn assemble(
+    options: RaftNodeOptions,
+    identity_store: SharedIdentity,
+    log: LogStore,
+    machine: RaftMachine,
+    view: Arc<dyn MachineView>,
+) -> Result<RaftParts, RaftStartError> {
+    let RaftNodeOptions {
+        start,
+        node,
+        listener,
+        security,
+        timing,
+        dial,
+        clock,
+        seed,
+        audit,
+        snapshot_bytes_per_second,
+        work,
+    } = options;
+    let config = timing.config()?;
+    let links = Arc::new(PeerLinks::new(
+        dial,
+        Arc::clone(&identity_store),
+        Arc::clone(&view),
+        snapshot_bytes_per_second,
+    ));
+
+    listener.set_nonblocking(true)?;
+    let listener = tokio::net::TcpListener::from_std(listener)?;
+    let forwarded = Arc::<OnceLock<ForwardHandlers>>::default();
+    let disk_space = Arc::<LocalDiskSpace>::default();
+    let port = Arc::new(PeerPort::new(
+        Arc::clone(&links),
+        node.clone(),
+        Arc::clone(&forwarded),
+        Arc::clone(&work),
+        Arc::clone(&disk_space),
+        Arc::clone(&clock),
+        log.last(),
+    ));
+    tokio::spawn(listener::serve_peers(listener::Listener::new(listener, security), port.service()));
+
+    let ResolvedNode { node_id, initial_members } =
+        resolve_node(&links, &start, &node, seed.cluster_id, !log.is_blank(), || port.enable_hello()).await?;
+    let (network, term) = (PeerNetwork(Arc::clone(&links)), log.current_term());
+    let raft = Raft::new(node_id, config, network, log, machine)
+        .await
+        .map_err(|fatal| RaftStartError::Fatal(fatal.to_string()))?;
+    let membership =
+        MembershipManager::new(raft.clone(), Arc::clone(&view), Arc::clone(&clock), audit.clone());
+    let barrier = Arc::new(RaftBarrier::new(raft.clone(), Arc::clone(&links), term));
+    let reads = ReadIndex::start(Arc::clone(&barrier), view.applied(), Arc::clone(&work));
+    let guard = VoteGuard::start(&raft, Arc::clone(&links), reads.clone()).await;
+    port.enable_raft(RaftHandles {
+        guard: Arc::clone(&guard),
+        raft: raft.clone(),
+        membership: membership.clone(),
+        reads: reads.clone(),
+        barrier,
+    });
+    if let Some(founders) = initial_members {
+        raft.initialize(founders).await.map_err(|error| RaftStartError::Fatal(error.to_string()))?;
+    }
+    let discovery = Discovery {
+        raft: raft.clone(),
+        links: Arc::clone(&links),
+        membership: membership.clone(),
+        start,
+        local: node.clone(),
+    };
+    tokio::spawn(discovery.run().boxed());
+    let maintenance = MaintenanceTask {
+        raft: raft.clone(),
+        links: Arc::clone(&links),
+        membership: membership.clone(),
+        clock: Arc::clone(&clock),
+        local: node,
+        hash_key: seed.hash_key,
+    };
+    tokio::spawn(maintenance.run().boxed());
+    tokio::spawn(probe::run(raft.clone(), Arc::clone(&links), timing).boxed());
+    tokio::spawn(election::run(raft.clone(), Arc::clone(&links), guard, timing).boxed());
+    removal::notify_former_peers(&links);
+    tokio::spawn(removal::watch(raft.clone(), Arc::clone(&links), port).boxed());
+    tokio::spawn(
+        feature_upgrade::watch(raft.clone(), Arc::clone(&links), membership.clone(), Arc::clone(&clock))
+            .boxed(),
+    );
+    let grouper = Grouper::start(
+        RaftReplicate { id: node_id, raft: raft.clone(), silence_max: silence_max(&timing) },
+        clock,
+        work,
+        audit,
+    );
+    Ok(RaftParts { id: node_id, raft, membership, grouper, reads, links, forwarded, disk_space })
+}
