@@ -20,7 +20,8 @@ fn unoptimized_notice(command: &str) -> Option<String> {
     })
 }
 
-#[cfg(all(test, debug_assertions))]
+#[cfg(test)]
+#[cfg(debug_assertions)]
 mod tests {
     use std::io::{self, Write};
     use std::sync::Arc;
