@@ -51,6 +51,15 @@ impl Form {
             Some(Place::Stamp(name)) => selector.stamp = text(&name),
             None => {}
         }
+        let (listed, selector) =
+            (!self.ids().is_empty(), (selector != SelectorInput::default()).then_some(selector));
+        // The form reports its fields in order, and the devices come before the target.
+        if listed == selector.is_some() {
+            return Err(Problem::invalid(
+                "devices",
+                "either select them by source and labels, or list their IDs",
+            ));
+        }
         let rate = text(self.rate.trim()).map_or(Ok(0), |rate| {
             rate.parse()
                 .map_err(|_| Problem::invalid("rate limit", format_args!("`{rate}` is not a whole number")))
@@ -58,8 +67,8 @@ impl Form {
         let ramp = RampInput { rate: nonzero(rate), nudge: text(self.nudge.trim()), ..Default::default() };
         let spec = SpecInput {
             mode: self.cut_over.then(|| Name::new(v1::MigrationMode::CutOver.into())),
-            listed: !self.ids().is_empty(),
-            selector: (selector != SelectorInput::default()).then_some(selector),
+            listed,
+            selector,
             target: parse_place("target", &self.to)?,
             waves: input::words(&self.waves).map(str::to_owned).collect(),
             routes: Vec::new(),
@@ -70,9 +79,6 @@ impl Form {
             ramp: (ramp != RampInput::default()).then_some(ramp),
         };
         spec.into_message().map_err(|Invalid { field, problem }| match field {
-            "selector" => {
-                Problem::invalid("devices", "either select them by source and labels, or list their IDs")
-            }
             "selector.percent" => Problem::invalid("sample", problem),
             _ => Problem::invalid(field, problem),
         })
