@@ -85,7 +85,7 @@ impl fmt::Display for Conflicting {
 }
 
 /// Error names and codes from the IoT Hub REST API.
-const HUB_CODES: [(&str, u32); 35] = [
+const HUB_CODES: [(&str, u32); 36] = [
     ("InvalidProtocolVersion", 400_001),
     ("InvalidOperation", 400_003),
     ("ArgumentInvalid", 400_004),
@@ -99,6 +99,7 @@ const HUB_CODES: [(&str, u32); 35] = [
     ("IotHubUnauthorized", 401_003),
     ("IotHubQuotaExceeded", 403_002),
     ("DeviceMaximumQueueDepthExceeded", 403_004),
+    ("OperationNotAvailableInCurrentTier", 403_010),
     ("DeviceNotFound", 404_001),
     ("JobNotFound", 404_002),
     ("ModuleNotFound", 404_010),

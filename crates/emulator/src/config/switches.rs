@@ -51,6 +51,24 @@ pub struct Switches {
     pub detach_on_refusal: bool,
     /// Queues messages for a disabled device. If false, the hub reports the device as not found. Default true.
     pub queue_for_disabled_device: bool,
+
+    // The defaults below are what Berth assumes. Other values make `berth drill` report a difference.
+    /// Top-level fields that an enrollment loses when it is replaced. None by default.
+    pub update_drops_fields: Vec<String>,
+    /// Whether a device that registers again can change its hub. Default true.
+    pub reprovision_changes_hub: bool,
+    /// Whether the service API shows a device's new hub in its registration. Default true.
+    pub state_follows_move: bool,
+    /// Whether reprovisioning with data migration copies the twin. Default true.
+    pub migrate_copies_twin: bool,
+    /// Whether DPS forgets a device's hub when its registration is deleted. Default true.
+    pub delete_forgets_hub: bool,
+    /// Whether the DPS service API refuses a stale etag. Default true.
+    pub check_etags: bool,
+    /// Status for an enrollment that names an unlinked hub. Default 400.
+    pub unlinked_hub_status: u16,
+    /// Status for an unsupported version of the DPS service API. Default 400.
+    pub unsupported_version_status: u16,
 }
 
 impl Default for Switches {
@@ -81,6 +99,14 @@ impl Default for Switches {
             distrust_national_classic_hosts: false,
             detach_on_refusal: false,
             queue_for_disabled_device: true,
+            update_drops_fields: Vec::new(),
+            reprovision_changes_hub: true,
+            state_follows_move: true,
+            migrate_copies_twin: true,
+            delete_forgets_hub: true,
+            check_etags: true,
+            unlinked_hub_status: 400,
+            unsupported_version_status: 400,
         }
     }
 }

@@ -168,7 +168,12 @@ fn execute(
     let version = request.parameter("api-version").unwrap_or_default();
     let is_too_new = service.switches.dps_api_version_max.as_deref().is_some_and(|max| version > max);
     if !is_version_since(version, VERSION_FIRST) || is_too_new {
-        return Err(DpsApiError::new(400, 400_001, "The api-version is missing or not supported."));
+        let status = service.switches.unsupported_version_status;
+        return Err(DpsApiError::new(
+            status,
+            u32::from(status) * 1_000 + 1,
+            "The api-version is missing or not supported.",
+        ));
     }
     service.with_world(|world, now| {
         let requirement = AccessRequirement {

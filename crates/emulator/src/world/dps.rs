@@ -70,6 +70,12 @@ pub(crate) struct DpsContext<'a> {
     pub(crate) switches: &'a Switches,
 }
 
+impl DpsContext<'_> {
+    fn is_stale(&self, if_match: &str, current: etag::Etag) -> bool {
+        self.switches.check_etags && !etag::matches_dps(if_match, current)
+    }
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum BulkMode {
     Create,
@@ -175,7 +181,7 @@ impl Dps {
         let enrollment = self.visible_enrollment(kind, &key, env.now).ok_or_else(|| kind.not_found())?;
         let mut output = enrollment.to_json(kind, EnrollmentView::Read);
         if kind == EnrollmentKind::Individual {
-            let state = self.visible_registration(&key, env.now).map(Registration::to_json);
+            let state = self.visible_registration(&key, env.now).map(Registration::record);
             let state = state.map_or_else(
                 || json!({ "registrationId": enrollment.id, "status": "unassigned" }),
                 Value::Object,
@@ -209,7 +215,7 @@ impl Dps {
         let previous = self.enrollments(kind).get(&key);
         match (previous, if_match) {
             (Some(_), None) => return Err(kind.conflict()),
-            (Some(previous), Some(if_match)) if !etag::matches_dps(if_match, previous.etag) => {
+            (Some(previous), Some(if_match)) if env.is_stale(if_match, previous.etag) => {
                 return Err(DpsApiError::precondition_failed(env.switches));
             }
             (None, Some(_)) => match env.switches.write_to_missing {
@@ -277,7 +283,7 @@ impl Dps {
     ) -> Result<(), DpsApiError> {
         let key = DpsKey::new(id);
         let enrollment = self.enrollments(kind).get(&key).ok_or_else(|| kind.not_found())?;
-        if if_match.is_some_and(|if_match| !etag::matches_dps(if_match, enrollment.etag)) {
+        if if_match.is_some_and(|if_match| env.is_stale(if_match, enrollment.etag)) {
             return Err(DpsApiError::precondition_failed(env.switches));
         }
         self.record_previous_enrollment(kind, &key, env.now);

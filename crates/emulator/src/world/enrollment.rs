@@ -174,7 +174,11 @@ pub(crate) struct ParseContext<'a> {
 impl ParseContext<'_> {
     fn linked(&self, host: &str) -> Result<Arc<str>, DpsApiError> {
         let link = self.linked.iter().find(|hub| hub.eq_ignore_ascii_case(host)).cloned();
-        link.ok_or_else(|| DpsApiError::argument(format!("IoT hub `{host}` is not linked to this service.")))
+        link.ok_or_else(|| {
+            let status = self.switches.unlinked_hub_status;
+            let message = format!("IoT hub `{host}` is not linked to this service.");
+            DpsApiError::new(status, u32::from(status) * 1_000 + 4, message)
+        })
     }
 }
 
@@ -192,6 +196,9 @@ impl Enrollment {
             [kind.id_field(), "registrationState", "etag", "createdDateTimeUtc", "lastUpdatedDateTimeUtc"]
         {
             fields.take(server_set);
+        }
+        for dropped in context.switches.update_drops_fields.iter().filter(|_| previous.is_some()) {
+            fields.take(dropped);
         }
         let invalid = DpsApiError::argument;
         let device_id = match kind {

@@ -76,6 +76,7 @@ pub(crate) enum HubCode {
     BulkRegistryOperationFailure, IotHubNotFound, IotHubUnauthorizedAccess, IotHubUnauthorized, DeviceNotFound,
     ModuleNotFound, DeviceNotOnline, DeviceAlreadyExists, ModuleAlreadyExistsOnDevice, PreconditionFailed,
     MessageTooLarge, TooManyDevices, ThrottlingBacklogTimeout, ServerError, ServiceUnavailable, GatewayTimeout,
+    OperationNotAvailableInCurrentTier,
 }
 
 impl HubCode {
@@ -91,6 +92,7 @@ impl HubCode {
             Self::IotHubNotFound => 401_001,
             Self::IotHubUnauthorizedAccess => 401_002,
             Self::IotHubUnauthorized => 401_003,
+            Self::OperationNotAvailableInCurrentTier => 403_010,
             Self::DeviceNotFound => 404_001,
             Self::ModuleNotFound => 404_010,
             Self::DeviceNotOnline => 404_103,
@@ -119,14 +121,14 @@ impl HubCode {
     /// Looks up the code of an injected fault.
     pub(crate) fn from_number(number: u32) -> Option<Self> {
         #[rustfmt::skip]
-        const ALL: [HubCode; 21] = [
+        const ALL: [HubCode; 22] = [
             HubCode::InvalidProtocolVersion, HubCode::ArgumentInvalid, HubCode::ArgumentNull,
             HubCode::IotHubFormatError, HubCode::DeviceDefinedMultipleTimes, HubCode::BulkRegistryOperationFailure,
             HubCode::IotHubNotFound, HubCode::IotHubUnauthorizedAccess, HubCode::IotHubUnauthorized,
             HubCode::DeviceNotFound, HubCode::ModuleNotFound, HubCode::DeviceNotOnline, HubCode::DeviceAlreadyExists,
             HubCode::ModuleAlreadyExistsOnDevice, HubCode::PreconditionFailed, HubCode::MessageTooLarge,
             HubCode::TooManyDevices, HubCode::ThrottlingBacklogTimeout, HubCode::ServerError,
-            HubCode::ServiceUnavailable, HubCode::GatewayTimeout,
+            HubCode::ServiceUnavailable, HubCode::GatewayTimeout, HubCode::OperationNotAvailableInCurrentTier,
         ];
         ALL.into_iter().find(|code| code.number() == number)
     }

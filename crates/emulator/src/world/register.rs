@@ -162,7 +162,10 @@ impl World {
             ));
         }
         let current = previous.and_then(|previous| previous.hub.clone());
-        let reprovision = enrollment.reprovision(api_version);
+        let reprovision = match self.switches.reprovision_changes_hub {
+            true => enrollment.reprovision(api_version),
+            false => ReprovisionPolicy::Never,
+        };
         let candidates = candidates(dps, enrollment, current.as_ref(), reprovision);
         let custom = enrollment.policy == Some(AllocationPolicy::Custom);
         let allowed_hubs: Vec<Arc<str>> = match custom {
@@ -226,6 +229,7 @@ impl World {
             operation: operation_serial,
             polls: Default::default(),
             hidden: false,
+            shown_hub: None,
         });
         registration.operation = operation_serial;
         registration.pending = Some(Box::new(pending));
@@ -316,8 +320,11 @@ impl World {
         }
         let Some(pending) = registration.pending.clone() else { return };
         let Some(target) = pending.target.clone() else { return };
-        let from = registration.hub.clone();
         let old_id = registration.device_id.clone();
+        let from = registration.hub.clone().or_else(|| {
+            let mut hubs = self.hubs.iter().filter(|_| !self.switches.delete_forgets_hub);
+            hubs.find(|hub| hub.contains(&old_id)).map(|hub| Arc::clone(&hub.host))
+        });
         let moves = from.as_ref().is_some_and(|from| !same_hub(from, &target));
         let creates = from.is_none() || moves || old_id != pending.device_id;
         if let Some(failure) = self.outage_failure(&target, from.as_ref().filter(|_| moves), &pending) {
@@ -347,6 +354,9 @@ impl World {
             registration.substatus = Some(substatus);
         }
         registration.hub = Some(target);
+        if !self.switches.state_follows_move {
+            registration.shown_hub = registration.shown_hub.take().or(from);
+        }
         registration.device_id = pending.device_id;
         registration.payload = pending.payload;
         registration.failure = None;

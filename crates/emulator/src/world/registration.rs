@@ -87,6 +87,9 @@ pub(crate) struct Registration {
     pub(crate) polls: Bucket,
     /// Reports the status as `unassigned`. See `Switches::state_follows_enrollment`.
     pub(crate) hidden: bool,
+    /// The hub that the service API shows instead of `hub`. See `Switches::state_follows_move`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) shown_hub: Option<Arc<str>>,
 }
 
 /// Formats an operation ID as Azure does: `5.<16 hex digits>.<GUID>`.
@@ -131,6 +134,15 @@ impl Registration {
         put("etag", json!(self.etag.dps()));
         if let (Some(payload), "assigned") = (&self.payload, status) {
             put("payload", (**payload).clone());
+        }
+        output
+    }
+
+    /// Returns the registration as the service API shows it.
+    pub(crate) fn record(&self) -> Object {
+        let mut output = self.to_json();
+        if let (Some(assigned), Some(shown)) = (output.get_mut("assignedHub"), &self.shown_hub) {
+            *assigned = json!(shown);
         }
         output
     }

@@ -80,6 +80,7 @@ impl World {
             operation: 0,
             polls: Default::default(),
             hidden: false,
+            shown_hub: None,
         };
         let dps = &mut self.dps[dps_index];
         dps.record_previous_registration(&key, now);

@@ -5,7 +5,6 @@ use std::ops::Bound;
 use serde_json::Value;
 
 use super::super::error::DpsApiError;
-use super::super::etag;
 use super::super::fields::Object;
 use super::super::id::DpsKey;
 use super::super::page::{self, Page, PageRequest};
@@ -21,7 +20,7 @@ impl Dps {
         if only_failed && env.switches.failed_registration == FailedRegistration::NotFound {
             return Err(DpsApiError::registration_not_found());
         }
-        Ok(registration.to_json())
+        Ok(registration.record())
     }
 
     /// Deletes a registration. The hub identity remains.
@@ -33,7 +32,7 @@ impl Dps {
     ) -> Result<(), DpsApiError> {
         let key = DpsKey::new(id);
         let registration = self.registrations.get(&key).ok_or_else(DpsApiError::registration_not_found)?;
-        if if_match.is_some_and(|if_match| !etag::matches_dps(if_match, registration.etag)) {
+        if if_match.is_some_and(|if_match| env.is_stale(if_match, registration.etag)) {
             return Err(DpsApiError::precondition_failed(env.switches));
         }
         if registration.pending.is_some() {
@@ -93,7 +92,7 @@ impl Dps {
         let members = members.flat_map(|members| members.range((from.clone(), Bound::Unbounded)));
         let rows = members.filter_map(|key| Some((key, self.registrations.get(key)?)));
         let rows =
-            rows.map(|(key, registration)| (key.text().to_owned(), Value::Object(registration.to_json())));
+            rows.map(|(key, registration)| (key.text().to_owned(), Value::Object(registration.record())));
         Ok(page::take_page(rows, rows_max(request, env.switches), "DeviceRegistration"))
     }
 }

@@ -107,7 +107,9 @@ impl World {
             }
         };
         let identity = match (pending.reprovision, old) {
-            (ReprovisionPolicy::Migrate, Some(old)) => old.into_moved(&*random, now),
+            (ReprovisionPolicy::Migrate, Some(old)) if self.switches.migrate_copies_twin => {
+                old.into_moved(&*random, now)
+            }
             _ => new_identity,
         };
         let hub = self.hub_mut(target)?;
