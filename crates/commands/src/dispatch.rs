@@ -9,8 +9,8 @@ use crate::options::GlobalArgs;
 use crate::screen::Screen;
 use crate::topology::{self, ObjectArgs};
 use crate::{
-    apply, cluster, cost, device, doctor, export, import, lookup, migrate, placement, reconcile, report,
-    whoami,
+    apply, cluster, cost, device, doctor, drill, export, import, lookup, migrate, placement, reconcile,
+    report, whoami,
 };
 
 #[derive(Debug, Subcommand)]
@@ -62,6 +62,8 @@ pub enum ClientCommand {
     Status,
     /// Check the cluster, the Azure credentials and the linked hubs, without changing anything
     Doctor(doctor::DoctorArgs),
+    /// Check Berth's assumptions about Azure by moving one temporary device
+    Drill(Box<drill::DrillArgs>),
     /// Show the name and roles that a node gives to your credentials
     Whoami,
 }
@@ -96,6 +98,7 @@ impl ClientCommand {
                 Self::Suggest(args) => placement::suggest(common, args, screen).await,
                 Self::Cluster(args) => cluster::run(common, args, screen).await,
                 Self::Doctor(args) => doctor::run(common, args, screen).await,
+                Self::Drill(args) => drill::run(common, *args, screen).await,
                 Self::Whoami => whoami::run(common, screen).await,
                 Self::Status => cluster::run(common, cluster::ClusterArgs::STATUS, screen).await,
             }

@@ -11,6 +11,7 @@ pub mod device;
 mod device_list;
 mod dispatch;
 mod doctor;
+mod drill;
 mod export;
 pub mod failure;
 pub mod import;

@@ -70,26 +70,30 @@ impl VersionFallback {
     }
 }
 
+impl AzureError {
+    /// Returns `true` if this is the response after which a client falls back to an older API version.
+    pub fn refuses_version(&self) -> bool {
+        self.details().filter(|details| details.status == 400).is_some_and(|details| {
+            let mut texts = details.name.iter().chain([&details.message]);
+            details.code == Some(INVALID_VERSION)
+                || texts.any(|text| text.to_ascii_lowercase().contains("version"))
+        })
+    }
+}
+
 fn refuses_version(
     host_client: &HostClient,
     request: &Request,
     result: &Result<ServiceReply, AzureError>,
 ) -> bool {
-    let is_version_error = |error: &AzureError| {
-        error.details().filter(|details| details.status == 400).is_some_and(|details| {
-            let mut texts = details.name.iter().chain([&details.message]);
-            details.code == Some(INVALID_VERSION)
-                || texts.any(|text| text.to_ascii_lowercase().contains("version"))
-        })
-    };
     match result {
         // Bulk operations treat status 400 as a reply.
         Ok(reply) => {
             reply.status() == 400
                 && host_client
                     .as_service_error(reply, request.resource_kind)
-                    .is_some_and(|error| is_version_error(&error))
+                    .is_some_and(|error| error.refuses_version())
         }
-        Err(error) => is_version_error(error),
+        Err(error) => error.refuses_version(),
     }
 }

@@ -1,4 +1,4 @@
-//! A client for the DPS device API. Tests use it to register devices. It supports only symmetric keys.
+//! A client for the DPS device API. `berth drill` and tests use it. It supports only symmetric keys.
 
 use std::time::Duration;
 

@@ -62,6 +62,13 @@ impl Service {
         self.read("get enrollment", ResourceKind::Enrollment, &segments, "an enrollment", check).await
     }
 
+    /// Requests an enrollment under exactly this API version, and discards it.
+    pub async fn try_version(&self, id: &RegistrationId, version: &'static str) -> Result<(), AzureError> {
+        let url_path = path(&[ENROLLMENTS, id.as_str()], version);
+        let request = Request::get("get enrollment", ResourceKind::Enrollment, url_path);
+        self.host_client.send_with_deadline(&request, self.host_client.client.deadline()).await.map(drop)
+    }
+
     /// Creates or replaces an enrollment. Returns the stored enrollment with its keys.
     ///
     /// Fails with [`AzureError::Conflict`] if [`IfMatch::Absent`] does not hold, or with

@@ -1,0 +1,276 @@
+//! The drill's calls to Azure. Each names only the drill's device.
+
+use std::sync::Arc;
+
+use berth_azure::dps::{
+    self, AllocationPolicy, Attestation, Capabilities, IndividualEnrollment, InitialProperties, InitialTwin,
+    ProvisioningStatus, RegistrationState, RegistrationStatus, ReprovisionPolicy,
+};
+use berth_azure::hub::{self, TwinChange};
+use berth_azure::id::{DeviceId, HostName, IdError, IdScope, RegistrationId};
+use berth_azure::{
+    AzureError, Client, CredentialLoader, CredentialRef, DeviceKey, Endpoints, IfMatch, Missing, Secret,
+    SharedKey, System, Transport, Unknown,
+};
+use berth_client::v1;
+use berth_core::{HubEndpoint, HubName};
+use serde_json::json;
+
+use super::DrillArgs;
+use crate::failure::Failure;
+
+/// The twin tag by which the drill recognizes a twin.
+const TAG: &str = "berthDrill";
+/// Its value in the enrollment's initial twin.
+pub(super) const INITIAL_TAG: &str = "initial";
+/// IoT Hub's error code for a feature that the basic tiers lack.
+const NOT_IN_TIER: u32 = 403_010;
+
+pub(super) struct Hub {
+    pub name: HubName,
+    pub service: hub::Service,
+}
+
+impl Hub {
+    pub fn is(&self, host: &HostName) -> bool {
+        host.same_resource(self.service.host())
+    }
+}
+
+pub(super) struct Azure {
+    pub dps: dps::Service,
+    /// The hubs of `--from` and `--to`.
+    pub hubs: [Hub; 2],
+    pub id: RegistrationId,
+    pub device_id: DeviceId,
+    device: dps::Device,
+    enrollment: IndividualEnrollment,
+}
+
+impl Azure {
+    /// Loads the credentials and generates the device's keys. It sends no request.
+    pub fn new(args: &DrillArgs, scope: &v1::Scope, name: &str) -> Result<Self, Failure> {
+        if scope.service_host.is_empty() {
+            return Err(Failure::refused(format!(
+                "scope `{0}` has no service host; run `berth scope update {0} --service-host HOST`",
+                scope.name
+            )));
+        }
+        let unusable = |error: berth_azure::EndpointError| Failure::refused(error.to_string());
+        let authority = args.authority_file.as_deref();
+        let endpoints =
+            Endpoints::configured(authority, args.all_at.as_ref(), &[].into(), false).map_err(unusable)?;
+        let clock = Arc::new(System::new());
+        let client = Client::new(Transport::new(endpoints.clone()).map_err(unusable)?, clock.clone());
+        let loader = CredentialLoader::new(args.cloud, endpoints, clock);
+
+        let host = HostName::new(&scope.service_host)?;
+        let credential = loader.dps(&reference("--dps-credential", &args.dps_credential)?, &host)?;
+        let hub = |name: &HubName| hub_client(&client, &loader, name, &args.hub_credential);
+        let (id, device_id) = (RegistrationId::new(name)?, DeviceId::new(name)?);
+        // 64 hexadecimal digits are also a base64 key.
+        let new_key =
+            || Secret::new(format!("{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>()));
+        let key = new_key();
+        let held =
+            DeviceKey::Held(SharedKey::decode(&key).map_err(|error| Failure::refused(error.to_string()))?);
+        // The instance's own host also serves devices, in every cloud and behind a private endpoint.
+        let device =
+            dps::Device::new(client.clone(), host.clone(), IdScope::new(&scope.name)?, id.clone(), held)?;
+        let content = || Some(json!({ TAG: INITIAL_TAG }));
+        let enrollment = IndividualEnrollment {
+            device_id: Some(device_id.clone()),
+            optional_device_information: content(),
+            capabilities: Some(Capabilities { iot_edge: false, unknown: Unknown::default() }),
+            allocation_policy: Some(AllocationPolicy::Static),
+            initial_twin: Some(InitialTwin {
+                tags: content(),
+                properties: Some(InitialProperties { desired: content(), ..Default::default() }),
+                ..Default::default()
+            }),
+            provisioning_status: Some(ProvisioningStatus::Enabled),
+            reprovision_policy: Some(ReprovisionPolicy::migrate()),
+            ..IndividualEnrollment::new(id.clone(), Attestation::symmetric(key, new_key()))
+        };
+        let hubs = [hub(&args.from)?, hub(&args.to)?];
+        Ok(Self { dps: dps::Service::new(client, host, credential), hubs, id, device_id, device, enrollment })
+    }
+
+    /// Makes the clean-up's calls while the device does not exist, so that the drill creates nothing it cannot remove.
+    pub async fn check_access(&self) -> Result<(), Failure> {
+        self.delete_enrollment().await?;
+        self.record().await?;
+        self.delete_record(&IfMatch::Any).await?;
+        for hub in &self.hubs {
+            self.delete_identity(hub).await?;
+        }
+        Ok(())
+    }
+
+    /// Writes the enrollment with `host` as its only hub. Returns the precondition for the next write.
+    pub async fn put_enrollment(&self, host: &HubName, if_match: &IfMatch) -> Result<IfMatch, AzureError> {
+        let iot_hubs = Some(Vec::from_iter(HostName::new(host.as_str()).ok()));
+        let enrollment = IndividualEnrollment { iot_hubs, ..self.enrollment.clone() };
+        Ok(etag(&self.dps.put_enrollment(&enrollment, if_match).await?))
+    }
+
+    /// Points the enrollment at a hub, which DPS may link by its classic name or its device name.
+    pub async fn enroll(&self, hub: &Hub, if_match: &IfMatch) -> Result<IfMatch, AzureError> {
+        let first = self.put_enrollment(&hub.name.with_endpoint(HubEndpoint::Classic), if_match).await;
+        if !matches!(first, Err(AzureError::Refused { .. })) {
+            return first;
+        }
+        match self.put_enrollment(&hub.name.with_endpoint(HubEndpoint::Device), if_match).await {
+            Err(AzureError::Refused { .. }) => first,
+            second => second,
+        }
+    }
+
+    pub async fn is_enrolled(&self) -> Result<bool, AzureError> {
+        Ok(found(self.dps.enrollment(&self.id).await.map(drop))?.is_some())
+    }
+
+    /// Reads the enrollment with its keys.
+    pub async fn read_enrollment(&self) -> Result<IndividualEnrollment, AzureError> {
+        let mut enrollment = self.dps.enrollment(&self.id).await?;
+        enrollment.attestation.merge_keys(self.dps.attestation(&self.id).await?);
+        Ok(enrollment)
+    }
+
+    /// Registers as the device, and returns the hub that DPS assigns.
+    pub async fn register(&self) -> Result<HostName, Failure> {
+        let operation = self.device.register(None).await?;
+        let state = operation.registration_state.map(|result| result.state);
+        match state {
+            Some(RegistrationState { assigned_hub: Some(hub), .. })
+                if operation.status == RegistrationStatus::Assigned =>
+            {
+                Ok(hub)
+            }
+            _ => Err(Failure::refused(format!(
+                "the device's registration ended as `{}` (code {}); check that the hubs are up and that DPS can \
+                 access them",
+                operation.status,
+                // DPS's message is omitted, because the client does not redact it.
+                state.and_then(|state| state.error_code).unwrap_or_default()
+            ))),
+        }
+    }
+
+    pub async fn record(&self) -> Result<Option<RegistrationState>, AzureError> {
+        found(self.dps.registration(&self.id).await)
+    }
+
+    pub async fn has_identity(&self, hub: &Hub) -> Result<bool, AzureError> {
+        Ok(found(hub.service.identity(&self.device_id).await.map(drop))?.is_some())
+    }
+
+    /// Sets the twin's tag. Returns false if the hub's tier has no twins.
+    pub async fn set_tag(&self, hub: &Hub, value: &str) -> Result<bool, AzureError> {
+        let change = TwinChange { tags: Some(json!({ TAG: value })), desired: None };
+        match hub.service.patch_twin(&self.device_id, &change, &IfMatch::Absent).await {
+            Err(error) if lacks_twins(&error) => Ok(false),
+            result => result.map(|_| true),
+        }
+    }
+
+    /// Describes the twin, unless its tag is `expected`.
+    pub async fn other_tag(&self, hub: &Hub, expected: &str) -> Result<Option<String>, AzureError> {
+        let Some(twin) = found(hub.service.twin(&self.device_id).await)? else {
+            return Ok(Some(format!("{} has no twin", hub.name)));
+        };
+        let tag = &twin.tags.unwrap_or_default()[TAG];
+        Ok((tag != expected)
+            .then(|| format!("the twin at {} has the tag {tag}, not \"{expected}\"", hub.name)))
+    }
+
+    pub async fn delete_enrollment(&self) -> Result<(), AzureError> {
+        deleted(self.dps.delete_enrollment(&self.id, &IfMatch::Any).await)
+    }
+
+    pub async fn delete_record(&self, if_match: &IfMatch) -> Result<(), AzureError> {
+        match self.dps.delete_registration(&self.id, if_match).await {
+            Err(error @ AzureError::PreconditionFailed { .. }) if *if_match != IfMatch::Any => Err(error),
+            result => deleted(result),
+        }
+    }
+
+    pub async fn delete_identity(&self, hub: &Hub) -> Result<(), AzureError> {
+        deleted(hub.service.delete_identity(&self.device_id, &IfMatch::Any).await)
+    }
+}
+
+pub(super) fn etag(enrollment: &IndividualEnrollment) -> IfMatch {
+    enrollment.etag.clone().map_or(IfMatch::Any, IfMatch::Etag)
+}
+
+pub(super) fn lacks_twins(error: &AzureError) -> bool {
+    error.code() == Some(NOT_IN_TIER)
+}
+
+/// Not a clap value parser, because clap would echo a misplaced secret.
+fn reference(flag: &str, text: &str) -> Result<CredentialRef, Failure> {
+    CredentialRef::parse(text).map_err(|problem| Failure::usage(format!("{flag}: {problem}")))
+}
+
+/// Uses the connection string that names the hub, or else a token.
+fn hub_client(
+    client: &Client,
+    loader: &CredentialLoader,
+    name: &HubName,
+    texts: &[String],
+) -> Result<Hub, Failure> {
+    let host = HostName::new(name.as_str())?;
+    let mut chosen = None;
+    for text in texts {
+        match loader.hub(&reference("--hub-credential", text)?, &host) {
+            Ok(credential) if chosen.is_none() || credential.host().is_some() => chosen = Some(credential),
+            Err(error) if !error.is_for_other_host() => return Err(error.into()),
+            _ => {}
+        }
+    }
+    let credential = chosen.ok_or_else(|| {
+        Failure::usage(format!("no connection string is for hub `{name}`; add a --hub-credential for it"))
+    })?;
+    Ok(Hub { name: name.clone(), service: hub::Service::new(client.clone(), host, credential) })
+}
+
+fn found<T>(result: Result<T, AzureError>) -> Result<Option<T>, AzureError> {
+    match result {
+        Err(AzureError::NotFound { missing, .. }) if missing != Missing::Hub => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+/// `If-Match: *` fails only if the resource does not exist.
+fn deleted(result: Result<(), AzureError>) -> Result<(), AzureError> {
+    match result {
+        Err(AzureError::PreconditionFailed { .. }) => Ok(()),
+        result => found(result).map(drop),
+    }
+}
+
+impl From<IdError> for Failure {
+    fn from(error: IdError) -> Self {
+        Self::refused(error.to_string())
+    }
+}
+
+impl From<AzureError> for Failure {
+    fn from(error: AzureError) -> Self {
+        let (AzureError::Unauthorized { told } | AzureError::Forbidden { told }) = &error else {
+            return Self::refused(error.to_string());
+        };
+        let (flag, right) = match told.place.operation {
+            "get enrollment" => ("dps", "EnrollmentRead"),
+            "put enrollment" | "delete enrollment" | "get attestation" => ("dps", "EnrollmentWrite"),
+            "get registration" => ("dps", "RegistrationStatusRead"),
+            "delete registration" => ("dps", "RegistrationStatusWrite"),
+            "get identity" => ("hub", "RegistryRead"),
+            "delete identity" => ("hub", "RegistryWrite"),
+            "get twin" | "patch twin" => ("hub", "ServiceConnect"),
+            _ => return Self::refused(error.to_string()),
+        };
+        Self::refused(format!("{error}; --{flag}-credential needs the right {right}"))
+    }
+}

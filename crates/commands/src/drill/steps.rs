@@ -1,0 +1,368 @@
+//! The steps that move the drill's device and compare Azure's behaviour with the assumptions.
+
+use std::time::Instant;
+
+use berth_azure::dps::{IndividualEnrollment, RegistrationStatus};
+use berth_azure::{AzureError, IfMatch};
+use berth_client::v1;
+use berth_core::HubName;
+use berth_json::migration::number;
+use berth_ops::read;
+use serde_json::Value;
+
+use super::azure::{Hub, INITIAL_TAG, etag, lacks_twins};
+use super::report::{self, Assumption, Findings};
+use super::{Drill, POLL_INTERVAL, REASON, has_ended, next_poll};
+use crate::failure::Failure;
+
+/// Enrollment fields that change with every move.
+const CHANGING_FIELDS: [&str; 4] = ["etag", "iotHubs", "iotHubHostName", "lastUpdatedDateTimeUtc"];
+/// Older than DPS itself.
+const UNSUPPORTED_VERSION: &str = "2000-01-01";
+
+/// A state that Azure or the directory should reach.
+#[derive(Clone, Copy)]
+enum Expected<'a> {
+    Enrolled,
+    Record(&'a Hub),
+    Lookup(&'a Hub),
+    NoIdentity(&'a Hub),
+    Tag(&'a Hub, &'a str),
+}
+
+impl Drill {
+    pub(super) async fn run_steps(&self, findings: &mut Findings) -> Result<(), Failure> {
+        let [from, to] = &self.azure.hubs;
+        self.begin(1, &format!("register the device at {}", from.name))?;
+        let original = self.register_first().await?;
+
+        self.begin(2, &format!("hand it over to {}", to.name))?;
+        let has_twins = self.azure.set_tag(from, "handover").await?;
+        let migration = self.start_handover().await?;
+        self.follow(&migration, &original, from, to, findings).await?;
+        let has_twins = has_twins && self.check_twin(&report::TWIN, to, "handover", findings).await?;
+        let old_record = self.azure.record().await?.and_then(|record| record.etag);
+
+        self.begin(3, "roll the migration back")?;
+        let has_twins = has_twins && self.azure.set_tag(to, "rollback").await?;
+        let (name, reason) = (migration.clone(), REASON.to_owned());
+        self.client
+            .roll_back_migration(v1::RollBackMigrationRequest { name, reason, ..Default::default() })
+            .await?;
+        self.follow(&migration, &original, to, from, findings).await?;
+        if has_twins {
+            self.check_twin(&report::TWIN, from, "rollback", findings).await?;
+        } else {
+            for assumption in [&report::TWIN, &report::INITIAL_TWIN, &report::OLD_TWIN] {
+                findings.skip(assumption, "a hub's tier has no twins");
+            }
+        }
+        let start = Instant::now();
+        while !has_ended(&read::migration(&self.client, &migration).await?) {
+            self.wait_for_cluster(&migration, start, "end the rollback").await?;
+        }
+
+        self.begin(4, &format!("delete its registration record, and register it at {}", to.name))?;
+        self.check_etags(&original, old_record.map(IfMatch::Etag), findings).await?;
+        let current = self.enroll(to, &etag(&self.azure.dps.enrollment(&self.azure.id).await?)).await?;
+        self.register_without_record(has_twins, findings).await?;
+
+        self.begin(5, "check DPS's error statuses")?;
+        self.check_statuses(&current, findings).await
+    }
+
+    fn begin(&self, step: u8, text: &str) -> Result<(), Failure> {
+        self.check_signal()?;
+        self.stderr.line(&format!("Step {step} of 6: {text}"));
+        Ok(())
+    }
+
+    /// Enrolls and registers the device, and adds it to the directory. Returns the enrollment as it was created.
+    async fn register_first(&self) -> Result<IndividualEnrollment, Failure> {
+        let [from, to] = &self.azure.hubs;
+        // Naming the target first reveals at once whether DPS links both hubs.
+        let created = self.enroll(to, &IfMatch::Absent).await?;
+        self.await_state(Expected::Enrolled).await?;
+        let original = self.azure.read_enrollment().await?;
+        self.enroll(from, &created).await?;
+        let assigned = self.azure.register().await?;
+        if !from.is(&assigned) {
+            return Err(Failure::refused(format!(
+                "DPS assigned the device to {assigned}, not to {}",
+                from.name
+            )));
+        }
+        self.assign(false).await?;
+        Ok(original)
+    }
+
+    pub(super) async fn assign(&self, validate_only: bool) -> Result<(), Failure> {
+        let assignment = Some(v1::DeviceAssignment {
+            device_id: self.name.clone(),
+            registration_id: self.name.clone(),
+            hub: self.args.from.to_string(),
+            scope: self.args.scope.clone(),
+            ..Default::default()
+        });
+        let request =
+            v1::AssignRequest { assignment, validate_only, reason: REASON.to_owned(), ..Default::default() };
+        Ok(self.client.assign(request).await.map(drop)?)
+    }
+
+    async fn enroll(&self, hub: &Hub, if_match: &IfMatch) -> Result<IfMatch, Failure> {
+        self.azure.enroll(hub, if_match).await.map_err(|error| match error {
+            AzureError::Refused { .. } => Failure::refused(format!(
+                "{error}; check with `az iot dps linked-hub list` that DPS links {}",
+                hub.name
+            )),
+            error => error.into(),
+        })
+    }
+
+    /// Returns the name of the migration.
+    async fn start_handover(&self) -> Result<String, Failure> {
+        let reason = || REASON.to_owned();
+        let spec = Some(v1::MigrationSpec {
+            population: Some(v1::migration_spec::Population::Listed(v1::ListedPopulation {})),
+            target: Some(v1::MigrationPlace {
+                place: Some(v1::migration_place::Place::Hub(self.args.to.to_string())),
+            }),
+            ..Default::default()
+        });
+        let display_name = self.name.clone();
+        let create =
+            v1::CreateMigrationRequest { display_name, spec, reason: reason(), ..Default::default() };
+        let name = self.client.create_migration(create).await?.migration.unwrap_or_default().name;
+
+        let (sender, chunks) = tokio::sync::mpsc::channel(1);
+        let packed_device_ids = berth_client::pack_ids([&self.name]).unwrap_or_default().into();
+        // Cannot fail: the channel is empty and its receiver is alive.
+        let _ = sender.try_send(v1::StageMigrationChunk { packed_device_ids });
+        drop(sender);
+        let stage = v1::StageMigrationStart {
+            name: name.clone(),
+            seal: true,
+            reason: reason(),
+            ..Default::default()
+        };
+        let mut refused = None;
+        let note_refusal = |response: &v1::StageMigrationResponse| {
+            refused = refused.take().or_else(|| response.errors.first()?.error.clone());
+        };
+        let staged = self.client.stage_migration(stage, chunks, note_refusal).await;
+        if let Some(error) = refused {
+            return Err(Failure::refused(error.message));
+        }
+        staged?;
+        let start = v1::StartMigrationRequest { name: name.clone(), reason: reason(), ..Default::default() };
+        self.client.start_migration(start).await?;
+        Ok(name)
+    }
+
+    /// Waits for the cluster to point the enrollment at `new`, registers again, and checks the result.
+    async fn follow(
+        &self,
+        migration: &str,
+        original: &IndividualEnrollment,
+        old: &Hub,
+        new: &Hub,
+        findings: &mut Findings,
+    ) -> Result<(), Failure> {
+        let start = Instant::now();
+        while !self
+            .azure
+            .dps
+            .enrollment(&self.azure.id)
+            .await?
+            .iot_hubs
+            .iter()
+            .flatten()
+            .any(|hub| new.is(hub))
+        {
+            self.wait_for_cluster(migration, start, "update the enrollment").await?;
+        }
+        findings.record(&report::FIELDS, changed_fields(original, &self.azure.read_enrollment().await?));
+        if let Some(early) = self.await_state(Expected::Record(old)).await? {
+            findings.record(&report::RECORD, Some(format!("before the device registered again, {early}")));
+        }
+        self.register_at(&report::REPROVISIONING, new, findings).await?;
+        findings.record(&report::RECORD, self.await_state(Expected::Record(new)).await?);
+        findings.record(&report::OLD_IDENTITY, self.await_state(Expected::NoIdentity(old)).await?);
+        findings.require(&report::LOOKUP, self.await_state(Expected::Lookup(new)).await?)
+    }
+
+    async fn register_at(
+        &self,
+        assumption: &Assumption,
+        hub: &Hub,
+        findings: &mut Findings,
+    ) -> Result<(), Failure> {
+        self.check_signal()?;
+        let assigned = self.azure.register().await?;
+        findings.require(
+            assumption,
+            (!hub.is(&assigned)).then(|| format!("DPS assigned {assigned}, not {}", hub.name)),
+        )
+    }
+
+    /// Returns false if the hub's tier has no twins.
+    async fn check_twin(
+        &self,
+        assumption: &Assumption,
+        hub: &Hub,
+        tag: &str,
+        findings: &mut Findings,
+    ) -> Result<bool, Failure> {
+        if self.azure.other_tag(hub, tag).await.is_err_and(|error| lacks_twins(&error)) {
+            return Ok(false);
+        }
+        findings.record(assumption, self.await_state(Expected::Tag(hub, tag)).await?);
+        Ok(true)
+    }
+
+    /// Repeats the writes of step 4 under ETags from before the rollback.
+    async fn check_etags(
+        &self,
+        original: &IndividualEnrollment,
+        old_record: Option<IfMatch>,
+        findings: &mut Findings,
+    ) -> Result<(), Failure> {
+        let is_stale = |error: &AzureError| matches!(error, AzureError::PreconditionFailed { .. });
+        let update = self.azure.enroll(&self.azure.hubs[1], &etag(original)).await.map(drop);
+        let deletion = match old_record {
+            Some(if_match) => {
+                unexpected("the deletion", self.azure.delete_record(&if_match).await, is_stale)?
+            }
+            None => Some("the registration record has no ETag".to_owned()),
+        };
+        findings.record(&report::ETAGS, unexpected("the update", update, is_stale)?.or(deletion));
+        Ok(())
+    }
+
+    /// Does what an evacuation from a lost hub does after it has updated the enrollment.
+    async fn register_without_record(&self, has_twins: bool, findings: &mut Findings) -> Result<(), Failure> {
+        let [from, to] = &self.azure.hubs;
+        let has_twins = has_twins && self.azure.set_tag(from, "evacuation").await?;
+        // An identity that the rollback left behind would keep its twin.
+        self.azure.delete_identity(to).await?;
+        let current = self.azure.record().await?.and_then(|record| record.etag);
+        self.azure.delete_record(&current.map_or(IfMatch::Any, IfMatch::Etag)).await?;
+        self.register_at(&report::RECORD_DELETION, to, findings).await?;
+        if has_twins {
+            self.check_twin(&report::INITIAL_TWIN, to, INITIAL_TAG, findings).await?;
+            findings.record(&report::OLD_TWIN, self.azure.other_tag(from, "evacuation").await?);
+        }
+        let removed =
+            (!self.azure.has_identity(from).await?).then(|| format!("DPS removed it from {}", from.name));
+        findings.record(&report::RECORD_DELETION, removed);
+        Ok(())
+    }
+
+    async fn check_statuses(&self, current: &IfMatch, findings: &mut Findings) -> Result<(), Failure> {
+        let version = self.azure.dps.try_version(&self.azure.id, UNSUPPORTED_VERSION).await;
+        findings
+            .record(&report::API_VERSION, unexpected("the request", version, AzureError::refuses_version)?);
+        // The drill only names this host, and never calls it.
+        let domain = self.args.from.as_str().split_once('.').unwrap_or_default().1;
+        let unlinked = HubName::parse(&format!("{}.{domain}", self.name))?;
+        let update = self.azure.put_enrollment(&unlinked, current).await.map(drop);
+        let is_bad_request =
+            |error: &AzureError| error.details().is_some_and(|details| details.status == 400);
+        findings.record(&report::UNLINKED_HOST, unexpected("the update", update, is_bad_request)?);
+        Ok(())
+    }
+
+    /// Waits for the next poll. Fails at the time limit, or once the cluster says that an operator has to act.
+    async fn wait_for_cluster(&self, name: &str, start: Instant, task: &str) -> Result<(), Failure> {
+        self.check_signal()?;
+        let migration = read::migration(&self.client, name).await?;
+        let request = v1::ListMembersRequest { parent: name.to_owned(), ..Default::default() };
+        let member = self.client.members(request).next().await?.unwrap_or_default().members.pop();
+        let hindrance = member.map(|member| member.hindrance).filter(|reason| !reason.is_empty());
+        let is_blocked =
+            |reason: &String| migration.history.iter().any(|entry| entry.reason.starts_with(reason));
+        if !hindrance.as_ref().is_some_and(is_blocked) && next_poll(start, self.args.time_limit).await {
+            return Ok(());
+        }
+        let cause = hindrance.unwrap_or_else(|| {
+            let phase = migration.phase().as_str_name().trim_start_matches("MIGRATION_PHASE_");
+            format!("migration {} is {phase} after --time-limit; run `berth doctor`", number(name))
+        });
+        Err(Failure::refused(format!("the cluster did not {task} of the drill's device: {cause}")))
+    }
+
+    /// Polls until the state is reached. Returns the last difference if `--azure-lag` passes first.
+    async fn await_state(&self, expected: Expected<'_>) -> Result<Option<String>, Failure> {
+        let start = Instant::now();
+        loop {
+            // Only a read that began after the lag is conclusive.
+            let is_last = start.elapsed() >= self.args.azure_lag;
+            let difference = Box::pin(self.difference(expected)).await?;
+            if difference.is_none() || is_last {
+                return Ok(difference);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+            self.check_signal()?;
+        }
+    }
+
+    async fn difference(&self, expected: Expected<'_>) -> Result<Option<String>, Failure> {
+        Ok(match expected {
+            Expected::Enrolled => (!self.azure.is_enrolled().await?).then(String::new),
+            Expected::Tag(hub, tag) => self.azure.other_tag(hub, tag).await?,
+            Expected::NoIdentity(hub) => {
+                self.azure.has_identity(hub).await?.then(|| format!("{} still has the identity", hub.name))
+            }
+            Expected::Record(hub) => match self.azure.record().await? {
+                None => Some("DPS has no record".to_owned()),
+                Some(record) => {
+                    match record.assigned_hub.filter(|_| record.status == RegistrationStatus::Assigned) {
+                        None => Some(format!("the record is `{}`", record.status)),
+                        Some(named) => {
+                            (!hub.is(&named)).then(|| format!("the record names {named}, not {}", hub.name))
+                        }
+                    }
+                }
+            },
+            Expected::Lookup(hub) => {
+                // The leader's own polls can be two minutes apart.
+                let request = v1::ReconcileDeviceRequest { device_id: self.name.clone() };
+                let problem = self.client.reconcile_device(request).await?.problem;
+                let found = match self.client.lookup(&self.name, None).await?.result {
+                    Some(v1::lookup_response::Result::Found(found)) => found.hub,
+                    _ => "no hub".to_owned(),
+                };
+                let has_arrived = HubName::parse(&found).is_ok_and(|found| found.same_hub(&hub.name));
+                let cause = if problem.is_empty() { problem } else { format!(" ({problem})") };
+                (!has_arrived).then(|| format!("lookups return {found}, not {}{cause}", hub.name))
+            }
+        })
+    }
+}
+
+/// Names the fields that differ. It omits their values, which include keys.
+fn changed_fields(before: &IndividualEnrollment, after: &IndividualEnrollment) -> Option<String> {
+    let [before, after] =
+        [before, after].map(|enrollment| serde_json::to_value(enrollment).unwrap_or_default());
+    let names = [&before, &after].into_iter().filter_map(Value::as_object).flat_map(|fields| fields.keys());
+    let mut changed: Vec<&str> = names.map(String::as_str).collect();
+    changed.retain(|name| before[name] != after[name] && !CHANGING_FIELDS.contains(name));
+    changed.sort_unstable();
+    changed.dedup();
+    (!changed.is_empty()).then(|| format!("these fields changed: {}", changed.join(", ")))
+}
+
+/// Describes the response to a request that DPS should refuse, unless it is the expected error.
+fn unexpected(
+    request: &str,
+    result: Result<(), AzureError>,
+    is_expected: fn(&AzureError) -> bool,
+) -> Result<Option<String>, Failure> {
+    let Err(error) = result else { return Ok(Some(format!("DPS accepted {request}"))) };
+    match error.details() {
+        _ if is_expected(&error) => Ok(None),
+        // Throttling and outages say nothing about the assumption.
+        Some(details) if !matches!(details.status, 429 | 503) => Ok(Some(details.to_string())),
+        _ => Err(error.into()),
+    }
+}
