@@ -167,6 +167,7 @@ fn hostile_spec() -> impl Strategy<Value = MigrationSpec> {
                 is_automatic,
                 ramp,
                 planned: None,
+                is_source_lost: false,
             }
         },
     )

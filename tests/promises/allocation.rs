@@ -290,6 +290,7 @@ pub(crate) fn start_migration(model: &mut Model, mode: Mode, device: &str, from:
         is_automatic: false,
         ramp: Ramp::default(),
         planned: None,
+        is_source_lost: false,
     };
     model.propose(&anonymous(Command::CreateMigration(Box::new(spec))), after_history()).unwrap();
     let members = vec![(device.parse().unwrap(), WaveNo(0))];

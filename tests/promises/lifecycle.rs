@@ -141,6 +141,7 @@ fn spec(mode: Mode, ramp: Ramp) -> MigrationSpec {
         is_automatic: false,
         ramp,
         planned: None,
+        is_source_lost: false,
     }
 }
 

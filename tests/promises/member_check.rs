@@ -1,11 +1,15 @@
 //! Simulates migrations with the real member state machine, `judge` and `decide`, against a model of DPS and devices.
 //!
-//! Each run first injects faults and operator commands, and checks safety after every step. It then stops the faults
-//! and checks progress. `BERTH_SEED=N` replays one run, and `BERTH_RUNS=N` sets the number of runs.
+//! Each run first injects faults, operator commands, outside writes and a restore, and checks safety after every step.
+//! It then stops the faults, checks progress, ends the migration and compares the enrollments with the directory.
+//! `BERTH_SEED=N` replays one run, and `BERTH_RUNS=N` sets the number of runs.
 //!
 //! The model assumes what the write fence provides: DPS never applies a write after its call has ended.
 
 mod cluster;
+mod device;
+mod leader;
+mod properties;
 mod simulation;
 
 use std::collections::BTreeSet;
@@ -33,8 +37,12 @@ fn members_move_safely_and_settle_or_show_a_reason() {
         return;
     }
     let seeds = 0..env_number("BERTH_RUNS").unwrap_or(RUNS);
-    let endings: BTreeSet<_> = seeds.map(|seed| run(seed).ending()).collect();
-    assert_eq!(endings.len(), 5, "runs must end in three handover and two cut-over directions: {endings:?}");
+    let endings: BTreeSet<_> = seeds.map(run).map(|run| (run.kind, run.phase())).collect();
+    assert_eq!(
+        endings.len(),
+        9,
+        "each kind of migration must be completed, rolled back and cancelled: {endings:?}"
+    );
 }
 
 #[test]

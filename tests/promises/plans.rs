@@ -349,6 +349,7 @@ fn plan_with(model: &Model, waves: Vec<WaveSize>, devices: u64, ramp: Ramp, quot
         is_automatic: false,
         ramp,
         planned: None,
+        is_source_lost: false,
     };
     let topology = &model.topology;
     let mapping = Mapping {
@@ -493,6 +494,7 @@ fn evacuation(hub: &str, target: Target) -> MigrationSpec {
         is_automatic: true,
         ramp: Ramp::default(),
         planned: None,
+        is_source_lost: false,
     }
 }
 

@@ -52,6 +52,7 @@ fn spec(traffic: Vec<TrafficStep>) -> MigrationSpec {
         is_automatic: false,
         ramp: Ramp::default(),
         planned: None,
+        is_source_lost: false,
     }
 }
 

@@ -204,6 +204,7 @@ pub fn spec() -> impl Strategy<Value = MigrationSpec> {
                 is_automatic,
                 ramp,
                 planned: None,
+                is_source_lost: false,
             }
         },
     )

@@ -45,6 +45,7 @@ fn listed_spec() -> MigrationSpec {
         is_automatic: false,
         ramp: Ramp::default(),
         planned: None,
+        is_source_lost: false,
     }
 }
 
@@ -70,6 +71,7 @@ fn selector_spec() -> MigrationSpec {
         is_automatic: true,
         ramp: Ramp::default(),
         planned: None,
+        is_source_lost: false,
     }
 }
 
@@ -170,6 +172,7 @@ fn migration_progress() {
         no: MigrationNo(17),
         phase: Phase::Paused,
         paused_in: Some(Phase::Moving),
+        is_frozen: false,
         revision: Revision(300),
         released: 2,
         chunks: 400,
@@ -371,6 +374,7 @@ goldens! {
         cordon_source: true,
         overcommit: true,
         automatic: true,
+        source_lost: false,
         ramp: None,
         population: Some(v1::migration_spec::Population::Selector(v1::DeviceSelector {
             hub: text("a.example"),

@@ -190,11 +190,14 @@ pub enum MemberEvent {
     Settled = 4,
     /// The device is registered at its mapped hub, but its status was not `ASSIGNED`.
     Online = 5,
+    /// The enrollment of a settled member names another hub. Requires feature level 5.
+    Unsettled = 6,
 }
 
 impl MemberEvent {
     pub fn from_byte(byte: u8) -> Option<Self> {
-        [Self::Instructed, Self::Uninstructed, Self::Arrived, Self::Returned, Self::Settled, Self::Online]
+        use MemberEvent::{Arrived, Instructed, Online, Returned, Settled, Uninstructed, Unsettled};
+        [Instructed, Uninstructed, Arrived, Returned, Settled, Online, Unsettled]
             .into_iter()
             .find(|event| *event as u8 == byte)
     }

@@ -8,6 +8,7 @@ mod migration;
 mod topology;
 
 pub(crate) use migration::check_target;
+pub use migration::pause_after_restore;
 
 use crate::{Command, Decision, Delta, Outcome, Proposal, Rejection, Revision, Timestamp, View};
 

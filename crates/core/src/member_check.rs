@@ -7,20 +7,31 @@
 //! ```text
 //! start ─► ReadEnrollment ─► PrepareWrite ─► Record(instructed) ─► WriteEnrollment
 //!   │        │      └─► Record(arrived or returned)
-//!   └────────┴─► Poll
+//!   ├────────┴─► Poll
+//!   └─► ReadRegistration ─► DeleteRegistration      (only if the source is lost)
 //! ```
 //!
 //! The caller must run at most one check per member, and finish its actions before it starts the next.
 
+mod reasons;
 mod state;
+mod steps;
 
 use std::time::Duration;
 
-pub use state::{CachedEnrollment, EnrollmentPolicy, MoveDirection, MoveState, RequiredChange};
+pub use reasons::GROUP_WITHOUT_HOOK;
+use reasons::{
+    DEFERRED, DISABLED, DRIFT, INVALID_RESPONSE, NOT_ENROLLED, NOT_LINKED, NUDGE_PENDING, REGISTERING,
+    REGISTRATION_FAILED, SOURCE_MAY_BE_LOST, THIRD_HUB, UNAUTHORIZED,
+};
+pub use state::{
+    CachedEnrollment, EnrollmentPolicy, LeaderKnowledge, MoveDirection, MoveState, RequiredChange,
+};
+pub use steps::{CheckAction, CheckFailure, CheckObservation, CheckRequest, PollResult};
 
 use crate::broken::is_broken;
-use crate::reconcile::{ASSIGNING_TTL_MS, Drift, DriftClass, NoHubReason, ObservedRegistration, Verdict};
-use crate::{HubNo, MemberEvent, Status, Topology};
+use crate::reconcile::{ASSIGNING_TTL_MS, DriftClass, NoHubReason, ObservedRegistration, Verdict};
+use crate::{HubName, MemberEvent, Status, Topology};
 
 /// Time that a device gets to register before the first poll.
 pub const FIRST_POLL_DELAY: Duration = Duration::from_secs(3);
@@ -28,129 +39,34 @@ pub const FIRST_POLL_DELAY: Duration = Duration::from_secs(3);
 const REREAD_INTERVAL: Duration = Duration::from_secs(300);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-// Reasons that operators see for a member that does not settle.
-pub const GROUP_WITHOUT_HOOK: &str = "a group enrolled it, and DPS has not called the allocation hook; configure the group to use Berth's hook";
-const NOT_ENROLLED: &str = "DPS has neither an enrollment nor a registration for it; enroll it, or let it register through its group";
-const NOT_LINKED: &str = "its scope is not linked to the hub that it moves to; link the hub";
-const THIRD_HUB: &str = "its enrollment names a third hub; change the enrollment or the mapping";
-const REGISTRATION_FAILED: &str = "its last registration failed; see its registration record in DPS";
-const REGISTERING: &str = "DPS is still assigning the device to a hub";
-const DRIFT: &str = "DPS disagrees with the directory; run `berth reconcile device` with its ID";
-const INVALID_RESPONSE: &str = "DPS returned an invalid response for it; see the leader's log";
-const UNAUTHORIZED: &str =
-    "DPS refuses the credential of its scope, or none is set; fix it (see the leader's log)";
-const DEFERRED: &str =
-    "DPS is unavailable or its budget is spent; the leader will retry (see `berth reconcile budget`)";
-
-/// An operation whose result the check waits for. Any request can also end as `Changed` or `Failed`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum CheckRequest {
-    /// Read the individual enrollment with a new DPS call. Yields `Enrollment`, `NoEnrollment` or `NotLinked`.
-    ReadEnrollment,
-    /// Read the enrollment's keys and reserve budget. Yields `Done`.
-    PrepareWrite { reserves_registration: bool },
-    /// Commit the event at the member's epoch. Yields `Done`.
-    Record(MemberEvent),
-    /// Point the enrollment at the destination, if its etag, the epoch and the destination are unchanged. Clear the
-    /// cached enrollment before the write, and set it afterwards. Yields `Done`.
-    WriteEnrollment,
-    /// Verify the registration. Yields `Polled`, or `Changed` if the verification has recorded a move.
-    Poll,
-}
-
-/// The result of a [`CheckRequest`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CheckObservation {
-    /// An individual enrollment, with the registration that it contains and the verdict on that registration.
-    Enrollment {
-        policy: EnrollmentPolicy,
-        registration: ObservedRegistration,
-        verdict: Verdict,
-    },
-    NoEnrollment,
-    /// The scope is not linked to the destination.
-    NotLinked,
-    Polled {
-        result: PollResult,
-        /// True if the result may come from a DPS call that began before the request.
-        may_be_stale: bool,
-    },
-    Done,
-    /// The mapping, the enrollment, the migration's direction or the leader has changed.
-    Changed,
-    Failed {
-        failure: CheckFailure,
-        retry_after: Duration,
-    },
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PollResult {
-    /// DPS names the hub that lookups return.
-    Confirmed,
-    Drift(Drift),
-    NoHub(NoHubReason),
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CheckFailure {
-    /// A temporary failure. A write may have been applied.
-    Unavailable,
-    /// The credential is missing or was rejected. A write was not applied.
-    Unauthorized,
-    InvalidResponse,
-    /// A retry cannot succeed, for this reason.
-    Permanent(String),
-}
-
-/// An effect that needs no response. If it is lost while the member is pending, a later check repeats it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum CheckAction {
-    Cache(CachedEnrollment),
-    /// Commit the event at the member's epoch. It may wait for a batch.
-    Record(MemberEvent),
-    /// Nudge the device at `hub`. `is_charged` is true if budget for its registration is already reserved.
-    Nudge {
-        hub: HubNo,
-        is_charged: bool,
-    },
-    /// Check the member again after [`FIRST_POLL_DELAY`].
-    SchedulePoll,
-    /// Set or clear the reason that member listings show.
-    ShowReason(Option<String>),
-    /// Add the reason to the migration's history, because an operator has to act.
-    ReportBlocked(String),
-    /// Count the member against the migration's start rate.
-    CountStart,
-    /// The member has changed or soon will, so the next check should not back off.
-    CountProgress,
-    RetryAfter(Duration),
-    /// Skip the scope's other members for now. They would fail in the same way.
-    SuspendScope,
-}
-
 /// One check of one member.
 #[derive(Debug, Clone)]
 pub struct MemberCheck {
     member: MoveState,
-    /// True if DPS has called the allocation hook for the member's scope in this term.
     has_hook: bool,
+    owes_nudge: bool,
     enrollment: Option<CachedEnrollment>,
+    /// True if this check has read a disabled enrollment. That is never cached, because an operator may enable it.
+    is_disabled: bool,
     request: Option<CheckRequest>,
     actions: Vec<CheckAction>,
 }
 
 impl MemberCheck {
-    /// Starts a check. `cached` is the cached enrollment with its age.
-    pub fn start(
-        member: MoveState,
-        cached: Option<(CachedEnrollment, Duration)>,
-        has_hook: bool,
-    ) -> (Self, Vec<CheckAction>) {
-        let cached =
-            cached.filter(|(cached, age)| *cached != CachedEnrollment::UpToDate || *age < REREAD_INTERVAL);
+    pub fn start(member: MoveState, known: LeaderKnowledge) -> (Self, Vec<CheckAction>) {
+        let LeaderKnowledge { enrollment, has_hook, owes_nudge } = known;
+        let cached = enrollment
+            .filter(|(cached, age)| *cached != CachedEnrollment::UpToDate || *age < REREAD_INTERVAL);
         let enrollment = cached.map(|(enrollment, _)| enrollment);
-        let mut check = Self { member, has_hook, enrollment, request: None, actions: Vec::new() };
+        let mut check = Self {
+            member,
+            has_hook,
+            owes_nudge,
+            enrollment,
+            is_disabled: false,
+            request: None,
+            actions: Vec::new(),
+        };
         match cached {
             None if member.direction == MoveDirection::Paused => check.send(CheckRequest::Poll),
             None => check.send(CheckRequest::ReadEnrollment),
@@ -160,6 +76,7 @@ impl MemberCheck {
             // An earlier check failed to record the instruction.
             Some(_) if member.needs_instruction() => check.accept_enrollment(),
             Some(_) if member.is_back_at_source() => check.confirm_return(),
+            Some(_) if check.may_delete_registration() => check.send(CheckRequest::ReadRegistration),
             Some((_, age)) if age < FIRST_POLL_DELAY => check.emit(CheckAction::CountProgress),
             Some(_) => check.send(CheckRequest::Poll),
         }
@@ -174,8 +91,12 @@ impl MemberCheck {
 
     /// Handles the result of the current request. An observation that does not fit the request ends the check.
     pub fn observe(&mut self, topology: &Topology, observation: CheckObservation) -> Vec<CheckAction> {
-        use CheckObservation::{Changed, Done, Enrollment, Failed, NoEnrollment, NotLinked, Polled};
-        use CheckRequest::{Poll, PrepareWrite, ReadEnrollment, Record, WriteEnrollment};
+        use CheckObservation::{
+            Changed, Done, Enrollment, Failed, NoEnrollment, NotLinked, Polled, Registration,
+        };
+        use CheckRequest::{
+            DeleteRegistration, Poll, PrepareWrite, ReadEnrollment, ReadRegistration, Record, WriteEnrollment,
+        };
 
         let Some(request) = self.request.take() else { return Vec::new() };
         match (request, observation) {
@@ -196,6 +117,13 @@ impl MemberCheck {
                 self.on_return_poll(&result, may_be_stale)
             }
             (Poll, Polled { result, .. }) => self.on_poll(&result),
+            (ReadRegistration, Registration { state, hub }) => {
+                self.on_registration(topology, &state, hub.as_ref())
+            }
+            (DeleteRegistration, Done) => {
+                self.emit(CheckAction::SchedulePoll);
+                self.nudge(false);
+            }
             (Record(_), Done) | (_, Changed) => self.emit(CheckAction::CountProgress),
             _ => {}
         }
@@ -210,6 +138,7 @@ impl MemberCheck {
         verdict: &Verdict,
     ) {
         let member = self.member;
+        self.is_disabled = *registration == ObservedRegistration::Disabled;
         let is_normal_rollback = member.direction == MoveDirection::Rollback;
         if is_normal_rollback && *registration == ObservedRegistration::Assigning {
             // The registration in progress may end at the target.
@@ -223,7 +152,9 @@ impl MemberCheck {
             RequiredChange::Impossible(reason) => Some(reason),
             RequiredChange::Nothing | RequiredChange::Webhook => None,
         };
-        self.cache(obstacle.map_or(CachedEnrollment::UpToDate, CachedEnrollment::NoLever));
+        if obstacle.is_some() || !self.is_disabled {
+            self.cache(obstacle.map_or(CachedEnrollment::UpToDate, CachedEnrollment::NoLever));
+        }
         // The enrollment includes the registration, which saves a poll. The member must be instructed before it
         // settles, so that a rollback restores its enrollment.
         let can_settle = matches!(registration, ObservedRegistration::Assigned { .. })
@@ -234,12 +165,13 @@ impl MemberCheck {
             (Verdict::Moved(event), _) => self.send(CheckRequest::Record(*event)),
             (Verdict::Confirmed, _) if can_settle => self.settle(),
             (_, Some(reason)) => self.block(reason),
+            _ if member.needs_instruction() => self.accept_enrollment(),
             // A disabled enrollment does not show the device's hub.
-            _ if member.is_back_at_source()
-                && *registration == ObservedRegistration::Disabled
-                && !is_broken("check_disabled") =>
-            {
-                self.confirm_return()
+            _ if self.is_disabled && !member.is_back_at_source() => self.send(CheckRequest::Poll),
+            _ if self.is_disabled && !is_broken("check_disabled") => self.confirm_return(),
+            _ if self.waits_for_nudge() && *verdict != Verdict::Confirmed => self.await_nudge(),
+            _ if self.may_delete_registration() && *registration != ObservedRegistration::Unassigned => {
+                self.send(CheckRequest::ReadRegistration);
             }
             _ => self.accept_enrollment(),
         }
@@ -276,6 +208,8 @@ impl MemberCheck {
         self.cache(CachedEnrollment::Group);
         if self.member.is_back_at_source() {
             self.confirm_return();
+        } else if self.may_delete_registration() {
+            self.send(CheckRequest::ReadRegistration);
         } else if self.member.is_instructed || self.waits_for_hook() {
             self.send(CheckRequest::Poll);
         } else {
@@ -297,8 +231,14 @@ impl MemberCheck {
     fn on_written(&mut self) {
         self.emit(CheckAction::CountProgress);
         self.nudge(true);
+        if self.is_disabled && !self.member.is_back_at_source() {
+            self.block(DISABLED);
+        }
         match self.member.direction {
             MoveDirection::Forward | MoveDirection::Paused => self.emit(CheckAction::SchedulePoll),
+            MoveDirection::ImmediateRollback if self.waits_for_nudge() => {
+                self.emit(CheckAction::SchedulePoll)
+            }
             MoveDirection::ImmediateRollback if self.member.is_back_at_source() => {
                 self.emit(CheckAction::Record(MemberEvent::Uninstructed));
             }
@@ -309,17 +249,19 @@ impl MemberCheck {
 
     fn on_poll(&mut self, result: &PollResult) {
         let is_forward_at_target = self.member.is_at_target() && !self.member.direction.is_rollback();
+        let may_be_lost = is_forward_at_target && self.member.is_evacuation && !self.member.is_source_lost;
+        let failed = if may_be_lost { SOURCE_MAY_BE_LOST } else { REGISTRATION_FAILED };
         let reason = match result {
             PollResult::Confirmed if is_forward_at_target => return self.settle(),
+            PollResult::NoHub(NoHubReason::Disabled) => return self.block(DISABLED),
+            _ if self.is_disabled => return self.block(DISABLED),
             PollResult::NoHub(NoHubReason::Unknown) => {
                 self.block(NOT_ENROLLED);
                 return self.nudge(false);
             }
-            PollResult::NoHub(NoHubReason::Failed) => Some(REGISTRATION_FAILED),
+            PollResult::NoHub(NoHubReason::Failed) => Some(failed),
             PollResult::NoHub(NoHubReason::Enrolling) => Some(REGISTERING),
-            PollResult::Drift(drift) if drift.theirs.status == Some(Status::Failed) => {
-                Some(REGISTRATION_FAILED)
-            }
+            PollResult::Drift(drift) if drift.theirs.status == Some(Status::Failed) => Some(failed),
             PollResult::Drift(drift) if drift.class != DriftClass::Pending => Some(DRIFT),
             _ if is_forward_at_target && self.is_group_without_hook() && !is_broken("check_silent") => {
                 Some(GROUP_WITHOUT_HOOK)
@@ -342,8 +284,38 @@ impl MemberCheck {
         } else if *result == PollResult::NoHub(NoHubReason::Enrolling) {
             // The registration in progress may end at the target.
             self.defer(Duration::from_millis(ASSIGNING_TTL_MS));
+        } else if self.waits_for_nudge() && matches!(result, PollResult::Drift(_)) {
+            self.await_nudge();
         } else {
             self.accept_enrollment();
+        }
+    }
+
+    /// Deletes a record that would make DPS call the lost source. Without a record, DPS knows no previous hub.
+    fn on_registration(&mut self, topology: &Topology, state: &ObservedRegistration, hub: Option<&HubName>) {
+        let source = topology.hub(self.member.source).map(|source| &source.name);
+        let names_source = hub.zip(source).is_some_and(|(hub, source)| hub.same_hub(source));
+        match state {
+            ObservedRegistration::Unassigned => {
+                self.show(None);
+                self.nudge(false);
+            }
+            ObservedRegistration::Assigned { .. } | ObservedRegistration::Failed { .. } if names_source => {
+                self.show(None);
+                self.emit(CheckAction::CountProgress);
+                self.send(CheckRequest::DeleteRegistration);
+            }
+            // The record of a failure may omit the previous hub.
+            ObservedRegistration::Failed { .. } if hub.is_none() => {
+                self.show(Some(REGISTRATION_FAILED));
+                self.send(CheckRequest::DeleteRegistration);
+            }
+            // The registration in progress may fail at the source, so the next check must not back off.
+            ObservedRegistration::Assigning => {
+                self.show(Some(REGISTERING));
+                self.emit(CheckAction::CountProgress);
+            }
+            _ => self.send(CheckRequest::Poll),
         }
     }
 
@@ -352,6 +324,9 @@ impl MemberCheck {
         match failure {
             _ if request == CheckRequest::Poll && self.confirms_return() => {
                 self.defer(retry_after.max(RETRY_DELAY / 2))
+            }
+            CheckFailure::Unauthorized if request == CheckRequest::DeleteRegistration => {
+                self.block(reasons::CANNOT_DELETE)
             }
             CheckFailure::Unavailable => self.defer(retry_after),
             CheckFailure::InvalidResponse => self.block(INVALID_RESPONSE),
@@ -389,10 +364,38 @@ impl MemberCheck {
 
     /// Continues a rollback in which both the mapping and the enrollment point at the source.
     fn confirm_return(&mut self) {
-        match self.member.direction {
-            MoveDirection::ImmediateRollback => self.accept_enrollment(),
-            _ => self.send(CheckRequest::Poll),
+        if self.waits_for_nudge() {
+            self.nudge(false);
+        } else if self.member.direction == MoveDirection::ImmediateRollback {
+            return self.accept_enrollment();
         }
+        self.send(CheckRequest::Poll);
+    }
+
+    /// True if an immediate rollback must keep the member, so that the next leader would repeat its nudge.
+    fn waits_for_nudge(&self) -> bool {
+        let is_immediate = self.member.direction == MoveDirection::ImmediateRollback;
+        is_immediate && self.member.is_back_at_source() && self.owes_nudge && !self.is_disabled
+    }
+
+    fn await_nudge(&mut self) {
+        self.show(Some(NUDGE_PENDING));
+        self.emit(CheckAction::CountProgress);
+        self.nudge(false);
+    }
+
+    /// True if the source is lost, and DPS would send a device without a registration record to the target.
+    fn may_delete_registration(&self) -> bool {
+        let is_directed = match self.enrollment {
+            Some(CachedEnrollment::UpToDate) => true,
+            Some(CachedEnrollment::Group) => self.has_hook,
+            Some(CachedEnrollment::NoLever(_)) | None => false,
+        };
+        let member = &self.member;
+        member.is_source_lost
+            && member.direction == MoveDirection::Forward
+            && member.is_instructed
+            && is_directed
     }
 
     /// True if the current poll was sent by [`Self::confirm_return`].
@@ -424,8 +427,10 @@ impl MemberCheck {
         self.emit(CheckAction::RetryAfter(delay));
     }
 
+    /// Skips a device whose enrollment is disabled. It would drop its connection, and DPS would refuse it.
     fn nudge(&mut self, is_charged: bool) {
-        self.actions.extend(self.member.hub_to_leave().map(|hub| CheckAction::Nudge { hub, is_charged }));
+        let hub = self.member.hub_to_leave().filter(|_| !self.is_disabled);
+        self.actions.extend(hub.map(|hub| CheckAction::Nudge { hub, is_charged }));
     }
 
     fn cache(&mut self, enrollment: CachedEnrollment) {

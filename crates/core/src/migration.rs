@@ -16,6 +16,7 @@ mod target;
 mod traffic;
 mod waves;
 
+pub use crate::decide::pause_after_restore;
 pub use conflict::Conflict;
 pub(crate) use enrollment::controlling_scope;
 pub use enrollment::is_without_lever;

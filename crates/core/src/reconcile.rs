@@ -6,9 +6,11 @@
 //! the DPS record is newer, or the mapping came from DPS or an import. Any other mismatch is drift.
 
 mod adopt;
+mod enrollment;
 mod judge;
 
 pub use adopt::adopt;
+pub use enrollment::{EnrollmentVerdict, event_after_restore, judge_enrollment, judge_removed_member};
 pub use judge::judge;
 
 use crate::migration::MoveKind;
@@ -86,7 +88,7 @@ pub struct JudgeInput<'a> {
     pub scope: &'a Scope,
     pub device: &'a DeviceId,
     pub mapping: Option<&'a Mapping>,
-    /// Set if the device is a member of a released wave.
+    /// See [`crate::migration::Migrations::move_kind`].
     pub move_kind: Option<MoveKind>,
     pub registration: &'a ObservedRegistration,
     /// `None` if the hub has not been queried.
@@ -150,6 +152,8 @@ pub enum DriftClass {
     HubUnknown,
     /// DPS reports a hub that is not linked to the scope.
     HubNotLinked,
+    /// The enrollment excludes the mapped hub, so the next registration will move the device.
+    Enrollment,
 }
 
 impl DriftClass {
@@ -162,6 +166,7 @@ impl DriftClass {
         Self::Orphan,
         Self::HubUnknown,
         Self::HubNotLinked,
+        Self::Enrollment,
     ];
 
     pub fn name(self) -> &'static str {
@@ -174,6 +179,7 @@ impl DriftClass {
             Self::Orphan => "ORPHAN",
             Self::HubUnknown => "HUB_UNKNOWN",
             Self::HubNotLinked => "HUB_NOT_LINKED",
+            Self::Enrollment => "ENROLLMENT",
         }
     }
 }

@@ -20,7 +20,9 @@ pub const REPLIES_MAX: u64 = 262_144;
 ///   pausing a settling handover.
 /// - Level 3: [`crate::Provenance`] in imports, the Azure hold after a restore, and resets of the log's clock.
 /// - Level 4: the [`crate::Routing`] endpoints of hubs.
-pub const FEATURE_LEVEL: u32 = 4;
+/// - Level 5: a member leaves its migration only if its hub changes. Members of unreleased waves can be instructed
+///   and can arrive. Evacuations from a lost source, and [`crate::MemberEvent::Unsettled`].
+pub const FEATURE_LEVEL: u32 = 5;
 
 /// Maximum time by which a request ID may be ahead of the leader's clock. Evicting an ID from the far future
 /// would make all current IDs look expired.

@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use berth_consensus::raft::Clock;
 use berth_core::member_check::{
-    CheckAction, CheckFailure, CheckObservation, CheckRequest, FIRST_POLL_DELAY, MemberCheck,
+    CheckAction, CheckFailure, CheckObservation, CheckRequest, FIRST_POLL_DELAY, LeaderKnowledge, MemberCheck,
 };
+use berth_core::migration::Nudge;
 use berth_core::reconcile::VerifyTrigger;
 use berth_core::{
     DeviceId, Epoch, EvidenceSource, HubNo, MemberEvent, MemberUpdate, MigrationAction, Outcome, ScopeNo,
@@ -130,10 +131,14 @@ impl BatchRunner<'_> {
         }
         let (reconciler, term, epoch, destination) =
             (self.reconciler, self.term, member.epoch, member.state.destination);
-        let cached = reconciler.cached_enrollment(&member.device, epoch, destination);
-        let has_hook = self.scope.is_some_and(|scope| reconciler.has_hook(scope));
-        let (check, actions) = MemberCheck::start(member.state, cached, has_hook);
-        let mut job = MemberJob { member, check, update: None, actions };
+        let known = LeaderKnowledge {
+            enrollment: reconciler.cached_enrollment(&member.device, epoch, destination),
+            has_hook: self.scope.is_some_and(|scope| reconciler.has_hook(scope)),
+            owes_nudge: self.configured_nudge().is_some()
+                && !reconciler.has_nudged(self.migration.no, &member.device, epoch, member.state.target),
+        };
+        let (check, actions) = MemberCheck::start(member.state, known);
+        let (mut job, mut registration) = (MemberJob { member, check, update: None, actions }, None);
         while let Some(request) = job.check.request() {
             let device = &job.member.device;
             let result = match request {
@@ -157,6 +162,17 @@ impl BatchRunner<'_> {
                     result.map(|_| CheckObservation::Done)
                 }
                 CheckRequest::Poll => reconciler.poll_member(term, device, epoch).await,
+                CheckRequest::ReadRegistration => {
+                    let result = reconciler.read_member_registration(term, device, epoch).await;
+                    result.map(|(observation, record)| {
+                        registration = record;
+                        observation
+                    })
+                }
+                CheckRequest::DeleteRegistration => {
+                    let record = registration.as_ref()?;
+                    reconciler.delete_member_registration(term, (device, epoch), destination, record).await
+                }
             };
             self.observe(&mut job, result.unwrap_or_else(Into::into));
         }
@@ -244,13 +260,15 @@ impl BatchRunner<'_> {
         }
     }
 
+    fn configured_nudge(&self) -> Option<Nudge> {
+        self.reconciler.directory.newest().migrations().get(self.migration.no)?.spec.ramp.nudge.clone()
+    }
+
     /// Starts a nudge in the background, if the migration uses nudges.
     fn nudge(&self, nudges: &mut NudgeTasks, member: &PendingMember, hub: HubNo, is_charged: bool) {
         while nudges.tasks.try_join_next().is_some() {}
-        let (snapshot, migration) = (self.reconciler.directory.newest(), self.migration.no);
-        let nudge =
-            snapshot.migrations().get(migration).and_then(|migration| migration.spec.ramp.nudge.clone());
-        let Some(nudge) = nudge.filter(|_| nudges.tasks.len() < NUDGES_MAX) else { return };
+        let Some(nudge) = self.configured_nudge().filter(|_| nudges.tasks.len() < NUDGES_MAX) else { return };
+        let migration = self.migration.no;
         let (device, epoch, is_rollback) =
             (member.device.clone(), member.epoch, self.migration.direction.is_rollback());
         let request = NudgeRequest { migration, device, epoch, hub, is_rollback, nudge, is_charged };

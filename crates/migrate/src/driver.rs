@@ -255,7 +255,8 @@ fn due_step(snapshot: &Snapshot, migration: &Migration, now: Timestamp) -> NextS
 }
 
 /// Ignores abort rules, because members cannot move and the counts are out of date. A migration from the backup
-/// also releases no wave and does not complete. A newer one, such as an evacuation, proceeds.
+/// also releases no wave and does not end, because the sweep may find further members instructed. A newer one, such as
+/// an evacuation, proceeds.
 fn step_during_hold(snapshot: &Snapshot, hold: AzureHold, migration: &Migration, now: Timestamp) -> NextStep {
     // The restore epoch is the Unix time of the restore.
     let restored_at = snapshot.cluster().map_or(0, |cluster| u64::from(cluster.restore_epoch));
@@ -263,7 +264,10 @@ fn step_during_hold(snapshot: &Snapshot, hold: AzureHold, migration: &Migration,
         migration.history.values().next().is_some_and(|created| created.at.0 / 1_000 <= restored_at);
     match next_step_ignoring_abort(migration, now) {
         NextStep::Propose(
-            MigrationAction::Start { .. } | MigrationAction::Release(_) | MigrationAction::Complete { .. },
+            MigrationAction::Start { .. }
+            | MigrationAction::Release(_)
+            | MigrationAction::Complete { .. }
+            | MigrationAction::Finalize { .. },
         ) if is_restored && hold == AzureHold::UntilSweep => NextStep::Wait,
         next => next,
     }

@@ -111,6 +111,7 @@ impl SpecInput {
         };
         let waves = parse::waves(self.waves.iter().map(String::as_str));
         Ok(v1::MigrationSpec {
+            source_lost: false,
             mode: self.mode.map_or(v1::MigrationMode::Handover.into(), Name::number),
             population: Some(population),
             target: Some(self.target.into_message()),

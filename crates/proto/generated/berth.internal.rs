@@ -642,6 +642,9 @@ pub struct DiskMigrationSpec {
     /// Planned member set to check when sealing. Unset disables the check.
     #[prost(message, optional, tag = "12")]
     pub planned: ::core::option::Option<DiskMembers>,
+    /// The leader deletes the members' registration records. Requires feature level 5.
+    #[prost(bool, tag = "13")]
+    pub is_source_lost: bool,
 }
 /// Size and digest of a member set.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -854,6 +857,9 @@ pub struct DiskMigrationHead {
     /// Number of members for each entry in `told_at_ms`.
     #[prost(uint64, repeated, tag = "19")]
     pub told: ::prost::alloc::vec::Vec<u64>,
+    /// The pause also stops the enrollment updates of a cut-over. Requires feature level 5.
+    #[prost(bool, tag = "20")]
+    pub is_frozen: bool,
 }
 /// Atomic hub switches of a wave.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

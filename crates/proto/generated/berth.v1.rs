@@ -931,6 +931,8 @@ pub enum DriftClass {
     HubUnknown = 7,
     /// DPS reports a hub that is not linked to the scope.
     HubNotLinked = 8,
+    /// The enrollment names another hub than the directory, so the device will move at its next registration.
+    Enrollment = 9,
 }
 impl DriftClass {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -948,6 +950,7 @@ impl DriftClass {
             Self::Orphan => "DRIFT_CLASS_ORPHAN",
             Self::HubUnknown => "DRIFT_CLASS_HUB_UNKNOWN",
             Self::HubNotLinked => "DRIFT_CLASS_HUB_NOT_LINKED",
+            Self::Enrollment => "DRIFT_CLASS_ENROLLMENT",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -962,6 +965,7 @@ impl DriftClass {
             "DRIFT_CLASS_ORPHAN" => Some(Self::Orphan),
             "DRIFT_CLASS_HUB_UNKNOWN" => Some(Self::HubUnknown),
             "DRIFT_CLASS_HUB_NOT_LINKED" => Some(Self::HubNotLinked),
+            "DRIFT_CLASS_ENROLLMENT" => Some(Self::Enrollment),
             _ => None,
         }
     }
@@ -7306,6 +7310,11 @@ pub struct MigrationSpec {
     /// The limits are 8 steps and 448 bytes of names in total. Consecutive steps in one profile count that profile once.
     #[prost(message, repeated, tag = "11")]
     pub traffic: ::prost::alloc::vec::Vec<TrafficStep>,
+    /// Declares the source lost. After it has updated a member's enrollment, the leader deletes the registration record,
+    /// so that DPS assigns the target without calling the source. The device gets its enrollment's initial twin, and its
+    /// old identity stays on the source. Valid only for an evacuation. The credential needs RegistrationStatusWrite.
+    #[prost(bool, tag = "12")]
+    pub source_lost: bool,
     /// Devices to move.
     #[prost(oneof = "migration_spec::Population", tags = "2, 3")]
     pub population: ::core::option::Option<migration_spec::Population>,
@@ -8499,7 +8508,7 @@ pub enum MemberOutcome {
     Straggler = 2,
     /// Azure reports the member on a hub other than the source or target.
     Diverted = 3,
-    /// The mapping was changed outside this migration.
+    /// A write outside this migration changed the member's hub. Before feature level 5, any change counted.
     ChangedElsewhere = 4,
     /// The device was removed from the directory.
     Removed = 5,
@@ -8780,6 +8789,8 @@ pub enum PlanConflictClass {
     IotEdge = 15,
     /// The device has the label `iot-edge-child=true`. It moves, but its parent relationship does not.
     IotEdgeChild = 16,
+    /// The device's enrollment is disabled, so DPS refuses to register it at the target. Detected by sampling enrollments.
+    EnrollmentDisabled = 17,
 }
 impl PlanConflictClass {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -8805,6 +8816,7 @@ impl PlanConflictClass {
             Self::OtherWebhook => "PLAN_CONFLICT_CLASS_OTHER_WEBHOOK",
             Self::IotEdge => "PLAN_CONFLICT_CLASS_IOT_EDGE",
             Self::IotEdgeChild => "PLAN_CONFLICT_CLASS_IOT_EDGE_CHILD",
+            Self::EnrollmentDisabled => "PLAN_CONFLICT_CLASS_ENROLLMENT_DISABLED",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -8827,6 +8839,7 @@ impl PlanConflictClass {
             "PLAN_CONFLICT_CLASS_OTHER_WEBHOOK" => Some(Self::OtherWebhook),
             "PLAN_CONFLICT_CLASS_IOT_EDGE" => Some(Self::IotEdge),
             "PLAN_CONFLICT_CLASS_IOT_EDGE_CHILD" => Some(Self::IotEdgeChild),
+            "PLAN_CONFLICT_CLASS_ENROLLMENT_DISABLED" => Some(Self::EnrollmentDisabled),
             _ => None,
         }
     }
@@ -9243,8 +9256,8 @@ pub mod migration_service_client {
         }
         /// Cancels a migration that has not started and releases its members. Use `RollBackMigration` after the start.
         ///
-        /// An evacuation may have taken members from a migration that already updated their enrollments. It then enters
-        /// ROLLING_BACK, and ends as ROLLED_BACK once the enrollments point to the source again.
+        /// Some enrollments may already name the target, after a restore or if an evacuation took members from another
+        /// migration. The migration then enters ROLLING_BACK, and ends as ROLLED_BACK once they name the source again.
         pub async fn cancel_migration(
             &mut self,
             request: impl tonic::IntoRequest<super::CancelMigrationRequest>,
@@ -9550,8 +9563,8 @@ pub mod migration_service_server {
         >;
         /// Cancels a migration that has not started and releases its members. Use `RollBackMigration` after the start.
         ///
-        /// An evacuation may have taken members from a migration that already updated their enrollments. It then enters
-        /// ROLLING_BACK, and ends as ROLLED_BACK once the enrollments point to the source again.
+        /// Some enrollments may already name the target, after a restore or if an evacuation took members from another
+        /// migration. The migration then enters ROLLING_BACK, and ends as ROLLED_BACK once they name the source again.
         async fn cancel_migration(
             &self,
             request: tonic::Request<super::CancelMigrationRequest>,

@@ -333,6 +333,7 @@ fn describe_drift(class: DriftClass) -> &'static str {
         | DriftClass::Missing
         | DriftClass::Pending
         | DriftClass::Disabled
+        | DriftClass::Enrollment
         | DriftClass::Orphan => "the assignment was not adopted; assign the device manually",
     }
 }

@@ -1,6 +1,7 @@
 //! Makes DPS and devices follow the directory.
 
 pub mod enforce;
+mod lost_source;
 mod member;
 pub mod nudge;
 pub mod sample;

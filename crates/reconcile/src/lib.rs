@@ -17,7 +17,8 @@
 //! | `gate` | The only path to DPS and hubs: term check, budget, metrics, throttling |
 //! | `learn` | Finds registration IDs |
 //! | `verify` | Compares one device with Azure and repairs its mapping |
-//! | `enroll` | Updates enrollments and nudges devices |
+//! | `enroll` | Updates enrollments, deletes registration records and nudges devices |
+//! | `former` | Checks the enrollments of devices that have left a migration |
 //! | `sweep` | Compares all devices |
 //! | `doctor` | Tests the credentials of all nodes, within the leader's budgets |
 //! | `hold` | Ends the Azure hold after a restore |
@@ -29,6 +30,7 @@ mod clock;
 mod config;
 mod doctor;
 mod enroll;
+mod former;
 mod gate;
 mod hold;
 pub mod hook;
@@ -44,7 +46,8 @@ mod verify;
 
 pub use azure::authority::classify_error;
 pub use azure::authority::{
-    Authority, AuthorityError, BULK_WRITE_MAX, EnrollmentRecord, MayWrite, SkippedWrites, WriteMethod,
+    Authority, AuthorityError, BULK_WRITE_MAX, EnrollmentRecord, MayWrite, RegistrationRecord, SkippedWrites,
+    WriteMethod,
 };
 pub use azure::client::AzureAuthority;
 pub use azure::listing::{Cursor, EnrollmentRow, IdentityRow, Listing, RegistrationRow};

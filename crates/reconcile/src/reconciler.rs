@@ -7,6 +7,7 @@ use berth_consensus::directory::Directory;
 use berth_consensus::fence::Fence;
 use berth_consensus::raft::{Clock, RaftNode};
 use berth_core::limits::QuotaConfig;
+use berth_core::migration::MoveKind;
 use berth_core::reconcile::{Drift, DriftSide, VerifyTrigger};
 use berth_core::{
     Command, DeviceId, Epoch, Mapping, Outcome, Proposal, RegistrationId, Rejection, Scope, ScopeNo,
@@ -260,6 +261,14 @@ pub fn dps_address<'a>(
 pub fn served_scope<'a>(snapshot: &'a Snapshot, mapping: &Mapping) -> Result<&'a Scope, &'static str> {
     let scope = mapping.scope.and_then(|no| snapshot.topology().scope(no));
     scope.filter(|scope| !scope.service_host.is_empty()).ok_or("the device is in no scope with a DPS host")
+}
+
+pub fn feature_level(snapshot: &Snapshot) -> u32 {
+    snapshot.cluster().map_or(0, |cluster| cluster.feature_level)
+}
+
+pub fn move_kind(snapshot: &Snapshot, mapping: &Mapping) -> Option<MoveKind> {
+    snapshot.migrations().move_kind(mapping, feature_level(snapshot))
 }
 
 /// Returns the directory's side of a drift entry.

@@ -6,6 +6,7 @@
 mod compare;
 mod list;
 mod names;
+mod restored;
 mod retry;
 mod run;
 pub mod schedule;

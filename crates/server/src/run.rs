@@ -261,6 +261,7 @@ impl Node {
         background.spawn(&mut tasks);
         tasks.spawn(reconciler.clone().watch_terms());
         tasks.spawn(reconciler.clone().watch_hold());
+        tasks.spawn(reconciler.clone().watch_former_members());
         tasks.spawn(reconciler.clone().watch_log_clock());
         tasks.spawn(reconciler.clone().run_sweeps(config.azure.sweep_every));
         let clock = Arc::clone(&deps.clock);

@@ -304,6 +304,7 @@ async fn cut_over_and_roll_back(replica: &mut Replica, migration: MigrationNo) {
         is_automatic: false,
         ramp: Ramp::default(),
         planned: None,
+        is_source_lost: false,
     };
     replica.command(Command::CreateMigration(Box::new(spec))).await;
     let members = (0..DEVICES).map(|no| (device(no), WaveNo(0))).collect();

@@ -75,6 +75,7 @@ impl MockAuthority {
     /// Adds a row to the enrollment listing.
     pub fn enroll(&self, registration: &str, device: &str, is_disabled: bool) {
         self.state.lock().enrollment_rows.push(EnrollmentRow {
+            policy: Default::default(),
             registration: registration.parse().unwrap(),
             device: device.parse().unwrap(),
             is_disabled,

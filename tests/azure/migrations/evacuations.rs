@@ -97,6 +97,7 @@ fn evacuation() -> Proposal {
         is_automatic: true,
         ramp: Ramp::default(),
         planned: None,
+        is_source_lost: false,
     };
     Proposal {
         request_id: None,

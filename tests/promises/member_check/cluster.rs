@@ -1,24 +1,62 @@
-//! The replicated side of the simulation: a directory with one started migration.
+//! The replicated side of the simulation: a directory with one staged migration.
 
 use berth_core::member_check::{MoveDirection, MoveState};
-use berth_core::migration::{Migration, MigrationSpec, Mode, Population, Ramp, Target, WaveSize};
+use berth_core::migration::{
+    MemberOutcome, Migration, MigrationSpec, Mode, Population, Ramp, Selector, Target, WaveSize,
+    pause_after_restore,
+};
 use berth_core::model::Model;
-use berth_core::reconcile::{JudgeInput, ObservedRegistration, Verdict, VerifyTrigger, judge};
+use berth_core::reconcile::{
+    JudgeInput, ObservedIdentity, ObservedRegistration, Verdict, VerifyTrigger, judge,
+};
 use berth_core::{
     Assign, ChunkNo, Command, DeviceId, Epoch, EvidenceSource, HubName, HubNo, HubPatch, Mapping,
     MemberEvent, MemberUpdate, MigrationAction, MigrationNo, MigrationStep, ObjectPatch, ObjectPrecondition,
-    Origin, Outcome, Precondition, Proposal, Rejection, ScopePatch, StageChunk, StampPatch, Status,
+    Origin, Outcome, Precondition, Proposal, Rejection, Revision, ScopePatch, StageChunk, StampPatch, Status,
     Timestamp, TopologyEdit, View, WaveNo,
 };
 
 pub const DEVICES: usize = 2;
 pub const SOURCE: &str = "source.example";
 pub const TARGET: &str = "target.example";
+pub const THIRD: &str = "third.example";
+pub const HUBS: [&str; 3] = [SOURCE, TARGET, THIRD];
 const SCOPE: &str = "0ne1";
 const MIGRATION: MigrationNo = MigrationNo(1);
 
 pub fn device_id(index: usize) -> DeviceId {
     format!("d{index}").parse().unwrap()
+}
+
+/// An operator's assignment that changes nothing.
+pub fn assignment(index: usize) -> Assign {
+    Assign {
+        device: device_id(index),
+        hub: None,
+        status: None,
+        labels: None,
+        merge_labels: false,
+        provenance: None,
+        scope: SCOPE.parse().ok(),
+        registration: None,
+        precondition: Precondition::None,
+        origin: Origin::Placed,
+        evidence: EvidenceSource::Operator,
+    }
+}
+
+/// A row of the source hub's export.
+pub fn import(index: usize) -> Assign {
+    let (hub, status) = (SOURCE.parse().ok(), Some(Status::Assigned));
+    Assign { hub, status, origin: Origin::Imported, evidence: EvidenceSource::Import, ..assignment(index) }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum MigrationKind {
+    Handover,
+    CutOver,
+    /// An evacuation from a lost source.
+    Evacuation,
 }
 
 pub struct Cluster {
@@ -27,10 +65,11 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    pub fn new(mode: Mode, feature_level: u32) -> Self {
+    /// With two waves, each device has its own.
+    pub fn new(kind: MigrationKind, waves: u16, feature_level: u32) -> Self {
         let mut cluster = Self { model: Model::default(), now: Timestamp(1_700_000_000_000) };
         cluster.model.feature_level = feature_level;
-        let hubs: [HubName; 2] = [SOURCE, TARGET].map(|name| name.parse().unwrap());
+        let hubs: [HubName; 3] = HUBS.map(|name| name.parse().unwrap());
         let mut patches = vec![ObjectPatch::Stamp(StampPatch::new("s".parse().unwrap()))];
         patches.extend(
             hubs.clone()
@@ -38,56 +77,45 @@ impl Cluster {
         );
         patches.push(ObjectPatch::Scope(ScopePatch {
             linked_hubs: Some(hubs.to_vec()),
+            service_host: Some("dps.example".to_owned()),
             ..ScopePatch::new(SCOPE.parse().unwrap())
         }));
         let patches = patches.into_iter().map(|patch| (ObjectPrecondition::Any, patch)).collect();
         cluster
             .propose(Command::Topology(TopologyEdit { patches, deletes: Vec::new(), prune: false }))
             .unwrap();
+        cluster.propose(Command::BatchAssign((0..DEVICES).map(import).collect())).unwrap();
 
-        let [source, target] = hubs;
-        let assign = |index| Assign {
-            device: device_id(index),
-            hub: Some(source.clone()),
-            status: Some(Status::Assigned),
-            labels: None,
-            merge_labels: false,
-            provenance: None,
-            scope: SCOPE.parse().ok(),
-            registration: None,
-            precondition: Precondition::Absent,
-            origin: Origin::Imported,
-            evidence: EvidenceSource::Import,
-        };
-        cluster.propose(Command::BatchAssign((0..DEVICES).map(assign).collect())).unwrap();
+        let [source, target, _] = hubs;
+        let is_evacuation = kind == MigrationKind::Evacuation;
+        let waves = if is_evacuation { 1 } else { waves };
+        let selector = Selector { hub: Some(source.clone()), ..Selector::default() };
         let spec = MigrationSpec {
             name: String::new(),
-            mode,
-            population: Population::Listed,
+            mode: if kind == MigrationKind::Handover { Mode::Handover } else { Mode::CutOver },
+            population: Population::Selected(selector),
             target: Target::Hub(target.clone()),
-            waves: vec![WaveSize::Rest],
+            waves: (1..waves).map(|_| WaveSize::Devices(1)).chain([WaveSize::Rest]).collect(),
             routes: Vec::new(),
             traffic: Vec::new(),
-            cordons_source: false,
+            cordons_source: is_evacuation,
             overcommits: true,
-            is_automatic: false,
+            is_automatic: is_evacuation,
             ramp: Ramp::default(),
             planned: None,
+            is_source_lost: is_evacuation,
         };
         cluster.propose(Command::CreateMigration(Box::new(spec))).unwrap();
-        let members = (0..DEVICES).map(|index| (device_id(index), WaveNo(0))).collect();
-        let chunk = StageChunk { chunk: ChunkNo(0), source, target, members };
-        for action in [
-            MigrationAction::Stage(chunk),
-            MigrationAction::Seal,
-            MigrationAction::Start { accepts_no_lever: true },
-        ] {
-            cluster.step(action).unwrap();
-        }
+        let members =
+            (0..DEVICES).zip(0u16..).map(|(index, wave)| (device_id(index), WaveNo(wave % waves))).collect();
+        cluster
+            .step(MigrationAction::Stage(StageChunk { chunk: ChunkNo(0), source, target, members }))
+            .unwrap();
+        cluster.step(MigrationAction::Seal).unwrap();
         cluster
     }
 
-    fn propose(&mut self, command: Command) -> Result<Outcome, Rejection> {
+    pub fn propose(&mut self, command: Command) -> Result<Outcome, Rejection> {
         let proposal = Proposal {
             request_id: None,
             payload_hash: 0,
@@ -112,40 +140,75 @@ impl Cluster {
         )
     }
 
+    /// Replaces the directory with a backup, as the store's restore does.
+    pub fn restore(&mut self, backup: Model) {
+        let revision = Revision(self.model.revision.0 + 1_000);
+        self.model = backup;
+        (self.model.revision, self.model.feature_level) = (revision, berth_core::FEATURE_LEVEL);
+        for index in 0..DEVICES {
+            let restored = self.mapping(index).map(|mapping| Mapping { epoch: Epoch(revision.0), ..mapping });
+            self.model.devices.extend(restored.map(|mapping| (device_id(index), mapping)));
+        }
+        for change in pause_after_restore(self.migration(), revision, self.now) {
+            self.model.migrations.apply(&change);
+        }
+    }
+
     pub fn migration(&self) -> &Migration {
         self.model.migrations.get(MIGRATION).unwrap()
     }
 
-    pub fn direction(&self) -> MoveDirection {
-        MoveDirection::from_migration(self.migration()).unwrap()
+    pub fn direction(&self) -> Option<MoveDirection> {
+        MoveDirection::from_migration(self.migration())
     }
 
-    pub fn mapping(&self, index: usize) -> Mapping {
-        self.model.device(&device_id(index)).unwrap()
+    pub fn mapping(&self, index: usize) -> Option<Mapping> {
+        self.model.device(&device_id(index))
+    }
+
+    pub fn epoch(&self, index: usize) -> Option<Epoch> {
+        self.mapping(index).map(|mapping| mapping.epoch)
+    }
+
+    /// Returns the hub that lookups return.
+    pub fn hub(&self, index: usize) -> Option<&'static str> {
+        self.mapping(index)?.hub.map(|hub| self.hub_name(hub))
+    }
+
+    /// Returns a former member's outcome, unless it is the usual one.
+    pub fn outcome(&self, index: usize) -> Option<MemberOutcome> {
+        self.model.member_outcome(MIGRATION, &device_id(index))
     }
 
     pub fn pending(&self, index: usize) -> Option<MoveState> {
-        MoveState::pending(&self.model.migrations, &self.mapping(index))
+        MoveState::pending(&self.model.migrations, &self.mapping(index)?)
     }
 
-    pub fn destination(&self, index: usize) -> HubNo {
-        self.model.migrations.hub_to_register_at(&self.mapping(index)).unwrap()
+    pub fn destination(&self, index: usize) -> Option<HubNo> {
+        self.model.migrations.hub_to_register_at(&self.mapping(index)?)
     }
 
     pub fn hub_name(&self, hub: HubNo) -> &'static str {
-        if self.model.topology.hub(hub).unwrap().name.as_str() == SOURCE { SOURCE } else { TARGET }
+        let name = &self.model.topology.hub(hub).unwrap().name;
+        HUBS.into_iter().find(|hub| *hub == name.as_str()).unwrap()
     }
 
-    pub fn judge(&self, index: usize, registration: &ObservedRegistration) -> Verdict {
+    pub fn judge(
+        &self,
+        index: usize,
+        registration: &ObservedRegistration,
+        trigger: VerifyTrigger,
+    ) -> Verdict {
         let mapping = self.mapping(index);
+        let move_kind = |mapping| self.model.migrations.move_kind(mapping, self.model.feature_level);
         let case = JudgeInput {
             scope: self.model.topology.scopes().next().unwrap(),
             device: &device_id(index),
-            mapping: Some(&mapping),
-            move_kind: self.model.migrations.move_kind(&mapping),
+            mapping: mapping.as_ref(),
+            move_kind: mapping.as_ref().and_then(move_kind),
             registration,
-            identity: None,
-            trigger: VerifyTrigger::Move,
+            identity: (trigger != VerifyTrigger::Move).then_some(ObservedIdentity::Enabled),
+            trigger,
             now: self.now,
         };
         judge(&self.model.topology, &case)

@@ -105,5 +105,6 @@ pub(super) fn cut_over(target: Target) -> MigrationSpec {
         is_automatic: false,
         ramp: Ramp::default(),
         planned: None,
+        is_source_lost: false,
     }
 }

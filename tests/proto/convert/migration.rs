@@ -87,6 +87,7 @@ fn spec() -> impl Strategy<Value = v1::MigrationSpec> {
                 cordon_source,
                 overcommit,
                 automatic,
+                source_lost: cordon_source,
                 ramp: (ramp != Ramp::default()).then(|| ramp_message(&ramp)),
                 traffic,
                 population: Some(population),
@@ -264,6 +265,7 @@ fn core_spec(mode: Mode, population: Population, waves: usize) -> MigrationSpec 
         is_automatic: false,
         ramp: Ramp::default(),
         planned: None,
+        is_source_lost: false,
     }
 }
 

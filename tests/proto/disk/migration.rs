@@ -169,6 +169,7 @@ pub(super) fn spec() -> impl Strategy<Value = MigrationSpec> {
                     is_automatic,
                     ramp,
                     planned: overcommits.then_some(Members { members: 300, digest: u64::MAX }),
+                    is_source_lost: cordons_source,
                 }
             },
         )
@@ -242,6 +243,7 @@ fn head() -> impl Strategy<Value = MigrationHead> {
                 no: MigrationNo(no),
                 phase,
                 paused_in,
+                is_frozen: paused_in.is_some(),
                 revision: Revision(revision),
                 released,
                 chunks,
@@ -399,6 +401,7 @@ fn largest_valid_records_fit_in_a_row() {
             is_automatic: true,
             ramp: Ramp::default(),
             planned: Some(Members { members: u64::MAX, digest: u64::MAX }),
+            is_source_lost: true,
         };
         let bytes = encode_migration_spec(&spec);
         assert!(bytes.len() <= ROW_VALUE_BYTES_MAX, "a specification of {} bytes", bytes.len());
@@ -407,6 +410,7 @@ fn largest_valid_records_fit_in_a_row() {
             no: MigrationNo(u32::MAX),
             phase: Phase::Cancelled,
             paused_in: Some(Phase::Settling),
+            is_frozen: true,
             revision: Revision(u64::MAX),
             released: u16::MAX,
             chunks: u32::MAX,

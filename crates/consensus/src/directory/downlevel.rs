@@ -12,6 +12,14 @@ use berth_store::machine::Snapshot;
 /// At level 1, `decide` matches hub names exactly, and older nodes cannot decode a label merge or a device ID
 /// that contains `;`.
 pub(super) fn adapt(snapshot: &Snapshot, command: &mut Command) -> Result<(), Rejection> {
+    if let Command::CreateMigration(spec) = command
+        && spec.is_source_lost
+        && snapshot.cluster().is_none_or(|cluster| cluster.feature_level < 5)
+    {
+        let problem =
+            "a lost source needs feature level 5; retry ten minutes after the last node is upgraded";
+        return Err(Rejection::BadMigration { name: spec.name.clone(), problem: problem.to_owned() });
+    }
     if let Command::Topology(edit) = command
         && snapshot.cluster().is_none_or(|cluster| cluster.feature_level < 4)
     {

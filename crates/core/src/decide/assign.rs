@@ -197,10 +197,7 @@ impl<'v, V: View> AssignBatch<'v, V> {
             (None, _) => (Epoch(self.revision.0), new_origin, new_evidence),
         };
         if kind != ChangeKind::Unchanged {
-            if let Some((current, old_hub)) = current.as_ref().and_then(|m| Some((m, m.hub?))) {
-                self.leave_migration(assign, current, old_hub, hub);
-            }
-            let mapping = Mapping {
+            let mut mapping = Mapping {
                 hub,
                 status,
                 epoch,
@@ -212,15 +209,22 @@ impl<'v, V: View> AssignBatch<'v, V> {
                 labels,
                 member: None,
             };
+            if let Some(current) = &current {
+                self.update_membership(assign, current, &mut mapping);
+            }
             self.write(&assign.device, current.as_ref(), mapping);
         }
         Ok(DeviceChange { epoch, kind })
     }
 
-    /// Removes the device from its migration, if any. Every change by an assignment ends the membership.
-    fn leave_migration(&mut self, assign: &Assign, current: &Mapping, old_hub: HubNo, hub: Option<HubNo>) {
-        let Some(member) = &current.member else { return };
-        let is_third_hub = hub.is_some_and(|hub| hub != member.source && hub != member.target);
+    /// Removes the device from its migration if its hub changes. Below feature level 5, any change removes it.
+    fn update_membership(&mut self, assign: &Assign, current: &Mapping, after: &mut Mapping) {
+        let (Some(member), Some(old_hub)) = (&current.member, current.hub) else { return };
+        if after.hub == current.hub && self.view.feature_level() >= 5 {
+            after.member = current.member;
+            return super::learn::update_member(self.view, &mut self.ledger, &assign.device, current, after);
+        }
+        let is_third_hub = after.hub.is_some_and(|hub| hub != member.source && hub != member.target);
         let outcome = if is_third_hub && assign.evidence.is_observer() {
             MemberOutcome::Diverted
         } else {
@@ -340,7 +344,9 @@ impl<'v, V: View> AssignBatch<'v, V> {
     fn merge_labels(&mut self, current: &Mapping, added: &Labels) -> Result<LabelSetNo, Rejection> {
         let existing = self.view.label_set(current.labels).into_iter().flat_map(Labels::iter);
         match Labels::parse(existing.chain(added.iter())) {
-            Ok(merged) if current.member.is_none() => self.label_set(&merged),
+            Ok(merged) if current.member.is_none() || self.view.feature_level() >= 5 => {
+                self.label_set(&merged)
+            }
             _ => Ok(current.labels),
         }
     }

@@ -54,8 +54,8 @@ pub(super) fn registrations(view: &impl View, learn: &Learn, revision: Revision)
     Ok((Outcome::BatchAssigned { revision, created: 0, moved: 0, touched, unchanged: 0, over_soft }, delta))
 }
 
-/// Updates a migration's counters when a member gains or loses its registration ID.
-fn update_member<V: View>(
+/// Updates a migration's counters when a member gains or loses its scope or registration ID.
+pub(super) fn update_member<V: View>(
     view: &V,
     ledger: &mut Ledger<'_, V>,
     device: &DeviceId,
@@ -73,7 +73,7 @@ fn update_member<V: View>(
         head.without_lever = head.without_lever.saturating_add_signed(change);
     }
     // A member without a registration ID settles without DPS. Its enrollment still needs the update.
-    if change < 0 && member.is_settled {
+    if (change < 0 || before.scope != after.scope) && member.is_settled {
         member.is_settled = false;
         after.member = Some(member);
         ledger.update_member(before, after);

@@ -163,22 +163,21 @@ impl<'v, V: View> Ledger<'v, V> {
         }
     }
 
-    /// Moves all active members of a wave to their other hub.
+    /// Moves all active members of a wave to their target, or back to their source.
     pub(super) fn flip(&mut self, no: MigrationNo, wave_no: WaveNo, now: Timestamp) {
         let view = self.view;
         let Some(wave) = view.migrations().get(no).and_then(|migration| migration.wave(wave_no)) else {
             return;
         };
         for (&(source, target), counts) in &wave.pairs {
-            let at_source = signed(counts.active.at_source());
-            let at_target = signed(counts.active.at_target());
-            self.add_devices(source, at_target - at_source);
-            self.add_devices(target, at_source - at_target);
+            let active = counts.active.flipped(wave.state.flips.is_multiple_of(2));
+            let arrivals = signed(active.at_target()) - signed(counts.active.at_target());
+            self.add_devices(source, -arrivals);
+            self.add_devices(target, arrivals);
             if !is_broken("flip_seats") {
-                self.reserve(target, source, at_target - at_source);
-                self.reserve(source, target, at_source - at_target);
+                self.reserve(target, source, -arrivals);
+                self.reserve(source, target, arrivals);
             }
-            let active = counts.active.flipped();
             self.pairs.insert((no, wave_no, source, target), PairCounts { active, ..*counts });
         }
         let state = WaveState {

@@ -109,7 +109,7 @@ impl<'v, V: View> StepContext<'v, V> {
         let Some(head) = draft.ledger.head(self.no()) else { return };
         head.phase = phase;
         if phase != Phase::Paused {
-            head.paused_in = None;
+            (head.paused_in, head.is_frozen) = (None, false);
         }
         let entry = history_entry(head, (&self.proposal.actor, reason), self.revision, self.now);
         draft.delta.migrations.push(entry);
@@ -134,6 +134,28 @@ impl<'v, V: View> StepContext<'v, V> {
             delta,
         ))
     }
+}
+
+/// Returns the changes that pause a migration of a restored directory, unless it is ending.
+///
+/// The backup may predate a pause or a rollback, so nothing may move until an operator has reviewed the migration.
+pub fn pause_after_restore(
+    migration: &Migration,
+    revision: Revision,
+    now: Timestamp,
+) -> Vec<MigrationChange> {
+    let paused_in = match migration.head.paused_in.unwrap_or(migration.head.phase) {
+        phase @ (Phase::Planned | Phase::Staging | Phase::Staged) => phase,
+        Phase::Moving | Phase::Settling => Phase::Moving,
+        _ => return Vec::new(),
+    };
+    let (phase, paused_in) = (Phase::Paused, Some(paused_in));
+    let mut head = MigrationHead { phase, paused_in, is_frozen: true, revision, ..migration.head.clone() };
+    let reason = "the directory was restored; repeat any later rollback or cancellation, or resume";
+    let entry = history_entry(&mut head, ("berth", reason), revision, now);
+    let evicted = entry_to_evict(&migration.history, crate::FEATURE_LEVEL);
+    let evicted = evicted.map(|old| MigrationChange::History(head.no, old, None));
+    [MigrationChange::Head(head), entry].into_iter().chain(evicted).collect()
 }
 
 /// Builds the history entry for the current phase of `head`.

@@ -1,5 +1,7 @@
 //! The inputs of a check: the member's replicated state and its enrollment.
 
+use std::time::Duration;
+
 use crate::migration::{Migration, Migrations, Mode, Phase};
 use crate::{HubName, HubNo, Mapping};
 
@@ -7,7 +9,7 @@ use crate::{HubName, HubNo, Mapping};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MoveDirection {
     Forward,
-    /// A paused handover. No enrollment changes, but instructed members can still arrive.
+    /// A paused handover, or any migration after a restore. No enrollment changes, but instructed members can still arrive.
     Paused,
     /// Each mapping returns after the device has registered at the source.
     Rollback,
@@ -22,9 +24,9 @@ impl MoveDirection {
         Some(match (head.phase, head.paused_in) {
             (Phase::Moving | Phase::Settling, _) => Self::Forward,
             // Lookups already return the target, so DPS must follow even during a pause.
-            (Phase::Paused, Some(Phase::Moving)) if is_cut_over => Self::Forward,
+            (Phase::Paused, Some(Phase::Moving)) if is_cut_over && !head.is_frozen => Self::Forward,
             (Phase::Paused, Some(Phase::Moving)) => Self::Paused,
-            (Phase::RollingBack, _) if is_cut_over || head.returns_at_once => Self::ImmediateRollback,
+            _ if migration.is_immediate_rollback() => Self::ImmediateRollback,
             (Phase::RollingBack, _) => Self::Rollback,
             _ => return None,
         })
@@ -47,6 +49,7 @@ pub struct MoveState {
     pub target: HubNo,
     pub is_instructed: bool,
     pub is_evacuation: bool,
+    pub is_source_lost: bool,
 }
 
 impl MoveState {
@@ -62,8 +65,9 @@ impl MoveState {
             target: member.target,
             is_instructed: member.is_instructed,
             is_evacuation: migration.spec.is_evacuation(),
+            is_source_lost: migration.spec.is_source_lost,
         };
-        let is_released = migrations.move_kind(mapping).is_some();
+        let is_released = migrations.is_released(mapping);
         let is_pending = match state.direction {
             MoveDirection::Rollback | MoveDirection::ImmediateRollback => {
                 state.is_instructed || state.is_at_target()
@@ -98,6 +102,17 @@ impl MoveState {
             MoveDirection::ImmediateRollback => Some(self.target),
         }
     }
+}
+
+/// What the leader has learned about a member in its term.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct LeaderKnowledge {
+    /// The cached enrollment with its age.
+    pub enrollment: Option<(CachedEnrollment, Duration)>,
+    /// True if DPS has called the allocation hook for the member's scope.
+    pub has_hook: bool,
+    /// True if the migration has a nudge, and no nudge to leave the target has been delivered or has used all its attempts.
+    pub owes_nudge: bool,
 }
 
 /// The leader's cached knowledge of an enrollment. It is valid for one term, epoch and destination.
@@ -137,17 +152,27 @@ pub enum RequiredChange {
 
 impl EnrollmentPolicy {
     pub fn required_change(&self, hub: &HubName) -> RequiredChange {
-        let names_only_hub = self.only_hub().is_some_and(|named| named.same_hub(hub));
         if self.keeps_hub {
             // DPS offers no other hub to a webhook either (DPS, custom allocation).
             RequiredChange::Impossible("its re-provisioning policy keeps it where it is")
         } else if self.uses_webhook {
             RequiredChange::Webhook
-        } else if names_only_hub && self.is_static && !self.lacks_policy {
+        } else if self.names_only(hub) && self.is_static && !self.lacks_policy {
             RequiredChange::Nothing
         } else {
             RequiredChange::Write
         }
+    }
+
+    pub(crate) fn names_only(&self, hub: &HubName) -> bool {
+        self.only_hub().is_some_and(|named| named.same_hub(hub))
+    }
+
+    /// Returns the first listed hub if the list would move a device away from `hub`.
+    pub(crate) fn hub_instead_of(&self, hub: &HubName) -> Option<&HubName> {
+        let may_stay =
+            self.keeps_hub || self.uses_webhook || self.hubs.iter().any(|named| named.same_hub(hub));
+        self.hubs.first().filter(|_| !may_stay)
     }
 
     /// Returns the hub if all listed host names address the same one.

@@ -45,7 +45,7 @@ impl Member {
 impl Mapping {
     /// Applies the wave's flips that the stored mapping does not reflect yet.
     ///
-    /// Each flip swaps the hub and increments the epoch. The result can replace the stored mapping.
+    /// A flip moves the member to the wave's side, which increments the epoch. The result can replace the stored mapping.
     #[must_use]
     pub fn effective(mut self, wave: &WaveState) -> Self {
         let Some(member) = &mut self.member else { return self };
@@ -54,15 +54,20 @@ impl Mapping {
             return self;
         }
         let was_at_target = self.hub == Some(member.target);
+        // A member that arrived before its wave was released is not moved by the first flip.
+        let moves = pending_flips - u16::from(was_at_target && member.flips_seen == 0);
         let skip_flip = is_broken("flip_hub") || is_broken("flip_half") && self.epoch.0.is_multiple_of(2);
-        let is_at_target = was_at_target ^ (pending_flips % 2 == 1 && !skip_flip);
+        let is_at_target = was_at_target ^ (moves % 2 == 1 && !skip_flip);
         member.flips_seen = wave.flips;
         member.is_settled = false;
+        if moves == 0 {
+            return self;
+        }
         self.hub = Some(if is_at_target { member.target } else { member.source });
         let is_at_source = !is_at_target && !is_broken("return_home");
         self.origin = if is_at_source { member.source_origin } else { Origin::Migrated };
         if !is_broken("flip_epoch") {
-            self.epoch = Epoch(self.epoch.0.saturating_add(pending_flips.into()));
+            self.epoch = Epoch(self.epoch.0.saturating_add(moves.into()));
         }
         self.revision = wave.flipped_revision;
         self.evidence = Evidence { source: EvidenceSource::Operator, at: wave.flipped_at };
@@ -79,6 +84,8 @@ pub enum MoveKind {
     Handover,
     /// A handover in rollback. A registration at either hub moves the mapping there.
     Return,
+    /// The wave is not released. A registration at the target moves the mapping there, and any other is judged as usual.
+    Staged,
 }
 
 /// Page tokens hash the `Debug` output, so renaming a variant invalidates them.
@@ -145,6 +152,11 @@ impl MemberOutcome {
     /// Returns true if the outcome counts against the abort rule.
     pub fn is_failure(self) -> bool {
         matches!(self, Self::Diverted | Self::ChangedElsewhere)
+    }
+
+    /// Returns true if the migration stopped looking after the member before Azure agreed with its mapping.
+    pub fn is_unconfirmed(self) -> bool {
+        !matches!(self, Self::Settled | Self::Cancelled | Self::RolledBack)
     }
 
     pub fn is_straggler(self) -> bool {
@@ -220,12 +232,13 @@ impl MemberTally {
         self.0[5].saturating_add(self.0[7])
     }
 
-    /// Returns the counts after a flip, which swaps the hubs and clears `is_settled`.
+    /// Returns the counts after a flip, which moves all members to one side and clears `is_settled`.
     #[must_use]
-    pub fn flipped(&self) -> Self {
-        let [a, b, c, d, e, f, g, h] = self.0;
-        let sum = |one: u64, other: u64| one.saturating_add(other);
-        Self([sum(e, f), 0, sum(g, h), 0, sum(a, b), 0, sum(c, d), 0])
+    pub fn flipped(&self, to_target: bool) -> Self {
+        let (instructed, mut counts) = (self.instructed(), [0; 8]);
+        counts[Self::index(to_target, false, false)] = self.total().saturating_sub(instructed);
+        counts[Self::index(to_target, true, false)] = instructed;
+        Self(counts)
     }
 
     /// Returns the counts in the order of [`MemberPhase::ALL`].

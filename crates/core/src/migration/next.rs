@@ -74,11 +74,7 @@ pub fn next_step_ignoring_abort(migration: &Migration, now: Timestamp) -> NextSt
                 true => NextStep::Wait,
             }
         }
-        Phase::RollingBack
-            if head.returns_at_once
-                && migration.spec.mode == Mode::Handover
-                && migration.tally().at_target() > 0 =>
-        {
+        Phase::RollingBack if migration.is_immediate_rollback() && migration.tally().at_target() > 0 => {
             NextStep::ReturnAtOnce
         }
         Phase::RollingBack if !head.leaves_stragglers && migration.tally().not_returned() > 0 => {

@@ -43,6 +43,9 @@ pub struct MigrationSpec {
     pub ramp: Ramp,
     /// For a listed population that was planned: sealing fails unless the staged members match.
     pub planned: Option<Members>,
+    /// Delete each member's registration record, so that DPS assigns the target without calling the source hub.
+    /// Only for an evacuation. Requires feature level 5.
+    pub is_source_lost: bool,
 }
 
 /// The fingerprint of a member set.

@@ -145,6 +145,8 @@ pub struct MigrationHead {
     pub phase: Phase,
     /// The phase in which a paused migration resumes.
     pub paused_in: Option<Phase>,
+    /// The pause also stops the enrollment updates of a cut-over. Only a restore sets this.
+    pub is_frozen: bool,
     /// Revision of the last change. Serves as the etag.
     pub revision: Revision,
     /// Number of released waves.
@@ -183,6 +185,7 @@ impl MigrationHead {
             no,
             phase: Phase::Planned,
             paused_in: None,
+            is_frozen: false,
             revision,
             released: 0,
             chunks: 0,
@@ -298,6 +301,21 @@ impl Migration {
         usize::from(self.head.released) == self.waves.len()
     }
 
+    /// Returns true during a rollback that changes lookups first, wherever the devices are.
+    pub fn is_immediate_rollback(&self) -> bool {
+        self.head.phase == Phase::RollingBack
+            && (self.head.returns_at_once || self.spec.mode == Mode::CutOver)
+    }
+
+    /// Returns true if members of unreleased waves can still be recorded as instructed or arrived.
+    pub(crate) fn accepts_early_moves(&self, feature_level: u32) -> bool {
+        let is_open = match self.head.phase {
+            Phase::Cancelling => self.head.finalized_chunks == 0,
+            phase => !phase.is_terminal() && phase != Phase::Completing,
+        };
+        is_open && feature_level >= 5
+    }
+
     /// Counts the source-target pairs over all waves.
     pub fn pair_count(&self) -> usize {
         self.waves.iter().map(|wave| wave.pairs.len()).sum()
@@ -367,16 +385,24 @@ impl Migrations {
         }
     }
 
-    /// Returns how the device moves, or `None` unless it is a member of a released wave.
-    pub fn move_kind(&self, mapping: &Mapping) -> Option<MoveKind> {
-        let member = mapping.member.as_ref()?;
-        let migration =
-            self.get(member.migration).filter(|migration| member.wave.0 < migration.head.released)?;
+    /// Returns true if the device is a member of a released wave.
+    pub fn is_released(&self, mapping: &Mapping) -> bool {
+        let is_released = |member: Member| {
+            self.get(member.migration).is_some_and(|migration| member.wave.0 < migration.head.released)
+        };
+        mapping.member.is_some_and(is_released)
+    }
+
+    /// Returns how a registration affects a member, or `None` if it is judged like any other device.
+    pub fn move_kind(&self, mapping: &Mapping, feature_level: u32) -> Option<MoveKind> {
+        let migration = self.get(mapping.member?.migration)?;
+        let is_released = self.is_released(mapping);
         Some(match (migration.spec.mode, migration.head.phase) {
+            _ if !is_released && !migration.accepts_early_moves(feature_level) => return None,
+            _ if migration.is_immediate_rollback() => MoveKind::CutOver,
+            (_, Phase::RollingBack) => MoveKind::Return,
+            _ if !is_released => MoveKind::Staged,
             (Mode::CutOver, _) => MoveKind::CutOver,
-            // An immediate rollback sets the mapping without waiting for DPS.
-            (Mode::Handover, Phase::RollingBack) if migration.head.returns_at_once => MoveKind::CutOver,
-            (Mode::Handover, Phase::RollingBack) => MoveKind::Return,
             (Mode::Handover, _) => MoveKind::Handover,
         })
     }

@@ -15,7 +15,11 @@ impl Drift {
     pub fn is_enforceable(&self) -> bool {
         let names_other = matches!(
             self.class,
-            DriftClass::WrongHub | DriftClass::Pending | DriftClass::HubUnknown | DriftClass::HubNotLinked
+            DriftClass::WrongHub
+                | DriftClass::Pending
+                | DriftClass::HubUnknown
+                | DriftClass::HubNotLinked
+                | DriftClass::Enrollment
         );
         names_other && self.ours.hub.is_some() && self.theirs.hub.is_some()
     }

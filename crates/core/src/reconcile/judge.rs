@@ -18,6 +18,7 @@ pub fn judge(topology: &Topology, input: &JudgeInput<'_>) -> Verdict {
             match (&mapping.member, input.move_kind) {
                 (Some(member), Some(move_kind)) => match known.arrival_event(member, move_kind) {
                     Some(event) => Verdict::Moved(event),
+                    None if move_kind == MoveKind::Staged => known.judge(),
                     None => known.adjust_for_member(member, known.judge()),
                 },
                 _ => known.judge(),
@@ -65,7 +66,7 @@ impl KnownDevice<'_> {
         }
     }
 
-    /// Returns the event to record if a handover member has registered at its other hub.
+    /// Returns the event to record if a member has registered at its other hub.
     fn arrival_event(&self, member: &Member, move_kind: MoveKind) -> Option<MemberEvent> {
         let ObservedRegistration::Assigned { hub, device, .. } = self.input.registration else { return None };
         let dps_hub =
@@ -75,13 +76,13 @@ impl KnownDevice<'_> {
             _ if self.mapping.hub == Some(dps_hub) => None,
             _ if dps_hub == member.target => Some(MemberEvent::Arrived),
             MoveKind::Return if dps_hub == member.source => Some(MemberEvent::Returned),
-            MoveKind::Handover | MoveKind::Return => None,
+            MoveKind::Handover | MoveKind::Return | MoveKind::Staged => None,
         }
     }
 
     /// Adjusts a verdict for a member of a released wave.
     ///
-    /// Any assignment would end the membership, so only a move to a third hub is written. A mismatch between
+    /// An assignment can end the membership, so only a move to a third hub is written. A mismatch between
     /// source and target is expected until the device registers again. A device that came online yields a
     /// member event. Other status changes are reported but not stored.
     fn adjust_for_member(&self, member: &Member, verdict: Verdict) -> Verdict {
@@ -121,10 +122,10 @@ impl KnownDevice<'_> {
 
     /// Handles a member that DPS has on its mapped hub, or whose enrollment is disabled.
     fn confirm_without_identity(&self) -> Verdict {
-        let is_registered = matches!(self.input.registration, ObservedRegistration::Assigned { .. });
-        match is_registered && self.mapping.status.awaits_registration() {
-            true => Verdict::Moved(MemberEvent::Online),
-            false => Verdict::Confirmed,
+        match self.input.registration {
+            ObservedRegistration::Disabled => self.negative(NoHubReason::Disabled, NEGATIVE_TTL_MS),
+            _ if self.mapping.status.awaits_registration() => Verdict::Moved(MemberEvent::Online),
+            _ => Verdict::Confirmed,
         }
     }
 

@@ -1,4 +1,4 @@
-//! Resets mappings in the immediate rollback of a handover. This step neither calls Azure nor waits for it.
+//! Resets mappings that no flip returns in an immediate rollback. This step neither calls Azure nor waits for it.
 
 use berth_core::{EvidenceSource, MemberEvent, MemberUpdate, MigrationAction, MigrationNo};
 use berth_store::machine::RowDamage;

@@ -44,7 +44,7 @@ enum_conversions!(tier_message, tier_from, Tier, HubTier, "hub tier":
     Unknown = Unspecified, F1 = F1, B1 = B1, B2 = B2, B3 = B3, S1 = S1, S2 = S2, S3 = S3);
 enum_conversions!(drift_message, drift_from, DriftClass, DriftClass, "drift class":
     Missing = Missing, WrongHub = WrongHub, Pending = Pending, Duplicate = Duplicate, Disabled = Disabled,
-    Orphan = Orphan, HubUnknown = HubUnknown, HubNotLinked = HubNotLinked);
+    Orphan = Orphan, HubUnknown = HubUnknown, HubNotLinked = HubNotLinked, Enrollment = Enrollment);
 enum_conversions!(absence_message, absence_from, NoHubReason, NegativeKind, "negative kind":
     Unknown = Unknown, Unassigned = Unassigned, Enrolling = Enrolling, Disabled = Disabled, Failed = Failed,
     Missing = Missing);

@@ -99,6 +99,7 @@ pub fn migration_spec_from(
             is_automatic: message.automatic,
             ramp: ramp?,
             planned: None,
+            is_source_lost: message.source_lost,
         })
     };
     spec().ok_or_else(|| ApiError::invalid("spec", "is malformed"))
@@ -141,6 +142,7 @@ pub fn evacuation_from(request: &v1::EvacuateRequest) -> Result<MigrationSpec, A
         is_automatic: true,
         ramp: Ramp::default(),
         planned: None,
+        is_source_lost: false,
     })
 }
 
@@ -335,6 +337,7 @@ pub fn migration_spec_message(spec: &MigrationSpec) -> v1::MigrationSpec {
         cordon_source: spec.cordons_source,
         overcommit: spec.overcommits,
         automatic: spec.is_automatic,
+        source_lost: spec.is_source_lost,
         ramp: (spec.ramp != Ramp::default()).then(|| ramp_message(&spec.ramp)),
         traffic: spec.traffic.iter().map(step_message).collect(),
         population: Some(population),
@@ -474,7 +477,7 @@ fn next_steps(migration: &Migration) -> Vec<v1::MigrationVerb> {
             vec![Action::Complete, Action::Pause, Action::RollBack]
         }
         Phase::Moving => vec![Action::Pause, Action::RollBack],
-        Phase::Paused if matches!(head.paused_in, Some(Phase::Staging | Phase::Staged)) => {
+        Phase::Paused if matches!(head.paused_in, Some(Phase::Planned | Phase::Staging | Phase::Staged)) => {
             vec![Action::Resume, Action::Cancel]
         }
         Phase::Paused if migration.spec.mode == Mode::Handover && migration.is_all_released() => {

@@ -40,6 +40,7 @@ pub fn encode_migration_spec(spec: &MigrationSpec) -> Vec<u8> {
         ramp: (spec.ramp != Ramp::default()).then(|| disk_ramp(&spec.ramp)),
         traffic: disk_steps(&spec.traffic),
         planned: spec.planned.map(|Members { members, digest }| DiskMembers { members, digest }),
+        is_source_lost: spec.is_source_lost,
     })
 }
 
@@ -72,6 +73,7 @@ pub fn decode_migration_spec(bytes: &[u8]) -> Result<MigrationSpec, CodecError> 
         is_automatic: disk.is_automatic,
         ramp: disk.ramp.map_or_else(|| Ok(Ramp::default()), |ramp| core_ramp(TYPE_NAME, ramp))?,
         planned: disk.planned.map(|DiskMembers { members, digest }| Members { members, digest }),
+        is_source_lost: disk.is_source_lost,
     })
 }
 
@@ -153,6 +155,7 @@ pub fn encode_migration_head(head: &MigrationHead) -> Vec<u8> {
         no: head.no.0,
         phase: u32::from(head.phase as u8),
         paused_in: head.paused_in.map(|phase| u32::from(phase as u8)),
+        is_frozen: head.is_frozen,
         revision: head.revision.0,
         released: head.released.into(),
         chunks: head.chunks,
@@ -189,6 +192,7 @@ pub fn decode_migration_head(bytes: &[u8]) -> Result<MigrationHead, CodecError> 
         no: MigrationNo(disk.no),
         phase: decode_enum(TYPE_NAME, disk.phase, Phase::from_byte)?,
         paused_in: disk.paused_in.map(|phase| decode_enum(TYPE_NAME, phase, Phase::from_byte)).transpose()?,
+        is_frozen: disk.is_frozen,
         revision: Revision(disk.revision),
         released: or_invalid(TYPE_NAME, u16::try_from(disk.released))?,
         chunks: disk.chunks,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use berth_azure::AzureError;
-use berth_azure::dps::{AttestationKind, IndividualEnrollment};
+use berth_azure::dps::{AttestationKind, IndividualEnrollment, RegistrationState};
 use berth_consensus::fence::{FenceError, WritePermit};
 use berth_core::member_check::EnrollmentPolicy;
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
@@ -81,6 +81,26 @@ pub trait Authority: Send + Sync + 'static {
         permit: &'a MayWrite<'a>,
     ) -> AuthorityFuture<'a, SkippedWrites> {
         unsupported("writes")
+    }
+
+    /// Reads a whole registration record, for a later deletion. Returns `None` if DPS has none.
+    fn read_registration<'a>(
+        &'a self,
+        scope: &'a Scope,
+        id: &'a RegistrationId,
+    ) -> AuthorityFuture<'a, Option<RegistrationRecord>> {
+        unsupported("registration records")
+    }
+
+    /// Deletes a registration record, and returns false if it has changed since the read. Calls `permit` as
+    /// [`Self::write_enrollments`] does.
+    fn delete_registration<'a>(
+        &'a self,
+        scope: &'a Scope,
+        record: &'a RegistrationRecord,
+        permit: &'a MayWrite<'a>,
+    ) -> AuthorityFuture<'a, bool> {
+        unsupported("deletions")
     }
 
     /// Calls a direct method without a payload.
@@ -178,6 +198,14 @@ impl EnrollmentRecord {
     pub(crate) fn needs_keys(&self) -> bool {
         self.body.as_ref().is_some_and(|body| body.attestation.kind == AttestationKind::SymmetricKey)
     }
+}
+
+/// A registration record as DPS returned it.
+#[derive(Debug)]
+pub struct RegistrationRecord {
+    pub state: ObservedRegistration,
+    pub(crate) id: RegistrationId,
+    pub(crate) body: Box<RegistrationState>,
 }
 
 /// The DPS operation that writes a batch.

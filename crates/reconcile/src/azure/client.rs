@@ -20,8 +20,8 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::authority::{
-    Authority, AuthorityError, AuthorityFuture, EnrollmentRecord, MayWrite, SkippedWrites, WriteMethod,
-    classify_error,
+    Authority, AuthorityError, AuthorityFuture, EnrollmentRecord, MayWrite, RegistrationRecord,
+    SkippedWrites, WriteMethod, classify_error,
 };
 use super::enrollment_writer::{EnrollmentWriter, listed_hubs};
 use super::listing::{Cursor, EnrollmentRow, IdentityRow, Listing, PAGE_ROWS, RegistrationRow};
@@ -117,14 +117,7 @@ impl Authority for AzureAuthority {
         scope: &'a Scope,
         id: &'a RegistrationId,
     ) -> AuthorityFuture<'a, Option<ObservedRegistration>> {
-        Box::pin(async move {
-            let azure_id = registration_id(id)?;
-            match self.dps(scope)?.registration(&azure_id).await {
-                Ok(state) => parse_registration(&azure_id, &state).map(Some),
-                Err(error) if error.is_missing(Missing::Registration) => Ok(None),
-                Err(error) => Err(classify_error(error)),
-            }
-        })
+        Box::pin(async move { Ok(self.read_registration(scope, id).await?.map(|record| record.state)) })
     }
 
     fn enrollment<'a>(
@@ -237,6 +230,50 @@ impl Authority for AzureAuthority {
         })
     }
 
+    fn read_registration<'a>(
+        &'a self,
+        scope: &'a Scope,
+        id: &'a RegistrationId,
+    ) -> AuthorityFuture<'a, Option<RegistrationRecord>> {
+        Box::pin(async move {
+            let azure_id = registration_id(id)?;
+            let body = match self.dps(scope)?.registration(&azure_id).await {
+                Ok(body) => Box::new(body),
+                Err(error) if error.is_missing(Missing::Registration) => return Ok(None),
+                Err(error) => return Err(classify_error(error)),
+            };
+            Ok(Some(RegistrationRecord {
+                state: parse_registration(&azure_id, &body)?,
+                id: id.clone(),
+                body,
+            }))
+        })
+    }
+
+    fn delete_registration<'a>(
+        &'a self,
+        scope: &'a Scope,
+        record: &'a RegistrationRecord,
+        permit: &'a MayWrite<'a>,
+    ) -> AuthorityFuture<'a, bool> {
+        Box::pin(async move {
+            let (azure_id, service) = (registration_id(&record.id)?, self.dps(scope)?);
+            let no_etag =
+                || AuthorityError::InvalidResponse(format!("registration `{azure_id}` has no etag"));
+            let if_match = IfMatch::Etag(record.body.etag.clone().ok_or_else(no_etag)?);
+            match service.within(permit()?.timeout).delete_registration(&azure_id, &if_match).await {
+                Ok(()) => Ok(true),
+                // DPS responds with 409 while the device registers.
+                Err(error)
+                    if error.details().is_some_and(|response| matches!(response.status, 404 | 409 | 412)) =>
+                {
+                    Ok(false)
+                }
+                Err(error) => Err(classify_error(error)),
+            }
+        })
+    }
+
     fn invoke_method<'a>(
         &'a self,
         hub: &'a HubName,
@@ -293,6 +330,7 @@ impl Authority for AzureAuthority {
                 Some(EnrollmentRow {
                     registration: RegistrationId::parse(registration.as_str()).ok()?,
                     device: DeviceId::parse(device).ok()?,
+                    policy: enrollment_policy(enrollment),
                     is_disabled: enrollment.provisioning_status == Some(ProvisioningStatus::Disabled),
                     state: state.map(|state| parse_registration(registration, state)).transpose().ok()?,
                 })

@@ -1,5 +1,6 @@
 //! Pages of Azure's listings. Rows can be stale, so callers verify them before acting.
 
+use berth_core::member_check::EnrollmentPolicy;
 use berth_core::reconcile::ObservedRegistration;
 use berth_core::{DeviceId, RegistrationId};
 
@@ -30,6 +31,7 @@ pub struct EnrollmentRow {
     pub registration: RegistrationId,
     pub device: DeviceId,
     pub is_disabled: bool,
+    pub policy: EnrollmentPolicy,
     /// The registration state, which DPS usually omits from query results (DPS REST API, query).
     pub state: Option<ObservedRegistration>,
 }

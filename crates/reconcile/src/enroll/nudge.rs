@@ -81,12 +81,13 @@ impl Reconciler {
                 None => break,
                 Some(Delivery::Deferred) => {}
                 Some(Delivery::Delivered) => {
-                    update(NudgeHistory { failure: None, ..current });
+                    update(NudgeHistory { failure: None, is_finished: true, ..current });
                     return;
                 }
                 Some(Delivery::Failed(reason)) => {
-                    update(NudgeHistory { failure: Some(reason), ..current });
-                    if current.count > 1 || ATTEMPT_DELAYS.last() == Some(&delay) {
+                    let is_finished = current.count > 1 || ATTEMPT_DELAYS.last() == Some(&delay);
+                    update(NudgeHistory { failure: Some(reason), is_finished, ..current });
+                    if is_finished {
                         return;
                     }
                 }
@@ -95,9 +96,15 @@ impl Reconciler {
         update(previous);
     }
 
+    /// Returns true if this leader has delivered a nudge to leave `hub`, or has used all attempts of one.
+    pub fn has_nudged(&self, migration: MigrationNo, device: &DeviceId, epoch: Epoch, hub: HubNo) -> bool {
+        let entry = self.with_current_term(|state| state.nudged.get(device, epoch, self.clock.now_ms()));
+        entry
+            .flatten()
+            .is_some_and(|(history, _)| history.purpose == Some((migration, hub)) && history.is_finished)
+    }
+
     /// Makes one delivery attempt. Returns `None` if the device no longer has to leave the hub.
-    ///
-    /// The device need not be a member any more: an immediate rollback releases members before they have reconnected.
     async fn deliver(&self, term: u64, request: &mut NudgeRequest, count: u32) -> Option<Delivery> {
         let (snapshot, device) = (self.directory.newest(), &request.device);
         let mapping = snapshot.device(device).ok().flatten().filter(|now| now.epoch == request.epoch)?;

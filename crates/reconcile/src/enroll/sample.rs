@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use berth_core::member_check::EnrollmentPolicy;
+use berth_core::reconcile::ObservedRegistration;
 use berth_core::{DeviceId, Hub, HubNo, ScopeNo};
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
@@ -30,6 +31,7 @@ pub enum EnrollmentObstacle {
     GroupWithoutHook,
     /// The enrollment uses a webhook, and DPS has not called Berth's hook in this term.
     OtherWebhook,
+    Disabled,
 }
 
 #[derive(Debug)]
@@ -114,7 +116,12 @@ impl Reconciler {
             *failures.lock().scopes.entry(scope.no).or_default() += 1;
             error.problem
         })?;
-        let against = find_obstacle(record.as_ref().map(|record| &record.policy), self.has_hook(scope.no));
+        let against = match &record {
+            Some(record) if record.state == ObservedRegistration::Disabled => {
+                Some(EnrollmentObstacle::Disabled)
+            }
+            _ => find_obstacle(record.as_ref().map(|record| &record.policy), self.has_hook(scope.no)),
+        };
         let messages = match hub.filter(|hub| !failures.lock().hubs.contains(&hub.no)) {
             Some(hub) => self.messages(term, &hub, &device, failures).await,
             None => None,

@@ -8,11 +8,13 @@ use std::time::Duration;
 
 use berth_consensus::fence::FenceError;
 use berth_core::member_check::CachedEnrollment;
+use berth_core::reconcile::ObservedRegistration;
 use berth_core::{DeviceId, Epoch, Hub, HubName, HubNo, Scope};
 
 use crate::azure::authority::{EnrollmentRecord, SkippedWrites, WriteMethod};
 use crate::outcome::{FailureCause, QueryError, QueryResult, RETRY_DELAY};
 use crate::reconciler::Reconciler;
+use crate::state::drifts::DriftAspect;
 use crate::verify::device::DeviceQuery;
 
 const CACHE_TTL_MS: u64 = 24 * 3_600_000;
@@ -89,12 +91,15 @@ impl Reconciler {
         updates: Vec<EnrollmentUpdate>,
         method: WriteMethod,
     ) -> QueryResult<WriteResults> {
-        let (mut subjects, mut changes) = (BTreeMap::new(), Vec::new());
+        let (mut subjects, mut changes, mut disabled) = (BTreeMap::new(), Vec::new(), Vec::new());
         for EnrollmentUpdate { device, epoch, hub_no, hub, record, .. } in updates {
             if self.has_destination(&device, epoch, hub_no) {
                 // The outcome of the write may stay unknown.
                 self.with_term(term, |state| state.enrollments.remove(&device));
                 subjects.insert(record.registration.to_lowercase(), (device, epoch, hub_no));
+                if record.state == ObservedRegistration::Disabled {
+                    disabled.push(record.registration.to_lowercase());
+                }
                 changes.push((record, hub));
             }
         }
@@ -133,7 +138,11 @@ impl Reconciler {
                 self.cache_enrollment(term, &device, epoch, hub, CachedEnrollment::NoLever(REFUSED));
                 results.insert(device, Err(QueryError::permanent(REFUSED)));
             } else if !skipped.changed.iter().any(|changed| changed.same_as(&id)) {
-                self.cache_enrollment(term, &device, epoch, hub, CachedEnrollment::UpToDate);
+                // The next check must read a disabled enrollment again, to show that it is.
+                if !disabled.contains(&id) {
+                    self.cache_enrollment(term, &device, epoch, hub, CachedEnrollment::UpToDate);
+                }
+                self.clear_drift(term, &device, DriftAspect::EnrolledHub);
                 if method == WriteMethod::Bulk {
                     // The member is about to move, so the next report needs a new query.
                     self.with_term(term, |state| state.findings.remove(&device));

@@ -16,6 +16,8 @@ pub enum DriftAspect {
     Main,
     /// The enrollment is disabled.
     DisabledEnrollment,
+    /// The hubs that the enrollment allows.
+    EnrolledHub,
     /// A second enrollment names the same device ID.
     SecondEnrollment,
     /// An identity exists on this hub, which is not the mapped one.

@@ -16,6 +16,8 @@ pub struct NudgeHistory {
     pub purpose: Option<(MigrationNo, HubNo)>,
     pub count: u32,
     pub at_ms: u64,
+    /// True once a nudge has been delivered or has used all its attempts.
+    pub(crate) is_finished: bool,
     /// The reason why the last nudge failed.
     pub(crate) failure: Option<&'static str>,
 }

@@ -1,6 +1,6 @@
 //! Selects the suspects of a sweep: listed rows and unlisted devices that need verification.
 
-use berth_core::reconcile::ObservedRegistration;
+use berth_core::reconcile::{EnrollmentVerdict, ObservedRegistration, judge_enrollment};
 use berth_core::{
     DeviceId, EvidenceSource, HubNo, LabelSetNo, Mapping, Origin, RegistrationId, Scope, ScopeNo, Status,
     Topology,
@@ -26,6 +26,8 @@ pub enum Suspect {
     ExpiredPlacement(DeviceId),
     /// The enrollment is disabled, but the mapping is not.
     DisabledEnrollment(DeviceId),
+    /// The enrollment does not allow the mapped hub.
+    EnrolledElsewhere(DeviceId),
 }
 
 impl Suspect {
@@ -35,6 +37,7 @@ impl Suspect {
             | Self::StrayIdentity(device, _)
             | Self::Unmapped(device, ..)
             | Self::ExpiredPlacement(device)
+            | Self::EnrolledElsewhere(device)
             | Self::DisabledEnrollment(device) => device,
         }
     }
@@ -54,6 +57,11 @@ pub fn compare_enrollment(
     let is_in_scope = mapping.scope == Some(scope.no);
     let contradicts = row.is_disabled && mapping.status == Status::Assigned;
     (is_in_scope && contradicts).then(|| Suspect::DisabledEnrollment(row.device.clone()))
+}
+
+pub fn compare_enrolled_hub(topology: &Topology, row: &EnrollmentRow, mapping: &Mapping) -> Option<Suspect> {
+    let verdict = judge_enrollment(topology, mapping, Some((&row.policy, &ObservedRegistration::Unassigned)));
+    (verdict != EnrollmentVerdict::Agrees).then(|| Suspect::EnrolledElsewhere(row.device.clone()))
 }
 
 pub fn compare_registration(

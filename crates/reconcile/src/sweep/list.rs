@@ -3,7 +3,9 @@
 use berth_core::reconcile::{DriftClass, ObservedRegistration};
 use berth_core::{DeviceId, Hub, RegistrationId, Scope};
 
-use super::compare::{Suspect, compare_enrollment, compare_identity, compare_registration};
+use super::compare::{
+    Suspect, compare_enrolled_hub, compare_enrollment, compare_identity, compare_registration,
+};
 use super::names::hash;
 use super::retry::PageBackoff;
 use super::run::{SweepError, SweepRun, damaged};
@@ -84,6 +86,9 @@ impl SweepRun {
             if page.next.is_none() {
                 pass.finish();
             }
+            if self.follows_restore {
+                self.update_restored_members(scope, &page.rows).await?;
+            }
             let snapshot = self.reconciler.directory.newest();
             for row in page.rows {
                 let mapping = snapshot.device(&row.device).map_err(damaged)?;
@@ -95,6 +100,10 @@ impl SweepRun {
                 }
                 let suspect = compare_enrollment(snapshot.topology(), scope, &row, mapping.as_ref());
                 progress.suspects.extend(suspect);
+                let mapping = mapping.filter(|mapping| mapping.scope == Some(scope.no));
+                progress.suspects.extend(
+                    mapping.and_then(|mapping| compare_enrolled_hub(snapshot.topology(), &row, &mapping)),
+                );
             }
             cursor = page.next;
             self.finish_page(progress, cursor.is_none()).await?;

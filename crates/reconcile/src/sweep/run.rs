@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use super::compare::{Suspect, compare_unlisted};
 use super::names::{HASHES_MAX, ListedNames, hash};
-use crate::reconciler::Reconciler;
+use crate::reconciler::{Reconciler, feature_level};
 use crate::state::sweep::{SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState, SweepTarget};
 
 /// Maximum concurrent listings. Each target has its own budget.
@@ -25,6 +25,8 @@ pub(super) struct SweepRun {
     pub(super) term: u64,
     pub(super) seed: u64,
     pub(super) started_ms: u64,
+    /// True if the sweep started during the hold after a restore.
+    pub(super) follows_restore: bool,
     /// Hashes in memory, over all current listings.
     hash_count: AtomicUsize,
     verified: Mutex<HashSet<u64>>,
@@ -42,6 +44,7 @@ impl Reconciler {
             term,
             seed: hash(started_ms, SweepTarget::Scope(ScopeNo(0)), "seed"),
             started_ms,
+            follows_restore: snapshot.meta().azure_hold.is_some() && feature_level(&snapshot) >= 5,
             hash_count: AtomicUsize::new(0),
             verified: Mutex::default(),
             expected: Mutex::new(

@@ -41,15 +41,24 @@ impl SweepRun {
     async fn verify_suspect(&self, suspect: Suspect) -> Result<(), SweepError> {
         let snapshot = self.reconciler.directory.newest();
         let mapping = snapshot.device(suspect.device()).map_err(damaged)?;
-        // The check of a disabled enrollment is partial, so it does not count as the device's verification.
+        // The check of an enrollment is partial, so it does not count as the device's verification.
         let is_first_visit =
-            !matches!(suspect, Suspect::DisabledEnrollment(_)) && self.is_first_visit(&suspect);
+            !matches!(suspect, Suspect::DisabledEnrollment(_) | Suspect::EnrolledElsewhere(_))
+                && self.is_first_visit(&suspect);
         match (&suspect, &mapping) {
             (Suspect::ExpiredPlacement(device), Some(mapping)) => {
                 self.release(&snapshot, device, mapping).await
             }
             (Suspect::DisabledEnrollment(device), Some(mapping)) => {
                 self.verify_disabled_enrollment(&snapshot, device, mapping).await
+            }
+            (Suspect::EnrolledElsewhere(device), Some(mapping)) => {
+                if self.verify_enrolled_hub(&snapshot, device, mapping).await?
+                    || !self.is_first_visit(&suspect)
+                {
+                    return Ok(());
+                }
+                self.verify(&snapshot, device, mapping).await.map(drop)
             }
             (Suspect::StrayIdentity(device, hub), Some(mapping)) => {
                 let is_verified =
@@ -67,9 +76,7 @@ impl SweepRun {
                 self.count(&verification, false);
                 Ok(())
             }
-            (Suspect::Mismatch(_) | Suspect::ExpiredPlacement(_) | Suspect::DisabledEnrollment(_), None) => {
-                Ok(())
-            }
+            (_, None) => Ok(()),
         }
     }
 
@@ -180,6 +187,24 @@ impl SweepRun {
         Ok(())
     }
 
+    /// Returns false if the registration needs verification instead.
+    async fn verify_enrolled_hub(
+        &self,
+        snapshot: &Snapshot,
+        device: &DeviceId,
+        mapping: &Mapping,
+    ) -> Result<bool, SweepError> {
+        let check = || self.reconciler.check_enrolled_hub(self.term, device, mapping.epoch, true);
+        let Some(result) = self.retry(&[], check).await?.transpose() else { return Ok(false) };
+        let verification = result.unwrap_or_else(Verification::from);
+        self.update_report(|report| report.verified += 1);
+        self.count(&verification, true);
+        if let Finding::Drift(drift) = &verification.finding {
+            self.enforce(snapshot, device, mapping, drift).await?;
+        }
+        Ok(true)
+    }
+
     /// Releases a placement whose device never registered.
     async fn release(
         &self,
@@ -234,9 +259,12 @@ impl SweepRun {
                 DriftAspect::DisabledEnrollment if has_mapping => {
                     suspects.push(Suspect::DisabledEnrollment(device))
                 }
+                DriftAspect::EnrolledHub if has_mapping => suspects.push(Suspect::EnrolledElsewhere(device)),
                 DriftAspect::Main if has_mapping => suspects.push(Suspect::Mismatch(device)),
                 DriftAspect::Main => self.recheck_absent(&snapshot, &device).await?,
-                DriftAspect::DisabledEnrollment | DriftAspect::SecondEnrollment => {
+                DriftAspect::DisabledEnrollment
+                | DriftAspect::EnrolledHub
+                | DriftAspect::SecondEnrollment => {
                     self.reconciler.clear_drift(self.term, &device, aspect);
                 }
             }

@@ -15,7 +15,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
 use crate::outcome::{FailureCause, Finding, QueryError, QueryResult, Verification};
-use crate::reconciler::{FlightKey, NO_REGISTRATION, Reconciler, directory_side, served_scope};
+use crate::reconciler::{FlightKey, NO_REGISTRATION, Reconciler, directory_side, move_kind, served_scope};
 use crate::state::budget::millis;
 use crate::state::drifts::DriftAspect;
 
@@ -155,7 +155,7 @@ impl Reconciler {
             scope: adopting.as_ref().unwrap_or(&query.scope),
             device: &query.device,
             mapping: Some(&query.mapping),
-            move_kind: query.snapshot.migrations().move_kind(&query.mapping),
+            move_kind: move_kind(&query.snapshot, &query.mapping),
             registration,
             identity,
             trigger: query.purpose,

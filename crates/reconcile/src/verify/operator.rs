@@ -1,6 +1,6 @@
 //! Operator requests: immediate verification, the drift list and the budgets.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use berth_core::reconcile::{CONFIRMED_TTL_MS, DriftClass, NoHubReason, VerifyTrigger};
@@ -58,11 +58,12 @@ impl Reconciler {
         })
     }
 
-    /// Rechecks a device's secondary drift: a disabled enrollment or identities on other hubs.
+    /// Checks the hubs of a device's enrollment, and rechecks its other secondary drift.
     pub fn recheck_secondary_drift<'a>(&'a self, device: &'a DeviceId) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let Some(term) = self.leading_term() else { return };
-            for (aspect, _) in self.device_drifts(device) {
+            let listed = self.device_drifts(device).into_iter().map(|(aspect, _)| aspect);
+            for aspect in listed.chain([DriftAspect::EnrolledHub]).collect::<BTreeSet<_>>() {
                 self.check_aspect(term, device, aspect).await;
             }
         })
@@ -181,6 +182,10 @@ impl Reconciler {
             },
             (DriftAspect::DisabledEnrollment, Ok(Some(mapping))) => {
                 self.check_disabled_enrollment(term, device, mapping.epoch).await
+            }
+            (DriftAspect::EnrolledHub, Ok(Some(mapping))) => {
+                let result = self.check_enrolled_hub(term, device, mapping.epoch, false).await;
+                result.map(|verification| verification.unwrap_or(Verification::new(Finding::Confirmed, 0)))
             }
             _ => Ok(Verification::new(Finding::Confirmed, 0)),
         };

@@ -10,7 +10,7 @@ use berth_store::machine::Snapshot;
 use tokio::time::Instant;
 
 use crate::outcome::{Finding, QueryError, QueryResult, Verification};
-use crate::reconciler::{Reconciler, has_dps};
+use crate::reconciler::{Reconciler, has_dps, move_kind};
 
 /// The hub to which a member may have moved, and the event to record if it has.
 pub struct OtherHub {
@@ -25,11 +25,12 @@ pub struct OtherHub {
 pub(crate) fn other_hub(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> Option<OtherHub> {
     let member = mapping.member.filter(|_| !has_dps(snapshot, device, mapping))?;
     let is_at_target = mapping.hub == Some(member.target);
-    let (hub, event) = match snapshot.migrations().move_kind(mapping)? {
-        MoveKind::Handover | MoveKind::Return if !is_at_target => (member.target, MemberEvent::Arrived),
-        MoveKind::Return => (member.source, MemberEvent::Returned),
-        MoveKind::Handover | MoveKind::CutOver => return None,
-    };
+    let (hub, event) =
+        match move_kind(snapshot, mapping).filter(|_| snapshot.migrations().is_released(mapping))? {
+            MoveKind::Handover | MoveKind::Return if !is_at_target => (member.target, MemberEvent::Arrived),
+            MoveKind::Return => (member.source, MemberEvent::Returned),
+            MoveKind::Handover | MoveKind::CutOver | MoveKind::Staged => return None,
+        };
     Some(OtherHub { hub, current: mapping.hub?, event, migration: member.migration })
 }
 

@@ -1,12 +1,14 @@
-//! Checks that a normal verification omits: an identity on a foreign hub, a disabled enrollment of an enabled device,
-//! and devices without DPS. They update the drift list and never change a mapping.
+//! Checks that a normal verification omits: an identity on a foreign hub, an enrollment that is disabled or names
+//! another hub, and devices without DPS. They update the drift list and never change a mapping.
 
 use berth_core::reconcile::{
-    DRIFT_TTL_MS, Drift, DriftClass, DriftSide, NEGATIVE_TTL_MS, NoHubReason, ObservedIdentity,
-    ObservedRegistration, Verdict, VerifyTrigger,
+    DRIFT_TTL_MS, Drift, DriftClass, DriftSide, EnrollmentVerdict, NEGATIVE_TTL_MS, NoHubReason,
+    ObservedIdentity, ObservedRegistration, Verdict, VerifyTrigger, judge_enrollment,
 };
 use berth_core::{DeviceId, Epoch, Hub, Mapping, ScopeNo, Status};
 
+use super::device::DeviceQuery;
+use crate::gate::DPS_OPERATIONS;
 use crate::outcome::{Finding, QueryError, QueryResult, Verification};
 use crate::reconciler::{Reconciler, directory_side};
 use crate::state::drifts::DriftAspect;
@@ -63,6 +65,41 @@ impl Reconciler {
             _ => None,
         };
         Ok(self.update_drift(term, device, DriftAspect::DisabledEnrollment, drift, Some(query.scope.no)))
+    }
+
+    /// Checks whether the enrollment allows the mapped hub. Returns `None` if only the registration can tell.
+    ///
+    /// A check in the background waits for spare budget.
+    pub(crate) async fn check_enrolled_hub(
+        &self,
+        term: u64,
+        device: &DeviceId,
+        epoch: Epoch,
+        is_background: bool,
+    ) -> QueryResult<Option<Verification>> {
+        let DeviceQuery { scope, registration, .. } =
+            self.device_query(term, VerifyTrigger::Sweep, device, epoch)?;
+        let gate = self.dps_gate(term, &scope);
+        if is_background {
+            gate.wait_for_spare(DPS_OPERATIONS).await?;
+        }
+        let record =
+            gate.call("get enrollment", || self.authority.read_enrollment(&scope, &registration)).await?;
+        let record = record.filter(|record| record.belongs_to(device));
+        // The device may have changed, or joined a migration, during the read.
+        let query = self.device_query(term, VerifyTrigger::Sweep, device, epoch)?;
+        let enrollment = record.as_ref().map(|record| (&record.policy, &record.state));
+        let verdict = judge_enrollment(query.snapshot.topology(), &query.mapping, enrollment);
+        let drift = match &verdict {
+            EnrollmentVerdict::Drift(drift) => Some(drift.clone()),
+            EnrollmentVerdict::Agrees | EnrollmentVerdict::VerifyRegistration => None,
+        };
+        if verdict != EnrollmentVerdict::Agrees && query.mapping.member.is_none() {
+            // An earlier write no longer holds, so enforcing must write again.
+            self.with_term(term, |state| state.enrollments.remove(device));
+        }
+        let verification = self.update_drift(term, device, DriftAspect::EnrolledHub, drift, Some(scope.no));
+        Ok((verdict != EnrollmentVerdict::VerifyRegistration).then_some(verification))
     }
 
     /// Compares a device without DPS with its hub. An application that enables or disables such a device must update

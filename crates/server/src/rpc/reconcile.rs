@@ -166,13 +166,15 @@ impl Api {
                 (ReportFinding::NotVerified, None)
             }
         };
-        response.finding = finding as i32;
         // Prefer the recorded drift, which includes the time that it was first seen.
-        let (own, others): (Vec<_>, Vec<_>) = self
-            .reconciler
-            .device_drifts(&device)
-            .into_iter()
-            .partition(|(aspect, _)| *aspect == DriftAspect::Main);
+        let drifts = self.reconciler.device_drifts(&device);
+        let enrolled = drifts.iter().find(|(aspect, _)| *aspect == DriftAspect::EnrolledHub);
+        let (finding, drift, main) = match enrolled.filter(|_| finding == ReportFinding::Confirmed) {
+            Some((aspect, entry)) => (ReportFinding::Drift, Some(entry.drift.clone()), *aspect),
+            None => (finding, drift, DriftAspect::Main),
+        };
+        response.finding = finding as i32;
+        let (own, others): (Vec<_>, Vec<_>) = drifts.into_iter().partition(|(aspect, _)| *aspect == main);
         response.drift = drift.map(|drift| match own.first() {
             Some((_, entry)) => drift_record(topology, &device, entry),
             None => base_record(&device, mapping.is_some(), &drift),
@@ -327,8 +329,9 @@ impl Api {
         write: &WriteContext,
         device: &DeviceId,
     ) -> Result<v1::ResolveDriftResponse, ApiError> {
-        let drifts = self.reconciler.device_drifts(device);
-        let (_, entry) = drifts.first().ok_or_else(|| self.no_drift(device))?;
+        let mut drifts = self.reconciler.device_drifts(device);
+        drifts.sort_by_key(|(_, entry)| !entry.drift.is_enforceable());
+        let (aspect, entry) = drifts.first().ok_or_else(|| self.no_drift(device))?;
         let mapping = find_mapping(&fresh.snapshot, device)?;
         let Some(mapping) = mapping.filter(|_| entry.drift.is_enforceable()) else {
             let problem =
@@ -338,7 +341,7 @@ impl Api {
         if write.validate_only() {
             return self.resolution_response(fresh, device, DriftEnd::Enforced);
         }
-        let result = self.reconciler.verify_now(device, mapping.epoch).await;
+        let result = self.reconciler.verify_drift(device, mapping.epoch, *aspect).await;
         match result.finding {
             Finding::Drift(drift) if drift.is_enforceable() => {}
             Finding::NotVerified { problem, cause } => {
@@ -488,6 +491,7 @@ fn encode_page_token((device, aspect): &DriftKey) -> String {
     match aspect {
         DriftAspect::Main => device.to_string(),
         DriftAspect::DisabledEnrollment => format!("{device} b"),
+        DriftAspect::EnrolledHub => format!("{device} h"),
         DriftAspect::SecondEnrollment => format!("{device} e"),
         DriftAspect::StrayIdentity(HubNo(no)) => format!("{device} {no}"),
     }
@@ -498,6 +502,7 @@ fn decode_page_token(token: &str) -> Option<DriftKey> {
     let (device, aspect) = match token.split_once(' ') {
         None => (token, DriftAspect::Main),
         Some((device, "b")) => (device, DriftAspect::DisabledEnrollment),
+        Some((device, "h")) => (device, DriftAspect::EnrolledHub),
         Some((device, "e")) => (device, DriftAspect::SecondEnrollment),
         Some((device, no)) => (device, DriftAspect::StrayIdentity(HubNo(no.parse().ok()?))),
     };

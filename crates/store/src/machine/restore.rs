@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
+use berth_core::migration::pause_after_restore;
 use berth_core::{Epoch, FEATURE_LEVEL, Mapping, RequestId, Revision, Timestamp};
 use berth_proto::disk::encode_mapping;
 use uuid::Uuid;
@@ -11,6 +12,7 @@ use uuid::Uuid;
 use super::checkpoint::{CheckpointError, encode_meta, encode_node, for_each_row};
 use super::keys::{self, ObjectRow};
 use super::view::decode_device;
+use super::writer::write_migration;
 use super::{
     ApplyError, AzureHold, ClusterIdentity, Image, MachineMeta, NodeRecord, RowDamage, UnsupportedLevel,
 };
@@ -88,6 +90,11 @@ impl Image {
         raise_epochs(&mut self.pages, &meta)?;
         let mut working = self.pages.working();
         expire_request_ids(&mut working, &mut meta)?;
+        for migration in Arc::clone(&meta.migrations).open() {
+            for change in pause_after_restore(migration, revision, meta.log_time) {
+                write_migration(&mut working, &mut meta, &change)?;
+            }
+        }
         // If the image is dated in the future, the first leader must notice that and reset the clock.
         meta.log_time = meta.log_time.max(image_time);
         let position = replace_members(&mut working, &mut meta, &options.node)?;

@@ -58,6 +58,7 @@ fn conflict_row(conflict: &Conflict) -> Markup {
         Class::TargetNotLinked => "The target is not linked to its DPS scope",
         Class::KeepsHub => "Its reprovisioning policy keeps its first hub",
         Class::OfGroup => "Its enrollment group does not use the allocation hook",
+        Class::EnrollmentDisabled => "Its enrollment is disabled",
         Class::OtherWebhook => "Its enrollment uses another webhook",
         Class::IotEdge => "IoT Edge modules and deployments do not move",
         Class::IotEdgeChild => "Its parent relationship does not move",

@@ -119,6 +119,12 @@ fn check_spec(spec: &MigrationSpec) -> Result<(), Rejection> {
         return Err(invalid_spec(spec, problem));
     }
     check_ramp(spec)?;
+    if spec.is_source_lost && !spec.is_evacuation() {
+        return Err(invalid_spec(
+            spec,
+            "only an evacuation can declare its source lost; use `berth evacuate`",
+        ));
+    }
     let bytes: usize = routes.iter().map(|key| key.as_str().len()).sum();
     if bytes > ROUTES_BYTES_MAX {
         let problem = format!("route keys total {bytes} bytes; at most {ROUTES_BYTES_MAX} are allowed");

@@ -166,7 +166,9 @@ impl<V: View> StepContext<'_, V> {
     pub(super) fn update_members(&self, update: &MemberUpdate) -> DecideResult {
         check_size(update.members.len())?;
         let phase = self.migration.head.paused_in.unwrap_or(self.phase());
-        if !matches!(phase, Phase::Moving | Phase::Settling | Phase::RollingBack) {
+        let is_early_move = matches!(update.event, MemberEvent::Instructed | MemberEvent::Arrived)
+            && self.migration.accepts_early_moves(self.view.feature_level());
+        if !matches!(phase, Phase::Moving | Phase::Settling | Phase::RollingBack) && !is_early_move {
             return Err(self.wrong_phase("updated", "member events are recorded only while members move"));
         }
         let mut draft = self.draft();
@@ -174,8 +176,9 @@ impl<V: View> StepContext<'_, V> {
         let mut seen = BTreeSet::new();
         for (device, epoch) in &update.members {
             let before = self.view.device(device).filter(|_| seen.insert(device));
-            let change =
-                before.as_ref().and_then(|before| Some((before, self.apply_event(before, *epoch, update)?)));
+            let change = before
+                .as_ref()
+                .and_then(|before| Some((before, self.apply_event(device, before, *epoch, update)?)));
             match change {
                 Some((before, after)) => {
                     draft.ledger.update_member(before, &after);
@@ -195,24 +198,36 @@ impl<V: View> StepContext<'_, V> {
         {
             head.record_uninstructed(uninstructed);
         }
+        if phase == Phase::Cancelling && draft.members > 0 {
+            // The reason is replicated state, so rewording needs a feature level.
+            self.enter_with_reason(&mut draft, Phase::RollingBack, "DPS sends some members to the target");
+        }
         self.accept(draft, Vec::new())
     }
 
     /// Returns the mapping after the event, or `None` if the event is stale, repeated or not applicable.
-    fn apply_event(&self, before: &Mapping, epoch: Epoch, update: &MemberUpdate) -> Option<Mapping> {
+    fn apply_event(
+        &self,
+        device: &DeviceId,
+        before: &Mapping,
+        epoch: Epoch,
+        update: &MemberUpdate,
+    ) -> Option<Mapping> {
         let mut after = before.clone();
         let member = after.member.as_mut().filter(|member| member.migration == self.no())?;
         if before.epoch != epoch && !is_broken("note_epoch") {
             return None;
         }
         let is_at_target = before.hub == Some(member.target);
-        let is_handover = self.migration.spec.mode == Mode::Handover;
+        let is_level_5 = self.view.feature_level() >= 5;
+        let is_released = member.wave.0 < self.migration.head.released;
+        // Otherwise only flips move the member.
+        let moves_singly = self.migration.spec.mode == Mode::Handover || is_level_5 && !is_released;
         let is_rolling_back = self.phase() == Phase::RollingBack;
-        let is_immediate_rollback = is_rolling_back && self.migration.head.returns_at_once;
+        let is_immediate_rollback = moves_singly && self.migration.is_immediate_rollback()
+            || is_rolling_back && self.migration.head.returns_at_once;
         let moves_to = match update.event {
-            MemberEvent::Instructed
-                if !member.is_instructed && member.wave.0 < self.migration.head.released =>
-            {
+            MemberEvent::Instructed if !member.is_instructed && (is_released || is_level_5) => {
                 member.is_instructed = true;
                 None
             }
@@ -228,13 +243,21 @@ impl<V: View> StepContext<'_, V> {
             // The mapping follows the device, even during a rollback. Only an immediate rollback ignores
             // arrivals.
             MemberEvent::Arrived
-                if is_handover && (!is_at_target || is_broken("arrive_twice")) && !is_immediate_rollback =>
+                if moves_singly && (!is_at_target || is_broken("arrive_twice")) && !is_immediate_rollback =>
             {
+                // Whoever sent the device to the target, a rollback must restore its enrollment.
+                let route = (member.target, Mode::Handover);
+                member.is_instructed |=
+                    is_level_5 && !is_without_lever(self.view.topology(), device, before, route);
                 Some(member.target)
             }
-            MemberEvent::Returned if is_handover && is_rolling_back && is_at_target => Some(member.source),
+            MemberEvent::Returned if moves_singly && is_rolling_back && is_at_target => Some(member.source),
             MemberEvent::Settled if !member.is_settled && is_at_target != is_rolling_back => {
                 member.is_settled = true;
+                None
+            }
+            MemberEvent::Unsettled if is_level_5 && member.is_settled => {
+                member.is_settled = false;
                 None
             }
             // A rollback does not undo this status change. The hub is unchanged, so the evidence stays.

@@ -150,13 +150,13 @@ impl<'v, V: View> StepContext<'v, V> {
         }
     }
 
-    /// Cancels a migration that has not started. An evacuation that took over instructed members rolls back
-    /// instead, because no other migration would restore their enrollments.
+    /// Cancels a migration that has not started. It rolls back instead if members are instructed or at their target,
+    /// as after a restore or when an evacuation has taken them over.
     pub(super) fn cancel(&self) -> DecideResult {
         let phase = self.migration.head.paused_in.unwrap_or(self.phase());
         match phase {
             Phase::Planned => self.transition_to(Phase::Cancelled),
-            Phase::Staging | Phase::Staged if self.migration.tally().instructed() > 0 => {
+            Phase::Staging | Phase::Staged if self.migration.tally().not_returned() > 0 => {
                 self.transition_to(Phase::RollingBack)
             }
             Phase::Staging | Phase::Staged => self.transition_to(Phase::Cancelling),

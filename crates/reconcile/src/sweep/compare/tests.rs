@@ -96,7 +96,13 @@ fn assigned(hub: &str, device: &str) -> ObservedRegistration {
 }
 
 fn row(is_disabled: bool) -> EnrollmentRow {
-    EnrollmentRow { registration: id("d"), device: device("d"), is_disabled, state: None }
+    EnrollmentRow {
+        registration: id("d"),
+        device: device("d"),
+        is_disabled,
+        policy: Default::default(),
+        state: None,
+    }
 }
 
 /// Registration states that name no hub.

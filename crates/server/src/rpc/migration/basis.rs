@@ -53,6 +53,8 @@ impl ViewQuery for BasisQuery<'_> {
         let (spec, topology) = (self.0, view.topology());
         // The display name does not affect the plan.
         let mut text = format!("{:?}", MigrationSpec { name: String::new(), ..spec.clone() });
+        // Tokens of releases without this option stay valid.
+        text = text.replace(", is_source_lost: false", "");
         let is_source = |hub: &Hub| match &spec.population {
             Population::Selected(selector) => {
                 let stamp = topology.stamp(hub.stamp).map(|stamp| &stamp.name);

@@ -105,6 +105,7 @@ fn conflict_class(conflict: EnrollmentObstacle) -> v1::PlanConflictClass {
         EnrollmentObstacle::KeepsHub => v1::PlanConflictClass::KeepsHub,
         EnrollmentObstacle::GroupWithoutHook => v1::PlanConflictClass::OfGroup,
         EnrollmentObstacle::OtherWebhook => v1::PlanConflictClass::OtherWebhook,
+        EnrollmentObstacle::Disabled => v1::PlanConflictClass::EnrollmentDisabled,
     }
 }
 

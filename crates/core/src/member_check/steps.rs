@@ -1,0 +1,103 @@
+//! The requests, observations and actions that a check exchanges with the leader.
+
+use std::time::Duration;
+
+use super::{CachedEnrollment, EnrollmentPolicy};
+use crate::reconcile::{Drift, NoHubReason, ObservedRegistration, Verdict};
+use crate::{HubName, HubNo, MemberEvent};
+
+/// An operation whose result the check waits for. Any request can also end as `Changed` or `Failed`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CheckRequest {
+    /// Read the individual enrollment with a new DPS call. Yields `Enrollment`, `NoEnrollment` or `NotLinked`.
+    ReadEnrollment,
+    /// Read the enrollment's keys and reserve budget. Yields `Done`.
+    PrepareWrite { reserves_registration: bool },
+    /// Commit the event at the member's epoch. Yields `Done`.
+    Record(MemberEvent),
+    /// Point the enrollment at the destination, if its etag, the epoch and the destination are unchanged. Clear the
+    /// cached enrollment before the write, and set it afterwards. Yields `Done`.
+    WriteEnrollment,
+    /// Verify the registration. Yields `Polled`, or `Changed` if the verification has recorded a move.
+    Poll,
+    /// Read the registration record with a new DPS call. Yields `Registration`.
+    ReadRegistration,
+    /// Delete the record that was read, if its etag, the epoch and the destination are unchanged. Yields `Done`.
+    DeleteRegistration,
+}
+
+/// The result of a [`CheckRequest`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CheckObservation {
+    /// An individual enrollment, with the registration that it contains and the verdict on that registration.
+    Enrollment {
+        policy: EnrollmentPolicy,
+        registration: ObservedRegistration,
+        verdict: Verdict,
+    },
+    NoEnrollment,
+    /// The scope is not linked to the destination.
+    NotLinked,
+    /// The state of the registration record, which is `Unassigned` if DPS has none, and the hub that it names.
+    Registration {
+        state: ObservedRegistration,
+        hub: Option<HubName>,
+    },
+    Polled {
+        result: PollResult,
+        /// True if the result may come from a DPS call that began before the request.
+        may_be_stale: bool,
+    },
+    Done,
+    /// The mapping, the enrollment, the migration's direction or the leader has changed.
+    Changed,
+    Failed {
+        failure: CheckFailure,
+        retry_after: Duration,
+    },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PollResult {
+    /// DPS names the hub that lookups return.
+    Confirmed,
+    Drift(Drift),
+    NoHub(NoHubReason),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CheckFailure {
+    /// A temporary failure. A write may have been applied.
+    Unavailable,
+    /// The credential is missing or was rejected. A write was not applied.
+    Unauthorized,
+    InvalidResponse,
+    /// A retry cannot succeed, for this reason.
+    Permanent(String),
+}
+
+/// An effect that needs no response. If it is lost while the member is pending, a later check repeats it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CheckAction {
+    Cache(CachedEnrollment),
+    /// Commit the event at the member's epoch. It may wait for a batch.
+    Record(MemberEvent),
+    /// Nudge the device at `hub`. `is_charged` is true if budget for its registration is already reserved.
+    Nudge {
+        hub: HubNo,
+        is_charged: bool,
+    },
+    /// Check the member again after [`super::FIRST_POLL_DELAY`].
+    SchedulePoll,
+    /// Set or clear the reason that member listings show.
+    ShowReason(Option<String>),
+    /// Add the reason to the migration's history, because an operator has to act.
+    ReportBlocked(String),
+    /// Count the member against the migration's start rate.
+    CountStart,
+    /// The member has changed or soon will, so the next check should not back off.
+    CountProgress,
+    RetryAfter(Duration),
+    /// Skip the scope's other members for now. They would fail in the same way.
+    SuspendScope,
+}

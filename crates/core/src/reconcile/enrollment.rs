@@ -1,0 +1,65 @@
+//! Compares enrollments with the directory. A registration shows where a device is, and an enrollment where it will go.
+
+use super::{Drift, DriftClass, DriftSide, ObservedRegistration};
+use crate::member_check::EnrollmentPolicy;
+use crate::{HubName, Mapping, MemberEvent, Topology};
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum EnrollmentVerdict {
+    /// The enrollment allows the mapped hub, or a migration is responsible for it.
+    Agrees,
+    Drift(Drift),
+    /// The device has no individual enrollment, or is already where that sends it. [`super::judge`] must decide.
+    VerifyRegistration,
+}
+
+/// Checks whether the device's next registration would take it from its mapped hub.
+///
+/// `enrollment` is the individual enrollment with the registration that it contains.
+pub fn judge_enrollment(
+    topology: &Topology,
+    mapping: &Mapping,
+    enrollment: Option<(&EnrollmentPolicy, &ObservedRegistration)>,
+) -> EnrollmentVerdict {
+    let hub = mapping.hub.and_then(|no| topology.hub(no)).filter(|_| mapping.member.is_none());
+    let Some(hub) = hub else { return EnrollmentVerdict::Agrees };
+    let Some((policy, registration)) = enrollment else { return EnrollmentVerdict::VerifyRegistration };
+    let Some(other) = policy.hub_instead_of(&hub.name) else { return EnrollmentVerdict::Agrees };
+    match registration {
+        ObservedRegistration::Assigned { hub, .. } if policy.hub_instead_of(hub).is_none() => {
+            EnrollmentVerdict::VerifyRegistration
+        }
+        _ => {
+            let ours = DriftSide { hub: Some(hub.name.clone()), status: Some(mapping.status) };
+            EnrollmentVerdict::Drift(drift(ours, topology.canonical_hub(other)))
+        }
+    }
+}
+
+/// Returns drift if DPS will still send a removed member to the target of its migration.
+pub fn judge_removed_member(
+    target: &HubName,
+    policy: &EnrollmentPolicy,
+    registration: &ObservedRegistration,
+) -> Option<Drift> {
+    let is_there = matches!(registration, ObservedRegistration::Assigned { hub, .. } if hub.same_hub(target));
+    (policy.names_only(target) && !is_there).then(|| drift(DriftSide::default(), target.clone()))
+}
+
+/// Returns the event that tells a restored migration what happened to a member's enrollment after the backup.
+pub fn event_after_restore(
+    topology: &Topology,
+    mapping: &Mapping,
+    policy: &EnrollmentPolicy,
+) -> Option<MemberEvent> {
+    let member = mapping.member?;
+    let target = &topology.hub(member.target)?.name;
+    if !member.is_instructed && policy.names_only(target) {
+        return Some(MemberEvent::Instructed);
+    }
+    (member.is_settled && policy.hub_instead_of(target).is_some()).then_some(MemberEvent::Unsettled)
+}
+
+fn drift(ours: DriftSide, enrolled: HubName) -> Drift {
+    Drift { class: DriftClass::Enrollment, ours, theirs: DriftSide { hub: Some(enrolled), status: None } }
+}

@@ -1,0 +1,50 @@
+//! Tells restored migrations which enrollments changed after the backup.
+
+use std::collections::BTreeMap;
+
+use berth_core::reconcile::event_after_restore;
+use berth_core::{Command, EvidenceSource, MemberUpdate, MigrationAction, MigrationStep, Scope};
+
+use super::run::{SweepError, SweepRun, damaged};
+use crate::azure::listing::EnrollmentRow;
+
+impl SweepRun {
+    /// Records the events that one page of enrollments implies.
+    ///
+    /// The rows need no verification. Either event only makes a migration read the enrollment before it ends.
+    pub(super) async fn update_restored_members(
+        &self,
+        scope: &Scope,
+        rows: &[EnrollmentRow],
+    ) -> Result<(), SweepError> {
+        let (snapshot, mut events) = (self.reconciler.directory.newest(), BTreeMap::<_, Vec<_>>::new());
+        for row in rows {
+            if let Some(mapping) = snapshot.device(&row.device).map_err(damaged)?
+                && let Some(member) = mapping.member.filter(|_| mapping.scope == Some(scope.no))
+                && let Some(event) = event_after_restore(snapshot.topology(), &mapping, &row.policy)
+            {
+                events
+                    .entry((member.migration, event))
+                    .or_default()
+                    .push((row.device.clone(), mapping.epoch));
+            }
+        }
+        drop(snapshot);
+        for ((migration, event), members) in events {
+            let action = MigrationAction::UpdateMembers(MemberUpdate {
+                event,
+                evidence: EvidenceSource::Dps,
+                members,
+            });
+            let command = Command::Migration(MigrationStep { migration, expected: None, action });
+            // Only a migration that is too close to its end rejects the event. The next sweep lists its drift.
+            if let Err(error) = self.reconciler.propose("observed in DPS after a restore", command).await {
+                return Err(SweepError::Skipped(format!(
+                    "cannot update migration {migration}: {}",
+                    error.problem
+                )));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,313 @@
+//! The model of the leader: member checks, nudges, reports, sweeps and the drift list.
+//!
+//! Executing a request and delivering its reply are separate steps, so any other event can come between them.
+
+use std::time::Duration;
+
+use berth_core::member_check::{
+    CachedEnrollment, CheckAction, CheckFailure, CheckObservation, CheckRequest, LeaderKnowledge,
+    MemberCheck, MoveDirection, MoveState, PollResult,
+};
+use berth_core::migration::MemberOutcome;
+use berth_core::reconcile::{
+    EnrollmentVerdict, Verdict, VerifyTrigger, event_after_restore, judge_enrollment, judge_removed_member,
+};
+use berth_core::{Command, Epoch, HubNo, MemberEvent, Timestamp};
+
+use super::cluster::{DEVICES, TARGET};
+use super::device::EnrollmentKind;
+use super::simulation::Simulation;
+
+/// The leader's memory of one device. A leader change clears it.
+#[derive(Default)]
+pub struct LeaderMemory {
+    check: Option<RunningCheck>,
+    cached: Option<((Epoch, HubNo), CachedEnrollment, Timestamp)>,
+    /// An event that waits for its batch.
+    queued: Option<(Epoch, MemberEvent)>,
+    /// The undelivered result of a verification that a report started. A poll shares it.
+    report: Option<(Epoch, Verdict)>,
+    /// A nudge that waits for its next attempt.
+    nudge: Option<(Epoch, HubNo)>,
+    finished_nudge: Option<(Epoch, HubNo)>,
+    pub reason: Option<String>,
+    pub has_hook: bool,
+    pub is_drift: bool,
+}
+
+struct RunningCheck {
+    machine: MemberCheck,
+    state: MoveState,
+    epoch: Epoch,
+    /// The etag of the last enrollment or registration record that the check read.
+    etag: u32,
+    reply: Option<Reply>,
+}
+
+enum Reply {
+    Observation(CheckObservation),
+    Poll { verdict: Verdict, is_shared: bool },
+}
+
+fn failed(failure: CheckFailure) -> CheckObservation {
+    CheckObservation::Failed { failure, retry_after: Duration::from_secs(1) }
+}
+
+impl Simulation {
+    fn judge(&self, index: usize, trigger: VerifyTrigger) -> Verdict {
+        self.cluster.judge(index, &self.devices[index].registration(), trigger)
+    }
+
+    pub fn start_report(&mut self, index: usize) {
+        if let Some(epoch) = self.cluster.epoch(index).filter(|_| self.leader[index].report.is_none()) {
+            let verdict = self.judge(index, VerifyTrigger::Report);
+            self.trace.push(format!("d{index}: a report reads {verdict:?}"));
+            self.leader[index].report = Some((epoch, verdict));
+        }
+    }
+
+    pub fn finish_report(&mut self, index: usize) {
+        if let Some((epoch, verdict)) = self.leader[index].report.take() {
+            self.follow_verdict(index, epoch, verdict);
+        }
+    }
+
+    fn follow_verdict(&mut self, index: usize, epoch: Epoch, verdict: Verdict) {
+        match verdict {
+            Verdict::Moved(event) => {
+                self.cluster.record(index, epoch, event);
+            }
+            Verdict::Write(assign) => {
+                // The directory refuses a cordoned hub.
+                self.leader[index].is_drift |= self.cluster.propose(Command::Assign(*assign)).is_err();
+            }
+            Verdict::Drift(_) | Verdict::Negative { drift: Some(_), .. } => {
+                self.leader[index].is_drift = true
+            }
+            Verdict::Confirmed | Verdict::QueryIdentity(_) | Verdict::Negative { .. } => {}
+        }
+    }
+
+    /// Runs the sweep that ends the hold after a restore.
+    pub fn sweep(&mut self) {
+        if self.devices.iter().any(|device| device.assigning.is_some()) {
+            return;
+        }
+        self.trace.push("sweep".to_owned());
+        for index in 0..DEVICES {
+            let Some(mapping) = self.cluster.mapping(index) else { continue };
+            if let Some((policy, _)) = self.devices[index].enrollment()
+                && let Some(event) = event_after_restore(&self.cluster.model.topology, &mapping, &policy)
+                && std::env::var("NO_RESTORE").is_err()
+            {
+                self.cluster.record(index, mapping.epoch, event);
+            }
+            self.follow_verdict(index, mapping.epoch, self.judge(index, VerifyTrigger::Sweep));
+        }
+        self.is_on_hold = false;
+    }
+
+    pub fn check_former_member(&mut self, index: usize) {
+        if !self.cluster.outcome(index).is_some_and(MemberOutcome::is_unconfirmed)
+            || std::env::var("NO_FORMER").is_ok()
+        {
+            return;
+        }
+        let enrollment = self.devices[index].enrollment();
+        let enrollment = enrollment.as_ref().map(|(policy, registration)| (policy, registration));
+        let Some(mapping) = self.cluster.mapping(index) else {
+            let drift = enrollment
+                .and_then(|(policy, state)| judge_removed_member(&TARGET.parse().unwrap(), policy, state));
+            self.leader[index].is_drift = drift.is_some();
+            return;
+        };
+        let verdict = judge_enrollment(&self.cluster.model.topology, &mapping, enrollment);
+        self.trace.push(format!("d{index}: the former member's enrollment: {verdict:?}"));
+        self.leader[index].is_drift = matches!(verdict, EnrollmentVerdict::Drift(_));
+        if verdict == EnrollmentVerdict::VerifyRegistration {
+            self.follow_verdict(index, mapping.epoch, self.judge(index, VerifyTrigger::Sweep));
+        }
+    }
+
+    /// Makes the next attempt of a waiting nudge.
+    pub fn deliver_nudge(&mut self, index: usize) {
+        let Some((epoch, hub)) = self.leader[index].nudge.filter(|_| !self.inject_fault()) else { return };
+        self.leader[index].nudge = None;
+        if self.cluster.epoch(index) == Some(epoch) && self.cluster.destination(index) != Some(hub) {
+            self.trace.push(format!("d{index}: nudged at {}", self.cluster.hub_name(hub)));
+            self.devices[index].is_nudged |= self.devices[index].hub == self.cluster.hub_name(hub);
+            self.leader[index].finished_nudge = Some((epoch, hub));
+        }
+    }
+
+    /// Takes the leader's next step for one member.
+    pub fn run_leader(&mut self, index: usize) {
+        let Some(mut check) = self.leader[index].check.take() else { return self.start_check(index) };
+        let Some(request) = check.machine.request() else { return };
+        if let Some(reply) = check.reply.take() {
+            let observation = self.deliver(index, &check, reply);
+            self.trace.push(format!("d{index}: {request:?} -> {observation:?}"));
+            let actions = check.machine.observe(&self.cluster.model.topology, observation);
+            self.apply(index, &check, actions);
+        } else if self.inject_fault() {
+            let failures =
+                [CheckFailure::Unavailable, CheckFailure::Unauthorized, CheckFailure::InvalidResponse];
+            check.reply = Some(Reply::Observation(failed(failures[self.random.below(3)].clone())));
+        } else {
+            if self.inject_fault() {
+                self.trace.push(format!("d{index}: {request:?} is executed twice"));
+                self.execute(index, &mut check, request);
+            }
+            check.reply = Some(self.execute(index, &mut check, request));
+        }
+        self.leader[index].check = check.machine.request().map(|_| check);
+    }
+
+    fn start_check(&mut self, index: usize) {
+        if let Some((epoch, event)) = self.leader[index].queued.take() {
+            if !self.inject_fault() {
+                self.cluster.record(index, epoch, event);
+            }
+            return;
+        }
+        let Some((state, epoch)) = self.cluster.pending(index).zip(self.cluster.epoch(index)) else { return };
+        let memory = &self.leader[index];
+        let cached = memory.cached.filter(|(key, ..)| *key == (epoch, state.destination));
+        let known = LeaderKnowledge {
+            enrollment: cached
+                .map(|(_, cached, at)| (cached, Duration::from_millis(self.cluster.now.0 - at.0))),
+            has_hook: memory.has_hook,
+            owes_nudge: memory.finished_nudge != Some((epoch, state.target))
+                && std::env::var("NO_NUDGE").is_err(),
+        };
+        let (machine, actions) = MemberCheck::start(state, known);
+        let check = RunningCheck { machine, state, epoch, etag: 0, reply: None };
+        self.apply(index, &check, actions);
+        self.leader[index].check = Some(check);
+    }
+
+    fn execute(&mut self, index: usize, check: &mut RunningCheck, request: CheckRequest) -> Reply {
+        let device = &self.devices[index];
+        Reply::Observation(match request {
+            _ if self.cluster.epoch(index) != Some(check.epoch) => CheckObservation::Changed,
+            CheckRequest::ReadEnrollment if self.is_on_hold => {
+                failed(CheckFailure::Permanent("on hold".to_owned()))
+            }
+            CheckRequest::ReadEnrollment => {
+                check.etag = device.enrollment_etag;
+                device.enrollment().map_or(CheckObservation::NoEnrollment, |(policy, registration)| {
+                    let verdict = self.cluster.judge(index, &registration, VerifyTrigger::Move);
+                    CheckObservation::Enrollment { policy, registration, verdict }
+                })
+            }
+            CheckRequest::PrepareWrite { .. } => CheckObservation::Done,
+            CheckRequest::Record(event) if self.cluster.record(index, check.epoch, event) => {
+                CheckObservation::Done
+            }
+            CheckRequest::Record(_) => CheckObservation::Changed,
+            CheckRequest::WriteEnrollment => self.write_enrollment(index, check),
+            CheckRequest::ReadRegistration => {
+                check.etag = device.record_etag;
+                let hub = device.has_record.then(|| device.hub.parse().unwrap());
+                CheckObservation::Registration { state: device.registration(), hub }
+            }
+            CheckRequest::DeleteRegistration => self.delete_registration(index, check),
+            // The report stays in flight, so its reply is delivered late and more than once.
+            CheckRequest::Poll => {
+                return match self.leader[index].report.clone() {
+                    Some((epoch, verdict)) if epoch == check.epoch => {
+                        Reply::Poll { verdict, is_shared: true }
+                    }
+                    _ => Reply::Poll { verdict: self.judge(index, VerifyTrigger::Move), is_shared: false },
+                };
+            }
+        })
+    }
+
+    fn write_enrollment(&mut self, index: usize, check: &RunningCheck) -> CheckObservation {
+        self.leader[index].cached = None;
+        let device = &mut self.devices[index];
+        if self.cluster.destination(index) != Some(check.state.destination)
+            || device.enrollment_etag != check.etag
+        {
+            return CheckObservation::Changed;
+        }
+        if device.kind == EnrollmentKind::RefusesWrites {
+            self.cache(index, check, CachedEnrollment::NoLever("refused"));
+            return failed(CheckFailure::Permanent("refused".to_owned()));
+        }
+        let is_allowed = device.kind == EnrollmentKind::Individual
+            || check.state.is_evacuation && device.kind == EnrollmentKind::ThirdHub;
+        assert!(is_allowed, "overwrote an operator's choice");
+        device.kind = EnrollmentKind::Individual;
+        device.enrolled_hub = self.cluster.hub_name(check.state.destination);
+        device.enrollment_etag += 1;
+        CheckObservation::Done
+    }
+
+    fn delete_registration(&mut self, index: usize, check: &RunningCheck) -> CheckObservation {
+        let device = &mut self.devices[index];
+        let is_current = self.cluster.destination(index) == Some(check.state.destination);
+        if !is_current || device.record_etag != check.etag || device.assigning.is_some() {
+            return CheckObservation::Changed;
+        }
+        assert!(!device.has_record || device.hub != TARGET, "deleted a record that names the target");
+        let is_directed = device.kind == EnrollmentKind::GroupWithHook || device.enrolled_hub == TARGET;
+        assert!(is_directed, "deleted the record before DPS would assign the target");
+        (device.has_record, device.has_failed) = (false, false);
+        device.record_etag += 1;
+        CheckObservation::Done
+    }
+
+    fn deliver(&mut self, index: usize, check: &RunningCheck, reply: Reply) -> CheckObservation {
+        if self.inject_fault() {
+            // The reply is lost after the request took effect.
+            return failed(CheckFailure::Unavailable);
+        }
+        match reply {
+            Reply::Observation(observation) => {
+                if observation == CheckObservation::Done
+                    && check.machine.request() == Some(CheckRequest::WriteEnrollment)
+                    && !self.devices[index].is_disabled
+                {
+                    self.cache(index, check, CachedEnrollment::UpToDate);
+                }
+                observation
+            }
+            Reply::Poll { verdict, is_shared } => {
+                let result = match verdict {
+                    Verdict::Confirmed => PollResult::Confirmed,
+                    Verdict::Drift(drift) => PollResult::Drift(drift),
+                    Verdict::Negative { kind, .. } => PollResult::NoHub(kind),
+                    change => {
+                        self.follow_verdict(index, check.epoch, change);
+                        return CheckObservation::Changed;
+                    }
+                };
+                CheckObservation::Polled { result, may_be_stale: is_shared }
+            }
+        }
+    }
+
+    fn cache(&mut self, index: usize, check: &RunningCheck, enrollment: CachedEnrollment) {
+        self.leader[index].cached =
+            Some(((check.epoch, check.state.destination), enrollment, self.cluster.now));
+    }
+
+    fn apply(&mut self, index: usize, check: &RunningCheck, actions: Vec<CheckAction>) {
+        for action in actions {
+            self.trace.push(format!("d{index}:   {action:?}"));
+            match action {
+                CheckAction::Cache(enrollment) => self.cache(index, check, enrollment),
+                CheckAction::Record(event) => self.leader[index].queued = Some((check.epoch, event)),
+                CheckAction::ShowReason(reason) => self.leader[index].reason = reason,
+                CheckAction::Nudge { hub, .. } => {
+                    assert_ne!(check.state.direction, MoveDirection::Paused, "nudged during a pause");
+                    self.leader[index].nudge = Some((check.epoch, hub));
+                }
+                // The other actions affect only scheduling and the history.
+                _ => {}
+            }
+        }
+    }
+}
