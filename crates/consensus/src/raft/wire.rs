@@ -20,6 +20,10 @@ pub enum WireError {
     Missing(&'static str),
     #[error("the peer's message has format {0}, but this build supports {FORMAT}; upgrade this node")]
     Format(u32),
+    #[error("the leader of term {term} sent a commit position of the later term {committed}")]
+    LaterCommit { term: u64, committed: u64 },
+    #[error("the leader sent entry {found} where entry {expected} must follow")]
+    Gap { expected: u64, found: u64 },
     #[error(transparent)]
     Codec(#[from] CodecError),
 }
@@ -63,12 +67,31 @@ pub fn from_append_request(
     request: pb::AppendRequest,
 ) -> Result<AppendEntriesRequest<BerthConfig>, WireError> {
     check_format(request.format)?;
+    let vote = from_vote(request.vote.as_ref())?;
+    check_append(&request, vote.leader_id.term)?;
     Ok(AppendEntriesRequest {
-        vote: from_vote(request.vote.as_ref())?,
+        vote,
         prev_log_id: request.previous.as_ref().map(from_position),
         leader_commit: request.committed.as_ref().map(from_position),
         entries: request.entries.iter().map(from_entry).collect::<Result<_, _>>()?,
     })
+}
+
+/// Refuses two faulty requests that openraft can send, and that its follower would accept.
+fn check_append(request: &pb::AppendRequest, term: u64) -> Result<(), WireError> {
+    // A stream can stall while its node loses and regains the leadership. Its entries may then never commit.
+    if let Some(committed) = request.committed.filter(|committed| committed.term > term) {
+        return Err(WireError::LaterCommit { term, committed: committed.term });
+    }
+    // A dropped stream can still read entries while they are being purged.
+    let mut expected = request.previous.map_or(0, |previous| previous.index.saturating_add(1));
+    for entry in &request.entries {
+        if entry.index != expected {
+            return Err(WireError::Gap { expected, found: entry.index });
+        }
+        expected = expected.saturating_add(1);
+    }
+    Ok(())
 }
 
 pub fn append_response(response: AppendEntriesResponse<BerthConfig>) -> pb::AppendResponse {
@@ -258,10 +281,10 @@ mod tests {
         }
 
         #[test]
-        fn append_messages_round_trip(terms in prop::collection::vec((1u64..9, any::<u64>(), prop::collection::vec(any::<u8>(), 0..40)), 0..6), higher: bool) {
+        fn append_messages_round_trip(terms in prop::collection::vec((1u64..9, prop::collection::vec(any::<u8>(), 0..40)), 0..6), higher: bool) {
             let leader = Vote { leader_id: LeaderId { term: 9, voted_for: 2 }, committed: true };
-            let entries: Vec<Entry> = terms.iter().map(|(term, index, bytes)| Entry {
-                log_id: log_id(*term, *index),
+            let entries: Vec<Entry> = terms.iter().zip(0..).map(|((term, bytes), index)| Entry {
+                log_id: log_id(*term, index),
                 payload: berth_store::raft::EntryPayload::Normal(berth_store::raft::Payload::from_slice(bytes).unwrap()),
             }).collect();
             let request = AppendEntriesRequest { vote: leader, prev_log_id: None, entries: entries.clone(), leader_commit: Some(log_id(3, 4)) };
@@ -271,6 +294,35 @@ mod tests {
             prop_assert_eq!((decoded.vote, decoded.leader_commit), (leader, Some(log_id(3, 4))));
             let result = if higher { Err(StreamAppendError::HigherVote(leader)) } else { Ok(Some(log_id(1, 2))) };
             prop_assert_eq!(from_stream_response(stream_response(&result)).unwrap(), result);
+        }
+    }
+
+    fn decode(previous: Option<u64>, indexes: &[u64], committed_term: u64) -> Result<(), WireError> {
+        let blank = |index: &u64| Entry {
+            log_id: log_id(5, *index),
+            payload: berth_store::raft::EntryPayload::Blank,
+        };
+        let request = AppendEntriesRequest {
+            vote: Vote::new_committed(5, 1),
+            prev_log_id: previous.map(|index| log_id(4, index)),
+            entries: indexes.iter().map(blank).collect(),
+            leader_commit: Some(log_id(committed_term, 1)),
+        };
+        from_append_request(append_request(request)).map(drop)
+    }
+
+    #[test]
+    fn commit_position_of_later_term_is_refused() {
+        assert!(decode(Some(7), &[], 5).is_ok());
+        assert!(matches!(decode(Some(7), &[], 6), Err(WireError::LaterCommit { term: 5, committed: 6 })));
+    }
+
+    #[test]
+    fn entries_must_follow_without_a_gap() {
+        assert!(decode(None, &[0, 1], 5).is_ok() && decode(Some(7), &[8, 9], 5).is_ok());
+        for (previous, indexes) in [(None, [1, 2]), (Some(7), [9, 10]), (Some(7), [7, 8]), (Some(7), [8, 10])]
+        {
+            assert!(matches!(decode(previous, &indexes, 5), Err(WireError::Gap { .. })), "{indexes:?}");
         }
     }
 
