@@ -79,7 +79,7 @@ pub(super) async fn assemble(
     ));
     tokio::spawn(listener::serve_peers(listener::Listener::new(listener, security), port.service()));
 
-    let ResolvedNode { node_id, initial_members } =
+    let ResolvedNode { node_id, initial_members, founder_levels } =
         resolve_node(&links, &start, &node, seed.cluster_id, !log.is_blank(), || port.enable_hello()).await?;
     let (network, term) = (PeerNetwork(Arc::clone(&links)), log.current_term());
     let raft = Raft::new(node_id, config, network, log, machine)
@@ -115,6 +115,7 @@ pub(super) async fn assemble(
         clock: Arc::clone(&clock),
         local: node,
         hash_key: seed.hash_key,
+        founder_levels,
     };
     tokio::spawn(maintenance.run().boxed());
     tokio::spawn(probe::run(raft.clone(), Arc::clone(&links), timing).boxed());

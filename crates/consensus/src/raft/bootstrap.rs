@@ -78,6 +78,14 @@ pub struct ResolvedNode {
     pub node_id: u64,
     /// Set only on the node that must initialize the cluster.
     pub initial_members: Option<BTreeMap<u64, BerthNode>>,
+    /// The feature levels that the other founders reported during this bootstrap, by node ID.
+    pub founder_levels: BTreeMap<u64, u32>,
+}
+
+impl ResolvedNode {
+    fn member(node_id: u64) -> Self {
+        Self { node_id, initial_members: None, founder_levels: BTreeMap::new() }
+    }
 }
 
 /// Determines the node's ID, bootstrapping or joining a cluster if necessary.
@@ -98,7 +106,7 @@ pub async fn resolve_node(
     // proves participation, even if the node had no time to record that in its identity.
     if let (Some(node_id), true) = (identity.node_id, identity.has_participated || has_log) {
         enable_hello();
-        return Ok(ResolvedNode { node_id, initial_members: None });
+        return Ok(ResolvedNode::member(node_id));
     }
     let cluster_id = identity.cluster.unwrap_or(cluster_id);
     // An earlier join or bootstrap was interrupted. That cluster may already count this node as a member.
@@ -109,7 +117,7 @@ pub async fn resolve_node(
     };
     if let Some(node_id) = identity.node_id.filter(|id| keeps_id && *id != SINGLE_ID) {
         enable_hello();
-        return Ok(ResolvedNode { node_id, initial_members: None });
+        return Ok(ResolvedNode::member(node_id));
     }
     match start {
         StartMode::Single => {
@@ -118,10 +126,8 @@ pub async fn resolve_node(
                 identity.cluster = Some(cluster_id);
             })?;
             enable_hello();
-            Ok(ResolvedNode {
-                node_id: SINGLE_ID,
-                initial_members: Some([(SINGLE_ID, local.clone())].into()),
-            })
+            let initial_members = Some([(SINGLE_ID, local.clone())].into());
+            Ok(ResolvedNode { initial_members, ..ResolvedNode::member(SINGLE_ID) })
         }
         StartMode::Bootstrap(list) => bootstrap(links, list, local, cluster_id, enable_hello).await,
         StartMode::Join(addrs) => {
@@ -217,9 +223,10 @@ async fn bootstrap(
         hellos = query_founders(links, &others).await?;
     }
 
+    let founder_levels = hellos.iter().map(|(id, hello)| (*id, hello.feature_level)).collect();
     if node_id != SINGLE_ID {
         identity_store.expect_founders(others.into_keys().collect());
-        return Ok(ResolvedNode { node_id, initial_members: None });
+        return Ok(ResolvedNode { founder_levels, ..ResolvedNode::member(node_id) });
     }
     // Let the other founders finish their last round, so that they can vote.
     tokio::time::sleep(RETRY_PAUSE).await;
@@ -227,7 +234,8 @@ async fn bootstrap(
     let others = others.into_iter().zip(hellos.into_values()).map(|((id, (name, peer_addr)), hello)| {
         (id, BerthNode { name, peer_addr, client_addr: hello.client_addr })
     });
-    Ok(ResolvedNode { node_id, initial_members: Some(others.chain([(node_id, local.clone())]).collect()) })
+    let initial_members = Some(others.chain([(node_id, local.clone())]).collect());
+    Ok(ResolvedNode { node_id, initial_members, founder_levels })
 }
 
 /// Assigns IDs to the founders in name order, starting at 1.
@@ -364,7 +372,7 @@ async fn join(
         identity.cluster = Some(cluster);
         identity.restore_epoch = response.restore_epoch;
     })?;
-    Ok(ResolvedNode { node_id: response.node_id, initial_members: None })
+    Ok(ResolvedNode::member(response.node_id))
 }
 
 fn not_admitted(addr: &str, cause: String) -> BootstrapError {

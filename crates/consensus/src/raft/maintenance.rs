@@ -32,6 +32,7 @@ pub struct MaintenanceTask {
     pub clock: Arc<dyn Clock>,
     pub local: BerthNode,
     pub hash_key: [u8; 16],
+    pub founder_levels: BTreeMap<u64, u32>,
 }
 
 struct MembershipView {
@@ -97,7 +98,7 @@ impl MaintenanceTask {
     /// Returns false if a retry is needed.
     async fn run_leader_steps(&self, current: &MembershipView) -> bool {
         let view = self.links.view();
-        if view.cluster_id().is_none() && !self.write_genesis().await {
+        if view.cluster_id().is_none() && !self.write_genesis(current).await {
             return false;
         }
         let mut done = true;
@@ -115,13 +116,24 @@ impl MaintenanceTask {
         done
     }
 
-    async fn write_genesis(&self) -> bool {
+    /// Returns the highest feature level that all founders support.
+    ///
+    /// A founder that has never responded to this process counts as the oldest version. The level then rises later.
+    async fn founding_level(&self, current: &MembershipView) -> u32 {
+        let mut lowest = self.links.view().feature_levels().supported;
+        for (id, node) in current.nodes.iter().filter(|(id, _)| **id != current.id) {
+            let hello = self.links.hello_member(*id, &node.peer_addr).await;
+            let level = hello.map(|hello| hello.feature_level).or(self.founder_levels.get(id).copied());
+            lowest = lowest.min(level.unwrap_or(FIRST_LEVEL));
+        }
+        lowest
+    }
+
+    async fn write_genesis(&self, current: &MembershipView) -> bool {
         let Some(cluster_id) = self.links.identity_store().identity().cluster else { return false };
+        let known = self.founding_level(current).await;
         let stamp_ms = self.clock.now_ms();
         let genesis = Genesis { stamp_ms, cluster_id, hash_key: self.hash_key };
-        let known = self.links.view().feature_levels().supported;
-        // Start at the highest level. All founders run the same build, and there is no older state to stay
-        // compatible with.
         if !self.write(Payload::genesis(&genesis)).await {
             return false;
         }
