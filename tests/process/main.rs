@@ -15,6 +15,7 @@
 //! | `clock_jump` | Clocks that jump ahead and return |
 //! | `membership` | Adding, promoting and removing nodes |
 //! | `returning` | Reverted disks, empty volumes, new addresses and superseded nodes |
+//! | `forks` | A deposed leader with a reverted follower, blocked elections and replicas that differ |
 //! | `forwarding` | Calls through a follower |
 //! | `roles` | Each RPC with each role, revocation and forwarded callers |
 //! | `monitoring` | Problems in the status, the log and the metrics |
@@ -52,6 +53,7 @@ mod damage;
 mod doctor;
 mod environment;
 mod faults;
+mod forks;
 mod forwarding;
 mod getting_started;
 mod handover;

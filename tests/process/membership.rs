@@ -2,6 +2,7 @@
 
 use berth_proto::v1;
 use berth_tests::load::Load;
+use berth_tests::node::NodeBuilder;
 use berth_tests::process::{Cluster, ClusterOptions, Health, WAIT_TIMEOUT, eventually};
 
 use crate::common::{binary, seed};
@@ -83,6 +84,53 @@ async fn transfer_to_leader_or_dead_node_causes_no_election() {
     assert!(refused.err.contains("has not answered for"), "{}", refused.err);
     assert_eq!(cluster.leader().await, leader);
     assert_eq!(cluster.status(leader).await.unwrap_or_default().term, term, "the term must not change");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn missing_voter_is_reported_until_founder_is_replaced() {
+    let mut cluster = Cluster::start(binary(), 3, ClusterOptions::default());
+    cluster.wait_all_ready().await;
+    let learner = cluster.join();
+    cluster.wait_ready(learner, Health::Read).await;
+    let is_reported = async |cluster: &Cluster| {
+        let conditions = cluster.status(0).await?.conditions;
+        Some(conditions.iter().any(|condition| condition.kind == "TOO_FEW_VOTERS"))
+    };
+    assert_eq!(is_reported(&cluster).await, Some(false));
+
+    cluster.kill(1);
+    cluster_command(&cluster, &["remove", "n2"]).await;
+    eventually(|| async { is_reported(&cluster).await.filter(|reported| *reported) }).await.unwrap();
+    let doctor = tokio::task::block_in_place(|| cluster.cli(0).run("doctor"));
+    assert!(doctor.code != Some(0) && doctor.out.contains("2 of the 3 voters"), "{doctor:?}");
+
+    // The learner has the lower ID and has caught up long before, so the leader would promote it first.
+    std::fs::remove_dir_all(&cluster.nodes()[1].data_dir).unwrap();
+    cluster.spawn(1);
+    wait_for_voters(&cluster, &["n1", "n2", "n3"]).await;
+    eventually(|| async { is_reported(&cluster).await.filter(|reported| !reported) }).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn founders_of_different_versions_start_at_lowest_level() {
+    let cluster = NodeBuilder::default()
+        .start_cluster_with(|index, node| {
+            node.dependencies.machine.feature_level = if index == 2 { 2 } else { 3 }
+        })
+        .await;
+    for node in &cluster.nodes {
+        let level = || async {
+            Some(node.client().status_of(&node.endpoint()).await.ok()?.feature_level)
+                .filter(|level| *level > 1)
+        };
+        assert_eq!(eventually(level).await, Some(2));
+    }
+    cluster.stop().await;
+}
+
+pub async fn wait_for_voters(cluster: &Cluster, expected: &[&str]) {
+    let found = eventually(|| async { (voters(cluster).await == expected).then_some(()) }).await;
+    assert!(found.is_some(), "the voters are {:?}", voters(cluster).await);
 }
 
 /// Retries a `berth cluster` command until it succeeds.

@@ -8,7 +8,7 @@ use berth_tests::process::{Cluster, ClusterOptions, Health, copy_dir, eventually
 
 use crate::common::{binary, rounds, write};
 use crate::environment::berth;
-use crate::membership::cluster_command;
+use crate::membership::{cluster_command, wait_for_voters};
 
 /// How long a test watches for something that must not happen. It is enough for an election, and well below the 3 s
 /// that a restarted node waits for a silent voter.
@@ -193,7 +193,7 @@ async fn wiped_founder_rejoins_with_unchanged_flags() {
         cluster_command(&cluster, &["remove", &old_id]).await;
         assert_has_device(&cluster, node, 0).await;
         assert!(cluster.status(node).await.unwrap().node_id > 3, "the old ID must not vote again");
-        cluster_command(&cluster, &["promote", &cluster.nodes()[node].name]).await;
+        wait_for_voters(&cluster, &["n1", "n2", "n3"]).await;
     }
     cluster.kill(2);
     add_device(&cluster, 1).await;

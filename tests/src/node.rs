@@ -75,16 +75,23 @@ impl NodeBuilder {
 
     /// Starts a cluster of three such nodes, each with its own name, addresses and data directory.
     pub fn start_cluster(self) -> BoxFuture<'static, RunningCluster> {
+        self.start_cluster_with(|_, _| {})
+    }
+
+    /// Like [`Self::start_cluster`], but lets `adjust` change the node at each index.
+    pub fn start_cluster_with(self, adjust: fn(usize, &mut Self)) -> BoxFuture<'static, RunningCluster> {
         let peers = ["n1", "n2", "n3"].map(|name| (name, free_address()));
         let bootstrap = peers.each_ref().map(|(name, address)| format!("{name}={address}")).join(",");
-        let starting = peers.map(|(name, address)| {
+        let starting = peers.into_iter().enumerate().map(move |(index, (name, address))| {
             let settings = Settings {
                 node_name: Some(name.to_owned()),
                 peer_listen: Some(address),
                 bootstrap: Some(bootstrap.clone()),
                 ..self.settings.clone()
             };
-            Self::new(settings, self.dependencies.clone()).start()
+            let mut node = Self::new(settings, self.dependencies.clone());
+            adjust(index, &mut node);
+            node.start()
         });
         Box::pin(async { RunningCluster { nodes: join_all(starting).await } })
     }
@@ -230,5 +237,11 @@ fn free_address() -> String {
     static HOSTS: AtomicU16 = AtomicU16::new(1);
     let [high, low] = HOSTS.fetch_add(1, Ordering::Relaxed).to_be_bytes();
     let listener = TcpListener::bind(SocketAddr::from(([127, 1, high, low], 0))).unwrap();
-    listener.local_addr().unwrap().to_string()
+    let address = listener.local_addr().unwrap();
+    drop(listener);
+    // A child process that another test is starting holds a copy of the socket until it executes its program.
+    while std::net::TcpStream::connect(address).is_ok() {
+        std::thread::yield_now();
+    }
+    address.to_string()
 }

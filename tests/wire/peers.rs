@@ -123,7 +123,7 @@ goldens! {
     transfer_log_not_flushed: transfer_response(internal::transfer_leader_response::Result::LogNotFlushed(
         internal::Matched { upto: position(4, 300) },
     )) => "1a070a05080410ac02";
-    read_index_response: internal::ReadIndexResponse { at: position(4, 300) } => "0a05080410ac02";
+    read_index_response: internal::ReadIndexResponse { at: position(4, 300), sample: None } => "0a05080410ac02";
     checkpoint_meta: internal::CheckpointMeta {
         azure_hold: 0,
         applied_term: 4,
@@ -156,8 +156,11 @@ goldens! {
         client_addr: text("10.0.0.1:7400"),
     } => "0a100000000000000000000000000000000212066e6f64652d311a0d31302e302e302e313a37343031220d31302e\
         302e302e313a37343030";
-    read_index_request: internal::ReadIndexRequest { term: 0 } => "";
-    read_index_request_with_term: internal::ReadIndexRequest { term: 5 } => "0805";
+    read_index_request: internal::ReadIndexRequest { term: 0, applied_index: None } => "";
+    read_index_request_with_term: internal::ReadIndexRequest { term: 5, applied_index: None } => "0805";
+    read_index_request_with_index: internal::ReadIndexRequest { term: 5, applied_index: Some(0) } => "08051000";
+    state_sample: internal::StateSample { at: position(4, 300), stamp_ms: 7, digest_high: 1, digest_low: 2 }
+        => "0a05080410ac02 1007 190100000000000000 210200000000000000";
     forward_request: internal::ForwardRequest {
         call: Some(internal::forward_request::Call::Report(v1::ReportRequest {
             device_id: text("d"),

@@ -216,9 +216,10 @@ impl Directory {
         #[cfg(not(berth_break = "read_index"))]
         {
             let installs = self.inner.serving.installs();
-            let point = self.inner.raft.confirm_read().await.map_err(|e| self.read_error(e))?;
+            let point = self.inner.raft.confirm_read().await;
             // Reads continue during a graceful shutdown, but not after a removal or a fatal error.
             self.inner.serving.check_not_failed()?;
+            let point = point.map_err(|e| self.read_error(e))?;
             self.inner.serving.on_barrier(installs);
             let snapshot = self.inner.reader.snapshot();
             Ok(FreshSnapshot { snapshot, age_bound: point.sent_at.elapsed(), role: point.role })
@@ -255,6 +256,7 @@ impl Directory {
     }
 
     async fn commit(&self, mut proposal: Proposal) -> Result<Result<Outcome, Rejection>, ApiError> {
+        self.inner.serving.check_not_failed()?;
         if let Err(uninitialized) = self.check_initialized() {
             return match self.inner.raft.leader() {
                 Some((id, node)) if id != self.inner.node.id => {

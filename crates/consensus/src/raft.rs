@@ -9,6 +9,7 @@
 //! - [`network`] is the peer client and [`peer_service`] is the server. [`identity`] checks each caller.
 //! - `probe` measures the links; `election` uses the result to time elections.
 //! - `vote_guard` restricts votes after a restart. `discovery` finds members that have moved.
+//! - `divergence` compares the replicas. `founders` promotes the replacements of founders.
 
 mod adaptor;
 mod assemble;
@@ -17,8 +18,10 @@ pub mod bootstrap;
 pub mod dial;
 mod discovery;
 pub mod disk_space;
+mod divergence;
 mod election;
 pub mod feature_upgrade;
+mod founders;
 pub mod grouper;
 mod heartbeats;
 pub mod identity;
@@ -45,6 +48,7 @@ pub use adaptor::MachineAdaptor;
 pub use bootstrap::StartMode;
 pub use dial::{Dial, PeerIo, TcpDial};
 pub use disk_space::VoterDiskSpace;
+pub use divergence::Divergence;
 pub use grouper::{CommittedCommand, WriteError};
 pub use identity::Identity;
 pub use machine::{Clock, MachineView, SnapshotSink, SnapshotSource, SystemClock};

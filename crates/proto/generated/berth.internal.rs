@@ -1061,6 +1061,25 @@ pub struct HelloRequest {
     /// The sender's advertised peer address, or empty.
     #[prost(string, tag = "5")]
     pub peer_addr: ::prost::alloc::string::String,
+    /// Index of the last entry that the sender has applied. Unset if it wants no sample.
+    #[prost(uint64, optional, tag = "6")]
+    pub applied_index: ::core::option::Option<u64>,
+}
+/// A node's state after one entry. Replicas have equal samples at equal indexes.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StateSample {
+    /// Position of the entry.
+    #[prost(message, optional, tag = "1")]
+    pub at: ::core::option::Option<LogPosition>,
+    /// The log's clock in Unix milliseconds.
+    #[prost(uint64, tag = "2")]
+    pub stamp_ms: u64,
+    /// The upper half of the digest of all rows.
+    #[prost(fixed64, tag = "3")]
+    pub digest_high: u64,
+    /// The lower half of that digest.
+    #[prost(fixed64, tag = "4")]
+    pub digest_low: u64,
 }
 /// Response for `Hello`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1104,6 +1123,18 @@ pub struct HelloResponse {
     /// The node's security settings. Unset if not reported.
     #[prost(message, optional, tag = "13")]
     pub security: ::core::option::Option<super::v1::NodeSecurity>,
+    /// True if the node's own calls reach no quorum, so that it cannot win an election.
+    #[prost(bool, tag = "14")]
+    pub isolated: bool,
+    /// The last entry that the node has applied. Unset if there is none or the node does not report it.
+    #[prost(message, optional, tag = "15")]
+    pub applied: ::core::option::Option<LogPosition>,
+    /// The state after the last entry that both nodes have applied. Unset if the node does not have it.
+    #[prost(message, optional, tag = "16")]
+    pub sample: ::core::option::Option<StateSample>,
+    /// True if the node has stopped because the cluster's history has forked.
+    #[prost(bool, tag = "17")]
+    pub forked: bool,
 }
 /// Request for `Join`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1313,6 +1344,9 @@ pub struct ReadIndexRequest {
     /// The caller's term after its reads arrived, or 0. If it is the leader's term, the caller counts toward the quorum.
     #[prost(uint64, tag = "1")]
     pub term: u64,
+    /// Index of the last entry that the caller has applied. Unset if it wants no sample.
+    #[prost(uint64, optional, tag = "2")]
+    pub applied_index: ::core::option::Option<u64>,
 }
 /// A read position, confirmed by a quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1320,6 +1354,9 @@ pub struct ReadIndexResponse {
     /// Position that the node must apply before it reads.
     #[prost(message, optional, tag = "1")]
     pub at: ::core::option::Option<LogPosition>,
+    /// The state after the last entry that both nodes have applied. Unset if the leader does not have it.
+    #[prost(message, optional, tag = "2")]
+    pub sample: ::core::option::Option<StateSample>,
 }
 /// Request for `FetchSnapshot`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

@@ -8,6 +8,7 @@ mod conditions;
 mod fleet;
 mod journal;
 mod peers;
+mod replication;
 mod security;
 
 use std::sync::{Arc, OnceLock};
@@ -81,7 +82,25 @@ impl Monitor {
                 next.await;
             }
         };
-        tokio::join!(report, self.watch_leader());
+        tokio::join!(report, self.watch_leader(), self.stop_serving_if_diverged());
+    }
+
+    /// Extends the effect of a divergence to the reads that need no quorum.
+    async fn stop_serving_if_diverged(&self) {
+        let (mut divergence, gate) = (self.raft.divergence(), self.directory.serving());
+        loop {
+            let found = divergence.borrow_and_update().clone();
+            if found.fork.is_some() {
+                return gate.fail("the cluster's history has forked; see `berth cluster status`".to_owned());
+            }
+            if !found.digests.is_empty() {
+                // Only a node that a quorum agrees with completes another barrier.
+                gate.close_until_barrier();
+            }
+            if divergence.changed().await.is_err() {
+                return;
+            }
+        }
     }
 
     async fn watch_leader(&self) {
@@ -118,8 +137,15 @@ impl Monitor {
             let local = nodes.iter().find(|node| node.is_local)?;
             (unconfirmed_for > UNCONFIRMED_MAX).then(|| conditions::not_ready(local, unconfirmed_for))
         });
-        let has_quorum = quorum.is_none() && confirmed.is_some();
-        let mut found = Vec::from_iter(quorum);
+        let divergence = self.raft.divergence().borrow().clone();
+        let has_quorum = quorum.is_none() && confirmed.is_some() && divergence.fork.is_none();
+        let mut found = replication::diverged(&nodes, &divergence);
+        // The advice to wait or to repair a link does not apply after a fork.
+        if divergence.fork.is_none() {
+            found.extend(quorum);
+            found.extend(replication::elections(&nodes, self.raft.blocking_voter()));
+        }
+        found.extend(replication::too_few_voters(&nodes, self.raft.voters_expected(nodes.len())));
         found.extend(nodes.iter().filter_map(|node| conditions::unreachable(node, has_quorum)));
         found.extend(nodes.iter().filter_map(|node| conditions::low_disk(node, lacks_space)));
         found.extend(

@@ -1,6 +1,7 @@
 //! A loopback TCP proxy between peers that delays or blocks each direction of each link.
 //!
-//! A blocked direction holds its bytes and delivers them when it heals, as TCP retransmission does.
+//! A blocked direction holds its bytes and delivers them when it heals, as TCP retransmission does. A restart discards
+//! the held requests of that node.
 
 use std::collections::{HashMap, HashSet};
 use std::fs;
@@ -29,6 +30,8 @@ struct State {
     default_round_trip: Duration,
     round_trips: HashMap<Direction, Duration>,
     blocked: HashSet<Direction>,
+    /// Connections that the first node opens to the second.
+    blocked_calls: HashSet<Direction>,
     pids: HashMap<usize, u32>,
 }
 
@@ -51,15 +54,28 @@ impl Network {
         self.0.send_modify(|state| state.blocked.extend([(from, to)]));
     }
 
+    /// Blocks the connections that one node opens to another, as a firewall does. It can still respond to that node.
+    pub fn block_calls(&self, from: usize, to: usize) {
+        self.0.send_modify(|state| state.blocked_calls.extend([(from, to)]));
+    }
+
     /// Blocks both directions between two nodes.
     pub fn cut(&self, a: usize, b: usize) {
         self.block(a, b);
         self.block(b, a);
     }
 
+    /// Undoes [`Self::cut`].
+    pub fn join(&self, a: usize, b: usize) {
+        self.0.send_modify(|state| state.blocked.retain(|link| ![(a, b), (b, a)].contains(link)));
+    }
+
     /// Unblocks all links. Delays remain.
     pub fn heal(&self) {
-        self.0.send_modify(|state| state.blocked.clear());
+        self.0.send_modify(|state| {
+            state.blocked.clear();
+            state.blocked_calls.clear();
+        });
     }
 
     pub(super) fn register_process(&self, node: usize, pid: u32) {
@@ -81,20 +97,35 @@ impl Network {
     async fn connect(self, client: TcpStream, to: usize, upstream: SocketAddr) -> Option<()> {
         let server = TcpStream::connect(upstream).await.ok()?;
         let (source, target) = (client.peer_addr().ok()?, client.local_addr().ok()?);
-        let pids = self.0.borrow().pids.clone();
-        let from = tokio::task::spawn_blocking(move || socket_owner(source, target, &pids)).await.ok()??;
+        let mut state = self.0.subscribe();
+        let pids = state.borrow().pids.clone();
+        let owner = tokio::task::spawn_blocking(move || (socket_owner(source, target, &pids), pids));
+        let (Some(from), pids) = owner.await.ok()? else { return None };
         // A real TCP handshake takes one round trip.
         sleep(self.round_trip((from, to))).await;
         client.set_nodelay(true).and(server.set_nodelay(true)).ok()?;
         let ((requests, to_client), (responses, to_server)) = (client.into_split(), server.into_split());
-        tokio::join!(
-            self.relay(requests, to_server, (from, to)),
-            self.relay(responses, to_client, (to, from))
-        );
+        let relays = async {
+            tokio::join!(
+                self.relay(requests, to_server, (from, to), (from, to)),
+                self.relay(responses, to_client, (to, from), (from, to))
+            )
+        };
+        tokio::select! {
+            biased;
+            _ = state.wait_for(|state| state.pids.get(&from) != pids.get(&from)) => {}
+            _ = relays => {}
+        }
         Some(())
     }
 
-    async fn relay(&self, mut reader: OwnedReadHalf, mut writer: OwnedWriteHalf, direction: Direction) {
+    async fn relay(
+        &self,
+        mut reader: OwnedReadHalf,
+        mut writer: OwnedWriteHalf,
+        direction: Direction,
+        call: Direction,
+    ) {
         let (sender, mut chunks) = mpsc::channel(CHUNKS_MAX);
         let read = async move {
             let mut buffer = vec![0; CHUNK_BYTES];
@@ -111,7 +142,10 @@ impl Network {
                 if due > Instant::now() {
                     sleep_until(due).await;
                 }
-                let is_open = state.wait_for(|state| !state.blocked.contains(&direction)).await.is_ok();
+                let is_open = |state: &State| {
+                    !state.blocked.contains(&direction) && !state.blocked_calls.contains(&call)
+                };
+                let is_open = state.wait_for(is_open).await.is_ok();
                 if !is_open || writer.write_all(&chunk).await.is_err() {
                     break;
                 }

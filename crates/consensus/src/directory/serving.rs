@@ -10,8 +10,8 @@ use tokio::sync::watch;
 #[derive(Clone)]
 pub struct ReadGate {
     state: watch::Sender<GateState>,
-    /// Number of installed Raft snapshots. Each one closes the gate until the next barrier, so that the node
-    /// never serves older state than it served before.
+    /// Number of times that the gate was closed until the next barrier. An installed snapshot does that, so that
+    /// the node never serves older state than it served before.
     installs: Arc<AtomicU64>,
     /// The reason for an involuntary stop.
     failure: Arc<OnceLock<String>>,
@@ -62,8 +62,12 @@ impl ReadGate {
         ApiError::NotServing { state: state.unwrap_or_else(|| "it is stopping".to_owned()) }
     }
 
-    /// Closes the gate until the next barrier.
     pub fn on_snapshot_installed(&self) {
+        self.close_until_barrier();
+    }
+
+    /// Closes the gate until a barrier that starts after this call succeeds.
+    pub fn close_until_barrier(&self) {
         self.installs.fetch_add(1, Ordering::SeqCst);
         self.state.send_if_modified(|state| {
             let closes = *state == GateState::Open;
@@ -97,7 +101,7 @@ impl ReadGate {
     pub fn check(&self) -> Result<(), ApiError> {
         let state = match *self.state.borrow() {
             GateState::Open => return Ok(()),
-            GateState::Waiting => "it has not confirmed its state with a quorum since it started",
+            GateState::Waiting => "it has not confirmed its state with a quorum",
             GateState::Stopping => return Err(self.stopped()),
         };
         Err(ApiError::NotServing { state: state.to_owned() })

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use berth_store::machine::{FeatureLevels, MachineHandle, SnapshotDownload};
+use berth_store::machine::{FeatureLevels, MachineHandle, SnapshotDownload, StateSamples};
 use berth_store::raft::{LogId, SnapshotHandle, SnapshotMeta};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -38,6 +38,14 @@ impl MachineView for MachineAdaptor {
 
     fn incarnation_of(&self, node_id: u64) -> Option<Uuid> {
         self.machine.reader().snapshot().meta().nodes.get(&node_id).map(|node| node.incarnation)
+    }
+
+    fn name_of(&self, node_id: u64) -> Option<String> {
+        self.machine.reader().snapshot().meta().nodes.get(&node_id).map(|node| node.name.clone())
+    }
+
+    fn samples(&self) -> StateSamples {
+        self.machine.samples()
     }
 
     fn node_of(&self, incarnation: Uuid) -> Option<u64> {

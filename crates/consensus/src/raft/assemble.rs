@@ -22,7 +22,7 @@ use super::peer_service::{ForwardHandlers, PeerPort, RaftHandles};
 use super::quorum::RaftReplicate;
 use super::read_index::ReadIndex;
 use super::vote_guard::VoteGuard;
-use super::{election, probe, removal};
+use super::{election, founders, probe, removal};
 
 pub(super) struct RaftParts {
     pub(super) id: u64,
@@ -33,6 +33,7 @@ pub(super) struct RaftParts {
     pub(super) links: Arc<PeerLinks>,
     pub(super) forwarded: Arc<OnceLock<ForwardHandlers>>,
     pub(super) disk_space: Arc<LocalDiskSpace>,
+    pub(super) guard: Arc<VoteGuard>,
 }
 
 /// Builds the node's components and spawns its tasks. Must run on Raft's runtime.
@@ -97,9 +98,13 @@ pub(super) async fn assemble(
         reads: reads.clone(),
         barrier,
     });
-    if let Some(founders) = initial_members {
-        raft.initialize(founders).await.map_err(|error| RaftStartError::Fatal(error.to_string()))?;
+    if let Some(members) = initial_members {
+        raft.initialize(members).await.map_err(|error| RaftStartError::Fatal(error.to_string()))?;
     }
+    tokio::spawn(
+        founders::promote_replacements(raft.clone(), Arc::clone(&links), membership.clone(), start.clone())
+            .boxed(),
+    );
     let discovery = Discovery {
         raft: raft.clone(),
         links: Arc::clone(&links),
@@ -119,7 +124,7 @@ pub(super) async fn assemble(
     };
     tokio::spawn(maintenance.run().boxed());
     tokio::spawn(probe::run(raft.clone(), Arc::clone(&links), timing).boxed());
-    tokio::spawn(election::run(raft.clone(), Arc::clone(&links), guard, timing).boxed());
+    tokio::spawn(election::run(raft.clone(), Arc::clone(&links), Arc::clone(&guard), timing).boxed());
     removal::notify_former_peers(&links);
     tokio::spawn(removal::watch(raft.clone(), Arc::clone(&links), port).boxed());
     tokio::spawn(
@@ -132,5 +137,5 @@ pub(super) async fn assemble(
         work,
         audit,
     );
-    Ok(RaftParts { id: node_id, raft, membership, grouper, reads, links, forwarded, disk_space })
+    Ok(RaftParts { id: node_id, raft, membership, grouper, reads, links, forwarded, disk_space, guard })
 }

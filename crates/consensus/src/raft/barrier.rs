@@ -7,7 +7,7 @@
 //!
 //! - The read index covers every entry that was committed in a term up to `T` before the read arrived.
 //! - A commit in a later term needs a quorum that has stored that term. Two quorums intersect, and a node's term never
-//!   falls. No such commit can therefore precede the read.
+//!   falls while its disk keeps what it has synced. No such commit can therefore precede the read.
 //!
 //! The leader shows its term by supplying the index. Another voter shows its term in one of two ways:
 //!
@@ -17,8 +17,17 @@
 //!   and the leader are then a quorum, and the read takes one round trip.
 //!
 //! A quorum is a majority of every voter set in the leader's membership, so the argument also holds during a
-//! membership change. A restarted node may have forgotten a term (see `vote_guard`). It does not send its term until
-//! it has completed a barrier without it.
+//! membership change.
+//!
+//! # Reverted disks
+//!
+//! A node whose disk was reverted may have forgotten a term. A barrier cannot reveal that, because a deposed leader
+//! can confirm it with a heartbeat to the same node. Only the other voters know the term. A restarted node therefore
+//! acknowledges no heartbeat until `vote_guard` has their reports. It sends its term only after its first barrier, which
+//! needs a leader that the guard has accepted.
+//!
+//! The guard waits 3 s for a silent voter. If every voter that knows the later term is silent for longer, the argument
+//! fails: reads can be stale, and writes fork the history. `divergence` stops both sides when they meet again.
 
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -57,6 +66,9 @@ pub struct RaftBarrier {
 
 impl ReadBarrier for RaftBarrier {
     async fn confirm(&self) -> Result<(LogId, Role), ReadError> {
+        if self.links.detector().is_forked() {
+            return Err(ReadError::Stopped);
+        }
         for _ in 0..LEADERS_MAX {
             let (id, leader) = self.leader().ok_or(ReadError::NoLeader)?;
             let attempt = async {

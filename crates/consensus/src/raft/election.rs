@@ -42,7 +42,7 @@ pub(super) async fn run(raft: Raft, links: Arc<PeerLinks>, guard: Arc<VoteGuard>
             last_contact.max(last_campaign).map_or(Duration::ZERO, |at| timeout.saturating_sub(at.elapsed()));
 
         // openraft ignores the trigger on a learner.
-        let is_armed = state != ServerState::Leader && !is_sole_voter;
+        let is_armed = state != ServerState::Leader && !is_sole_voter && !links.detector().is_forked();
         if is_armed && remaining.is_zero() {
             let last_log = raft.data_metrics().borrow_watched().last_log;
             if !guard.allows_candidate(last_log) {

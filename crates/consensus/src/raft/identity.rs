@@ -43,6 +43,8 @@ const FILE_NAME: &str = "IDENTITY";
 const LOCK_NAME: &str = "LOCK";
 /// An operator creates this file to confirm that the directory was moved permanently.
 const MOVED_NAME: &str = "MOVED";
+/// Holds the evidence of a fork. An operator deletes this file to confirm that the node's history is the one to keep.
+const FORKED_NAME: &str = "FORKED";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
@@ -146,6 +148,7 @@ pub struct IdentityStore {
     /// Set when a peer reports that this node is removed, superseded or registered with another incarnation.
     expulsion: watch::Sender<Option<PeerRejection>>,
     startup_wait: watch::Sender<Option<String>>,
+    stored_fork: Option<String>,
 }
 
 impl IdentityStore {
@@ -173,7 +176,18 @@ impl IdentityStore {
             founders: Mutex::default(),
             expulsion: watch::Sender::new(None),
             startup_wait: watch::Sender::new(None),
+            stored_fork: file::read_fork(&dir.join(FORKED_NAME))?,
         })
+    }
+
+    /// Returns the evidence of a fork that an earlier process stored.
+    pub(super) fn stored_fork(&self) -> Option<String> {
+        self.stored_fork.clone()
+    }
+
+    /// Stores the evidence of a fork. Blocking.
+    pub(super) fn store_fork(&self, evidence: &str) -> Result<(), IdentityError> {
+        file::write_text(&self.path.with_file_name(FORKED_NAME), &format!("{evidence}\n"))
     }
 
     /// Fails if the data directory is a copy.

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use berth_store::machine::FeatureLevels;
+use berth_store::machine::{FeatureLevels, StateSamples};
 use berth_store::raft::{BerthConfig, LogId, SnapshotHandle, SnapshotMeta};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -43,6 +43,12 @@ pub trait MachineView: Send + Sync + 'static {
 
     /// Returns the ID of the data directory that is bound to a node.
     fn incarnation_of(&self, node_id: u64) -> Option<Uuid>;
+
+    /// Returns the name of a current or former member.
+    fn name_of(&self, node_id: u64) -> Option<String>;
+
+    /// Returns the samples of the recently applied entries. They can be slightly ahead of [`Self::applied`].
+    fn samples(&self) -> StateSamples;
 
     /// Returns the node that is bound to a data directory.
     fn node_of(&self, incarnation: Uuid) -> Option<u64>;

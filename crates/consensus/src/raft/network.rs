@@ -26,6 +26,7 @@ pub use self::hello::probe_peer;
 use self::reversions::LogReversions;
 use super::dial::{Dial, lazy_channel};
 use super::discovery::AddressBook;
+use super::divergence::DivergenceDetector;
 use super::heartbeats::{HeartbeatAcks, QUORUM_TIMEOUT};
 use super::identity::SharedIdentity;
 use super::machine::MachineView;
@@ -59,6 +60,7 @@ pub struct PeerLinks {
     health: LinkHealth,
     addresses: AddressBook,
     reversions: LogReversions,
+    detector: DivergenceDetector,
     /// This node's security settings. The monitor updates it, and `Hello` reports it.
     pub security: Mutex<Option<berth_proto::v1::NodeSecurity>>,
 }
@@ -119,6 +121,7 @@ impl PeerLinks {
     ) -> Self {
         let (channels, acks) = (Mutex::default(), HeartbeatAcks::default());
         Self {
+            detector: DivergenceDetector::new(view.samples(), Arc::clone(&identity_store)),
             dial,
             identity_store,
             view,
@@ -134,6 +137,10 @@ impl PeerLinks {
 
     pub(super) fn health(&self) -> &LinkHealth {
         &self.health
+    }
+
+    pub(super) fn detector(&self) -> &DivergenceDetector {
+        &self.detector
     }
 
     #[must_use]
@@ -170,9 +177,13 @@ impl PeerLinks {
     /// Requests a read index. A `term` other than 0 lets this node count toward the quorum.
     pub async fn read_index(&self, leader: u64, node: &BerthNode, term: u64) -> Result<LogId, Status> {
         let mut client = self.client(&node.peer_addr, Lane::Control).map_err(Status::invalid_argument)?;
-        let request = self.with_envelope(leader, pb::ReadIndexRequest { term });
+        let applied_index = self.detector.applied().map(|applied| applied.index);
+        let request = self.with_envelope(leader, pb::ReadIndexRequest { term, applied_index });
         let response = with_timeout(READ_INDEX_TIMEOUT, client.read_index(request)).await;
         let response = response.inspect_err(|status| self.identity_store.detect_removal(status))?;
+        // The index means nothing in another history.
+        self.detector.compare_sample(leader, response.sample.as_ref());
+        self.detector.check_peer(leader)?;
         response
             .at
             .as_ref()
@@ -238,6 +249,8 @@ impl PeerLinks {
 
     /// Connects to the newest known address of a member. `addr` is its address in the membership.
     fn member_client(&self, id: u64, addr: &str, lane: Lane) -> Result<Client, String> {
+        // The member may not have noticed the divergence yet, and must not count toward this node's quorum.
+        self.detector.check_peer(id).map_err(|status| status.message().to_owned())?;
         let known = self.addresses.moved(id).or_else(|| self.identity_store.peer_addr(id));
         self.client(known.as_deref().unwrap_or(addr), lane)
     }

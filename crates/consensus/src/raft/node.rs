@@ -16,12 +16,15 @@ use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
+use tokio::sync::watch;
 use uuid::Uuid;
 
 use super::assemble::{RaftParts, assemble};
 use super::bootstrap::{BootstrapError, StartMode};
 use super::dial::Dial;
 use super::disk_space::{LocalDiskSpace, VoterDiskSpace};
+use super::divergence::Divergence;
+use super::founders::Founders;
 use super::grouper::{CommittedCommand, Grouper, WriteError};
 use super::heartbeats::vote_and_voters;
 use super::identity::{PeerRejection, SharedIdentity};
@@ -33,6 +36,7 @@ use super::quorum::current_role;
 use super::read_index::{ReadError, ReadIndex, ReadPoint, Role};
 use super::status::{Leadership, MemberStatus, NodeStatus, current_leader};
 use super::timing::Timing;
+use super::vote_guard::VoteGuard;
 use crate::metrics::WorkMetrics;
 
 /// One thread for openraft's core task, and one for peer calls, grouping and applying.
@@ -116,6 +120,8 @@ pub struct RaftNode {
     links: Arc<PeerLinks>,
     forwarded: Arc<OnceLock<ForwardHandlers>>,
     disk_space: Arc<LocalDiskSpace>,
+    guard: Arc<VoteGuard>,
+    start: StartMode,
     /// Time without a response after which the leader considers a peer, or the quorum, lost.
     silence_max: Duration,
     /// `None` once the node has stopped.
@@ -146,7 +152,7 @@ impl RaftNode {
             let Some(threads) = runtime.0.as_ref() else {
                 return Err(RaftStartError::Fatal("no threads".into()));
             };
-            let silence_max = silence_max(&options.timing);
+            let (silence_max, start) = (silence_max(&options.timing), options.start.clone());
             let assembled =
                 threads.spawn(assemble(options, Arc::clone(&identity_store), log, machine, view)).await;
             let parts = match assembled.unwrap_or_else(|error| Err(RaftStartError::Fatal(error.to_string())))
@@ -158,7 +164,8 @@ impl RaftNode {
                     return Err(error);
                 }
             };
-            let RaftParts { id, raft, membership, grouper, reads, links, forwarded, disk_space } = parts;
+            let RaftParts { id, raft, membership, grouper, reads, links, forwarded, disk_space, guard } =
+                parts;
             let runtime = Mutex::new(runtime.into_inner());
             Ok(Self {
                 id,
@@ -170,6 +177,8 @@ impl RaftNode {
                 links,
                 forwarded,
                 disk_space,
+                guard,
+                start,
                 silence_max,
                 runtime,
             })
@@ -250,6 +259,24 @@ impl RaftNode {
     #[must_use]
     pub fn lacks_quorum(&self) -> bool {
         self.status().lacks_quorum_for(self.silence_max)
+    }
+
+    /// Watches the differences between this node and other members.
+    #[must_use]
+    pub fn divergence(&self) -> watch::Receiver<Divergence> {
+        self.links.detector().watch()
+    }
+
+    /// Returns the voter because of which this restarted node currently refuses all candidates.
+    #[must_use]
+    pub fn blocking_voter(&self) -> Option<u64> {
+        self.guard.blocking_voter()
+    }
+
+    /// Returns the number of voters that this cluster should have, given its number of members.
+    #[must_use]
+    pub fn voters_expected(&self, members: usize) -> usize {
+        Founders::new(&self.start, self.links.view().as_ref()).voters_expected(members)
     }
 
     /// Starts serving calls that followers forward. Only the first call has an effect.

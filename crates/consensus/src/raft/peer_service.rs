@@ -1,5 +1,7 @@
 //! The gRPC service on the peer port.
 
+mod handles;
+
 use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -14,7 +16,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, StreamExt};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::RaftError;
-use openraft::raft::AppendEntriesResponse;
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tonic::body::Body;
@@ -23,16 +25,15 @@ use tonic::{Request, Response, Status, Streaming};
 use tower::Service;
 use uuid::Uuid;
 
-use super::barrier::RaftBarrier;
+pub use self::handles::RaftHandles;
 use super::disk_space::LocalDiskSpace;
 use super::identity::{PeerCaller, PeerRejection, read_uuid, rejection_status, uuid_bytes};
 use super::machine::{Clock, Raft};
-use super::membership::{JoiningNode, MembershipError, MembershipManager};
+use super::membership::{JoiningNode, MembershipError};
 use super::network::{PEER_MESSAGE_BYTES_MAX, PeerLinks};
 use super::quorum::current_role;
-use super::read_index::{ReadError, ReadIndex, Role};
+use super::read_index::{ReadError, Role};
 use super::status::current_leader;
-use super::vote_guard::VoteGuard;
 use super::{snapshot, wire};
 use crate::metrics::WorkMetrics;
 
@@ -76,15 +77,6 @@ pub struct PeerPort {
     clock: Arc<dyn Clock>,
     /// The last log entry at startup. `Hello` reports it until Raft runs.
     stored_last_log: Option<LogId>,
-}
-
-/// The components that exist once the node has an ID.
-pub struct RaftHandles {
-    pub raft: Raft,
-    pub membership: MembershipManager,
-    pub reads: ReadIndex,
-    pub barrier: Arc<RaftBarrier>,
-    pub guard: Arc<VoteGuard>,
 }
 
 impl PeerPort {
@@ -196,6 +188,7 @@ impl PeerPort {
     fn identify_peer<T>(&self, request: &Request<T>) -> Result<(&RaftHandles, PeerCaller), Status> {
         let handles = self.handles()?;
         let caller = self.links.identity_store().check(request.metadata(), self.links.view().as_ref())?;
+        self.links.detector().check_peer(caller.id)?;
         Ok((handles, caller))
     }
 
@@ -248,6 +241,7 @@ impl PeerService for PeerPort {
             self.handles.get().and_then(|handles| handles.raft.data_metrics().borrow_watched().last_log);
         let leader = self.handles.get().and_then(|handles| current_leader(&handles.raft)).map(|(id, _)| id);
         let (free_bytes, needed_bytes) = self.disk_space.get();
+        let detector = self.links.detector();
         Ok(Response::new(pb::HelloResponse {
             name: self.node.name.clone(),
             node_id: identity.node_id,
@@ -262,6 +256,10 @@ impl PeerService for PeerPort {
             last_log: last_log.or(self.stored_last_log).as_ref().map(wire::position),
             clock_ms: self.clock.now_ms(),
             security: self.links.security.lock().clone(),
+            isolated: self.links.health().is_isolated(),
+            applied: detector.applied().as_ref().map(wire::position),
+            sample: detector.sample_for(caller.applied_index),
+            forked: detector.is_forked(),
         }))
     }
 
@@ -310,11 +308,8 @@ impl PeerService for PeerPort {
         let handles = self.check_peer(&request)?;
         let confirm_only = request.get_ref().confirm_only;
         let request = wire::from_append_request(request.into_inner()).map_err(invalid)?;
-        let term = request.vote.leader_id.term;
-        if !handles.guard.allows_leader(term) {
-            return Err(Status::unavailable("another voter has entries of a later term"));
-        }
-        if confirm_only && term == handles.barrier.term() {
+        handles.check_append(self.links.detector(), &request)?;
+        if confirm_only && request.vote.leader_id.term == handles.barrier.term() {
             return Ok(Response::new(wire::append_response(AppendEntriesResponse::Success)));
         }
         self.links.health().record_leader_contact();
@@ -329,12 +324,13 @@ impl PeerService for PeerPort {
     ) -> Result<Response<Self::AppendStreamStream>, Status> {
         let handles = self.check_peer(&request)?;
         self.links.health().record_leader_contact();
-        let guard = Arc::clone(&handles.guard);
+        let (checks, links) = (handles.clone(), Arc::clone(&self.links));
         // A malformed or refused request ends the stream, because later requests depend on it.
         let requests = request
             .into_inner()
             .map(move |request| {
-                decode_append(request).filter(|request| guard.allows_leader(request.vote.leader_id.term))
+                decode_append(request)
+                    .filter(|request| checks.check_append(links.detector(), request).is_ok())
             })
             .take_while(|request| std::future::ready(request.is_some()))
             .filter_map(std::future::ready);
@@ -353,20 +349,25 @@ impl PeerService for PeerPort {
         let permit = Arc::clone(&self.install_permit)
             .try_acquire_owned()
             .map_err(|_| Status::unavailable("this node is already receiving a snapshot"))?;
-        let (view, raft) = (Arc::clone(self.links.view()), handles.raft.clone());
+        let (links, handles) = (Arc::clone(&self.links), handles.clone());
         // The task holds the permit even if the caller disconnects. Otherwise the next snapshot could replace
         // this one while it is being stored or installed.
         let installing = tokio::spawn(async move {
-            let _permit = permit;
+            let (_permit, view) = (permit, links.view());
             let received = snapshot::receive(view.as_ref(), request.into_inner(), None).await?;
             let vote =
                 received.vote.ok_or_else(|| Status::invalid_argument("the snapshot has no leader vote"))?;
             let handle = received.handle.clone();
-            let snapshot = Snapshot { meta: received.meta, snapshot: received.handle };
-            let installed = raft.install_full_snapshot(vote, snapshot).await;
+            let installed = async {
+                handles.check_leader(links.detector(), &vote, received.meta.last_log_id)?;
+                let snapshot = Snapshot { meta: received.meta, snapshot: received.handle };
+                let installed = handles.raft.install_full_snapshot(vote, snapshot).await;
+                installed.map_err(|error| Status::unavailable(error.to_string()))
+            };
+            let installed = installed.await;
             // A snapshot that Raft ignored would otherwise stay on disk and in memory.
             view.drop_received(handle).await;
-            installed.map_err(|error| Status::unavailable(error.to_string()))
+            installed
         });
         let response = installing.await.map_err(|error| {
             Status::unavailable(format!("receiving the snapshot was interrupted: {error}"))
@@ -416,8 +417,8 @@ impl PeerService for PeerPort {
             return Err(rejection_status(&PeerRejection::Removed { from: caller.id }));
         }
         self.work.record_peer_read();
-        let at = wire::position(&log_id);
-        Ok(Response::new(pb::ReadIndexResponse { at: Some(at) }))
+        let sample = self.links.detector().sample_for(request.get_ref().applied_index);
+        Ok(Response::new(pb::ReadIndexResponse { at: Some(wire::position(&log_id)), sample }))
     }
 
     async fn forward(
@@ -471,13 +472,11 @@ fn is_removed(raft: &Raft, id: u64) -> bool {
     *membership.log_id() <= metrics.last_applied && membership.membership().get_node(&id).is_none()
 }
 
-fn decode_append(
-    request: Result<pb::AppendRequest, Status>,
-) -> Option<openraft::raft::AppendEntriesRequest<BerthConfig>> {
+fn decode_append(request: Result<pb::AppendRequest, Status>) -> Option<AppendEntriesRequest<BerthConfig>> {
     // A disconnect is a normal end of the stream.
     let request = request.ok()?;
     wire::from_append_request(request)
-        .inspect_err(|error| tracing::error!(%error, "cannot decode the leader's entries"))
+        .inspect_err(|error| tracing::error!(%error, "cannot accept the leader's entries"))
         .ok()
 }
 

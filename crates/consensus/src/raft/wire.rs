@@ -1,6 +1,7 @@
 //! Converts openraft messages to protobuf. The `from_*` functions convert back.
 
 use berth_proto::internal as pb;
+use berth_store::machine::StateSample;
 use berth_store::raft::codec::{
     CodecError, decode_entry, decode_stored_membership, encode_entry, encode_stored_membership,
 };
@@ -34,6 +35,20 @@ pub fn position(id: &LogId) -> pb::LogPosition {
 
 pub fn from_position(position: &pb::LogPosition) -> LogId {
     log_id(position.term, position.index)
+}
+
+pub fn sample(sample: &StateSample) -> pb::StateSample {
+    pb::StateSample {
+        at: Some(position(&sample.position)),
+        stamp_ms: sample.stamp_ms,
+        digest_high: (sample.digest >> 64) as u64,
+        digest_low: sample.digest as u64,
+    }
+}
+
+pub fn from_sample(sample: &pb::StateSample) -> Option<StateSample> {
+    let digest = u128::from(sample.digest_high) << 64 | u128::from(sample.digest_low);
+    Some(StateSample { position: from_position(&sample.at?), stamp_ms: sample.stamp_ms, digest })
 }
 
 pub fn vote(vote: &Vote) -> pb::VoteState {

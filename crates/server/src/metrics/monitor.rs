@@ -44,6 +44,10 @@ pub struct NodeHealth {
     pub is_voter: bool,
     /// Time since the last response. Set only if the node is unreachable.
     pub unreachable_for: Option<Duration>,
+    /// True if the node responds, but its own calls reach no quorum. Never set for this node.
+    pub is_isolated: bool,
+    /// True if the node has stopped because of a fork. Never set for this node.
+    pub is_forked: bool,
     /// The node's clock minus the local clock.
     pub clock_offset_ms: Option<i64>,
     /// Free bytes, and the free bytes that writes need.

@@ -23,6 +23,9 @@ struct Contact {
     /// Time of the last response, or else of the first poll.
     at: Instant,
     failures: u32,
+    /// Consecutive responses which say that the peer reaches no quorum.
+    isolated: u32,
+    is_forked: bool,
     clock_offset_ms: Option<i64>,
     space: Option<(u64, u64)>,
     security: Option<NodeSecurity>,
@@ -37,6 +40,8 @@ impl Peers {
             let new = Contact {
                 at: Instant::now(),
                 failures: 0,
+                isolated: 0,
+                is_forked: false,
                 clock_offset_ms: None,
                 space: None,
                 security: None,
@@ -48,6 +53,8 @@ impl Peers {
                         .or(last.clock_offset_ms),
                     space: (hello.needed_bytes > 0).then_some((hello.free_bytes, hello.needed_bytes)),
                     security: hello.security,
+                    isolated: if hello.isolated { last.isolated.saturating_add(1) } else { 0 },
+                    is_forked: hello.forked,
                     ..new
                 },
                 None => Contact { failures: last.failures.saturating_add(1), ..last },
@@ -81,6 +88,8 @@ impl Peers {
                     current.and_then(|contact| contact.security.clone())
                 },
                 unreachable_for: lost.map(|contact| contact.at.elapsed()),
+                is_isolated: current.is_some_and(|contact| contact.isolated >= FAILURES_MAX),
+                is_forked: current.is_some_and(|contact| contact.is_forked),
                 clock_offset_ms: current.and_then(|contact| contact.clock_offset_ms),
                 space: if is_local { local_space } else { current.and_then(|contact| contact.space) },
             }

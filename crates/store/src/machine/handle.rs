@@ -12,6 +12,7 @@ use super::keys;
 use super::level::FeatureLevels;
 use super::meta::MachineMeta;
 use super::reader::{DirectoryReader, MachinePosition};
+use super::samples::StateSamples;
 use super::writer::EntryApplier;
 use crate::disk::{
     DataDir, DiskError, DiskHandle, DiskStats, FreeSpace, RewriteUrgency, ScrubReport, SnapshotReader,
@@ -31,6 +32,7 @@ pub(super) struct MachineShared {
     pub(super) writer: Mutex<EntryApplier>,
     published: RootReader<MachineMeta>,
     supported_level: u32,
+    samples: StateSamples,
     position: watch::Sender<MachinePosition>,
     applied: watch::Sender<Option<LogId>>,
     checkpointed: watch::Sender<Option<LogId>>,
@@ -72,6 +74,7 @@ impl MachineShared {
             disk,
             published: writer.pages.published(),
             supported_level: writer.supported_level,
+            samples: writer.samples.clone(),
             writer: Mutex::new(writer),
             position: watch::Sender::new(position),
             applied: watch::Sender::new(position.applied),
@@ -173,6 +176,10 @@ impl MachineHandle {
 
     pub fn feature_levels(&self) -> FeatureLevels {
         FeatureLevels::from_meta(self.reader().snapshot().meta(), self.shared.supported_level)
+    }
+
+    pub fn samples(&self) -> StateSamples {
+        self.shared.samples.clone()
     }
 
     /// Watches the last applied entry. The value changes only after that state is readable.

@@ -47,7 +47,7 @@ impl Image {
         if log.is_blank() || applied < log.purged() || log.unreachable_from(applied).is_some() {
             return Self::without_log(pages, format!("entries from index {first} are missing"));
         }
-        let mut applier = EntryApplier { pages, supported_level: FEATURE_LEVEL };
+        let mut applier = EntryApplier::new(pages, FEATURE_LEVEL);
         if let Some(last) = log.last().filter(|last| Some(*last) > applied) {
             for from in (first..=last.index).step_by(REPLAY_BATCH as usize) {
                 applier.apply(&log.read_entries(from..(from + REPLAY_BATCH).min(last.index + 1))?)?;

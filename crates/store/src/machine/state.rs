@@ -166,10 +166,7 @@ impl Machine {
         FeatureLevels::from_checkpoint(&opened.meta, options.feature_level).check()?;
         let meta = load_meta(&opened, options.replies_max)?;
         let OpenedStore { contents, generation, source, checkpointer, .. } = opened;
-        let writer = EntryApplier {
-            pages: Pages::from_contents(contents, meta.clone()),
-            supported_level: options.feature_level,
-        };
+        let writer = EntryApplier::new(Pages::from_contents(contents, meta.clone()), options.feature_level);
         let disk = checkpointer.disk();
         let shared = MachineShared::new(Arc::clone(dir), disk, writer, position(&meta, 0));
         if generation > 0 {
@@ -240,7 +237,11 @@ impl Machine {
         let opened = staged.adopt(old, self.options.bytes_per_second)?;
         let OpenedStore { contents, generation, checkpointer, .. } = opened;
         *self.checkpoints.lock() = Some(CheckpointWriter::start(checkpointer)?);
-        self.shared.writer.lock().pages.adopt(contents, decoded.clone());
+        {
+            let mut writer = self.shared.writer.lock();
+            writer.pages.adopt(contents, decoded.clone());
+            writer.sample_root();
+        }
         let installs = self.shared.installs() + 1;
         self.shared.notify_published(position(&decoded, installs), ApplyWork::default());
         self.shared.notify_checkpoint(snapshot_meta(&decoded), generation, self.shared.applied_work());

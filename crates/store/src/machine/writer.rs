@@ -12,6 +12,7 @@ use super::hold::AzureHold;
 use super::keys::{self, MigrationRow, ObjectRow};
 use super::level::{FIRST_LEVEL, FeatureLevels, UnsupportedLevel};
 use super::meta::{ClusterIdentity, MachineMeta, NodeRecord};
+use super::samples::{StateSample, StateSamples};
 use super::view::{RowDamage, RowSource, RowView, piece_count};
 use crate::pages::{HashKey, PageError, Pages, TableId, WorkingSet};
 use crate::payload::{Admit, Frame, Genesis, PayloadError, RaiseLevel};
@@ -47,9 +48,22 @@ pub enum ApplyError {
 pub(crate) struct EntryApplier {
     pub(crate) pages: Pages<MachineMeta>,
     pub(crate) supported_level: u32,
+    pub(crate) samples: StateSamples,
 }
 
 impl EntryApplier {
+    pub(crate) fn new(pages: Pages<MachineMeta>, supported_level: u32) -> Self {
+        let applier = Self { pages, supported_level, samples: StateSamples::default() };
+        applier.sample_root();
+        applier
+    }
+
+    /// Records the sample of the published root.
+    pub(crate) fn sample_root(&self) {
+        let root = self.pages.root();
+        record_sample(&self.samples, root.meta(), root.digest());
+    }
+
     /// Applies `entries` in order, publishes them as one root, and returns one response per entry.
     ///
     /// The genesis entry is published separately. An error discards all unpublished changes.
@@ -63,6 +77,7 @@ impl EntryApplier {
                 meta.applied = Some(rest[0].log_id);
                 init_cluster(&mut meta, &genesis);
                 self.pages.set_hash_key(HashKey(genesis.hash_key), meta.clone())?;
+                self.sample_root();
                 responses.push(EntryResults::default());
                 rest = &rest[1..];
                 continue;
@@ -73,6 +88,7 @@ impl EntryApplier {
                     break;
                 }
                 responses.push(apply_entry(&mut working, &mut meta, entry, self.supported_level)?);
+                record_sample(&self.samples, &meta, working.digest());
                 rest = later;
                 // A clock reset scans the published rows.
                 if rest.first().is_some_and(is_clock_reset) {
@@ -82,6 +98,12 @@ impl EntryApplier {
             working.publish(meta.clone());
         }
         Ok(responses)
+    }
+}
+
+fn record_sample(samples: &StateSamples, meta: &MachineMeta, digest: u128) {
+    if let Some(position) = meta.applied {
+        samples.record(StateSample { position, stamp_ms: meta.log_time.0, digest });
     }
 }
 

@@ -18,6 +18,15 @@ const FIRST_LINE: &str = "berth identity 1";
 const FILE_BYTES_MAX: u64 = 256 * 1024;
 
 pub(super) fn read(path: &Path) -> Result<Option<Identity>, IdentityError> {
+    let identity = read_bytes(path)?.map(|bytes| parse(&bytes)).transpose();
+    identity.map_err(|problem| IdentityError::Damaged { path: path.to_path_buf(), problem })
+}
+
+pub(super) fn read_fork(path: &Path) -> Result<Option<String>, IdentityError> {
+    Ok(read_bytes(path)?.map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned()))
+}
+
+fn read_bytes(path: &Path) -> Result<Option<Vec<u8>>, IdentityError> {
     use io::Read as _;
     let file = match File::open(path) {
         Ok(file) => file,
@@ -26,12 +35,16 @@ pub(super) fn read(path: &Path) -> Result<Option<Identity>, IdentityError> {
     };
     let mut bytes = Vec::new();
     file.take(FILE_BYTES_MAX).read_to_end(&mut bytes).map_err(|source| io_error("read", path, source))?;
-    parse(&bytes).map(Some).map_err(|problem| IdentityError::Damaged { path: path.to_path_buf(), problem })
+    Ok(Some(bytes))
+}
+
+pub(super) fn write(path: &Path, identity: &Identity) -> Result<(), IdentityError> {
+    write_text(path, &render(identity))
 }
 
 /// Replaces the file atomically. A crash leaves either the old or the new version.
-pub(super) fn write(path: &Path, identity: &Identity) -> Result<(), IdentityError> {
-    replace_file(path, &path.with_extension("next"), MODE_DEFAULT, render(identity).as_bytes())
+pub(super) fn write_text(path: &Path, text: &str) -> Result<(), IdentityError> {
+    replace_file(path, &path.with_extension("next"), MODE_DEFAULT, text.as_bytes())
         .map_err(|error| io_error("write", path, error.source))
 }
 

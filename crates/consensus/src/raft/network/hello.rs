@@ -11,6 +11,7 @@ use tonic::{Code, Status};
 use super::{Client, Lane, PeerLinks, with_timeout};
 use crate::raft::dial::{Dial, TcpDial, TlsDial, lazy_channel, warn_unauthenticated};
 use crate::raft::identity::{read_uuid, rejection_status, uuid_bytes};
+use crate::raft::wire;
 
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -47,6 +48,7 @@ impl PeerLinks {
             cluster: uuid_bytes(identity.cluster),
             restore_epoch: identity.restore_epoch,
             peer_addr: self.addresses.advertised(),
+            applied_index: self.detector.applied().map(|applied| applied.index),
         };
         let mut client = self.client(addr, Lane::Control).map_err(Status::invalid_argument)?;
         let hello = with_timeout(HELLO_TIMEOUT, client.hello(request)).await.inspect_err(|status| {
@@ -67,6 +69,8 @@ impl PeerLinks {
     }
 
     /// Returns `None` unless the node at `addr` is member `id` with its registered data directory.
+    ///
+    /// Compares the two replicas, so every poll of a member also checks for divergence.
     pub(in crate::raft) async fn hello_member_at(&self, id: u64, addr: &str) -> Option<pb::HelloResponse> {
         let hello = self.hello(addr).await.ok()?;
         // A founder has no cluster ID before the first election.
@@ -74,6 +78,13 @@ impl PeerLinks {
         let is_member = hello.node_id == Some(id)
             && (cluster.is_none() || cluster == self.identity_store.identity().cluster)
             && self.view.incarnation_of(id).is_none_or(|known| Some(known) == read_uuid(&hello.incarnation));
-        is_member.then_some(hello)
+        if !is_member {
+            return None;
+        }
+        self.detector.compare_sample(id, hello.sample.as_ref());
+        if let Some(applied) = &hello.applied {
+            self.detector.compare_position(id, wire::from_position(applied), self.detector.applied());
+        }
+        Some(hello)
     }
 }

@@ -10,7 +10,7 @@ use berth_store::log::{LogStore, PurgeGate};
 use berth_store::raft::{BerthNode, Entry, EntryPayload, LogId, SnapshotMeta, Vote, log_id};
 use bytes::Bytes;
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
-use openraft::raft::VoteRequest;
+use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use openraft::storage::RaftLogStorageExt;
 use openraft::storage::RaftStateMachine;
 use openraft::{Membership, RaftSnapshotBuilder};
@@ -176,6 +176,20 @@ pub async fn send_empty_snapshot(receiver: (u64, &TestStorage), faults: &LinkFau
     let vote = Vote::new_committed(9, CANDIDATE);
     let sent = peer.full_snapshot(vote, snapshot, std::future::pending(), RPCOption::new(WAIT_TIMEOUT)).await;
     sent.map(drop).map_err(|error| error.to_string())
+}
+
+/// Sends a heartbeat as the leader of `term`.
+pub async fn send_heartbeat(
+    receiver: (u64, &TestStorage),
+    term: u64,
+    previous: LogId,
+    faults: &LinkFaults,
+) -> bool {
+    let (mut peer, ..) = third_founder(receiver, faults).await;
+    let vote = Vote::new_committed(term, CANDIDATE);
+    let request =
+        AppendEntriesRequest { vote, prev_log_id: Some(previous), entries: Vec::new(), leader_commit: None };
+    peer.append_entries(request, RPCOption::new(WAIT_TIMEOUT)).await.is_ok()
 }
 
 pub async fn request_vote(

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use berth_core::Rejection;
 use berth_store::log::{LogStore, Watermark};
-use berth_store::machine::{FIRST_LEVEL, FeatureLevels};
+use berth_store::machine::{FIRST_LEVEL, FeatureLevels, StateSample, StateSamples};
 use berth_store::payload::Frame;
 use berth_store::raft::{
     BerthConfig, EntryPayload, EntryResults, LogId, Snapshot, SnapshotHandle, SnapshotMeta, StoredMembership,
@@ -50,6 +50,7 @@ pub struct MemoryMachine {
     state: Arc<Mutex<State>>,
     disk: MemoryDisk,
     applied: Arc<watch::Sender<Option<LogId>>>,
+    samples: StateSamples,
     log: LogStore,
 }
 
@@ -58,7 +59,7 @@ impl MemoryMachine {
     pub fn open(disk: MemoryDisk, log: LogStore) -> Self {
         let state = disk.0.lock().last.as_ref().map(|(_, _, state)| state.clone()).unwrap_or_default();
         let applied = Arc::new(watch::Sender::new(state.applied));
-        Self { state: Arc::new(Mutex::new(state)), disk, applied, log }
+        Self { state: Arc::new(Mutex::new(state)), disk, applied, samples: StateSamples::default(), log }
     }
 
     /// Returns the number of snapshots received but not installed.
@@ -114,6 +115,8 @@ impl RaftStateMachine<BerthConfig> for MemoryMachine {
                         Frame::RaiseLevel(_) | Frame::ReleaseHold { .. } | Frame::ResetClock { .. } => {}
                     },
                 }
+                let (stamp_ms, digest) = (state.stamp_ms, state.commands.len() as u128);
+                self.samples.record(StateSample { position: entry.log_id, stamp_ms, digest });
             }
             self.applied.send_replace(Some(entry.log_id));
             if let Some(responder) = responder {
@@ -188,6 +191,14 @@ impl MachineView for MemoryMachine {
 
     fn incarnation_of(&self, node_id: u64) -> Option<Uuid> {
         self.state.lock().nodes.get(&node_id).copied()
+    }
+
+    fn name_of(&self, _: u64) -> Option<String> {
+        None
+    }
+
+    fn samples(&self) -> StateSamples {
+        self.samples.clone()
     }
 
     fn node_of(&self, incarnation: Uuid) -> Option<u64> {

@@ -5,7 +5,9 @@ use std::time::{Duration, Instant};
 use berth_store::raft::log_id;
 use bytes::Bytes;
 
-use super::cluster::{RaftCluster, TestStorage, request_vote, send_empty_snapshot, truncate_log};
+use super::cluster::{
+    RaftCluster, TestStorage, request_vote, send_empty_snapshot, send_heartbeat, truncate_log,
+};
 use super::links::LinkFaults;
 use super::machine::MemoryDisk;
 use super::support::{WAIT_TIMEOUT, free_address, until};
@@ -446,4 +448,19 @@ async fn membership_change_requires_responsive_quorum() {
     membership.remove(crashed_id).await.unwrap();
     cluster.write("three").await;
     cluster.wait_for_commands(3).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_stops_if_leader_contradicts_committed_entry() {
+    let (storage, faults) = (TestStorage::new("n1"), LinkFaults::default());
+    storage.write_founder_identity(1);
+    let node = storage.start(StartMode::Single, &faults).await.unwrap();
+    until("the node is registered", || !node.machine.state().nodes.is_empty()).await;
+    let applied = node.machine.state().applied.unwrap();
+
+    send_heartbeat((1, &storage), 0, log_id(0, applied.index), &faults).await;
+    assert!(node.raft.confirm_read().await.is_ok(), "a deposed leader may have other entries");
+    assert!(!send_heartbeat((1, &storage), 9, log_id(9, applied.index), &faults).await);
+    until("the node finds the fork", || node.raft.divergence().borrow().fork.is_some()).await;
+    assert_eq!(node.raft.confirm_read().await, Err(ReadError::Stopped));
 }

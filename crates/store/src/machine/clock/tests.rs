@@ -95,7 +95,7 @@ fn future_cutoff_survives_reset_and_leaves_valid_ids() {
 
 fn start() -> EntryApplier {
     let pages = Pages::new(HashKey([0; 16]), keys::row_hash, MachineMeta::new(REPLIES_MAX));
-    let mut machine = EntryApplier { pages, supported_level: 3 };
+    let mut machine = EntryApplier::new(pages, 3);
     let hub = |name| ObjectPatch::Hub(HubPatch { stamp: "s".parse().ok(), ..HubPatch::new(hub(name)) });
     let patches = [ObjectPatch::Stamp(StampPatch::new("s".parse().unwrap())), hub("a"), hub("b")];
     let patches = patches.map(|patch| (ObjectPrecondition::Any, patch)).into();
