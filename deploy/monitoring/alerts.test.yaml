@@ -129,6 +129,21 @@ tests:
           - { labels: '{alertname="BerthDamage", cluster="bad"}', value: 1 }
           - { labels: '{alertname="BerthDamage", cluster="lost"}', value: 1 }
 
+  - name: a fork or a wrong replica at once, and a missing voter after the time for a replacement
+    interval: 1m
+    input_series:
+      - { series: 'berth_condition{cluster="forked", kind="HISTORY_FORKED"}', values: _x10 3 }
+      - { series: 'berth_condition{cluster="wrong", kind="REPLICAS_DIFFER"}', values: _x10 1 }
+      - { series: 'berth_condition{cluster="bad", kind="TOO_FEW_VOTERS"}', values: 1x10 }
+      - { series: 'berth_condition{cluster="good", kind="TOO_FEW_VOTERS"}', values: 1x8 stale }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[10m]))
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="BerthHistoryForked", cluster="forked"}', value: 1 }
+          - { labels: '{alertname="BerthReplicasDiffer", cluster="wrong"}', value: 1 }
+          - { labels: '{alertname="BerthTooFewVoters", cluster="bad"}', value: 1 }
+
   - name: new audit losses, but not old ones
     interval: 1m
     input_series:

@@ -27,6 +27,28 @@ groups:
           summary: "Other nodes cannot reach {{ $labels.peer }}."
           description: "Start the node, or repair the network between the peer ports."
 
+      - alert: BerthTooFewVoters
+        expr: group by (cluster) (berth_condition{kind="TOO_FEW_VOTERS"})
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "The cluster has too few voters, and tolerates fewer failures than it should."
+          description: "Run `berth cluster status`. Promote a learner, or add a node."
+
+      - alert: BerthHistoryForked
+        expr: group by (cluster) (berth_condition{kind="HISTORY_FORKED"})
+        labels: { severity: critical }
+        annotations:
+          summary: "Nodes have committed different histories and have stopped serving."
+          description: "Choose the history to keep, and replace the nodes that have the other one."
+
+      - alert: BerthReplicasDiffer
+        expr: group by (cluster) (berth_condition{kind="REPLICAS_DIFFER"})
+        labels: { severity: critical }
+        annotations:
+          summary: "Nodes have different data at the same log index."
+          description: "Run `berth cluster status` on each node, and replace the one that differs from the majority."
+
       # Writes need 5% of the disk or twice the data, whichever is more. This rule therefore fires at 10% or earlier.
       - alert: BerthDiskFull
         expr: berth_disk_free_bytes < 2 * berth_disk_needed_bytes
