@@ -182,3 +182,31 @@ async fn idle_connections_do_not_lock_out_their_address() {
     cluster.join();
     cluster.wait_all_ready().await;
 }
+
+#[tokio::test]
+async fn one_caller_leaves_permits_for_others() {
+    let cluster = start().await;
+    let addr = cluster.nodes()[0].client;
+    let open = async |channel: Channel| {
+        let import_id = uuid::Uuid::now_v7().to_string();
+        let start = v1::ImportStart { import_id, validate_only: true, ..Default::default() };
+        let data = stream::iter([framed(&field(1, &start.encode_to_vec()))]).chain(stream::pending());
+        let response = call(channel, "v1.DeviceService/Import", data).await.unwrap();
+        Status::from_header_map(response.headers()).map_or(Ok(response), |status| Err(status.to_string()))
+    };
+    let channel = connect(addr);
+    let first = join_all((0..32).map(|_| open(channel.clone()))).await;
+    assert_eq!(first.iter().flatten().count(), 14);
+    // Another program at the same address still gets a permit.
+    cluster.cli(0).ok("device list");
+
+    let second = join_all((0..32).map(|_| open(connect(addr)))).await;
+    assert!(second.iter().flatten().count() <= 2);
+    assert!(
+        second.iter().any(|result| result.as_ref().is_err_and(|error| error.contains("has used its share")))
+    );
+    let other =
+        Endpoint::from_shared(format!("http://{addr}")).unwrap().local_address(Some([127, 0, 0, 2].into()));
+    open(other.connect_lazy()).await.unwrap();
+    cluster.cli(0).ok("backup --out /dev/null");
+}

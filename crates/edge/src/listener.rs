@@ -29,6 +29,7 @@ mod rpc_metrics;
 mod secure;
 mod send;
 mod services;
+mod share;
 mod stream;
 mod trace;
 

@@ -2,7 +2,7 @@
 //!
 //! [`Permission`] states who may call a method. [`AccessControl`] identifies the caller, and the connection's
 //! [`Session`] caches the result. Inner layers find an `Arc<Caller>` and its `SocketAddr` in the request
-//! extensions, except on lookups.
+//! extensions, except on unary lookups.
 
 mod control;
 mod insecure;
@@ -117,7 +117,7 @@ impl<S> AccessService<S> {
             call.request.extensions_mut().insert(revocation.clone());
         }
         // An extension costs an allocation.
-        if !call.method.is_lookup() {
+        if !call.method.is_lookup() || call.method.streams {
             call.request.extensions_mut().insert(caller);
             call.request.extensions_mut().insert(call.account.remote());
         }

@@ -9,6 +9,7 @@ use tonic::body::Body;
 
 use super::body_timeout::StreamActivity;
 use super::method::{CallClass, Method};
+use super::share::Holder;
 
 /// Suggested retry delay, long enough for a short burst to clear.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
@@ -18,6 +19,12 @@ const QUOTED_BYTES_MAX: usize = 32;
 /// The call's class is at its concurrency limit.
 pub(super) fn overloaded(class: CallClass, limit: u64) -> ApiError {
     let what = format!("this node is busy with calls of class `{}`", class.name());
+    ApiError::Overloaded { what, limit, retry_after: RETRY_AFTER }
+}
+
+/// The caller has used up its share of a class.
+pub(super) fn share_used(class: CallClass, holder: &Holder, limit: u64) -> ApiError {
+    let what = format!("{holder} has used its share of the calls of class `{}`", class.name());
     ApiError::Overloaded { what, limit, retry_after: RETRY_AFTER }
 }
 

@@ -20,6 +20,8 @@ use super::call::Call;
 use super::completion::{CompletionObserver, ObservedBody};
 use super::errors;
 use super::method::{CallClass, Method};
+use super::share::{Holder, SharePermit, Shares};
+use crate::access::Caller;
 
 /// Concurrency limits. A call over a limit fails immediately with `RESOURCE_EXHAUSTED`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,6 +46,8 @@ pub struct Limits {
 
 /// Limit for health checks, reflection and unknown methods. It is far more than probes need.
 const STANDARD_MAX: usize = 1_024;
+/// Limit for backup calls. A node makes one backup at a time, but a finished one may still be sending.
+const BACKUP_MAX: usize = 8;
 
 /// A weighted semaphore that rejects instead of waiting.
 #[derive(Debug)]
@@ -57,6 +61,7 @@ pub struct ConcurrencyLimit {
 pub struct ConcurrencyPermit {
     limiter: Arc<ConcurrencyLimit>,
     weight: u64,
+    share: Option<Box<SharePermit>>,
 }
 
 /// A request extension of lookup streams. The stream holds no lookup permit, so each lookup in it acquires
@@ -68,9 +73,9 @@ pub struct LookupLimit(Arc<ConcurrencyLimit>);
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LowPriority;
 
-/// One limit per class.
+/// One limit per class, and the callers' shares of it.
 #[derive(Debug, Clone)]
-pub struct ClassLimits(Arc<[Arc<ConcurrencyLimit>; CallClass::ALL.len()]>);
+pub struct ClassLimits(Arc<[(Arc<ConcurrencyLimit>, Arc<Shares>); CallClass::ALL.len()]>);
 
 #[derive(Debug, Clone)]
 pub struct LimitLayer(pub ClassLimits);
@@ -96,7 +101,7 @@ impl ConcurrencyLimit {
             self.count_rejection();
             return None;
         }
-        Some(ConcurrencyPermit { limiter: Arc::clone(self), weight })
+        Some(ConcurrencyPermit { limiter: Arc::clone(self), weight, share: None })
     }
 
     pub(super) fn count_rejection(&self) {
@@ -139,27 +144,45 @@ impl fmt::Debug for ConcurrencyPermit {
 impl ClassLimits {
     pub fn new(limits: &Limits) -> Self {
         Self(Arc::new(CallClass::ALL.map(|class| {
-            ConcurrencyLimit::new(match class {
+            let limiter = ConcurrencyLimit::new(match class {
                 CallClass::Lookups => limits.lookups,
                 CallClass::Streams => limits.streams,
                 CallClass::Writes => limits.writes,
                 CallClass::Bulk => limits.bulk,
+                CallClass::Backup => BACKUP_MAX,
                 CallClass::Admin => limits.admin,
                 CallClass::Standard => STANDARD_MAX,
-            })
+            });
+            let shares = Shares::new(limiter.limit());
+            (limiter, shares)
         })))
     }
 
     pub fn get(&self, class: CallClass) -> &Arc<ConcurrencyLimit> {
-        let [lookups, streams, writes, bulk, admin, standard] = &*self.0;
-        match class {
-            CallClass::Lookups => lookups,
-            CallClass::Streams => streams,
-            CallClass::Writes => writes,
-            CallClass::Bulk => bulk,
-            CallClass::Admin => admin,
-            CallClass::Standard => standard,
+        &self.0[class as usize].0
+    }
+
+    /// Acquires the permits of a call.
+    fn admit<B>(&self, call: &Call<B>) -> Result<ConcurrencyPermit, Box<ApiError>> {
+        let (Method { class, weight, streams, .. }, extensions) = (call.method, call.request.extensions());
+        let (limiter, shares) = &self.0[class as usize];
+        let overloaded = || Box::new(errors::overloaded(class, limiter.limit()));
+        if streams && extensions.get::<LowPriority>().is_some() && 2 * limiter.used() >= limiter.limit() {
+            limiter.count_rejection();
+            return Err(overloaded());
         }
+        let mut permit = limiter.try_acquire(weight).ok_or_else(overloaded)?;
+        // Lookups hold their permits only briefly, and must not take a lock.
+        if class != CallClass::Lookups {
+            let address = call.account.remote();
+            let holder = Holder::new(extensions.get::<Arc<Caller>>().map(Arc::as_ref), address);
+            let share = shares.try_acquire(holder, address).map_err(|(holder, limit)| {
+                limiter.count_rejection();
+                Box::new(errors::share_used(class, &holder, limit))
+            })?;
+            permit.share = Some(Box::new(share));
+        }
+        Ok(permit)
     }
 }
 
@@ -190,19 +213,11 @@ where
                 .extensions_mut()
                 .insert(LookupLimit(Arc::clone(self.class_limits.get(CallClass::Lookups))));
         }
-        let limiter = self.class_limits.get(method.class);
-        if method.streams
-            && call.request.extensions().get::<LowPriority>().is_some()
-            && 2 * limiter.used() >= limiter.limit()
-        {
-            limiter.count_rejection();
-            return LimitFuture::Rejected { class: method.class, limit: limiter.limit() };
-        }
-        match limiter.try_acquire(method.weight) {
-            Some(permit) => {
+        match self.class_limits.admit(&call) {
+            Ok(permit) => {
                 LimitFuture::Admitted { inner: self.inner.call(call), permit: Some(permit), method }
             }
-            None => LimitFuture::Rejected { class: method.class, limit: limiter.limit() },
+            Err(error) => LimitFuture::Rejected { error },
         }
     }
 }
@@ -212,7 +227,7 @@ pin_project! {
     #[doc(hidden)]
     pub enum LimitFuture<F> {
         Admitted { #[pin] inner: F, permit: Option<ConcurrencyPermit>, method: Method },
-        Rejected { class: CallClass, limit: u64 },
+        Rejected { error: Box<ApiError> },
     }
 }
 
@@ -231,8 +246,8 @@ where
                     None => response,
                 }
             }),
-            LimitFutureProjection::Rejected { class, limit } => {
-                Poll::Ready(Ok(errors::response(errors::overloaded(*class, *limit).into())))
+            LimitFutureProjection::Rejected { error } => {
+                Poll::Ready(Ok(errors::response(ApiError::clone(error).into())))
             }
         }
     }

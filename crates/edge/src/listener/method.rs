@@ -36,6 +36,8 @@ pub enum CallClass {
     Writes,
     /// Import, export and lists.
     Bulk,
+    /// Backups. Other bulk calls must not prevent one.
+    Backup,
     /// Cluster administration.
     Admin,
     /// Health, reflection, `WhoAmI` and unknown methods. They are cheap and must work under overload.
@@ -77,8 +79,8 @@ pub struct MethodTable {
 
 impl CallClass {
     /// All classes, in the order of their limits.
-    pub const ALL: [Self; 6] =
-        [Self::Lookups, Self::Streams, Self::Writes, Self::Bulk, Self::Admin, Self::Standard];
+    pub const ALL: [Self; 7] =
+        [Self::Lookups, Self::Streams, Self::Writes, Self::Bulk, Self::Backup, Self::Admin, Self::Standard];
 
     /// Returns the name used in settings and metrics.
     pub fn name(self) -> &'static str {
@@ -87,6 +89,7 @@ impl CallClass {
             Self::Streams => "streams",
             Self::Writes => "writes",
             Self::Bulk => "bulk",
+            Self::Backup => "backup",
             Self::Admin => "admin",
             Self::Standard => "standard",
         }
@@ -98,7 +101,7 @@ impl CallClass {
             // About ten elections, so a lookup survives a leader change.
             Self::Lookups | Self::Streams | Self::Standard => Duration::from_secs(5),
             Self::Writes => Duration::from_secs(10),
-            Self::Bulk | Self::Admin => Duration::from_secs(30),
+            Self::Bulk | Self::Backup | Self::Admin => Duration::from_secs(30),
         }
     }
 
@@ -108,7 +111,7 @@ impl CallClass {
             Self::Lookups | Self::Streams | Self::Standard => Duration::from_secs(30),
             Self::Writes => Duration::from_secs(60),
             // A list page scans millions of rows; a promotion waits for a learner to catch up.
-            Self::Bulk => Duration::from_secs(300),
+            Self::Bulk | Self::Backup => Duration::from_secs(300),
             Self::Admin => Duration::from_secs(600),
         }
     }
@@ -231,7 +234,8 @@ fn classify(service: &str, method: &str) -> CallClass {
         ("DoctorService", _) => CallClass::Admin,
         ("DeviceService", "List" | "Import" | "Export") => CallClass::Bulk,
         ("MigrationService", "PlanMigration" | "StageMigration" | "ListMembers") => CallClass::Bulk,
-        ("ClusterService", "Backup") | ("FleetService", _) => CallClass::Bulk,
+        ("FleetService", _) => CallClass::Bulk,
+        ("ClusterService", "Backup") => CallClass::Backup,
         ("ClusterService", _) => CallClass::Admin,
         ("DeviceService" | "TopologyService" | "ReconcileService" | "MigrationService", read)
             if ["Get", "List", "Suggest", "Watch"].iter().any(|verb| read.starts_with(verb)) =>

@@ -63,7 +63,7 @@ async fn batch_takes_more_permits_than_lookup() {
 
 #[tokio::test]
 async fn streams_have_separate_limit() {
-    let node = TestListener::start(Limits { lookups: 1, ..LIMITS });
+    let node = TestListener::start(Limits { lookups: 1, streams: 2 * LIMITS.streams, ..LIMITS });
     let mut client = node.client().await;
     let mut open = Vec::new();
     for _ in 0..LIMITS.streams {
