@@ -22,6 +22,7 @@
 //! | `tokens` | Credentials, token issuers and the role file |
 //! | `audit` | Audit lines, rotation and a full disk |
 //! | `limits` | Overload from one client |
+//! | `blocking` | Credential files and log pipes that block |
 //! | `amqp_frames` | Malformed and oversized AMQP input at the gateway |
 //! | `tls` | TLS listeners and peers, renewals and the move from plain to TLS |
 //! | `restarts` | Rolling restarts during lookups through the client library |
@@ -44,6 +45,7 @@ mod amqp_frames;
 mod audit;
 mod backup;
 mod balance;
+mod blocking;
 mod certs;
 mod clock_jump;
 mod common;

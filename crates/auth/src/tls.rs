@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use berth_azure::blocking::{FILE_TIMEOUT, SharedReads};
 use parking_lot::{Mutex, RwLock};
 use rustls::pki_types::{CertificateDer, DnsName, ServerName, UnixTime};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -63,8 +64,8 @@ struct TlsState {
     current: RwLock<Arc<LoadedTls>>,
     /// Incremented after each change of `current`.
     generation: AtomicU64,
-    /// Keeps a slow reload from overwriting a later one.
-    reloading: Mutex<()>,
+    /// Runs one reload at a time, so a slow one cannot overwrite a later one.
+    reloads: SharedReads<Result<(), String>>,
     reload_error: Mutex<Option<String>>,
 }
 
@@ -89,8 +90,9 @@ impl Tls {
 
     fn load(source: TlsSource) -> Result<Self, TlsError> {
         let current = RwLock::new(Arc::new(LoadedTls::new(&source, &source.read()?)?));
-        let (generation, reloading, reload_error) = Default::default();
-        Ok(Self(Arc::new(TlsState { source, current, generation, reloading, reload_error })))
+        let (generation, reload_error) = Default::default();
+        let reloads = SharedReads::new(FILE_TIMEOUT);
+        Ok(Self(Arc::new(TlsState { source, current, generation, reloads, reload_error })))
     }
 
     /// Returns the DNS name that identifies node certificates.
@@ -170,8 +172,10 @@ impl Tls {
     /// Applies changed files. If they are invalid, the previous configuration stays in use.
     async fn reload(&self) {
         let state = Arc::clone(&self.0);
-        let Ok(result) = tokio::task::spawn_blocking(move || state.apply_changes()).await else { return };
-        let error = result.err().map(|error| error.to_string());
+        let result =
+            self.0.reloads.run("", move || state.apply_changes().map_err(|error| error.to_string())).await;
+        let path = self.0.source.path().unwrap_or(Path::new("")).display();
+        let error = result.unwrap_or_else(|error| Err(format!("cannot read {path}: {error}"))).err();
         let previous = std::mem::replace(&mut *self.0.reload_error.lock(), error.clone());
         if error.is_some() && error != previous {
             tracing::warn!(error, "cannot reload the TLS files; keeping the previous ones");
@@ -199,7 +203,6 @@ impl Tls {
 
 impl TlsState {
     fn apply_changes(&self) -> Result<(), TlsError> {
-        let _reloading = self.reloading.lock();
         let files = self.source.read()?;
         if files.digest() != self.current.read().digest {
             let next = Arc::new(LoadedTls::new(&self.source, &files)?);

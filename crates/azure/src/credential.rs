@@ -25,7 +25,7 @@ pub(crate) use connection_string::ConnectionString;
 
 use crate::clock::ClientClock;
 use crate::id::{HostName, IdScope, RegistrationId, encoded};
-use crate::secret::{CredentialError, KeySource, SharedKey};
+use crate::secret::{CredentialError, KeySource, Secret, SharedKey};
 
 /// Lifetime of a shared access signature, as in Azure's SDKs.
 pub const SIGNATURE_LIFE: Duration = Duration::from_secs(3_600);
@@ -115,19 +115,26 @@ impl std::fmt::Debug for Credential {
 }
 
 impl Credential {
-    /// Reads and validates a connection string: `HostName=…;SharedAccessKeyName=…;SharedAccessKey=…`.
+    /// Reads and validates a connection string: `HostName=…;SharedAccessKeyName=…;SharedAccessKey=…`. Blocking.
     pub fn connection_string(source: KeySource) -> Result<Arc<Self>, CredentialError> {
-        let host = ConnectionString::read(&source)?.host;
+        let text = source.read()?;
+        Self::policy(source, &text)
+    }
+
+    fn policy(source: KeySource, text: &Secret) -> Result<Arc<Self>, CredentialError> {
+        let host = ConnectionString::new(&source, text)?.host;
         Ok(Self::new(AuthScheme::Policy { source, host }))
     }
 
-    /// Reads and validates a key for the DPS device API.
+    /// Reads and validates a key for the DPS device API. Blocking.
     pub fn device(
         key: DeviceKey,
         scope: &IdScope,
         registration: &RegistrationId,
     ) -> Result<Arc<Self>, CredentialError> {
-        key.read(registration)?;
+        if let DeviceKey::Own(source) | DeviceKey::OfGroup(source) = &key {
+            decode_key(source, &source.read()?)?;
+        }
         let resource = format!("{scope}/registrations/{registration}");
         Ok(Self::new(AuthScheme::Device { key, resource, registration: registration.clone() }))
     }
@@ -175,7 +182,7 @@ impl Credential {
         let fresh = match pending_fetch {
             Some(pending_fetch) => pending_fetch.await?,
             None => {
-                let fresh = self.sign(now)?;
+                let fresh = self.sign(now).await?;
                 self.cache.lock().cached = Some(fresh.clone());
                 fresh
             }
@@ -228,10 +235,10 @@ impl Credential {
         joined.boxed().shared()
     }
 
-    fn sign(&self, now: Duration) -> Result<CachedHeader, CredentialError> {
+    async fn sign(&self, now: Duration) -> Result<CachedHeader, CredentialError> {
         match &self.scheme {
             AuthScheme::Policy { source, host } => {
-                let parsed = ConnectionString::read(source)?;
+                let parsed = ConnectionString::new(source, &source.load().await?)?;
                 if parsed.host != *host {
                     // Do not quote the new value: it could be a misplaced key.
                     let problem = format!("no longer names host {host}; restart to use the new host");
@@ -240,7 +247,7 @@ impl Credential {
                 sas_header(&parsed.key, &encoded(host.for_service_calls().as_str()), &parsed.policy, now)
             }
             AuthScheme::Device { key, resource, registration } => {
-                sas_header(&key.read(registration)?, &encoded(resource), DEVICE_POLICY, now)
+                sas_header(&key.load(registration).await?, &encoded(resource), DEVICE_POLICY, now)
             }
             AuthScheme::Bearer { .. } => {
                 Err(CredentialError::new("bearer token", "cannot be used to sign a request"))
@@ -260,17 +267,17 @@ fn finish_fetch(credential: &Weak<Credential>, fresh: Option<&CachedHeader>) {
 }
 
 impl DeviceKey {
-    fn read(&self, registration: &RegistrationId) -> Result<SharedKey, CredentialError> {
-        let decoded = |source: &KeySource| {
-            SharedKey::decode(&source.read()?)
-                .map_err(|error| CredentialError::new(source, error.to_string()))
-        };
+    async fn load(&self, registration: &RegistrationId) -> Result<SharedKey, CredentialError> {
         match self {
-            Self::Own(source) => decoded(source),
-            Self::OfGroup(source) => Ok(decoded(source)?.derive(registration)),
+            Self::Own(source) => decode_key(source, &source.load().await?),
+            Self::OfGroup(source) => Ok(decode_key(source, &source.load().await?)?.derive(registration)),
             Self::Held(key) => Ok(key.clone()),
         }
     }
+}
+
+fn decode_key(source: &KeySource, text: &Secret) -> Result<SharedKey, CredentialError> {
+    SharedKey::decode(text).map_err(|error| CredentialError::new(source, error.to_string()))
 }
 
 fn sas_header(

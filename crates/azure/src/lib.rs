@@ -36,6 +36,7 @@
 //!
 //! The crate does not implement certificate-based registration, modules, jobs or cloud-to-device messages.
 
+pub mod blocking;
 mod client;
 mod clock;
 mod cloud;

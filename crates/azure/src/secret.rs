@@ -10,6 +10,7 @@ use ring::hmac;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use zeroize::Zeroizing;
 
+use crate::blocking::{FILE_TIMEOUT, SharedReads, check_regular};
 use crate::id::RegistrationId;
 
 /// Maximum size of a file or environment variable that holds a secret.
@@ -17,6 +18,8 @@ pub const SECRET_BYTES_MAX: u64 = 64 * 1_024;
 /// Azure's symmetric keys have 16 to 64 bytes.
 pub const KEY_BYTES_MAX: usize = 64;
 pub const KEY_BYTES_MIN: usize = 16;
+
+static FILE_READS: SharedReads<Result<Secret, CredentialError>> = SharedReads::new(FILE_TIMEOUT);
 
 /// A string that is zeroed on drop and hidden from `Debug`.
 ///
@@ -102,7 +105,26 @@ impl KeySource {
         }
     }
 
-    /// Reads the current value and trims whitespace.
+    /// Like [`Self::read_regular`], but on another thread and with a time limit. Concurrent calls share one read.
+    pub async fn load(&self) -> Result<Secret, CredentialError> {
+        let Self::File(path) = self else { return self.read() };
+        let (name, source) = (path.to_string_lossy(), self.clone());
+        let result = FILE_READS.run(&name, move || source.read_regular()).await;
+        result.map_err(|error| {
+            CredentialError::new(self, format!("cannot be read: {error}; check its mount"))
+        })?
+    }
+
+    /// Like [`Self::read`], but refuses a file that is not a regular file. Blocking.
+    pub fn read_regular(&self) -> Result<Secret, CredentialError> {
+        if let Self::File(path) = self {
+            check_regular(path)
+                .map_err(|error| CredentialError::new(self, format!("cannot be opened: {error}")))?;
+        }
+        self.read()
+    }
+
+    /// Reads the current value and trims whitespace. The file may be a pipe. Blocking.
     pub fn read(&self) -> Result<Secret, CredentialError> {
         let text = match self {
             Self::File(path) => {
@@ -273,5 +295,25 @@ mod tests {
             unset.read().unwrap_err().to_string(),
             "environment variable BERTH_NO_SUCH_VARIABLE: is not set"
         );
+    }
+
+    #[cfg(unix)]
+    #[tokio::test]
+    async fn load_follows_links_and_refuses_pipes() {
+        use std::io::Write;
+        use std::os::fd::AsRawFd;
+
+        let dir = tempfile::tempdir().unwrap();
+        let [file, link] = ["file", "link"].map(|name| dir.path().join(name));
+        std::fs::write(&file, "key").unwrap();
+        std::os::unix::fs::symlink(file, &link).unwrap();
+        assert_eq!(KeySource::File(link).load().await.unwrap().expose(), "key");
+
+        let (reader, mut writer) = std::io::pipe().unwrap();
+        writer.write_all(b"key").unwrap();
+        drop(writer);
+        let pipe = KeySource::File(format!("/dev/fd/{}", reader.as_raw_fd()).into());
+        assert!(pipe.load().await.unwrap_err().problem.contains("use a regular file"));
+        assert_eq!(pipe.read().unwrap().expose(), "key");
     }
 }

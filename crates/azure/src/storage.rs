@@ -58,7 +58,15 @@ pub struct StorageTokens(Arc<Credential>);
 
 impl StorageTokens {
     pub fn new(reference: &CredentialRef, cloud: Cloud, endpoints: Endpoints) -> Self {
-        Self(CredentialLoader::new(cloud, endpoints, Arc::new(System::new())).bearer(reference, SCOPE))
+        let clock = Arc::new(System::new());
+        Self(match reference {
+            // `berth restore` may get its token through a pipe.
+            CredentialRef::TokenFile(source) => Credential::bearer(
+                Arc::new(crate::StoredToken::new(source.clone(), clock).accepting_pipe()),
+                SCOPE,
+            ),
+            _ => CredentialLoader::new(cloud, endpoints, clock).bearer(reference, SCOPE),
+        })
     }
 
     /// Returns the cached token, or a new one if it is about to expire.

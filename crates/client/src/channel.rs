@@ -3,10 +3,11 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use berth_auth::tls::{DEFAULT_NODE_NAME, HandshakeError, Tls};
+use futures_util::FutureExt;
 use http::{HeaderName, Uri};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
@@ -15,7 +16,7 @@ use tonic::body::Body;
 use tonic::transport::{self, Endpoint};
 use tower::{BoxError, Service, ServiceExt as _, service_fn};
 
-use crate::credentials::{BearerToken, Credentials};
+use crate::credentials::{BearerToken, Credentials, Refresh};
 use crate::dispatch::Pending;
 use crate::error::{AttemptError, EndpointError, Error, TlsFailure};
 
@@ -38,6 +39,7 @@ static TOKEN_HEADER: HeaderName = HeaderName::from_static(berth_auth::TOKEN_HEAD
 pub struct Channel {
     inner: transport::Channel,
     token: Option<Arc<BearerToken>>,
+    refresh: Option<Refresh>,
 }
 
 impl Channel {
@@ -53,6 +55,11 @@ impl Service<http::Request<Body>> for Channel {
     type Future = transport::channel::ResponseFuture;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.refresh = self.refresh.take().or_else(|| self.token.as_ref()?.refresh());
+        if let Some(refresh) = &mut self.refresh {
+            ready!(refresh.poll_unpin(cx));
+            self.refresh = None;
+        }
         self.inner.poll_ready(cx)
     }
 
@@ -106,7 +113,7 @@ impl Dialer {
         Box::pin(async move {
             let (endpoint, token) = (self.endpoint(address)?, self.credentials.token.clone());
             match endpoint.connect_with_connector(service_fn(move |uri| self.clone().dial(uri))).await {
-                Ok(inner) => Ok(Channel { inner, token }),
+                Ok(inner) => Ok(Channel { inner, token, refresh: None }),
                 Err(error) => {
                     let attempt =
                         AttemptError::from_status(&tonic::Status::from_error(error.into()), address);
@@ -121,7 +128,7 @@ impl Dialer {
         let dialer = Self { has_warned: Arc::default(), ..self.clone() };
         let connector = service_fn(move |uri| dialer.clone().dial(uri));
         let inner = self.endpoint(address)?.connect_with_connector_lazy(connector);
-        Ok(Channel { inner, token: self.credentials.token.clone() })
+        Ok(Channel { inner, token: self.credentials.token.clone(), refresh: None })
     }
 
     fn endpoint(&self, address: &str) -> Result<Endpoint, EndpointError> {

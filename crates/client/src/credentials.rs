@@ -5,12 +5,18 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use berth_auth::tls::{DEFAULT_NODE_NAME, Tls};
+use berth_azure::blocking::SharedReads;
 use berth_azure::{CredentialError, KeySource, Secret};
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, Shared};
 use http::HeaderValue;
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 
 /// Maximum age of a token that was read from a file.
 const TOKEN_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+/// After this time, a call stops waiting for a reload and sends the previous token.
+const TOKEN_RELOAD_WAIT: Duration = Duration::from_millis(500);
 /// Leaves room for other headers within a node's limit of 16 KiB.
 const TOKEN_BYTES_MAX: usize = 14 << 10;
 
@@ -52,18 +58,23 @@ impl Credentials {
     ///
     /// Without TLS, the client then connects only to loopback addresses.
     pub fn with_token(self, source: KeySource) -> Result<Self, CredentialError> {
-        let header = read_header(&source)?;
+        let header = parse_header(&source, source.read())?;
         let state = Mutex::new(TokenState { header, read_at: Instant::now(), is_failing: false });
         // A pipe can be read only once.
         let is_reloadable = matches!(&source, KeySource::File(path) if path.is_file());
-        Ok(Self { token: Some(Arc::new(BearerToken { source, is_reloadable, state })), ..self })
+        let reads = SharedReads::new(TOKEN_RELOAD_WAIT);
+        Ok(Self { token: Some(Arc::new(BearerToken { source, is_reloadable, reads, state })), ..self })
     }
 }
+
+/// Completes when a token is reloaded, or the wait for that ends.
+pub(crate) type Refresh = Shared<BoxFuture<'static, ()>>;
 
 /// A token that follows the changes of its file.
 pub(crate) struct BearerToken {
     source: KeySource,
     is_reloadable: bool,
+    reads: SharedReads<()>,
     state: Mutex<TokenState>,
 }
 
@@ -81,27 +92,57 @@ impl std::fmt::Debug for BearerToken {
 }
 
 impl BearerToken {
-    /// Returns the header value. The reload is synchronous, so that the first call after an idle period does not
-    /// send an expired token.
     pub(crate) fn header(&self) -> HeaderValue {
-        let mut state = self.state.lock();
-        if self.is_reloadable && state.read_at.elapsed() >= TOKEN_RELOAD_INTERVAL {
-            let result = read_header(&self.source);
-            let was_failing = std::mem::replace(&mut state.is_failing, result.is_err());
-            state.read_at = Instant::now();
-            match result {
-                Ok(header) => state.header = header,
-                Err(_) if was_failing => {}
-                Err(error) => tracing::warn!(%error, "cannot reload the token; using the previous one"),
-            }
+        self.state.lock().header.clone()
+    }
+
+    /// Starts a reload if one is due. After an idle period, returns a future for the next call to await, so that it
+    /// does not send an expired token.
+    pub(crate) fn refresh(self: &Arc<Self>) -> Option<Refresh> {
+        let age = self.is_reloadable.then(|| self.state.lock().read_at.elapsed());
+        let age = age.filter(|age| *age >= TOKEN_RELOAD_INTERVAL / 2)?;
+        let (token, reader) = (Arc::clone(self), Arc::clone(self));
+        let reload = move || reader.reload();
+        if age < TOKEN_RELOAD_INTERVAL || Handle::try_current().is_err() {
+            self.reads.start("", reload);
+            return None;
         }
-        state.header.clone()
+        let wait = async move {
+            if let Err(error) = token.reads.run("", reload).await {
+                token.record_failure(&CredentialError::new(&token.source, error.to_string()));
+            }
+        };
+        Some(wait.boxed().shared())
+    }
+
+    /// Blocking.
+    fn reload(&self) {
+        match parse_header(&self.source, self.source.read_regular()) {
+            Ok(header) => {
+                *self.state.lock() = TokenState { header, read_at: Instant::now(), is_failing: false }
+            }
+            Err(error) => self.record_failure(&error),
+        }
+    }
+
+    fn record_failure(&self, error: &CredentialError) {
+        let was_failing = {
+            let mut state = self.state.lock();
+            state.read_at = Instant::now();
+            std::mem::replace(&mut state.is_failing, true)
+        };
+        if !was_failing {
+            tracing::warn!(%error, "cannot reload the token; using the previous one");
+        }
     }
 }
 
-fn read_header(source: &KeySource) -> Result<HeaderValue, CredentialError> {
+fn parse_header(
+    source: &KeySource,
+    text: Result<Secret, CredentialError>,
+) -> Result<HeaderValue, CredentialError> {
     let error = |problem: &str| CredentialError::new(format_args!("token {source}"), problem);
-    let text = source.read().map_err(|cause| error(&cause.problem))?;
+    let text = text.map_err(|cause| error(&cause.problem))?;
     let token = text.expose().trim_start_matches('\u{feff}').trim_start();
     let token = token.strip_prefix("Bearer ").unwrap_or(token);
     if token.len() > TOKEN_BYTES_MAX {
@@ -139,10 +180,11 @@ mod tests {
         }
     }
 
-    #[test]
-    fn deleted_file_keeps_previous_token() {
+    #[tokio::test]
+    async fn deleted_file_keeps_previous_token() {
         let token = load("s3cret").unwrap().token.unwrap();
         token.state.lock().read_at -= TOKEN_RELOAD_INTERVAL;
+        token.refresh().unwrap().await;
         assert_eq!(token.header(), "Bearer s3cret");
         assert!(token.state.lock().is_failing);
     }

@@ -1,6 +1,10 @@
 //! Structured logs on stderr: text on a terminal, JSON otherwise.
 
+mod queue;
+
 use std::io::{self, Write};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::format::Writer;
@@ -9,6 +13,10 @@ use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::screen::stderr_is_terminal;
+use queue::LogQueue;
+
+static QUEUE: OnceLock<Arc<LogQueue>> = OnceLock::new();
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Holds the log filter, such as `info` or `berth_server=debug`.
 const FILTER_VARIABLE: &str = "BERTH_LOG";
@@ -66,7 +74,8 @@ pub fn start() {
     // `normalize` returns only valid directives.
     let filter: Targets = keep_audit(directives).parse().unwrap_or_default();
     let filter = add_aliases(filter);
-    let log = tracing_subscriber::fmt::layer().with_writer(|| SingleLine(io::stderr()));
+    let queue: &LogQueue = QUEUE.get_or_init(|| LogQueue::start(io::stderr()));
+    let log = tracing_subscriber::fmt::layer().with_writer(move || SingleLine(queue));
     let log = if stderr_is_terminal() { log.boxed() } else { log.json().boxed() };
     // An in-process test may have installed a subscriber already.
     let _ = tracing_subscriber::registry().with(log).with(filter).try_init();
@@ -77,6 +86,11 @@ pub fn start() {
              info, debug or trace, alone or as module=level"
         );
     }
+}
+
+/// Waits briefly until the log is written. Returns false if stderr is blocked.
+pub fn flush() -> bool {
+    QUEUE.get().is_none_or(|queue| queue.wait_until_written(FLUSH_TIMEOUT))
 }
 
 /// Applies each directive for `berth_server` to the node's other crates too, unless the filter names that module itself.

@@ -10,3 +10,5 @@ pub mod config_file;
 pub mod listener;
 pub mod metrics;
 mod trace_context;
+
+pub use berth_azure::blocking::resolve;

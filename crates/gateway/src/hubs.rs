@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use berth_azure::id::HostName;
 use berth_azure::{
-    AzureError, Client, CredentialLoader, CredentialRef, Endpoints, Relay, RelayError, RelayedBody, System,
-    Transport, hub,
+    AzureError, Client, CredentialLoader, Endpoints, Relay, RelayError, RelayedBody, System, Transport, hub,
 };
 use berth_client::{HubFailure, HubFailureKind};
 use http::header::RETRY_AFTER;
@@ -83,7 +82,7 @@ pub(crate) enum HubError {
 
 impl HubClients {
     /// Loads every credential, so that an invalid reference fails at startup.
-    pub(crate) fn new(config: &AzureConfig, limits: &GatewayLimits) -> Result<Self, StartError> {
+    pub(crate) async fn new(config: &AzureConfig, limits: &GatewayLimits) -> Result<Self, StartError> {
         let (authority, all_at) = (config.authority_file.as_deref(), config.all_at.as_ref());
         let endpoints = Endpoints::configured(authority, all_at, &config.addresses, config.plain_http)?;
         let client = |endpoints| {
@@ -97,8 +96,9 @@ impl HubClients {
             let reserved = if has_others { total / RESERVE_DIVISOR } else { 0 };
             Arc::new(Semaphore::new(total - reserved))
         };
-        let service = |(host, source): (&HostName, &CredentialRef)| {
-            let credential = loader.hub(source, host)?;
+        let mut clients = BTreeMap::new();
+        for (host, source) in &config.hub_credentials {
+            let credential = loader.hub(source, host).await?;
             let methods = hub::Service::new(for_methods.clone(), host.clone(), Arc::clone(&credential));
             let others = hub::Service::new(for_others.clone(), host.clone(), credential);
             let permits = HubLimiter {
@@ -107,9 +107,8 @@ impl HubClients {
                 writes: semaphore(limits.calls),
             };
             let amqp = HubConnection::new(others.clone());
-            Ok((host.clone(), HubClient { methods, others, amqp, permits }))
-        };
-        let clients = config.hub_credentials.iter().map(service).collect::<Result<_, StartError>>()?;
+            clients.insert(host.clone(), HubClient { methods, others, amqp, permits });
+        }
         Ok(Self { clients })
     }
 

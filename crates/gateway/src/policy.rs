@@ -1,9 +1,9 @@
 //! Authorizes calls against the gateway's own shared access policies, which work like those of an IoT hub.
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use berth_azure::id::HostName;
-use berth_azure::{CredentialError, KeySource, SasToken, SharedKey};
+use berth_azure::{CredentialError, KeySource, SasToken, Secret, SharedKey};
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
 use parking_lot::Mutex;
@@ -29,13 +29,7 @@ pub(crate) struct Authorizer {
 #[derive(Debug)]
 struct Policy {
     config: PolicyConfig,
-    keys: Vec<Mutex<CachedKey>>,
-}
-
-#[derive(Debug)]
-struct CachedKey {
-    key: SharedKey,
-    loaded_at: Instant,
+    keys: Vec<Mutex<SharedKey>>,
 }
 
 impl Authorizer {
@@ -46,13 +40,34 @@ impl Authorizer {
         entra: Option<TokenValidator>,
     ) -> Result<Self, CredentialError> {
         let policies = configs.iter().map(|config| {
-            let read = |source: &KeySource| {
-                Ok(Mutex::new(CachedKey { key: load_key(source)?, loaded_at: Instant::now() }))
-            };
+            #[expect(clippy::disallowed_methods, reason = "the gateway starts on a thread that may block")]
+            let read = |source: &KeySource| Ok(Mutex::new(decode_key(source, &source.read_regular()?)?));
             let keys = config.keys.iter().map(read).collect::<Result<_, CredentialError>>()?;
             Ok(Policy { config: config.clone(), keys })
         });
         Ok(Self { hosts, policies: policies.collect::<Result<_, CredentialError>>()?, entra })
+    }
+
+    /// Reloads the keys periodically. Never returns.
+    pub(crate) async fn reload_loop(&self) {
+        loop {
+            tokio::time::sleep(KEY_RELOAD_INTERVAL).await;
+            self.reload_keys().await;
+        }
+    }
+
+    async fn reload_keys(&self) {
+        for policy in &self.policies {
+            for (source, cached) in policy.config.keys.iter().zip(&policy.keys) {
+                match source.load().await.and_then(|text| decode_key(source, &text)) {
+                    Ok(key) => *cached.lock() = key,
+                    // A briefly unavailable key source must not lock callers out.
+                    Err(error) => {
+                        tracing::warn!(policy = policy.config.name, %error, "cannot reload a policy key; keeping the previous key");
+                    }
+                }
+            }
+        }
     }
 
     /// Fetches the token signing key that [`Authorizer::check`] will need, if any.
@@ -145,25 +160,12 @@ impl Authorizer {
 
 impl Policy {
     fn verify_signature(&self, presented: &SasToken) -> bool {
-        self.config.keys.iter().zip(&self.keys).any(|(source, cached)| {
-            let mut cached = cached.lock();
-            if cached.loaded_at.elapsed() >= KEY_RELOAD_INTERVAL {
-                cached.loaded_at = Instant::now();
-                match load_key(source) {
-                    Ok(key) => cached.key = key,
-                    // A briefly unavailable key source must not lock callers out.
-                    Err(error) => {
-                        tracing::warn!(policy = self.config.name, %error, "cannot reload a policy key; keeping the previous key");
-                    }
-                }
-            }
-            presented.is_signed_by(&cached.key)
-        })
+        self.keys.iter().any(|key| presented.is_signed_by(&key.lock()))
     }
 }
 
-fn load_key(source: &KeySource) -> Result<SharedKey, CredentialError> {
-    SharedKey::decode(&source.read()?).map_err(|error| CredentialError::new(source, error.to_string()))
+fn decode_key(source: &KeySource, text: &Secret) -> Result<SharedKey, CredentialError> {
+    SharedKey::decode(text).map_err(|error| CredentialError::new(source, error.to_string()))
 }
 
 #[cfg(test)]

@@ -56,7 +56,7 @@ pub struct Gateway {
     messages: MessageService,
     calls: AbortOnDrop,
     probes: AbortOnDrop,
-    _background: [AbortOnDrop; 4],
+    _background: [AbortOnDrop; 5],
 }
 
 /// A task that is aborted when dropped.
@@ -100,7 +100,7 @@ impl Gateway {
             .map(|entra| TokenValidator::new(entra, Arc::clone(&metrics), &config.azure));
         let entra = entra.transpose()?;
         let policies = Authorizer::new(config.hosts, &config.policies, entra.clone())?;
-        let hubs = HubClients::new(&config.azure, &config.limits)?;
+        let hubs = HubClients::new(&config.azure, &config.limits).await?;
         let client =
             Client::connect_with(&config.endpoints, Options::default(), config.directory.load_credentials()?)
                 .map_err(Box::new)?;
@@ -118,6 +118,8 @@ impl Gateway {
         let proxy = Proxy { resolver, strict_resolver, hubs, metrics: Arc::clone(&metrics) };
         let handler = Arc::new(RequestHandler { policies, limiter, proxy, timeout: config.timeout });
         let credentials = AbortOnDrop::spawn(check_credentials(Arc::clone(&handler), readiness.subscribe()));
+        let reloading = Arc::clone(&handler);
+        let policy_keys = AbortOnDrop::spawn(async move { reloading.policies.reload_loop().await });
         let messages = MessageService::new(Arc::clone(&handler), &config.limits);
         let permits = Arc::new(Semaphore::new(config.limits.connections));
         let listener = |socket| Listener {
@@ -148,8 +150,13 @@ impl Gateway {
                 entra.refresh_loop().await;
             }
         });
-        let _background =
-            [AbortOnDrop::spawn(wait_for_directory(client, readiness.clone())), renewal, keys, credentials];
+        let _background = [
+            AbortOnDrop::spawn(wait_for_directory(client, readiness.clone())),
+            renewal,
+            keys,
+            policy_keys,
+            credentials,
+        ];
         Ok(Self { addresses, metrics, readiness, stop, stop_probes, messages, calls, probes, _background })
     }
 

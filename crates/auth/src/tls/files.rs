@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use berth_azure::blocking::check_regular;
 use ring::digest;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -67,12 +68,12 @@ impl TlsSource {
 }
 
 fn read_pair(certificate: &Path, key: &Path) -> Result<[PemFile; 2], TlsError> {
-    Ok([PemFile::read(certificate)?, PemFile::read(key)?])
+    Ok([PemFile::read_regular(certificate)?, PemFile::read_regular(key)?])
 }
 
 fn read_authorities(dir: &Path) -> Result<PemFile, TlsError> {
     use io::ErrorKind::{NotADirectory, NotFound};
-    match PemFile::read(&dir.join(CA_FILE)) {
+    match PemFile::read_regular(&dir.join(CA_FILE)) {
         Err(TlsError::Read { source, .. }) if matches!(source.kind(), NotFound | NotADirectory) => {
             let problem = format!(
                 "expected a folder that contains {CA_FILE}, such as DIR/node from `berth certs create DIR`"
@@ -91,6 +92,11 @@ impl TlsFiles {
 }
 
 impl PemFile {
+    fn read_regular(path: &Path) -> Result<Self, TlsError> {
+        check_regular(path).map_err(|source| TlsError::Read { path: path.to_owned(), source })?;
+        Self::read(path)
+    }
+
     fn read(path: &Path) -> Result<Self, TlsError> {
         let mut bytes = Zeroizing::new(Vec::with_capacity(8 * 1_024));
         let length = File::open(path)

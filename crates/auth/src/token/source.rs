@@ -5,6 +5,7 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
+use berth_azure::blocking::{FILE_TIMEOUT, SharedReads, check_regular};
 use berth_azure::id::HostName;
 use berth_azure::{CredentialError, Endpoints, KeySource, Secret, Transport};
 use http::Uri;
@@ -15,6 +16,9 @@ use serde_json::Value;
 
 /// Maximum size of a key set or discovery document. An Entra tenant's key set is about 20 kB.
 const BYTES_MAX: usize = 256 * 1_024;
+
+/// The issuers that have a `ca_file` start from the same endpoints, so they can share a result.
+static CA_READS: SharedReads<Result<Endpoints, String>> = SharedReads::new(FILE_TIMEOUT);
 
 /// An HTTPS URL, or an HTTP URL on loopback.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -108,7 +112,9 @@ impl KeyFetcher {
     pub(super) async fn fetch(&self, algorithms: &[Algorithm]) -> Result<KeySet, String> {
         let (url, token, issuer) = match &self.location {
             KeyLocation::File(path) => {
-                return KeySet::read(path, algorithms).map_err(|error| error.to_string());
+                let file = KeySource::File(path.clone());
+                let set = file.load().await.and_then(|text| KeySet::from_file(&file, &text, algorithms));
+                return set.map_err(|error| error.to_string());
             }
             KeyLocation::Url(url) => (url.clone(), None, None),
             KeyLocation::Discovery(url) => {
@@ -116,7 +122,8 @@ impl KeyFetcher {
                 (document.keys_url(url)?, None, Some(document.issuer))
             }
             KeyLocation::Kubernetes { server, token_file } => {
-                let token = KeySource::File(token_file.clone()).read().map_err(|error| error.to_string())?;
+                let token =
+                    KeySource::File(token_file.clone()).load().await.map_err(|error| error.to_string())?;
                 let document = self.discover(server, Some(&token)).await?;
                 // `jwks_uri` can name another host, which must not receive the token.
                 (server.join("openid/v1/jwks"), Some(token), Some(document.issuer))
@@ -142,7 +149,16 @@ impl KeyFetcher {
         if url.is_plain {
             endpoints = endpoints.plain_at(url.host.clone(), url.host.clone());
         } else if let Some(file) = &self.ca_file {
-            endpoints = endpoints.trust_file(file).map_err(|error| error.to_string())?;
+            let (name, path) = (file.to_string_lossy(), file.clone());
+            let trust = move || {
+                check_regular(&path)
+                    .map_err(|error| format!("{} cannot be opened: {error}", path.display()))?;
+                endpoints.trust_file(&path).map_err(|error| error.to_string())
+            };
+            endpoints = CA_READS
+                .run(&name, trust)
+                .await
+                .map_err(|error| format!("{name} cannot be read: {error}"))??;
         }
         let transport = Transport::new(endpoints).map_err(|error| error.to_string())?;
         transport.read_document(&url.host, &url.path, token, BYTES_MAX).await
@@ -160,11 +176,15 @@ impl DiscoveryDocument {
 }
 
 impl KeySet {
+    /// Blocking.
     pub(super) fn read(path: &Path, algorithms: &[Algorithm]) -> Result<Self, CredentialError> {
         let file = KeySource::File(path.to_owned());
-        let text = file.read()?;
+        Self::from_file(&file, &file.read_regular()?, algorithms)
+    }
+
+    fn from_file(file: &KeySource, text: &Secret, algorithms: &[Algorithm]) -> Result<Self, CredentialError> {
         Self::parse(text.expose().trim_start_matches('\u{feff}').as_bytes(), algorithms)
-            .map_err(|problem| CredentialError::new(&file, problem))
+            .map_err(|problem| CredentialError::new(file, problem))
     }
 
     /// Parses a JSON Web Key Set (RFC 7517, section 5). Skips keys of other types or for other purposes.

@@ -14,8 +14,8 @@ pub(crate) struct ConnectionString {
 }
 
 impl ConnectionString {
-    pub(crate) fn read(source: &KeySource) -> Result<Self, CredentialError> {
-        let text = source.read()?;
+    /// Parses the `text` that was read from `source`.
+    pub(crate) fn new(source: &KeySource, text: &Secret) -> Result<Self, CredentialError> {
         Self::parse(text.expose()).map_err(|problem| CredentialError::new(source, problem))
     }
 

@@ -21,7 +21,7 @@ use serde_json::Value;
 use super::{EntraIdentity, Token, TokenSource};
 use crate::cloud::Cloud;
 use crate::id::HostName;
-use crate::secret::{CredentialError, Secret};
+use crate::secret::{CredentialError, KeySource, Secret};
 use crate::transport::{BodyLimit, BufferedResponse, Endpoints, Transport};
 
 /// Timeout for one token, retries included. It is shorter than the callers' timeouts, so they see the cause.
@@ -30,8 +30,10 @@ const TIMEOUT: Duration = Duration::from_secs(8);
 const RESPONSE_BYTES_MAX: usize = 128 * 1_024;
 /// Maximum length of an OAuth error code in a message.
 const ERROR_CODE_BYTES_MAX: usize = 32;
+const TOKEN_FILE_VARIABLE: &str = "AZURE_FEDERATED_TOKEN_FILE";
 
 /// Requests a new token on every call.
+#[derive(Clone)]
 pub(super) struct IdentitySource {
     pub(super) identity: EntraIdentity,
     pub(super) cloud: Cloud,
@@ -40,8 +42,21 @@ pub(super) struct IdentitySource {
 
 impl IdentitySource {
     /// Checks the environment without sending a request.
-    pub(super) fn check(&self) -> Result<(), CredentialError> {
-        self.build(self.http_client()).map(drop)
+    pub(super) async fn check(&self) -> Result<(), CredentialError> {
+        self.load(self.http_client()).await.map(drop)
+    }
+
+    async fn load(&self, http: Arc<TokenClient>) -> Result<Arc<dyn TokenCredential>, CredentialError> {
+        let (EntraIdentity::Workload(_), Some(file)) =
+            (&self.identity, std::env::var_os(TOKEN_FILE_VARIABLE))
+        else {
+            return self.build(http);
+        };
+        // The library reads this file with a blocking call and no time limit, so it gets only a file that responds.
+        KeySource::File(file.into()).load().await.map_err(|error| self.error(&error.to_string()))?;
+        let source = self.clone();
+        let built = tokio::task::spawn_blocking(move || source.build(http)).await;
+        built.map_err(|error| self.error(&error.to_string()))?
     }
 
     fn http_client(&self) -> Arc<TokenClient> {
@@ -93,7 +108,7 @@ impl TokenSource for IdentitySource {
         Box::pin(async move {
             // A reused library credential would return a rejected token from its cache.
             let http = self.http_client();
-            let credential = self.build(Arc::clone(&http))?;
+            let credential = self.load(Arc::clone(&http)).await?;
             let problem = match tokio::time::timeout(TIMEOUT, credential.get_token(&[scope], None)).await {
                 Ok(Ok(token)) if !token.token.secret().is_empty() => {
                     let ends = u64::try_from(token.expires_on.unix_timestamp()).unwrap_or(0);

@@ -42,7 +42,7 @@ impl CredentialLoader {
     ///
     /// API callers choose both arguments, and a token is not bound to a host. The host must therefore be in the
     /// cloud's DPS domain or have an address in the node's settings.
-    pub fn dps(
+    pub async fn dps(
         &self,
         reference: &CredentialRef,
         host: &HostName,
@@ -56,16 +56,16 @@ impl CredentialLoader {
             );
             return Err(CredentialError::new(host, problem));
         }
-        self.load(reference, DPS_SCOPE, host)
+        self.load(reference, DPS_SCOPE, host).await
     }
 
     /// Loads the credential for a hub. `host` must come from the node's settings.
-    pub fn hub(
+    pub async fn hub(
         &self,
         reference: &CredentialRef,
         host: &HostName,
     ) -> Result<Arc<Credential>, CredentialError> {
-        self.load(reference, HUB_SCOPE, host)
+        self.load(reference, HUB_SCOPE, host).await
     }
 
     /// Returns the credential for [`Cloud::arm_host`]. It is read on first use.
@@ -73,7 +73,7 @@ impl CredentialLoader {
         self.bearer(reference, self.cloud.arm_scope())
     }
 
-    fn load(
+    async fn load(
         &self,
         reference: &CredentialRef,
         scope: &'static str,
@@ -81,7 +81,7 @@ impl CredentialLoader {
     ) -> Result<Arc<Credential>, CredentialError> {
         match reference {
             CredentialRef::Stored(source) => {
-                let credential = Credential::connection_string(source.clone())?;
+                let credential = Credential::policy(source.clone(), &source.load().await?)?;
                 if let Some(named) = credential.host().filter(|named| !named.same_resource(host)) {
                     return Err(CredentialError::new(
                         source,
@@ -90,8 +90,8 @@ impl CredentialLoader {
                 }
                 return Ok(credential);
             }
-            CredentialRef::TokenFile(source) => drop(source.read()?),
-            CredentialRef::Identity(identity) => self.identity(identity).check()?,
+            CredentialRef::TokenFile(source) => drop(source.load().await?),
+            CredentialRef::Identity(identity) => self.identity(identity).check().await?,
         }
         Ok(self.bearer(reference, scope))
     }
@@ -125,8 +125,8 @@ mod tests {
     use super::*;
     use crate::{KeySource, System};
 
-    #[test]
-    fn token_is_loaded_only_for_trusted_dps_hosts() {
+    #[tokio::test]
+    async fn token_is_loaded_only_for_trusted_dps_hosts() {
         let host = |text| HostName::new(text).unwrap();
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "token").unwrap();
@@ -144,7 +144,7 @@ mod tests {
             (Cloud::Public, "not-azure-devices-provisioning.net", false),
         ] {
             let loader = CredentialLoader::new(cloud, endpoints.clone(), Arc::new(System::new()));
-            assert_eq!(loader.dps(&reference, &host(name)).is_ok(), is_trusted, "{cloud:?} {name}");
+            assert_eq!(loader.dps(&reference, &host(name)).await.is_ok(), is_trusted, "{cloud:?} {name}");
         }
     }
 }

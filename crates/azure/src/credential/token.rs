@@ -33,11 +33,26 @@ pub trait TokenSource: Send + Sync + 'static {
 pub struct StoredToken {
     source: KeySource,
     clock: Arc<dyn ClientClock>,
+    accepts_pipe: bool,
 }
 
 impl StoredToken {
     pub fn new(source: KeySource, clock: Arc<dyn ClientClock>) -> Self {
-        Self { source, clock }
+        Self { source, clock, accepts_pipe: false }
+    }
+
+    /// Also accepts a pipe, and waits for it without a time limit. For commands that need only one token.
+    pub(crate) fn accepting_pipe(self) -> Self {
+        Self { accepts_pipe: true, ..self }
+    }
+
+    async fn read(&self) -> Result<Secret, CredentialError> {
+        if !self.accepts_pipe {
+            return self.source.load().await;
+        }
+        let source = self.source.clone();
+        let read = tokio::task::spawn_blocking(move || source.read()).await;
+        read.map_err(|error| CredentialError::new(&self.source, error.to_string()))?
     }
 }
 
@@ -50,7 +65,7 @@ impl std::fmt::Debug for StoredToken {
 impl TokenSource for StoredToken {
     fn token<'a>(&'a self, _scope: &'a str) -> BoxFuture<'a, Result<Token, CredentialError>> {
         Box::pin(async {
-            let text = self.source.read()?;
+            let text = self.read().await?;
             let legal = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~+/=".contains(&byte);
             if !text.expose().bytes().all(legal) {
                 let problem = "must contain only the token; use `az account get-access-token --query accessToken -o tsv`";

@@ -191,10 +191,9 @@ impl ConnectorState {
         port: u16,
         tls: &TlsConnector,
     ) -> io::Result<Box<dyn ByteStream>> {
-        let addresses: Vec<_> = tokio::net::lookup_host((name, port))
+        let addresses = crate::blocking::resolve(&format!("{name}:{port}"))
             .await
-            .map_err(|error| io::Error::new(error.kind(), format!("{DNS_PREFIX}{name}:{port}: {error}")))?
-            .collect();
+            .map_err(|error| io::Error::new(error.kind(), format!("{DNS_PREFIX}{name}:{port}: {error}")))?;
         let socket = TcpStream::connect(addresses.as_slice())
             .await
             .map_err(|error| io::Error::new(error.kind(), format!("{name}:{port}: {error}")))?;

@@ -1,5 +1,6 @@
 //! Identifies callers, and reloads the role file.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,6 +9,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use berth_auth::tls::CertificateIdentity;
 use berth_auth::token::TokenError;
+use berth_azure::blocking::{FILE_TIMEOUT, SharedReads, check_regular};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -15,6 +17,7 @@ use tokio::sync::watch;
 use super::caller::Caller;
 use super::file::{AccessFileError, RoleFile, digest};
 use super::policy::Policy;
+use crate::config_file::read_text;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -40,7 +43,9 @@ pub struct Authenticator {
 impl Authenticator {
     /// Reads the role file. Without one, only node certificates have a role.
     pub fn new(path: Option<&Path>) -> Result<Arc<Self>, AccessFileError> {
-        let file = path.map(RoleFile::read).transpose()?.unwrap_or_default();
+        let read =
+            |path| RoleFile::parse(&read_regular(path).map_err(|source| read_error(path, source))?, path);
+        let file = path.map(read).transpose()?.unwrap_or_default();
         Ok(Arc::new(Self {
             path: path.map(Path::to_owned),
             policy: ArcSwap::from_pointee(Policy::new(file, &Policy::default())),
@@ -102,13 +107,14 @@ impl Authenticator {
         Box::pin(async move {
             let Some(path) = &self.path else { return std::future::pending().await };
             let (mut previous, mut is_applied) = (None, false);
+            let reads = SharedReads::new(FILE_TIMEOUT);
             loop {
                 self.policy.load().issuers().for_each(|(_, verifier)| verifier.refresh_if_due());
                 tokio::time::sleep(POLL_INTERVAL).await;
                 let owned = path.clone();
-                let Ok(text) = tokio::task::spawn_blocking(move || RoleFile::read_text(&owned)).await else {
-                    continue;
-                };
+                let text = reads.run("", move || read_regular(&owned).map_err(Arc::new)).await;
+                let text = text.and_then(|text| text.map_err(|error| io::Error::new(error.kind(), error)));
+                let text = text.map_err(|source| read_error(path, source));
                 let current = Some(text.as_deref().map(digest).map_err(ToString::to_string));
                 // Wait for two equal reads. A half-written file can be valid, and would revoke the missing callers.
                 if current != previous {
@@ -136,4 +142,13 @@ impl Authenticator {
             Err(error) => tracing::error!(%error, "cannot reload the role file; keeping the last valid one"),
         }
     }
+}
+
+fn read_regular(path: &Path) -> io::Result<String> {
+    check_regular(path)?;
+    read_text(path)
+}
+
+fn read_error(path: &Path, source: io::Error) -> AccessFileError {
+    AccessFileError::Read { path: path.to_owned(), source }
 }

@@ -83,19 +83,12 @@ fn signature_for_another_host_is_rejected() {
     assert!(message.contains("another host"), "{message}");
 }
 
-#[test]
-fn key_reload_applies_rotation_and_survives_missing_file() {
+#[tokio::test]
+async fn key_reload_applies_rotation_and_survives_missing_file() {
     let fixture = fixture(&["localhost"]);
-    let expire_cache = || {
-        for policy in &fixture.policies.policies {
-            for cached in &policy.keys {
-                cached.lock().loaded_at = Instant::now() - KEY_RELOAD_INTERVAL;
-            }
-        }
-    };
     let file = fixture.folder.path().join("service");
     std::fs::remove_file(&file).unwrap();
-    expire_cache();
+    fixture.policies.reload_keys().await;
     assert_eq!(fixture.check(SIGNATURE, Permission::ServiceConnect, EXPIRY), Ok(()));
     std::fs::write(&file, "Hx4dHBsaGRgXFhUUExIREA8ODQwLCgkIBwYFBAMCAQA=").unwrap();
     assert_eq!(
@@ -103,7 +96,7 @@ fn key_reload_applies_rotation_and_survives_missing_file() {
         Ok(()),
         "the old key is still cached"
     );
-    expire_cache();
+    fixture.policies.reload_keys().await;
     assert!(fixture.check(SIGNATURE, Permission::ServiceConnect, EXPIRY).is_err());
 }
 

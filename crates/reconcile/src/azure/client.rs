@@ -77,7 +77,7 @@ impl AzureAuthority {
         })
     }
 
-    fn dps(&self, scope: &Scope) -> Result<dps::Service, AuthorityError> {
+    async fn dps(&self, scope: &Scope) -> Result<dps::Service, AuthorityError> {
         if let Some((cached, service)) = self.services.lock().scopes.get(&scope.no)
             && (&cached.service_host, &cached.credential_ref) == (&scope.service_host, &scope.credential_ref)
         {
@@ -88,13 +88,13 @@ impl AzureAuthority {
         let host = id::HostName::new(&scope.service_host).map_err(|error| no_access(error.to_string()))?;
         let reference = CredentialRef::parse(&scope.credential_ref).map_err(&no_access)?;
         let credential =
-            self.credentials.dps(&reference, &host).map_err(|error| no_access(error.to_string()))?;
+            self.credentials.dps(&reference, &host).await.map_err(|error| no_access(error.to_string()))?;
         let service = dps::Service::new(self.client.clone(), host, credential);
         self.services.lock().scopes.insert(scope.no, (scope.clone(), service.clone()));
         Ok(service)
     }
 
-    fn hub(&self, name: &HubName) -> Result<hub::Service, AuthorityError> {
+    async fn hub(&self, name: &HubName) -> Result<hub::Service, AuthorityError> {
         if let Some(service) = self.services.lock().hubs.get(name) {
             return Ok(service.clone());
         }
@@ -104,7 +104,8 @@ impl AzureAuthority {
             no_access("no credential is configured; name one in [azure.hub_credentials]".to_owned())
         })?;
         let host = id::HostName::new(key.as_str()).map_err(|error| no_access(error.to_string()))?;
-        let credential = self.credentials.hub(source, &host).map_err(|error| no_access(error.to_string()))?;
+        let credential =
+            self.credentials.hub(source, &host).await.map_err(|error| no_access(error.to_string()))?;
         let service = hub::Service::new(self.client.clone(), host, credential);
         self.services.lock().hubs.insert(name.clone(), service.clone());
         Ok(service)
@@ -127,7 +128,7 @@ impl Authority for AzureAuthority {
     ) -> AuthorityFuture<'a, Option<ObservedRegistration>> {
         Box::pin(async move {
             let azure_id = registration_id(id)?;
-            let enrollment = match self.dps(scope)?.enrollment(&azure_id).await {
+            let enrollment = match self.dps(scope).await?.enrollment(&azure_id).await {
                 Ok(enrollment) => enrollment,
                 Err(error) if error.is_missing(Missing::Enrollment) => return Ok(None),
                 Err(error) => return Err(classify_error(error)),
@@ -144,7 +145,7 @@ impl Authority for AzureAuthority {
         Box::pin(async move {
             let azure_id = id::DeviceId::new(device.as_str())
                 .map_err(|e| AuthorityError::InvalidResponse(e.to_string()))?;
-            match self.hub(hub)?.identity(&azure_id).await {
+            match self.hub(hub).await?.identity(&azure_id).await {
                 Ok(identity) if identity.is_enabled() => Ok(ObservedIdentity::Enabled),
                 Ok(_) => Ok(ObservedIdentity::Disabled),
                 Err(error) if error.is_missing(Missing::Device) => Ok(ObservedIdentity::Missing),
@@ -161,7 +162,7 @@ impl Authority for AzureAuthority {
         Box::pin(async move {
             let azure_id = id::DeviceId::new(device.as_str())
                 .map_err(|e| AuthorityError::InvalidResponse(e.to_string()))?;
-            match self.hub(hub)?.identity(&azure_id).await {
+            match self.hub(hub).await?.identity(&azure_id).await {
                 Ok(identity) => Ok(identity.cloud_to_device_message_count),
                 Err(error) if error.is_missing(Missing::Device) => Ok(None),
                 Err(error) => Err(classify_error(error)),
@@ -176,7 +177,7 @@ impl Authority for AzureAuthority {
     ) -> AuthorityFuture<'a, Option<EnrollmentRecord>> {
         Box::pin(async move {
             let azure_id = registration_id(id)?;
-            let enrollment = match self.dps(scope)?.enrollment(&azure_id).await {
+            let enrollment = match self.dps(scope).await?.enrollment(&azure_id).await {
                 Ok(enrollment) => enrollment,
                 Err(error) if error.is_missing(Missing::Enrollment) => return Ok(None),
                 Err(error) => return Err(classify_error(error)),
@@ -202,7 +203,7 @@ impl Authority for AzureAuthority {
     ) -> AuthorityFuture<'a, ()> {
         Box::pin(async move {
             let azure_id = registration_id(&record.registration)?;
-            let attestation = self.dps(scope)?.attestation(&azure_id).await.map_err(classify_error)?;
+            let attestation = self.dps(scope).await?.attestation(&azure_id).await.map_err(classify_error)?;
             if let Some(body) = &mut record.body {
                 body.attestation.merge_keys(attestation);
             }
@@ -220,7 +221,7 @@ impl Authority for AzureAuthority {
         let mut changes: Vec<_> =
             changes.into_iter().filter_map(|(record, hub)| Some((*record.body?, hub))).collect();
         Box::pin(async move {
-            let service = self.dps(scope)?;
+            let service = self.dps(scope).await?;
             match changes.pop_if(|_| method == WriteMethod::Put) {
                 Some((enrollment, hub)) => {
                     self.writer.put(&service, scope.no, enrollment, &hub, permit).await
@@ -237,7 +238,7 @@ impl Authority for AzureAuthority {
     ) -> AuthorityFuture<'a, Option<RegistrationRecord>> {
         Box::pin(async move {
             let azure_id = registration_id(id)?;
-            let body = match self.dps(scope)?.registration(&azure_id).await {
+            let body = match self.dps(scope).await?.registration(&azure_id).await {
                 Ok(body) => Box::new(body),
                 Err(error) if error.is_missing(Missing::Registration) => return Ok(None),
                 Err(error) => return Err(classify_error(error)),
@@ -257,7 +258,7 @@ impl Authority for AzureAuthority {
         permit: &'a MayWrite<'a>,
     ) -> AuthorityFuture<'a, bool> {
         Box::pin(async move {
-            let (azure_id, service) = (registration_id(&record.id)?, self.dps(scope)?);
+            let (azure_id, service) = (registration_id(&record.id)?, self.dps(scope).await?);
             let no_etag =
                 || AuthorityError::InvalidResponse(format!("registration `{azure_id}` has no etag"));
             let if_match = IfMatch::Etag(record.body.etag.clone().ok_or_else(no_etag)?);
@@ -285,7 +286,7 @@ impl Authority for AzureAuthority {
                 .map_err(|e| AuthorityError::InvalidResponse(e.to_string()))?;
             let call =
                 MethodCall { response_timeout_s: Some(NUDGE_TIMEOUT_SECONDS), ..MethodCall::new(method) };
-            match self.hub(hub)?.invoke(&azure_id, &call).await {
+            match self.hub(hub).await?.invoke(&azure_id, &call).await {
                 Ok(response) if response.status < 400 => Ok(()),
                 Ok(response) => Err(AuthorityError::InvalidResponse(format!(
                     "the device responded with status {}",
@@ -309,7 +310,8 @@ impl Authority for AzureAuthority {
             let desired = serde_json::json!({ property: value });
             let change = TwinChange { desired: Some(desired), tags: None };
             // A patch leaves the rest of the twin unchanged, so it needs no etag.
-            let written = self.hub(hub)?.within(within).patch_twin(&azure_id, &change, &IfMatch::Any).await;
+            let written =
+                self.hub(hub).await?.within(within).patch_twin(&azure_id, &change, &IfMatch::Any).await;
             written.map(drop).map_err(classify_error)
         })
     }
@@ -321,7 +323,7 @@ impl Authority for AzureAuthority {
     ) -> AuthorityFuture<'a, Listing<EnrollmentRow>> {
         let query = page_query("SELECT * FROM enrollments", cursor);
         Box::pin(async move {
-            let pages = self.dps(scope)?.enrollments(query?);
+            let pages = self.dps(scope).await?.enrollments(query?);
             first_page(pages, |enrollment| {
                 let registration = &enrollment.registration_id;
                 let device =
@@ -346,7 +348,7 @@ impl Authority for AzureAuthority {
     ) -> AuthorityFuture<'a, Listing<String>> {
         let query = page_query("SELECT * FROM enrollmentGroups", cursor);
         Box::pin(async move {
-            let pages = self.dps(scope)?.groups(query?);
+            let pages = self.dps(scope).await?.groups(query?);
             first_page(pages, |group| Some(group.enrollment_group_id.to_string())).await
         })
     }
@@ -361,7 +363,7 @@ impl Authority for AzureAuthority {
         let group = id::EnrollmentGroupId::new(group)
             .map_err(|error| AuthorityError::InvalidResponse(error.to_string()));
         Box::pin(async move {
-            let pages = self.dps(scope)?.registrations(&group?, query?);
+            let pages = self.dps(scope).await?.registrations(&group?, query?);
             first_page(pages, |state| {
                 let registration = state.registration_id.as_ref()?;
                 Some(RegistrationRow {
@@ -380,7 +382,7 @@ impl Authority for AzureAuthority {
     ) -> AuthorityFuture<'a, Listing<IdentityRow>> {
         let query = page_query(IDENTITIES_QUERY, cursor);
         Box::pin(async move {
-            let pages = self.hub(hub)?.rows(query?);
+            let pages = self.hub(hub).await?.rows(query?);
             first_page(pages, |row: &Value| {
                 let is_enabled = match row.get("status")?.as_str()? {
                     "enabled" => true,

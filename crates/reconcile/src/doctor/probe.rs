@@ -62,7 +62,7 @@ impl Prober {
             )));
         };
         let access = Access { subject, service: ServiceKind::Dps, host: host.name(), credential: &reference };
-        let credential = match self.credentials.dps(&reference, &host) {
+        let credential = match self.credentials.dps(&reference, &host).await {
             Ok(credential) => credential,
             Err(error) => return Ok(single(access.unusable_credential(&error))),
         };
@@ -85,7 +85,7 @@ impl Prober {
         };
         let host = HostName::new(key.as_str())?;
         let access = Access { subject, service: ServiceKind::Hub, host: key.as_str(), credential: reference };
-        let credential = match self.credentials.hub(reference, &host) {
+        let credential = match self.credentials.hub(reference, &host).await {
             Ok(credential) => credential,
             Err(error) => return Ok(single(access.unusable_credential(&error))),
         };
@@ -111,7 +111,7 @@ impl Prober {
                 finish(&access, probes, &transport)
             }
         };
-        result.checks.push(self.check_hook_secret());
+        result.checks.push(self.check_hook_secret().await);
         result.checks.extend(self.unused_settings(topology));
         Ok(result)
     }
@@ -124,10 +124,10 @@ impl Prober {
         Ok((resources::Service::new(client, host, self.credentials.resource_manager(reference)), transport))
     }
 
-    fn check_hook_secret(&self) -> Check {
+    async fn check_hook_secret(&self) -> Check {
         let subject = Subject::new("setting", "azure.hook_secret");
         let Some(source) = &self.config.hook_secret else { return not_set(&subject) };
-        match crate::hook_secrets::load_secrets(source) {
+        match crate::hook_secrets::load_secrets(source).await {
             Ok(_) => subject.unverified(
                 "HOOK",
                 "the secret is readable, but only a registration shows that DPS reaches the hook",

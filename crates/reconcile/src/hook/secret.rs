@@ -19,7 +19,7 @@ pub(super) enum SecretCheck {
     Unreadable,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct HookSecret {
     source: KeySource,
     /// The last load error, so that it is logged only once.
@@ -27,38 +27,29 @@ pub(super) struct HookSecret {
 }
 
 impl HookSecret {
-    /// `source` holds one secret per line. Reads it immediately, so that errors are logged at startup.
+    /// `source` holds one secret per line. Starts reading it immediately, so that errors are logged at startup.
     pub(super) fn new(source: KeySource) -> Self {
         let secret = Self { source, last_error: Arc::default() };
-        log_if_changed(&secret.last_error, load_secrets(&secret.source).err());
+        let first = secret.clone();
+        tokio::spawn(async move { first.check(None).await });
         secret
     }
 
     /// Compares `provided` with every secret, without short-circuiting.
     pub(super) async fn check(&self, provided: Option<String>) -> SecretCheck {
-        let (source, last_error) = (self.source.clone(), Arc::clone(&self.last_error));
-        // Reading the file can block.
-        let checked = tokio::task::spawn_blocking(move || {
-            let secrets = match load_secrets(&source) {
-                Ok(secrets) => secrets,
-                Err(error) => {
-                    log_if_changed(&last_error, Some(error));
-                    return SecretCheck::Unreadable;
-                }
-            };
-            log_if_changed(&last_error, None);
-            let Some(provided) = provided.map(Secret::new) else { return SecretCheck::Invalid };
-            match secrets.iter().fold(false, |matched, secret| matched | secret.is(provided.expose())) {
-                true => SecretCheck::Valid,
-                false => SecretCheck::Invalid,
-            }
-        });
-        checked.await.unwrap_or(SecretCheck::Unreadable)
+        let secrets = load_secrets(&self.source).await;
+        log_if_changed(&self.last_error, secrets.as_ref().err());
+        let Ok(secrets) = secrets else { return SecretCheck::Unreadable };
+        let Some(provided) = provided.map(Secret::new) else { return SecretCheck::Invalid };
+        match secrets.iter().fold(false, |matched, secret| matched | secret.is(provided.expose())) {
+            true => SecretCheck::Valid,
+            false => SecretCheck::Invalid,
+        }
     }
 }
 
-fn log_if_changed(last: &Mutex<Option<String>>, error: Option<CredentialError>) {
-    let problem = error.map(|error| error.to_string());
+fn log_if_changed(last: &Mutex<Option<String>>, error: Option<&CredentialError>) {
+    let problem = error.map(ToString::to_string);
     let mut last = last.lock();
     if *last == problem {
         return;
@@ -83,7 +74,7 @@ mod tests {
     async fn secrets_rotate_without_restart() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("secret");
-        let secret = HookSecret::new(KeySource::File(path.clone()));
+        let secret = HookSecret { source: KeySource::File(path.clone()), last_error: Arc::default() };
         let check = async |provided: &str| secret.check(Some(provided.to_owned())).await;
         assert_eq!(check(OLD).await, SecretCheck::Unreadable);
         std::fs::write(&path, format!("{OLD}\n")).unwrap();
@@ -107,11 +98,11 @@ mod tests {
         {
             std::fs::write(&path, &text).unwrap();
             let source = KeySource::File(path.clone());
-            let problem = load_secrets(&source).unwrap_err().to_string();
+            let problem = load_secrets(&source).await.unwrap_err().to_string();
             assert!(!problem.contains(OLD) && !problem.contains("short"), "{problem}");
             let provided = text.lines().next().unwrap_or_default().to_owned();
             assert_eq!(
-                HookSecret::new(source).check(Some(provided)).await,
+                HookSecret { source, last_error: Arc::default() }.check(Some(provided)).await,
                 SecretCheck::Unreadable,
                 "{text}"
             );
