@@ -25,12 +25,14 @@ tests:
       - { series: 'berth_peer_reachable{cluster="cut"}', values: 0x11 }
       - { series: 'berth_peer_reachable{cluster="good"}', values: 1x11 }
       - { series: 'berth_serving{cluster="waiting", of="reads"}', values: 0x11 }
+      - { series: 'berth_condition{cluster="stalled", kind="NODE_STALLED"}', values: 1x11 }
     promql_expr_test:
       - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[11m]))
         eval_time: 11m
         exp_samples:
           - { labels: '{alertname="BerthNodeDown", cluster="bad"}', value: 1 }
           - { labels: '{alertname="BerthNodeDown", cluster="cut"}', value: 1 }
+          - { labels: '{alertname="BerthNodeDown", cluster="stalled"}', value: 1 }
           - { labels: '{alertname="BerthNodeDown", cluster="waiting"}', value: 1 }
 
   - name: little space or steady growth, but not one import

@@ -27,6 +27,14 @@ groups:
           summary: "Other nodes cannot reach {{ $labels.peer }}."
           description: "Start the node, or repair the network between the peer ports."
 
+      - alert: BerthNodeDown
+        expr: max by (cluster) (berth_condition{kind="NODE_STALLED"}) > 0
+        for: 1m
+        labels: { severity: warning, cause: stalled }
+        annotations:
+          summary: "A node takes part in Raft, but serves no clients."
+          description: "Run `berth cluster status` to find the node. Check its mounts and its disk, then restart it."
+
       - alert: BerthTooFewVoters
         expr: group by (cluster) (berth_condition{kind="TOO_FEW_VOTERS"})
         for: 10m

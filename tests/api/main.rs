@@ -7,6 +7,7 @@ mod imports;
 mod lookups;
 mod migrations;
 mod reports;
+mod stall;
 mod topology;
 
 use std::collections::BTreeMap;

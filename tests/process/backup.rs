@@ -261,3 +261,25 @@ async fn format_1_restores_with_all_its_data() {
         assert_preserved(&old, &list(&cluster, kind).into());
     }
 }
+
+#[tokio::test]
+async fn local_backup_reports_omitted_entries() {
+    let (mut cluster, _) = start(3).await;
+    let leader = cluster.leader().await;
+    assert_eq!(cluster.cli(leader).json("backup --out /dev/null")["omitted_entries"], 0);
+    // A node stores that an entry is committed only with the next entry.
+    cluster.cli(leader).ok("stamp create last");
+    (0..3).for_each(|offset| cluster.kill((leader + offset) % 3));
+    cluster.spawn(leader);
+    let has_log = || async { cluster.status(leader).await.filter(|status| status.applied_index > 0) };
+    eventually(has_log).await.unwrap();
+
+    let output = cluster.cli(leader).run("backup --consistency local --out /dev/null --json");
+    let status = eventually(has_log).await.unwrap();
+    let omitted = serde_json::from_str::<Value>(&output.out).unwrap()["omitted_entries"].clone();
+    assert_eq!(omitted, status.last_log_index - status.applied_index, "{output:?}");
+    assert!(
+        output.err.contains(&format!("omits {omitted} log")) && output.err.contains("berth recover"),
+        "{output:?}"
+    );
+}

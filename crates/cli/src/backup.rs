@@ -134,7 +134,7 @@ async fn create(common: &GlobalArgs, args: BackupArgs, screen: &mut Screen) -> R
         download(stream, screen, write).await?;
         return Ok(EXIT_DONE);
     };
-    let v1::BackupSummary { cluster_id, revision, devices, size_bytes, sha256 } =
+    let v1::BackupSummary { cluster_id, revision, devices, size_bytes, sha256, omitted_entries } =
         download(stream, screen, |bytes, _| file.write(bytes)).await?;
     file.finish()?;
     let (path, encryption) =
@@ -145,7 +145,7 @@ async fn create(common: &GlobalArgs, args: BackupArgs, screen: &mut Screen) -> R
     );
     let object = json!({
         "file": path, "cluster_id": cluster_id, "revision": revision, "devices": devices,
-        "bytes": size_bytes, "sha256": sha256, "encrypted": encrypted,
+        "bytes": size_bytes, "sha256": sha256, "encrypted": encrypted, "omitted_entries": omitted_entries,
     });
     print(screen, &[text], &object)
 }
@@ -168,10 +168,24 @@ async fn download(
             progress.update(part.read_bytes >> 10, screen);
         }
         match part.summary {
-            Some(summary) if summary.sha256 == received.sha256() => return Ok(summary),
+            Some(summary) if summary.sha256 == received.sha256() => {
+                warn_of_omissions(summary.omitted_entries, screen);
+                return Ok(summary);
+            }
             Some(_) => return Err(refused("the backup was damaged in transit; try again")),
             None => {}
         }
+    }
+}
+
+fn warn_of_omissions(entries: u64, screen: &mut Screen) {
+    if entries > 0 {
+        let noun = if entries == 1 { "entry" } else { "entries" };
+        screen.print_diagnostic(&format!(
+            "warning: the backup omits {entries} log {noun} that the node has not applied, so it may lack acknowledged \
+             writes. If the cluster has lost its majority, keep the data directory and use `berth recover`, which \
+             includes the whole log"
+        ));
     }
 }
 

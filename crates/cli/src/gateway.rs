@@ -109,7 +109,13 @@ pub(crate) async fn run(
     berth_commands::logging::start();
     let mut signals = Signals::new().map_err(|error| Failure::refused(error.to_string()))?;
     let notifier = Notifier::new(std::env::var_os("NOTIFY_SOCKET"));
-    let gateway = Gateway::start(config).await.map_err(|error| Failure::refused(error.to_string()))?;
+    let gateway = match crate::service::start(Gateway::start(config), &mut signals).await? {
+        Ok(gateway) => gateway.map_err(|error| Failure::refused(error.to_string()))?,
+        Err(signal) => {
+            tracing::info!(signal, "stopping before the gateway had started");
+            return Ok(EXIT_DONE);
+        }
+    };
     let addresses = gateway.addresses();
     let amqp = addresses.amqp.map(tracing::field::display);
     tracing::info!(apps = %addresses.calls, http = %addresses.http, amqp, "the gateway runs");
@@ -126,7 +132,7 @@ pub(crate) async fn run(
     };
     tracing::info!(signal, "stopping");
     notifier.stopping();
-    gateway.shutdown().await;
+    crate::service::stop(gateway.shutdown()).await?;
     tracing::info!("stopped");
     Ok(EXIT_DONE)
 }

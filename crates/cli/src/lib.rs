@@ -13,6 +13,7 @@ mod rebuild;
 mod recover;
 mod restore;
 mod server;
+mod service;
 mod shell;
 mod usage;
 
@@ -97,8 +98,10 @@ fn execute(
         Ok(code)
     });
     runtime.shutdown_timeout(shutdown_timeout);
+    let is_stderr_blocked = !logging::flush();
     match result {
         Ok(code) => code,
+        Err(failure) if is_stderr_blocked => failure.code,
         Err(failure) => {
             // Usage errors occur before logging starts.
             if is_service && failure.code != EXIT_USAGE && !screen::stderr_is_terminal() {

@@ -11,6 +11,8 @@ use berth_server::notify::Notifier;
 use berth_server::run::{Dependencies, Node};
 use clap::Args;
 
+use crate::service;
+
 /// Flags of `berth server`. Precedence: flag, environment, file, default.
 #[derive(Debug, Args)]
 pub(crate) struct ServerArgs {
@@ -114,16 +116,19 @@ pub(crate) async fn run(common: &GlobalArgs, args: Box<ServerArgs>) -> Result<u8
     let mut signals = Signals::new().map_err(|error| failure(&error))?;
     let notifier = Notifier::new(std::env::var_os("NOTIFY_SOCKET"));
     let data_dir = config.data_dir.display().to_string();
-    if has_unrelated_files(&config.data_dir) {
-        tracing::warn!(
-            data_dir,
-            "the new data directory is not empty; use a dedicated directory for --data-dir"
-        );
-    }
-    let node = tokio::select! {
-        node = Node::start(config, Dependencies::default()) => node.map_err(|error| failure(&error))?,
-        name = signals.next() => {
-            tracing::info!(signal = name, "stopping before the node had started");
+    let start = async move {
+        if has_unrelated_files(&config.data_dir) {
+            tracing::warn!(
+                data_dir = %config.data_dir.display(),
+                "the new data directory is not empty; use a dedicated directory for --data-dir"
+            );
+        }
+        Node::start(config, Dependencies::default()).await
+    };
+    let node = match service::start(Box::pin(start), &mut signals).await? {
+        Ok(node) => node.map_err(|error| failure(&error))?,
+        Err(signal) => {
+            tracing::info!(signal, "stopping before the node had started");
             return Ok(EXIT_DONE);
         }
     };
@@ -158,7 +163,11 @@ pub(crate) async fn run(common: &GlobalArgs, args: Box<ServerArgs>) -> Result<u8
         name = signals.next() => {
             tracing::info!(signal = name, "stopping");
             notifier.stopping();
-            node.shutdown().await;
+            let stalled = node.stalled();
+            tokio::select! {
+                stopped = service::stop(node.shutdown()) => stopped?,
+                () = stalled => return Err(failure(&"the node is stalled, so it exits without a graceful stop")),
+            }
             tracing::info!("stopped");
             Ok(EXIT_DONE)
         }
@@ -166,7 +175,8 @@ pub(crate) async fn run(common: &GlobalArgs, args: Box<ServerArgs>) -> Result<u8
             notifier.stopping();
             let message = cause.to_string();
             // Halt without a graceful shutdown, which would write to a disk that may have failed.
-            node.halt().await;
+            // The cause matters more than a halt that times out.
+            let _ = service::stop(node.halt()).await;
             Err(Failure::refused(message))
         }
     }

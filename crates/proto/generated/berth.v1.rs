@@ -1336,6 +1336,10 @@ pub struct BackupSummary {
     /// SHA-256 of the file, in lower-case hexadecimal.
     #[prost(string, tag = "5")]
     pub sha256: ::prost::alloc::string::String,
+    /// Entries in the node's log that the backup omits, because the node had not applied them. They can hold acknowledged
+    /// writes. Set only for local consistency.
+    #[prost(uint64, tag = "6")]
+    pub omitted_entries: u64,
 }
 /// The state of scheduled backups, as one node sees it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

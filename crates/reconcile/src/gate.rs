@@ -75,8 +75,9 @@ impl AzureGate<'_> {
         let (cause, retry_after) = match &error {
             AuthorityError::Fenced(error) => return Err((*error).into()),
             AuthorityError::Throttled { retry_after, .. } => {
-                let wait =
-                    self.with_budgets(|budgets, now_ms| budgets.back_off(key, *retry_after, now_ms))?;
+                let wait = self.reconciler.back_off(key, *retry_after);
+                // Fails if the term has ended.
+                self.with_budgets(|_, _| ())?;
                 (FailureCause::Throttled { scope: None }, wait)
             }
             AuthorityError::Unavailable(_) => (FailureCause::Unavailable, FAILURE_DELAY),
@@ -95,6 +96,10 @@ impl AzureGate<'_> {
     /// Charges `count` operations to all buckets, or to none.
     pub fn charge(&self, operation: &'static str, count: u64) -> QueryResult<()> {
         let result = self.with_budgets(|budgets, now_ms| budgets.take(&self.rates, count, now_ms))?;
+        self.record_charge(operation, result)
+    }
+
+    fn record_charge(&self, operation: &'static str, result: Result<u64, BudgetError>) -> QueryResult<()> {
         let remaining = result.map_err(|error| self.refuse(operation, error))?;
         if !self.is_for_nudges() {
             self.reconciler.metrics.set_budget_left(self.name, remaining);
@@ -102,9 +107,26 @@ impl AzureGate<'_> {
         Ok(())
     }
 
-    /// Fails as [`Self::charge`] would, but charges nothing.
-    pub fn check(&self, operation: &'static str, count: u64) -> QueryResult<()> {
-        let refusal = self.with_budgets(|budgets, now_ms| budgets.refusal(&self.rates, count, now_ms))?;
+    /// Like [`Self::charge`], but waits briefly while the buckets of a new leader fill.
+    async fn charge_when_filled(&self, operation: &'static str, count: u64) -> QueryResult<()> {
+        loop {
+            let result = self.with_budgets(|budgets, now_ms| {
+                budgets
+                    .take(&self.rates, count, now_ms)
+                    .map_err(|error| (error, budgets.is_warming_up(error, now_ms)))
+            })?;
+            match result {
+                Err((error, true)) => self.reconciler.clock.sleep(error.wait()).await,
+                result => return self.record_charge(operation, result.map_err(|(error, _)| error)),
+            }
+        }
+    }
+
+    /// Fails as [`Self::charge_when_filled`] would, but charges nothing.
+    fn check(&self, operation: &'static str, count: u64) -> QueryResult<()> {
+        let refusal = self.with_budgets(|budgets, now_ms| {
+            budgets.refusal(&self.rates, count, now_ms).filter(|error| !budgets.is_warming_up(*error, now_ms))
+        })?;
         refusal.map_or(Ok(()), |error| Err(self.refuse(operation, error)))
     }
 
@@ -216,7 +238,7 @@ impl Reconciler {
         id: &RegistrationId,
     ) -> QueryResult<ObservedRegistration> {
         let gate = self.registration_gate(term, purpose, scope);
-        gate.charge("get registration", DPS_OPERATIONS)?;
+        gate.charge_when_filled("get registration", DPS_OPERATIONS).await?;
         let record = gate.send("get registration", self.authority.registration(scope, id)).await;
         if let Some(result) = record.transpose() {
             gate.refund();
@@ -232,8 +254,8 @@ impl Reconciler {
         hub: &Hub,
         device: &DeviceId,
     ) -> QueryResult<ObservedIdentity> {
-        self.registry_gate(term, hub)
-            .call("get identity", || self.authority.identity(&hub.name, device))
-            .await
+        let gate = self.registry_gate(term, hub);
+        gate.charge_when_filled("get identity", 1).await?;
+        gate.send("get identity", self.authority.identity(&hub.name, device)).await
     }
 }

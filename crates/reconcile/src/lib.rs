@@ -14,6 +14,7 @@
 //! | `azure` | The [`Authority`] trait and its REST implementation |
 //! | `state` | In-memory state: budgets, caches, drift |
 //! | `reconciler` | The shared handle |
+//! | `back_off` | Copies back-offs to the other nodes |
 //! | `gate` | The only path to DPS and hubs: term check, budget, metrics, throttling |
 //! | `learn` | Finds registration IDs |
 //! | `verify` | Compares one device with Azure and repairs its mapping |
@@ -26,6 +27,7 @@
 //! | [`hook`] | Tells DPS the hub of a registering device |
 
 mod azure;
+mod back_off;
 mod clock;
 mod config;
 mod doctor;

@@ -15,7 +15,7 @@ use berth_core::{
 use berth_store::machine::Snapshot;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
@@ -61,6 +61,8 @@ pub struct ReconcilerState {
     pub(super) waiting: Semaphore,
     pub(super) exhausted_scopes: Mutex<ExhaustedScopes>,
     pub(super) sweeps: SweepControl,
+    /// Signals that Azure has throttled this node.
+    pub(super) throttled: Notify,
     tasks: Mutex<JoinSet<()>>,
     term_state: Mutex<TermState>,
 }
@@ -95,6 +97,7 @@ impl Reconciler {
             waiting: Semaphore::new(WAITING_MAX),
             exhausted_scopes: Mutex::default(),
             sweeps: SweepControl::default(),
+            throttled: Notify::new(),
             tasks: Mutex::default(),
             term_state: Mutex::default(),
         }))
@@ -151,9 +154,15 @@ impl Reconciler {
     pub(super) fn with_term<T>(&self, term: u64, access: impl FnOnce(&mut TermState) -> T) -> Option<T> {
         let mut state = self.term_state.lock();
         if state.term < term {
-            *state = TermState { term, budgets: Budgets::new(self.clock.now_ms()), ..TermState::default() };
+            let budgets = std::mem::take(&mut state.budgets).into_term(term, self.clock.now_ms());
+            *state = TermState { term, budgets, ..TermState::default() };
         }
         (state.term == term).then(|| access(&mut state))
+    }
+
+    /// Runs `access` on the budgets of the latest term, also on a follower. Only their back-offs are current there.
+    pub(super) fn with_back_offs<T>(&self, access: impl FnOnce(&mut Budgets, u64) -> T) -> T {
+        access(&mut self.term_state.lock().budgets, self.clock.now_ms())
     }
 
     /// Returns `None` on a follower.

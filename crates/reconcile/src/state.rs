@@ -25,6 +25,7 @@ use self::scans::ScanState;
 #[derive(Default)]
 pub struct TermState {
     pub term: u64,
+    /// Its back-offs carry over to the next term.
     pub budgets: Budgets,
     /// Recent findings, so that repeated reports cause one Azure query.
     pub findings: EpochCache<DeviceId>,

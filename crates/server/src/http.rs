@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_auth::tls::Protocol;
+use berth_azure::blocking::SharedReads;
 use berth_edge::audit::{AuditLog, CallInfo};
 use berth_edge::listener::accept::{AcceptedConnection, accept};
 use berth_edge::listener::{
@@ -40,6 +41,9 @@ const BUFFER_BYTES_MAX: usize = 64 * 1_024;
 const OPENMETRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 type Response = http::Response<Full<Bytes>>;
+
+/// Encoding the metrics reads `/proc`.
+type Scrapes = SharedReads<Result<Bytes, std::fmt::Error>>;
 
 /// State shared by the route handlers.
 #[derive(Debug, Clone)]
@@ -84,7 +88,7 @@ pub async fn serve(
         }
     };
     let wrong_port = ApiError::NotServing { state };
-    let routes = Arc::new(Router { routes, context });
+    let routes = Arc::new(Router { routes, context, scrapes: SharedReads::new(RESPONSE_TIMEOUT) });
     let limits = ListenerLimits {
         connections: ConcurrencyLimit::new(CONNECTIONS_MAX),
         per_address: CONNECTIONS_PER_ADDRESS,
@@ -100,11 +104,12 @@ pub async fn serve(
 struct Router {
     routes: HttpRoutes,
     context: HttpContext,
+    scrapes: Scrapes,
 }
 
 impl Router {
     async fn respond(self: Arc<Self>, caller: HookCaller, request: Request<Incoming>) -> Response {
-        let Self { routes, context } = &*self;
+        let Self { routes, context, .. } = &*self;
         let not_found = |hint: &str| text(StatusCode::NOT_FOUND, format!("not found; {hint}\n"));
         let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
         match (request.uri().path(), routes) {
@@ -113,7 +118,7 @@ impl Router {
             (hook::PATH, _) => allocate(context, caller, request).await,
             (_, HttpRoutes::Hook) => not_found("this port serves only the allocation hook"),
             ("/metrics" | "/healthz" | "/readyz", _) if !is_read => method_not_allowed("GET,HEAD"),
-            ("/metrics", _) => show_metrics(context),
+            ("/metrics", _) => show_metrics(context, &self.scrapes).await,
             ("/healthz", _) => text(StatusCode::OK, "alive\n"),
             ("/readyz", _) => readyz(context),
             _ => not_found("try /metrics, /healthz or /readyz"),
@@ -195,9 +200,11 @@ fn method_not_allowed(allowed: &'static str) -> Response {
     response
 }
 
-fn show_metrics(context: &HttpContext) -> Response {
-    match context.metrics.text() {
-        Ok(text) => respond(StatusCode::OK, OPENMETRICS_CONTENT_TYPE, text.into()),
+async fn show_metrics(context: &HttpContext, scrapes: &Scrapes) -> Response {
+    let metrics = Arc::clone(&context.metrics);
+    let encoded = scrapes.run("", move || metrics.text().map(Bytes::from)).await;
+    match encoded.and_then(|text| text.map_err(std::io::Error::other)) {
+        Ok(text) => respond(StatusCode::OK, OPENMETRICS_CONTENT_TYPE, text),
         Err(error) => {
             tracing::error!(%error, "cannot encode metrics");
             text(StatusCode::INTERNAL_SERVER_ERROR, "cannot encode metrics; see the node's log\n")

@@ -5,6 +5,7 @@
 
 pub(crate) mod certificates;
 mod conditions;
+pub(crate) mod disk;
 mod fleet;
 mod journal;
 mod peers;
@@ -37,6 +38,7 @@ pub struct Monitor {
     access: Arc<AccessControl>,
     certificates: Certificates,
     peers: Peers,
+    pub(crate) disk: disk::DiskGauge,
     /// Set if backups are scheduled.
     pub(crate) backups: OnceLock<ScheduleState>,
     started: Instant,
@@ -59,6 +61,7 @@ impl Monitor {
             access,
             certificates,
             peers: Peers::default(),
+            disk: disk::DiskGauge::new(),
             backups: OnceLock::new(),
             started: Instant::now(),
             leader_changes: Mutex::default(),
@@ -124,7 +127,7 @@ impl Monitor {
     /// Combines the local state with the last poll of the peers.
     pub(crate) fn observe(&self) -> Observation {
         let (status, snapshot) = (self.raft.status(), self.directory.newest());
-        let disk = self.machine.free_space().ok();
+        let disk = self.disk.free_space();
         let space = disk.as_ref().map(|disk| (disk.free_bytes, disk.needed_bytes(snapshot.live_bytes())));
         let nodes = self.peers.health(&status, space, &self.certificates.add_to(self.access.status()));
         let places = fleet::fullest_places(&snapshot);
@@ -147,6 +150,7 @@ impl Monitor {
         }
         found.extend(replication::too_few_voters(&nodes, self.raft.voters_expected(nodes.len())));
         found.extend(nodes.iter().filter_map(|node| conditions::unreachable(node, has_quorum)));
+        found.extend(nodes.iter().filter_map(|node| conditions::stalled(node, status.leader)));
         found.extend(nodes.iter().filter_map(|node| conditions::low_disk(node, lacks_space)));
         found.extend(
             nodes.iter().filter_map(|node| conditions::clock_skew(node, &self.directory.node().name)),
@@ -165,7 +169,9 @@ impl Monitor {
         let (leader_changes, changed_at) = *self.leader_changes.lock();
         Observation {
             serving_reads: has_quorum && self.directory.serving().check().is_ok(),
-            serving_writes: can_commit && !lacks_space,
+            serving_writes: can_commit
+                && !lacks_space
+                && !nodes.iter().any(|node| node.is_stalled && Some(node.id) == status.leader),
             has_quorum,
             leader_changes,
             since_leader_change: changed_at.map(|at| at.elapsed()),

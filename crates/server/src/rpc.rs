@@ -145,6 +145,10 @@ impl Api {
             Some(peer::forward_request::Call::Probe(request)) => {
                 peer::forward_response::Answer::Probe(self.doctor.probe(request).await?)
             }
+            Some(peer::forward_request::Call::BackOffs(back_offs)) => {
+                self.reconciler.adopt_back_offs(&back_offs);
+                return Ok(peer::ForwardResponse::default());
+            }
             None => return Err(ApiError::invalid("call", "is not supported by this version")),
         };
         Ok(peer::ForwardResponse { answer: Some(response), no_leave: None })

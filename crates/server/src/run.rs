@@ -14,6 +14,7 @@ mod tasks;
 pub(crate) mod tests;
 mod tls;
 mod upstream;
+mod watchdog;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -68,6 +69,8 @@ pub struct Node {
     tasks: JoinSet<()>,
     /// Set if a scrub finds that the in-memory state is corrupt.
     corruption: watch::Sender<Option<String>>,
+    /// True while the client runtime makes no progress.
+    stalled: watch::Receiver<bool>,
     reconciler: Reconciler,
     audit: AuditLog,
     /// Keeps the handler for forwarded calls alive. Raft holds only a weak reference.
@@ -88,7 +91,8 @@ pub struct Addresses {
 impl Node {
     /// Opens the data directory, joins or forms the cluster, and starts serving.
     ///
-    /// Returns once Raft is running. [`Node::health`] reports when the node is ready for reads.
+    /// Reads its configuration files with blocking calls. Returns once Raft is running.
+    /// [`Node::health`] reports when the node is ready for reads.
     pub fn start(config: Config, deps: Dependencies) -> BoxFuture<'static, Result<Self, StartError>> {
         // The lifecycle futures are boxed. Otherwise every crate that awaits them would compile them again,
         // including all of Raft.
@@ -220,6 +224,8 @@ impl Node {
             Arc::clone(&access),
             tls.certificates,
         );
+        // The disk task logs a failure.
+        let _ = monitor.measure_disk(&storage.log).await;
         tasks.spawn(Arc::clone(&monitor).run(Arc::clone(&deps.clock), metrics.monitor.clone()).boxed());
         if let Some(scheduler) = Scheduler::new(
             &config,
@@ -243,6 +249,7 @@ impl Node {
             checkpoint: config.checkpoint,
             ballast_bytes: config.ballast_bytes,
             scrub_interval: config.scrub_interval,
+            monitor: Arc::clone(&monitor),
             scrubs: metrics.store.scrubs.clone(),
             corruption: corruption.clone(),
             space,
@@ -260,6 +267,7 @@ impl Node {
         background.register_sampler(&metrics, &reconciler);
         background.spawn(&mut tasks);
         tasks.spawn(reconciler.clone().watch_terms());
+        tasks.spawn(reconciler.clone().share_back_offs());
         tasks.spawn(reconciler.clone().watch_hold());
         tasks.spawn(reconciler.clone().watch_former_members());
         tasks.spawn(reconciler.clone().watch_log_clock());
@@ -279,7 +287,6 @@ impl Node {
             directory.clone(),
             Arc::clone(&raft),
             machine.clone(),
-            storage.log,
             monitor,
             backups,
         );
@@ -308,6 +315,7 @@ impl Node {
             clients.serve(listener::Listener::new(client_listener, tls.grpc), wait_for_stop(stopping)),
         );
         Ok(Self {
+            stalled: watchdog::start(&raft),
             raft,
             machine,
             directory,
@@ -352,6 +360,17 @@ impl Node {
             tokio::select! {
                 ended = self.raft.wait_for_stop() => ended,
                 corruption = corrupted => corruption,
+            }
+        })
+    }
+
+    /// Completes once the runtime that serves clients is stalled. The node then cannot shut down gracefully.
+    pub fn stalled(&self) -> BoxFuture<'static, ()> {
+        let mut stalled = self.stalled.clone();
+        Box::pin(async move {
+            // The watchdog ends with Raft.
+            if stalled.wait_for(|is_stalled| *is_stalled).await.is_err() {
+                std::future::pending::<()>().await;
             }
         })
     }

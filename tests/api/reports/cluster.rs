@@ -21,7 +21,7 @@ use crate::{HUB_1, HUB_2, apply, assignment};
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct TestCluster {
-    running: RunningCluster,
+    pub running: RunningCluster,
     pub authority: MockAuthority,
 }
 

@@ -7,7 +7,9 @@ use berth_proto::v1;
 use berth_proto::v1::device_service_client::DeviceServiceClient;
 use berth_proto::v1::topology_service_client::TopologyServiceClient;
 use berth_proto::v1::{HubObservation, NodeRole, ReportFinding};
+use berth_reconcile::AuthorityError;
 use berth_tests::node::RunningNode;
+use berth_tests::process::eventually;
 
 use super::cluster::TestCluster;
 use super::test_bed::{SCOPE, TestBed, assigned, hub_of, lookup_client, node_metric, request, topology};
@@ -16,7 +18,7 @@ use crate::{HUB_1, apply, assignment};
 /// Time for which a follower caches that the leader's budget is exhausted.
 const CACHE_TTL: Duration = Duration::from_secs(1);
 
-/// Ten operations per minute. A new leader can run one query and must then wait several seconds.
+/// Ten operations per minute. The first leader can run one query and must then wait several seconds.
 fn small_budget() -> v1::ApplyRequest {
     let mut desired = topology();
     desired.scopes[0].budget_percent = Some(1);
@@ -69,12 +71,12 @@ async fn report(node: &RunningNode, id: &str, epoch: u64) -> v1::ReportResponse 
 }
 
 /// Applies the topology and assigns the devices. Returns their epochs.
-async fn set_up(cluster: &TestCluster, ids: &[&str]) -> Vec<u64> {
+async fn set_up(cluster: &TestCluster, topology: v1::ApplyRequest, ids: &[&str]) -> Vec<u64> {
     'again: loop {
         let channel = cluster.leader().await.channel();
         let mut topologies = TopologyServiceClient::new(channel.clone());
         let mut devices = DeviceServiceClient::new(channel);
-        if topologies.apply(small_budget()).await.is_err() {
+        if topologies.apply(topology.clone()).await.is_err() {
             continue;
         }
         let mut epochs = Vec::new();
@@ -94,7 +96,7 @@ async fn set_up(cluster: &TestCluster, ids: &[&str]) -> Vec<u64> {
 async fn check_follower_cache() -> bool {
     const IDS: [&str; 4] = ["d-1", "d-2", "d-3", "d-4"];
     let cluster = TestCluster::start().await;
-    let epochs = set_up(&cluster, &IDS).await;
+    let epochs = set_up(&cluster, small_budget(), &IDS).await;
     for id in IDS {
         cluster.authority.set_registration(id, Ok(Some(assigned(id, HUB_1, None))));
         cluster.authority.set_identity(id, Ok(ObservedIdentity::Missing));
@@ -103,6 +105,10 @@ async fn check_follower_cache() -> bool {
     let term = leader.raft().status().term;
     let mut others = cluster.nodes.iter().filter(|node| node.raft().id() != leader.raft().id());
     let (node, successor) = (others.next().unwrap(), others.next().unwrap());
+    // If the first election failed, the budget started empty.
+    while report(leader, IDS[0], epochs[0]).await.finding() == ReportFinding::NotVerified {
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
     let verified = report(node, IDS[0], epochs[0]).await;
     let start = Instant::now();
     let exhausted = report(node, IDS[1], epochs[1]).await;
@@ -132,13 +138,13 @@ async fn check_follower_cache() -> bool {
         };
         assert!(wait(&from_follower) < wait(&exhausted), "{from_follower:?} after {exhausted:?}");
         assert!(forwarded);
-        // A new leader has its own budget, so the follower forwards again.
+        // The follower asks the new leader, whose budget starts empty.
         cluster.transfer(leader, Some(successor)).await;
         let after_transfer = report(node, IDS[3], epochs[3]).await;
         if successor.raft().is_leader() {
             assert_eq!(
                 (after_transfer.finding(), role(&after_transfer)),
-                (ReportFinding::Negative, NodeRole::Leader)
+                (ReportFinding::NotVerified, NodeRole::Leader)
             );
         }
     }
@@ -158,4 +164,35 @@ async fn follower_caches_exhausted_budget_until_leader_changes() {
         }
     }
     panic!("an election or a stall disturbed all five attempts");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_leader_waits_for_budget_and_keeps_back_off() {
+    let mut cluster = TestCluster::start().await;
+    let epochs = set_up(&cluster, apply(topology()), &["d-1", "d-2"]).await;
+    cluster.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
+    cluster.authority.set_identity("d-1", Ok(ObservedIdentity::Enabled));
+    let retry_after = Some(Duration::from_secs(600));
+    cluster
+        .authority
+        .set_registration("d-2", Err(AuthorityError::Throttled { problem: String::new(), retry_after }));
+
+    let second = cluster.transfer(cluster.leader().await, None).await;
+    let first_report = report(second, "d-1", epochs[0]).await;
+    assert!(!first_report.problem.contains("budget"), "{first_report:?}");
+    let is_backing_off = async |node: &RunningNode| {
+        let response = report(node, "d-2", epochs[1]).await;
+        response.retry_after.filter(|wait| wait.seconds > 400)
+    };
+    eventually(|| is_backing_off(second)).await.unwrap();
+    let queries = cluster.authority.registration_queries();
+
+    let third = cluster.transfer(second, None).await;
+    eventually(|| is_backing_off(third)).await.unwrap();
+    let leader = cluster.leader_index().await;
+    cluster.running.nodes.remove(leader).halt().await;
+    let fourth = cluster.leader().await;
+    eventually(|| is_backing_off(fourth)).await.unwrap();
+    assert_eq!(cluster.authority.registration_queries(), queries);
+    cluster.stop().await;
 }

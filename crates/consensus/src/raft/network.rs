@@ -63,6 +63,8 @@ pub struct PeerLinks {
     detector: DivergenceDetector,
     /// This node's security settings. The monitor updates it, and `Hello` reports it.
     pub security: Mutex<Option<berth_proto::v1::NodeSecurity>>,
+    /// True while the client runtime makes no progress. The watchdog updates it, and `Hello` reports it.
+    pub is_stalled: AtomicBool,
 }
 
 /// This node's connectivity, mostly measured by `probe`.
@@ -132,6 +134,7 @@ impl PeerLinks {
             addresses: AddressBook::default(),
             reversions: LogReversions::default(),
             security: Mutex::default(),
+            is_stalled: AtomicBool::new(false),
         }
     }
 

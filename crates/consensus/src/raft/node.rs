@@ -195,6 +195,13 @@ impl RaftNode {
         &self.links
     }
 
+    /// Runs `task` on Raft's threads until Raft stops.
+    pub fn spawn(&self, task: BoxFuture<'static, ()>) {
+        if let Some(runtime) = &*self.runtime.lock() {
+            runtime.spawn(task);
+        }
+    }
+
     /// Replicates one encoded command, grouped with concurrent ones.
     pub async fn propose(&self, command: Bytes) -> Result<CommittedCommand, WriteError> {
         self.grouper.propose(command).await

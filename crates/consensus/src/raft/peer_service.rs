@@ -260,6 +260,7 @@ impl PeerService for PeerPort {
             applied: detector.applied().as_ref().map(wire::position),
             sample: detector.sample_for(caller.applied_index),
             forked: detector.is_forked(),
+            stalled: self.links.is_stalled.load(std::sync::atomic::Ordering::Relaxed),
         }))
     }
 

@@ -33,8 +33,11 @@ const GRANTS_PERCENT: u64 = 10;
 pub const GRANT_TTL: Duration = Duration::from_secs(60 * 100 / GRANTS_PERCENT);
 /// Bucket capacity, in milliseconds of refill.
 const BURST_MS: u32 = 5_000;
-/// Initial content, in milliseconds of refill. The previous leader may have just emptied its own buckets.
-const START_MS: u32 = 1_000;
+/// Initial content in a cluster's first term, in milliseconds of refill. Later terms start empty, because the previous
+/// leader may have just emptied its own buckets.
+const FIRST_TERM_MS: u32 = 1_000;
+/// For this long after an empty start, a query about one device waits for its tokens. A report waits longer than this.
+const WARM_UP_MS: u64 = 3_000;
 /// Back-off after throttling without `Retry-After`.
 const THROTTLED_DEFAULT: Duration = Duration::from_secs(10);
 /// Lower bound for `Retry-After`.
@@ -60,8 +63,7 @@ pub enum BudgetKey {
     ReadThrough(ScopeNo),
     /// The part of a scope's budget that clients may be granted.
     Grants(ScopeNo),
-    /// Enrollment writes, which also count against `Scope`. This bucket starts empty, because the previous
-    /// leader's writes may still be in flight.
+    /// Enrollment writes, which also count against `Scope`. This bucket starts empty in every term.
     Writes(ScopeNo),
 }
 
@@ -148,22 +150,27 @@ impl BudgetError {
     }
 }
 
-/// The buckets of one term. The topology bounds their number.
+/// The buckets of one term, and the back-offs, which outlast it. The topology bounds their number.
 #[derive(Debug, Default)]
 pub struct Budgets {
-    buckets: BTreeMap<BudgetKey, Bucket>,
+    buckets: BTreeMap<BudgetKey, TokenBucket>,
+    /// The time at which each back-off ends.
+    throttled_until_ms: BTreeMap<BudgetKey, u64>,
     started_ms: u64,
-}
-
-#[derive(Debug)]
-struct Bucket {
-    tokens: TokenBucket,
-    throttled_until_ms: u64,
+    started_empty: bool,
 }
 
 impl Budgets {
-    pub fn new(now_ms: u64) -> Self {
-        Self { buckets: BTreeMap::new(), started_ms: now_ms }
+    /// Returns the budgets of a new term. They keep the back-offs.
+    pub fn into_term(self, term: u64, now_ms: u64) -> Self {
+        Self { buckets: BTreeMap::new(), started_ms: now_ms, started_empty: term > 1, ..self }
+    }
+
+    /// Returns true if the caller should wait instead of failing with `error`, because the term has just begun.
+    pub fn is_warming_up(&self, error: BudgetError, now_ms: u64) -> bool {
+        let BudgetError::Spent(_, wait) = error else { return false };
+        let term_age_ms = now_ms.checked_sub(self.started_ms).filter(|_| self.started_empty);
+        term_age_ms.is_some_and(|age_ms| age_ms.saturating_add(millis(wait)) <= WARM_UP_MS)
     }
 
     /// Charges all buckets or none. Returns the operations left in the first.
@@ -174,11 +181,11 @@ impl Budgets {
         let cost = operations.min(OPERATIONS_MAX);
         for (key, _) in rates {
             if let Some(bucket) = self.buckets.get_mut(key) {
-                bucket.tokens.take(cost);
+                bucket.take(cost);
             }
         }
         let first = rates.first().and_then(|(key, _)| self.buckets.get(key));
-        Ok(first.map_or(0, |bucket| bucket.tokens.available()))
+        Ok(first.map_or(0, TokenBucket::available))
     }
 
     /// Returns the error that [`Self::take`] would return, without charging.
@@ -186,10 +193,10 @@ impl Budgets {
         let cost = operations.min(OPERATIONS_MAX);
         let refusals = rates.iter().filter_map(|(key, per_minute)| {
             let bucket = self.refill(*key, *per_minute, now_ms);
-            if let Some(wait) = bucket.throttled_for(now_ms) {
+            if let Some(wait) = self.throttled_for(*key, now_ms) {
                 return Some(BudgetError::Throttled(*key, wait));
             }
-            Some(BudgetError::Spent(*key, bucket.tokens.wait(refill_rate(*per_minute), cost)?))
+            Some(BudgetError::Spent(*key, bucket.wait(refill_rate(*per_minute), cost)?))
         });
         refusals.max_by_key(BudgetError::wait)
     }
@@ -218,70 +225,73 @@ impl Budgets {
     /// Returns one unused operation to each bucket.
     pub fn refund(&mut self, rates: &[Rate]) {
         for (key, _) in rates {
-            self.buckets.entry(*key).and_modify(|bucket| bucket.tokens.refund(1));
+            self.buckets.entry(*key).and_modify(|bucket| bucket.refund(1));
         }
     }
 
-    /// Returns the remaining back-off.
+    /// Returns the remaining back-off. Ignores one above the maximum, which only a clock step backwards can cause.
     pub fn throttled_for(&self, key: BudgetKey, now_ms: u64) -> Option<Duration> {
-        self.buckets.get(&key).and_then(|bucket| bucket.throttled_for(now_ms))
+        let remaining_ms = self.throttled_until_ms.get(&key)?.saturating_sub(now_ms);
+        (1..=millis(THROTTLED_MAX)).contains(&remaining_ms).then(|| Duration::from_millis(remaining_ms))
+    }
+
+    /// Returns the remaining back-offs, those of scopes first.
+    pub fn back_offs(&self, now_ms: u64) -> impl Iterator<Item = (BudgetKey, Duration)> {
+        self.throttled_until_ms.keys().filter_map(move |key| Some((*key, self.throttled_for(*key, now_ms)?)))
     }
 
     /// Returns the available operations and the end of any back-off.
     pub fn left(&self, key: BudgetKey, per_minute: u64, now_ms: u64) -> (u64, Option<u64>) {
-        let new = self.new_bucket(key, per_minute);
-        let bucket = self.buckets.get(&key).unwrap_or(&new);
-        let mut tokens = bucket.tokens;
-        tokens.refill(refill_rate(per_minute), now_ms);
-        match bucket.throttled_for(now_ms) {
+        match self.throttled_for(key, now_ms) {
             Some(pause) => (0, Some(now_ms.saturating_add(millis(pause)))),
-            None => (tokens.available(), None),
+            None => (self.bucket_at(key, per_minute, now_ms).available(), None),
         }
     }
 
     /// Checks that the bucket has `operations` on top of the reserve for reports. Otherwise returns the time
     /// to wait.
     pub fn spare(&mut self, (key, per_minute): Rate, operations: u64, now_ms: u64) -> Result<(), Duration> {
-        let bucket = self.refill(key, per_minute, now_ms);
-        let wait = bucket.tokens.wait_for_spare(refill_rate(per_minute), operations);
-        bucket.throttled_for(now_ms).or(wait).map_or(Ok(()), Err)
+        let wait = self.refill(key, per_minute, now_ms).wait_for_spare(refill_rate(per_minute), operations);
+        self.throttled_for(key, now_ms).or(wait).map_or(Ok(()), Err)
     }
 
     /// Starts or extends a back-off after throttling, and returns its length.
     pub fn back_off(&mut self, key: BudgetKey, retry_after: Option<Duration>, now_ms: u64) -> Duration {
+        if let Some(bucket) = self.buckets.get_mut(&key) {
+            bucket.clear();
+        }
         // Callers treat a zero delay as a permanent failure.
-        let pause = retry_after.unwrap_or(THROTTLED_DEFAULT).clamp(THROTTLED_MIN, THROTTLED_MAX);
-        let Some(bucket) = self.buckets.get_mut(&key) else { return pause };
-        let pause = bucket.throttled_for(now_ms).unwrap_or_default().max(pause);
-        bucket.throttled_until_ms = now_ms.saturating_add(millis(pause));
-        bucket.tokens.clear();
+        self.extend_back_off(key, retry_after.unwrap_or(THROTTLED_DEFAULT).max(THROTTLED_MIN), now_ms)
+    }
+
+    /// Makes a back-off last for at least `pause`, and returns its length.
+    pub fn extend_back_off(&mut self, key: BudgetKey, pause: Duration, now_ms: u64) -> Duration {
+        let pause = self.throttled_for(key, now_ms).unwrap_or_default().max(pause.min(THROTTLED_MAX));
+        self.throttled_until_ms.insert(key, now_ms.saturating_add(millis(pause)));
         pause
     }
 
-    /// Creates a bucket that has been filling since the term began. A new leader thus has write budget when
-    /// its fence opens.
-    fn new_bucket(&self, key: BudgetKey, per_minute: u64) -> Bucket {
-        let tokens = match key {
-            BudgetKey::Writes(_) => TokenBucket::empty(self.started_ms),
-            _ => TokenBucket::full(RefillRate::new(per_minute, START_MS, OPERATIONS_MAX), self.started_ms),
+    /// Returns a refilled copy of a bucket. An unused one has been filling since the term began, so a new leader has
+    /// write budget when its fence opens.
+    fn bucket_at(&self, key: BudgetKey, per_minute: u64, now_ms: u64) -> TokenBucket {
+        let mut bucket = match self.buckets.get(&key) {
+            Some(bucket) => *bucket,
+            None if self.started_empty || matches!(key, BudgetKey::Writes(_)) => {
+                TokenBucket::empty(self.started_ms)
+            }
+            None => {
+                TokenBucket::full(RefillRate::new(per_minute, FIRST_TERM_MS, OPERATIONS_MAX), self.started_ms)
+            }
         };
-        Bucket { tokens, throttled_until_ms: 0 }
-    }
-
-    /// Refills a bucket and returns it.
-    fn refill(&mut self, key: BudgetKey, per_minute: u64, now_ms: u64) -> &mut Bucket {
-        let new = self.new_bucket(key, per_minute);
-        let bucket = self.buckets.entry(key).or_insert(new);
-        bucket.tokens.refill(refill_rate(per_minute), now_ms);
+        bucket.refill(refill_rate(per_minute), now_ms);
         bucket
     }
-}
 
-impl Bucket {
-    /// Ignores a back-off above the maximum, which only a clock step backwards can cause.
-    fn throttled_for(&self, now_ms: u64) -> Option<Duration> {
-        let remaining_ms = self.throttled_until_ms.saturating_sub(now_ms);
-        (1..=millis(THROTTLED_MAX)).contains(&remaining_ms).then(|| Duration::from_millis(remaining_ms))
+    /// Refills a bucket and returns a copy.
+    fn refill(&mut self, key: BudgetKey, per_minute: u64, now_ms: u64) -> TokenBucket {
+        let bucket = self.bucket_at(key, per_minute, now_ms);
+        self.buckets.insert(key, bucket);
+        bucket
     }
 }
 
@@ -322,7 +332,7 @@ mod tests {
             steps in prop::collection::vec((0..400u64, 1..3u64, any::<bool>()), 1..600),
             per_minute in 1..2_000u64,
         ) {
-            let (mut budgets, mut now, mut taken) = (Budgets::new(1_000_000), 1_000_000, Vec::new());
+            let (mut budgets, mut now, mut taken) = (Budgets::default().into_term(1, 1_000_000), 1_000_000, Vec::new());
             let rates = [(SCOPE, per_minute)];
             for (step, operations, needs_all) in steps {
                 now += step;
@@ -365,7 +375,7 @@ mod tests {
         ) {
             let scope = Scope { budget_percent: percent, ..scope() };
             let (quotas, per_minute) = (Quotas::default(), Quotas::default().scope_rate(&scope));
-            let (mut budgets, mut now, mut granted, mut used) = (Budgets::new(1_000_000), 1_000_000, Vec::new(), Vec::new());
+            let (mut budgets, mut now, mut granted, mut used) = (Budgets::default().into_term(1, 1_000_000), 1_000_000, Vec::new(), Vec::new());
             for (step, requested, own) in steps {
                 now += step;
                 let (got, retry_after) = budgets.grant(&quotas, &scope, requested, now);
@@ -387,9 +397,26 @@ mod tests {
         }
     }
 
+    proptest! {
+        #[test]
+        fn leader_changes_add_no_budget_and_keep_back_offs(terms in prop::collection::vec(0..3_000u64, 1..50)) {
+            let (mut budgets, mut now, mut taken) = (Budgets::default(), 0, 0);
+            budgets.back_off(SHARE, Some(Duration::from_secs(600)), now);
+            for (term, length) in (2..).zip(terms) {
+                budgets = budgets.into_term(term, now);
+                now += length;
+                while budgets.take(&[(SCOPE, 600)], 1, now).is_ok() {
+                    taken += 1;
+                }
+                prop_assert!(taken <= now / 100);
+                prop_assert_eq!(budgets.throttled_for(SHARE, now), Some(Duration::from_millis(600_000 - now)));
+            }
+        }
+    }
+
     #[test]
     fn refused_charge_takes_from_no_bucket() {
-        let mut budgets = Budgets::new(1_000);
+        let mut budgets = Budgets::default().into_term(1, 1_000);
         // The buckets start with ten and two operations.
         let rates = [(SCOPE, 600), (SHARE, 120)];
         assert_eq!(budgets.take(&rates, 2, 1_000), Ok(8));
@@ -402,13 +429,13 @@ mod tests {
     #[test]
     fn write_budget_starts_empty_and_fills_during_fence() {
         let (writes, now) = ([(SCOPE, 600), (BudgetKey::Writes(ScopeNo(1)), 600)], 1_000_000);
-        let mut budgets = Budgets::new(now);
+        let mut budgets = Budgets::default().into_term(1, now);
         let spent = BudgetError::Spent(BudgetKey::Writes(ScopeNo(1)), Duration::from_millis(100));
         assert_eq!(budgets.take(&writes, 1, now), Err(spent));
         // Reads have an initial budget.
         assert_eq!(budgets.take(&writes[..1], 2, now), Ok(8));
         // A bucket that is first used later has been filling since the term began.
-        let mut budgets = Budgets::new(now);
+        let mut budgets = Budgets::default().into_term(1, now);
         let later = now + millis(berth_consensus::fence::NEW_LEADER_DELAY);
         let taken = (0..100).take_while(|_| budgets.take(&writes[1..], 1, later).is_ok()).count();
         assert_eq!(taken, 27, "2.7 s at ten per second");

@@ -4,16 +4,17 @@ use std::io::{self, Write};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use berth_azure::EndpointError;
+use berth_azure::{CredentialRef, EndpointError, KeySource};
 use berth_backup::file::Header;
-use berth_backup::target::{AzureAccess, BackupName, Target, Upload};
+use berth_backup::target::{AzureAccess, BackupName, Location, Target, Upload};
 use berth_consensus::directory::Directory;
 use berth_consensus::raft::{Clock, RaftNode};
 use berth_core::Backoff;
 use berth_edge::audit::{AuditLog, AuditResult};
 use berth_proto::convert::Consistency;
 use berth_reconcile::while_leading;
-use tokio::time::sleep;
+use tokio::sync::Mutex;
+use tokio::time::{sleep, timeout};
 
 use super::source::{BackupSource, PendingBackup};
 use super::state::ScheduleState;
@@ -22,6 +23,8 @@ use crate::config::{BackupConfig, Config};
 const LIST_INTERVAL: Duration = Duration::from_secs(60);
 const DELAY_MIN: Duration = Duration::from_secs(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
+/// Maximum wait for an earlier use of the target, such as an upload from an ended term.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 /// A backup dated further ahead came from a wrong clock. It must not postpone the next one.
 const CLOCK_SKEW_MAX_MS: u64 = 60_000;
 
@@ -32,6 +35,8 @@ pub struct Scheduler {
     directory: Directory,
     clock: Arc<dyn Clock>,
     audit: AuditLog,
+    /// Held by the thread that uses the target, so a stalled target holds only one thread.
+    in_use: Arc<Mutex<()>>,
     pub(crate) state: ScheduleState,
 }
 
@@ -48,7 +53,7 @@ impl Scheduler {
         let (cloud, endpoints) = (node.azure.cloud, node.azure.endpoints()?);
         let access = AzureAccess { credential: config.credential.clone(), cloud, endpoints };
         let state = ScheduleState::new(config.to.to_string(), config.interval);
-        Ok(Some(Self { config, access, source, directory, clock, audit, state }))
+        Ok(Some(Self { config, access, source, directory, clock, audit, in_use: Arc::default(), state }))
     }
 
     /// Never returns.
@@ -120,7 +125,23 @@ impl Scheduler {
         work: impl FnOnce(&Target) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let (location, access) = (self.config.to.clone(), self.access.clone());
-        tokio::task::spawn_blocking(move || work(&Target::open(&location, &access)?)).await?
+        if let (
+            Location::Blob { .. },
+            CredentialRef::Stored(source @ KeySource::File(_)) | CredentialRef::TokenFile(source),
+        ) = (&location, &access.credential)
+        {
+            // The target would also wait for a pipe or a stalled mount.
+            source.load().await.map_err(|error| {
+                io::Error::other(format!("{error}; supply the account's credential, or choose another one"))
+            })?;
+        }
+        let in_use = timeout(BUSY_TIMEOUT, Arc::clone(&self.in_use).lock_owned()).await;
+        let in_use = in_use.map_err(|_| io::Error::other("an earlier use of the target has not finished"))?;
+        let task = move || {
+            let _in_use = in_use;
+            work(&Target::open(&location, &access)?)
+        };
+        tokio::task::spawn_blocking(task).await?
     }
 }
 

@@ -32,6 +32,8 @@ pub struct BackupSource {
 /// The right to make this node's next backup.
 pub struct Reservation {
     created_ms: u64,
+    /// For a local backup, the last index in the log. Other backups have the consistency that the caller asked for.
+    last_index: Option<u64>,
     _permit: OwnedSemaphorePermit,
 }
 
@@ -39,6 +41,8 @@ pub struct Reservation {
 pub struct PendingBackup {
     header: Header,
     snapshot: SnapshotReader,
+    /// Entries that were in the log when a local backup began, and are not in the checkpoint.
+    pub omitted_entries: u64,
     _reservation: Reservation,
 }
 
@@ -71,23 +75,25 @@ impl BackupSource {
         if self.directory.newest().cluster().is_none() {
             return Err(ApiError::NotServing { state: "it has no cluster's data yet".to_owned() });
         }
-        Ok(Reservation { created_ms, _permit: permit })
+        let last_index = self.raft.status().last_index.filter(|_| consistency == Consistency::Local);
+        Ok(Reservation { created_ms, last_index, _permit: permit })
     }
 
     /// Waits for a checkpoint of all applied entries and pins it.
     pub async fn prepare(&self, reservation: Reservation) -> Result<PendingBackup, ApiError> {
-        let snapshot =
-            tokio::time::timeout(CHECKPOINT_TIMEOUT, self.pin_checkpoint()).await.map_err(|_| {
-                ApiError::NotServing {
-                    state: "its checkpoint timed out, so its disk may be full or slow".to_owned(),
-                }
+        let (snapshot, index) = tokio::time::timeout(CHECKPOINT_TIMEOUT, self.pin_checkpoint())
+            .await
+            .map_err(|_| ApiError::NotServing {
+                state: "its checkpoint timed out, so its disk may be full or slow".to_owned(),
             })??;
         let header =
             Header::new(snapshot.manifest(), reservation.created_ms).map_err(|error| data_loss(&error))?;
-        Ok(PendingBackup { header, snapshot, _reservation: reservation })
+        let omitted_entries = reservation.last_index.map_or(0, |last| last.saturating_sub(index));
+        Ok(PendingBackup { header, snapshot, omitted_entries, _reservation: reservation })
     }
 
-    async fn pin_checkpoint(&self) -> Result<SnapshotReader, ApiError> {
+    /// Returns the checkpoint and the index of its last entry.
+    async fn pin_checkpoint(&self) -> Result<(SnapshotReader, u64), ApiError> {
         let mut deferrals = self.machine.checkpoint_deferrals();
         let is_complete = tokio::select! {
             biased;
@@ -102,8 +108,14 @@ impl BackupSource {
         }
         loop {
             // This fails while a newer checkpoint completes, or while followers use all snapshot slots.
-            match self.machine.last_snapshot().map(|(_, handle)| self.machine.send_snapshot(&handle)) {
-                Some(Ok(snapshot)) => return Ok(snapshot),
+            match self
+                .machine
+                .last_snapshot()
+                .map(|(meta, handle)| (self.machine.send_snapshot(&handle), meta))
+            {
+                Some((Ok(snapshot), meta)) => {
+                    return Ok((snapshot, meta.last_log_id.map_or(0, |id| id.index)));
+                }
                 _ => tokio::time::sleep(RETRY_DELAY).await,
             }
         }

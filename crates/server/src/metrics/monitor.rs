@@ -48,6 +48,8 @@ pub struct NodeHealth {
     pub is_isolated: bool,
     /// True if the node has stopped because of a fork. Never set for this node.
     pub is_forked: bool,
+    /// The node reports that its client runtime makes no progress.
+    pub is_stalled: bool,
     /// The node's clock minus the local clock.
     pub clock_offset_ms: Option<i64>,
     /// Free bytes, and the free bytes that writes need.

@@ -55,6 +55,16 @@ pub(super) fn unreachable(node: &NodeHealth, has_quorum: bool) -> Option<Conditi
     Some(warning("NODE_UNREACHABLE", name, problem, &fix))
 }
 
+pub(super) fn stalled(node: &NodeHealth, leader: Option<u64>) -> Option<Condition> {
+    node.is_stalled.then(|| {
+        let name = &node.name;
+        let problem =
+            format!("node {name} takes part in Raft, but its threads that serve clients are blocked");
+        let fix = format!("check the mounts and the disk of {name}, then restart it");
+        Condition { critical: Some(node.id) == leader, ..warning("NODE_STALLED", name, problem, &fix) }
+    })
+}
+
 /// Returns true if the leader refuses writes because its own disk is full, or no majority has space.
 pub(super) fn lacks_space(nodes: &[NodeHealth], leader: Option<u64>) -> bool {
     let is_full = |node: &NodeHealth| node.space.is_some_and(|(free, needed)| free < needed);

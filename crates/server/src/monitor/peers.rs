@@ -26,6 +26,7 @@ struct Contact {
     /// Consecutive responses which say that the peer reaches no quorum.
     isolated: u32,
     is_forked: bool,
+    is_stalled: bool,
     clock_offset_ms: Option<i64>,
     space: Option<(u64, u64)>,
     security: Option<NodeSecurity>,
@@ -42,6 +43,7 @@ impl Peers {
                 failures: 0,
                 isolated: 0,
                 is_forked: false,
+                is_stalled: false,
                 clock_offset_ms: None,
                 space: None,
                 security: None,
@@ -55,6 +57,7 @@ impl Peers {
                     security: hello.security,
                     isolated: if hello.isolated { last.isolated.saturating_add(1) } else { 0 },
                     is_forked: hello.forked,
+                    is_stalled: hello.stalled,
                     ..new
                 },
                 None => Contact { failures: last.failures.saturating_add(1), ..last },
@@ -87,6 +90,7 @@ impl Peers {
                 } else {
                     current.and_then(|contact| contact.security.clone())
                 },
+                is_stalled: current.is_some_and(|contact| contact.is_stalled),
                 unreachable_for: lost.map(|contact| contact.at.elapsed()),
                 is_isolated: current.is_some_and(|contact| contact.isolated >= FAILURES_MAX),
                 is_forked: current.is_some_and(|contact| contact.is_forked),

@@ -67,7 +67,7 @@ async fn send_file(
     sender: Sender,
 ) -> Result<BackupResponse, ApiError> {
     audit::note_revision(pending.header().revision);
-    let out = MessageWriter(sender.clone());
+    let (out, omitted_entries) = (MessageWriter(sender.clone()), pending.omitted_entries);
     let on_progress = move |read_bytes, total_bytes| {
         // The next report replaces one that does not fit.
         let _ = sender.try_send(Ok(BackupResponse { read_bytes, total_bytes, ..Default::default() }));
@@ -86,6 +86,7 @@ async fn send_file(
         devices: header.devices,
         size_bytes: bytes,
         sha256,
+        omitted_entries,
     };
     Ok(BackupResponse { summary: Some(summary), ..Default::default() })
 }

@@ -9,7 +9,6 @@ use berth_proto::convert::{Consistency, Envelope, duration_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::cluster_service_server::ClusterService;
-use berth_store::log::LogStore;
 use berth_store::machine::MachineHandle;
 use berth_store::raft::LogId;
 use tonic::{Request, Response, Status};
@@ -27,7 +26,6 @@ pub struct ClusterApi {
     directory: Directory,
     raft: Arc<RaftNode>,
     machine: MachineHandle,
-    log: LogStore,
     monitor: Arc<Monitor>,
     backups: BackupSource,
     started: Instant,
@@ -39,11 +37,10 @@ impl ClusterApi {
         directory: Directory,
         raft: Arc<RaftNode>,
         machine: MachineHandle,
-        log: LogStore,
         monitor: Arc<Monitor>,
         backups: BackupSource,
     ) -> Self {
-        Self { api, directory, raft, machine, log, monitor, backups, started: Instant::now() }
+        Self { api, directory, raft, machine, monitor, backups, started: Instant::now() }
     }
 
     /// Builds a header for the latest local state, with no age bound.
@@ -103,8 +100,8 @@ impl ClusterApi {
             nodes: nodes.collect(),
             disk: Some(v1::DiskUsage {
                 pages_bytes: disk.disk_bytes,
-                log_bytes: self.log.on_disk_bytes(),
-                free_bytes: self.machine.free_space().map_or(0, |free| free.free_bytes),
+                log_bytes: self.monitor.disk.log_bytes(),
+                free_bytes: self.monitor.disk.free_space().map_or(0, |free| free.free_bytes),
                 live_bytes: snapshot.live_bytes(),
             }),
             version: env!("CARGO_PKG_VERSION").to_owned(),

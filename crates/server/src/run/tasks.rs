@@ -20,6 +20,7 @@ use super::readiness;
 use crate::config::CheckpointConfig;
 use crate::health::{Health, Readiness};
 use crate::metrics::{Metrics, ScrubMetrics};
+use crate::monitor::Monitor;
 
 const BARRIER_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Interval between the barriers that check for a quorum.
@@ -49,6 +50,7 @@ pub(super) struct BackgroundTasks {
     pub(super) checkpoint: CheckpointConfig,
     pub(super) ballast_bytes: u64,
     pub(super) scrub_interval: Option<Duration>,
+    pub(super) monitor: Arc<Monitor>,
     pub(super) scrubs: ScrubMetrics,
     pub(super) corruption: watch::Sender<Option<String>>,
     pub(super) space: SpaceGate,
@@ -79,6 +81,8 @@ impl BackgroundTasks {
                 self.raft,
                 self.machine.clone(),
                 self.directory.clone(),
+                self.monitor,
+                self.log,
                 self.ballast_bytes,
                 self.space,
             )
@@ -90,13 +94,14 @@ impl BackgroundTasks {
     /// Updates the gauges on every scrape.
     pub(super) fn register_sampler(&self, metrics: &Metrics, reconciler: &Reconciler) {
         let sample_reconciler = reconciler.sampler();
-        let (raft, machine, log) = (Arc::downgrade(&self.raft), self.machine.clone(), self.log.clone());
+        let (raft, machine, disk) =
+            (Arc::downgrade(&self.raft), self.machine.clone(), self.monitor.disk.clone());
         let directory = self.directory.clone();
         metrics.set_sampler(Box::new(move |metrics| {
             if let Some(raft) = raft.upgrade() {
                 sample_raft(metrics, &raft);
             }
-            sample_store(metrics, &machine, &log, &directory);
+            sample_store(metrics, &machine, disk.log_bytes(), &directory);
             sample_reconciler();
         }));
     }
@@ -121,7 +126,7 @@ fn sample_raft(metrics: &Metrics, raft: &RaftNode) {
     gauges.set_peer_lag(others.map(|m| (m.id, last.saturating_sub(m.matched.map_or(0, |id| id.index)))));
 }
 
-fn sample_store(metrics: &Metrics, machine: &MachineHandle, log: &LogStore, directory: &Directory) {
+fn sample_store(metrics: &Metrics, machine: &MachineHandle, log_bytes: u64, directory: &Directory) {
     let snapshot = directory.newest();
     let disk = machine.disk_stats();
     let gauges = &metrics.store;
@@ -133,7 +138,7 @@ fn sample_store(metrics: &Metrics, machine: &MachineHandle, log: &LogStore, dire
     gauges.pages.set(gauge_value(snapshot.page_count()));
     gauges.pinned_roots.set(gauge_value(directory.pins().count() as u64));
     gauges.disk_bytes.set(gauge_value(disk.disk_bytes));
-    gauges.log_bytes.set(gauge_value(log.on_disk_bytes()));
+    gauges.log_bytes.set(gauge_value(log_bytes));
     gauges.checkpoint_generation.set(gauge_value(disk.generation));
     gauges.checkpoint_age_seconds.set(machine.checkpoint_age().map_or(0.0, |age| age.as_secs_f64()));
     gauges.checkpoint_duration_seconds.set(disk.checkpoint_duration.as_secs_f64());
@@ -211,6 +216,8 @@ async fn watch_disk(
     raft: Arc<RaftNode>,
     machine: MachineHandle,
     directory: Directory,
+    monitor: Arc<Monitor>,
+    log: LogStore,
     ballast_bytes: u64,
     space: SpaceGate,
 ) {
@@ -220,14 +227,16 @@ async fn watch_disk(
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     // Keep an existing ballast file of the configured size, and delete one of any other size. The loop
     // creates a new file only if there is enough space, because Raft is already writing.
-    let mut has_ballast = machine.has_ballast(ballast_bytes)
-        || !update_ballast(machine.clone(), MachineHandle::drop_ballast).await;
+    let existing = machine.clone();
+    let mut has_ballast =
+        tokio::task::spawn_blocking(move || existing.has_ballast(ballast_bytes)).await.unwrap_or(false)
+            || !update_ballast(machine.clone(), MachineHandle::drop_ballast).await;
     let mut last_ballast_attempt = None::<Instant>;
     let mut needs_reserve = true;
     loop {
         ticks.tick().await;
         let live_bytes = directory.newest().live_bytes();
-        let free = match machine.free_space() {
+        let free = match monitor.measure_disk(&log).await {
             Ok(free) => free,
             Err(error) => {
                 tracing::warn!(%error, "cannot measure the free space of the data directory");

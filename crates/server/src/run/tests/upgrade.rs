@@ -57,6 +57,7 @@ async fn level_rises_after_last_upgrade_and_rejects_old_builds() {
         matches!(&error, StartError::Machine(OpenError::UnsupportedLevel(too_old)) if too_old.0 == levels),
         "{error}"
     );
+    #[expect(clippy::disallowed_methods, reason = "a test may block")]
     let dirs = std::fs::read_dir(cluster.dirs[0].path()).unwrap();
     let names: Vec<_> = dirs.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     assert!(!names.iter().any(|name| name.starts_with("quarantine")), "nothing is damaged: {names:?}");

@@ -1,0 +1,53 @@
+//! Starts and stops a node or a gateway so that a signal always ends the process.
+
+use std::time::Duration;
+
+use berth_commands::failure::Failure;
+use berth_commands::signals::Signals;
+use futures_util::future::BoxFuture;
+use tokio::runtime::Handle;
+use tokio::sync::oneshot;
+
+/// Maximum wait for an interrupted start to release what it holds.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
+/// Longer than the limits of all steps of a graceful stop together.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Runs `start` on a thread that may block, because a service reads its files when it starts. Returns the name of a
+/// signal that arrives first.
+pub(crate) async fn start<T: Send + 'static>(
+    start: BoxFuture<'static, T>,
+    signals: &mut Signals,
+) -> Result<Result<T, &'static str>, Failure> {
+    let (runtime, (cancel, cancelled)) = (Handle::current(), oneshot::channel::<()>());
+    let mut task = tokio::task::spawn_blocking(move || {
+        runtime.block_on(async {
+            tokio::select! {
+                biased;
+                _ = cancelled => None,
+                started = start => Some(started),
+            }
+        })
+    });
+    tokio::select! {
+        started = &mut task => started.ok().flatten().map(Ok).ok_or_else(|| Failure::refused("the start panicked")),
+        signal = signals.next() => {
+            drop(cancel);
+            let _ = tokio::time::timeout(CANCEL_TIMEOUT, task).await;
+            Ok(Err(signal))
+        }
+    }
+}
+
+/// Runs `stop` for a limited time. The limit does not use the runtime's timers, which stop if its threads block.
+pub(crate) async fn stop(stop: BoxFuture<'static, ()>) -> Result<(), Failure> {
+    let (timer, expired) = oneshot::channel::<()>();
+    std::thread::spawn(move || {
+        std::thread::sleep(STOP_TIMEOUT);
+        drop(timer);
+    });
+    tokio::select! {
+        () = stop => Ok(()),
+        _ = expired => Err(Failure::refused(format!("the graceful stop took over {} s", STOP_TIMEOUT.as_secs()))),
+    }
+}
