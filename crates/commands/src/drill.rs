@@ -114,7 +114,7 @@ pub async fn run(common: &GlobalArgs, args: DrillArgs, screen: &mut Screen) -> R
     let scope = client.get_scope(request).await?.scope.unwrap_or_default();
     let name = args.clean.clone();
     let name = name.unwrap_or_else(|| format!("{NAME_PREFIX}{:0NAME_DIGITS$x}", rand::random::<u64>()));
-    let azure = Azure::new(&args, &scope, &name)?;
+    let azure = Azure::new(&args, &scope, &name).await?;
     let drill = Drill { name, args, client, azure, stderr: screen.stderr(), signal: Cell::new(None) };
     let is_clean_only = drill.args.clean.is_some();
     if !is_clean_only {

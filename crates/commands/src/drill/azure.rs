@@ -49,7 +49,7 @@ pub(super) struct Azure {
 
 impl Azure {
     /// Loads the credentials and generates the device's keys. It sends no request.
-    pub fn new(args: &DrillArgs, scope: &v1::Scope, name: &str) -> Result<Self, Failure> {
+    pub async fn new(args: &DrillArgs, scope: &v1::Scope, name: &str) -> Result<Self, Failure> {
         if scope.service_host.is_empty() {
             return Err(Failure::refused(format!(
                 "scope `{0}` has no service host; run `berth scope update {0} --service-host HOST`",
@@ -65,8 +65,8 @@ impl Azure {
         let loader = CredentialLoader::new(args.cloud, endpoints, clock);
 
         let host = HostName::new(&scope.service_host)?;
-        let credential = loader.dps(&reference("--dps-credential", &args.dps_credential)?, &host)?;
-        let hub = |name: &HubName| hub_client(&client, &loader, name, &args.hub_credential);
+        let credential = loader.dps(&reference("--dps-credential", &args.dps_credential)?, &host).await?;
+        let hub = |name| hub_client(&client, &loader, name, &args.hub_credential);
         let (id, device_id) = (RegistrationId::new(name)?, DeviceId::new(name)?);
         // 64 hexadecimal digits are also a base64 key.
         let new_key =
@@ -92,7 +92,7 @@ impl Azure {
             reprovision_policy: Some(ReprovisionPolicy::migrate()),
             ..IndividualEnrollment::new(id.clone(), Attestation::symmetric(key, new_key()))
         };
-        let hubs = [hub(&args.from)?, hub(&args.to)?];
+        let hubs = [hub(&args.from).await?, hub(&args.to).await?];
         Ok(Self { dps: dps::Service::new(client, host, credential), hubs, id, device_id, device, enrollment })
     }
 
@@ -214,7 +214,7 @@ fn reference(flag: &str, text: &str) -> Result<CredentialRef, Failure> {
 }
 
 /// Uses the connection string that names the hub, or else a token.
-fn hub_client(
+async fn hub_client(
     client: &Client,
     loader: &CredentialLoader,
     name: &HubName,
@@ -223,7 +223,7 @@ fn hub_client(
     let host = HostName::new(name.as_str())?;
     let mut chosen = None;
     for text in texts {
-        match loader.hub(&reference("--hub-credential", text)?, &host) {
+        match loader.hub(&reference("--hub-credential", text)?, &host).await {
             Ok(credential) if chosen.is_none() || credential.host().is_some() => chosen = Some(credential),
             Err(error) if !error.is_for_other_host() => return Err(error.into()),
             _ => {}
