@@ -1135,6 +1135,9 @@ pub struct HelloResponse {
     /// True if the node has stopped because the cluster's history has forked.
     #[prost(bool, tag = "17")]
     pub forked: bool,
+    /// True if the threads that serve clients make no progress.
+    #[prost(bool, tag = "30")]
+    pub stalled: bool,
 }
 /// Request for `Join`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1364,7 +1367,7 @@ pub struct FetchSnapshotRequest {}
 /// Request for `Forward`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ForwardRequest {
-    #[prost(oneof = "forward_request::Call", tags = "1, 2, 3, 5, 6, 7, 12")]
+    #[prost(oneof = "forward_request::Call", tags = "1, 2, 3, 5, 6, 7, 12, 30")]
     pub call: ::core::option::Option<forward_request::Call>,
 }
 /// Nested message and enum types in `ForwardRequest`.
@@ -1392,6 +1395,9 @@ pub mod forward_request {
         /// Tests the receiver's access to Azure. The leader sends this call to the other nodes.
         #[prost(message, tag = "12")]
         Probe(super::ProbeRequest),
+        /// Tells the receiver which back-offs to observe if it becomes the leader. The response is empty.
+        #[prost(message, tag = "30")]
+        BackOffs(super::BackOffs),
     }
 }
 /// Searches DPS for a device that is not in the directory.
@@ -1562,6 +1568,45 @@ pub struct NoLeave {
     /// Delay until the next query is allowed.
     #[prost(message, optional, tag = "2")]
     pub retry_after: ::core::option::Option<::prost_types::Duration>,
+}
+/// The back-offs that Azure has requested and that have not ended.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BackOffs {
+    /// At most 10,000 back-offs.
+    #[prost(message, repeated, tag = "1")]
+    pub back_offs: ::prost::alloc::vec::Vec<BackOff>,
+}
+/// A period in which Berth must not use one Azure quota.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BackOff {
+    /// Time until the back-off ends, in milliseconds.
+    #[prost(uint64, tag = "6")]
+    pub remaining_ms: u64,
+    /// The throttled quota.
+    #[prost(oneof = "back_off::Quota", tags = "1, 2, 3, 4, 5")]
+    pub quota: ::core::option::Option<back_off::Quota>,
+}
+/// Nested message and enum types in `BackOff`.
+pub mod back_off {
+    /// The throttled quota.
+    #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Quota {
+        /// Operations at the DPS instance of the scope with this number.
+        #[prost(uint32, tag = "1")]
+        Scope(u32),
+        /// Registry operations at the hub with this number.
+        #[prost(uint32, tag = "2")]
+        HubRegistry(u32),
+        /// Queries at the hub with this number.
+        #[prost(uint32, tag = "3")]
+        HubQueries(u32),
+        /// Direct methods at the hub with this number.
+        #[prost(uint32, tag = "4")]
+        HubMethods(u32),
+        /// Twin updates at the hub with this number.
+        #[prost(uint32, tag = "5")]
+        HubTwins(u32),
+    }
 }
 /// Asks a node to test its credential for one service. The leader has charged the reads to its budget.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
