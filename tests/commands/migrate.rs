@@ -160,7 +160,7 @@ fn cut_over_moves_devices_wave_by_wave() {
     assert_eq!(bed.json(&["migrate", "pause", "1"])["phase"], "PAUSED");
     let watched = bed.berth(&["migrate", "watch", "1"]);
     assert_eq!(watched.code, 1, "a pause ends it: {}", watched.err);
-    assert!(watched.out.contains("PAUSED") && watched.out.contains("50 of 50"), "{}", watched.out);
+    assert!(watched.out.contains("PAUSED") && watched.out.contains("50 of 300 switched"), "{}", watched.out);
     bed.assert_fails(1, &["migrate", "release", "1", "--wave", "1"], &["is PAUSED"]);
     assert_eq!(bed.json(&["migrate", "resume", "1"])["phase"], "MOVING");
     assert_eq!(bed.json(&["migrate", "release", "1"])["done"], "wave 1 released");
@@ -185,6 +185,12 @@ fn cut_over_moves_devices_wave_by_wave() {
     assert_eq!(watched.code, 0, "{}", watched.err);
     let done = parse_json(&watched);
     assert_eq!((&done["phase"], &done["outcomes"]["settled"]), (&json!("COMPLETED"), &json!(300)));
+    // These devices have no DPS, so Azure has confirmed nothing.
+    assert_eq!(
+        done["progress"],
+        json!({ "members": 300, "switched": 300, "confirmed": 0, "without_dps": 300 })
+    );
+    bed.berth(&["migrate", "watch", "1", "--require-confirmed"]).assert_exit(1, &["confirmed only 0 of 300"]);
     let reasons: Vec<_> =
         done["history"].as_array().unwrap().iter().map(|change| &change["reason"]).collect();
     assert!(reasons.contains(&&json!("all is well")), "{reasons:?}");
@@ -193,7 +199,8 @@ fn cut_over_moves_devices_wave_by_wave() {
         "to production",
         "hub=h1.example",
         "10%",
-        "#################### 50 of 50",
+        "300 of 300 switched to the target",
+        "0 of 300 confirmed by Azure",
         "settled=300",
         "all is well",
     ] {
@@ -228,8 +235,17 @@ fn rollback_skips_members_changed_elsewhere() {
     assert_eq!(hubs(&bed, &["d0", "d39"]), ["h2.example", "h2.example"]);
     until_phase(&bed, "1", "SETTLING");
     bed.assert_fails(1, &["migrate", "cancel", "1"], &["is SETTLING", "roll it back instead"]);
-    bed.json(&["device", "assign", "d3", "--hub", "h3.example"]);
-    bed.json(&["device", "remove", "d4"]);
+    let rows =
+        bed.file("rows.csv", "device_id,hub\nd1,h1.example\nd2,h3.example\nd5,h2.example\nnew,h1.example\n");
+    assert_eq!(bed.json(&["import", &rows, "--dry-run"])["left_migrations"], json!({ "migrations/1": 2 }));
+    let preview = bed.berth(&["device", "remove", "d1", "d2", "--dry-run"]).out;
+    assert!(preview.contains("2 devices would leave migrations/1"), "{preview}");
+    assert_eq!(bed.json(&["device", "assign", "d3", "--hub", "h2.example"])["left_migration"], Value::Null);
+    assert_eq!(
+        bed.json(&["device", "assign", "d3", "--hub", "h3.example"])["left_migration"],
+        "migrations/1"
+    );
+    bed.berth(&["device", "remove", "d4"]).assert_exit(0, &["`d4` left migrations/1"]);
     let rollback = bed.berth(&["migrate", "rollback", "1", "--reason", "it was a mistake"]);
     assert!(
         rollback.out.starts_with("migrations/1: rolling back; phase "),
@@ -239,6 +255,11 @@ fn rollback_skips_members_changed_elsewhere() {
     );
     let watched = bed.berth(&["migrate", "watch", "1", "--output", "json"]);
     assert_eq!(watched.code, 1, "it did not complete");
+    assert!(
+        parse_json(&watched)["caveats"].to_string().contains("`berth reconcile sweep`"),
+        "{}",
+        watched.out
+    );
     let outcomes = &parse_json(&watched)["outcomes"];
     assert_eq!(
         (&outcomes["rolled_back"], &outcomes["changed_elsewhere"], &outcomes["removed"]),
@@ -451,7 +472,7 @@ fn full_target_is_rejected_before_any_write() {
     // Evacuate a hub into its own stamp, whose other hub is cordoned.
     bed.json(&["device", "assign", "alone", "--hub", "h2.example"]);
     bed.json(&["hub", "cordon", "h3.example"]);
-    let evacuate = ["evacuate", "h2.example", "--to", "prod-1", "--reason", "its region is down"];
+    let evacuate = ["evacuate", "h2.example", "--to", "prod-1", "--reason", "its region is down", "--yes"];
     bed.berth(&evacuate).assert_exit(1, &["no other hub"]);
     assert_eq!(bed.json(&["migrate", "list"]).as_array().unwrap().len(), 1);
 }
@@ -493,7 +514,8 @@ fn evacuation_checks_capacity_and_runs_automatically() {
     for fragment in ["h1.example would be cordoned", "members      120", "RESERVE AT", "h3.example"] {
         assert!(dry_run.out.contains(fragment), "no `{fragment}` in: {}", dry_run.out);
     }
-    let args = ["evacuate", "h1.example", "--to", "prod-1", "--reason", "its region is down", "--watch"];
+    let args =
+        ["evacuate", "h1.example", "--to", "prod-1", "--reason", "its region is down", "--watch", "--yes"];
     let output = bed.berth(&args);
     assert_eq!(output.code, 0, "{}", output.err);
     assert!(output.out.contains("SETTLING") && output.out.contains("settled=120"), "{}", output.out);

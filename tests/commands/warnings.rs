@@ -30,7 +30,7 @@ fn plan_counts_edge_and_child_devices() {
 #[test]
 fn evacuate_mentions_manual_failover() {
     let bed = bed_with_devices(1);
-    let line = "evacuate h1.example --to h2.example --reason drill";
+    let line = "evacuate h1.example --to h2.example --reason drill --yes";
     let dry_run = format!("{line} --dry-run");
     assert!(bed.json(&split_args(&dry_run))["notes"].to_string().contains("manual IoT Hub failover"));
     for line in [dry_run.as_str(), line] {

@@ -11,6 +11,7 @@
 //! | `backup`, `recover` | Backups, restores and the loss of a majority |
 //! | `moves` | Leader kills during cut-overs |
 //! | `handover` | Leader kills during migrations against the Azure emulator |
+//! | `progress` | What the commands say about devices that have not moved |
 //! | `hold` | The Azure hold and the client library after a restore |
 //! | `clock_jump` | Clocks that jump ahead and return |
 //! | `membership` | Adding, promoting and removing nodes |
@@ -66,6 +67,7 @@ mod monitoring;
 mod moves;
 mod network;
 mod power_loss;
+mod progress;
 mod rebuild;
 mod recover;
 mod restarts;

@@ -278,10 +278,13 @@ test('a migration runs by keyboard', async (t) => {
   await press(page, 'Create the migration');
   await confirm(page, 'Stage', press);
   await confirm(page, 'Start', press);
-  await sees(page, '100%');
+  await sees(page, '3 of 3 members: switched in lookups, but not confirmed by Azure');
+  assert.equal(await page.locator('main .good').count(), 0, 'nothing is green before a device has moved');
+  await audit(page, 'cut-over');
   const { spec, members } = await cluster.json('migrate status 2');
   assert.deepEqual([spec.mode, spec.target.hub, members.arrived + members.settled], ['CUT_OVER', HUBS.other, 3]);
   await confirm(page, 'Roll back', press);
+  await sees(page, 'Azure does not confirm that the devices returned');
   assert.match((await cluster.json('migrate status 2')).phase, /^ROLL/);
 });
 
@@ -319,7 +322,8 @@ test('an assignment causes drift, which the console resolves', async (t) => {
   await click(page, 'Assign…');
   await page.getByLabel('Hub', { exact: true }).selectOption(`hub:${HUBS.prod}`);
   await click(page, 'Show the dry run');
-  await sees(page, 'This changes only the directory');
+  await sees(page, 'DPS will not follow');
+  await audit(page, 'assign');
   await click(page, 'Assign');
   await confirm(page, 'Compare with Azure', (page, label) => click(page, label.replace(/ with Azure$/, '')));
   await sees(page, 'In Azure');
@@ -354,14 +358,23 @@ test('an evacuation shows its plan first', async (t) => {
   await click(page, 'Evacuate…');
   await page.getByLabel('Target', { exact: true }).selectOption('stamp:prod-1');
   await click(page, 'Show the dry run');
+  await sees(page, 'will be unreachable');
+  await page.getByLabel('The source is lost').check();
+  await click(page, 'Show the dry run');
+  await sees(page, 'initial twin');
   await sees(page, 'Capacity at the target');
+  await audit(page, 'evacuate');
   assert.equal((await cluster.json('lookup lone')).hub, HUBS.other);
   await click(page, 'Evacuate');
   await sees(page, 'Reason: is missing');
   await page.getByLabel('Reason').fill('outage');
   await click(page, 'Evacuate');
-  await sees(page, '100%');
+  await sees(page, 'switched in lookups only');
+  await sees(page, 'Source lost');
   assert.equal((await cluster.json('lookup lone')).hub, HUBS.prod);
+  await page.goto(`${base}migrations?show=All`);
+  assert.equal(await page.locator('main').getByText('100%').count(), 0);
+  await audit(page, 'all-migrations');
 });
 
 test('a page reports the loss of its node or of the quorum, and recovers', async (t) => {

@@ -456,7 +456,7 @@ goldens! {
             flips: 3,
             flip_revision: 300,
             flip_time: time(5),
-            let_go_at_target: 0,
+            ..v1::MigrationWave::default()
         }],
         chunks: 3,
         folded_chunks: 2,
@@ -553,7 +553,7 @@ goldens! {
         overcommit: true,
         routes: vec![text("app.example")],
         display_name: text("n"),
-        traffic: Vec::new(),
+        ..v1::EvacuateRequest::default()
     } => "0a017212037768791801220b0a09612e6578616d706c652a0b0a09622e6578616d706c6530013a0b6170702e6578\
         616d706c6542016e";
     list_members_request: v1::ListMembersRequest {

@@ -188,6 +188,7 @@ goldens! {
     forward_read_enrollments: internal::ForwardRequest {
         call: Some(internal::forward_request::Call::ReadEnrollments(internal::ReadEnrollments {
             device_ids: vec![text("d"), text("e")],
+            hubs: Vec::new(),
         })),
     } => "32060a01640a0165";
     forward_enrollments_read: internal::ForwardResponse {
@@ -199,6 +200,7 @@ lacks_policy: false,
                 messages: Some(0),
             }],
             trouble: text("t"),
+            responding: [].into(),
         })),
         no_leave: None,
     } => "3a0c0a070a0164100d1800120174";

@@ -28,6 +28,7 @@ goldens! {
     migration_plan: v1::PlanMigrationResponse {
         header: None,
         plan: Some(v1::MigrationPlan {
+            unreachable: None,
             population: 300,
             members: 2,
             conflicts: vec![v1::PlanConflict {

@@ -61,6 +61,9 @@ struct MoveArgs {
     /// Fail unless the mapping is at this epoch
     #[arg(long, value_name = "EPOCH")]
     if_epoch: Option<u64>,
+    /// Skip the warning that DPS does not follow a change of hub
+    #[arg(long)]
+    mapping_only: bool,
     #[command(flatten)]
     write: WriteArgs,
 }
@@ -96,6 +99,9 @@ struct AssignArgs {
     /// Registration ID to set
     #[arg(long)]
     registration_id: Option<String>,
+    /// Skip the warning that DPS does not follow a change of hub
+    #[arg(long)]
+    mapping_only: bool,
     #[command(flatten)]
     write: WriteArgs,
 }
@@ -192,9 +198,16 @@ const COLUMNS: [Column<Mapping>; 12] = [
 pub(crate) async fn run(common: &GlobalArgs, args: DeviceArgs, screen: &mut Screen) -> Result<u8, Failure> {
     match args.command {
         DeviceCommand::Assign(args) => assign(common, args, screen).await,
-        DeviceCommand::Move(MoveArgs { id, to, if_epoch, write }) => {
-            let args =
-                AssignArgs { id, hub: Some(to), if_exists: true, if_epoch, write, ..Default::default() };
+        DeviceCommand::Move(MoveArgs { id, to, if_epoch, mapping_only, write }) => {
+            let args = AssignArgs {
+                id,
+                hub: Some(to),
+                if_exists: true,
+                if_epoch,
+                mapping_only,
+                write,
+                ..Default::default()
+            };
             assign(common, args, screen).await
         }
         DeviceCommand::Get(args) => get(common, args, screen).await,
@@ -237,6 +250,15 @@ async fn assign(common: &GlobalArgs, args: AssignArgs, screen: &mut Screen) -> R
         ));
     }
     present::print_warnings(&response.warnings, screen);
+    present::print_departure(&args.id, &response.left_migration, args.write.dry_run, screen);
+    let document = Assigned::new(&args.id, args.write.dry_run, &response);
+    if let Some(change) = document.mapping_only.as_ref().filter(|_| !args.mapping_only) {
+        screen.print_diagnostic(&format!(
+            "warning: {}. This command makes it move at its next registration:",
+            change.warning
+        ));
+        screen.print_note(&format!("  {}", change.command));
+    }
     let outcome = match (response.created, response.moved) {
         (true, _) => "created",
         (false, true) => "changed",
@@ -246,7 +268,7 @@ async fn assign(common: &GlobalArgs, args: AssignArgs, screen: &mut Screen) -> R
     let revision = present::revision(response.header.as_ref());
     screen.print_result(
         &format!("{}: {outcome}, epoch {}, revision {revision}{suffix}", args.id, response.epoch),
-        &Assigned::new(&args.id, args.write.dry_run, &response),
+        &document,
     )?;
     Ok(EXIT_DONE)
 }

@@ -11,6 +11,7 @@ mod line;
 mod source;
 mod summary;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
@@ -124,6 +125,7 @@ struct ImportState {
     /// Lines waiting to be printed on stderr.
     messages: Vec<String>,
     warnings: Vec<v1::CapacityWarning>,
+    left_migrations: BTreeMap<String, u64>,
 }
 
 impl ImportState {
@@ -151,6 +153,9 @@ impl ImportState {
         }
         self.revision = self.revision.max(present::revision(ack.header.as_ref()));
         self.warnings.clone_from(&ack.warnings);
+        for (migration, devices) in &ack.left_migrations {
+            *self.left_migrations.entry(migration.clone()).or_default() += devices;
+        }
     }
 
     /// Records a line that failed local validation. An earlier chunk may have stopped the import already.
@@ -371,6 +376,7 @@ async fn import_interruptibly(
         unchanged: totals.unchanged,
         skipped: totals.skipped,
         bad: state.bad_count,
+        left_migrations: state.left_migrations,
         left_out: unwritten,
         passed_over: resume_skipped,
         not_devices: Skip::ALL.into_iter().map(|kind| (kind, tracker.skipped(kind))).collect(),

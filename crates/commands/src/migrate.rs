@@ -70,8 +70,19 @@ enum MigrateCommand {
     Members(inspect::MembersArgs),
     /// Show progress until the migration ends, pauses or only awaits automatic completion
     #[command(after_help = "\
-Exit codes: 0 if all members moved, 1 if the migration is paused, rolled back or cancelled.")]
-    Watch(NameArgs),
+Exit codes: 0 if the migration is completed or only awaits automatic completion, 1 if it is paused, rolled back or
+cancelled. A completed migration can have stragglers, members that left and members without DPS. The command warns
+about them, and --require-confirmed makes the exit code 1.")]
+    Watch(WatchArgs),
+}
+
+#[derive(Debug, Args)]
+struct WatchArgs {
+    #[command(flatten)]
+    migration: NameArgs,
+    /// Exit with 1 unless Azure has confirmed every member at its target
+    #[arg(long)]
+    require_confirmed: bool,
 }
 
 /// Identifies a migration.
@@ -91,7 +102,9 @@ pub async fn run(common: &GlobalArgs, args: MigrateArgs, screen: &mut Screen) ->
         MigrateCommand::List(args) => return inspect::list(&client, args, screen).await,
         MigrateCommand::Status(args) => return inspect::status(&client, args, screen).await,
         MigrateCommand::Members(args) => return inspect::members(&client, args, screen).await,
-        MigrateCommand::Watch(args) => return watch::run(&client, args.name, screen).await,
+        MigrateCommand::Watch(args) => {
+            return watch::run(&client, args.migration.name, args.require_confirmed, screen).await;
+        }
         MigrateCommand::Seal(step) => (step, Action::Seal),
         MigrateCommand::Start(args) => (args.step, Action::Start { accept_no_lever: args.accept_no_lever }),
         MigrateCommand::Release(args) => (args.step, Action::Release { wave: args.wave }),

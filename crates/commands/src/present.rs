@@ -1,6 +1,9 @@
 //! Names and short texts for the parts of API messages.
 
+use std::collections::BTreeMap;
+
 use berth_client::v1;
+use berth_json::device::departure_warning;
 pub(crate) use berth_json::format::millis;
 pub use berth_json::names::*;
 
@@ -17,4 +20,22 @@ pub(crate) fn print_warnings(warnings: &[v1::CapacityWarning], screen: &mut Scre
             "warning: {kind} `{name}` holds {used} devices, above its limit of {limit}"
         ));
     }
+}
+
+/// Warns if a write took `device` out of a migration.
+pub(crate) fn print_departure(device: &str, migration: &str, dry_run: bool, screen: &mut Screen) {
+    if !migration.is_empty() {
+        screen.print_diagnostic(&format!(
+            "warning: {}",
+            departure_warning(&format!("`{device}`"), migration, dry_run)
+        ));
+    }
+}
+
+/// Returns one sentence for each migration that devices have left.
+pub(crate) fn departures(counts: &BTreeMap<String, u64>, dry_run: bool) -> impl Iterator<Item = String> {
+    counts.iter().map(move |(migration, count)| {
+        let subject = format!("{count} device{}", if *count == 1 { "" } else { "s" });
+        departure_warning(&subject, migration, dry_run) + "."
+    })
 }

@@ -6,12 +6,14 @@
 pub(crate) mod estimate;
 pub(crate) mod messages;
 mod sample;
+mod unreachable;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::estimate::{MovesByPair, Rates, UpdatesByScope};
 pub use self::messages::hub_limit_warning;
 pub use self::sample::{DeviceGroup, EnrollmentSample, PLAN_ENROLLMENTS_MAX, SampleDevice};
+pub use self::unreachable::{AzureFindings, Unreachable};
 use crate::limits::QuotaConfig;
 use crate::migration::{
     Conflict, HUB_PAIRS_MAX, MemberSource, MigrationSpec, Population, Target, TrafficStep, WaveCursor,
@@ -458,7 +460,11 @@ impl Planner {
             Some(PlannedMove { source: name(source)?, target: name(target)?, devices })
         });
         let pairs = pairs.take(PLAN_PAIRS_MAX).collect();
-        let rates = Rates { quotas: &self.quotas, per_minute: self.spec.ramp.per_minute };
+        let rates = Rates {
+            quotas: &self.quotas,
+            per_minute: self.spec.ramp.per_minute,
+            is_source_lost: self.spec.is_source_lost,
+        };
         let estimate = estimate::estimate(topology, rates, &self.by_wave, &self.moves, &self.scopes);
         Plan {
             candidates: self.candidates,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use berth_proto::v1;
 
 use crate::common::{CapacityWarning, Header};
-use crate::format::{each, millis, text, time};
+use crate::format::{each, millis, shell_quote, text, time};
 use crate::names::Name;
 
 documents! {
@@ -61,7 +61,25 @@ documents! {
         moved: bool = response.moved,
         dry_run: bool = dry_run,
         warnings: Vec<CapacityWarning> = each(&response.warnings, CapacityWarning::new),
+        /// The migration that the device left because of this write.
+        left_migration: Option<String> = text(&response.left_migration),
+        /// Set if the device has a scope and its hub changed, because DPS does not follow.
+        mapping_only: Option<MappingOnly> =
+            response.mapping_only.as_ref().map(|change| MappingOnly::new(device_id, dry_run, response.epoch, change)),
         header: Option<Header> = Header::of(&response.header),
+    }
+
+    /// A change of hub that DPS does not follow.
+    MappingOnly(device_id: &str, dry_run: bool, epoch: u64, change: &v1::MappingOnlyMove) {
+        from: String = change.from.clone(),
+        to: String = change.to.clone(),
+        warning: String = format!(
+            "DPS is not updated; unless `{device_id}` is already registered at \
+             {}, it stays on {} and calls to it fail",
+            change.to, change.from
+        ),
+        /// A shell command that really moves the device.
+        command: String = move_command(device_id, dry_run, epoch, change),
     }
 
     /// The result of removing a device.
@@ -69,7 +87,31 @@ documents! {
         device_id: String = device_id.to_owned(),
         /// The mapping's last epoch.
         epoch: u64 = response.epoch,
+        /// The migration that the device left.
+        left_migration: Option<String> = text(&response.left_migration),
         dry_run: bool = dry_run,
         header: Option<Header> = Header::of(&response.header),
+    }
+}
+
+/// A migration rejects a device that already maps to its target, so the command first reverses the write.
+fn move_command(device_id: &str, dry_run: bool, epoch: u64, change: &v1::MappingOnlyMove) -> String {
+    let v1::MappingOnlyMove { from, to, from_closed } = change;
+    let id = format!("{}{}", if device_id.starts_with('-') { "-- " } else { "" }, shell_quote(device_id));
+    let create = format!("berth migrate create --to-hub {to} --automatic {id}");
+    match (dry_run, from_closed) {
+        (true, _) => create,
+        (false, false) => {
+            format!("berth device move --to {from} --if-epoch {epoch} --mapping-only {id} && {create}")
+        }
+        (false, true) => format!("berth reconcile device {id}; berth reconcile resolve --enforce {id}"),
+    }
+}
+
+/// Describes what leaving a migration means. `subject` names or counts the devices.
+pub fn departure_warning(subject: &str, migration: &str, dry_run: bool) -> String {
+    match dry_run {
+        true => format!("{subject} would leave {migration}, and would no longer move or roll back with it"),
+        false => format!("{subject} left {migration}, and will no longer move or roll back with it"),
     }
 }

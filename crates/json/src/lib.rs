@@ -36,6 +36,7 @@ pub mod names;
 pub mod next_steps;
 pub mod parse;
 pub mod plan;
+pub mod progress;
 pub mod reconcile;
 pub mod topology;
 pub mod waiting;

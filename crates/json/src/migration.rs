@@ -11,6 +11,7 @@ use crate::common::Header;
 use crate::format::{each, millis, nonzero, percent, text, time};
 use crate::names::{self, Name};
 use crate::next_steps;
+use crate::progress::{self, Progress};
 use crate::waiting::Waiting;
 
 /// Values of [`MigrationChange::done`]. Scripts depend on them.
@@ -59,12 +60,15 @@ documents! {
         spec: Option<Spec> = migration.spec.as_ref().map(Spec::new),
         /// Number of devices that ever became members.
         population: u64 = migration.population,
+        progress: Progress = Progress::of(migration),
+        /// What the phase alone does not say about the devices.
+        caveats: Vec<String> = progress::caveats(migration),
         members: Option<MemberCounts> = migration.members.map(MemberCounts::new),
         /// Number of members whose DPS assignment Berth cannot control.
         without_lever: u64 = migration.without_lever,
         outcomes: Option<Outcomes> = migration.outcomes.map(Outcomes::new),
         stragglers: Option<Stragglers> = migration.outcomes.map(Stragglers::new),
-        waves: Vec<Wave> = migration.waves.iter().enumerate().map(|(index, wave)| Wave::new(index, wave)).collect(),
+        waves: Vec<Wave> = migration.waves.iter().enumerate().map(|(index, wave)| Wave::new(migration, index, wave)).collect(),
         chunks: u32 = migration.chunks,
         folded_chunks: u32 = migration.folded_chunks,
         turned_routes: Vec<SwitchedRoute> = each(&migration.turned_routes, SwitchedRoute::new),
@@ -123,6 +127,7 @@ documents! {
         cordon_source: bool = spec.cordon_source,
         overcommit: bool = spec.overcommit,
         automatic: bool = spec.automatic,
+        source_lost: bool = spec.source_lost,
         ramp: Option<Ramp> = spec.ramp.as_ref().map(Ramp::new),
     }
 
@@ -176,11 +181,12 @@ documents! {
         not_agreed: u64 = counts.not_agreed,
     }
 
-    Wave(index: usize, wave: &v1::MigrationWave) {
+    Wave(migration: &v1::Migration, index: usize, wave: &v1::MigrationWave) {
         /// Numbered from 0.
         wave: usize = index,
         size: Option<String> = wave.size.as_ref().map(wave_size),
         released: bool = wave.released,
+        progress: Progress = Progress::of_wave(migration, wave),
         members: Option<MemberCounts> = wave.members.map(MemberCounts::new),
         /// Number of finalized members.
         let_go: u64 = wave.let_go,

@@ -39,6 +39,8 @@ documents! {
         /// Rate limits, the tightest first.
         limits: Vec<Limit> = each(&plan.limits, Limit::new),
         takes_ms: u64 = takes_ms(plan.takes),
+        /// Set for a cut-over.
+        unreachable: Option<Unreachable> = plan.unreachable.as_ref().map(Unreachable::new),
         /// Empty if a source or target stamp has no cost, because a one-sided difference would mislead.
         costs: Vec<CostChange> = match unpriced_stamps(plan, context.capacity).is_empty() {
             true => each(&plan.costs, CostChange::new),
@@ -55,6 +57,17 @@ documents! {
         plan_token: Option<String> = text(&response.plan_token),
         next_steps: Vec<String> = context.next_steps,
         header: Option<Header> = Header::of(&response.header),
+    }
+
+    /// The devices that cannot be called between a cut-over and their next registration.
+    Unreachable(unreachable: &v1::PlannedUnreachable) {
+        devices: u64 = unreachable.devices,
+        /// Null if nothing limits the time.
+        takes_ms: Option<u64> = unreachable.takes.as_ref().map(millis),
+        /// The prediction, followed by further consequences and alternatives.
+        notes: Vec<String> = unreachable.notes.clone(),
+        /// Source hubs that are offline or did not respond.
+        hubs_down: Vec<String> = unreachable.hubs_down.clone(),
     }
 
     Conflict(conflict: &v1::PlanConflict, line: &dyn Fn(u64) -> Option<u64>) {
@@ -151,6 +164,12 @@ pub fn evacuation_spec(request: &v1::EvacuateRequest) -> v1::MigrationSpec {
         cordon_source: true,
         overcommit: request.overcommit,
         automatic: true,
+        source_lost: request.source_lost,
+        ramp: Some(v1::MigrationRamp {
+            nudge_method: request.nudge_method.clone(),
+            nudge_property: request.nudge_property.clone(),
+            ..Default::default()
+        }),
         ..Default::default()
     }
 }

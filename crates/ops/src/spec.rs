@@ -54,6 +54,9 @@ pub struct SpecInput {
     #[serde(default)]
     pub automatic: bool,
     pub ramp: Option<RampInput>,
+    /// Lets devices register at the target while the source is down. Valid only for an evacuation.
+    #[serde(default)]
+    pub source_lost: bool,
 }
 
 /// Selects the devices that match every field that is set.
@@ -111,7 +114,7 @@ impl SpecInput {
         };
         let waves = parse::waves(self.waves.iter().map(String::as_str));
         Ok(v1::MigrationSpec {
-            source_lost: false,
+            source_lost: self.source_lost,
             mode: self.mode.map_or(v1::MigrationMode::Handover.into(), Name::number),
             population: Some(population),
             target: Some(self.target.into_message()),

@@ -1512,6 +1512,9 @@ pub struct ReadEnrollments {
     /// Device IDs; at most 50.
     #[prost(string, repeated, tag = "1")]
     pub device_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Hubs to probe instead; at most 8.
+    #[prost(string, repeated, tag = "2")]
+    pub hubs: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// The sampled enrollments.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1522,6 +1525,12 @@ pub struct EnrollmentsRead {
     /// Reason that some enrollments could not be read, or empty.
     #[prost(string, tag = "2")]
     pub trouble: ::prost::alloc::string::String,
+    /// Whether each probed hub responded. A hub is absent if the leader could not tell.
+    #[prost(btree_map = "string, bool", tag = "3")]
+    pub responding: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        bool,
+    >,
 }
 /// Result of sampling one enrollment.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

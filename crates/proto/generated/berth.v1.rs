@@ -2286,6 +2286,26 @@ pub struct AssignResponse {
     /// Soft capacity limits that are now exceeded.
     #[prost(message, repeated, tag = "5")]
     pub warnings: ::prost::alloc::vec::Vec<CapacityWarning>,
+    /// Migration that the device left because of this write, as `migrations/NUMBER`, or empty. That migration no longer
+    /// moves the device or rolls it back. A retry of an applied write does not repeat this field.
+    #[prost(string, tag = "6")]
+    pub left_migration: ::prost::alloc::string::String,
+    /// Set if the write changed the hub of a device that has a scope. A retry of an applied write does not repeat this field.
+    #[prost(message, optional, tag = "7")]
+    pub mapping_only: ::core::option::Option<MappingOnlyMove>,
+}
+/// A change of hub that DPS does not follow. The device stays where it is until a migration moves it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MappingOnlyMove {
+    /// Host name of the previous hub.
+    #[prost(string, tag = "1")]
+    pub from: ::prost::alloc::string::String,
+    /// Host name of the hub that lookups now return.
+    #[prost(string, tag = "2")]
+    pub to: ::prost::alloc::string::String,
+    /// True if the previous hub accepts no new devices, so the write cannot be reversed.
+    #[prost(bool, tag = "3")]
+    pub from_closed: bool,
 }
 /// Request for `BatchAssign`. `items` and `packed` together are limited to 10,000 devices and 3 MiB.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2349,6 +2369,12 @@ pub struct BatchAssignResponse {
     /// Soft capacity limits that are now exceeded.
     #[prost(message, repeated, tag = "6")]
     pub warnings: ::prost::alloc::vec::Vec<CapacityWarning>,
+    /// Number of devices that left each migration, by its name. See `AssignResponse.left_migration`.
+    #[prost(btree_map = "string, uint64", tag = "7")]
+    pub left_migrations: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        u64,
+    >,
 }
 /// Request for `Get`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2463,6 +2489,9 @@ pub struct RemoveResponse {
     /// Last epoch of the mapping. A device recreated with this ID starts at a higher epoch.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
+    /// Migration that the device left, or empty. See `AssignResponse.left_migration`.
+    #[prost(string, tag = "3")]
+    pub left_migration: ::prost::alloc::string::String,
 }
 /// A message in an import stream: one `start`, followed by chunks.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2562,6 +2591,12 @@ pub struct ImportResponse {
     /// Soft capacity limits that are now exceeded.
     #[prost(message, repeated, tag = "10")]
     pub warnings: ::prost::alloc::vec::Vec<CapacityWarning>,
+    /// Number of devices that left each migration, by its name. See `AssignResponse.left_migration`.
+    #[prost(btree_map = "string, uint64", tag = "11")]
+    pub left_migrations: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        u64,
+    >,
 }
 /// A rejected row.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7461,6 +7496,13 @@ pub struct MigrationWave {
     /// Number of members in `let_go` that were finalized at the target.
     #[prost(uint64, tag = "8")]
     pub let_go_at_target: u64,
+    /// Number of members that settled without evidence from Azure, because they have no DPS instance that Berth can query.
+    /// They are part of `members.settled` or `let_go_at_target`.
+    #[prost(uint64, tag = "9")]
+    pub without_dps: u64,
+    /// Number of members in `let_go_at_target` that had not settled when the migration was completed.
+    #[prost(uint64, tag = "10")]
+    pub let_go_unsettled: u64,
 }
 /// A route that a migration switched to the target stamp.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -8040,6 +8082,16 @@ pub struct EvacuateRequest {
     /// Traffic Manager steps to apply after the cut-over. See `MigrationSpec.traffic`.
     #[prost(message, repeated, tag = "9")]
     pub traffic: ::prost::alloc::vec::Vec<TrafficStep>,
+    /// Direct method that nudges a device to register again. See `MigrationRamp.nudge_method`. Without a nudge, a device
+    /// on a working hub is unreachable until its next registration.
+    #[prost(string, tag = "10")]
+    pub nudge_method: ::prost::alloc::string::String,
+    /// Desired twin property that nudges a device instead. See `MigrationRamp.nudge_property`.
+    #[prost(string, tag = "11")]
+    pub nudge_property: ::prost::alloc::string::String,
+    /// Lets devices register at the target while the source is down. See `MigrationSpec.source_lost`.
+    #[prost(bool, tag = "12")]
+    pub source_lost: bool,
 }
 /// Confirms that the evacuation exists and the source is closed. The leader continues in the background.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -8391,6 +8443,25 @@ pub struct MigrationPlan {
     /// Results of sampling enrollments. Unset if no sample was requested or Berth cannot query DPS.
     #[prost(message, optional, tag = "13")]
     pub enrollments: ::core::option::Option<PlannedEnrollments>,
+    /// Devices that cannot be called after a cut-over. Unset for a handover, and if `PlanMigrationStart.migration` is set.
+    #[prost(message, optional, tag = "14")]
+    pub unreachable: ::core::option::Option<PlannedUnreachable>,
+}
+/// The time between a cut-over, when lookups return the target, and each device's registration there.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlannedUnreachable {
+    /// Number of members that are not disabled.
+    #[prost(uint64, tag = "1")]
+    pub devices: u64,
+    /// Estimated time until the last device that Berth can redirect has registered. Unset if nothing limits that time.
+    #[prost(message, optional, tag = "2")]
+    pub takes: ::core::option::Option<::prost_types::Duration>,
+    /// Human-readable prediction, followed by further consequences and alternatives.
+    #[prost(string, repeated, tag = "3")]
+    pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Source hubs of an evacuation that are OFFLINE or did not respond. The leader calls at most 8 hubs.
+    #[prost(string, repeated, tag = "4")]
+    pub hubs_down: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Method of moving members to the target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]

@@ -7,6 +7,7 @@ mod balance;
 mod cluster;
 mod common;
 mod cost;
+mod departures;
 mod device;
 mod dispatch;
 mod doctor;
@@ -64,6 +65,8 @@ pub struct Api {
     resolved_drift: LocalReplies<v1::ResolveDriftResponse>,
     started_sweeps: LocalReplies<v1::StartSweepResponse>,
     balance_lock: Arc<tokio::sync::Mutex<()>>,
+    finalized_counts: migration::FinalizedCounts,
+    source_probes: migration::SourceProbes,
 }
 
 impl Api {
@@ -81,6 +84,8 @@ impl Api {
             resolved_drift: LocalReplies::default(),
             started_sweeps: LocalReplies::default(),
             balance_lock: Arc::default(),
+            finalized_counts: Arc::default(),
+            source_probes: Arc::default(),
         }
     }
 

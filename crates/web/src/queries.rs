@@ -41,11 +41,12 @@ pub(crate) async fn plan(
     if !is_listed && !ids.is_empty() {
         return Err(Problem::invalid("device_ids", "cannot be combined with a selector; remove one of them"));
     }
-    // An evacuation must not wait for Azure.
-    let is_evacuation = spec.automatic && spec.cordon_source && spec.mode() == v1::MigrationMode::CutOver;
-    let enrollments_max = if is_evacuation { 0 } else { ENROLLMENTS_MAX };
-    let start =
-        v1::PlanMigrationStart { spec: Some(spec), consistency, enrollments_max, ..Default::default() };
+    let start = v1::PlanMigrationStart {
+        spec: Some(spec),
+        consistency,
+        enrollments_max: ENROLLMENTS_MAX,
+        ..Default::default()
+    };
     let mut messages = vec![Message::Start(start)];
     if is_listed {
         messages.push(Message::Chunk(v1::StageMigrationChunk { packed_device_ids: pack_ids(ids)? }));

@@ -17,6 +17,7 @@ use crate::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_REFUSED, Failure};
 use crate::migrate::ids::{IdArgs, IdList};
 use crate::migrate::mappings;
 use crate::options::GlobalArgs;
+use crate::present;
 use crate::progress::Progress;
 use crate::screen::{Format, Screen};
 
@@ -83,26 +84,25 @@ pub(super) async fn run(common: &GlobalArgs, args: RemoveArgs, screen: &mut Scre
         return Err(too_many());
     }
     let (selected, missing, dry_run) = (selection.count(), selection.missing, args.write.dry_run);
-    if selection.migrating > 0 {
-        screen.print_diagnostic(&format!(
-            "warning: {} of these devices are in a migration",
-            selection.migrating
-        ));
+    let migrating: u64 = selection.migrating.values().sum();
+    if migrating > 0 {
+        screen.print_diagnostic(&format!("warning: {migrating} of these devices are in a migration"));
     }
     let sample: Vec<&str> = selection.epochs.keys().take(SAMPLE_SIZE).map(String::as_str).collect();
     let more = if selection.epochs.len() > SAMPLE_SIZE { ", ..." } else { "" };
     let preview = format!("{selected} devices would be removed ({}{more})", sample.join(", "));
-    let mut kept = 0;
+    let (mut kept, mut left) = (0, selection.migrating.clone());
     if selected == 0 {
         screen.print_text("No devices match.")?;
     } else if dry_run {
         screen.print_text(&preview)?;
     } else if args.yes {
-        kept = selection.remove(&client, &args.write.reason, screen).await?;
+        (kept, left) = selection.remove_each(&client, &args.write.reason, screen).await?;
         screen.print_text(&format!("Removed {} of {selected} devices.", selected - kept))?;
     } else {
         return Err(Failure::usage(format!("{preview}; add --yes to confirm")));
     }
+    present::departures(&left, dry_run).try_for_each(|line| screen.print_text(&line))?;
     if missing > 0 {
         screen.print_text(&format!("Skipped {missing} unknown IDs."))?;
     }
@@ -112,6 +112,7 @@ pub(super) async fn run(common: &GlobalArgs, args: RemoveArgs, screen: &mut Scre
             "removed": if dry_run { 0 } else { selected - kept },
             "kept": kept,
             "missing": missing,
+            "left_migrations": left,
             "sample": sample,
             "dry_run": dry_run,
         }))?;
@@ -134,6 +135,7 @@ async fn remove_one(
         precondition: epoch.map(at_epoch),
     };
     let response = client.remove(request).await?;
+    present::print_departure(id, &response.left_migration, write.dry_run, screen);
     let outcome = if write.dry_run { "would be removed" } else { "removed" };
     let text = format!("{id}: {outcome}, its last epoch was {}", response.epoch);
     screen.print_result(&text, &Removed::new(id, write.dry_run, &response))?;
@@ -150,8 +152,8 @@ fn too_many() -> Failure {
 #[derive(Default)]
 pub struct Selection {
     epochs: BTreeMap<String, u64>,
-    /// Number of selected devices that are in a migration.
-    migrating: u64,
+    /// Number of selected devices in each migration.
+    migrating: BTreeMap<String, u64>,
     /// Number of listed IDs that are not in the directory.
     missing: u64,
 }
@@ -227,7 +229,9 @@ impl Selection {
 
     fn add(&mut self, mapping: v1::Mapping) {
         let is_new = self.epochs.insert(mapping.device_id, mapping.epoch).is_none();
-        self.migrating += u64::from(is_new && mapping.r#move.is_some());
+        if let Some(active) = mapping.r#move.filter(|_| is_new) {
+            *self.migrating.entry(active.migration).or_default() += 1;
+        }
     }
 
     pub fn count(&self) -> u64 {
@@ -245,10 +249,16 @@ impl Selection {
         reason: &'a str,
         screen: &'a mut Screen,
     ) -> LocalBoxFuture<'a, Result<u64, Failure>> {
-        Box::pin(self.remove_each(client, reason, screen))
+        Box::pin(async move { Ok(self.remove_each(client, reason, screen).await?.0) })
     }
 
-    async fn remove_each(&self, client: &Client, reason: &str, screen: &mut Screen) -> Result<u64, Failure> {
+    /// Also returns the number of devices that left each migration.
+    async fn remove_each(
+        &self,
+        client: &Client,
+        reason: &str,
+        screen: &mut Screen,
+    ) -> Result<(u64, BTreeMap<String, u64>), Failure> {
         let calls = self.epochs.iter().map(|(id, epoch)| async move {
             let request = v1::RemoveRequest {
                 reason: reason.to_owned(),
@@ -260,10 +270,15 @@ impl Selection {
         });
         let mut results = futures_util::stream::iter(calls).buffer_unordered(IN_FLIGHT);
         let mut progress = Progress::new("devices removed", Some(self.count()));
-        let (mut removed, mut kept) = (0, 0);
+        let (mut removed, mut kept, mut left) = (0, 0, BTreeMap::new());
         while let Some((id, result)) = results.next().await {
             match result {
-                Ok(_) => removed += 1,
+                Ok(response) => {
+                    removed += 1;
+                    if !response.left_migration.is_empty() {
+                        *left.entry(response.left_migration).or_default() += 1;
+                    }
+                }
                 Err(error) => match error.api_error() {
                     Some(ApiError::Rejected(Rejection::DeviceUnknown { .. })) => removed += 1,
                     Some(ApiError::Rejected(Rejection::EpochMismatch { .. })) => {
@@ -287,6 +302,6 @@ impl Selection {
             progress.update(removed, screen);
         }
         progress.finish();
-        Ok(kept)
+        Ok((kept, left))
     }
 }

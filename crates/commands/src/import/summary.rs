@@ -6,6 +6,7 @@ use serde::Serialize;
 
 use super::chunks::BadLine;
 use crate::device_list::Skip;
+use crate::present;
 
 #[derive(Debug, Serialize)]
 pub struct ImportSummary {
@@ -18,6 +19,8 @@ pub struct ImportSummary {
     pub(super) unchanged: u64,
     pub(super) skipped: u64,
     pub bad: u64,
+    /// Number of devices that left each migration.
+    pub(super) left_migrations: BTreeMap<String, u64>,
     /// Lines that were read but not written, because the import stopped.
     pub(super) left_out: u64,
     /// Lines before `--from-chunk`.
@@ -46,6 +49,9 @@ impl ImportSummary {
             "{verb} {lines} lines in {seconds:?} s ({lines_per_second}/s): {created} created, {moved} moved, \
              {touched} updated, {unchanged} unchanged, {skipped} skipped, {bad} rejected."
         );
+        for line in present::departures(&self.left_migrations, self.dry_run) {
+            text += &format!("\n{line}");
+        }
         if self.passed_over > 0 {
             text += &format!("\nSkipped {} lines before --from-chunk.", self.passed_over);
         }

@@ -3,6 +3,7 @@
 use berth_client::{Client, v1};
 use berth_json::migration::{MigrationChange, done, number, wave_members};
 use berth_json::names;
+use berth_json::progress::caveats;
 use berth_ops::action::{self, Action, Context};
 use clap::Args;
 
@@ -147,6 +148,9 @@ pub(super) fn print_result(
                     "{name}: {done}; phase {phase} at revision {}",
                     migration.revision
                 ))?;
+                caveats(migration)
+                    .iter()
+                    .try_for_each(|caveat| screen.print_text(&format!("Note: {caveat}")))?;
                 next::print(migration, screen)?;
             }
             None => screen.print_text(&format!("{name}: {done}"))?,

@@ -1,16 +1,19 @@
 //! `berth evacuate`: moves all devices off a hub or stamp.
 
+use std::io::IsTerminal;
+
 use berth_client::{ApiError, Client, Error, v1};
 use berth_core::Rejection;
 use berth_json::migration::{Place, done};
-use berth_json::plan::evacuation_spec;
+use berth_json::plan::{ENROLLMENTS_MAX, Unreachable, evacuation_spec};
 use berth_ops::spec::TrafficInput;
 use clap::Args;
 
+use super::ramp::NudgeArgs;
 use super::{actions, hub_limit, plan, traffic, watch};
 use crate::failure::{EXIT_NOT_FOUND, Failure};
 use crate::options::GlobalArgs;
-use crate::screen::{Format, Screen};
+use crate::screen::{Format, Screen, stderr_is_terminal};
 
 /// Advice for operators who evacuate because of a regional outage.
 const FAILOVER_NOTE: &str = "a manual IoT Hub failover (`az iot hub manual-failover`) keeps the hub's host names and \
@@ -21,6 +24,8 @@ const FAILOVER_NOTE: &str = "a manual IoT Hub failover (`az iot hub manual-failo
 #[command(after_help = "\
 The source and the target are hub host names or stamp names. Use hub:NAME or stamp:NAME if a name is
 ambiguous.
+Lookups switch at once, and each device is unreachable until it registers again. On a terminal, the command
+predicts for how long and asks for confirmation.
 Members of other migrations leave those migrations and are evacuated too.
 The leader runs the evacuation. Follow it with `berth migrate watch`, or reverse it with `berth migrate
 rollback`.
@@ -36,6 +41,14 @@ pub struct EvacuateArgs {
     /// Reason to record with the change
     #[arg(long)]
     reason: String,
+    /// Let devices register at the target while the source is down; they get their enrollment's initial twin
+    #[arg(long)]
+    source_lost: bool,
+    #[command(flatten)]
+    nudge: NudgeArgs,
+    /// Do not ask for confirmation on a terminal
+    #[arg(long, short)]
+    yes: bool,
     /// Reserve capacity beyond the target's hard limit
     #[arg(long)]
     overcommit: bool,
@@ -72,31 +85,52 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
         routes: args.routes,
         traffic: args.traffic.into_iter().map(TrafficInput::into_message).collect(),
         display_name: args.name,
+        nudge_method: args.nudge.nudge.unwrap_or_default(),
+        nudge_property: args.nudge.nudge_property.unwrap_or_default(),
+        source_lost: args.source_lost,
     };
-    let planned = args.dry_run.then(|| evacuation_spec(&request));
-    // A dry run prints the plan, which has the same warnings.
-    let warnings = match args.dry_run {
-        true => Vec::new(),
-        false => hub_limit::check(&client, Some(evacuation_spec(&request)), None).await?,
+    let asks =
+        !args.yes && screen.format == Format::Table && std::io::stdin().is_terminal() && stderr_is_terminal();
+    let is_preview = asks || args.dry_run;
+    if is_preview {
+        let dry_run = v1::EvacuateRequest { validate_only: true, ..request.clone() };
+        client.evacuate(dry_run).await.map_err(with_overcommit_hint)?;
+    }
+    let start = v1::PlanMigrationStart {
+        spec: Some(evacuation_spec(&request)),
+        consistency: berth_client::linearizable(),
+        // Sampling can take seconds, so it must not delay an evacuation that is already decided.
+        enrollments_max: if is_preview { ENROLLMENTS_MAX } else { 0 },
+        ..Default::default()
     };
-    let response = client.evacuate(request).await.map_err(with_overcommit_hint)?;
     screen.attach("notes", vec![FAILOVER_NOTE].into());
-    let note = format!("Note: {FAILOVER_NOTE}");
-    if let Some(spec) = planned {
+    // The prediction for a lost source names this alternative itself.
+    let note = (!args.source_lost).then(|| format!("Note: {FAILOVER_NOTE}"));
+    if args.dry_run {
         screen.print_text(&format!(
             "{} would be cordoned, and all its devices would be cut over in one revision:",
             args.source
         ))?;
-        // Enrollments are not sampled, because that would delay the plan during an outage.
-        let start = v1::PlanMigrationStart {
-            spec: Some(spec),
-            consistency: berth_client::linearizable(),
-            ..Default::default()
-        };
         let code = plan::report(&client, start, None, |_, _| None, screen).await?;
-        screen.print_text(&note)?;
+        note.iter().try_for_each(|note| screen.print_text(note))?;
         return Ok(code);
     }
+    // A failed plan must not block an evacuation.
+    let (unreachable, mut warnings) = match plan::request(&client, start, None).await {
+        Ok((response, _)) => {
+            let plan = response.plan.unwrap_or_default();
+            (plan.unreachable.as_ref().map(Unreachable::new), hub_limit::warnings(&plan))
+        }
+        Err(error) => (None, vec![format!("could not predict the effects of the evacuation: {error}")]),
+    };
+    screen.attach("unreachable", serde_json::json!(unreachable));
+    warnings.extend(unreachable.into_iter().flat_map(|unreachable| unreachable.notes));
+    if asks {
+        hub_limit::report(std::mem::take(&mut warnings), screen);
+        confirm(&args.source, &args.to, screen).await?;
+    }
+    let response = client.evacuate(request.clone()).await.map_err(with_overcommit_hint)?;
+    warnings.extend(response.migration.as_ref().and_then(|migration| ignored_options(&request, migration)));
     hub_limit::report(warnings, screen);
     let (header, migration) = (response.header.as_ref(), response.migration.as_ref());
     let name = match migration {
@@ -106,9 +140,9 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
     if args.watch {
         if screen.format == Format::Table {
             screen.print_note(&format!("Evacuating {} with {name}", args.source));
-            screen.print_note(&note);
+            note.iter().for_each(|note| screen.print_note(note));
         }
-        return watch::run(&client, name, screen).await;
+        return watch::run(&client, name, false, screen).await;
     }
     let code = actions::print_result(&name, done::EVACUATING, false, header, migration, screen)?;
     // The evacuation of an empty source completes immediately.
@@ -116,8 +150,31 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
     if let Some(last) = ended.and_then(|migration| migration.history.last()) {
         screen.print_text(&last.reason)?;
     }
-    screen.print_text(&note)?;
+    note.iter().try_for_each(|note| screen.print_text(note))?;
     Ok(code)
+}
+
+async fn confirm(source: &str, target: &str, screen: &mut Screen) -> Result<(), Failure> {
+    screen.print_note(&format!("Cordon {source} and switch all its lookups to {target} now? [y/N]"));
+    let answer = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await;
+    let answer = answer.ok().flatten().and_then(Result::ok).unwrap_or_default();
+    match answer.trim().to_ascii_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(Failure::refused("the evacuation was not confirmed; nothing has changed")),
+    }
+}
+
+/// A leader of an earlier release drops the request fields that it does not know.
+fn ignored_options(request: &v1::EvacuateRequest, migration: &v1::Migration) -> Option<String> {
+    let options = |spec: &v1::MigrationSpec| {
+        let ramp = spec.ramp.clone().unwrap_or_default();
+        (spec.source_lost, ramp.nudge_method, ramp.nudge_property)
+    };
+    (options(migration.spec.as_ref()?) != options(&evacuation_spec(request))).then(|| {
+        "the leader ignored --source-lost and the nudge, so the prediction does not hold; upgrade all nodes, roll this \
+         evacuation back and start it again"
+            .to_owned()
+    })
 }
 
 /// Suggests `--overcommit` if the target is full.

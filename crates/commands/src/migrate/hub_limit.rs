@@ -22,13 +22,15 @@ pub(super) async fn check(
         return Ok(Vec::new());
     }
     let start = v1::PlanMigrationStart { spec, ..Default::default() };
-    let reservations = match plan::request(client, start, ids).await {
-        Ok((response, _)) => response.plan.unwrap_or_default().seats,
-        // A failed plan must not block an evacuation.
-        Err(error) => return Ok(vec![format!("could not check Azure's device limit per hub: {error}")]),
-    };
-    let hubs = reservations.iter().filter(|entry| entry.kind() == v1::TopologyKind::Hub);
-    Ok(hubs.filter_map(|hub| hub_limit_warning(&hub.name, hub.devices + hub.reserved, hub.needed)).collect())
+    Ok(match plan::request(client, start, ids).await {
+        Ok((response, _)) => warnings(&response.plan.unwrap_or_default()),
+        Err(error) => vec![format!("could not check Azure's device limit per hub: {error}")],
+    })
+}
+
+pub(super) fn warnings(plan: &v1::MigrationPlan) -> Vec<String> {
+    let hubs = plan.seats.iter().filter(|entry| entry.kind() == v1::TopologyKind::Hub);
+    hubs.filter_map(|hub| hub_limit_warning(&hub.name, hub.devices + hub.reserved, hub.needed)).collect()
 }
 
 /// Prints the warnings and adds them to the JSON result.

@@ -6,6 +6,7 @@ use std::sync::{Arc, Once, OnceLock};
 
 use berth_client::{STAGE_CHUNK_IDS_MAX, v1};
 use berth_core::DeviceId;
+use berth_json::format::shell_quote;
 use berth_json::migration::RefusedLine;
 use clap::Args;
 use parking_lot::Mutex;
@@ -225,15 +226,6 @@ impl IdList {
             flush(&mut packed);
         }
         Ok(())
-    }
-}
-
-/// Quotes a word for a POSIX shell, if necessary.
-pub(super) fn shell_quote(word: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-:/=%@,+".contains(c);
-    match !word.is_empty() && word.chars().all(is_plain) {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
     }
 }
 

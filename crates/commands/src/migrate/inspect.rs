@@ -57,13 +57,15 @@ pub(super) struct MembersArgs {
     read: ReadArgs,
 }
 
-const COLUMNS: [Column<ListedMigration>; 8] = [
+const COLUMNS: [Column<ListedMigration>; 10] = [
     Column::new("MIGRATION", |row| cell(&row.migration.name)),
     Column::new("NAME", |row| cell(&row.migration.display_name)),
     Column::new("PHASE", |row| cell(&row.migration.phase)),
     Column::new("MODE", |row| cell(&row.migration.spec.as_ref()?.mode)),
     Column::new("TO", |row| cell(&row.migration.spec.as_ref()?.target)),
     Column::new("MEMBERS", |row| cell(&row.migration.population)),
+    Column::new("SWITCHED", |row| cell(&row.migration.progress.switched)),
+    Column::new("CONFIRMED", |row| cell(&row.migration.progress.confirmed)),
     Column::new("SINCE", |row| cell(&row.since)),
     Column::new("REVISION", |row| cell(&row.migration.revision)),
 ];

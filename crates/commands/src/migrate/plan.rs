@@ -5,6 +5,7 @@ pub(super) mod text;
 use std::sync::Arc;
 
 use berth_client::{Client, Error, v1};
+use berth_json::format::shell_quote;
 use berth_json::plan::{ENROLLMENTS_MAX, Plan, PlanContext};
 use clap::Args;
 use parking_lot::Mutex;
@@ -12,7 +13,7 @@ use tokio::sync::mpsc;
 use v1::migration_place::Place;
 use v1::migration_spec::Population;
 
-use super::ids::{IdList, LineIndex, shell_quote};
+use super::ids::{IdList, LineIndex};
 use super::spec::SpecArgs;
 use super::{ramp, render, traffic};
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};

@@ -32,12 +32,19 @@ pub(super) struct RampArgs {
     /// wave
     #[arg(long)]
     abort_rolls_back: bool,
+    #[command(flatten)]
+    nudge: NudgeArgs,
+}
+
+/// Flags that make devices register again.
+#[derive(Debug, Args)]
+pub(super) struct NudgeArgs {
     /// Direct method that asks each device to re-register after its enrollment update
     #[arg(long, value_name = "METHOD")]
-    nudge: Option<String>,
+    pub(super) nudge: Option<String>,
     /// Nudge through this desired twin property instead; offline devices receive it when they reconnect
     #[arg(long, value_name = "PROPERTY", conflicts_with = "nudge")]
-    nudge_property: Option<String>,
+    pub(super) nudge_property: Option<String>,
 }
 
 impl RampArgs {
@@ -55,8 +62,8 @@ impl RampArgs {
             late_after_seconds: late_after
                 .map_err(|_| Failure::usage("--late-after is too long; use a time such as 30m"))?,
             abort_rolls_back: self.abort_rolls_back,
-            nudge: self.nudge,
-            nudge_property: self.nudge_property,
+            nudge: self.nudge.nudge,
+            nudge_property: self.nudge.nudge_property,
         };
         Ok((ramp != RampInput::default()).then_some(ramp))
     }

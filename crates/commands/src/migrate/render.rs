@@ -4,7 +4,8 @@ use berth_client::v1;
 use berth_json::format::nonzero;
 pub(super) use berth_json::format::percent;
 use berth_json::migration::{Migration, PhaseChange, Spec, Wave};
-pub(super) use berth_json::migration::{is_listed, number, wave_members, wave_size as size};
+pub(super) use berth_json::migration::{is_listed, number, wave_size as size};
+use berth_json::progress::Progress;
 use berth_json::waiting::Waiting;
 use serde_json::{Value, json};
 
@@ -17,18 +18,18 @@ const LABEL_WIDTH: usize = 13;
 /// Width of a wave's progress bar.
 const BAR_CHARS: u64 = 20;
 
-/// A row is a wave and its progress bar.
-const WAVE_COLUMNS: [Column<(Wave, String)>; 10] = [
-    Column::new("WAVE", |(wave, _)| cell(&wave.wave)),
-    Column::new("SIZE", |(wave, _)| cell(&wave.size)),
-    Column::new("RELEASED", |(wave, _)| cell(&wave.released)),
-    Column::new("AT TARGET", |(_, bar)| cell(bar)),
-    Column::new("STAGED", |(wave, _)| cell(&wave.members.as_ref()?.staged)),
-    Column::new("INSTRUCTED", |(wave, _)| cell(&wave.members.as_ref()?.instructed)),
-    Column::new("ARRIVED", |(wave, _)| cell(&wave.members.as_ref()?.arrived)),
-    Column::new("SETTLED", |(wave, _)| cell(&wave.members.as_ref()?.settled)),
-    Column::new("FINALIZED", |(wave, _)| cell(&wave.let_go)),
-    Column::new("FLIPPED", |(wave, _)| cell(&wave.flip_time)),
+const WAVE_COLUMNS: [Column<Wave>; 11] = [
+    Column::new("WAVE", |wave| cell(&wave.wave)),
+    Column::new("SIZE", |wave| cell(&wave.size)),
+    Column::new("RELEASED", |wave| cell(&wave.released)),
+    Column::new("CONFIRMED BY AZURE", |wave| Some(bar(wave.progress))),
+    Column::new("LOOKUPS SWITCHED", |wave| cell(&wave.progress.switched)),
+    Column::new("STAGED", |wave| cell(&wave.members.as_ref()?.staged)),
+    Column::new("INSTRUCTED", |wave| cell(&wave.members.as_ref()?.instructed)),
+    Column::new("ARRIVED", |wave| cell(&wave.members.as_ref()?.arrived)),
+    Column::new("SETTLED", |wave| cell(&wave.members.as_ref()?.settled)),
+    Column::new("FINALIZED", |wave| cell(&wave.let_go)),
+    Column::new("FLIPPED", |wave| cell(&wave.flip_time)),
 ];
 
 const HISTORY_COLUMNS: [Column<PhaseChange>; 5] = [
@@ -39,7 +40,7 @@ const HISTORY_COLUMNS: [Column<PhaseChange>; 5] = [
     Column::new("REASON", |change| cell(&change.reason)),
 ];
 
-fn bar((total, done): (u64, u64)) -> String {
+fn bar(Progress { members: total, confirmed: done, .. }: Progress) -> String {
     // `u128` prevents overflow.
     let scaled = u128::from(done) * u128::from(BAR_CHARS);
     let full = scaled.checked_div(total.into()).and_then(|full| u64::try_from(full).ok()).unwrap_or(0);
@@ -58,12 +59,12 @@ pub(super) fn print_status(
     let mut fields = summary(&document);
     fields.extend(migration.traffic.iter().map(|endpoint| ("traffic", Some(traffic::line(endpoint)))));
     screen.print_fields(LABEL_WIDTH, &fields)?;
-    let bars = migration.waves.iter().map(|wave| bar(wave_members(wave)));
     screen.print_text("")?;
-    screen.print_table(&WAVE_COLUMNS, &Vec::from_iter(document.waves.into_iter().zip(bars)))?;
+    screen.print_table(&WAVE_COLUMNS, &document.waves)?;
     screen.print_text("")?;
     screen.print_table(&HISTORY_COLUMNS, &document.history)?;
     screen.print_section(&super::waiting::COLUMNS, waiting)?;
+    document.caveats.iter().try_for_each(|caveat| screen.print_text(&format!("Note: {caveat}")))?;
     if let Some(hint) = next::straggler_hint(migration) {
         screen.print_text(&hint)?;
     }
@@ -77,6 +78,7 @@ fn summary(migration: &Migration) -> Vec<(&'static str, Cell)> {
     let stragglers = migration.stragglers.as_ref().map(|count| {
         json!({ "not_instructed": count.not_told, "not_arrived": count.not_come, "not_settled": count.not_agreed })
     });
+    let Progress { members, switched, confirmed, .. } = migration.progress;
     vec![
         ("migration", cell(&migration.name)),
         ("name", cell(&migration.display_name)),
@@ -89,6 +91,8 @@ fn summary(migration: &Migration) -> Vec<(&'static str, Cell)> {
         ("routes", spec.and_then(|spec| cell(&spec.routes))),
         ("old routes", cell(&migration.turned_routes)),
         ("total members", cell(&migration.population)),
+        ("lookups", Some(format!("{switched} of {members} switched to the target"))),
+        ("devices", Some(format!("{confirmed} of {members} confirmed by Azure at the target"))),
         ("no lever", cell(&nonzero(migration.without_lever))),
         ("member phases", counts(json!(migration.members))),
         ("outcomes", counts(json!(migration.outcomes))),
@@ -103,6 +107,7 @@ fn mode(spec: &Spec) -> Cell {
         spec.cordon_source.then_some("cordon_source"),
         spec.overcommit.then_some("overcommit"),
         spec.automatic.then_some("automatic"),
+        spec.source_lost.then_some("source_lost"),
     ];
     cell(&Vec::from_iter(words.into_iter().flatten()))
 }
@@ -125,22 +130,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bar_is_full_only_when_all_members_arrived() {
-        let wave = |staged, settled, let_go, let_go_at_target| v1::MigrationWave {
-            members: Some(v1::MemberCounts { staged, settled, ..Default::default() }),
-            let_go,
-            let_go_at_target,
-            ..Default::default()
-        };
-        let render = |wave| bar(wave_members(&wave));
-        assert_eq!(render(wave(0, 0, 0, 0)), ".................... 0 of 0");
-        assert_eq!(render(wave(3, 1, 0, 0)), "#####............... 1 of 4");
-        assert_eq!(render(wave(1, 999, 0, 0)), "###################. 999 of 1000", "the bar rounds down");
-        assert_eq!(render(wave(0, 0, u64::MAX, u64::MAX)).find('.'), None);
-        assert_eq!(
-            wave_members(&wave(0, 0, 9, 2)),
-            (9, 2),
-            "members finalized elsewhere are not at the target"
-        );
+    fn bar_is_full_only_when_azure_has_confirmed_all_members() {
+        let render =
+            |members, confirmed| bar(Progress { members, switched: members, confirmed, without_dps: 0 });
+        assert_eq!(render(0, 0), ".................... 0 of 0");
+        assert_eq!(render(4, 1), "#####............... 1 of 4");
+        assert_eq!(render(1_000, 999), "###################. 999 of 1000", "the bar rounds down");
+        assert_eq!(render(u64::MAX, u64::MAX).find('.'), None);
     }
 }

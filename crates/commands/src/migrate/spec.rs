@@ -135,6 +135,7 @@ impl SpecArgs {
             cordon_source: self.cordon_source,
             overcommit: self.overcommit,
             automatic: self.automatic,
+            source_lost: false,
             ramp: self.ramp.into_input()?,
         };
         Ok((spec.into_message()?, listed))

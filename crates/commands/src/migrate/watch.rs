@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use berth_client::{Client, v1};
 use berth_json::migration::Migration;
+use berth_json::progress::Progress;
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget};
 
 use super::{actions, next, plan, render, traffic};
@@ -16,7 +17,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of polls after which the command stops waiting for automatic completion.
 const IDLE_POLLS_MAX: u32 = 5;
 
-pub(super) async fn run(client: &Client, name: String, screen: &mut Screen) -> Result<u8, Failure> {
+pub(super) async fn run(
+    client: &Client,
+    name: String,
+    requires_confirmed: bool,
+    screen: &mut Screen,
+) -> Result<u8, Failure> {
     let mut view = WatchView::new();
     let mut idle_polls = 0;
     let migration = loop {
@@ -40,7 +46,15 @@ pub(super) async fn run(client: &Client, name: String, screen: &mut Screen) -> R
         screen.print_object(&Migration::new(&migration))?;
     }
     let is_done = migration.phase() == v1::MigrationPhase::Completed || awaits_auto_completion(&migration);
-    Ok(if is_done { EXIT_DONE } else { EXIT_REFUSED })
+    let progress = Progress::of(&migration);
+    let falls_short = is_done && !progress.is_all_confirmed();
+    if falls_short {
+        screen.print_diagnostic(&format!(
+            "warning: Azure has confirmed only {} of {} members at their target",
+            progress.confirmed, progress.members
+        ));
+    }
+    Ok(if is_done && !(falls_short && requires_confirmed) { EXIT_DONE } else { EXIT_REFUSED })
 }
 
 /// Returns true if only automatic completion remains. The leader defers it to leave time for a rollback.
@@ -71,7 +85,6 @@ fn phase_progress(migration: &v1::Migration) -> (&'static str, u64, Option<u64>)
     ]
     .into_iter()
     .fold(0, u64::saturating_add);
-    let settled = migration.members.unwrap_or_default().settled;
     let phase = match migration.phase() {
         Phase::Paused => migration.paused_in(),
         phase => phase,
@@ -79,7 +92,7 @@ fn phase_progress(migration: &v1::Migration) -> (&'static str, u64, Option<u64>)
     match phase {
         Phase::Planned | Phase::Staging | Phase::Staged => ("members staged", migration.population, None),
         Phase::Moving | Phase::Settling => {
-            ("members done", finalized.saturating_add(settled), Some(migration.population))
+            ("members confirmed by Azure", Progress::of(migration).confirmed, Some(migration.population))
         }
         _ => ("members finalized", finalized, Some(migration.population)),
     }
@@ -169,16 +182,18 @@ fn line(migration: &v1::Migration, meter: &ProgressMeter) -> String {
         .enumerate()
         .filter(|(_, wave)| wave.released)
         .map(|(index, wave)| {
-            let (total, done) = render::wave_members(wave);
-            format!("wave {index}: {done} of {total} at the target")
+            let Progress { members, switched, .. } = Progress::of_wave(migration, wave);
+            format!("wave {index}: {switched} of {members} lookups switched")
         })
         .collect();
     if !waves.is_empty() && shows_arrivals(migration) {
         line.push_str(&format!("; {}", waves.join(", ")));
     }
-    let instructed = migration.members.unwrap_or_default().instructed;
-    if instructed > 0 && is_rate_limited(migration) {
-        line.push_str(&format!("; waiting for {instructed} devices to re-register with DPS"));
+    // An arrived member of a cut-over has switched only in lookups.
+    let members = migration.members.unwrap_or_default();
+    let pending = members.instructed.saturating_add(members.arrived);
+    if pending > 0 && is_rate_limited(migration) {
+        line.push_str(&format!("; waiting for {pending} devices to re-register with DPS"));
     }
     if meter.per_second() == Some(0.0)
         && let Some(latest_note) = latest_note(migration)
@@ -236,10 +251,13 @@ impl WaveBars {
             self.waves.push(self.all.add(bar.with_prefix(format!("wave {}", self.waves.len()))));
         }
         for (bar, wave) in self.waves.iter().zip(&migration.waves) {
-            let (total, done) = render::wave_members(wave);
-            bar.set_length(total);
-            bar.set_position(done);
-            bar.set_message(if wave.released { "at the target" } else { "not released" });
+            let Progress { members, switched, confirmed, .. } = Progress::of_wave(migration, wave);
+            bar.set_length(members);
+            bar.set_position(confirmed);
+            bar.set_message(match wave.released {
+                true => format!("confirmed by Azure, {switched} lookups switched"),
+                false => "not released".to_owned(),
+            });
         }
     }
 
@@ -295,7 +313,7 @@ mod tests {
     fn line_shows_phase_counts_rate_and_waves() {
         assert_eq!(
             line_after(&moving(false, false), Some(0)),
-            "MOVING: 50 of 300 members done, 50/s, 6 s left; wave 0: 40 of 40 at the target"
+            "MOVING: 40 of 300 members confirmed by Azure, 40/s, 7 s left; wave 0: 40 of 40 lookups switched"
         );
     }
 
@@ -322,12 +340,12 @@ mod tests {
         };
         let mut migration = moving(false, false);
         migration.history = vec![change("because")];
-        assert!(!line_after(&migration, Some(50)).contains("because"));
+        assert!(!line_after(&migration, Some(40)).contains("because"));
         migration.history.push(change("scope 0ne1 has no credential"));
         assert!(
-            line_after(&migration, Some(50)).ends_with("; scope 0ne1 has no credential"),
+            line_after(&migration, Some(40)).ends_with("; scope 0ne1 has no credential"),
             "{}",
-            line_after(&migration, Some(50))
+            line_after(&migration, Some(40))
         );
     }
 
@@ -338,7 +356,7 @@ mod tests {
         paused.paused_in = v1::MigrationPhase::Moving.into();
         assert_eq!(
             line_after(&paused, None),
-            "PAUSED: 50 of 300 members done; wave 0: 40 of 40 at the target"
+            "PAUSED: 40 of 300 members confirmed by Azure; wave 0: 40 of 40 lookups switched"
         );
         paused.paused_in = v1::MigrationPhase::Staging.into();
         paused.waves.clear();

@@ -232,6 +232,12 @@ impl MemberTally {
         self.0[5].saturating_add(self.0[7])
     }
 
+    /// Counts the settled members that were never instructed. In a released wave of a cut-over, these have no DPS
+    /// instance that could confirm them.
+    pub fn settled_uninstructed(&self) -> u64 {
+        self.0[5]
+    }
+
     /// Returns the counts after a flip, which moves all members to one side and clears `is_settled`.
     #[must_use]
     pub fn flipped(&self, to_target: bool) -> Self {

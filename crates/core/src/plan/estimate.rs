@@ -12,6 +12,8 @@ use crate::{Hub, HubNo, Scope, ScopeNo, Tier, Topology, WaveNo};
 
 /// Berth reads each device's enrollment, keys and registration from DPS.
 const READS_PER_DEVICE: u64 = 3;
+/// If the source is lost, Berth also reads and deletes each registration record.
+const RECORD_OPERATIONS: u64 = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct MoveCounts {
@@ -34,6 +36,7 @@ pub(crate) struct Rates<'a> {
     pub(crate) quotas: &'a QuotaConfig,
     /// The migration's own limit, in devices.
     pub(crate) per_minute: Option<u32>,
+    pub(crate) is_source_lost: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,7 +74,9 @@ pub(crate) fn estimate(
         }
     }
     for (&(wave, source, target), counts) in moves {
-        add(LimitKey::Departures(source), wave, counts.enrollment_updates);
+        if !rates.is_source_lost {
+            add(LimitKey::Departures(source), wave, counts.enrollment_updates);
+        }
         add(LimitKey::Arrivals(target), wave, counts.enrollment_updates);
         add(LimitKey::Connections(target), wave, counts.devices);
     }
@@ -81,7 +86,7 @@ pub(crate) fn estimate(
     for (key, devices_by_wave) in &work {
         let Some(mut limit) = key.limit(topology, rates) else { continue };
         for (wave, devices) in devices_by_wave {
-            let units = key.units(*devices);
+            let units = key.units(rates, *devices);
             let duration_ms = time_ms(units, limit.per_minute);
             limit.units = limit.units.saturating_add(units);
             limit.duration_ms = limit.duration_ms.saturating_add(duration_ms);
@@ -99,7 +104,7 @@ pub(crate) fn estimate(
     Estimate { limits, waves }
 }
 
-fn time_ms(units: u64, per_minute: u64) -> u64 {
+pub(super) fn time_ms(units: u64, per_minute: u64) -> u64 {
     let ms = (u128::from(units) * 60_000).div_ceil(u128::from(per_minute.max(1)));
     u64::try_from(ms).unwrap_or(u64::MAX)
 }
@@ -159,8 +164,11 @@ impl LimitKey {
         })
     }
 
-    fn units(self, devices: u64) -> u64 {
+    fn units(self, rates: Rates<'_>, devices: u64) -> u64 {
         match self {
+            Self::Share(_) | Self::Quota(_) if rates.is_source_lost => {
+                dps_operations_for(devices).saturating_add(devices.saturating_mul(RECORD_OPERATIONS))
+            }
             Self::Share(_) | Self::Quota(_) => dps_operations_for(devices),
             Self::Registrations(_)
             | Self::Arrivals(_)
@@ -181,8 +189,12 @@ impl LimitKey {
         let (count, units, per_minute) =
             (format_count(devices), format_count(limit.units), format_count(limit.per_minute));
         let duration = format_duration(limit.duration_ms);
+        let (each, record) = match rates.is_source_lost {
+            true => (READS_PER_DEVICE + RECORD_OPERATIONS, "record read, record deletion, "),
+            false => (READS_PER_DEVICE, ""),
+        };
         let formula = format!(
-            "{count} devices × {READS_PER_DEVICE} (enrollment read, keys read, arrival read) + 1 write for every \
+            "{count} devices × {each} (enrollment read, keys read, {record}arrival read) + 1 write for every \
              {DPS_BULK_ENROLLMENTS_MAX} of them"
         );
         let raised = |hub: &Hub| match rates.quotas.hub_factor(hub) {

@@ -1,33 +1,67 @@
 //! The reasons that a migration's history shows for the driver's steps.
 
 use berth_core::MigrationAction;
-use berth_core::migration::{Migration, Mode, ROLLBACK_WINDOW_SECONDS};
+use berth_core::migration::{MemberOutcome, Migration, Mode, Phase, ROLLBACK_WINDOW_SECONDS};
 
 use crate::members::ACTOR;
 
 pub(super) fn step_reason(migration: &Migration, action: &MigrationAction) -> String {
-    let tally = migration.tally();
+    let (head, tally) = (&migration.head, migration.tally());
     let is_cut_over = migration.spec.mode == Mode::CutOver;
     match action {
         MigrationAction::BeginStaging => "automatic: staging all devices that match the selector".to_owned(),
         MigrationAction::Start { .. } => format!("automatic: {} members are staged", tally.total()),
         MigrationAction::Release(_) if is_cut_over => {
-            format!("automatic: {} members of earlier waves have settled", tally.settled())
+            format!("automatic: {}", confirmations(migration, migration.released_tally().total()))
         }
         MigrationAction::Release(_) => format!("automatic: {} members have arrived", tally.at_target()),
-        MigrationAction::Settle if is_cut_over => {
-            format!("all {} members are at their targets", tally.at_target())
+        MigrationAction::Settle if is_cut_over => format!(
+            "lookups switched for {} members; so far, {}",
+            tally.at_target(),
+            confirmations(migration, tally.at_target())
+        ),
+        MigrationAction::Settle => confirmations(migration, head.population),
+        MigrationAction::Complete { .. } if is_cut_over => format!(
+            "automatic, {} min after the last flip: {}",
+            ROLLBACK_WINDOW_SECONDS / 60,
+            confirmations(migration, head.population)
+        ),
+        MigrationAction::Complete { .. } => {
+            format!("automatic: {}", confirmations(migration, head.population))
         }
-        MigrationAction::Settle => format!("{} of {} members have arrived", tally.at_target(), tally.total()),
-        MigrationAction::Complete { .. } if is_cut_over => {
-            let minutes = ROLLBACK_WINDOW_SECONDS / 60;
-            format!(
-                "automatic: all {} members have settled, {minutes} min after the last flip",
-                tally.total()
-            )
+        MigrationAction::Finish => {
+            let parts = shortfall(migration).into_iter().chain([inherited_reason(migration)]);
+            Vec::from_iter(parts.filter(|part| !part.is_empty())).join("; ")
         }
-        MigrationAction::Complete { .. } => format!("automatic: all {} members have arrived", tally.total()),
         _ => inherited_reason(migration),
+    }
+}
+
+fn confirmations(migration: &Migration, members: u64) -> String {
+    let tally = migration.released_tally();
+    let without_dps = if migration.spec.mode == Mode::CutOver { tally.settled_uninstructed() } else { 0 };
+    let confirmed = format!("Azure has confirmed {} of {members} members", tally.settled() - without_dps);
+    match without_dps {
+        0 => confirmed,
+        _ => format!("{confirmed}, and cannot confirm {without_dps} that have no DPS instance"),
+    }
+}
+
+/// Describes what the final phase does not say about the devices.
+fn shortfall(migration: &Migration) -> Option<String> {
+    let head = &migration.head;
+    match head.phase {
+        Phase::Completing => {
+            let missing = head.population.saturating_sub(head.outcomes.count(MemberOutcome::Settled));
+            (missing > 0)
+                .then(|| format!("{missing} of {} members are stragglers or have left", head.population))
+        }
+        Phase::RollingBack
+            if head.released > 0 && (migration.spec.mode == Mode::CutOver || head.returns_at_once) =>
+        {
+            Some("lookups switched back, but Azure has not confirmed that the devices returned".to_owned())
+        }
+        _ => None,
     }
 }
 

@@ -118,6 +118,10 @@ pub fn evacuation_from(request: &v1::EvacuateRequest) -> Result<MigrationSpec, A
     let routes = routes_from(v, "routes", &request.routes);
     let traffic = traffic_from(v, "traffic", &request.traffic);
     let name = name_from(v, &request.display_name);
+    if !request.nudge_method.is_empty() && !request.nudge_property.is_empty() {
+        v.add("nudge_property", "cannot be combined with nudge_method; set one of them");
+    }
+    let nudge = nudge_from_names(request.nudge_method.clone(), request.nudge_property.clone());
     violations.finish()?;
     let (Some(source), Some(target), Some(routes), Some(traffic), Some(name)) =
         (source, target, routes, traffic, name)
@@ -140,9 +144,9 @@ pub fn evacuation_from(request: &v1::EvacuateRequest) -> Result<MigrationSpec, A
         cordons_source: true,
         overcommits: request.overcommit,
         is_automatic: true,
-        ramp: Ramp::default(),
+        ramp: Ramp { nudge, ..Ramp::default() },
         planned: None,
-        is_source_lost: false,
+        is_source_lost: request.source_lost,
     })
 }
 
@@ -429,6 +433,9 @@ fn wave_message(wave: &Wave, size: &WaveSize, released: bool, mode: Mode) -> v1:
         members: Some(member_counts(&wave.tally(), mode)),
         let_go: sum(|counts| counts.finalized_at_source).saturating_add(at_target),
         let_go_at_target: at_target,
+        without_dps: if mode == Mode::CutOver && released { wave.tally().settled_uninstructed() } else { 0 },
+        // The counters do not describe finalized members. The server counts them in the member list.
+        let_go_unsettled: 0,
         flips: state.flips.into(),
         flip_revision: if state.flips > 0 { state.flipped_revision.0 } else { 0 },
         flip_time: (state.flips > 0).then(|| time_message(state.flipped_at)),

@@ -1,5 +1,5 @@
 //! Samples enrollments for a migration plan. The sample shows whether DPS can move the devices, and how many
-//! messages they would leave behind. It changes no enrollment.
+//! messages they would leave behind. It changes no enrollment. Also probes the source hubs of an evacuation.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,11 +7,12 @@ use std::time::Duration;
 use berth_core::member_check::EnrollmentPolicy;
 use berth_core::reconcile::ObservedRegistration;
 use berth_core::{DeviceId, Hub, HubNo, ScopeNo};
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::outcome::FailureCause;
 use crate::reconciler::{Reconciler, dps_address};
 
 const CONCURRENCY_MAX: usize = 8;
@@ -21,6 +22,10 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 const FAILURES_MAX: usize = 3;
 /// Time limit for a hub query. The hub may be down, so it is skipped after one failure.
 const HUB_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time limit for a probe, which may have to connect first.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The identity that a probe reads. It need not exist.
+const PROBE_DEVICE: &str = "berth-probe";
 
 /// The reason why DPS cannot assign a device to another hub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,6 +86,27 @@ impl Reconciler {
             }
             sample
         })
+    }
+}
+
+impl Reconciler {
+    /// Returns whether each hub responds. Omits a hub that Berth has no credential or budget to call.
+    pub fn probe_hubs(&self, hubs: Vec<Hub>) -> BoxFuture<'_, BTreeMap<String, bool>> {
+        Box::pin(async move {
+            join_all(hubs.iter().map(|hub| self.probe_hub(hub))).await.into_iter().flatten().collect()
+        })
+    }
+
+    async fn probe_hub(&self, hub: &Hub) -> Option<(String, bool)> {
+        let (gate, device) =
+            (self.registry_gate(self.leading_term()?, hub), DeviceId::parse(PROBE_DEVICE).ok()?);
+        let read = gate.call("get identity", || self.authority.pending_messages(&hub.name, &device));
+        let responds = match timeout(PROBE_TIMEOUT, read).await {
+            Ok(Ok(_)) => true,
+            Ok(Err(error)) if error.cause != FailureCause::Unavailable => return None,
+            Ok(Err(_)) | Err(_) => false,
+        };
+        Some((hub.name.to_string(), responds))
     }
 }
 

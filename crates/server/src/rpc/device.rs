@@ -1,6 +1,6 @@
 //! `DeviceService`: reads and writes of device mappings.
 
-use berth_core::{Command, DeviceId, EvidenceSource, Origin, Outcome, Remove};
+use berth_core::{Assign, Command, DeviceId, Epoch, EvidenceSource, Origin, Outcome, Remove};
 use berth_edge::listener::StreamActivity;
 use berth_proto::convert::{
     AssignReader, Consistency, PackedIds, mapping_message, precondition_from, warning_message,
@@ -10,12 +10,13 @@ use berth_proto::v1::device_service_server::DeviceService;
 use berth_proto::v1::get_request::Device;
 use berth_proto::v1::{
     AssignRequest, AssignResponse, BatchAssignRequest, BatchAssignResponse, ExportRequest, GetRequest,
-    GetResponse, ImportRequest, ListRequest, ListResponse, RemoveRequest, RemoveResponse,
+    GetResponse, ImportRequest, ListRequest, ListResponse, MappingOnlyMove, RemoveRequest, RemoveResponse,
 };
 use berth_store::machine::Snapshot;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::common::{WriteContext, request_actor, unexpected_outcome};
+use super::departures::Departures;
 use super::names::DeviceKey;
 use super::{Api, export, import};
 
@@ -32,7 +33,12 @@ impl DeviceService for Api {
         let assign = reader.read(|| "assignment".to_owned(), &request.assignment.unwrap_or_default());
         reader.take_error()?;
         let assign = assign.ok_or_else(|| ApiError::invalid("assignment", "is malformed"))?;
-        let (header, outcome) = self.execute(&write, Command::Assign(assign)).await?;
+        let before = self.state_before(write.validate_only()).await?;
+        let mapping_only = mapping_only_move(&before, &assign);
+        let command = Command::Assign(assign);
+        let departures = Departures::predict(&before, &command);
+        drop(before);
+        let (header, outcome) = self.execute(&write, command).await?;
         let Outcome::Assigned { epoch, created, moved, over_soft, .. } = &outcome else {
             return Err(unexpected_outcome(&outcome).into());
         };
@@ -41,6 +47,8 @@ impl DeviceService for Api {
             epoch: epoch.0,
             created: *created,
             moved: *moved,
+            left_migration: departures.migration_at(outcome.revision()),
+            mapping_only: mapping_only.filter(|(after, _)| after == epoch).map(|(_, change)| change),
             warnings: over_soft.iter().map(warning_message).collect(),
         }))
     }
@@ -53,6 +61,7 @@ impl DeviceService for Api {
         let request = request.into_inner();
         let write = WriteContext::parse(actor, &request.request_id, &request.reason, request.validate_only)?;
         let command = Command::BatchAssign(parse_batch(&request)?);
+        let departures = Departures::predict(&self.state_before(write.validate_only()).await?, &command);
         let (header, outcome) = self.execute(&write, command).await?;
         let Outcome::BatchAssigned { created, moved, touched, unchanged, over_soft, .. } = &outcome else {
             return Err(unexpected_outcome(&outcome).into());
@@ -63,6 +72,7 @@ impl DeviceService for Api {
             moved: u64::from(*moved),
             touched: u64::from(*touched),
             unchanged: u64::from(*unchanged),
+            left_migrations: departures.at(outcome.revision()),
             warnings: over_soft.iter().map(warning_message).collect(),
         }))
     }
@@ -98,12 +108,14 @@ impl DeviceService for Api {
         let device =
             DeviceId::parse(&request.device_id).map_err(|error| ApiError::invalid("device_id", error))?;
         let precondition = precondition_from(request.precondition.as_ref());
-        let (header, outcome) =
-            self.execute(&write, Command::Remove(Remove { device, precondition })).await?;
+        let command = Command::Remove(Remove { device, precondition });
+        let departures = Departures::predict(&self.state_before(write.validate_only()).await?, &command);
+        let (header, outcome) = self.execute(&write, command).await?;
         let Outcome::Removed { epoch, .. } = &outcome else {
             return Err(unexpected_outcome(&outcome).into());
         };
-        Ok(Response::new(RemoveResponse { header: Some(header), epoch: epoch.0 }))
+        let left_migration = departures.migration_at(outcome.revision());
+        Ok(Response::new(RemoveResponse { header: Some(header), epoch: epoch.0, left_migration }))
     }
 
     async fn import(
@@ -118,6 +130,26 @@ impl DeviceService for Api {
     async fn export(&self, request: Request<ExportRequest>) -> Result<Response<Self::ExportStream>, Status> {
         Ok(Response::new(self.start_export(request.into_inner()).await?))
     }
+}
+
+impl Api {
+    /// Returns the state that a write starts from. A dry run may be served by a follower that lags.
+    async fn state_before(&self, is_dry_run: bool) -> Result<Snapshot, ApiError> {
+        Ok(if is_dry_run { self.directory.barrier().await?.snapshot } else { self.directory.newest() })
+    }
+}
+
+/// Describes an assignment that changes the hub of a device with a scope. Also returns the epoch that it produces.
+fn mapping_only_move(snapshot: &Snapshot, assign: &Assign) -> Option<(Epoch, MappingOnlyMove)> {
+    let (topology, name) = (snapshot.topology(), assign.hub.as_ref()?);
+    let mapping = snapshot.device(&assign.device).ok()??;
+    let from = topology.hub(mapping.hub?).filter(|_| mapping.scope.is_some() || assign.scope.is_some())?;
+    let to = topology.hub_named(&topology.canonical_hub(name)).filter(|to| to.no != from.no)?;
+    let from_closed = !topology.accepts_new_devices(from);
+    Some((
+        mapping.epoch.next(),
+        MappingOnlyMove { from: from.name.to_string(), to: to.name.to_string(), from_closed },
+    ))
 }
 
 /// Parses a batch: first `items`, then `packed`.

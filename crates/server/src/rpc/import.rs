@@ -38,6 +38,7 @@ use xxhash_rust::xxh3::xxh3_128;
 use self::capacity::OverCapacity;
 use super::Api;
 use super::common::unexpected_outcome;
+use super::departures::Departures;
 use super::device::check_batch_size;
 
 /// Number of parsed chunks queued for the writer.
@@ -171,10 +172,11 @@ impl Api {
             if rows.is_empty() || !refused.is_empty() && !options.continue_on_error {
                 break;
             }
-            let (dry_run_snapshot, decision) = self.submit(options, request_id, &rows).await?;
+            let (dry_run_snapshot, departures, decision) = self.submit(options, request_id, &rows).await?;
             match decision {
                 Ok(outcome) => {
                     let revision = copy_counts(&mut response, &outcome)?;
+                    response.left_migrations = departures.at(revision);
                     let written = || self.write_header(revision);
                     response.header =
                         Some(dry_run_snapshot.as_ref().map_or_else(written, |fresh| self.header(fresh)));
@@ -221,18 +223,22 @@ impl Api {
         options: &ImportOptions,
         request_id: RequestId,
         rows: &[ParsedRow],
-    ) -> Result<(Option<FreshSnapshot>, Result<Outcome, Rejection>), ApiError> {
+    ) -> Result<(Option<FreshSnapshot>, Departures, Result<Outcome, Rejection>), ApiError> {
         if options.validate_only {
-            let (fresh, decision) = self.directory.try_dry_run(options.proposal(None, rows)).await?;
-            return Ok((Some(fresh), decision));
+            let proposal = options.proposal(None, rows);
+            let (fresh, decision) = self.directory.try_dry_run(proposal.clone()).await?;
+            let departures = Departures::predict(&fresh.snapshot, &proposal.command);
+            return Ok((Some(fresh), departures, decision));
         }
-        match self.directory.try_propose(options.proposal(Some(request_id), rows)).await? {
+        let proposal = options.proposal(Some(request_id), rows);
+        let departures = Departures::predict(&self.directory.newest(), &proposal.command);
+        match self.directory.try_propose(proposal).await? {
             // These errors fail the whole import. A chunk with an expired ID may have been written long ago,
             // and writing it again could undo later changes. The caller must decide.
             Err(rejection @ (Rejection::RequestIdExpired { .. } | Rejection::RequestIdAhead { .. })) => {
                 Err(rejection.into())
             }
-            decision => Ok((None, decision)),
+            decision => Ok((None, departures, decision)),
         }
     }
 }

@@ -3,9 +3,11 @@
 mod basis;
 mod blocked;
 mod enrollments;
+mod finalized;
 mod members;
 mod plan;
 mod preflight;
+mod sources;
 mod stage;
 mod watch;
 
@@ -28,6 +30,8 @@ use berth_proto::v1::migration_service_server::MigrationService;
 use berth_store::machine::{Snapshot, ViewQuery};
 use tonic::{Request, Response, Status, Streaming};
 
+pub(super) use self::finalized::FinalizedCounts;
+pub(super) use self::sources::SourceProbes;
 use super::Api;
 use super::common::{WriteContext, request_actor, unexpected_outcome};
 use super::import::chunk_request_id;
@@ -120,8 +124,10 @@ impl MigrationService for Api {
         let request = request.into_inner();
         let no = parse_migration_name(&request.name)?;
         let consistency = Consistency::from_message(request.consistency.as_ref())?;
-        let find = |snapshot: &Snapshot| find_migration(snapshot, no).ok_or_else(|| unknown_migration(no));
+        let find =
+            |snapshot: &Snapshot| snapshot.migrations().get(no).cloned().ok_or_else(|| unknown_migration(no));
         let (fresh, migration) = self.directory.find(consistency, find).await?;
+        let migration = self.describe(&fresh.snapshot, &migration).await?;
         let header = Some(self.header(&fresh));
         Ok(Response::new(v1::GetMigrationResponse { header, migration: Some(migration) }))
     }
@@ -146,7 +152,6 @@ impl MigrationService for Api {
         let phase = phase_from(request.phase).map_err(|problem| ApiError::invalid("phase", problem))?;
         let consistency = Consistency::from_message(request.consistency.as_ref())?;
         let fresh = self.directory.read(consistency).await?;
-        let topology = fresh.snapshot.topology();
         let mut matching = fresh.snapshot.migrations().iter().filter(|migration| {
             let head = &migration.head;
             head.no > after
@@ -155,9 +160,14 @@ impl MigrationService for Api {
         });
         let page: Vec<_> = matching.by_ref().take(count as usize).collect();
         let last = page.last().map(|migration| migration.head.no).filter(|_| matching.next().is_some());
+        drop(matching);
+        let mut migrations = Vec::with_capacity(page.len());
+        for migration in page {
+            migrations.push(self.describe(&fresh.snapshot, migration).await?);
+        }
         Ok(Response::new(v1::ListMigrationsResponse {
             header: Some(self.header(&fresh)),
-            migrations: page.into_iter().map(|migration| migration_message(topology, migration)).collect(),
+            migrations,
             next_page_token: last.map(migration_name).unwrap_or_default(),
         }))
     }
@@ -328,7 +338,11 @@ impl Api {
         let Outcome::MigrationStepped { migration, .. } = &outcome else {
             return Err(unexpected_outcome(&outcome));
         };
-        Ok((header, find_migration(&self.directory.newest(), *migration)))
+        let snapshot = self.directory.newest();
+        match snapshot.migrations().get(*migration) {
+            Some(migration) => Ok((header, Some(self.describe(&snapshot, migration).await?))),
+            None => Ok((header, None)),
+        }
     }
 
     /// True if the request has already been applied.
@@ -377,6 +391,7 @@ fn parse_migration_name(name: &str) -> Result<MigrationNo, ApiError> {
     Ok(no)
 }
 
+/// Omits what [`Api::describe`] adds, so it suits only a migration that has not started.
 fn find_migration(snapshot: &Snapshot, no: MigrationNo) -> Option<v1::Migration> {
     snapshot.migrations().get(no).map(|migration| migration_message(snapshot.topology(), migration))
 }

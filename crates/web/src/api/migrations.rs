@@ -5,10 +5,12 @@ use berth_json::migration::{
     ListedMigration, Member, Migration, MigrationChange, MigrationStatus, Place, done,
 };
 use berth_json::names::Name;
-use berth_json::plan::Plan;
+use berth_json::plan::{ENROLLMENTS_MAX, Plan, Unreachable, evacuation_spec};
 use berth_ops::spec::{Invalid, SpecInput, TrafficInput};
-use berth_proto::method::WATCH_MIGRATION;
+use berth_proto::method::{PLAN_MIGRATION, WATCH_MIGRATION};
 use berth_proto::v1;
+use schemars::JsonSchema;
+use serde::Serialize;
 
 use super::call::{Call, Consistency, Empty, Read, Write, inputs};
 use super::reply::{Json, Lines, Page, Versioned};
@@ -88,7 +90,23 @@ inputs! {
         routes: Vec<String>,
         #[serde(default)]
         traffic: Vec<TrafficInput>,
+        /// A direct method that makes a device register again.
+        nudge: Option<String>,
+        /// A desired twin property that does so instead.
+        nudge_property: Option<String>,
+        /// Lets devices register at the target while the source is down. They get their enrollment's initial twin.
+        #[serde(default)]
+        source_lost: bool,
     }
+}
+
+/// The result of an evacuation.
+#[derive(Serialize, JsonSchema)]
+struct Evacuation {
+    #[serde(flatten)]
+    change: MigrationChange,
+    /// Null if the source has no enabled devices, or the prediction failed.
+    unreachable: Option<Unreachable>,
 }
 
 async fn list(call: Call, query: ListQuery, _: Empty) -> Result<Page<Vec<ListedMigration>>, Problem> {
@@ -159,7 +177,7 @@ async fn create(call: Call, write: Write, body: CreateBody) -> Result<Json<Migra
     )))
 }
 
-async fn evacuate(call: Call, write: Write, body: EvacuateBody) -> Result<Json<MigrationChange>, Problem> {
+async fn evacuate(call: Call, write: Write, body: EvacuateBody) -> Result<Json<Evacuation>, Problem> {
     let name = body.source.name().to_owned();
     let request = v1::EvacuateRequest {
         request_id: call.request_id(),
@@ -171,13 +189,23 @@ async fn evacuate(call: Call, write: Write, body: EvacuateBody) -> Result<Json<M
         routes: body.routes,
         display_name: body.display_name.unwrap_or_default(),
         traffic: body.traffic.into_iter().map(TrafficInput::into_message).collect(),
+        nudge_method: body.nudge.unwrap_or_default(),
+        nudge_property: body.nudge_property.unwrap_or_default(),
+        source_lost: body.source_lost,
     };
+    // Sampling can take seconds, so it must not delay an evacuation. Nor must a failed plan block one.
+    let enrollments_max = if write.dry_run { ENROLLMENTS_MAX } else { 0 };
+    let start = v1::PlanMigrationStart {
+        spec: Some(evacuation_spec(&request)),
+        enrollments_max,
+        ..Default::default()
+    };
+    let first =
+        [v1::PlanMigrationRequest { message: Some(v1::plan_migration_request::Message::Start(start)) }];
+    let planned: Option<v1::PlanMigrationResponse> = call.rpc.call_at(PLAN_MIGRATION, &first).await.ok();
+    let unreachable = planned.and_then(|planned| planned.plan?.unreachable).as_ref().map(Unreachable::new);
     let v1::EvacuateResponse { header, migration } = call.rpc.call(request).await?;
-    Ok(Json(MigrationChange::new(
-        &name,
-        done::EVACUATING,
-        write.dry_run,
-        header.as_ref(),
-        migration.as_ref(),
-    )))
+    let change =
+        MigrationChange::new(&name, done::EVACUATING, write.dry_run, header.as_ref(), migration.as_ref());
+    Ok(Json(Evacuation { change, unreachable }))
 }

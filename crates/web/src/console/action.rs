@@ -1,5 +1,6 @@
 //! The page that confirms a change. GET shows a dry run, and POST to the same address applies the change.
 
+use berth_json::device::{Assigned, departure_warning};
 use berth_json::migration::Place;
 use berth_json::names;
 use berth_json::plan::evacuation_spec;
@@ -28,6 +29,9 @@ pub(super) struct Query {
     /// A value of the place selector.
     to: String,
     overcommit: bool,
+    nudge: String,
+    nudge_property: String,
+    source_lost: bool,
     pub(super) accept_no_lever: bool,
     pub(super) now: bool,
     pub(super) stragglers: Option<u64>,
@@ -190,6 +194,9 @@ async fn evacuate(visit: &Visit, query: &Query, change: Change) -> Result<Propos
             source: Some(source.into_message()),
             target: Some(parse_place("to", &query.to)?.into_message()),
             overcommit: query.overcommit,
+            nudge_method: query.nudge.trim().to_owned(),
+            nudge_property: query.nudge_property.trim().to_owned(),
+            source_lost: query.source_lost,
             ..Default::default()
         };
         let spec = evacuation_spec(&request);
@@ -199,7 +206,9 @@ async fn evacuate(visit: &Visit, query: &Query, change: Change) -> Result<Propos
         let planned = queries::plan(&visit.rpc, spec, &[], None).await?;
         let effect = html! {
             p { "The source is closed, and all its mappings switch to the target at once. You can roll back for 15 minutes." }
-            p { "A manual IoT Hub failover keeps the hub's host name and needs no migration. Consider it if the hub's region is down." }
+            @if !query.source_lost {
+                p { "A manual IoT Hub failover keeps the hub's host name and needs no migration. Consider it if the hub's region is down." }
+            }
             (plan::show(&planned))
         };
         Ok(Done { effect, next: None })
@@ -207,6 +216,9 @@ async fn evacuate(visit: &Visit, query: &Query, change: Change) -> Result<Propos
     let result = if query.to.is_empty() { None } else { Some(run.await) };
     let options = Some(html! {
         (place_select(("to", "Target"), &query.to, &queries::capacity(&visit.rpc, "").await?, true))
+        (widgets::field("nudge", "Nudge method", &query.nudge, "A direct method that makes a connected device register again."))
+        (widgets::field("nudge_property", "Nudge property", &query.nudge_property, "A desired twin property that does so instead."))
+        (widgets::checkbox("source_lost", "The source is lost: let devices register without it, and without their twins", query.source_lost))
         (widgets::checkbox("overcommit", "Exceed the target's hard limit if necessary", query.overcommit))
     });
     Ok(Proposal { title, button: "Evacuate", is_dangerous: true, back, options, result })
@@ -229,9 +241,17 @@ async fn assign(visit: &Visit, query: &Query, change: Change) -> Result<Proposal
         let response = visit.rpc.call(request).await?;
         let effect = html! {
             @if response.moved {
-                p { "Lookups return " (hub) " from epoch " (response.epoch) " on. This changes only the directory. Use a migration to move the device in Azure." }
+                p { "Lookups return " (hub) " from epoch " (response.epoch) " on. This changes only the directory." }
             } @else {
                 p { "The device is already on " (hub) "." }
+            }
+            @if let Some(change) = Assigned::new(&query.id, dry_run, &response).mapping_only {
+                (widgets::notice(Tone::Warning, "DPS will not follow", html! {
+                    p { (message(&change.warning)) " To move the device, run " code { (change.command) } " instead." }
+                }))
+            }
+            @if !response.left_migration.is_empty() {
+                (widgets::messages(Tone::Warning, "In a migration", &[departure_warning("the device", &response.left_migration, dry_run)]))
             }
             @for warning in &response.warnings {
                 (widgets::notice(Tone::Warning, "Over the soft limit", html! { p { (warning.name) " would hold " (count(warning.used)) " of " (count(warning.limit)) " devices." } }))

@@ -1,7 +1,8 @@
 //! The page of one migration.
 
-use berth_json::migration::{Place, format_traffic_step, is_cut_over, number, selector, wave_members};
+use berth_json::migration::{Place, format_traffic_step, is_cut_over, number, selector};
 use berth_json::next_steps::unsettled_members;
+use berth_json::progress::{Progress, caveats};
 use berth_json::{format, names, parse};
 use berth_proto::v1;
 use maud::{Markup, html};
@@ -36,21 +37,15 @@ pub(super) fn title(migration: &v1::Migration) -> String {
     }
 }
 
-/// Returns the number of members, and the number at the target.
-pub(super) fn progress(migration: &v1::Migration) -> (u64, u64) {
-    migration.waves.iter().map(wave_members).fold((0, 0), |sum, wave| (sum.0 + wave.0, sum.1 + wave.1))
-}
-
-/// Shows the members at the target, followed by the instructed ones.
-pub(super) fn bar(migration: &v1::Migration, waves: &[v1::MigrationWave]) -> Markup {
-    let sum = |part: fn(&v1::MigrationWave) -> u64| waves.iter().map(part).sum::<u64>();
-    let (total, arrived) = (sum(|wave| wave_members(wave).0), sum(|wave| wave_members(wave).1));
+/// Shows the members that Azure has confirmed, followed by the instructed ones.
+pub(super) fn bar(migration: &v1::Migration, progress: Progress, waves: &[v1::MigrationWave]) -> Markup {
+    let instructed: u64 = waves.iter().map(|wave| wave.members.unwrap_or_default().instructed).sum();
     let tone = match migration.phase() {
         Phase::Paused | Phase::RollingBack => Tone::Warning,
-        _ if arrived == total => Tone::Good,
+        _ if Progress::of(migration).is_all_confirmed() => Tone::Good,
         _ => Tone::Busy,
     };
-    widgets::bar(tone, arrived, sum(|wave| wave.members.unwrap_or_default().instructed), total)
+    widgets::bar(tone, progress.confirmed, instructed, progress.members)
 }
 
 pub(super) fn route(migration: &v1::Migration) -> Markup {
@@ -71,9 +66,9 @@ pub(super) fn route(migration: &v1::Migration) -> Markup {
 
 pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
     let migration = read(visit).await?;
-    let ((total, arrived), id) = (progress(&migration), number(&migration.name));
-    let (members, outcomes) = (migration.members.unwrap_or_default(), migration.outcomes.unwrap_or_default());
-    let details = html! { (phase_badge(migration.phase())) (route(&migration)) };
+    let (progress, id) = (Progress::of(&migration), number(&migration.name));
+    let outcomes = migration.outcomes.unwrap_or_default();
+    let details = html! { (phase_badge(&migration)) (route(&migration)) };
     let actions = html! { @if visit.can_operate() { (migration_action::buttons(&migration)) } };
     let member_list =
         |tab: &str, label: &str| html! { a href=(link("members", &[("id", id), ("show", tab)])) { (label) } };
@@ -82,9 +77,10 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
         @if let Some(last) = migration.history.last().filter(|_| migration.phase() == Phase::Paused) {
             (widgets::notice(Tone::Warning, "Paused", html! { p { "By " (last.actor) @if !last.reason.is_empty() { ": " (last.reason) } } }))
         }
+        (widgets::messages(Tone::Warning, "Not confirmed", &caveats(&migration)))
         dl.stats {
-            (stat("At target", format!("{}%", percent(arrived, total)), member_list("All", &format!("{} of {} members", count(arrived), count(total)))))
-            (stat("Settled", count(members.settled + outcomes.settled), member_list("Settled", "confirmed by Azure")))
+            (stat("Confirmed by Azure", format!("{}%", percent(progress.confirmed, progress.members)), member_list("Settled", &format!("{} of {} members", count(progress.confirmed), count(progress.members)))))
+            (stat("Lookups switched", count(progress.switched), member_list("All", "to the target")))
             @if outcomes.stragglers > 0 {
                 (stat("Stragglers", count(outcomes.stragglers), member_list("Stragglers", "left behind")))
             } @else {
@@ -108,29 +104,37 @@ fn pace(migration: &v1::Migration) -> Markup {
         .iter()
         .find(|change| change.phase() == Phase::Moving)
         .and_then(|change| change.time);
-    let (seconds, (total, arrived)) = (started.map_or(0, text::seconds_since), progress(migration));
-    // A cut-over moves the mappings at once, and Azure follows.
-    let done = if is_cut_over(migration) { migration.members.unwrap_or_default().settled } else { arrived };
+    let (seconds, done) = (started.map_or(0, text::seconds_since), Progress::of(migration).confirmed);
+    let pending = unsettled_members(migration);
     let is_running = matches!(migration.phase(), Phase::Moving | Phase::Settling);
-    if !is_running || seconds < PACE_SECONDS_MIN || done == 0 || done >= total {
+    if !is_running || seconds < PACE_SECONDS_MIN || done == 0 || pending == 0 {
         return stat("Time left", "–", if is_running { "no estimate" } else { "not moving" });
     }
-    let left = text::duration((total - done).saturating_mul(seconds) / done);
+    let left = text::duration(pending.saturating_mul(seconds) / done);
     stat("Time left", left, format!("at {} a minute so far", count(done * 60 / seconds)))
 }
 
 fn waves(migration: &v1::Migration) -> Markup {
-    let columns = ["Wave", "State", "At target", "#Staged", "#Instructed", "#Arrived", "#Settled"];
+    let columns = [
+        "Wave",
+        "State",
+        "Confirmed by Azure",
+        "#Lookups switched",
+        "#Staged",
+        "#Instructed",
+        "#Arrived",
+        "#Settled",
+    ];
     table(
         "Wave progress",
         &columns,
         html! { @for (index, wave) in migration.waves.iter().enumerate() {
-            @let ((total, arrived), members) = (wave_members(wave), wave.members.unwrap_or_default());
+            @let (progress, members) = (Progress::of_wave(migration, wave), wave.members.unwrap_or_default());
             tr {
                 th scope="row" { "Wave " (index) }
                 td { @if wave.released { (widgets::badge(Tone::Busy, "Released")) } @else { (widgets::badge(Tone::Neutral, "Not released")) } }
-                td { div.meter { (bar(migration, std::slice::from_ref(wave))) (count(arrived)) " of " (count(total)) } }
-                @for number in [members.staged, members.instructed, members.arrived, members.settled] { td.n { (count(number)) } }
+                td { div.meter { (bar(migration, progress, std::slice::from_ref(wave))) (count(progress.confirmed)) " of " (count(progress.members)) } }
+                @for number in [progress.switched, members.staged, members.instructed, members.arrived, members.settled] { td.n { (count(number)) } }
             }
         } },
     )
@@ -158,6 +162,8 @@ fn settings(migration: &v1::Migration, spec: &v1::MigrationSpec) -> Markup {
         }
         @if ramp.devices_per_minute > 0 { (fact("Rate limit", format!("{} a minute", count(ramp.devices_per_minute.into())))) }
         @if !ramp.nudge_method.is_empty() { (fact("Nudge method", &ramp.nudge_method)) }
+        @if !ramp.nudge_property.is_empty() { (fact("Nudge property", &ramp.nudge_property)) }
+        @if spec.source_lost { (fact("Source lost", "Devices register as new, with their initial twin")) }
         @if spec.cordon_source { (fact("Source", "Cordoned by this migration")) }
         @if migration.without_lever > 0 { (fact("Without DPS control", text::counted(migration.without_lever, "member"))) }
         @for key in &spec.routes { (fact("Route", key)) }

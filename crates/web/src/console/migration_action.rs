@@ -2,6 +2,7 @@
 
 use berth_json::migration::{is_cut_over, is_listed, number, wave_members};
 use berth_json::next_steps::{pending_members, uncordon_command};
+use berth_json::progress::Progress;
 use berth_ops::action::{Action, Context, next_wave};
 use berth_proto::v1;
 use http::StatusCode;
@@ -133,11 +134,15 @@ fn describe(
         Verb::RollBack => {
             let label = "Switch all mappings back now, without waiting for devices to register";
             options = (!is_cut_over(migration)).then(|| widgets::checkbox("now", label, query.now));
-            let moved = counted(migration::progress(migration).1, "device");
-            (
-                Some(Action::RollBack { at_once: query.now }),
-                format!("All members return to their source hubs, including {moved} at the target."),
-            )
+            let moved = counted(Progress::of(migration).switched, "device");
+            let effect = match is_cut_over(migration) || query.now {
+                true => format!(
+                    "Lookups switch back to the source for {moved}, and Berth restores the enrollments. Azure does not \
+                     confirm that the devices return, so start a sweep afterwards."
+                ),
+                false => format!("All members return to their source hubs, including {moved} at the target."),
+            };
+            (Some(Action::RollBack { at_once: query.now }), effect)
         }
         Verb::Complete => {
             let (pending, allowed) = (pending_members(migration), query.stragglers.unwrap_or(0));

@@ -3,12 +3,13 @@
 use berth_json::format::each;
 use berth_json::migration::number;
 use berth_json::names;
+use berth_json::progress::Progress;
 use berth_proto::v1;
 use maud::{Markup, html};
 use serde::Deserialize;
 use v1::{MemberOutcome, MemberPhase};
 
-use super::migration::{self, progress, route, title};
+use super::migration::{self, route, title};
 use super::text::{count, link, percent, words};
 use super::widgets::{self, card, empty, heading, migration_link, object, phase_badge, table};
 use super::{PAGE_SIZE, View, Visit};
@@ -63,16 +64,16 @@ pub(super) async fn list(visit: &Visit) -> Result<View, Problem> {
 pub(super) fn table_of(migrations: &[v1::Migration]) -> Markup {
     table(
         "Migration list",
-        &["Migration", "Phase", "Source and target", "At target", "#Members"],
+        &["Migration", "Phase", "Source and target", "Confirmed by Azure", "#Lookups switched"],
         html! {
             @for entry in migrations {
-                @let (total, arrived) = progress(entry);
+                @let progress = Progress::of(entry);
                 tr {
-                    th scope="row" { a href=(migration_link(&entry.name)) { (title(entry)) } }
-                    td { (phase_badge(entry.phase())) }
+                    th.wrap scope="row" { a href=(migration_link(&entry.name)) { (title(entry)) } }
+                    td { (phase_badge(entry)) }
                     td { (route(entry)) }
-                    td { div.meter { (migration::bar(entry, &entry.waves)) (percent(arrived, total)) "%" } }
-                    td.n { (count(entry.population)) }
+                    td { div.meter { (migration::bar(entry, progress, &entry.waves)) (percent(progress.confirmed, progress.members)) "%" } }
+                    td.n { (count(progress.switched)) " of " (count(progress.members)) }
                 }
             }
         },
@@ -98,7 +99,7 @@ pub(super) async fn members(visit: &Visit) -> Result<View, Problem> {
         (name, link("members", &[("id", number(&entry.name)), ("show", name)]), name == current)
     };
     let content = html! {
-        (heading(Some((&title(&entry), &migration_link(&entry.name))), "Members", phase_badge(entry.phase()), html! {}))
+        (heading(Some((&title(&entry), &migration_link(&entry.name))), "Members", phase_badge(&entry), html! {}))
         @if !waiting.is_empty() {
             (card("Why members are waiting", table("Reasons", &["Reason", "Example", "#In the sample"], html! {
                 @for group in &waiting { tr {

@@ -75,6 +75,7 @@ impl Form {
             traffic: Vec::new(),
             cordon_source: self.cordon_source,
             overcommit: false,
+            source_lost: false,
             automatic: self.automatic,
             ramp: (ramp != RampInput::default()).then_some(ramp),
         };

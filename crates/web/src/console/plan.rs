@@ -11,6 +11,7 @@ pub(super) fn show(plan: &Plan) -> Markup {
     let takes = |millis: u64| duration(millis.div_ceil(1_000));
     html! {
         (messages(Tone::Bad, "Obstacles", &plan.obstacles))
+        @if let Some(unreachable) = &plan.unreachable { (messages(Tone::Warning, "Effect on devices", &unreachable.notes)) }
         dl.stats {
             (stat("Members", count(plan.members), format!("of {}", counted(plan.population, "matching device"))))
             (stat("Duration", takes(plan.takes_ms), format!("in {}", counted(plan.waves.len() as u64, "wave"))))

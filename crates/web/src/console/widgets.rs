@@ -2,6 +2,7 @@
 
 use berth_json::migration::number;
 use berth_json::names;
+use berth_json::progress::Progress;
 use berth_proto::v1;
 use maud::{Markup, Render, html};
 
@@ -45,10 +46,13 @@ pub(super) fn state_badge(state: v1::AcceptState) -> Markup {
     badge(tone, &words(names::accept_state(state.into())))
 }
 
-pub(super) fn phase_badge(phase: v1::MigrationPhase) -> Markup {
+pub(super) fn phase_badge(migration: &v1::Migration) -> Markup {
     use v1::MigrationPhase::*;
+    let (phase, progress) = (migration.phase(), Progress::of(migration));
     let tone = match phase {
-        Completed => Tone::Good,
+        Completed if progress.is_all_confirmed() => Tone::Good,
+        Completed if progress.confirmed + progress.without_dps == progress.members => Tone::Neutral,
+        Completed => Tone::Warning,
         Staging | Moving | Settling | Completing => Tone::Busy,
         Paused | RollingBack | Cancelling => Tone::Warning,
         Unspecified | Planned | Staged | RolledBack | Cancelled => Tone::Neutral,

@@ -57,9 +57,14 @@ pub(super) fn print(mode: v1::MigrationMode, plan: &Plan, screen: &mut Screen) -
         tightest.arithmetic.iter().try_for_each(|line| screen.print_text(&format!("  {line}")))?;
     }
     screen.print_text("")?;
-    for (label, lines) in
-        [("Warning", &plan.warnings), ("Obstacle", &plan.obstacles), ("Next", &plan.next_steps)]
-    {
+    let unreachable =
+        plan.unreachable.as_ref().map(|unreachable| unreachable.notes.clone()).unwrap_or_default();
+    for (label, lines) in [
+        ("Warning", &plan.warnings),
+        ("Warning", &unreachable),
+        ("Obstacle", &plan.obstacles),
+        ("Next", &plan.next_steps),
+    ] {
         lines.iter().try_for_each(|line| screen.print_text(&format!("{label}: {line}")))?;
     }
     Ok(())

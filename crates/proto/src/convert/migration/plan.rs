@@ -37,6 +37,7 @@ pub fn plan_message(plan: &Plan) -> v1::MigrationPlan {
         warnings: plan.warnings.clone(),
         traffic: plan.traffic.iter().map(traffic).collect(),
         enrollments: None,
+        unreachable: None,
         obstacles: plan.obstacles.iter().map(|rejection| ApiError::from(rejection.clone()).into()).collect(),
     }
 }

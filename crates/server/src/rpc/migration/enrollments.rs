@@ -27,11 +27,13 @@ impl Api {
         }
         let samples: BTreeMap<String, &SampleDevice> =
             device_ids.iter().cloned().zip(sampled.samples()).collect();
-        let request = peer::ReadEnrollments { device_ids };
+        let request = peer::ReadEnrollments { device_ids, hubs: Vec::new() };
         let response = self.enrollments_from_leader(request).await;
         // The plan is still useful without enrollments.
-        let response = response
-            .unwrap_or_else(|error| peer::EnrollmentsRead { read: Vec::new(), trouble: error.to_string() });
+        let response = response.unwrap_or_else(|error| peer::EnrollmentsRead {
+            trouble: error.to_string(),
+            ..Default::default()
+        });
         plan.conflicts.extend(conflicts(&response, sampled.population, &samples));
         plan.warnings.extend(policy_warning(&response.read));
         let queued: Vec<u64> = response.read.iter().filter_map(|enrollment| enrollment.messages).collect();
@@ -50,7 +52,7 @@ impl Api {
         let _ = self.enrollments_from_leader(peer::ReadEnrollments::default()).await;
     }
 
-    async fn enrollments_from_leader(
+    pub(super) async fn enrollments_from_leader(
         &self,
         request: peer::ReadEnrollments,
     ) -> Result<peer::EnrollmentsRead, ApiError> {
@@ -64,7 +66,7 @@ impl Api {
         }
     }
 
-    /// Reads enrollments, on the leader. A request without devices only learns registration IDs.
+    /// Reads enrollments, on the leader. A request without devices or hubs only learns registration IDs.
     pub(in crate::rpc) async fn read_enrollments(
         &self,
         request: &peer::ReadEnrollments,
@@ -72,6 +74,9 @@ impl Api {
         if request.device_ids.len() > PLAN_ENROLLMENTS_MAX {
             let problem = format!("more than {PLAN_ENROLLMENTS_MAX} devices");
             return Err(ApiError::invalid("device_ids", problem));
+        }
+        if !request.hubs.is_empty() {
+            return Ok(self.probe_hubs(&request.hubs).await);
         }
         if request.device_ids.is_empty() {
             self.reconciler.learn_registrations().await;
@@ -84,7 +89,11 @@ impl Api {
             messages: enrollment.messages,
             lacks_policy: enrollment.lacks_policy,
         });
-        Ok(peer::EnrollmentsRead { read: read.collect(), trouble: result.error.unwrap_or_default() })
+        Ok(peer::EnrollmentsRead {
+            read: read.collect(),
+            trouble: result.error.unwrap_or_default(),
+            ..Default::default()
+        })
     }
 }
 

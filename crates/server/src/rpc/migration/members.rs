@@ -93,7 +93,10 @@ impl Api {
         };
         let pending = members.iter_mut().filter(|row| row.is_pending).map(|row| &mut row.member).collect();
         self.add_block_reasons(pending).await;
-        let members = members.into_iter().map(|row| row.member).collect();
+        let mut members = Vec::from_iter(members.into_iter().map(|row| row.member));
+        if let Some(migration) = fresh.snapshot.migrations().get(no) {
+            self.suggest_source_lost(migration, &mut members).await;
+        }
         let next_page_token = self.next_token(&fresh, from, next, hash)?;
         Ok(v1::ListMembersResponse { header: Some(self.header(&fresh)), members, next_page_token })
     }

@@ -9,7 +9,9 @@ use berth_core::plan::{PLAN_ENROLLMENTS_MAX, PLAN_LISTED_MAX, Plan, Planner};
 use berth_core::{DeviceId, Mapping, MigrationNo, Rejection, View};
 use berth_migrate::chunk_members;
 use berth_proto::PlanToken;
-use berth_proto::convert::{Consistency, PackedIds, migration_no, migration_spec_from, plan_message};
+use berth_proto::convert::{
+    Consistency, PackedIds, duration_message, migration_no, migration_spec_from, plan_message,
+};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::plan_migration_request::Message;
@@ -79,7 +81,17 @@ impl Api {
         message.obstacles = obstacles(&snapshot, &spec, &plan)?.into_iter().map(Into::into).collect();
         // Release the snapshot before querying Azure.
         drop((fresh, snapshot));
-        self.add_enrollments(&plan.enrollment_sample, start.enrollments_max, &mut message).await;
+        let sample = self.add_enrollments(&plan.enrollment_sample, start.enrollments_max, &mut message);
+        let ((), mut azure) = tokio::join!(sample, self.probe_sources(&spec));
+        let sampled = message.conflicts.iter().filter(|conflict| conflict.found > 0);
+        azure.blocked = sampled.map(|conflict| conflict.devices).sum();
+        let unreachable = plan.unreachable(&spec, self.directory.newest().topology(), quotas, &azure);
+        message.unreachable = unreachable.map(|unreachable| v1::PlannedUnreachable {
+            devices: unreachable.devices,
+            takes: unreachable.duration_ms.map(|ms| duration_message(Duration::from_millis(ms))),
+            notes: unreachable.notes,
+            hubs_down: azure.hubs_down,
+        });
         Ok(v1::PlanMigrationResponse {
             header: Some(header),
             plan: Some(message),

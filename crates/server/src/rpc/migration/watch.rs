@@ -5,7 +5,7 @@ use std::time::Duration;
 use berth_consensus::directory::GateState;
 use berth_core::migration::Phase;
 use berth_core::{MigrationNo, Revision};
-use berth_proto::convert::{Consistency, migration_message};
+use berth_proto::convert::Consistency;
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_store::machine::Snapshot;
@@ -93,7 +93,7 @@ impl Api {
         let migration = fresh.snapshot.migrations().get(no).ok_or_else(|| unknown_migration(no))?;
         let response = v1::WatchMigrationResponse {
             header: Some(self.header(&fresh)),
-            migration: Some(migration_message(fresh.snapshot.topology(), migration)),
+            migration: Some(self.describe(&fresh.snapshot, migration).await?),
         };
         Ok(((migration.head.phase, migration.head.revision), response))
     }

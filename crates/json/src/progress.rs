@@ -1,0 +1,96 @@
+//! The progress of a migration. It separates switched lookups from moves that Azure has confirmed.
+
+use berth_proto::v1;
+use schemars::JsonSchema;
+use serde::Serialize;
+use v1::MigrationPhase as Phase;
+
+use crate::migration::{is_cut_over, number, wave_members};
+
+/// How many members have switched in lookups, and how many have really moved.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct Progress {
+    /// For a migration, this includes members that have left it. For a wave, it does not.
+    pub members: u64,
+    /// Members for which lookups return the target. The device may still be on its source.
+    pub switched: u64,
+    /// Members that Azure has confirmed at the target.
+    pub confirmed: u64,
+    /// Switched members that Azure cannot confirm, because they have no DPS instance.
+    pub without_dps: u64,
+}
+
+impl Progress {
+    pub fn of(migration: &v1::Migration) -> Self {
+        let start = Self { members: migration.population, ..Self::default() };
+        let mut sum =
+            migration.waves.iter().map(|wave| Self::of_wave(migration, wave)).fold(start, |sum, wave| Self {
+                members: sum.members,
+                switched: sum.switched.saturating_add(wave.switched),
+                confirmed: sum.confirmed.saturating_add(wave.confirmed),
+                without_dps: sum.without_dps.saturating_add(wave.without_dps),
+            });
+        // An older node does not report the stragglers of each wave.
+        let settled = migration.members.unwrap_or_default().settled;
+        sum.confirmed =
+            sum.confirmed.min(settled.saturating_add(migration.outcomes.unwrap_or_default().settled));
+        sum
+    }
+
+    pub fn of_wave(migration: &v1::Migration, wave: &v1::MigrationWave) -> Self {
+        let (members, switched) = wave_members(wave);
+        // After a rollback, only stragglers are finalized at the target.
+        let finalized = match migration.phase() {
+            Phase::Completing | Phase::Completed => {
+                wave.let_go_at_target.saturating_sub(wave.let_go_unsettled)
+            }
+            _ => 0,
+        };
+        let settled = wave.members.unwrap_or_default().settled.saturating_add(finalized);
+        Self {
+            members,
+            switched,
+            confirmed: settled.saturating_sub(wave.without_dps),
+            without_dps: wave.without_dps,
+        }
+    }
+
+    pub fn is_all_confirmed(&self) -> bool {
+        self.confirmed == self.members
+    }
+}
+
+/// Returns what the phase alone does not say about the devices.
+pub fn caveats(migration: &v1::Migration) -> Vec<String> {
+    let (progress, outcomes) = (Progress::of(migration), migration.outcomes.unwrap_or_default());
+    let list =
+        |outcome: &str| format!("`berth migrate members {} {outcome}` lists them", number(&migration.name));
+    let left = outcomes.diverted.saturating_add(outcomes.changed_elsewhere).saturating_add(outcomes.removed);
+    let counted = [
+        (
+            migration.members.filter(|_| is_cut_over(migration)).map_or(0, |members| members.arrived),
+            "switched in lookups, but not confirmed by Azure; calls to such a device fail until it registers again"
+                .to_owned(),
+        ),
+        (
+            progress.without_dps,
+            "switched in lookups only; without a DPS instance, Berth can neither move nor confirm a device".to_owned(),
+        ),
+        (outcomes.stragglers, format!("left behind as stragglers; {}", list("--outcome straggler"))),
+        (
+            left,
+            format!(
+                "no longer in the migration, which neither moves nor returns them; {}",
+                list("--outcome changed-elsewhere --outcome diverted --outcome removed")
+            ),
+        ),
+    ];
+    let counted = counted.into_iter().filter(|(count, _)| *count > 0);
+    let counted = counted.map(|(count, state)| format!("{count} of {} members: {state}", progress.members));
+    let is_unconfirmed_return = matches!(migration.phase(), Phase::RollingBack | Phase::RolledBack)
+        && (is_cut_over(migration) || migration.returns_at_once)
+        && migration.waves.iter().any(|wave| wave.released);
+    let unconfirmed_return = "this rollback switches lookups and restores enrollments, but Azure does not confirm that \
+                              the devices returned; once it has ended, `berth reconcile sweep` finds those that did not";
+    counted.chain(is_unconfirmed_return.then(|| unconfirmed_return.to_owned())).collect()
+}

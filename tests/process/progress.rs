@@ -1,0 +1,106 @@
+//! Compares what the commands report about moves with the simulated devices.
+
+use berth_emulator::Command;
+use berth_tests::azure::{Azure, device};
+use berth_tests::process::{Cli, Cluster, ClusterOptions, eventually};
+use serde_json::{Value, json};
+
+use crate::common::binary;
+use crate::handover::populate;
+use crate::moves::HUBS;
+
+const DEVICES: u64 = 4;
+
+async fn start() -> (Azure, Cluster) {
+    let azure = Azure::start(&HUBS.map(str::to_owned), DEVICES).await;
+    let options = ClusterOptions { extra_config: azure.node_config(), ..ClusterOptions::default() };
+    let cluster = Cluster::start(binary(), 3, options);
+    cluster.wait_all_ready().await;
+    populate(&cluster, &azure, DEVICES).await;
+    (azure, cluster)
+}
+
+async fn status_when(cli: &Cli, number: u32, condition: impl Fn(&Value) -> bool) -> Value {
+    let status = || cli.json(&format!("migrate status {number}"));
+    eventually(|| async { Some(status()).filter(&condition) }).await.unwrap_or_else(|| panic!("{}", status()))
+}
+
+fn progress(switched: u64, confirmed: u64) -> Value {
+    json!({ "members": DEVICES, "switched": switched, "confirmed": confirmed, "without_dps": 0 })
+}
+
+#[track_caller]
+fn assert_says(output: &impl ToString, fragments: &[&str]) {
+    let output = output.to_string();
+    assert!(fragments.iter().all(|fragment| output.contains(fragment)), "expected {fragments:?} in {output}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn evacuation_counts_only_devices_that_moved() {
+    let (azure, cluster) = start().await;
+    let (cli, [source, target]) = (cluster.cli(0), HUBS);
+    let evacuate = format!("evacuate {source} --to {target} --reason test");
+    let unreachable = cli.json(&evacuate)["unreachable"].clone();
+    assert_eq!((&unreachable["devices"], &unreachable["takes_ms"]), (&json!(DEVICES), &Value::Null));
+    assert_says(&unreachable, &["until each next registers", "--nudge"]);
+    let status = status_when(&cli, 1, |status| status["phase"] == "SETTLING").await;
+    assert_eq!(status["progress"], progress(DEVICES, 0));
+    assert_says(&status["history"], &["lookups switched for 4 members", "confirmed 0 of 4"]);
+
+    azure.place_devices(vec![(device(0), target.to_owned())]).await;
+    status_when(&cli, 1, |status| status["progress"]["confirmed"] == 1).await;
+    cli.ok("migrate complete 1 --stragglers 3");
+    assert_says(&cli.run("migrate watch 1").err, &["confirmed only 1 of 4"]);
+    cli.fail("migrate watch 1 --require-confirmed");
+    let ended = cli.json("migrate status 1");
+    assert_eq!((&ended["progress"], &ended["waves"][0]["progress"]), (&progress(4, 1), &progress(4, 1)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nudged_evacuation_is_confirmed() {
+    let (azure, cluster) = start().await;
+    let (cli, [source, target]) = (cluster.cli(0), HUBS);
+    let started = cli.json(&format!("evacuate {source} --to {target} --reason test --nudge reprovision"));
+    assert!(started["unreachable"]["takes_ms"].is_u64(), "{started}");
+    status_when(&cli, 1, |status| status["progress"] == progress(DEVICES, DEVICES)).await;
+    azure.wait_until(|status| status["hubs"][1]["connected"] == DEVICES).await;
+    cli.ok("migrate complete 1");
+    assert_eq!(cli.json("migrate watch 1 --require-confirmed")["caveats"], json!([]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn silent_source_suggests_source_lost() {
+    let (azure, cluster) = start().await;
+    let (cli, [source, target]) = (cluster.cli((cluster.leader().await + 1) % 3), HUBS);
+    let evacuate = format!("evacuate {source} --to {target} --reason test");
+    azure.running().command(Command::Outage { service: source.to_owned(), out: true }).await.unwrap();
+    assert_says(
+        &cli.ok(&format!("{evacuate} --dry-run")),
+        &["until the source returns", "with --source-lost"],
+    );
+    assert_eq!(cli.json(&evacuate)["unreachable"]["hubs_down"], json!([source]));
+    status_when(&cli, 1, |status| status["waiting"].to_string().contains("--source-lost")).await;
+
+    cli.ok("migrate rollback 1");
+    let plan = cli.ok(&format!("{evacuate} --source-lost --dry-run"));
+    assert_says(&plan, &["initial twin", "old identity", "registrations a minute", "hub failover"]);
+    cli.ok(&format!("{evacuate} --source-lost"));
+    status_when(&cli, 2, |status| status["progress"] == progress(DEVICES, DEVICES)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn command_from_device_move_really_moves_the_device() {
+    let (azure, cluster) = start().await;
+    let (cli, id) = (cluster.cli(0), device(0));
+    let moved = cli.run(&format!("device move {id} --to {}", HUBS[1]));
+    assert_eq!(moved.code, Some(0), "{moved:?}");
+    assert_says(&moved.err, &["DPS is not updated"]);
+    let pasted = format!("{} --nudge reprovision", moved.err.lines().last().unwrap().trim());
+    for command in pasted.split(" && ") {
+        let output = cli.run(command.strip_prefix("berth ").unwrap());
+        assert!(output.code == Some(0) && !output.err.contains("warning"), "{command}: {output:?}");
+    }
+    status_when(&cli, 1, |status| status["progress"]["confirmed"] == 1).await;
+    azure.wait_until(|status| status["hubs"][1]["connected"] == 1).await;
+    assert_eq!(cli.json(&format!("device assign {id} --label ring=1"))["mapping_only"], Value::Null);
+}
