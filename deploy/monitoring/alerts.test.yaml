@@ -212,6 +212,31 @@ tests:
           - { labels: '{alertname="BerthMigrationStuck", cluster="bad"}', value: 1 }
           - { labels: '{alertname="BerthMigrationStuck", cluster="paused"}', value: 1 }
 
+  - name: settling with pending members, but not waiting for completion
+    interval: 1m
+    input_series:
+      - { series: 'berth_migration_members{cluster="bad", phase="SETTLING", member="arrived"}', values: 5x70 }
+      - { series: 'berth_migration_members{cluster="good", phase="SETTLING", member="arrived"}', values: 0x70 }
+      - { series: 'berth_migration_members{cluster="good", phase="SETTLING", member="settled"}', values: 5x70 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[70m]))
+        eval_time: 70m
+        exp_samples:
+          - { labels: '{alertname="BerthMigrationStuck", cluster="bad"}', value: 1 }
+
+  - name: unconfirmed after the grace period
+    interval: 1m
+    input_series:
+      - { series: 'berth_migration_members{cluster="bad", migration="1", member="arrived"}', values: 91x3 }
+      - { series: 'berth_migration_members{cluster="bad", migration="2", member="arrived"}', values: 0x3 }
+      - { series: 'berth_condition{cluster="bad", kind="MIGRATION_UNCONFIRMED"}', values: 1x3 }
+      - { series: 'berth_migration_members{cluster="new", migration="1", member="arrived"}', values: 91x3 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster, migration) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples:
+          - { labels: '{alertname="BerthMigrationUnconfirmed", cluster="bad", migration="1"}', value: 1 }
+
   - name: classes add up
     interval: 1m
     input_series:

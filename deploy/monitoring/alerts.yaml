@@ -174,13 +174,26 @@ groups:
       - alert: BerthMigrationStuck
         expr: |
           max by (cluster, migration, phase) (
-            changes(berth_migration_members{phase=~"MOVING|ROLLING_BACK", member=~"arrived|settled|ended"}[1h])
+            changes(berth_migration_members{phase=~"MOVING|SETTLING|ROLLING_BACK", member=~"arrived|settled|ended"}[1h])
           ) == 0
           and on (cluster, migration, phase) (berth_migration_members and berth_migration_members offset 1h)
+          unless on (cluster, migration, phase) max by (cluster, migration, phase) (
+            berth_migration_members{phase="SETTLING", member=~"staged|instructed|arrived"}
+          ) == 0
         labels: { severity: warning }
         annotations:
           summary: "Migration {{ $labels.migration }} has moved no device for an hour."
           description: "Run `berth migrate status {{ $labels.migration }}` to see what it waits for."
+
+      - alert: BerthMigrationUnconfirmed
+        expr: |
+          max by (cluster, migration) (berth_migration_members{member="arrived"}) > 0
+          and on (cluster) berth_condition{kind="MIGRATION_UNCONFIRMED"}
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Migration {{ $labels.migration }} has switched {{ $value }} devices that Azure has not seen at their target."
+          description: "Calls to them fail. Run `berth migrate status {{ $labels.migration }}` to see why."
 
       - alert: BerthDrift
         expr: max by (cluster) (sum without (class) (berth_reconcile_drift)) / max by (cluster) (berth_store_devices) > 0.001

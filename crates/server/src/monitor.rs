@@ -11,6 +11,7 @@ mod journal;
 mod peers;
 mod replication;
 mod security;
+mod unconfirmed;
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -161,6 +162,7 @@ impl Monitor {
         );
         found.extend(conditions::full_places(&places));
         found.extend(snapshot.migrations().open().filter_map(conditions::paused));
+        found.extend(unconfirmed::conditions(&snapshot));
         found.extend(snapshot.meta().azure_hold.map(conditions::azure_hold));
         found.extend(self.backups.get().and_then(ScheduleState::condition));
         found.extend(security::conditions(&nodes));
