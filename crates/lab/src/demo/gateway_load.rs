@@ -1,8 +1,8 @@
 //! Calls devices through gateways while they migrate.
 //!
 //! Each caller knows only one gateway's address, and alternates between direct methods and twin reads. No
-//! call may fail: a gateway can safely retry when a hub does not have the device, and no emulated hub goes
-//! down. Each method must run exactly once.
+//! call may fail: a gateway can safely retry when a hub does not have the device, and the callers are idle
+//! during an outage. Each method must run exactly once.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -27,8 +27,12 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) struct GatewayLoad {
     gateways: Vec<Gateway>,
+    /// A client of each gateway.
+    apps: Vec<hub::Service>,
     state: Arc<CallerState>,
     callers: JoinSet<GatewayCallStats>,
+    /// Successful calls of [`Self::call_each`].
+    direct_calls: u64,
 }
 
 #[derive(Default)]
@@ -56,6 +60,7 @@ impl GatewayLoad {
     ) -> Result<Self, Failure> {
         let (mut gateways, state, mut callers) =
             (Vec::new(), Arc::new(CallerState::default()), JoinSet::new());
+        let mut apps = Vec::new();
         for _ in 0..GATEWAYS {
             let (gateway, app) = gateway::start(dir, azure, nodes).await?;
             gateways.push(gateway);
@@ -63,8 +68,9 @@ impl GatewayLoad {
                 // Only the gateway may retry.
                 callers.spawn(run_caller(app.attempts(1), Arc::clone(&state)));
             }
+            apps.push(app);
         }
-        Ok(Self { gateways, state, callers })
+        Ok(Self { gateways, apps, state, callers, direct_calls: 0 })
     }
 
     /// Replaces the devices to call. No other device is called after this returns.
@@ -74,11 +80,25 @@ impl GatewayLoad {
         Ok(())
     }
 
+    /// Calls a direct method of each device once. The gateways take turns.
+    pub(super) async fn call_each(&mut self, ids: &[String]) -> Result<(), Failure> {
+        for (id, app) in ids.iter().zip(self.apps.iter().cycle()) {
+            let failed = |e: &dyn std::fmt::Display| {
+                Failure::refused(format!("cannot call {id} through a gateway: {e}"))
+            };
+            let device = DeviceId::new(id).map_err(|e| failed(&e))?;
+            app.attempts(1).invoke(&device, &MethodCall::new("ping")).await.map_err(|e| failed(&e))?;
+            self.direct_calls += 1;
+        }
+        Ok(())
+    }
+
     /// Stops the callers and checks their results against the gateways' metrics.
     pub(super) async fn stop(mut self, steps: &mut Steps<'_>) -> Result<(), Failure> {
         steps.begin("Check that no gateway call failed during the migrations");
         self.state.stop.store(true, Ordering::SeqCst);
-        let mut total = GatewayCallStats::default();
+        let mut total =
+            GatewayCallStats { calls: self.direct_calls, methods: self.direct_calls, ..Default::default() };
         while let Some(stats) = self.callers.join_next().await {
             total.add(stats.map_err(|e| Failure::refused(format!("a caller task failed: {e}")))?);
         }

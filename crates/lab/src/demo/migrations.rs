@@ -1,4 +1,4 @@
-//! Runs three migrations and kills the leader during each. Callers use the gateways throughout.
+//! Runs a cut-over, a handover and an evacuation, and kills the leader during each. Callers use the gateways.
 
 mod evacuation;
 mod handover;
@@ -26,11 +26,13 @@ pub(super) async fn run(
     steps: &mut Steps<'_>,
 ) -> Result<u64, Failure> {
     steps.begin("Start two gateways that route calls to each device's hub");
-    let gateway_load = GatewayLoad::start(dir, azure, nodes).await?;
+    let mut gateway_load = GatewayLoad::start(dir, azure, nodes).await?;
     steps.pass_timed()?;
     let fleet = rollback::run(common, dir, azure, cluster, nodes, &gateway_load, steps).await?;
     handover::run(azure, cluster, nodes, steps).await?;
-    evacuation::run(devices, cluster, nodes, steps).await?;
+    // Calls cannot succeed between an outage and the devices' next registration.
+    gateway_load.set_devices([]).await?;
+    evacuation::run(devices, azure, cluster, nodes, &mut gateway_load, steps).await?;
     gateway_load.stop(steps).await?;
     Ok(fleet)
 }

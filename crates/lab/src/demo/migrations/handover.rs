@@ -97,7 +97,7 @@ async fn create_handover(cluster: &Client) -> Result<String, Failure> {
 }
 
 /// Returns the revision of each mapping on a hub.
-async fn list_revisions(cluster: &Client, name: &str) -> Result<BTreeMap<String, u64>, Failure> {
+pub(super) async fn list_revisions(cluster: &Client, name: &str) -> Result<BTreeMap<String, u64>, Failure> {
     let filter = Some(v1::DeviceFilter { hub: name.to_owned(), ..Default::default() });
     let mut pages = cluster.list(v1::ListRequest { filter, ..Default::default() });
     let mut devices = BTreeMap::new();
