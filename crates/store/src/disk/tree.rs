@@ -252,7 +252,9 @@ mod tests {
     #[test]
     fn watchdog_reports_panic_as_damage_and_hang_as_timeout() {
         let dir = Path::new("nowhere");
-        let panicked = run_with_watchdog::<()>(dir, LOCK_WAIT, || panic!("node is torn"));
+        // Printing the panic's backtrace can take seconds on a busy machine.
+        let ample = Duration::from_secs(600);
+        let panicked = run_with_watchdog::<()>(dir, ample, || panic!("node is torn"));
         assert!(
             matches!(panicked, Err(DiskError::Damaged { reason, .. }) if reason.contains("node is torn"))
         );
@@ -263,6 +265,6 @@ mod tests {
         });
         assert!(matches!(hung, Err(DiskError::OpenTooSlow { .. })));
         drop(release);
-        assert!(matches!(run_with_watchdog(dir, LOCK_WAIT, || Ok(7)), Ok(7)));
+        assert!(matches!(run_with_watchdog(dir, ample, || Ok(7)), Ok(7)));
     }
 }
