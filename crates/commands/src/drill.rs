@@ -8,7 +8,6 @@ mod report;
 mod steps;
 
 use std::cell::Cell;
-use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -23,7 +22,8 @@ use self::report::Report;
 use crate::failure::Failure;
 use crate::options::GlobalArgs;
 use crate::parse;
-use crate::screen::{Screen, StderrHandle, stderr_is_terminal};
+use crate::prompt;
+use crate::screen::{Screen, StderrHandle};
 use crate::signals::Signals;
 
 const NAME_PREFIX: &str = "berth-drill-";
@@ -176,15 +176,13 @@ impl Drill {
             self.azure.dps.host()
         ));
         if !self.args.yes {
-            if !(std::io::stdin().is_terminal() && stderr_is_terminal()) {
+            if !prompt::is_interactive() {
                 return Err(Failure::usage(
                     "the drill needs confirmation; run it on a terminal, or add --yes",
                 ));
             }
             self.stderr.line("Continue? [y/N]");
-            let answer = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await;
-            let answer = answer.ok().flatten().and_then(Result::ok).unwrap_or_default();
-            if !matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes") {
+            if !prompt::read_yes().await {
                 return Err(Failure::refused("the drill was not confirmed; nothing was created"));
             }
         }

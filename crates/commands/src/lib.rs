@@ -24,6 +24,7 @@ pub mod parse;
 mod placement;
 pub mod present;
 pub mod progress;
+mod prompt;
 mod reconcile;
 mod report;
 pub mod screen;

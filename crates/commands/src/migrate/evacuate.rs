@@ -1,7 +1,5 @@
 //! `berth evacuate`: moves all devices off a hub or stamp.
 
-use std::io::IsTerminal;
-
 use berth_client::{ApiError, Client, Error, v1};
 use berth_core::Rejection;
 use berth_json::migration::{Place, done};
@@ -13,7 +11,8 @@ use super::ramp::NudgeArgs;
 use super::{actions, hub_limit, plan, traffic, watch};
 use crate::failure::{EXIT_NOT_FOUND, Failure};
 use crate::options::GlobalArgs;
-use crate::screen::{Format, Screen, stderr_is_terminal};
+use crate::prompt;
+use crate::screen::{Format, Screen};
 
 /// Advice for operators who evacuate because of a regional outage.
 const FAILOVER_NOTE: &str = "a manual IoT Hub failover (`az iot hub manual-failover`) keeps the hub's host names and \
@@ -89,8 +88,7 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
         nudge_property: args.nudge.nudge_property.unwrap_or_default(),
         source_lost: args.source_lost,
     };
-    let asks =
-        !args.yes && screen.format == Format::Table && std::io::stdin().is_terminal() && stderr_is_terminal();
+    let asks = !args.yes && screen.format == Format::Table && prompt::is_interactive();
     let is_preview = asks || args.dry_run;
     if is_preview {
         let dry_run = v1::EvacuateRequest { validate_only: true, ..request.clone() };
@@ -120,6 +118,13 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
         Ok((response, _)) => {
             let plan = response.plan.unwrap_or_default();
             (plan.unreachable.as_ref().map(Unreachable::new), hub_limit::warnings(&plan))
+        }
+        // During an upgrade, an older leader would accept the request and ignore the option.
+        Err(error)
+            if args.source_lost
+                && matches!(error.api_error(), Some(ApiError::Rejected(Rejection::BadMigration { .. }))) =>
+        {
+            return Err(error.into());
         }
         Err(error) => (None, vec![format!("could not predict the effects of the evacuation: {error}")]),
     };
@@ -156,11 +161,9 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
 
 async fn confirm(source: &str, target: &str, screen: &mut Screen) -> Result<(), Failure> {
     screen.print_note(&format!("Cordon {source} and switch all its lookups to {target} now? [y/N]"));
-    let answer = tokio::task::spawn_blocking(|| std::io::stdin().lines().next()).await;
-    let answer = answer.ok().flatten().and_then(Result::ok).unwrap_or_default();
-    match answer.trim().to_ascii_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err(Failure::refused("the evacuation was not confirmed; nothing has changed")),
+    match prompt::read_yes().await {
+        true => Ok(()),
+        false => Err(Failure::refused("the evacuation was not confirmed; nothing has changed")),
     }
 }
 

@@ -16,8 +16,7 @@ pub(super) fn adapt(snapshot: &Snapshot, command: &mut Command) -> Result<(), Re
         && spec.is_source_lost
         && snapshot.cluster().is_none_or(|cluster| cluster.feature_level < 5)
     {
-        let problem =
-            "a lost source needs feature level 5; retry ten minutes after the last node is upgraded";
+        let problem = "a lost source needs feature level 5; upgrade all nodes and wait ten minutes";
         return Err(Rejection::BadMigration { name: spec.name.clone(), problem: problem.to_owned() });
     }
     if let Command::Topology(edit) = command

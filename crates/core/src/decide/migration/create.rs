@@ -135,6 +135,12 @@ fn check_spec(spec: &MigrationSpec) -> Result<(), Rejection> {
 
 /// Rejects options that the cluster's feature level does not support yet.
 fn check_feature_level(view: &impl View, spec: &MigrationSpec) -> Result<(), Rejection> {
+    if spec.is_source_lost && view.feature_level() < 5 {
+        return Err(invalid_spec(
+            spec,
+            "a lost source needs feature level 5; upgrade all nodes and wait ten minutes",
+        ));
+    }
     let option = match spec.mode {
         _ if view.feature_level() >= 2 => return Ok(()),
         Mode::CutOver if (Ramp { nudge: None, ..spec.ramp.clone() }) != Ramp::default() => {
