@@ -547,5 +547,6 @@ fn label_merge_leaves_member_in_its_migration() {
     let before = bed.checked.model.device(&device("d1")).unwrap();
     let merge = Assign { hub: None, merge_labels: true, ..crate::identity::labelled("d1", "new") };
     bed.checked.model.propose(&anonymous(Command::Assign(merge)), bed.now).unwrap();
-    assert_eq!(bed.checked.model.device(&device("d1")).unwrap(), before);
+    let after = bed.checked.model.device(&device("d1")).unwrap();
+    assert!(after.member == before.member && after.labels != before.labels, "{after:?}");
 }

@@ -53,8 +53,9 @@ struct ShadowModel {
 /// Returns true if an immediate rollback has just restored the enrollment of a member at its source.
 fn is_restored_by_immediate_rollback(model: &Model, before: &Mapping, after: &Mapping) -> bool {
     let (Some(old), Some(new)) = (before.member, after.member) else { return false };
-    let head = &model.migrations.get(old.migration).unwrap().head;
-    let is_immediate = head.phase == Phase::RollingBack && head.returns_at_once;
+    let Migration { head, spec, .. } = model.migrations.get(old.migration).unwrap();
+    let is_unflipped = spec.mode == Mode::CutOver && old.wave.0 >= head.released;
+    let is_immediate = head.phase == Phase::RollingBack && (head.returns_at_once || is_unflipped);
     let is_restored = old.migration == new.migration && old.is_instructed && !new.is_instructed;
     model.feature_level() >= 2 && is_immediate && is_restored && before.hub != Some(old.target)
 }
@@ -133,7 +134,9 @@ impl ShadowModel {
         match action {
             MigrationAction::Start { .. } | MigrationAction::Release(_) if is_cut_over => {
                 let wave = WaveNo(migration.head.released);
-                let in_wave = active().filter(|(_, tracked, _)| tracked.wave == wave);
+                // A member that arrived early stays where it is.
+                let in_wave = active()
+                    .filter(|(_, tracked, row)| tracked.wave == wave && row.hub != Some(tracked.target));
                 in_wave.map(|(device, tracked, row)| moved(device, tracked, row, true)).collect()
             }
             MigrationAction::RollBack { .. } if is_cut_over => {
@@ -156,15 +159,14 @@ impl ShadowModel {
     ) -> BTreeMap<DeviceId, Mapping> {
         let mut changes = BTreeMap::new();
         let is_handover = migration.spec.mode == Mode::Handover;
+        let is_rolling_back = migration.head.phase == Phase::RollingBack;
         let to_target = match update.event {
             // An immediate rollback ignores arrivals.
-            MemberEvent::Arrived
-                if migration.head.phase == Phase::RollingBack && migration.head.returns_at_once =>
-            {
+            MemberEvent::Arrived if is_rolling_back && (migration.head.returns_at_once || !is_handover) => {
                 return changes;
             }
-            MemberEvent::Arrived if is_handover => Some(true),
-            MemberEvent::Returned if is_handover && migration.head.phase == Phase::RollingBack => Some(false),
+            MemberEvent::Arrived => Some(true),
+            MemberEvent::Returned if is_rolling_back => Some(false),
             MemberEvent::Online => None,
             _ => return changes,
         };
@@ -186,7 +188,8 @@ impl ShadowModel {
                 continue;
             };
             let is_at_destination = row.hub == Some(if to_target { tracked.target } else { tracked.source });
-            if !is_at_destination {
+            // Only flips move the released waves of a cut-over.
+            if !is_at_destination && (is_handover || tracked.wave.0 >= migration.head.released) {
                 row.status = status;
                 changes.extend([moved(device, tracked, row, to_target)]);
             }
@@ -324,7 +327,7 @@ impl ShadowModel {
         }
     }
 
-    /// Ends the membership of devices that a non-migration command changed.
+    /// Ends the membership of devices that a non-migration command moved or removed.
     fn apply_outside_changes(
         &mut self,
         before: &Model,
@@ -333,7 +336,9 @@ impl ShadowModel {
         new: &BTreeMap<DeviceId, Mapping>,
     ) {
         for ((no, device), tracked) in self.members.iter_mut().filter(|(_, tracked)| tracked.is_active) {
-            if old[device].member.is_some() && new.get(device) == Some(&old[device]) {
+            if let Some(row) = new.get(device).filter(|row| row.hub == old[device].hub) {
+                let origin = if row.hub == Some(tracked.source) { row.origin } else { tracked.original.3 };
+                tracked.original = (Some(tracked.source), row.status, row.labels, origin);
                 continue;
             }
             tracked.is_active = false;

@@ -278,6 +278,7 @@ fn event() -> impl Strategy<Value = MemberEvent> {
         2 => Just(MemberEvent::Returned),
         4 => Just(MemberEvent::Settled),
         1 => Just(MemberEvent::Online),
+        1 => Just(MemberEvent::Unsettled),
     ]
 }
 

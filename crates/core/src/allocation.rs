@@ -3,6 +3,7 @@
 //! A known device keeps its hub or follows its migration. A new device is placed by a command, which the
 //! caller must commit before it responds to DPS.
 
+use crate::member_check::MoveState;
 use crate::placement::{PlacementRequest, suggest};
 use crate::reconcile::{Drift, DriftClass, DriftSide};
 use crate::{
@@ -198,7 +199,8 @@ impl<V: View> Allocator<'_, V> {
     ) -> Option<MigrationStep> {
         let member =
             mapping.member.filter(|member| !member.is_instructed && destination == Some(member.target))?;
-        if mapping.hub == destination {
+        // A flipped member counts too, so that a rollback nudges it.
+        if mapping.hub == destination && MoveState::pending(self.view.migrations(), mapping).is_none() {
             return None;
         }
         let members = vec![(device.clone(), mapping.epoch)];

@@ -10,7 +10,9 @@ mod enrollment;
 mod judge;
 
 pub use adopt::adopt;
-pub use enrollment::{EnrollmentVerdict, event_after_restore, judge_enrollment, judge_removed_member};
+pub use enrollment::{
+    EnrollmentVerdict, event_after_restore, judge_enrollment, judge_member_enrollment, judge_removed_member,
+};
 pub use judge::judge;
 
 use crate::migration::MoveKind;

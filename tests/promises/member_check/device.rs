@@ -34,6 +34,8 @@ pub struct Device {
     pub assigning: Option<&'static str>,
     pub is_nudged: bool,
     pub has_reached_target: bool,
+    /// At a restore, the device was on the target, but no enrollment showed that. An immediate rollback can miss it.
+    pub has_untraced_move: bool,
 }
 
 impl Device {
@@ -52,6 +54,7 @@ impl Device {
             assigning: None,
             is_nudged: false,
             has_reached_target: false,
+            has_untraced_move: false,
         }
     }
 
@@ -65,7 +68,7 @@ impl Device {
         self.has_failed = is_source_down && (hub == SOURCE || self.has_record && self.hub == SOURCE);
         self.record_etag += 1;
         if !self.has_failed {
-            (self.hub, self.has_record, self.is_nudged) = (hub, true, false);
+            (self.hub, self.has_record) = (hub, true);
             self.has_reached_target |= hub == TARGET;
         }
     }

@@ -14,7 +14,7 @@ use berth_core::reconcile::{
 };
 use berth_core::{Command, Epoch, HubNo, MemberEvent, Timestamp};
 
-use super::cluster::{DEVICES, TARGET};
+use super::cluster::{DEVICES, SOURCE, TARGET};
 use super::device::EnrollmentKind;
 use super::simulation::Simulation;
 
@@ -95,22 +95,23 @@ impl Simulation {
         }
         self.trace.push("sweep".to_owned());
         for index in 0..DEVICES {
-            let Some(mapping) = self.cluster.mapping(index) else { continue };
-            if let Some((policy, _)) = self.devices[index].enrollment()
+            // A sweep outlasts the queries in flight at its start.
+            self.finish_report(index);
+            self.leader[index].check = None;
+            let Some(epoch) = self.cluster.epoch(index) else { continue };
+            self.follow_verdict(index, epoch, self.judge(index, VerifyTrigger::Sweep));
+            if let Some(mapping) = self.cluster.mapping(index)
+                && let Some((policy, _)) = self.devices[index].enrollment()
                 && let Some(event) = event_after_restore(&self.cluster.model.topology, &mapping, &policy)
-                && std::env::var("NO_RESTORE").is_err()
             {
                 self.cluster.record(index, mapping.epoch, event);
             }
-            self.follow_verdict(index, mapping.epoch, self.judge(index, VerifyTrigger::Sweep));
         }
         self.is_on_hold = false;
     }
 
     pub fn check_former_member(&mut self, index: usize) {
-        if !self.cluster.outcome(index).is_some_and(MemberOutcome::is_unconfirmed)
-            || std::env::var("NO_FORMER").is_ok()
-        {
+        if !self.cluster.outcome(index).is_some_and(MemberOutcome::is_unconfirmed) {
             return;
         }
         let enrollment = self.devices[index].enrollment();
@@ -129,13 +130,18 @@ impl Simulation {
         }
     }
 
-    /// Makes the next attempt of a waiting nudge.
+    /// Makes the next attempt of a waiting nudge. Its attempts outlast a registration in progress.
     pub fn deliver_nudge(&mut self, index: usize) {
+        if self.devices[index].assigning.is_some() {
+            return;
+        }
         let Some((epoch, hub)) = self.leader[index].nudge.filter(|_| !self.inject_fault()) else { return };
         self.leader[index].nudge = None;
         if self.cluster.epoch(index) == Some(epoch) && self.cluster.destination(index) != Some(hub) {
             self.trace.push(format!("d{index}: nudged at {}", self.cluster.hub_name(hub)));
-            self.devices[index].is_nudged |= self.devices[index].hub == self.cluster.hub_name(hub);
+            let device = &mut self.devices[index];
+            let is_connected = device.hub != SOURCE || !self.is_source_down;
+            device.is_nudged |= is_connected && device.hub == self.cluster.hub_name(hub);
             self.leader[index].finished_nudge = Some((epoch, hub));
         }
     }
@@ -177,8 +183,7 @@ impl Simulation {
             enrollment: cached
                 .map(|(_, cached, at)| (cached, Duration::from_millis(self.cluster.now.0 - at.0))),
             has_hook: memory.has_hook,
-            owes_nudge: memory.finished_nudge != Some((epoch, state.target))
-                && std::env::var("NO_NUDGE").is_err(),
+            owes_nudge: memory.finished_nudge != Some((epoch, state.target)),
         };
         let (machine, actions) = MemberCheck::start(state, known);
         let check = RunningCheck { machine, state, epoch, etag: 0, reply: None };

@@ -1,9 +1,9 @@
 //! The properties that every run must have.
 
 use berth_core::member_check::MoveDirection;
-use berth_core::migration::Phase;
+use berth_core::migration::{MemberOutcome, Phase};
 
-use super::cluster::{MigrationKind, SOURCE, TARGET};
+use super::cluster::{MigrationKind, SOURCE, TARGET, THIRD};
 use super::device::EnrollmentKind;
 use super::simulation::Simulation;
 
@@ -16,7 +16,7 @@ impl Simulation {
             };
             // This also covers the end of a rollback, which finalizes only uninstructed members.
             assert!(
-                member.is_instructed || device.enrolled_hub != TARGET,
+                member.is_instructed || device.enrolled_hub != TARGET || self.phase() == Phase::Completing,
                 "d{index}: uninstructed, but enrolled at the target"
             );
             if self.cluster.hub(index) == Some(TARGET)
@@ -36,14 +36,17 @@ impl Simulation {
     /// Holds once the faults have stopped for a while.
     pub fn assert_progress(&self) {
         assert!(!matches!(self.phase(), Phase::RollingBack | Phase::Cancelling), "the rollback did not end");
-        for (index, device) in self.devices.iter().enumerate() {
+        let is_immediate =
+            self.kind != MigrationKind::Handover || self.cluster.migration().head.returns_at_once;
+        // No nudge reaches a member that was moved to a third hub after the backup.
+        for (index, device) in self.devices.iter().enumerate().filter(|(_, device)| device.hub != THIRD) {
             if self.cluster.pending(index).is_some() {
                 assert!(!device.is_movable(), "d{index}: did not settle");
                 assert!(self.leader[index].reason.is_some(), "d{index}: blocked without a reason");
             }
             // Berth does not nudge a device whose enrollment is disabled.
             let has_returned = self.phase() == Phase::RolledBack && self.cluster.outcome(index).is_none();
-            if has_returned && !device.was_ever_disabled {
+            if has_returned && !device.was_ever_disabled && !(is_immediate && device.has_untraced_move) {
                 assert_eq!(device.hub, SOURCE, "d{index}: rolled back, but stranded");
             }
         }
@@ -51,6 +54,10 @@ impl Simulation {
 
     /// After a migration, each enrollment names the directory's hub, or the device is listed as drift.
     pub fn assert_one_rule(&self) {
+        // At level 1, a report can undo an immediate rollback after its end.
+        if self.cluster.model.feature_level < 2 {
+            return;
+        }
         for (index, device) in self.devices.iter().enumerate() {
             let outcome = self.cluster.outcome(index);
             let next_hub = match device.kind {
@@ -58,13 +65,16 @@ impl Simulation {
                 EnrollmentKind::GroupWithHook
                 | EnrollmentKind::GroupWithoutHook
                 | EnrollmentKind::KeepsHub => continue,
-                // This enrollment differed before the migration. Only a sweep lists it after the usual outcome.
-                EnrollmentKind::ThirdHub if outcome.is_none() => continue,
+                // This enrollment differed before the migration. A later leader needs a sweep to list it.
+                EnrollmentKind::ThirdHub if !outcome.is_some_and(MemberOutcome::is_unconfirmed) => continue,
                 _ => device.enrolled_hub,
             };
-            // A removed device has no mapped hub. It must not be moved in silence.
-            let expected =
-                self.cluster.hub(index).unwrap_or(if next_hub == TARGET { device.hub } else { next_hub });
+            let expected = match (self.cluster.hub(index), self.cluster.mapping(index)) {
+                (Some(hub), _) => hub,
+                // A removed device must not be moved in silence either.
+                (None, None) if next_hub == TARGET => device.hub,
+                (None, _) => continue,
+            };
             assert!(
                 next_hub == expected || self.leader[index].is_drift,
                 "d{index} ({outcome:?}): the enrollment names {next_hub}, not {expected}, and no drift is listed"

@@ -1,6 +1,6 @@
 //! The schedule of faults, operator commands and registrations.
 
-use berth_core::migration::{NextStep, Phase, next_step};
+use berth_core::migration::{MemberOutcome, NextStep, Phase, next_step};
 use berth_core::model::Model;
 use berth_core::{
     Assign, Command, Labels, MemberEvent, MigrationAction, Precondition, Remove, Status, WaveNo,
@@ -31,7 +31,7 @@ pub struct Simulation {
     backup: Option<Model>,
     /// True from a restore until its sweep.
     pub is_on_hold: bool,
-    pub is_restored: bool,
+    is_restored: bool,
     pub is_source_down: bool,
     has_faults: bool,
     pub trace: Vec<String>,
@@ -130,28 +130,26 @@ impl Simulation {
     fn settle_down(&mut self) {
         self.trace.push("faults stop".to_owned());
         self.has_faults = false;
-        // No device can return to a hub that is down.
-        self.is_source_down &= !matches!(self.phase(), Phase::RollingBack);
         self.devices.iter_mut().for_each(|device| device.is_disabled = false);
         while self.is_on_hold {
             self.devices.iter_mut().for_each(|device| device.finish_registration(self.is_source_down));
             self.sweep();
         }
+        // No device can return to a hub that is down.
+        self.is_source_down &= !matches!(self.phase(), Phase::RollingBack | Phase::RolledBack);
         self.command(MigrationAction::Resume);
         self.command(MigrationAction::Start { accepts_no_lever: true });
         self.command(MigrationAction::Release(WaveNo(1)));
-        for index in (0..DEVICES).cycle().take(60 * DEVICES) {
+        for (round, index) in (0..70).flat_map(|round| (0..DEVICES).map(move |index| (round, index))) {
             self.cluster.now.0 += 1_000;
             self.finish_report(index);
             self.run_driver(index);
             self.run_leader(index);
             self.deliver_nudge(index);
-            // A device now registers only if it was nudged or its hub is down.
+            // A device now registers only if it was nudged, or from time to time while it is offline.
             let device = &self.devices[index];
-            let is_offline = self.is_source_down && device.hub == SOURCE && self.random.below(12) == 0;
-            if device.assigning.is_none()
-                && (device.is_nudged || device.has_failed && !self.is_source_down || is_offline)
-            {
+            let is_offline = device.has_failed || self.is_source_down && device.hub == SOURCE;
+            if device.assigning.is_none() && (device.is_nudged || is_offline && round % 16 == 0) {
                 self.register(index);
             }
             self.devices[index].finish_registration(self.is_source_down);
@@ -194,11 +192,20 @@ impl Simulation {
         self.trace.push("restore".to_owned());
         self.cluster.restore(self.backup.take().unwrap());
         (self.is_on_hold, self.is_restored) = (true, true);
+        for device in &mut self.devices {
+            device.has_untraced_move =
+                device.assigning.unwrap_or(device.hub) == TARGET && device.enrolled_hub != TARGET;
+        }
         self.change_leader();
     }
 
     /// Changes a device's labels, status or hub, imports it again, or removes it.
     fn write_outside(&mut self, index: usize) {
+        // What happens to a device after it has ended in agreement with Azure does not concern the migration.
+        let is_member = self.cluster.mapping(index).is_some_and(|mapping| mapping.member.is_some());
+        if !is_member && !self.cluster.outcome(index).is_some_and(MemberOutcome::is_unconfirmed) {
+            return;
+        }
         let labels = Labels::parse([("ring", self.random.below(1_000).to_string())]).ok();
         let command = match self.random.below(7) {
             0 | 1 => Command::Assign(Assign { labels, ..assignment(index) }),
@@ -215,7 +222,7 @@ impl Simulation {
         if let Some((before, after)) = before.zip(self.cluster.mapping(index)) {
             let must_stay = before.hub == after.hub && self.cluster.model.feature_level >= 5;
             assert!(
-                !must_stay || before.member == after.member,
+                !must_stay || before.member.is_some() == after.member.is_some(),
                 "d{index}: left its migration, but not its hub"
             );
         }
@@ -258,6 +265,7 @@ impl Simulation {
                 }
                 _ => Some(device.hub),
             };
+            device.is_nudged &= device.assigning.is_none();
         }
         self.trace.push(format!("d{index}: {:?}, assigning {:?}", device.registration(), device.assigning));
     }

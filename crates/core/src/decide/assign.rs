@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::DecideResult;
 use super::ledger::{Ledger, bump, nonzero};
 use crate::broken::{is_broken, replica_diverges};
-use crate::migration::MemberOutcome;
+use crate::migration::{Member, MemberOutcome};
 use crate::{
     Assign, BATCH_DEVICES_MAX, CASE_VARIANTS_MAX, Delta, DeviceId, Epoch, Evidence, EvidenceSource, HubName,
     HubNo, ItemRejection, LabelSetNo, Labels, Mapping, ObjectKind, Origin, Outcome, PlaceState, Precondition,
@@ -221,7 +221,8 @@ impl<'v, V: View> AssignBatch<'v, V> {
     fn update_membership(&mut self, assign: &Assign, current: &Mapping, after: &mut Mapping) {
         let (Some(member), Some(old_hub)) = (&current.member, current.hub) else { return };
         if after.hub == current.hub && self.view.feature_level() >= 5 {
-            after.member = current.member;
+            let source_origin = if old_hub == member.source { after.origin } else { member.source_origin };
+            after.member = Some(Member { source_origin, ..*member });
             return super::learn::update_member(self.view, &mut self.ledger, &assign.device, current, after);
         }
         let is_third_hub = after.hub.is_some_and(|hub| hub != member.source && hub != member.target);

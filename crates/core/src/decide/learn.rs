@@ -62,7 +62,7 @@ pub(super) fn update_member<V: View>(
     before: &Mapping,
     after: &mut Mapping,
 ) {
-    let Some(mut member) = before.member else { return };
+    let Some(mut member) = after.member else { return };
     let Some(migration) = view.migrations().get(member.migration) else { return };
     let route = (member.target, migration.spec.mode);
     let count = |mapping: &Mapping| i64::from(is_without_lever(view.topology(), device, mapping, route));

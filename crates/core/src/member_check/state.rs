@@ -72,10 +72,9 @@ impl MoveState {
             MoveDirection::Rollback | MoveDirection::ImmediateRollback => {
                 state.is_instructed || state.is_at_target()
             }
-            MoveDirection::Paused if !state.is_instructed => false,
-            MoveDirection::Forward | MoveDirection::Paused => {
-                is_released && !(state.is_at_target() && member.is_settled)
-            }
+            // A member settles only after its enrollment has been checked, which a pause prevents.
+            MoveDirection::Paused => is_released && state.is_instructed && !state.is_at_target(),
+            MoveDirection::Forward => is_released && !(state.is_at_target() && member.is_settled),
         };
         is_pending.then_some(state)
     }

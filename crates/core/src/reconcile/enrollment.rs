@@ -36,6 +36,19 @@ pub fn judge_enrollment(
     }
 }
 
+/// Returns drift if a member's enrollment allows neither of its migration's hubs. No rollback will repair that.
+pub fn judge_member_enrollment(
+    topology: &Topology,
+    mapping: &Mapping,
+    policy: &EnrollmentPolicy,
+) -> Option<Drift> {
+    let (member, name) = (mapping.member?, |no| topology.hub(no).map(|hub| &hub.name));
+    let other =
+        policy.hub_instead_of(name(member.source)?).and(policy.hub_instead_of(name(member.target)?))?;
+    let ours = DriftSide { hub: name(mapping.hub?).cloned(), status: Some(mapping.status) };
+    Some(drift(ours, topology.canonical_hub(other)))
+}
+
 /// Returns drift if DPS will still send a removed member to the target of its migration.
 pub fn judge_removed_member(
     target: &HubName,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::member_check::{CheckObservation, PollResult};
-use berth_core::reconcile::VerifyTrigger;
+use berth_core::reconcile::{VerifyTrigger, judge_member_enrollment};
 use berth_core::{DeviceId, Epoch, HubNo};
 use tokio::time::Instant;
 
@@ -16,6 +16,7 @@ use crate::gate::DPS_OPERATIONS;
 use crate::outcome::{Finding, QueryError, QueryResult};
 use crate::reconciler::Reconciler;
 use crate::state::budget::BudgetKey;
+use crate::state::drifts::DriftAspect;
 use crate::verify::device::DeviceQuery;
 
 /// Equals the call timeout. A shorter wait would only repeat the call at the same cost.
@@ -53,6 +54,8 @@ impl Reconciler {
         };
         let (policy, registration) = (record.policy.clone(), record.state.clone());
         let verdict = self.judge(&query, &registration, None);
+        let drift = judge_member_enrollment(query.snapshot.topology(), &query.mapping, &policy);
+        self.update_drift(term, device, DriftAspect::EnrolledHub, drift, Some(query.scope.no));
         Ok((
             CheckObservation::Enrollment { policy, registration, verdict },
             Some(EnrollmentUpdate::new(&query, hub, record)),

@@ -86,9 +86,6 @@ impl SweepRun {
             if page.next.is_none() {
                 pass.finish();
             }
-            if self.follows_restore {
-                self.update_restored_members(scope, &page.rows).await?;
-            }
             let snapshot = self.reconciler.directory.newest();
             for row in page.rows {
                 let mapping = snapshot.device(&row.device).map_err(damaged)?;
@@ -213,7 +210,7 @@ impl SweepRun {
     }
 
     /// Reads one page on spare budget, with retries.
-    async fn read_page<'a, T>(
+    pub(super) async fn read_page<'a, T>(
         &self,
         target: SweepTarget,
         gate: &AzureGate<'_>,
@@ -266,6 +263,6 @@ struct ListingProgress {
     suspects: Vec<Suspect>,
 }
 
-fn too_many_pages() -> SweepError {
+pub(super) fn too_many_pages() -> SweepError {
     SweepError::Skipped(format!("it has more than {PAGES_MAX} pages"))
 }

@@ -5,18 +5,44 @@ use std::collections::BTreeMap;
 use berth_core::reconcile::event_after_restore;
 use berth_core::{Command, EvidenceSource, MemberUpdate, MigrationAction, MigrationStep, Scope};
 
+use super::list::too_many_pages;
 use super::run::{SweepError, SweepRun, damaged};
-use crate::azure::listing::EnrollmentRow;
+use crate::azure::listing::{EnrollmentRow, PAGES_MAX};
+use crate::state::sweep::{SweepPlan, SweepTarget};
 
 impl SweepRun {
-    /// Records the events that one page of enrollments implies.
-    ///
+    /// Lists the enrollments of the scopes in `plans` again. This must follow the comparison, which records arrivals.
+    pub(super) async fn update_restored_members(&self, plans: &[SweepPlan]) -> Result<(), SweepError> {
+        for plan in plans {
+            let SweepTarget::Scope(no) = plan.target else { continue };
+            let Some(scope) = self.reconciler.directory.newest().topology().scope(no).cloned() else {
+                continue;
+            };
+            match self.update_scope(&scope).await {
+                Err(SweepError::Skipped(problem)) => self.skip_target(plan, &problem),
+                result => result?,
+            }
+        }
+        Ok(())
+    }
+
+    async fn update_scope(&self, scope: &Scope) -> Result<(), SweepError> {
+        let (gate, mut cursor) = (self.reconciler.dps_gate(self.term, scope), None);
+        for _ in 0..PAGES_MAX {
+            let fetch = || self.reconciler.authority.enrollments(scope, cursor.as_ref());
+            let page =
+                self.read_page(SweepTarget::Scope(scope.no), &gate, "query enrollments", fetch).await?;
+            self.record_events(scope, &page.rows).await?;
+            cursor = page.next;
+            if cursor.is_none() {
+                return Ok(());
+            }
+        }
+        Err(too_many_pages())
+    }
+
     /// The rows need no verification. Either event only makes a migration read the enrollment before it ends.
-    pub(super) async fn update_restored_members(
-        &self,
-        scope: &Scope,
-        rows: &[EnrollmentRow],
-    ) -> Result<(), SweepError> {
+    async fn record_events(&self, scope: &Scope, rows: &[EnrollmentRow]) -> Result<(), SweepError> {
         let (snapshot, mut events) = (self.reconciler.directory.newest(), BTreeMap::<_, Vec<_>>::new());
         for row in rows {
             if let Some(mapping) = snapshot.device(&row.device).map_err(damaged)?

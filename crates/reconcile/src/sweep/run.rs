@@ -25,8 +25,6 @@ pub(super) struct SweepRun {
     pub(super) term: u64,
     pub(super) seed: u64,
     pub(super) started_ms: u64,
-    /// True if the sweep started during the hold after a restore.
-    pub(super) follows_restore: bool,
     /// Hashes in memory, over all current listings.
     hash_count: AtomicUsize,
     verified: Mutex<HashSet<u64>>,
@@ -44,16 +42,22 @@ impl Reconciler {
             term,
             seed: hash(started_ms, SweepTarget::Scope(ScopeNo(0)), "seed"),
             started_ms,
-            follows_restore: snapshot.meta().azure_hold.is_some() && feature_level(&snapshot) >= 5,
             hash_count: AtomicUsize::new(0),
             verified: Mutex::default(),
             expected: Mutex::new(
                 plan.iter().map(|item| (item.target, (item.pages, item.per_minute))).collect(),
             ),
         };
+        let has_restored_members = snapshot.meta().azure_hold.is_some()
+            && feature_level(&snapshot) >= 5
+            && snapshot.migrations().open().next().is_some();
+        let restored: Vec<_> = plan.iter().filter(|_| has_restored_members).cloned().collect();
         drop(snapshot);
         tracing::info!(places = plan.len(), "sweep started");
-        let result = run.sweep_targets(plan).await;
+        let result = match run.sweep_targets(plan).await {
+            Ok(()) => run.update_restored_members(&restored).await,
+            result => result,
+        };
         let result = match result {
             Ok(()) if options.scope.is_none() && options.hub.is_none() => run.recheck().await,
             result => result,

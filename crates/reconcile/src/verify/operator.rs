@@ -58,12 +58,18 @@ impl Reconciler {
         })
     }
 
-    /// Checks the hubs of a device's enrollment, and rechecks its other secondary drift.
-    pub fn recheck_secondary_drift<'a>(&'a self, device: &'a DeviceId) -> BoxFuture<'a, ()> {
+    /// Rechecks a device's secondary drift. If its registration is confirmed, also checks the hubs of its enrollment.
+    pub fn recheck_secondary_drift<'a>(
+        &'a self,
+        device: &'a DeviceId,
+        is_confirmed: bool,
+    ) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             let Some(term) = self.leading_term() else { return };
             let listed = self.device_drifts(device).into_iter().map(|(aspect, _)| aspect);
-            for aspect in listed.chain([DriftAspect::EnrolledHub]).collect::<BTreeSet<_>>() {
+            for aspect in
+                listed.chain(is_confirmed.then_some(DriftAspect::EnrolledHub)).collect::<BTreeSet<_>>()
+            {
                 self.check_aspect(term, device, aspect).await;
             }
         })

@@ -139,7 +139,7 @@ impl Reconciler {
     }
 
     /// Records or clears one drift entry, and returns the matching finding.
-    pub(super) fn update_drift(
+    pub(crate) fn update_drift(
         &self,
         term: u64,
         device: &DeviceId,

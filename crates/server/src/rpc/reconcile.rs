@@ -139,7 +139,7 @@ impl Api {
             Some(mapping) => self.reconciler.verify_now(&device, mapping.epoch).await,
             None => self.reconciler.search_all_scopes(&fresh.snapshot, &device).await,
         };
-        self.reconciler.recheck_secondary_drift(&device).await;
+        self.reconciler.recheck_secondary_drift(&device, result.finding == Finding::Confirmed).await;
         let fresh = self.directory.read(Consistency::Local).await?;
         let (snapshot, topology) = (&fresh.snapshot, fresh.snapshot.topology());
         let mapping = find_mapping(snapshot, &device)?;

@@ -166,9 +166,14 @@ impl<V: View> StepContext<'_, V> {
     pub(super) fn update_members(&self, update: &MemberUpdate) -> DecideResult {
         check_size(update.members.len())?;
         let phase = self.migration.head.paused_in.unwrap_or(self.phase());
-        let is_early_move = matches!(update.event, MemberEvent::Instructed | MemberEvent::Arrived)
-            && self.migration.accepts_early_moves(self.view.feature_level());
-        if !matches!(phase, Phase::Moving | Phase::Settling | Phase::RollingBack) && !is_early_move {
+        let level = self.view.feature_level();
+        let is_allowed = match update.event {
+            _ if matches!(phase, Phase::Moving | Phase::Settling | Phase::RollingBack) => true,
+            MemberEvent::Instructed | MemberEvent::Arrived => self.migration.accepts_early_moves(level),
+            MemberEvent::Unsettled => level >= 5 && !phase.is_terminal(),
+            _ => false,
+        };
+        if !is_allowed {
             return Err(self.wrong_phase("updated", "member events are recorded only while members move"));
         }
         let mut draft = self.draft();
@@ -198,7 +203,7 @@ impl<V: View> StepContext<'_, V> {
         {
             head.record_uninstructed(uninstructed);
         }
-        if phase == Phase::Cancelling && draft.members > 0 {
+        if phase == Phase::Cancelling && draft.members > 0 && update.event != MemberEvent::Unsettled {
             // The reason is replicated state, so rewording needs a feature level.
             self.enter_with_reason(&mut draft, Phase::RollingBack, "DPS sends some members to the target");
         }
