@@ -5,8 +5,10 @@
 
 mod evacuations;
 mod faults;
+mod former_members;
 mod groups;
 mod hosts;
+mod lost_source;
 mod nudges;
 mod plans;
 mod registration_ids;
@@ -20,6 +22,7 @@ use berth_azure::id::{HostName, RegistrationId};
 use berth_client::v1;
 use berth_emulator::{Clock as _, Command};
 use berth_proto::v1::migration_service_client::MigrationServiceClient;
+use berth_tests::process::eventually;
 use tonic::transport::Channel;
 
 use crate::test_bed::{DPS, HUBS, SCOPE, SILENT_DPS, TestBed, fail, ids};
@@ -193,6 +196,21 @@ impl MigrationTest {
         enrollment.attestation = dps.attestation(&id).await.unwrap();
         enrollment.reprovision_policy = Some(ReprovisionPolicy::never());
         dps.put_enrollment(&enrollment, &IfMatch::Any).await.unwrap();
+    }
+
+    /// Waits until a pending member shows a reason that contains `text`, and returns that member.
+    async fn wait_for_reason(&mut self, text: &str) -> String {
+        let request = v1::ListMembersRequest { parent: "migrations/1".to_owned(), ..Default::default() };
+        let found = eventually(|| async {
+            let page = self.migrations.clone().list_members(request.clone()).await.unwrap().into_inner();
+            page.members.into_iter().find(|member| member.hindrance.contains(text))
+        });
+        found.await.unwrap_or_else(|| panic!("no member shows `{text}`")).device_id
+    }
+
+    /// Restarts the node, so that a new term begins.
+    async fn restart(self) -> Self {
+        Self::new(self.bed.restart().await)
     }
 
     async fn assert_all_on(&self, hub: &str) {

@@ -18,7 +18,7 @@ use crate::common::binary;
 use crate::handover::populate;
 use crate::moves::HUBS;
 
-const DEVICES: u64 = 6;
+pub const DEVICES: u64 = 6;
 /// An empty hub. Its outage keeps a sweep from completing while DPS is available.
 const SPARE_HUB: &str = "spare.azure-devices.net";
 /// Longer than a new leader waits before it writes to Azure.
@@ -51,6 +51,7 @@ async fn sweep_adopts_moves_before_any_write_reaches_dps() {
     for node in 0..2 {
         assert_on_hold(&cluster, node).await;
     }
+    wait_for_output(&cluster, "migrate resume 1", "").await;
     wait_for_output(&cluster, "migrate status 1", "berth reconcile resume").await;
 
     set_outage(&azure, SPARE_HUB, false).await;
@@ -59,6 +60,41 @@ async fn sweep_adopts_moves_before_any_write_reaches_dps() {
     wait_for_output(&cluster, "migrate status 1", "COMPLETED").await;
     assert_eq!(enrollment_writes(&azure).await, writes + 1, "only the member's enrollment changes");
     assert!(call_hook(&cluster, 0).await.contains(HUBS[1]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restored_migrations_are_paused_and_undo_moves_made_after_the_backup() {
+    let (azure, mut cluster, dir) = start_with_azure(binary(), 1).await;
+    let list = |devices: std::ops::Range<u64>| devices.map(device).collect::<Vec<_>>().join(" ");
+    run(&cluster, &format!("migrate create {} --to {} --wave 1", list(0..4), HUBS[1]));
+    run(&cluster, &format!("migrate create {} --to {} --cut-over", list(4..6), HUBS[1]));
+    run(&cluster, "migrate start 1");
+    let file = dir.path().join("backup");
+    run(&cluster, &format!("backup --out {}", file.display()));
+    run(&cluster, "migrate release 1");
+    run(&cluster, "migrate start 2");
+    azure.wait_until(|status| status["dps"][0]["rewrites"] == DEVICES).await;
+    azure.place_devices([1, 3, 5].map(|no| (device(no), HUBS[1].to_owned())).to_vec()).await;
+    cluster.kill(0);
+    restore_from(&cluster, &file, "");
+    // The rollback and the cancellation come before the sweep can list anything.
+    let dps = azure.scope().service_host.unwrap();
+    set_outage(&azure, &dps, true).await;
+    cluster.spawn(0);
+    for (no, undo) in [(1, "rollback"), (2, "cancel")] {
+        wait_for_output(&cluster, &format!("migrate status {no}"), "PAUSED").await;
+        run(&cluster, &format!("migrate {undo} {no}"));
+    }
+    set_outage(&azure, &dps, false).await;
+
+    azure.wait_until(|status| status["dps"][0]["rewrites"] == 2 * DEVICES).await;
+    azure.place_devices([1, 3, 5].map(|no| (device(no), HUBS[0].to_owned())).to_vec()).await;
+    for (no, members) in [(1, 4), (2, 2)] {
+        wait_for_output(&cluster, &format!("migrate status {no}"), &format!("rolled_back={members}")).await;
+    }
+    let rows = run(&cluster, &format!("lookup {}", list(0..DEVICES)));
+    assert!(rows.as_array().unwrap().iter().all(|row| row["hub"] == HUBS[0]), "{rows}");
+    cluster.recount(0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

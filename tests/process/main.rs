@@ -62,6 +62,7 @@ mod getting_started;
 mod handover;
 mod hold;
 mod limits;
+mod lost_source;
 mod membership;
 mod monitoring;
 mod moves;

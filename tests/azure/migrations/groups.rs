@@ -15,14 +15,8 @@ use crate::test_bed::{HOOK_SECRET, HUBS, SCOPE, TestBed, ids};
 const FLEET: &str = "[[fleets]]\nid_scope = \"0ne00000001\"\ndevices = 40\nprefix = \"sim-\"\nenrollment_group = \"sims\"\n\
                      [fleets.back_off]\nstart_spread_ms = 1\n";
 
-/// Starts a handover to the second hub, for a simulated group that uses the hook.
-async fn start_group_handover() -> MigrationTest {
-    let mut test = MigrationTest::new(TestBed::start(FLEET).await);
-    test.wait_for_connected(0, 40).await;
-    // Make later writes newer than the initial registrations.
-    test.bed.clock.advance(Duration::from_secs(300));
-    let bed = &test.bed;
-    bed.assign("sim-", HUBS[0], 40).await;
+/// Makes the group `sims` use the node's allocation hook.
+pub(super) async fn use_hook(bed: &TestBed) {
     let id = EnrollmentGroupId::new("sims").unwrap();
     let mut group = bed.dps.group(&id).await.unwrap();
     group.attestation = bed.dps.group_attestation(&id).await.unwrap();
@@ -33,6 +27,17 @@ async fn start_group_handover() -> MigrationTest {
     group.custom_allocation_definition =
         Some(CustomAllocation { webhook_url, api_version, unknown: Unknown::default() });
     bed.dps.put_group(&group, &IfMatch::Any).await.unwrap();
+}
+
+/// Starts a handover to the second hub, for a simulated group that uses the hook.
+async fn start_group_handover() -> MigrationTest {
+    let mut test = MigrationTest::new(TestBed::start(FLEET).await);
+    test.wait_for_connected(0, 40).await;
+    // Make later writes newer than the initial registrations.
+    test.bed.clock.advance(Duration::from_secs(300));
+    let bed = &test.bed;
+    bed.assign("sim-", HUBS[0], 40).await;
+    use_hook(bed).await;
     let ramp = v1::MigrationRamp { nudge_method: "reprovision".to_owned(), ..Default::default() };
     test.start_handover(v1::MigrationSpec { ramp: Some(ramp), ..Default::default() }).await;
     test

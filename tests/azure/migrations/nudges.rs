@@ -6,7 +6,7 @@ use berth_azure::id::DeviceId;
 use berth_client::v1;
 
 use super::MigrationTest;
-use crate::test_bed::{HUBS, TestBed, ids};
+use crate::test_bed::{HUBS, TestBed, fail, ids};
 
 /// Emulator configuration for 40 simulated devices that register immediately.
 const FLEET: &str = "[[fleets]]\nid_scope = \"0ne00000001\"\ndevices = 40\nprefix = \"sim-\"\n[fleets.back_off]\n\
@@ -47,6 +47,20 @@ async fn immediate_rollback_nudges_devices_on_target() {
     test.wait_for_connected(0, 40).await;
     test.wait_for_phase(v1::MigrationPhase::RolledBack).await;
     test.stop().await;
+}
+
+/// The first leader's nudges all fail, so its successor must repeat them.
+#[tokio::test(flavor = "multi_thread")]
+async fn next_leader_repeats_the_nudges_of_an_immediate_rollback() {
+    let ramp = v1::MigrationRamp { nudge_method: "reprovision".to_owned(), ..Default::default() };
+    let mut test = migrate_with_nudge(v1::MigrationMode::Handover, ramp).await;
+    test.bed.run(fail("hub.method", 503, None, 100)).await;
+    test.roll_back(true).await;
+    test.wait_for_enrollments(HUBS[0]).await;
+    let mut test = test.restart().await;
+    test.wait_for_phase(v1::MigrationPhase::RolledBack).await;
+    test.wait_for_connected(0, 40).await;
+    test.bed.stop().await;
 }
 
 /// Lookups return the target immediately. Without a nudge, the devices would stay on the source until they

@@ -39,15 +39,6 @@ impl MigrationTest {
         self.bed.run(Command::Behave { device: DEVICE.to_owned(), behaviour }).await;
     }
 
-    async fn wait_for_reason(&self, text: &str) {
-        let found = berth_tests::process::eventually(|| async {
-            let request = v1::ListMembersRequest { parent: "migrations/1".to_owned(), ..Default::default() };
-            let page = self.migrations.clone().list_members(request).await.unwrap().into_inner();
-            page.members[0].hindrance.contains(text).then_some(())
-        });
-        assert!(found.await.is_some(), "no reason contains {text:?}");
-    }
-
     async fn wait_for_retry(&self, hub: usize) {
         tokio::time::timeout(RETRY_WITHIN, self.wait_for_connected(hub, 1))
             .await
@@ -68,13 +59,14 @@ async fn rollback_shows_and_retries_a_failed_nudge() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn immediate_rollback_retries_the_nudge_after_it_ends() {
+async fn immediate_rollback_waits_for_a_failed_nudge() {
     let mut test = MigrationTest::after_handover().await;
     test.set_behaviour(Behaviour::Offline).await;
     test.roll_back(true).await;
-    test.wait_for_phase(v1::MigrationPhase::RolledBack).await;
+    test.wait_for_reason("nudge has not been delivered").await;
     test.set_behaviour(Behaviour::Echo).await;
     test.wait_for_retry(0).await;
+    test.wait_for_phase(v1::MigrationPhase::RolledBack).await;
     test.stop().await;
 }
 
