@@ -21,6 +21,7 @@ async fn rolling_upgrade_under_load_loses_nothing() {
     let mut cluster = Cluster::start(old_binary, 3, ClusterOptions::default());
     cluster.wait_all_ready().await;
     let old_cli = cluster.cli(0);
+    let old_level = cluster.status(0).await.unwrap().feature_level;
     open_migration(&cluster, &old_cli).await;
     let load = Load::start_with_cut_overs(cluster.endpoints(), seed).await;
     wait_for_progress(&load).await;
@@ -35,7 +36,10 @@ async fn rolling_upgrade_under_load_loses_nothing() {
         for leader in [node, 2] {
             transfer_leadership(&cluster, &old_cli, leader).await;
             wait_for_progress(&load).await;
-            assert_routing_is_refused(&cluster);
+            if old_level < 4 {
+                assert_routing_is_refused(&cluster);
+            }
+            assert_lost_source_is_refused(&cluster);
             assert_eq!(member_hubs(&old_cli), ["a.example", "b.example"]);
         }
         println!("upgraded n{} after {} writes and {} cut-overs", node + 1, load.accepted(), load.moves());
@@ -48,6 +52,9 @@ async fn rolling_upgrade_under_load_loses_nothing() {
     cluster.cli(0).ok(&apply_command(&cluster, &routing_field(URL)));
     old_cli.ok(&apply_command(&cluster, "units = 2"));
     old_cli.ok("hub update a.example --units 3");
+    for member in ["m1", "m2"] {
+        old_cli.ok(&format!("device assign {member} --label ring=2"));
+    }
     old_cli.ok("migrate release 1");
     wait_for_members(&old_cli, ["a.example", "a.example"]).await;
     for node in 0..3 {
@@ -91,6 +98,14 @@ async fn transfer_leadership(cluster: &Cluster, cli: &Cli, node: usize) {
         (cluster.leader().await == node).then_some(())
     });
     transferred.await.expect("the leader did not change");
+}
+
+/// An old leader would ignore the option, so it must not reach one either.
+fn assert_lost_source_is_refused(cluster: &Cluster) {
+    for cli in (0..3).map(|node| cluster.cli(node)) {
+        let error = cli.fail("evacuate b.example --to a.example --source-lost --reason test");
+        assert!(error.contains("feature level 5"), "{error}");
+    }
 }
 
 fn assert_routing_is_refused(cluster: &Cluster) {
