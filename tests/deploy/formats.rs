@@ -66,6 +66,11 @@ async fn open_and_compare(format: &str) -> tempfile::TempDir {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn format_5_opens_with_all_its_data() {
+    open_and_compare("5").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn format_4_opens_with_all_its_data() {
     open_and_compare("4").await;
 }
