@@ -9,11 +9,12 @@ use std::time::Duration;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
+use tracing_subscriber::fmt::writer::MakeWriterExt;
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::screen::stderr_is_terminal;
-use queue::LogQueue;
+use queue::{LogQueue, QueueWriter};
 
 static QUEUE: OnceLock<Arc<LogQueue>> = OnceLock::new();
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -75,7 +76,10 @@ pub fn start() {
     let filter: Targets = keep_audit(directives).parse().unwrap_or_default();
     let filter = add_aliases(filter);
     let queue: &LogQueue = QUEUE.get_or_init(|| LogQueue::start(io::stderr()));
-    let log = tracing_subscriber::fmt::layer().with_writer(move || SingleLine(queue));
+    let writer = move |waits| move || SingleLine(QueueWriter { queue, waits });
+    // Waiting for each of the many debug records would slow the node down.
+    let writer = writer(true).with_max_level(tracing::Level::INFO).or_else(writer(false));
+    let log = tracing_subscriber::fmt::layer().with_writer(writer);
     let log = if stderr_is_terminal() { log.boxed() } else { log.json().boxed() };
     // An in-process test may have installed a subscriber already.
     let _ = tracing_subscriber::registry().with(log).with(filter).try_init();

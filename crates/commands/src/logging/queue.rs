@@ -71,10 +71,16 @@ impl LogQueue {
     }
 }
 
+pub(super) struct QueueWriter<'a> {
+    pub(super) queue: &'a LogQueue,
+    /// Wait briefly until the record is written.
+    pub(super) waits: bool,
+}
+
 /// Each write is one record.
-impl Write for &LogQueue {
+impl Write for QueueWriter<'_> {
     fn write(&mut self, record: &[u8]) -> io::Result<usize> {
-        let mut state = self.state.lock();
+        let mut state = self.queue.state.lock();
         if state.records.len() >= QUEUED_BYTES_MAX {
             state.lost += 1;
             return Ok(record.len());
@@ -83,9 +89,9 @@ impl Write for &LogQueue {
         state.queued += 1;
         let is_behind = state.is_behind;
         drop(state);
-        self.has_records.notify_one();
-        if !is_behind {
-            self.wait_until_written(WRITE_WAIT);
+        self.queue.has_records.notify_one();
+        if self.waits && !is_behind {
+            self.queue.wait_until_written(WRITE_WAIT);
         }
         Ok(record.len())
     }
