@@ -118,6 +118,8 @@ struct AzureModel {
     calls: BTreeMap<usize, Vec<u64>>,
     /// End of the `Retry-After` period, by incarnation.
     throttled_until: BTreeMap<usize, u64>,
+    /// Periods that bind from the next step on. A concurrent call can start before the node has seen the response.
+    announced_until: BTreeMap<usize, u64>,
     violations: Vec<String>,
 }
 
@@ -161,7 +163,7 @@ impl ModelAuthority {
         }
         if let Err(AuthorityError::Throttled { retry_after: Some(wait), .. }) = &response {
             let until = self.clock.now() + u64::try_from(wait.as_millis()).unwrap();
-            let throttled_until = azure.throttled_until.entry(self.incarnation).or_default();
+            let throttled_until = azure.announced_until.entry(self.incarnation).or_default();
             *throttled_until = until.max(*throttled_until);
         }
         response
@@ -243,6 +245,7 @@ impl Simulation {
             in_flight: BTreeMap::new(),
             calls: BTreeMap::new(),
             throttled_until: BTreeMap::new(),
+            announced_until: BTreeMap::new(),
             violations: Vec::new(),
         }));
         let injected = injected(&azure, 0, &clock, &paused);
@@ -296,7 +299,9 @@ impl Simulation {
                 self.server = self.server.restart(injected).await;
             }
         }
+        let announced = self.azure.lock().announced_until.clone();
         self.check_invariants().await;
+        self.azure.lock().throttled_until = announced;
         self
     }
 
