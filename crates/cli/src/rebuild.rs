@@ -190,7 +190,9 @@ fn new_record(name: &str, old: Option<&BerthNode>) -> NodeRecord {
 fn next_steps(dir: &str, name: &str, is_copy: bool) -> [String; 5] {
     let hold = match is_copy {
         true => "This copy never writes to Azure.",
-        false => "Writes to Azure wait for the first sweep, which recovers the moves that DPS knows.",
+        false => {
+            "Writes to Azure wait for the first sweep, which recovers the moves that DPS knows. Open migrations are paused."
+        }
     };
     [
         hold.to_owned(),

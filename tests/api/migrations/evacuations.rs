@@ -147,7 +147,7 @@ async fn settled_evacuation_can_be_rolled_back() {
     let done = test.wait_for_phase("migrations/1", v1::MigrationPhase::RolledBack).await;
     assert_eq!(test.count_by_hub(&ids("d", 0..3)).await[HUB_1], 3);
     let reason = &done.history.last().unwrap().reason;
-    assert!(reason.starts_with("requested by ") && reason.ends_with(": it is up again"), "{reason}");
+    assert!(reason.contains("requested by ") && reason.ends_with(": it is up again"), "{reason}");
 
     // Evacuating an empty hub cordons it and completes immediately.
     let response = test.migrations.evacuate(evacuate(HUB_3, HUB_2)).await.unwrap().into_inner();

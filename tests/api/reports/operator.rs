@@ -100,6 +100,8 @@ async fn reconcile_device_bypasses_the_cache() {
     assert_eq!((response.mapping, drift.ours.unwrap().status), (None, None));
     assert_eq!(drift.theirs.unwrap().hub, "stranger.azure-devices.net");
 
+    // Refill the budget.
+    test.bed.clock.advance(Duration::from_secs(5));
     let outage = Err(AuthorityError::Unavailable("DPS is down".to_owned()));
     test.bed.authority.set_registration("d-1", outage.clone());
     test.bed.authority.set_registration("new-3", outage);
