@@ -152,7 +152,10 @@ impl RaftLogReader<BerthConfig> for LogReader {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.read(start, end, READ_BYTES_MAX)
+        let entries = self.read(start, end, READ_BYTES_MAX)?;
+        // A replication stream that Raft has abandoned can still ask for purged entries. It must not send the later ones instead.
+        let follows = entries.first().is_some_and(|first| first.log_id.index() == start);
+        Ok(if follows { entries } else { Vec::new() })
     }
 
     async fn entries_stream<RB>(

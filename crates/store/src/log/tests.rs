@@ -66,6 +66,10 @@ fn purge_stops_at_gate_except_for_installed_snapshot() {
         log.purge(log_id(1, 5)).await.unwrap();
         assert_eq!(log.purged(), Some(log_id(1, 6)), "purging never goes back");
 
+        let mut reader = log.get_log_reader().await;
+        assert_eq!(reader.limited_get_log_entries(6, 9).await.unwrap(), [], "a read skips no purged entry");
+        assert_eq!(reader.limited_get_log_entries(7, 9).await.unwrap(), [entry(7), entry(8)]);
+
         log.purge(log_id(3, 40)).await.unwrap();
         assert_eq!((log.purged(), log.last()), (Some(log_id(3, 40)), Some(log_id(3, 40))));
     });
