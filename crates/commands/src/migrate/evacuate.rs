@@ -88,6 +88,7 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
         nudge_property: args.nudge.nudge_property.unwrap_or_default(),
         source_lost: args.source_lost,
     };
+    check_options(&client, &request).await?;
     let asks = !args.yes && screen.format == Format::Table && prompt::is_interactive();
     let is_preview = asks || args.dry_run;
     if is_preview {
@@ -119,13 +120,6 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
             let plan = response.plan.unwrap_or_default();
             (plan.unreachable.as_ref().map(Unreachable::new), hub_limit::warnings(&plan))
         }
-        // During an upgrade, an older leader would accept the request and ignore the option.
-        Err(error)
-            if args.source_lost
-                && matches!(error.api_error(), Some(ApiError::Rejected(Rejection::BadMigration { .. }))) =>
-        {
-            return Err(error.into());
-        }
         Err(error) => (None, vec![format!("could not predict the effects of the evacuation: {error}")]),
     };
     screen.attach("unreachable", serde_json::json!(unreachable));
@@ -135,7 +129,6 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
         confirm(&args.source, &args.to, screen).await?;
     }
     let response = client.evacuate(request.clone()).await.map_err(with_overcommit_hint)?;
-    warnings.extend(response.migration.as_ref().and_then(|migration| ignored_options(&request, migration)));
     hub_limit::report(warnings, screen);
     let (header, migration) = (response.header.as_ref(), response.migration.as_ref());
     let name = match migration {
@@ -167,17 +160,18 @@ async fn confirm(source: &str, target: &str, screen: &mut Screen) -> Result<(), 
     }
 }
 
-/// A leader of an earlier release drops the request fields that it does not know.
-fn ignored_options(request: &v1::EvacuateRequest, migration: &v1::Migration) -> Option<String> {
-    let options = |spec: &v1::MigrationSpec| {
-        let ramp = spec.ramp.clone().unwrap_or_default();
-        (spec.source_lost, ramp.nudge_method, ramp.nudge_property)
-    };
-    (options(migration.spec.as_ref()?) != options(&evacuation_spec(request))).then(|| {
-        "the leader ignored --source-lost and the nudge, so the prediction does not hold; upgrade all nodes, roll this \
-         evacuation back and start it again"
-            .to_owned()
-    })
+/// Refuses options that a leader of an earlier release would ignore.
+async fn check_options(client: &Client, request: &v1::EvacuateRequest) -> Result<(), Failure> {
+    if !request.source_lost && request.nudge_method.is_empty() && request.nudge_property.is_empty() {
+        return Ok(());
+    }
+    match client.status(v1::StatusRequest {}).await?.feature_level {
+        5.. => Ok(()),
+        level => Err(Failure::refused(format!(
+            "--source-lost and the nudge options need feature level 5, but the cluster has level {level}; upgrade all \
+             nodes and wait ten minutes, or omit them"
+        ))),
+    }
 }
 
 /// Suggests `--overcommit` if the target is full.
