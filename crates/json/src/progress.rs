@@ -60,7 +60,7 @@ impl Progress {
     }
 }
 
-/// Returns what the phase alone does not say about the devices.
+/// Returns notes about members whose move Azure has not confirmed.
 pub fn caveats(migration: &v1::Migration) -> Vec<String> {
     let (progress, outcomes) = (Progress::of(migration), migration.outcomes.unwrap_or_default());
     let list =

@@ -201,7 +201,7 @@ impl Simulation {
 
     /// Changes a device's labels, status or hub, imports it again, or removes it.
     fn write_outside(&mut self, index: usize) {
-        // What happens to a device after it has ended in agreement with Azure does not concern the migration.
+        // The rule does not cover later writes to a device that ended in agreement with Azure.
         let is_member = self.cluster.mapping(index).is_some_and(|mapping| mapping.member.is_some());
         if !is_member && !self.cluster.outcome(index).is_some_and(MemberOutcome::is_unconfirmed) {
             return;

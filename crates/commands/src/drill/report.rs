@@ -11,7 +11,7 @@ pub(super) struct Assumption {
     /// Part of the JSON output. `docs/azure.md` lists the same names and texts.
     name: &'static str,
     text: &'static str,
-    /// What it means for the user if Azure differs.
+    /// The consequence for the user if Azure differs.
     consequence: &'static str,
 }
 

@@ -20,7 +20,7 @@ use tonic::Status;
 use super::identity::SharedIdentity;
 use super::wire;
 
-/// What this node knows about differences between itself and other members.
+/// The known differences between this node and other members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Divergence {
     /// The evidence of a fork.

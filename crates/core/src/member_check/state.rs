@@ -103,7 +103,7 @@ impl MoveState {
     }
 }
 
-/// What the leader has learned about a member in its term.
+/// The leader's cached state of a member. It lasts for one term.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct LeaderKnowledge {
     /// The cached enrollment with its age.

@@ -9,7 +9,7 @@ use crate::Topology;
 use crate::limits::QuotaConfig;
 use crate::migration::{Conflict, MigrationSpec, Mode};
 
-/// What the caller has learned from Azure about a plan.
+/// The results of a plan's calls to Azure.
 #[derive(Debug, Clone, Default)]
 pub struct AzureFindings {
     /// Source hubs that are offline or did not respond.

@@ -59,7 +59,7 @@ pub fn judge_removed_member(
     (policy.names_only(target) && !is_there).then(|| drift(DriftSide::default(), target.clone()))
 }
 
-/// Returns the event that tells a restored migration what happened to a member's enrollment after the backup.
+/// Returns the event to record if a restored member's enrollment has changed since the backup.
 pub fn event_after_restore(
     topology: &Topology,
     mapping: &Mapping,

@@ -67,7 +67,7 @@ impl Reconciler {
         Ok(self.update_drift(term, device, DriftAspect::DisabledEnrollment, drift, Some(query.scope.no)))
     }
 
-    /// Checks whether the enrollment allows the mapped hub. Returns `None` if only the registration can tell.
+    /// Checks whether the enrollment allows the mapped hub. Returns `None` if the registration needs verification.
     ///
     /// A check in the background waits for spare budget.
     pub(crate) async fn check_enrolled_hub(

@@ -250,7 +250,7 @@ impl<V: View> StepContext<'_, V> {
             MemberEvent::Arrived
                 if moves_singly && (!is_at_target || is_broken("arrive_twice")) && !is_immediate_rollback =>
             {
-                // Whoever sent the device to the target, a rollback must restore its enrollment.
+                // A rollback must restore the enrollment, even if another tool has changed it.
                 let route = (member.target, Mode::Handover);
                 member.is_instructed |=
                     is_level_5 && !is_without_lever(self.view.topology(), device, before, route);
