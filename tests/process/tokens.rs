@@ -95,8 +95,11 @@ async fn each_credential_kind_identifies_its_caller() {
         fs::write(files.path().join(name), text).unwrap();
         files.path().join(name)
     };
-    let (sso_ca, k8s_ca, pod_token) =
-        (write("sso.crt", &sso.ca_pem), write("k8s.crt", &k8s.ca_pem), write("token", "pod-token\n"));
+    let (sso_ca, k8s_ca, pod_token) = (
+        write("sso.crt", &format!("\u{feff}{}", sso.ca_pem)),
+        write("k8s.crt", &k8s.ca_pem),
+        write("token", "\u{feff}pod-token\r\n"),
+    );
     let entries = [
         issuer_entry("entra", &format!("tenant = '{TENANT}'\nkeys_url = '{}'", entra.keys_url)),
         issuer_entry("sso", &format!("url = '{}'\nca_file = {sso_ca:?}\nname_claim = 'email'", sso.url)),
@@ -109,6 +112,7 @@ async fn each_credential_kind_identifies_its_caller() {
         ),
         caller_entry("app", &format!("entra:app:{}", APP.to_uppercase()), "lookup"),
         caller_entry("admins", "entra:role:Berth.Admin", "admin"),
+        caller_entry("team", &format!("entra:group:{APP}"), "viewer"),
         caller_entry("ops", "sso:groups=ops", "operator"),
         caller_entry("platform", "sso:groups=platform", "topology"),
         caller_entry("pods", "k8s:iot/*", "report"),
@@ -151,6 +155,10 @@ async fn each_credential_kind_identifies_its_caller() {
     assert_eq!(gateway.token(&static_token).json("whoami")["roles"], json!(["viewer"]));
     node.cli(&static_token).ok("hub list");
     assert!(node.cli(&rsa.token(&app)).fail("hub list").contains("viewer"));
+    for (claim, value) in [("_claim_names", json!({ "groups": "src1" })), ("hasgroups", json!(true))] {
+        let refusal = node.cli(&rsa.token(&with(app.clone(), claim, value))).fail("hub list");
+        assert!(refusal.contains("omits its groups") && refusal.contains("app role"), "{refusal}");
+    }
 
     write("token", "expired-token");
     assert!(berth.fail(&format!("access check {} --fetch-keys", file.display())).contains("401"));

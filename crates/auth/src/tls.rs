@@ -25,7 +25,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 pub use error::{HandshakeError, TlsError};
-pub use files::read_certificates;
+pub use files::{read_certificates, read_pem};
 pub use identity::{CertificateIdentity, Validity};
 pub use stream::TlsStream;
 
@@ -148,7 +148,8 @@ impl Tls {
         IO: AsyncRead + AsyncWrite + Unpin,
     {
         let config = self.current().server(protocol).ok_or_else(unsupported)?;
-        let stream = Box::pin(TlsAcceptor::from(config).accept(io)).await?;
+        let stream =
+            Box::pin(TlsAcceptor::from(config).accept(io)).await.map_err(berth_azure::tls::reword)?;
         let (generation, verified_at, expected) = (self.generation(), UnixTime::now(), Expected::Client);
         let chain = stream.get_ref().1.peer_certificates().filter(|chain| !chain.is_empty());
         let identity = chain.map(|chain| self.verify(chain, &expected, verified_at)).transpose();

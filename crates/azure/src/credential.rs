@@ -16,6 +16,7 @@ use futures_util::future::{BoxFuture, Either, FutureExt as _, Shared, select};
 use http::HeaderValue;
 use parking_lot::Mutex;
 
+pub use connection_string::extract_connection_string;
 pub use incoming::{SAS_TOKEN_BYTES_MAX, SasToken, SasTokenError};
 pub use loader::CredentialLoader;
 pub use reference::{CredentialRef, EntraIdentity};
@@ -133,7 +134,7 @@ impl Credential {
         registration: &RegistrationId,
     ) -> Result<Arc<Self>, CredentialError> {
         if let DeviceKey::Own(source) | DeviceKey::OfGroup(source) = &key {
-            decode_key(source, &source.read()?)?;
+            SharedKey::from_source(source, &source.read()?)?;
         }
         let resource = format!("{scope}/registrations/{registration}");
         Ok(Self::new(AuthScheme::Device { key, resource, registration: registration.clone() }))
@@ -269,15 +270,13 @@ fn finish_fetch(credential: &Weak<Credential>, fresh: Option<&CachedHeader>) {
 impl DeviceKey {
     async fn load(&self, registration: &RegistrationId) -> Result<SharedKey, CredentialError> {
         match self {
-            Self::Own(source) => decode_key(source, &source.load().await?),
-            Self::OfGroup(source) => Ok(decode_key(source, &source.load().await?)?.derive(registration)),
+            Self::Own(source) => SharedKey::from_source(source, &source.load().await?),
+            Self::OfGroup(source) => {
+                Ok(SharedKey::from_source(source, &source.load().await?)?.derive(registration))
+            }
             Self::Held(key) => Ok(key.clone()),
         }
     }
-}
-
-fn decode_key(source: &KeySource, text: &Secret) -> Result<SharedKey, CredentialError> {
-    SharedKey::decode(text).map_err(|error| CredentialError::new(source, error.to_string()))
 }
 
 fn sas_header(

@@ -49,7 +49,9 @@ mod json;
 pub mod resources;
 mod secret;
 pub mod storage;
+pub mod text;
 mod timestamp;
+pub mod tls;
 pub mod traffic_manager;
 mod transport;
 
@@ -64,7 +66,7 @@ pub use cloud::Cloud;
 pub use credential::{
     ARM_SCOPE, Credential, CredentialLoader, CredentialRef, DPS_SCOPE, DeviceKey, EntraIdentity, HUB_SCOPE,
     RENEW_BEFORE, SAS_TOKEN_BYTES_MAX, SIGNATURE_LIFE, SasToken, SasTokenError, StoredToken, TOKEN_REREAD,
-    Token, TokenSource,
+    Token, TokenSource, extract_connection_string,
 };
 pub use error::{
     AzureError, CallTarget, Conflicting, ConnectStep, ErrorDetails, MESSAGE_CHARS_MAX, Missing,
@@ -74,10 +76,11 @@ pub use json::Unknown;
 pub use secret::{
     CredentialError, KEY_BYTES_MAX, KEY_BYTES_MIN, KeyError, KeySource, SECRET_BYTES_MAX, Secret, SharedKey,
 };
+pub use text::PEM_BYTES_MAX;
 pub use timestamp::{Timestamp, TimestampError};
 pub use transport::{
     AmqpStream, BODY_BYTES_MAX, ByteStream, CONNECTIONS_PER_HOST, ERROR_BYTES_MAX, EXTRA_AUTHORITIES_MAX,
-    EndpointError, Endpoints, HOSTS_MAX, OBJECT_BYTES_MAX, OVERRIDES_MAX, PEM_BYTES_MAX, Transport,
+    EndpointError, Endpoints, HOSTS_MAX, OBJECT_BYTES_MAX, OVERRIDES_MAX, Transport,
 };
 
 /// Deprecated names. They remain because `berth-client` exposes these types.

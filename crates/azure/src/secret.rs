@@ -1,7 +1,6 @@
 //! Loads secrets, hides them from logs and errors, and zeroes them on drop.
 
 use std::fmt;
-use std::io::Read as _;
 use std::path::PathBuf;
 
 use base64::Engine as _;
@@ -12,6 +11,7 @@ use zeroize::Zeroizing;
 
 use crate::blocking::{FILE_TIMEOUT, SharedReads, check_regular};
 use crate::id::RegistrationId;
+use crate::text::{self, display_name, secret_kind};
 
 /// Maximum size of a file or environment variable that holds a secret.
 pub const SECRET_BYTES_MAX: u64 = 64 * 1_024;
@@ -34,6 +34,12 @@ impl Secret {
 
     pub fn expose(&self) -> &str {
         &self.0
+    }
+
+    /// Returns the text without the quotes that `az --query` and `echo` in cmd.exe add. For formats that have none.
+    pub fn unquoted(&self) -> &str {
+        let inner = |quote| self.0.strip_prefix(quote)?.strip_suffix(quote);
+        inner('"').or_else(|| inner('\'')).unwrap_or(&self.0)
     }
 
     /// Compares with `candidate` in constant time.
@@ -66,7 +72,7 @@ impl<'de> Deserialize<'de> for Secret {
 /// The location of a key, token or connection string. Secrets never appear in settings or on command lines.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeySource {
-    /// A file that contains only the secret. Surrounding whitespace is ignored.
+    /// A UTF-8 or UTF-16 file that contains only the secret. Surrounding whitespace is ignored.
     File(PathBuf),
     /// The name of an environment variable.
     Environment(String),
@@ -75,8 +81,8 @@ pub enum KeySource {
 impl fmt::Display for KeySource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::File(path) => write!(f, "file {}", path.display()),
-            Self::Environment(name) => write!(f, "environment variable {name}"),
+            Self::File(path) => write!(f, "file {}", display_name(path)),
+            Self::Environment(name) => write!(f, "environment variable {}", display_name(name.as_ref())),
         }
     }
 }
@@ -128,29 +134,20 @@ impl KeySource {
     pub fn read(&self) -> Result<Secret, CredentialError> {
         let text = match self {
             Self::File(path) => {
-                let file = std::fs::File::open(path)
+                let mut file = std::fs::File::open(path)
                     .map_err(|error| CredentialError::new(self, format!("cannot be opened: {error}")))?;
-                // Allocate once, because reallocation would leave copies of the secret in memory.
-                let capacity = usize::try_from(SECRET_BYTES_MAX).unwrap_or(0) + 1;
-                let mut text = Zeroizing::new(String::with_capacity(capacity));
-                file.take(SECRET_BYTES_MAX + 1).read_to_string(&mut text).map_err(|error| {
-                    CredentialError::new(self, format!("cannot be read as text: {error}"))
-                })?;
-                text
+                text::read(&mut file, SECRET_BYTES_MAX)
             }
-            Self::Environment(name) => Zeroizing::new(std::env::var(name).map_err(|error| match error {
-                std::env::VarError::NotPresent => CredentialError::new(self, "is not set"),
-                // `VarError` would print the value.
-                std::env::VarError::NotUnicode(_) => CredentialError::new(self, "is not text"),
-            })?),
+            Self::Environment(name) => {
+                let value = std::env::var_os(name).ok_or_else(|| CredentialError::new(self, "is not set"))?;
+                text::read(&mut Zeroizing::new(value.into_encoded_bytes()).as_slice(), SECRET_BYTES_MAX)
+            }
         };
-        if u64::try_from(text.len()).unwrap_or(u64::MAX) > SECRET_BYTES_MAX {
-            return Err(CredentialError::new(self, format!("is larger than {SECRET_BYTES_MAX} bytes")));
+        let text = text.map_err(|error| CredentialError::new(self, format!("cannot be read: {error}")))?;
+        match text.expose().trim() {
+            "" => Err(CredentialError::new(self, "is empty")),
+            text => Ok(Secret::new(text.to_owned())),
         }
-        if text.trim().is_empty() {
-            return Err(CredentialError::new(self, "is empty"));
-        }
-        Ok(Secret::new(text.trim().to_owned()))
     }
 }
 
@@ -180,6 +177,16 @@ impl SharedKey {
             return Err(KeyError::Length { bytes: bytes.len() });
         }
         Ok(Self(bytes))
+    }
+
+    /// Decodes the `text` that was read from `source`. An error says what the source holds instead.
+    pub fn from_source(source: &KeySource, text: &Secret) -> Result<Self, CredentialError> {
+        Self::decode(&Secret::new(text.unquoted().to_owned())).map_err(|error| {
+            let kind =
+                secret_kind(text.unquoted()).or(text.expose().starts_with(['{', '[']).then_some("JSON"));
+            let problem = kind.map(|kind| format!("holds {kind}; expected only a key in base64"));
+            CredentialError::new(source, problem.unwrap_or_else(|| error.to_string()))
+        })
     }
 
     /// Returns the HMAC-SHA256 of `text` in base64.
@@ -285,11 +292,15 @@ mod tests {
         std::fs::write(&path, "  \n").unwrap();
         assert!(source.read().unwrap_err().to_string().ends_with("is empty"));
         std::fs::write(&path, vec![b'x'; 70_000]).unwrap();
-        assert!(source.read().unwrap_err().to_string().contains("larger than 65536"));
+        assert!(source.read().unwrap_err().to_string().contains("at most 65536"));
         std::fs::write(&path, [0xff, 0xfe, b'q']).unwrap();
-        assert!(source.read().unwrap_err().to_string().contains("as text"));
-        std::fs::write(&path, format!(" {VECTOR}\n")).unwrap();
+        assert!(source.read().unwrap_err().to_string().contains("not UTF-8 or UTF-16"));
+        std::fs::write(&path, format!("\u{feff} {VECTOR}\r\n")).unwrap();
         assert_eq!(source.read().unwrap().expose(), VECTOR);
+        let key = |text: String| SharedKey::from_source(&source, &Secret::new(text));
+        assert_eq!(key(format!("\"{VECTOR}\"")).unwrap().encode().expose(), VECTOR);
+        let error = key(format!("HostName=h;SharedAccessKey={VECTOR}")).unwrap_err();
+        assert_eq!(error.problem, "holds a connection string; expected only a key in base64");
         let unset = KeySource::Environment("BERTH_NO_SUCH_VARIABLE".into());
         assert_eq!(
             unset.read().unwrap_err().to_string(),

@@ -18,7 +18,7 @@ use tokio_rustls::TlsConnector;
 use zeroize::Zeroizing;
 
 pub use connector::{AmqpStream, ByteStream};
-pub use endpoints::{EXTRA_AUTHORITIES_MAX, EndpointError, Endpoints, OVERRIDES_MAX, PEM_BYTES_MAX};
+pub use endpoints::{EXTRA_AUTHORITIES_MAX, EndpointError, Endpoints, OVERRIDES_MAX};
 
 use crate::id::HostName;
 use crate::secret::{Secret, reserve_zeroizing};
@@ -274,7 +274,8 @@ fn format_error_chain(error: &(dyn std::error::Error + 'static)) -> String {
     let mut message = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {
-        let cause_message = cause.to_string();
+        let tls = cause.downcast_ref().and_then(crate::tls::cause);
+        let cause_message = tls.map_or_else(|| cause.to_string(), crate::tls::describe);
         if !message.ends_with(&cause_message) {
             message.push_str(": ");
             message.push_str(&cause_message);

@@ -89,7 +89,7 @@ fn read_keys(path: &Path) -> Result<Keys, Failure> {
     if path.to_string_lossy().contains("AGE-SECRET-KEY-") {
         return Err(Failure::usage("--identity takes the path of a key file, not the key"));
     }
-    Keys::parse(&berth_commands::text::read_file(path)?)
+    Keys::parse(berth_commands::text::read_secret(path)?.expose())
         .map_err(|error| refused(format!("invalid key file {}: {error}", path.display())))
 }
 

@@ -143,7 +143,7 @@ fn parse_header(
 ) -> Result<HeaderValue, CredentialError> {
     let error = |problem: &str| CredentialError::new(format_args!("token {source}"), problem);
     let text = text.map_err(|cause| error(&cause.problem))?;
-    let token = text.expose().trim_start_matches('\u{feff}').trim_start();
+    let token = text.unquoted();
     let token = token.strip_prefix("Bearer ").unwrap_or(token);
     if token.len() > TOKEN_BYTES_MAX {
         return Err(error(&format!("has {} bytes; the limit is {TOKEN_BYTES_MAX}", token.len())));
@@ -166,7 +166,7 @@ mod tests {
 
     #[test]
     fn token_file_variants_are_accepted() {
-        for text in ["s3cret", "\u{feff}s3cret\r\n", "\n s3cret \n\n", "Bearer s3cret"] {
+        for text in ["s3cret", "\u{feff}s3cret\r\n", "\n s3cret \n\n", "Bearer s3cret", "\"s3cret\""] {
             let credentials = load(text).unwrap();
             assert!(!format!("{credentials:?}").contains("s3cret"));
             assert_eq!(credentials.token.unwrap().header(), "Bearer s3cret");

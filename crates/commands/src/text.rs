@@ -46,6 +46,12 @@ pub fn read_file(path: &Path) -> Result<String, Failure> {
     read_all(open(path)?).map_err(|e| Failure::file("read", path, &e))
 }
 
+/// Reads a file that holds a key or a token. `-` is stdin.
+pub fn read_secret(path: &Path) -> Result<berth_azure::Secret, Failure> {
+    let text = berth_azure::text::read(&mut open(path)?, berth_azure::SECRET_BYTES_MAX);
+    text.map_err(|e| Failure::file("read", path, &e))
+}
+
 fn read_all(file: Box<dyn Read + Send>) -> io::Result<String> {
     let mut input = Input::new(file, None)?;
     if input.fill_to(FILE_BYTES_MAX + 1)? {

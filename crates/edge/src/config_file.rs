@@ -1,6 +1,5 @@
 //! Reads TOML files. Errors quote no values, because a file may contain a secret by mistake.
 
-use std::io::Read;
 use std::path::Path;
 
 use serde::de::DeserializeOwned;
@@ -10,21 +9,7 @@ const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Reads a configuration file as text, and normalizes its line endings.
 pub fn read_text(path: &Path) -> std::io::Result<String> {
-    let mut bytes = Vec::new();
-    std::fs::File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > FILE_BYTES_MAX {
-        return Err(std::io::Error::other(format!(
-            "the file has too many bytes; at most {FILE_BYTES_MAX} are allowed"
-        )));
-    }
-    // A byte order mark selects UTF-16, which Windows PowerShell writes.
-    let (text, _, is_malformed) = encoding_rs::UTF_8.decode(&bytes);
-    if is_malformed || text.contains('\0') {
-        return Err(std::io::Error::other(
-            "it is not UTF-8, or UTF-16 with a byte order mark; save it as UTF-8",
-        ));
-    }
-    Ok(text.replace("\r\n", "\n").replace('\r', "\n"))
+    Ok(berth_azure::text::read(&mut std::fs::File::open(path)?, FILE_BYTES_MAX)?.expose().to_owned())
 }
 
 /// Parses TOML. An error names the line, the setting and the expected type, but never a value.

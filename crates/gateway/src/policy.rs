@@ -2,8 +2,9 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use berth_auth::token::entra::{EntraSelector, GROUPS_OMITTED};
 use berth_azure::id::HostName;
-use berth_azure::{CredentialError, KeySource, SasToken, Secret, SharedKey};
+use berth_azure::{CredentialError, KeySource, SasToken, SharedKey};
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
 use parking_lot::Mutex;
@@ -41,7 +42,8 @@ impl Authorizer {
     ) -> Result<Self, CredentialError> {
         let policies = configs.iter().map(|config| {
             #[expect(clippy::disallowed_methods, reason = "the gateway starts on a thread that may block")]
-            let read = |source: &KeySource| Ok(Mutex::new(decode_key(source, &source.read_regular()?)?));
+            let read =
+                |source: &KeySource| Ok(Mutex::new(SharedKey::from_source(source, &source.read_regular()?)?));
             let keys = config.keys.iter().map(read).collect::<Result<_, CredentialError>>()?;
             Ok(Policy { config: config.clone(), keys })
         });
@@ -59,7 +61,7 @@ impl Authorizer {
     async fn reload_keys(&self) {
         for policy in &self.policies {
             for (source, cached) in policy.config.keys.iter().zip(&policy.keys) {
-                match source.load().await.and_then(|text| decode_key(source, &text)) {
+                match source.load().await.and_then(|text| SharedKey::from_source(source, &text)) {
                     Ok(key) => *cached.lock() = key,
                     // A briefly unavailable key source must not lock callers out.
                     Err(error) => {
@@ -133,15 +135,16 @@ impl Authorizer {
         permission: Permission,
     ) -> Result<(), GatewayError> {
         let claims = entra.validate(token)?;
-        let is_permitted = self.policies.iter().map(|policy| &policy.config).any(|policy| {
-            policy.permissions.contains(&permission)
-                && policy.callers.iter().any(|caller| caller.matches(&claims))
-        });
-        if is_permitted {
+        let policies = self.policies.iter().filter(|policy| policy.config.permissions.contains(&permission));
+        let mut callers = policies.flat_map(|policy| &policy.config.callers);
+        if callers.clone().any(|caller| caller.matches(&claims)) {
             return Ok(());
         }
         let caller = entra::describe_caller(&claims);
-        let message = format!("no policy gives permission {permission:?} to this caller ({caller})");
+        let mut message = format!("no policy gives permission {permission:?} to this caller ({caller})");
+        if claims.omits_groups() && callers.any(|caller| matches!(caller, EntraSelector::Group(_))) {
+            message = format!("{message}: {GROUPS_OMITTED}");
+        }
         // IoT Hub uses this code for tokens, and `IotHubUnauthorizedAccess` for signatures.
         Err(GatewayError::new(HubErrorCode::IotHubUnauthorized, message))
     }
@@ -162,10 +165,6 @@ impl Policy {
     fn verify_signature(&self, presented: &SasToken) -> bool {
         self.keys.iter().any(|key| presented.is_signed_by(&key.lock()))
     }
-}
-
-fn decode_key(source: &KeySource, text: &Secret) -> Result<SharedKey, CredentialError> {
-    SharedKey::decode(text).map_err(|error| CredentialError::new(source, error.to_string()))
 }
 
 #[cfg(test)]

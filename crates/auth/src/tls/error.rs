@@ -3,17 +3,18 @@
 use std::io;
 use std::path::PathBuf;
 
-use rustls::CertificateError;
+use berth_azure::text::display_name;
+use berth_azure::tls::{cause, certificate_problem, reword};
 
 use super::verify::Expected;
 
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    #[error("{path} cannot be read: {source}")]
+    #[error("{} cannot be read: {source}", display_name(path))]
     Read { path: PathBuf, source: io::Error },
     #[error("{path} contains no PEM {what}")]
     Pem { path: PathBuf, what: &'static str },
-    #[error("cannot use {path}: {problem}")]
+    #[error("cannot use {}: {problem}", display_name(path))]
     Unusable { path: PathBuf, problem: String },
     #[error("the TLS name `{0}` is invalid; expected a DNS name, such as node.berth.internal")]
     NodeName(String),
@@ -39,18 +40,18 @@ pub enum HandshakeError {
 impl HandshakeError {
     pub(super) fn certificate(expected: &Expected, error: &rustls::Error) -> Self {
         let side = if matches!(expected, Expected::Client) { "client" } else { "server" };
-        Self::Certificate(format!("the {side} certificate {}", describe(error)))
+        Self::Certificate(format!("the {side} certificate {}", certificate_problem(error)))
     }
 }
 
 impl From<io::Error> for HandshakeError {
     fn from(error: io::Error) -> Self {
         use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
-        match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
+        match cause(&error) {
             Some(error @ rustls::Error::InvalidCertificate(_)) => Self::certificate(&Expected::Node, error),
             Some(rustls::Error::InvalidMessage(_)) => Self::NotTls,
             _ if matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof) => Self::Closed,
-            _ => Self::Io(error),
+            _ => Self::Io(reword(error)),
         }
     }
 }
@@ -65,21 +66,3 @@ impl From<HandshakeError> for io::Error {
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(super) struct NameMismatch(pub(super) String);
-
-/// Returns the problem and its fix, as text that continues "the certificate".
-pub(super) fn describe(error: &rustls::Error) -> String {
-    use CertificateError as E;
-    let rustls::Error::InvalidCertificate(error) = error else { return format!("is invalid: {error}") };
-    match error {
-        E::Expired | E::ExpiredContext { .. } => "has expired; renew it".to_owned(),
-        E::NotValidYet | E::NotValidYetContext { .. } => "is not valid yet; check the clocks".to_owned(),
-        E::UnknownIssuer | E::BadSignature => {
-            "is not signed by a trusted authority; check that ca.crt contains its issuer".to_owned()
-        }
-        E::InvalidPurpose | E::InvalidPurposeContext { .. } => {
-            "has the wrong extended key usage; clients need clientAuth and servers need serverAuth".to_owned()
-        }
-        E::Other(other) if other.0.is::<NameMismatch>() => other.0.to_string(),
-        error => format!("is invalid: {error}"),
-    }
-}

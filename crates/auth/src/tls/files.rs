@@ -1,18 +1,17 @@
 //! Reads PEM files.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use berth_azure::blocking::check_regular;
+use berth_azure::tls::{DAMAGED_PEM, parse_certificates};
+use berth_azure::{Secret, text};
 use ring::digest;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use zeroize::Zeroizing;
 
 use super::{CA_FILE, CERTIFICATE_FILE, DEFAULT_NODE_NAME, KEY_FILE, TlsError};
-
-const FILE_BYTES_MAX: u64 = 1_024 * 1_024;
 
 /// The location and purpose of a set of TLS files.
 #[derive(Debug)]
@@ -30,7 +29,7 @@ pub(super) struct TlsFiles {
 
 pub(super) struct PemFile {
     path: PathBuf,
-    bytes: Zeroizing<Vec<u8>>,
+    text: Secret,
 }
 
 impl TlsSource {
@@ -87,7 +86,9 @@ fn read_authorities(dir: &Path) -> Result<PemFile, TlsError> {
 impl TlsFiles {
     pub(super) fn digest(&self) -> Vec<u8> {
         let files = self.authorities.iter().chain(self.pair.iter().flatten());
-        files.flat_map(|file| digest::digest(&digest::SHA256, &file.bytes).as_ref().to_vec()).collect()
+        files
+            .flat_map(|file| digest::digest(&digest::SHA256, file.text.expose().as_bytes()).as_ref().to_vec())
+            .collect()
     }
 }
 
@@ -98,39 +99,21 @@ impl PemFile {
     }
 
     fn read(path: &Path) -> Result<Self, TlsError> {
-        let mut bytes = Zeroizing::new(Vec::with_capacity(8 * 1_024));
-        let length = File::open(path)
-            .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
-            .map_err(|source| TlsError::Read { path: path.to_owned(), source })?;
-        // PEM is ASCII. This drops byte order marks, the zeros of UTF-16, and indentation.
-        let mut at_line_start = true;
-        bytes.retain(|byte| {
-            let keep = matches!(byte, 1..=127) && !(at_line_start && byte.is_ascii_whitespace());
-            if keep {
-                at_line_start = matches!(byte, b'\n' | b'\r');
-            }
-            keep
-        });
-        let file = Self { path: path.to_owned(), bytes };
-        if length as u64 > FILE_BYTES_MAX {
-            return Err(file.unusable(format!("it is larger than {FILE_BYTES_MAX} bytes")));
-        }
-        Ok(file)
+        Ok(Self { path: path.to_owned(), text: read_pem(path)? })
     }
 
     pub(super) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-        let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&self.bytes).collect();
-        chain
-            .and_then(|chain| if chain.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(chain) })
-            .map_err(|error| self.parse_error(&error, "certificate"))
+        let chain = parse_certificates(self.text.expose()).map_err(|problem| self.unusable(problem))?;
+        if chain.is_empty() { Err(self.lacks("certificate")) } else { Ok(chain) }
     }
 
     pub(super) fn key(&self) -> Result<PrivateKeyDer<'static>, TlsError> {
-        PrivateKeyDer::from_pem_slice(&self.bytes).map_err(|error| {
-            if self.bytes.windows(9).any(|word| word == b"ENCRYPTED") {
-                return self.unusable("the key is encrypted; remove its passphrase with `openssl pkey`");
+        PrivateKeyDer::from_pem_slice(self.text.expose().as_bytes()).map_err(|error| match error {
+            _ if self.text.expose().contains("ENCRYPTED") => {
+                self.unusable("the key is encrypted; remove its passphrase with `openssl pkey`")
             }
-            self.parse_error(&error, "private key")
+            pem::Error::NoItemsFound => self.lacks("private key"),
+            _ => self.unusable(DAMAGED_PEM),
         })
     }
 
@@ -138,13 +121,15 @@ impl PemFile {
         TlsError::Unusable { path: self.path.clone(), problem: problem.into() }
     }
 
-    /// Omits the parser's message, which can quote the file.
-    fn parse_error(&self, error: &pem::Error, what: &'static str) -> TlsError {
-        match error {
-            pem::Error::NoItemsFound => TlsError::Pem { path: self.path.clone(), what },
-            _ => self.unusable("a PEM section is truncated or damaged; copy the file again"),
-        }
+    fn lacks(&self, what: &'static str) -> TlsError {
+        TlsError::Pem { path: self.path.clone(), what }
     }
+}
+
+/// Reads the text of a PEM file.
+pub fn read_pem(path: &Path) -> Result<Secret, TlsError> {
+    let pem = File::open(path).and_then(|mut file| text::read_pem(&mut file));
+    pem.map_err(|source| TlsError::Read { path: path.to_owned(), source })
 }
 
 /// Reads all certificates in a PEM file. Fails if there is none.

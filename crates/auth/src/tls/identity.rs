@@ -85,6 +85,26 @@ impl Validity {
     }
 }
 
+/// Puts the certificate of `public_key` first, followed by its issuers and then the rest.
+///
+/// TLS needs this order, but some tools export the root first.
+pub(super) fn order_chain(
+    mut rest: Vec<CertificateDer<'static>>,
+    public_key: Option<&[u8]>,
+) -> Vec<CertificateDer<'static>> {
+    let mut take = |matches: &dyn Fn(&X509Certificate<'_>) -> bool| {
+        let index = rest.iter().position(|der| parse(der).is_some_and(|found| matches(&found)))?;
+        Some(rest.remove(index))
+    };
+    let leaf = take(&|found| Some(found.public_key().raw) == public_key);
+    let mut chain = Vec::from_iter(std::iter::successors(leaf, |last| {
+        let last = parse(last)?;
+        take(&|found| found.subject().as_raw() == last.issuer().as_raw())
+    }));
+    chain.append(&mut rest);
+    chain
+}
+
 fn parse(der: &[u8]) -> Option<X509Certificate<'_>> {
     x509_parser::parse_x509_certificate(der).ok().map(|(_, certificate)| certificate)
 }

@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
+use berth_azure::tls::certificate_problem;
 use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
-use super::error::describe;
 use super::files::{PemFile, TlsFiles, TlsSource};
+use super::identity::order_chain;
 use super::verify::{DeferredClientVerifier, Expected, PROVIDER, ServerVerifier, Trust};
 use super::{Protocol, TlsError, Validity};
 
@@ -45,9 +46,9 @@ impl LoadedTls {
             Arc::new(Trust::new(root_store(files.authorities.as_ref())?, source.node_name(), !is_node)?);
         if let (true, Some([certificate, _]), Some(authorities)) = (is_node, &files.pair, &files.authorities)
         {
-            trust
-                .verify(&loaded.chain, &Expected::Node, UnixTime::now())
-                .map_err(|error| certificate.unusable(format!("this certificate {}", describe(&error))))?;
+            trust.verify(&loaded.chain, &Expected::Node, UnixTime::now()).map_err(|error| {
+                certificate.unusable(format!("this certificate {}", certificate_problem(&error)))
+            })?;
             loaded.authority_validity = Validity::of_issuers(&loaded.chain, &authorities.certificates()?);
             // Each listener also offers the other protocol, so that it can name the right port.
             loaded.grpc = server(Protocol::Grpc, &[HTTP2, HTTP1])?;
@@ -67,15 +68,19 @@ impl LoadedTls {
 }
 
 fn certified_key([certificate, key]: &[PemFile; 2]) -> Result<CertifiedKey, TlsError> {
-    CertifiedKey::from_der(certificate.certificates()?, key.key()?, &PROVIDER).map_err(|error| match error {
-        rustls::Error::InconsistentKeys(_) => {
-            key.unusable("the key does not match the certificate; replace both files together")
+    let certificates = certificate.certificates()?;
+    let signer = PROVIDER.key_provider.load_private_key(key.key()?).map_err(|_| {
+        key.unusable("the key is damaged or unsupported; use P-256, P-384, Ed25519 or RSA 2048 to 4096")
+    })?;
+    let chain = order_chain(certificates, signer.public_key().as_deref());
+    let certified = CertifiedKey::new(chain, signer);
+    match certified.keys_match() {
+        Ok(()) => Ok(certified),
+        Err(rustls::Error::InconsistentKeys(_)) => {
+            Err(key.unusable("the key does not match the certificate; replace both files together"))
         }
-        rustls::Error::InvalidCertificate(_) => {
-            certificate.unusable(format!("this certificate {}", describe(&error)))
-        }
-        _ => key.unusable("the key is damaged or unsupported; use P-256, P-384, Ed25519 or RSA 2048 to 4096"),
-    })
+        Err(error) => Err(certificate.unusable(format!("this certificate {}", certificate_problem(&error)))),
+    }
 }
 
 fn root_store(authorities: Option<&PemFile>) -> Result<RootCertStore, TlsError> {
@@ -84,9 +89,9 @@ fn root_store(authorities: Option<&PemFile>) -> Result<RootCertStore, TlsError> 
     };
     let mut roots = RootCertStore::empty();
     for (number, root) in (1..).zip(file.certificates()?) {
-        roots
-            .add(root)
-            .map_err(|error| file.unusable(format!("certificate {number} {}", describe(&error))))?;
+        roots.add(root).map_err(|error| {
+            file.unusable(format!("certificate {number} {}", certificate_problem(&error)))
+        })?;
     }
     Ok(roots)
 }

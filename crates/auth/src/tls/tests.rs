@@ -160,5 +160,50 @@ fn pem_variants_load_and_errors_name_the_cause() {
     assert_fails(load(b""), "tls.key contains no PEM private key");
     assert_fails(load(&key.as_bytes()[..80]), "truncated");
     assert_fails(load(key.replace("PRIVATE", "ENCRYPTED PRIVATE").as_bytes()), "passphrase");
-    assert_fails(load(&vec![b'a'; 2 << 20]), "larger than");
+    assert_fails(load(&vec![b'a'; 2 << 20]), "too many bytes");
+    assert_fails(load(&KeyPair::generate().unwrap().serialize_der()), "convert it to PEM");
+    assert_fails(Tls::server(&dir.path().join(CERTIFICATE_FILE), key.as_ref()), "(not a name, but a PEM");
+}
+
+#[tokio::test]
+async fn chain_loads_in_any_order() {
+    let root = TestAuthority::new();
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.distinguished_name.push(DnType::CommonName, "intermediate");
+    let issuer =
+        TestAuthority(CertifiedIssuer::signed_by(params, KeyPair::generate().unwrap(), &root.0).unwrap());
+    let dir = issuer.issue(NODE, ServerAuth);
+    write(&dir, CA_FILE, root.0.pem());
+    let parts = [read(&dir, CERTIFICATE_FILE), issuer.0.pem(), root.0.pem()];
+    let expected = berth_azure::tls::parse_certificates(&parts.concat()).unwrap();
+    for order in [[0, 1, 2], [2, 1, 0], [1, 0, 2], [0, 2, 1]] {
+        write(&dir, CERTIFICATE_FILE, order.map(|index| parts[index].as_str()).concat());
+        assert_eq!(handshake(&client(&dir), &node(&dir)).await.unwrap().0.peer_chain(), expected);
+        let server = Tls::server(&dir.path().join(CERTIFICATE_FILE), &dir.path().join(KEY_FILE)).unwrap();
+        assert_eq!(server.current().chain, expected);
+    }
+}
+
+#[tokio::test]
+async fn library_errors_are_explained() {
+    use base64::prelude::{BASE64_STANDARD, Engine as _};
+
+    let ca = TestAuthority::new();
+    let dir = ca.issue(NODE, ServerAuth);
+    let (server, (mut near, far)) = (node(&dir), tokio::io::duplex(1_024));
+    near.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
+    assert_fails(server.accept(far, Protocol::Http1).await, "data that is not TLS");
+
+    let mut der = server.current().chain[0].to_vec();
+    let version = der.windows(5).position(|field| field == [0xa0, 3, 2, 1, 2]).unwrap();
+    der[version + 4] = 0;
+    let pem =
+        format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", BASE64_STANDARD.encode(der));
+    write(&dir, CERTIFICATE_FILE, pem);
+    assert_fails(Tls::node(dir.path(), NODE), "version 1 certificate");
+
+    write(&dir, CERTIFICATE_FILE, ca.0.pem());
+    write(&dir, KEY_FILE, ca.0.key().serialize_pem());
+    assert_fails(handshake(&client(&dir), &server).await, "is that of an authority");
 }

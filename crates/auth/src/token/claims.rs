@@ -24,6 +24,12 @@ impl Claims {
         }
     }
 
+    /// Returns true if the issuer left out `groups` because the caller has too many.
+    pub fn omits_groups(&self) -> bool {
+        let is_marked = self.get("_claim_names.groups").or_else(|| self.get("hasgroups")).is_some();
+        is_marked && self.get("groups").is_none()
+    }
+
     /// Returns the time after which a verifier refuses the token. It includes the tolerated clock skew.
     pub fn expires_at(&self) -> Option<SystemTime> {
         let since_epoch = Duration::try_from_secs_f64(self.get("exp")?.as_f64()?).ok()?;

@@ -4,6 +4,10 @@ use uuid::Uuid;
 
 use super::claims::Claims;
 
+/// Explains a refusal if [`Claims::omits_groups`].
+pub const GROUPS_OMITTED: &str = "the token omits its groups, as Microsoft Entra ID does above 200 groups, so no `group:` \
+                                  selector matches; grant an app role and select it with `role:`";
+
 /// Selects callers by the claims in their access tokens.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EntraSelector {

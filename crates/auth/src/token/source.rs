@@ -183,7 +183,7 @@ impl KeySet {
     }
 
     fn from_file(file: &KeySource, text: &Secret, algorithms: &[Algorithm]) -> Result<Self, CredentialError> {
-        Self::parse(text.expose().trim_start_matches('\u{feff}').as_bytes(), algorithms)
+        Self::parse(text.expose().as_bytes(), algorithms)
             .map_err(|problem| CredentialError::new(file, problem))
     }
 

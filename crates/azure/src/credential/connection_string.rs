@@ -1,10 +1,14 @@
 //! Parses the connection string of a shared access policy.
 
+use serde::Deserialize;
+
 use crate::id::HostName;
 use crate::secret::{CredentialError, KeySource, Secret, SharedKey};
+use crate::text::{CONNECTION_STRING, secret_kind};
 
 /// Azure's connection strings have three parts.
 const PARTS_MAX: usize = 16;
+const EXPECTED: &str = "expected HostName=…;SharedAccessKeyName=…;SharedAccessKey=…";
 
 #[derive(Debug)]
 pub(crate) struct ConnectionString {
@@ -13,10 +17,48 @@ pub(crate) struct ConnectionString {
     pub(crate) key: SharedKey,
 }
 
+/// The JSON of `az iot hub connection-string show`, and of the same commands for DPS and storage.
+#[derive(Deserialize)]
+#[serde(untagged)]
+enum AzOutput {
+    Text(Secret),
+    List(Vec<AzOutput>),
+    Object {
+        #[serde(rename = "connectionString")]
+        value: Box<AzOutput>,
+    },
+}
+
+impl AzOutput {
+    fn into_texts(self) -> Vec<Secret> {
+        match self {
+            Self::Text(text) => vec![text],
+            Self::List(items) => items.into_iter().flat_map(Self::into_texts).collect(),
+            Self::Object { value } => value.into_texts(),
+        }
+    }
+}
+
+/// Returns the connection string in `text`, which may be quoted or the JSON that `az` prints.
+pub fn extract_connection_string(text: &Secret) -> Result<Secret, String> {
+    match serde_json::from_str(text.expose()).map(AzOutput::into_texts).as_deref() {
+        Ok([only]) => Ok(only.clone()),
+        Ok(texts) => Err(format!("holds {} connection strings; keep one", texts.len())),
+        Err(_) if text.expose().starts_with(['{', '[']) => {
+            Err("holds JSON without a valid `connectionString`; expected only a connection string".to_owned())
+        }
+        Err(_) => Ok(Secret::new(text.unquoted().to_owned())),
+    }
+}
+
 impl ConnectionString {
     /// Parses the `text` that was read from `source`.
     pub(crate) fn new(source: &KeySource, text: &Secret) -> Result<Self, CredentialError> {
-        Self::parse(text.expose()).map_err(|problem| CredentialError::new(source, problem))
+        Self::from_text(text).map_err(|problem| CredentialError::new(source, problem))
+    }
+
+    fn from_text(text: &Secret) -> Result<Self, String> {
+        Self::parse(extract_connection_string(text)?.expose())
     }
 
     /// Parses `name=value` parts separated by `;`. Names ignore case, and values may contain `=`.
@@ -24,12 +66,17 @@ impl ConnectionString {
     /// Errors never quote a value, because it could be the key.
     fn parse(text: &str) -> Result<Self, String> {
         let (mut host, mut policy, mut key) = (None, None, None);
+        let unexpected = |problem: String| match secret_kind(text) {
+            Some(kind) if kind != CONNECTION_STRING => format!("holds {kind}; {EXPECTED}"),
+            _ if text.contains('\n') => format!("has several lines; {EXPECTED}"),
+            _ => format!("{problem}; {EXPECTED}"),
+        };
         for (index, part) in text.split(';').map(str::trim).filter(|part| !part.is_empty()).enumerate() {
             if index >= PARTS_MAX {
                 return Err(format!("has more than {PARTS_MAX} parts"));
             }
             let Some((name, value)) = part.split_once('=') else {
-                return Err(format!("part {} is not name=value", index + 1));
+                return Err(unexpected(format!("part {} is not name=value", index + 1)));
             };
             let slot = match name.trim().to_ascii_lowercase().as_str() {
                 "hostname" => &mut host,
@@ -40,18 +87,16 @@ impl ConnectionString {
                         "is a device connection string; use that of a policy, such as iothubowner".to_owned()
                     );
                 }
-                _ => return Err(format!("part {} has an unknown name", index + 1)),
+                _ => return Err(unexpected(format!("part {} has an unknown name", index + 1))),
             };
             if value.trim().is_empty() {
                 return Err(format!("part {} has no value", index + 1));
             }
             if slot.replace(value.trim()).is_some() {
-                return Err(format!("part {} is a duplicate", index + 1));
+                return Err(unexpected(format!("part {} is a duplicate", index + 1)));
             }
         }
-        let missing = |name: &str| {
-            format!("has no {name}; expected HostName=…;SharedAccessKeyName=…;SharedAccessKey=…")
-        };
+        let missing = |name: &str| format!("has no {name}; {EXPECTED}");
         let host = host.ok_or_else(|| missing("HostName"))?;
         let policy = policy.ok_or_else(|| missing("SharedAccessKeyName"))?;
         let key = key.ok_or_else(|| missing("SharedAccessKey"))?;
@@ -83,8 +128,29 @@ mod tests {
     }
 
     #[test]
+    fn output_of_az_is_accepted() {
+        let text = format!("HostName=h;SharedAccessKeyName=p;SharedAccessKey={KEY}");
+        for output in [
+            format!("{{\n  \"connectionString\": \"{text}\"\n}}"),
+            format!(r#"[{{"name": "h", "connectionString": ["{text}"]}}]"#),
+            format!("\"{text}\""),
+            format!("'{text}'"),
+        ] {
+            assert_eq!(ConnectionString::from_text(&Secret::new(output)).unwrap().key.encode().expose(), KEY);
+        }
+    }
+
+    #[test]
     fn errors_do_not_contain_key() {
+        let valid = format!("HostName=h;SharedAccessKeyName=p;SharedAccessKey={KEY}");
         for (text, expected) in [
+            (KEY.to_owned(), "holds a key; expected HostName="),
+            (format!("Endpoint=sb://h/;SharedAccessKeyName=p;SharedAccessKey={KEY}"), "holds an Event Hubs"),
+            (format!("SharedAccessSignature sr=h&sig={KEY}"), "holds a shared access signature"),
+            (format!(r#"{{"primaryKey": "{KEY}"}}"#), "holds JSON without"),
+            (format!(r#"{{"connectionString": ["{valid}", "{valid}"]}}"#), "holds 2 connection strings"),
+            (format!("ConnectionString\n-----\n{valid}"), "has several lines"),
+            (format!("{valid}\n{valid}"), "has several lines"),
             (format!("HostName=h;SharedAccessKey={KEY}"), "has no SharedAccessKeyName"),
             (format!("{KEY};HostName=h"), "part 1 has an unknown name"),
             ("noequals".to_owned(), "part 1 is not name=value"),
@@ -95,7 +161,7 @@ mod tests {
             ("HostName=h;SharedAccessKeyName=;SharedAccessKey=AA*A".to_owned(), "part 2 has no value"),
             ("a=b;".repeat(20), "part 1 has an unknown name"),
         ] {
-            let problem = ConnectionString::parse(&text).unwrap_err();
+            let problem = ConnectionString::from_text(&Secret::new(text)).unwrap_err();
             assert!(problem.contains(expected), "{problem}");
             assert!(!problem.contains("AAEC") && !problem.contains("AA*A"), "{problem}");
         }

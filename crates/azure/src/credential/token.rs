@@ -65,7 +65,7 @@ impl std::fmt::Debug for StoredToken {
 impl TokenSource for StoredToken {
     fn token<'a>(&'a self, _scope: &'a str) -> BoxFuture<'a, Result<Token, CredentialError>> {
         Box::pin(async {
-            let text = self.read().await?;
+            let text = Secret::new(self.read().await?.unquoted().to_owned());
             let legal = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~+/=".contains(&byte);
             if !text.expose().bytes().all(legal) {
                 let problem = "must contain only the token; use `az account get-access-token --query accessToken -o tsv`";

@@ -203,7 +203,7 @@ impl ConnectorState {
             HttpScheme::Tls => {
                 let expected = ServerName::try_from(host.name().to_owned()).map_err(io::Error::other)?;
                 let tls = tls.connect(expected, socket).await;
-                let tls = tls.map_err(|error| {
+                let tls = tls.map_err(crate::tls::reword).map_err(|error| {
                     io::Error::new(
                         error.kind(),
                         format!("{TLS_PREFIX}{} at {name}:{port}: {error}", host.name()),

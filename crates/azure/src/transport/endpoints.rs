@@ -1,19 +1,19 @@
 //! Address overrides and extra certificate authorities, for emulators, reverse proxies and private links.
 
 use std::collections::BTreeMap;
+use std::io::Read;
 use std::net::Ipv4Addr;
 use std::path::Path;
 
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 
 use crate::id::HostName;
+use crate::{text, tls};
 
 pub const EXTRA_AUTHORITIES_MAX: usize = 64;
 /// Maximum number of per-host address overrides.
 pub const OVERRIDES_MAX: usize = 1_024;
-pub const PEM_BYTES_MAX: u64 = 1_024 * 1_024;
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EndpointError {
@@ -93,21 +93,18 @@ impl Endpoints {
 
     /// Trusts the certificate authorities in `pem` in addition to the public ones.
     pub fn trust_pem(mut self, pem: &[u8]) -> Result<Self, EndpointError> {
-        self.add_authorities("given PEM", pem)?;
+        self.add_authorities("given PEM", &mut &*pem)?;
         Ok(self)
     }
 
     /// Like [`Self::trust_pem`], but reads a file.
     pub fn trust_file(mut self, path: &Path) -> Result<Self, EndpointError> {
-        use std::io::Read as _;
-        let place = path.display().to_string();
-        let failed = |problem: String| EndpointError::Authority { place: place.clone(), problem };
-        let mut pem = Vec::new();
-        let file = std::fs::File::open(path).map_err(|error| failed(format!("cannot be opened: {error}")))?;
-        file.take(PEM_BYTES_MAX)
-            .read_to_end(&mut pem)
-            .map_err(|error| failed(format!("cannot be read: {error}")))?;
-        self.add_authorities(&place, &pem)?;
+        let place = text::display_name(path);
+        let mut file = std::fs::File::open(path).map_err(|error| EndpointError::Authority {
+            place: place.clone(),
+            problem: format!("cannot be opened: {error}"),
+        })?;
+        self.add_authorities(&place, &mut file)?;
         Ok(self)
     }
 
@@ -131,11 +128,13 @@ impl Endpoints {
         }))
     }
 
-    fn add_authorities(&mut self, place: &str, pem: &[u8]) -> Result<(), EndpointError> {
+    fn add_authorities(&mut self, place: &str, input: &mut dyn Read) -> Result<(), EndpointError> {
         let failed = |problem: String| EndpointError::Authority { place: place.to_owned(), problem };
         let before = self.authorities.len();
-        for certificate in CertificateDer::pem_slice_iter(pem) {
-            let certificate = certificate.map_err(|error| failed(format!("is not valid PEM: {error}")))?;
+        let pem = text::read_pem(input).map_err(|error| failed(format!("cannot be read: {error}")))?;
+        for certificate in
+            tls::parse_certificates(pem.expose()).map_err(|problem| failed(problem.to_owned()))?
+        {
             self.authorities.push(certificate);
             if self.authorities.len() > EXTRA_AUTHORITIES_MAX {
                 return Err(EndpointError::TooMany {
@@ -164,7 +163,7 @@ impl Endpoints {
         for authority in &self.authorities {
             roots.add(authority.clone()).map_err(|error| EndpointError::Authority {
                 place: "given PEM".to_owned(),
-                problem: format!("holds a certificate that cannot be an authority: {error}"),
+                problem: format!("holds a certificate that {}", tls::certificate_problem(&error)),
             })?;
         }
         Ok(roots)

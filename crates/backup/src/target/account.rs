@@ -44,6 +44,8 @@ impl AzureAccess {
                         "{error}; supply the account's connection string, or choose another credential"
                     ))
                 })?;
+                let text = berth_azure::extract_connection_string(&text)
+                    .map_err(|problem| io::Error::other(format!("{source} {problem}")))?;
                 let (endpoint, credential) = parse_connection_string(text.expose(), account, suffix)
                     .map_err(|problem| {
                         io::Error::other(format!("the connection string in {source} {problem}"))

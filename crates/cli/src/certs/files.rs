@@ -82,7 +82,7 @@ pub(super) fn read_certificates(path: &Path) -> Result<Vec<Certificate>, Failure
 
 pub(super) fn read_key(path: &Path) -> Result<KeyPair, Failure> {
     // The parser's error may quote the key.
-    KeyPair::from_pem(&berth_commands::text::read_file(path)?).map_err(|_| {
+    KeyPair::from_pem(berth_auth::tls::read_pem(path).map_err(refused)?.expose()).map_err(|_| {
         refused(format!("{} is not an unencrypted PKCS #8 key; restore it from a copy", path.display()))
     })
 }

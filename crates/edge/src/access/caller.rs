@@ -15,6 +15,8 @@ pub struct Caller {
     pub roles: Roles,
     /// The time after which the credential is no longer accepted.
     pub expires_at: Option<SystemTime>,
+    /// The role file selects by group, but the caller's token does not list its groups.
+    pub omits_groups: bool,
 }
 
 /// The client behind a call. As a request extension, it marks a call that came through the peer port.

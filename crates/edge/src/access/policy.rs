@@ -65,7 +65,10 @@ impl Policy {
                 selector.matches_claims(&issuer.name, &claims).then_some(subject.as_str())
             })
             .unwrap_or((subject_selector, Roles::default()));
-        Ok(Caller { expires_at: claims.expires_at(), ..self.caller(&name, issuer.kind, roles) })
+        let mut selectors = self.file.callers.iter().flat_map(|entry| &entry.selectors);
+        let omits_groups =
+            claims.omits_groups() && selectors.any(|selector| selector.needs_groups(&issuer.name));
+        Ok(Caller { expires_at: claims.expires_at(), omits_groups, ..self.caller(&name, issuer.kind, roles) })
     }
 
     /// Tries every issuer that may have signed the token. Kubernetes clusters often share one `iss` value.
@@ -106,7 +109,13 @@ impl Policy {
         let mut name = name.replace(char::is_control, "?");
         name.truncate(name.floor_char_boundary(ACTOR_BYTES_MAX));
         let extra = self.file.anonymous.iter().filter(|role| !roles.allows(*role));
-        Caller { name, credential, roles: roles.iter().chain(extra).collect(), expires_at: None }
+        Caller {
+            name,
+            credential,
+            roles: roles.iter().chain(extra).collect(),
+            expires_at: None,
+            omits_groups: false,
+        }
     }
 }
 

@@ -82,6 +82,16 @@ impl Selector {
         matches!(self, Self::StaticToken(listed) if listed == hash)
     }
 
+    pub(super) fn needs_groups(&self, issuer_name: &str) -> bool {
+        match self {
+            Self::Claims { issuer, rule: ClaimRule::Entra(EntraSelector::Group(_)) } => issuer == issuer_name,
+            Self::Claims { issuer, rule: ClaimRule::Value { claim, .. } } => {
+                issuer == issuer_name && claim == "groups"
+            }
+            _ => false,
+        }
+    }
+
     pub(super) fn matches_claims(&self, issuer_name: &str, claims: &Claims) -> bool {
         matches!(self, Self::Claims { issuer, rule } if issuer == issuer_name && rule.matches(claims))
     }

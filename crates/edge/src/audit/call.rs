@@ -48,7 +48,8 @@ impl AuditedCall {
     /// Returns the caller's name and address, for the leader's audit log.
     pub fn origin(&self) -> Origin {
         let (name, credential) = (self.info.name.clone(), self.info.credential);
-        let caller = Caller { name, credential, roles: Roles::default(), expires_at: None };
+        let caller =
+            Caller { name, credential, roles: Roles::default(), expires_at: None, omits_groups: false };
         Origin { address: self.info.address, caller: Some(Arc::new(caller)) }
     }
 

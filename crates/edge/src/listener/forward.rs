@@ -283,7 +283,13 @@ mod tests {
     fn follower_replaces_tokens_and_forged_values_with_the_caller() {
         let (name, roles) =
             ("ops/Zoë; 100%".to_owned(), [Role::Report, Role::Topology].into_iter().collect());
-        let caller = Arc::new(Caller { name, credential: CredentialKind::Oidc, roles, expires_at: None });
+        let caller = Arc::new(Caller {
+            name,
+            credential: CredentialKind::Oidc,
+            roles,
+            expires_at: None,
+            omits_groups: false,
+        });
         let request = Request::builder()
             .header("authorization", "Bearer secret")
             .header("berth-authorization", "Bearer secret")

@@ -56,5 +56,5 @@ fn decode_caller(value: &HeaderValue) -> Option<Arc<Caller>> {
     let credential = fields.next()?.parse().ok()?;
     let roles = fields.next()?.split(',').filter_map(|role| role.parse::<Role>().ok()).collect();
     let name = percent_decode_str(fields.next()?).decode_utf8().ok()?.into_owned();
-    Some(Arc::new(Caller { name, credential, roles, expires_at: None }))
+    Some(Arc::new(Caller { name, credential, roles, expires_at: None, omits_groups: false }))
 }

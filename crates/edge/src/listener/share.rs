@@ -114,7 +114,8 @@ mod tests {
         let take = |name: Option<&str>, host: u8, port: u16| {
             let credential = if name.is_some() { CredentialKind::StaticToken } else { CredentialKind::None };
             let name = name.unwrap_or(Caller::ANONYMOUS).to_owned();
-            let caller = Caller { name, credential, roles: Roles::default(), expires_at: None };
+            let caller =
+                Caller { name, credential, roles: Roles::default(), expires_at: None, omits_groups: false };
             let address = SocketAddr::from(([10, 0, 0, host], port));
             shares.try_acquire(Holder::new(Some(&caller), address), address).ok()
         };

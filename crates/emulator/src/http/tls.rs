@@ -16,8 +16,9 @@ pub enum TlsError {
     Certificate(#[from] rcgen::Error),
     #[error("a certificate could not be used")]
     Use(#[from] rustls::Error),
-    #[error("`webhook.ca_file` is not valid PEM")]
-    Pem(#[from] rustls::pki_types::pem::Error),
+    /// The library's error is dropped, because it can quote the file.
+    #[error("`webhook.ca_file` must hold valid PEM certificates, in ASCII without a byte order mark")]
+    Pem,
 }
 
 /// TLS settings for the listener and the webhook client.
@@ -55,7 +56,10 @@ impl Tls {
         let mut roots = RootCertStore::empty();
         roots.add(ca_certificate.der().clone())?;
         for certificate in trusted_pem.into_iter().flat_map(CertificateDer::pem_slice_iter) {
-            roots.add(certificate?)?;
+            certificate.ok().and_then(|certificate| roots.add(certificate).ok()).ok_or(TlsError::Pem)?;
+        }
+        if trusted_pem.is_some() && roots.len() == 1 {
+            return Err(TlsError::Pem);
         }
         let client = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?

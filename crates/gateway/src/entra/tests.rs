@@ -156,4 +156,14 @@ async fn token_caller_gets_permissions_of_matching_policies() {
     assert_eq!(permitted(person.clone()).await, [false, false, true]);
     person["roles"] = json!(["Writer"]);
     assert_eq!(permitted(person).await, [false, true, true]);
+
+    let mut member = claims(GROUP);
+    member["_claim_names"] = json!({ "groups": "src1" });
+    let headers =
+        [(AUTHORIZATION, format!("Bearer {}", issuer.token(&member)).parse().unwrap())].into_iter().collect();
+    // Only the second permission has a group selector.
+    let has_hint = [Permission::RegistryRead, Permission::ServiceConnect].map(|permission| {
+        policies.check(&headers, permission, &[]).unwrap_err().message.contains("omits its groups")
+    });
+    assert_eq!(has_hint, [false, true]);
 }

@@ -38,7 +38,7 @@ impl ControlApiArgs {
         // clap also fills this flag from the variable of the global `--token-file`. That token is only for the cluster.
         let cluster_token = std::env::var_os("BERTH_TOKEN_FILE").map(PathBuf::from);
         let token = match self.token_file.as_ref().filter(|file| Some(*file) != cluster_token.as_ref()) {
-            Some(file) => Some(berth_commands::text::read_file(file)?),
+            Some(file) => Some(berth_commands::text::read_secret(file)?.expose().to_owned()),
             None => None,
         };
         let unavailable = |problem: String| Failure {

@@ -1,6 +1,7 @@
 //! The errors of the access layer.
 
 use berth_auth::token::TokenError;
+use berth_auth::token::entra::GROUPS_OMITTED;
 use berth_proto::error::ApiError;
 use berth_proto::v1::ErrorReason;
 use tonic::{Code, Status};
@@ -24,7 +25,9 @@ pub(super) fn missing_role(
             "{problem}; send a client certificate (--tls) or a token (--token-file or BERTH_TOKEN)"
         ));
     }
-    let next = if has_role_file {
+    let next = if caller.omits_groups {
+        GROUPS_OMITTED
+    } else if has_role_file {
         "use another credential, or ask an administrator to grant the role in the role file"
     } else {
         "this node has no role file, so start it with --access FILE or use a node's certificate"

@@ -95,7 +95,13 @@ mod tests {
     fn caller(seconds: u64) -> Arc<Caller> {
         let expires_at = Some(SystemTime::now() + Duration::from_secs(seconds));
         let roles = Role::Viewer.into();
-        Arc::new(Caller { name: "ci".to_owned(), credential: CredentialKind::Oidc, roles, expires_at })
+        Arc::new(Caller {
+            name: "ci".to_owned(),
+            credential: CredentialKind::Oidc,
+            roles,
+            expires_at,
+            omits_groups: false,
+        })
     }
 
     #[test]
