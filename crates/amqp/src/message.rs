@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
+use fe2o3_amqp::types::messaging::annotations::OwnedKey;
 use fe2o3_amqp::types::messaging::message::__private::{Deserializable, Serializable};
 use fe2o3_amqp::types::messaging::{self, AmqpValue, Batch, Body, Data, MessageId, Properties};
 use fe2o3_amqp::types::primitives::{SimpleValue, Value};
@@ -13,6 +14,9 @@ use crate::{Address, Refusal};
 
 /// IoT Hub's limit for [`Message::size`].
 pub const MESSAGE_BYTES_MAX: usize = 64 * 1024;
+
+/// The annotation with the time at which a hub queued a feedback batch.
+const ENQUEUED_TIME: &str = "iothub-enqueuedtime";
 
 pub(crate) type Sections = messaging::Message<Body<Value>>;
 
@@ -52,6 +56,13 @@ impl Message {
         self.with(|system| system.absolute_expiry_time = Some(expiry.into()))
     }
 
+    /// Sets the time at which a hub queued the message, in milliseconds since the Unix epoch.
+    pub fn with_enqueued_ms(mut self, time: i64) -> Self {
+        let annotations = Arc::make_mut(&mut self.0).message_annotations.get_or_insert_default();
+        annotations.insert(OwnedKey::Symbol(ENQUEUED_TIME.into()), Value::Timestamp(time.into()));
+        self
+    }
+
     /// Sets an application property.
     pub fn with_property(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
         let properties = Arc::make_mut(&mut self.0).application_properties.get_or_insert_default();
@@ -87,6 +98,14 @@ impl Message {
     /// Returns the expiry time, in milliseconds since the Unix epoch.
     pub fn expiry_ms(&self) -> Option<i64> {
         Some(self.system()?.absolute_expiry_time.as_ref()?.milliseconds())
+    }
+
+    /// Returns the time at which a hub queued the message, in milliseconds since the Unix epoch.
+    pub fn enqueued_ms(&self) -> Option<i64> {
+        match self.0.message_annotations.as_ref()?.get(&OwnedKey::Symbol(ENQUEUED_TIME.into()))? {
+            Value::Timestamp(time) => Some(time.milliseconds()),
+            _ => None,
+        }
     }
 
     /// Returns an application property as text.

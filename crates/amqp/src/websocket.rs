@@ -74,6 +74,16 @@ struct ByteStream {
     unread: Bytes,
 }
 
+/// Marks an oversized message as the peer's fault.
+fn read_error(error: tokio_tungstenite::tungstenite::Error) -> io::Error {
+    match error {
+        tokio_tungstenite::tungstenite::Error::Capacity(_) => {
+            io::Error::new(io::ErrorKind::InvalidData, error)
+        }
+        _ => io::Error::other(error),
+    }
+}
+
 impl AsyncRead for ByteStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
@@ -81,10 +91,13 @@ impl AsyncRead for ByteStream {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         while self.unread.is_empty() {
-            match ready!(self.socket.poll_next_unpin(cx)).transpose().map_err(io::Error::other)? {
+            match ready!(self.socket.poll_next_unpin(cx)).transpose().map_err(read_error)? {
                 Some(Message::Binary(bytes)) => self.unread = bytes,
                 Some(Message::Text(_)) => {
-                    return Poll::Ready(Err(io::Error::other("AMQP needs binary messages")));
+                    return Poll::Ready(Err(io::Error::new(
+                        io::ErrorKind::InvalidData,
+                        "AMQP needs binary messages",
+                    )));
                 }
                 Some(Message::Close(_)) | None => break,
                 Some(_) => {}

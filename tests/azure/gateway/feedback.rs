@@ -44,6 +44,8 @@ async fn expect_batch(receiver: &mut FeedbackReceiver, id: &str) -> Feedback {
     let batch = tokio::time::timeout(TIMEOUT, receiver.receive()).await.expect(id).unwrap();
     assert_eq!(message_id(&batch.message.body()), id);
     assert_eq!(batch.message.user_id(), Some(format!("hub-{}", &id[..1])));
+    // The .NET SDKs crash without this annotation.
+    assert!(batch.message.enqueued_ms().is_some());
     batch
 }
 

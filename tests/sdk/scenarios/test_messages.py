@@ -61,6 +61,14 @@ class Sends(Scenario):
         purge = registry(GATEWAY).protocol.cloud_to_device_messages.purge_cloud_to_device_message_queue
         self.assertEqual(purge(full).total_messages_purged, 50)
 
+    def test_huge_message_fails_alone(self) -> None:
+        device = create_device(HUB_A)
+        for host, websockets in ((HUB_A, False), (GATEWAY, False), (GATEWAY, True)):
+            with self.subTest(host=host, websockets=websockets):
+                app = self.app("node", host, websockets=websockets)
+                self.assert_refused(app, Message(device, "x" * (5 << 20)), "MessageTooLargeError")
+                self.assert_queued(app.send(Message(device)), HUB_A)
+
 
 class Credentials(Scenario):
     def test_invalid_credential_is_refused(self) -> None:

@@ -12,7 +12,7 @@ use crate::{Condition, Message, Refusal};
 pub(super) struct Verification {
     /// Channel of the request.
     pub channel: u16,
-    pub grant: Option<Grant>,
+    pub result: Result<Grant, Refusal>,
     pub response: Message,
 }
 
@@ -35,7 +35,7 @@ pub(super) fn verify(
         let timed_out =
             |_| Err(Refusal::new(Condition::Timeout, "token verification timed out; retry later"));
         let result = tokio::time::timeout(timeout, pending).await.unwrap_or_else(timed_out);
-        Verification { channel, response: response(id, result.as_ref().err()), grant: result.ok() }
+        Verification { channel, response: response(id, result.as_ref().err()), result }
     })
 }
 

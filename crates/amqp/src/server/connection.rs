@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fe2o3_amqp::types::definitions::Role;
+use fe2o3_amqp::types::messaging::{Accepted, DeliveryState};
 use fe2o3_amqp::types::performatives::{
     Attach, Begin, Close, Detach, Disposition, End, Flow, Performative, Transfer,
 };
@@ -50,14 +51,22 @@ pub(super) async fn serve(
     let handshake = tokio::select! {
         biased;
         () = stop_signal(&mut stop) => return Ok(()),
-        result = timeout_at(token_deadline, handshake::accept(&mut transport)) => result,
+        result = timeout_at(token_deadline, handshake::accept(&mut transport, &*handler)) => result,
     };
     let result = match handshake.unwrap_or(Err(ConnectionError::TokenTimeout)) {
-        Ok(negotiated) => {
-            let mut connection = Connection::new(server, handler, transport, negotiated);
+        Ok((negotiated, grant)) => {
+            let mut connection =
+                Connection { grant, ..Connection::new(server, handler, transport, negotiated) };
             let result = connection.run(token_deadline, &mut stop).await;
+            let denial = connection.denial.take().filter(|_| connection.grant.is_none());
             connection.close(result.as_ref().err().and_then(ConnectionError::refusal)).await;
-            result
+            match (result, denial) {
+                // A peer usually leaves by itself when its token is refused.
+                (Ok(()) | Err(ConnectionError::TokenTimeout | ConnectionError::Io(_)), Some(denial)) => {
+                    Err(ConnectionError::Unauthorized(denial))
+                }
+                (result, _) => result,
+            }
         }
         Err(error) => {
             transport.close().await;
@@ -83,6 +92,8 @@ struct Connection {
     sessions: BTreeMap<u16, Session>,
     links: Links,
     grant: Option<Grant>,
+    /// Why the peer has no grant, if it has asked for access.
+    denial: Option<Refusal>,
     /// Holds at most one future. Input waits for it, so that later frames see the new grant.
     verification: FuturesUnordered<BoxFuture<'static, Verification>>,
     sends: FuturesUnordered<BoxFuture<'static, (Receipt, Outcome)>>,
@@ -102,6 +113,7 @@ impl Connection {
             sessions,
             links,
             grant: None,
+            denial: None,
             verification,
             sends,
             stop_at: None,
@@ -250,7 +262,11 @@ impl Connection {
         let opened =
             self.links.open(key, self.server.next_link_id(), &attach, self.grant.as_ref(), &*self.handler);
         self.transport.output.send(channel, &attach_response(attach, opened.is_ok()))?;
-        opened.or_else(|refusal| self.detach(key, refusal))?;
+        if let Err(refusal) = opened {
+            // The refusal can quote the link's address, and an address can contain a password.
+            self.denial = self.denial.take().or_else(|| Grant::require(self.grant.as_ref()).err());
+            self.detach(key, refusal)?;
+        }
         self.links.check_counts(self.grant.is_some())
     }
 
@@ -345,7 +361,10 @@ impl Connection {
     }
 
     fn on_verification(&mut self, verification: Verification) -> Result {
-        self.grant = verification.grant.or(self.grant.take());
+        match verification.result {
+            Ok(grant) => self.grant = Some(grant),
+            Err(refusal) => self.denial = Some(refusal),
+        }
         let links = self.links.outbound.iter_mut().filter(|(_, link)| link.is_cbs());
         let preferred = links.max_by_key(|(key, _)| key.channel == verification.channel);
         preferred.map_or(Ok(()), |(_, link)| link.push(&verification.response, None))
@@ -374,7 +393,11 @@ impl Connection {
         if disposition.settled {
             return Ok(());
         }
-        self.transport.output.send(channel, &Disposition { role: Role::Sender, settled: true, ..disposition })
+        // The .NET SDK takes any other confirmation as a failure, even for a release.
+        let state = Some(DeliveryState::Accepted(Accepted {}));
+        self.transport
+            .output
+            .send(channel, &Disposition { role: Role::Sender, settled: true, state, ..disposition })
     }
 }
 

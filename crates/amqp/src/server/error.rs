@@ -12,6 +12,9 @@ pub enum ConnectionError {
     /// The peer exceeded a limit.
     #[error("the peer exceeded the limit of {0} {1}")]
     Limit(usize, &'static str),
+    /// The peer's credential was refused, and it sent no valid one.
+    #[error("{}", .0.description)]
+    Unauthorized(Refusal),
     /// The token timeout elapsed.
     #[error("the peer sent no valid token in time")]
     TokenTimeout,
@@ -24,14 +27,11 @@ pub enum ConnectionError {
 }
 
 impl ConnectionError {
-    /// Returns a label for metrics.
-    pub fn label(&self) -> &'static str {
+    /// Returns true if the server turned the peer away, and false if the network or the peer failed.
+    pub fn is_refusal(&self) -> bool {
         match self {
-            Self::Protocol(_) => "protocol",
-            Self::Limit(..) => "limit",
-            Self::TokenTimeout => "token_timeout",
-            Self::WriteTimeout => "write_timeout",
-            Self::Io(_) => "io",
+            Self::Io(error) => error.kind() == std::io::ErrorKind::InvalidData,
+            other => !matches!(other, Self::WriteTimeout),
         }
     }
 

@@ -11,12 +11,13 @@ use serde_amqp::serde::de::DeserializeOwned;
 use super::error::{ConnectionError, Result};
 use super::session::SESSIONS_MAX;
 use super::transport::{AMQP_FRAME, FRAME_BYTES_MAX, SASL_FRAME, Transport};
-use crate::guard;
+use super::{Grant, Handler};
+use crate::{Condition, Refusal, guard};
 
 const AMQP_HEADER: &[u8] = b"AMQP\x00\x01\x00\x00";
 const SASL_HEADER: &[u8] = b"AMQP\x03\x01\x00\x00";
-/// Both mechanisms leave authentication to CBS. The Python SDK supports only the first.
-const MECHANISMS: [&str; 2] = ["MSSBCBS", "ANONYMOUS"];
+/// The first two leave authentication to CBS. The Python SDK uses the first, and the Azure CLI the last.
+const MECHANISMS: [&str; 3] = ["MSSBCBS", "ANONYMOUS", "PLAIN"];
 const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
 /// The server has no idle timeout. It always sends heartbeats, so that TCP detects a dead peer.
 const HEARTBEAT_MAX: Duration = Duration::from_secs(60);
@@ -28,10 +29,14 @@ pub(super) struct Negotiated {
     pub heartbeat: Duration,
 }
 
-pub(super) async fn accept(transport: &mut Transport) -> Result<Negotiated> {
-    let mut header = transport.protocol_header().await?;
+/// Returns a grant if the peer sent its token during SASL.
+pub(super) async fn accept(
+    transport: &mut Transport,
+    handler: &dyn Handler,
+) -> Result<(Negotiated, Option<Grant>)> {
+    let (mut header, mut grant) = (transport.protocol_header().await?, None);
     if header == SASL_HEADER {
-        sasl(transport).await?;
+        grant = sasl(transport, handler).await?;
         header = transport.protocol_header().await?;
     }
     transport.output.raw(AMQP_HEADER);
@@ -53,25 +58,41 @@ pub(super) async fn accept(transport: &mut Transport) -> Result<Negotiated> {
     };
     transport.output.send(0, &open)?;
     let idle_ms = peer.idle_time_out.filter(|ms| *ms > 0).unwrap_or(u32::MAX);
-    Ok(Negotiated {
+    let negotiated = Negotiated {
         frame_bytes: usize::from(peer.max_frame_size).clamp(MIN_MAX_FRAME_SIZE, FRAME_BYTES_MAX),
         heartbeat: Duration::from_millis(u64::from(idle_ms / 2)).clamp(HEARTBEAT_MIN, HEARTBEAT_MAX),
-    })
+    };
+    Ok((negotiated, grant))
 }
 
-async fn sasl(transport: &mut Transport) -> Result {
+async fn sasl(transport: &mut Transport, handler: &dyn Handler) -> Result<Option<Grant>> {
     transport.output.raw(SASL_HEADER);
     let offer = SaslMechanisms { sasl_server_mechanisms: Array(MECHANISMS.map(Symbol::from).to_vec()) };
     transport.output.frame(SASL_FRAME, 0, &offer, &[])?;
     let init: SaslInit = receive(transport, SASL_FRAME).await?;
-    let offered = MECHANISMS.contains(&init.mechanism.as_str());
-    let code = if offered { SaslCode::Ok } else { SaslCode::Auth };
+    let unauthorized = |problem| Err(Refusal::new(Condition::Unauthorized, problem));
+    let result = match init.mechanism.as_str() {
+        "PLAIN" => match password(&init) {
+            Some(token) => handler.authorize(token.to_owned()).await.map(Some),
+            None => {
+                unauthorized("SASL PLAIN needs a user name, and a shared access signature as the password")
+            }
+        },
+        mechanism if MECHANISMS.contains(&mechanism) => Ok(None),
+        _ => unauthorized("the SASL mechanism must be MSSBCBS, ANONYMOUS or PLAIN"),
+    };
+    let code = match result.as_ref().map_err(|refusal| &refusal.condition) {
+        Ok(_) => SaslCode::Ok,
+        Err(Condition::Throttled | Condition::Timeout | Condition::Internal) => SaslCode::SysTemp,
+        Err(_) => SaslCode::Auth,
+    };
     transport.output.frame(SASL_FRAME, 0, &SaslOutcome { code, additional_data: None }, &[])?;
-    if offered {
-        Ok(())
-    } else {
-        Err(ConnectionError::Protocol("the SASL mechanism must be MSSBCBS or ANONYMOUS"))
-    }
+    result.map_err(ConnectionError::Unauthorized)
+}
+
+/// Returns the last of the three fields of SASL PLAIN (RFC 4616). The token names its policy, so the user adds nothing.
+fn password(init: &SaslInit) -> Option<&str> {
+    str::from_utf8(init.initial_response.as_ref()?).ok()?.splitn(3, '\0').nth(2)
 }
 
 async fn receive<T: DeserializeOwned>(transport: &mut Transport, kind: u8) -> Result<T> {

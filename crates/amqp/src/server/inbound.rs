@@ -13,9 +13,10 @@ use crate::{Condition, MESSAGE_BYTES_MAX, Message, Refusal, guard};
 
 /// The server discards the content of a larger delivery and rejects it.
 const ENCODED_BYTES_MAX: usize = MESSAGE_BYTES_MAX + 16 * 1024;
-/// A larger delivery ends the connection.
-const DELIVERY_BYTES_MAX: usize = 4 << 20;
-const DELIVERY_FRAMES_MAX: usize = 4096;
+/// A larger token request ends the connection. Messages have no such limit, because SDKs would send them again on each
+/// new connection. They come from authorized peers, and take no memory beyond [`ENCODED_BYTES_MAX`].
+const REQUEST_BYTES_MAX: usize = 4 << 20;
+const REQUEST_FRAMES_MAX: usize = 4096;
 const CBS_CREDIT: u32 = 8;
 
 /// Identifies a delivery for its settlement.
@@ -56,15 +57,12 @@ impl Assembly {
         }
     }
 
-    fn append(&mut self, payload: &[u8]) -> Result {
-        self.bytes += payload.len();
-        self.frames += 1;
-        ConnectionError::check(self.bytes, DELIVERY_BYTES_MAX, "bytes per delivery")?;
-        ConnectionError::check(self.frames, DELIVERY_FRAMES_MAX, "frames per delivery")?;
+    fn append(&mut self, payload: &[u8]) {
+        self.bytes = self.bytes.saturating_add(payload.len());
+        self.frames = self.frames.saturating_add(1);
         if self.bytes <= ENCODED_BYTES_MAX {
             self.content.extend_from_slice(payload);
         }
-        Ok(())
     }
 }
 
@@ -112,7 +110,11 @@ impl Inbound {
             return Err(ConnectionError::Protocol("a delivery started before the previous one ended"));
         }
         assembly.receipt.presettled |= transfer.settled == Some(true);
-        assembly.append(payload)?;
+        assembly.append(payload);
+        if self.is_cbs {
+            ConnectionError::check(assembly.bytes, REQUEST_BYTES_MAX, "bytes per delivery")?;
+            ConnectionError::check(assembly.frames, REQUEST_FRAMES_MAX, "frames per delivery")?;
+        }
         if transfer.aborted {
             self.unsettled -= 1;
         } else if transfer.more {

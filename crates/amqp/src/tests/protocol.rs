@@ -7,7 +7,17 @@ use super::frames::*;
 use super::*;
 
 fn sasl(mechanism: &[u8]) -> Vec<u8> {
-    let mut init = frame(0, &composite(0x41, &[&sized(0xb3, mechanism)]));
+    sasl_with(mechanism, NULL)
+}
+
+/// Logs in as the Azure CLI does, without CBS.
+fn plain_login(response: &str) -> Vec<u8> {
+    let open = [b"AMQP\0\x01\0\0".to_vec(), frame(0, &composite(0x10, &[&string("az")])), begin(0)].concat();
+    [sasl_with(b"PLAIN", &sized(0xb0, response.as_bytes())), open, attach_sender(SEND, SEND_PATH)].concat()
+}
+
+fn sasl_with(mechanism: &[u8], response: &[u8]) -> Vec<u8> {
+    let mut init = frame(0, &composite(0x41, &[&sized(0xb3, mechanism), response]));
     init[5] = 1;
     [b"AMQP\x03\x01\0\0".to_vec(), init].concat()
 }
@@ -26,7 +36,35 @@ async fn handshake_suits_each_sdk() {
             assert_eq!(attach.rcv_settle_mode, ReceiverSettleMode::First);
         }
     }
-    assert!(Peer::new(&server()).exchange(&[sasl(b"PLAIN"), login("valid")].concat()).await.0.is_empty());
+}
+
+#[tokio::test]
+async fn sasl_plain_grants_access_until_the_token_expires() {
+    let mut peer = Peer::new(&server());
+    peer.exchange(&[plain_login("\0owner@sas.root.hub\0expiring"), send(1, "a", b"")].concat()).await;
+    assert_eq!(peer.handler.accept(0).to.device, "a");
+    peer.exchange(&[]).await;
+    peer.handler.expired.store(true, Ordering::Relaxed);
+    assert_eq!(peer.exchange(&send(2, "a", b"")).await.outcomes(), [(2, Some(Condition::Unauthorized))]);
+    assert!(peer.exchange(&attach_receiver(3, FEEDBACK_PATH)).await.error().is_some());
+}
+
+#[tokio::test]
+async fn refused_peer_ends_with_the_reason() {
+    for (input, reason) in [
+        (plain_login("\0owner\0wrong"), "invalid token"),
+        (plain_login("\0valid"), "as the password"),
+        ([sasl(b"PLAIN"), login("valid")].concat(), "as the password"),
+        ([sasl(b"EXTERNAL"), login("valid")].concat(), "SASL mechanism"),
+        (login("wrong"), "invalid token"),
+        ([connect(), attach_sender(SEND, "amqps://owner:secret@hub/other")].concat(), "valid token"),
+    ] {
+        let mut peer = Peer::new(&server());
+        peer.exchange(&[input, send(1, "a", b"")].concat()).await;
+        assert!(peer.handler.sends.lock().is_empty());
+        let error = peer.finish().await.unwrap_err();
+        assert!(error.is_refusal() && error.to_string().contains(reason), "{reason}: {error}");
+    }
 }
 
 #[tokio::test]
@@ -38,9 +76,8 @@ async fn only_connections_without_a_token_time_out() {
     assert_eq!(responses.message().property("status-code").unwrap(), "401");
     assert_eq!(responses.error().unwrap().condition, Condition::Unauthorized);
     assert!(wrong.handler.sends.lock().is_empty());
-    for peer in [silent, wrong] {
-        assert!(matches!(peer.task.await.unwrap(), Err(ConnectionError::TokenTimeout)));
-    }
+    assert!(matches!(silent.task.await.unwrap(), Err(ConnectionError::TokenTimeout)));
+    assert!(matches!(wrong.task.await.unwrap(), Err(ConnectionError::Unauthorized(_))));
     idle.exchange(&send(1, "a", b"")).await;
     assert_eq!(idle.handler.accept(0).to.device, "a");
 }
@@ -71,7 +108,7 @@ async fn invalid_message_leaves_the_link_usable() {
     let mut peer = Peer::login(&server(), "valid").await;
     for (input, condition) in [
         (send(1, "a", &vec![0; MESSAGE_BYTES_MAX + 1]), Condition::TooLarge),
-        (send(1, "a", &vec![0; 2 << 20]), Condition::TooLarge),
+        (send(1, "a", &vec![0; 5 << 20]), Condition::TooLarge),
         (send(1, "", b""), Condition::InvalidField),
         (transfer(SEND, 1, FALSE, &[0x00, 0x44].repeat(30_000)), Condition::InvalidField),
     ] {
@@ -126,9 +163,11 @@ async fn feedback_follows_credit_and_reports_settlements() {
         }
     }
     let settle = |first, last, state| {
-        frame(0, &composite(0x15, &[TRUE, &uint(first), &uint(last), TRUE, &composite(state, &[])]))
+        frame(0, &composite(0x15, &[TRUE, &uint(first), &uint(last), FALSE, &composite(state, &[])]))
     };
-    peer.exchange(&[settle(1, 2, 0x24), settle(3, 3, 0x26)].concat()).await;
+    // The .NET SDK waits for a confirmation, and expects `accepted` for a release too.
+    let confirmations = peer.exchange(&[settle(1, 2, 0x24), settle(3, 3, 0x26)].concat()).await;
+    assert_eq!(confirmations.outcomes(), [(1, None), (3, None)]);
     let expected = [(1, Settlement::Accepted), (2, Settlement::Accepted), (3, Settlement::Released)];
     assert_eq!(settlements.try_iter().collect::<Vec<_>>(), expected);
     peer.finish().await.unwrap();

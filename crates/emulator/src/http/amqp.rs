@@ -71,8 +71,10 @@ impl HubEndpoint {
     /// Serves one connection until it ends or the hub goes down.
     pub(super) async fn serve(self, io: Box<dyn Io>) {
         tokio::select! {
-            result = self.service.amqp.serve(io, Arc::new(self.clone())) => if let Err(error) = result {
-                tracing::debug!(%error, "an AMQP connection ended early");
+            result = self.service.amqp.serve(io, Arc::new(self.clone())) => match result {
+                Err(error) if error.is_refusal() => tracing::warn!(%error, "refused an AMQP connection"),
+                Err(error) => tracing::debug!(%error, "an AMQP connection ended early"),
+                Ok(()) => {}
             },
             () = self.poll(|world, _| world.hubs[self.hub].is_down.then_some(())) => {}
         }
@@ -163,7 +165,11 @@ impl HubEndpoint {
         let received = self.poll(|world, now| {
             let hub = &mut world.hubs[self.hub];
             let batch = hub.feedback.receive(&*world.random, now)?;
-            Some((Message::new(batch.body()).with_user_id(hub.name()), batch.lock))
+            let enqueued_ms = i64::try_from(batch.created.micros() / 1_000).unwrap_or(i64::MAX);
+            Some((
+                Message::new(batch.body()).with_user_id(hub.name()).with_enqueued_ms(enqueued_ms),
+                batch.lock,
+            ))
         });
         let (message, lock) = received.await;
         Feedback::new(message.with_content_type(FeedbackBatch::CONTENT_TYPE), move |settlement| {
