@@ -6,6 +6,7 @@ mod hosts;
 mod messages;
 mod queries;
 mod routing;
+mod sdk_requests;
 mod service_api;
 
 use std::collections::BTreeSet;

@@ -17,7 +17,6 @@ use serde_json::Value;
 use crate::body::Payload;
 use crate::device::{already_exists, is_between_hubs, no_hub_error};
 use crate::error::{ERROR_CODE, GatewayError, HubErrorCode};
-use crate::headers;
 use crate::hubs::HubError;
 use crate::locate::{fan_out, is_unmapped, misplaced_error, moving_error};
 use crate::proxy::{BufferedRequest, Proxy, directory_unavailable, relay_response};
@@ -233,7 +232,7 @@ impl BulkCall<'_> {
     async fn send(&self, hub: &str, items: &[&BulkItem]) -> Result<Response<Payload>, GatewayError> {
         let (operation, request) = (Operation::BulkUpdate, self.request);
         let body: Value = items.iter().map(|item| Value::Object(item.fields.clone())).collect();
-        let (headers, body) = (headers::for_hub(&request.headers), Bytes::from(body.to_string()));
+        let (headers, body) = (request.headers.clone(), Bytes::from(body.to_string()));
         let relay =
             Relay::new(operation.name(), Method::POST, &["devices"], request.uri.query(), headers, body);
         let result = self.proxy.hubs.send(operation, hub, &relay, request.remaining()).await;

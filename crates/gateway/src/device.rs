@@ -20,7 +20,6 @@ use serde::Deserialize;
 
 use crate::body::Payload;
 use crate::error::{GatewayError, HubErrorCode};
-use crate::headers;
 use crate::hubs::{HubError, HubPermit};
 use crate::locate::{is_unmapped, misplaced_error, moving_error};
 use crate::proxy::{BufferedRequest, DIRECTORY_RETRY_AFTER, Proxy, directory_unavailable, relay_response};
@@ -87,7 +86,7 @@ impl Proxy {
         let (operation, is_module_identity) = (route.operation, route.is_module_identity());
         let (deadline, remaining) = (request.deadline, request.remaining());
         let (segments, query) = (route.segments(), request.uri.query());
-        let headers = headers::for_hub(&request.headers);
+        let headers = request.headers.clone();
         let writes_identity = operation == Operation::PutIdentity && !is_module_identity;
         // A PUT without `If-Match` creates an identity and never updates one.
         let creates = writes_identity && !headers.contains_key(IF_MATCH);
@@ -153,7 +152,7 @@ impl Proxy {
                     // A disabled device cannot register, so its identity may not have followed its mapping.
                     Err(missing) if missing.seen() == HubFailureKind::NotFound => {
                         let hubs = self.online_hubs(deadline).await?;
-                        let probe = device_probe(headers::for_hub(&request.headers));
+                        let probe = device_probe(request.headers.clone());
                         let others = IdentitySearch { probe: &probe, hubs: &hubs };
                         hub_call.send_to_other_hub(device.as_str(), &hub, others, missing).await
                     }

@@ -7,10 +7,14 @@ use http::header::{CONTENT_TYPE, HeaderName, RETRY_AFTER};
 use http::{HeaderValue, Response, StatusCode};
 use serde_json::{Value, json};
 
+use crate::refusals::Refused;
+
 /// `Retry-After` for a call rejected at a concurrency limit. Permits free up quickly.
 pub(crate) const SHED_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 pub(crate) const ERROR_CODE: HeaderName = HeaderName::from_static("iothub-errorcode");
+/// Version 1 of the .NET SDK reads the code from this header, and otherwise throws for a partly failed bulk change.
+const DOTNET_ERROR_CODE: HeaderName = HeaderName::from_static("iothuberrorcode");
 /// Carries the tracking ID, which also appears in the gateway's log.
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-ms-request-id");
 
@@ -103,9 +107,13 @@ impl GatewayError {
         body["ExceptionMessage"] = format!("Tracking ID:{id}").into();
         let mut response = Response::new(Bytes::from(body.to_string()));
         *response.status_mut() = status;
+        if status == StatusCode::UNAUTHORIZED {
+            response.extensions_mut().insert(Refused(self.message));
+        }
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json; charset=utf-8"));
         headers.insert(ERROR_CODE, HeaderValue::from_static(name));
+        headers.insert(DOTNET_ERROR_CODE, HeaderValue::from_static(name));
         if let Ok(id) = HeaderValue::try_from(id) {
             headers.insert(REQUEST_ID, id);
         }

@@ -15,7 +15,7 @@ use crate::body::{Payload, ResponseBody};
 use crate::config::GatewayLimits;
 use crate::device::method_timeout;
 use crate::error::{GatewayError, HubErrorCode, SHED_RETRY_AFTER};
-use crate::headers::TIMEOUT_HEADER;
+use crate::headers::{self, TIMEOUT_HEADER};
 use crate::metrics::CallGuard;
 use crate::policy::Authorizer;
 use crate::proxy::{BufferedRequest, Proxy};
@@ -70,8 +70,11 @@ impl CallLimiter {
 }
 
 impl RequestHandler {
-    pub(crate) async fn handle(self: Arc<Self>, request: Request<Incoming>) -> Response<ResponseBody> {
-        let route = Route::parse(request.method(), request.uri().path());
+    pub(crate) async fn handle(self: Arc<Self>, mut request: Request<Incoming>) -> Response<ResponseBody> {
+        let route = headers::effective_method(request.method(), request.headers()).and_then(|method| {
+            *request.method_mut() = method;
+            Route::parse(request.method(), request.uri().path())
+        });
         let mut call = self.proxy.metrics.begin(route.as_ref().ok().map(|route| route.operation));
         let is_bulk = route.as_ref().is_ok_and(|route| route.target == RouteTarget::Bulk);
         let refuse = if is_bulk { crate::bulk::refusal } else { GatewayError::into_response };
@@ -125,7 +128,7 @@ impl RequestHandler {
         let request = BufferedRequest {
             method: head.method,
             uri: head.uri,
-            headers: head.headers,
+            headers: headers::for_hub(&head.headers),
             body,
             deadline: started + timeout,
         };

@@ -1,10 +1,12 @@
 //! Filters the headers that pass through the gateway (RFC 9110, section 7.6.1).
 
-use http::HeaderMap;
 use http::header::{
-    ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, EXPECT, HOST, HeaderName, PROXY_AUTHENTICATE,
-    PROXY_AUTHORIZATION, TE, TRAILER, TRANSFER_ENCODING, UPGRADE,
+    CONNECTION, CONTENT_LENGTH, HeaderName, PROXY_AUTHENTICATE, PROXY_AUTHORIZATION, TE, TRAILER,
+    TRANSFER_ENCODING, UPGRADE,
 };
+use http::{HeaderMap, Method};
+
+use crate::route::RouteError;
 
 /// Request header that overrides the configured timeout, in milliseconds.
 pub const TIMEOUT_HEADER: HeaderName = HeaderName::from_static("berth-timeout-ms");
@@ -23,11 +25,50 @@ const HOP_BY_HOP: [HeaderName; 10] = [
     CONTENT_LENGTH,
 ];
 
-/// Request headers that are not forwarded. The gateway reads response bodies, so hubs must not compress them.
-const GATEWAY_ONLY: [HeaderName; 5] = [HOST, AUTHORIZATION, EXPECT, ACCEPT_ENCODING, TIMEOUT_HEADER];
+/// The only request headers that reach a hub. The hub sees the gateway's credential, so no header may change what the
+/// gateway authorized. `Accept-Encoding` is absent because the gateway reads response bodies.
+const FORWARDED: [&str; 16] = [
+    "accept",
+    "accept-language",
+    "content-encoding",
+    "content-type",
+    "if-match",
+    "if-none-match",
+    "user-agent",
+    "x-ms-continuation",
+    "x-ms-max-item-count",
+    "request-id",
+    "x-ms-client-request-id",
+    "x-ms-correlation-request-id",
+    "traceparent",
+    "tracestate",
+    "baggage",
+    "correlation-context",
+];
+
+const METHOD_OVERRIDE: &str = "x-http-method-override";
+
+/// Returns the method to authorize and forward. The Java SDK sends PATCH as POST with an override.
+pub(crate) fn effective_method(method: &Method, headers: &HeaderMap) -> Result<Method, RouteError> {
+    let mut overrides = [METHOD_OVERRIDE, "x-http-method", "x-method-override"]
+        .into_iter()
+        .flat_map(|name| headers.get_all(name).iter().map(move |value| (name, value.as_bytes())));
+    match (overrides.next(), overrides.next()) {
+        (None, _) => Ok(method.clone()),
+        (Some((METHOD_OVERRIDE, value)), None)
+            if method == Method::POST && value.eq_ignore_ascii_case(b"PATCH") =>
+        {
+            Ok(Method::PATCH)
+        }
+        (Some((name, _)), _) => Err(RouteError(format!(
+            "the header {name} is not allowed here; the only supported override is POST with \
+             X-HTTP-Method-Override: PATCH"
+        ))),
+    }
+}
 
 pub(crate) fn for_hub(headers: &HeaderMap) -> HeaderMap {
-    filter_headers(headers, |name| !GATEWAY_ONLY.contains(name))
+    filter_headers(headers, |name| FORWARDED.contains(&name.as_str()))
 }
 
 pub(crate) fn for_caller(headers: &HeaderMap) -> HeaderMap {
@@ -68,13 +109,16 @@ mod tests {
     }
 
     #[test]
-    fn request_drops_hop_by_hop_and_gateway_headers() {
+    fn request_keeps_only_listed_headers() {
         let headers = map(&[
             ("authorization", "SharedAccessSignature sr=x"),
             ("host", "gateway.example"),
             ("connection", "keep-alive, X-Private"),
             ("keep-alive", "timeout=5"),
             ("x-private", "1"),
+            ("x-http-method-override", "PATCH"),
+            ("x-original-url", "/devices/other"),
+            ("cookie", "a=b"),
             ("transfer-encoding", "chunked"),
             ("content-length", "3"),
             ("accept-encoding", "gzip"),
@@ -87,6 +131,12 @@ mod tests {
         let mut names: Vec<&str> = forwarded.keys().map(HeaderName::as_str).collect();
         names.sort_unstable();
         assert_eq!(names, ["content-type", "if-match", "traceparent"]);
+    }
+
+    #[test]
+    fn manual_lists_the_forwarded_headers() {
+        let manual = include_str!("../../../docs/gateway.md").to_ascii_lowercase();
+        assert_eq!(FORWARDED.into_iter().find(|name| !manual.contains(&format!("`{name}`"))), None);
     }
 
     #[test]
@@ -112,7 +162,7 @@ mod tests {
             let mut headers: HeaderMap = names.iter().map(|name| (name.parse::<HeaderName>().unwrap(), "v".parse().unwrap())).collect();
             let list = named.iter().map(|name| name.to_ascii_uppercase()).collect::<Vec<_>>().join(" , ");
             headers.append(CONNECTION, list.parse().unwrap());
-            let forwarded = for_hub(&headers);
+            let forwarded = for_caller(&headers);
             for name in &names {
                 prop_assert_eq!(forwarded.contains_key(name.as_str()), !named.contains(&name), "{}", name);
             }

@@ -27,6 +27,7 @@ mod metrics;
 mod policy;
 mod probes;
 mod proxy;
+mod refusals;
 mod route;
 mod run;
 mod start_error;

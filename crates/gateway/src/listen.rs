@@ -2,7 +2,6 @@
 
 use std::convert::Infallible;
 use std::error::Error;
-use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,6 +24,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::refusals::{RefusalLog, Refused};
 use crate::write_timeout::WriteTimeout;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -64,6 +64,8 @@ struct ConnectionTimeouts {
 struct ConnectionState {
     has_active_call: AtomicBool,
     is_authenticated: AtomicBool,
+    /// The reason for the latest refused request.
+    refusal: Mutex<Option<Refused>>,
     upgrade: Mutex<Option<BoxFuture<'static, ConnectionResult>>>,
 }
 
@@ -115,16 +117,18 @@ impl Listener {
         F: Future<Output = ConnectionResult> + Send,
     {
         let Self { socket, certificate, permits, connections } = self;
+        let log = Arc::new(RefusalLog::default());
         let mut admit = move |stream, peer: SocketAddr, tasks: &mut JoinSet<()>| {
             let Ok(permit) = Arc::clone(&permits).try_acquire_owned() else {
-                return tracing::debug!(%peer, "connection limit reached; connection refused");
+                return log
+                    .record(peer, &Refused("too many connections are open (limits.connections)".into()));
             };
-            let (certificate, guard, serve) =
-                (certificate.clone(), GaugeGuard::new(&connections), serve.clone());
+            let (certificate, guard, serve, log) =
+                (certificate.clone(), GaugeGuard::new(&connections), serve.clone(), Arc::clone(&log));
             tasks.spawn(async move {
                 let served = async { serve(open_stream(stream, certificate, TIMEOUTS.write).await?).await };
                 if let Err(error) = served.await {
-                    tracing::debug!(%peer, %error, "connection failed");
+                    log.record(peer, &*error);
                 }
                 drop((permit, guard));
             });
@@ -139,7 +143,7 @@ async fn open_stream(
     stream: TcpStream,
     certificate: Option<Tls>,
     write_timeout: Duration,
-) -> io::Result<Box<dyn Io>> {
+) -> Result<Box<dyn Io>, Box<dyn Error + Send + Sync>> {
     // Do not delay small responses.
     stream.set_nodelay(true)?;
     SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_AFTER))?;
@@ -148,8 +152,7 @@ async fn open_stream(
     // AMQP clients offer no ALPN protocol, so the same configuration serves them.
     let handshake =
         tokio::time::timeout(HANDSHAKE_TIMEOUT, certificate.accept(stream, Protocol::Http1)).await;
-    let (stream, _) =
-        handshake.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "TLS handshake timed out"))??;
+    let (stream, _) = handshake.map_err(|_| Refused("the TLS handshake timed out".into()))??;
     Ok(Box::new(stream))
 }
 
@@ -175,6 +178,9 @@ where
             if let Some(Upgrade(serve)) = response.extensions_mut().remove() {
                 *state.upgrade.lock() = serve.lock().take();
             }
+            if let Some(refusal) = response.extensions_mut().remove() {
+                *state.refusal.lock() = Some(refusal);
+            }
             state.is_authenticated.fetch_or(implies_authenticated(response.status()), Ordering::Relaxed);
             state.has_active_call.store(false, Ordering::Relaxed);
             Ok::<_, Infallible>(response)
@@ -185,9 +191,9 @@ where
     let mut connection = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
     let mut auth_timer = std::pin::pin!(tokio::time::sleep(timeouts.authentication));
     let (mut is_anonymous, mut is_stopping) = (true, false);
-    loop {
+    let result: ConnectionResult = loop {
         tokio::select! {
-            result = connection.as_mut() => break result?,
+            result = connection.as_mut() => break result.map_err(Into::into),
             _ = stop.wait_for(|stop| *stop), if !is_stopping => {
                 is_stopping = true;
                 connection.as_mut().graceful_shutdown();
@@ -195,12 +201,14 @@ where
             () = auth_timer.as_mut(), if is_anonymous => {
                 is_anonymous = !state.is_authenticated.load(Ordering::Relaxed);
                 if is_anonymous && !state.has_active_call.load(Ordering::Relaxed) {
-                    return Err("timed out waiting for an authenticated call".into());
+                    break Err(Refused("timed out waiting for an authenticated call".into()).into());
                 }
                 auth_timer.as_mut().reset(Instant::now() + timeouts.authentication);
             }
         }
-    }
+    };
+    let refusal = state.refusal.lock().take().filter(|_| !state.is_authenticated.load(Ordering::Relaxed));
+    refusal.map_or(result, |refusal| Err(refusal.into()))?;
     let Some(upgrade) = state.upgrade.lock().take() else { return Ok(()) };
     upgrade.await
 }

@@ -65,6 +65,7 @@ impl Proxy {
 pub(crate) struct BufferedRequest {
     pub(crate) method: Method,
     pub(crate) uri: Uri,
+    /// Only the headers that a hub may receive.
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
     pub(crate) deadline: Instant,

@@ -16,12 +16,12 @@ pub(super) enum FeedbackOperation {
 }
 
 impl FeedbackOperation {
-    pub(super) fn route(request: &ApiRequest) -> Option<Self> {
+    pub(super) fn route(method: &Method, request: &ApiRequest) -> Option<Self> {
         let (prefix, rest) = request.path.split_at_checked(3)?;
         if !prefix.join("/").eq_ignore_ascii_case("messages/serviceBound/feedback") {
             return None;
         }
-        match (&request.method, rest) {
+        match (method, rest) {
             (&Method::GET, []) => Some(Self::Receive),
             (&Method::DELETE, [lock]) => Some(Self::Complete(lock.clone())),
             (&Method::POST, [lock, action]) if action.eq_ignore_ascii_case("abandon") => {

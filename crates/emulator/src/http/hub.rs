@@ -55,34 +55,49 @@ pub(super) enum HubOperation {
     Feedback(FeedbackOperation),
 }
 
+/// Returns the request's method. The Java SDK sends PATCH as POST with an override. Any other override is invalid.
+fn method(request: &ApiRequest) -> Option<Method> {
+    let mut overrides = ["x-http-method-override", "x-http-method", "x-method-override"]
+        .into_iter()
+        .flat_map(|name| request.headers.get_all(name).iter().map(move |value| (name, value.as_bytes())));
+    match (overrides.next(), overrides.next()) {
+        (None, _) => Some(request.method.clone()),
+        (Some(("x-http-method-override", value)), None) if value.eq_ignore_ascii_case(b"PATCH") => {
+            (request.method == Method::POST).then_some(Method::PATCH)
+        }
+        _ => None,
+    }
+}
+
 pub(super) fn route(request: &ApiRequest) -> Option<HubOperation> {
+    let method = method(request)?;
     let path: Vec<&str> = request.path.iter().map(String::as_str).collect();
     let is = |text: &str, literal: &str| text.eq_ignore_ascii_case(literal);
     let device = |id: &str| IdentityId { device: id.to_owned(), module: None };
     let module =
         |id: &str, module: &str| IdentityId { device: id.to_owned(), module: Some(module.to_owned()) };
-    let identity = |target: IdentityId| match request.method {
+    let identity = |target: IdentityId| match method {
         Method::GET => Some(HubOperation::Get(target)),
         Method::PUT => Some(HubOperation::Put(target)),
         Method::DELETE => Some(HubOperation::Delete(target)),
         _ => None,
     };
-    let twin = |target: IdentityId| match request.method {
+    let twin = |target: IdentityId| match method {
         Method::GET => Some(HubOperation::Twin(target)),
         Method::PATCH => Some(HubOperation::PatchTwin(target)),
         Method::PUT => Some(HubOperation::PutTwin(target)),
         _ => None,
     };
-    let post = request.method == Method::POST;
+    let post = method == Method::POST;
     match path.as_slice() {
-        [a] if is(a, "devices") && request.method == Method::GET => Some(HubOperation::List),
+        [a] if is(a, "devices") && method == Method::GET => Some(HubOperation::List),
         [a] if is(a, "devices") && post => Some(HubOperation::Bulk),
         [a, b] if is(a, "devices") && is(b, "query") && post => Some(HubOperation::Query),
         [a, id] if is(a, "devices") => identity(device(id)),
-        [a, id, b] if is(a, "devices") && is(b, "modules") && request.method == Method::GET => {
+        [a, id, b] if is(a, "devices") && is(b, "modules") && method == Method::GET => {
             Some(HubOperation::Modules((*id).to_owned()))
         }
-        [a, id, b] if is(a, "devices") && is(b, "commands") && request.method == Method::DELETE => {
+        [a, id, b] if is(a, "devices") && is(b, "commands") && method == Method::DELETE => {
             Some(HubOperation::Purge((*id).to_owned()))
         }
         [a, id, b, m] if is(a, "devices") && is(b, "modules") => identity(module(id, m)),
@@ -98,8 +113,8 @@ pub(super) fn route(request: &ApiRequest) -> Option<HubOperation> {
             Some(HubOperation::ApplyConfiguration((*id).to_owned()))
         }
         [a, id, rest @ ..] if is(a, "digitaltwins") => match rest {
-            [] if request.method == Method::GET => Some(HubOperation::DigitalTwin((*id).to_owned())),
-            [] if request.method == Method::PATCH => Some(HubOperation::PatchDigitalTwin(device(id))),
+            [] if method == Method::GET => Some(HubOperation::DigitalTwin((*id).to_owned())),
+            [] if method == Method::PATCH => Some(HubOperation::PatchDigitalTwin(device(id))),
             [b, name] if is(b, "commands") && post => {
                 Some(HubOperation::Method(device(id), Some((*name).to_owned())))
             }
@@ -108,8 +123,10 @@ pub(super) fn route(request: &ApiRequest) -> Option<HubOperation> {
             }
             _ => None,
         },
-        [a, ..] if is(a, "messages") => FeedbackOperation::route(request).map(HubOperation::Feedback),
-        [a, b] if is(a, "statistics") && request.method == Method::GET => match b {
+        [a, ..] if is(a, "messages") => {
+            FeedbackOperation::route(&method, request).map(HubOperation::Feedback)
+        }
+        [a, b] if is(a, "statistics") && method == Method::GET => match b {
             b if is(b, "devices") => Some(HubOperation::DeviceStatistics),
             b if is(b, "service") => Some(HubOperation::ServiceStatistics),
             _ => None,
@@ -313,7 +330,11 @@ fn execute(
                 return Err(HubApiError::argument("The body must be an array"));
             };
             let (succeeded, output) = hub.bulk(&items, &*random, now)?;
-            Ok(ApiResponse::json(if succeeded { 200 } else { 400 }, &Value::Object(output)))
+            Ok(match succeeded {
+                true => ApiResponse::json(200, &Value::Object(output)),
+                false => ApiResponse::json(400, &Value::Object(output))
+                    .with_hub_code(HubCode::BulkRegistryOperationFailure),
+            })
         }
         HubOperation::Query => {
             let body = request.object()?;

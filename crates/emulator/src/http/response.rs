@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use crate::clock::{Randomness, Time, guid};
-use crate::world::{ArmApiError, DpsApiError, Envelope, HubApiError, Page};
+use crate::world::{ArmApiError, DpsApiError, Envelope, HubApiError, HubCode, Page};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ApiResponse {
@@ -47,6 +47,11 @@ impl ApiResponse {
     pub(crate) fn with_header(mut self, name: &'static str, value: impl Into<String>) -> Self {
         self.headers.push((name, value.into()));
         self
+    }
+
+    /// Version 1 of the .NET SDK reads the second header.
+    pub(crate) fn with_hub_code(self, code: HubCode) -> Self {
+        self.with_header("iothub-errorcode", code.name()).with_header("iothuberrorcode", code.name())
     }
 
     pub(crate) fn with_body(mut self, body: String) -> Self {
@@ -117,7 +122,7 @@ impl ApiResponse {
                 "timestampUtc": stamp.to_string(),
             }),
         };
-        let response = Self::json(code.status(), &body).with_header("iothub-errorcode", name);
+        let response = Self::json(code.status(), &body).with_hub_code(code);
         // A real hub closes the connection after a 429 and sends no `Retry-After`.
         if code.status() == 429 { response.with_header("connection", "close") } else { response }
     }

@@ -15,6 +15,22 @@ use crate::fleet::json_response;
 /// Matches the limit of an IoT hub.
 const ITEMS_MAX: usize = 100;
 
+/// The codes that the gateway may give an item. The .NET SDK fails to read a result that has a code it does not know.
+const ITEM_CODES: [&str; 12] = [
+    "ArgumentInvalid",
+    "DeviceAlreadyExists",
+    "DeviceNotFound",
+    "InvalidOperation",
+    "InvalidProtocolVersion",
+    "IotHubFormatError",
+    "IotHubQuotaExceeded",
+    "MessageTooLarge",
+    "ServerError",
+    "ServiceUnavailable",
+    "ThrottleBacklogLimitExceeded",
+    "ThrottlingException",
+];
+
 /// A change to one device or module.
 pub(super) struct BulkItem {
     pub(super) device: DeviceId,
@@ -79,6 +95,13 @@ impl BulkItem {
     }
 
     pub(super) fn error(&self, code: &str, message: &str) -> Value {
+        let (code, message) = match code {
+            _ if ITEM_CODES.contains(&code) => (code, message.to_owned()),
+            _ if code.starts_with("Throttl") => {
+                (HubErrorCode::ThrottlingException.name(), format!("{message} ({code})"))
+            }
+            _ => (HubErrorCode::ServerError.name(), format!("{message} ({code})")),
+        };
         json!({
             "deviceId": self.device.as_str(),
             "moduleId": self.module(),

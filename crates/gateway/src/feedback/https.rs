@@ -10,7 +10,6 @@ use rand::seq::SliceRandom as _;
 
 use crate::body::Payload;
 use crate::error::{GatewayError, HubErrorCode};
-use crate::headers;
 use crate::hubs::HubError;
 use crate::proxy::{BufferedRequest, Proxy, relay_response};
 use crate::route::{Operation, Route, RouteTarget};
@@ -70,7 +69,7 @@ impl Proxy {
         request: &BufferedRequest,
         timeout: Duration,
     ) -> Result<Response<Payload>, GatewayError> {
-        let (method, headers) = (request.method.clone(), headers::for_hub(&request.headers));
+        let (method, headers) = (request.method.clone(), request.headers.clone());
         let relay = Relay::new(operation.name(), method, path, request.uri.query(), headers, Bytes::new());
         let mut permit = None;
         if let Err(error) = self.hubs.acquire_permit(operation, hub, &mut permit) {

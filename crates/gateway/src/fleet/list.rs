@@ -9,7 +9,6 @@ use super::request::{FleetError, json_response};
 use super::sql::DEVICE_ID;
 use crate::body::Payload;
 use crate::error::{GatewayError, HubErrorCode};
-use crate::headers;
 use crate::proxy::{BufferedRequest, Proxy};
 use crate::route::{Route, query_parameter};
 
@@ -34,7 +33,7 @@ impl Proxy {
             if listed.len() >= top {
                 break;
             }
-            let relay = route.relay(request, Some(&query), headers::for_hub(&request.headers), Bytes::new());
+            let relay = route.relay(request, Some(&query), request.headers.clone(), Bytes::new());
             let body = self.fetch(route, request, hub, &relay).await?.into_body();
             for row in self.resolve_rows(hub, &body, DEVICE_ID, request.deadline).await? {
                 if row.is_from_mapped_hub() {

@@ -11,7 +11,6 @@ use super::request::{FleetError, json_response};
 use super::sql::HubQuery;
 use crate::body::Payload;
 use crate::error::{GatewayError, HubErrorCode};
-use crate::headers;
 use crate::proxy::{BufferedRequest, Proxy};
 use crate::route::Route;
 
@@ -132,7 +131,7 @@ impl QueryCall<'_> {
 
     async fn fetch_page(&self, cursor: &QueryCursor, count: usize) -> Result<HubPage, FleetError> {
         let Self { proxy, route, request, hubs, query } = self;
-        let mut headers = headers::for_hub(&request.headers);
+        let mut headers = request.headers.clone();
         headers.insert(PAGE_SIZE, count.into());
         headers.remove(CONTINUATION);
         if let Some(from) = cursor.from.as_deref().and_then(|from| HeaderValue::from_str(from).ok()) {

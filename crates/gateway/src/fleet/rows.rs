@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+use berth_azure::id::DeviceId;
 use futures_util::TryStreamExt as _;
 use serde_json::value::RawValue;
 
@@ -90,6 +91,10 @@ impl Proxy {
     async fn is_copy(&self, row: &Row<'_>, hubs: &[String], deadline: Instant) -> Result<bool, GatewayError> {
         if row.is_from_mapped_hub() {
             return Ok(false);
+        }
+        // An ID such as `..` would change the path of the read, so trust the directory.
+        if DeviceId::new(&row.device).is_err() {
+            return Ok(row.mapped.is_some());
         }
         // An offline hub cannot be checked, so trust the directory.
         if let Some(mapped) = &row.mapped

@@ -9,7 +9,6 @@ use serde_json::Value;
 use super::request::{FleetError, json_response};
 use crate::body::Payload;
 use crate::error::{GatewayError, HubErrorCode};
-use crate::headers;
 use crate::locate::fan_out;
 use crate::proxy::{BufferedRequest, Proxy};
 use crate::route::Route;
@@ -34,12 +33,7 @@ impl Proxy {
         request: &BufferedRequest,
         hub: &str,
     ) -> Result<HubStatistics, FleetError> {
-        let relay = route.relay(
-            request,
-            request.uri.query(),
-            headers::for_hub(&request.headers),
-            request.body.clone(),
-        );
+        let relay = route.relay(request, request.uri.query(), request.headers.clone(), request.body.clone());
         let body = self.fetch(route, request, hub, &relay).await?.into_body();
         let problem =
             || GatewayError::new(HubErrorCode::ServerError, format!("{hub} returned invalid statistics"));

@@ -22,6 +22,7 @@ use crate::error::{GatewayError, HubErrorCode};
 use crate::feedback::MergedFeedback;
 use crate::handler::RequestHandler;
 use crate::listen::{ConnectionResult, GaugeGuard, Upgrade};
+use crate::refusals::Refused;
 
 /// Caps `timeout_seconds` for messages, so that a graceful stop can settle them all.
 const SEND_TIMEOUT_MAX: Duration = Duration::from_secs(30);
@@ -68,7 +69,10 @@ impl MessageService {
                 response.map(|()| Bytes::new())
             }
             Err(refusal) => {
-                GatewayError::new(HubErrorCode::ArgumentInvalid, refusal.description).into_response()
+                let mut response =
+                    GatewayError::new(HubErrorCode::ArgumentInvalid, &refusal.description).into_response();
+                response.extensions_mut().insert(Refused(refusal.description));
+                response
             }
         }
     }
