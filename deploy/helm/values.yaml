@@ -1,11 +1,14 @@
-# See docs/kubernetes.md for the procedures.
+# See docs/kubernetes.md for the procedures. values.schema.json refuses other keys and types.
 
 # Required. Build the image from deploy/Dockerfile and push it to your registry.
-image: ""
+# Write REPOSITORY:TAG, or a map with `repository` and `tag`. The map also accepts `registry`, `digest` and `pullPolicy`.
+image:
 imagePullSecrets: []
 
 # Number of nodes: 1, 3 or 5. Run `berth cluster remove` for the last pods before you lower it.
 replicas: 3
+# Never runs two nodes on one host. A pod stays pending if no other host is free. Recommended for production.
+distinctHosts: false
 clusterDomain: cluster.local
 
 # Set `tls.issuer`, `tls.secret` or `insecure`.
@@ -32,6 +35,7 @@ access: |
 
 # Node settings in the format of deploy/berth.toml. The chart sets the addresses, the paths and [backup].
 # A change restarts the nodes. This text goes into a ConfigMap, so refer to keys as file:/etc/berth/secrets/KEY.
+# Without `allowed_credentials`, scopes may use Azure identities and what `secret`, `env` and `volumeMounts` provide.
 config: ""
 # An existing Secret with hub, DPS, storage and hook keys. It is mounted at /etc/berth/secrets.
 secret: ""

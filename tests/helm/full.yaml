@@ -1,5 +1,6 @@
 # Enables every feature of the chart. The tests run these values against the Azure emulator.
-image: berth:test
+image: { repository: berth, tag: test, pullPolicy: IfNotPresent }
+distinctHosts: true
 tls: { issuer: test-ca }
 secret: keys
 workloadIdentity: 11111111-1111-1111-1111-111111111111

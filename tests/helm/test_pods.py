@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
-from .chart import FULL, INSECURE, RESTORE, WAIT_SECONDS, Object, render, run
+from .chart import FULL, INSECURE, RESTORE, WAIT_SECONDS, CommandError, Object, render, run
 from .sandbox import BERTH, HOST_ADDRESS, Container, Sandbox, fetch, make_volume
 
 HUB = "test-1.azure-devices.net"
@@ -270,6 +270,13 @@ class Pods(Sandbox):
             self.promote(node)
         self.assertEqual(self.voters(), NODES)
         self.assertIn(HUB, self.berth("lookup saved"))
+
+    def test_restore_calls_only_the_selected_cloud(self) -> None:
+        (self.work / "token").write_text(secrets.token_hex())
+        args = ["az://contoso/backups/berth", f"--credential=token-file:{self.work}/token", "--cloud=china"]
+        # The namespace has no route, so the error names the host.
+        with self.assertRaisesRegex(CommandError, r"contoso\.blob\.core\.chinacloudapi\.cn"):
+            run(BERTH, "restore", *args, "--data-dir", self.work / "data")
 
     def test_job_recovers_from_lost_majority(self) -> None:
         self.install(FULL)

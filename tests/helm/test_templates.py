@@ -3,11 +3,20 @@
 import tempfile
 import tomllib
 import unittest
+from collections.abc import Iterator
 from pathlib import Path
 
 import yaml
 
 from .chart import CHART, DEPLOY, FULL, INSECURE, OWN_SECRETS, RESTORE, CommandError, Object, helm, render, run
+
+
+def pod_spec(values: Object, kind: str = "StatefulSet") -> Object:
+    return next(dict(item["spec"]["template"]["spec"]) for item in render(values).values() if item["kind"] == kind)
+
+
+def environment(values: Object, kind: str = "StatefulSet") -> Object:
+    return {variable["name"]: variable.get("value") for variable in pod_spec(values, kind)["containers"][0]["env"]}
 
 
 class Templates(unittest.TestCase):
@@ -20,8 +29,9 @@ class Templates(unittest.TestCase):
             ({"replicas": 2}, "replicas is 2; use 1, 3 or 5"),
             ({"image": ""}, "image is not set"),
             ({"tls": {}}, "set tls.issuer or tls.secret"),
-            ({"insecure": "false"}, "use true or false"),
-            ({"config": {"azure": {}}}, "config is a map"),
+            ({"image": {"repository": "berth"}}, "image.tag or image.digest"),
+            ({"image": {"repository": "berth", "tag": 1.5}}, "image.tag"),
+            ({"backup": {"claim": "c", "recipients": ["AGE-SECRET-KEY-1"]}}, "has a secret key"),
             ({"config": "[backup]"}, "move its settings"),
             ({"config": "#hook_secret = ''"}, "config has no hook_secret"),
             ({"backup": {"to": "az://a/b", "claim": "c"}}, "set only one"),
@@ -34,6 +44,69 @@ class Templates(unittest.TestCase):
         for values, message in cases:
             with self.subTest(message), self.assertRaisesRegex(CommandError, message):
                 render(FULL | values)
+
+    def test_unknown_keys_and_wrong_types_are_named(self) -> None:
+        defaults = yaml.safe_load((CHART / "values.yaml").read_text())
+
+        def cases(values: Object) -> Iterator[tuple[Object, str]]:
+            yield {"recipient": ["age1x"]}, "recipient"
+            for key, value in values.items():
+                yield {key: "false" if isinstance(value, bool | list) else [1]}, key
+                if isinstance(value, dict) and value and key != "requests":
+                    yield from (({key: inner}, name) for inner, name in cases(value))
+
+        for values, name in cases(defaults):
+            with self.subTest(values), self.assertRaisesRegex(CommandError, f"(?s)schema.*{name}"):
+                render(INSECURE | values)
+        render(INSECURE | {"global": {"team": "iot"}, "enabled": True, "replicas": "3", "resources": None})
+
+    def test_release_name_must_suit_a_service(self) -> None:
+        for release in ("berth-1.2.0", "1st"):
+            with self.assertRaisesRegex(CommandError, f'release name "{release}"'):
+                render(INSECURE, release)
+
+    def test_image_is_text_or_parts(self) -> None:
+        cases: list[tuple[object, str]] = [
+            ("r/berth:1", "r/berth:1"),
+            ({"repository": "r/berth", "tag": 20270101}, "r/berth:20270101"),
+            ({"registry": "r", "repository": "berth", "tag": "1.10", "digest": "sha256:0"}, "r/berth:1.10@sha256:0"),
+        ]
+        for image, expected in cases:
+            self.assertEqual(pod_spec(INSECURE | {"image": image})["containers"][0]["image"], expected)
+
+    def test_nodes_delay_their_readiness_if_they_have_peers(self) -> None:
+        def delay(values: Object, kind: str = "StatefulSet") -> object:
+            return pod_spec(values, kind)["containers"][0]["readinessProbe"].get("initialDelaySeconds")
+
+        self.assertEqual([delay(FULL), delay(INSECURE), delay(FULL, "Deployment")], [30, None, None])
+
+    def test_distinct_hosts_adds_to_the_affinity(self) -> None:
+        key, own = "requiredDuringSchedulingIgnoredDuringExecution", {"topologyKey": "rack"}
+        for affinity, terms in (({}, []), ({"podAntiAffinity": {key: [own]}}, [own])):
+            manifests = render(RESTORE | {"affinity": affinity})
+            nodes = manifests["StatefulSet", "berth"]["spec"]
+            term = {"topologyKey": "kubernetes.io/hostname", "labelSelector": nodes["selector"]}
+            self.assertEqual(nodes["template"]["spec"]["affinity"], {"podAntiAffinity": {key: [*terms, term]}})
+            job = manifests["Job", "berth-maintenance-1"]["spec"]["template"]["spec"]
+            self.assertEqual(job.get("affinity", {}), affinity)
+        self.assertNotIn("affinity", pod_spec(INSECURE))
+
+    def test_job_uses_the_cloud_of_the_nodes(self) -> None:
+        cases = [
+            ('[azure]\ncloud = "china"', "china"),
+            ("azure = { cloud='government' }", "government"),
+            ('[azure]\n# cloud = "china"', None),
+        ]
+        for config, cloud in cases:
+            self.assertEqual(environment(RESTORE | {"config": config, "hook": {}}, "Job").get("BERTH_CLOUD"), cloud)
+
+    def test_scopes_may_use_only_what_the_values_provide(self) -> None:
+        name = "BERTH_ALLOWED_CREDENTIALS"
+        self.assertEqual(
+            environment(FULL | {"env": [{"name": "DPS", "value": "x"}]})[name],
+            "workload-identity,managed-identity,file:/etc/berth/secrets/,env:DPS,file:/scratch/,token-file:/scratch/",
+        )
+        self.assertNotIn(name, environment(INSECURE | {"config": "[azure]\nallowed_credentials = []"}))
 
     def test_notes_give_next_commands(self) -> None:
         notes = helm(FULL, "install", "berth", CHART, "--dry-run=client").split("NOTES:")[1]
@@ -63,9 +136,8 @@ class Templates(unittest.TestCase):
         self.assertNotEqual(original, pod({"workloadIdentity": "other"}))
 
     def test_http_hosts_include_service_names(self) -> None:
-        container = render(FULL)["StatefulSet", "berth"]["spec"]["template"]["spec"]["containers"][0]
         hosts = "berth.example,berth,berth.iot,berth.iot.svc,berth.iot.svc.cluster.local"
-        self.assertIn({"name": "BERTH_HTTP_HOSTS", "value": hosts}, container["env"])
+        self.assertEqual(environment(FULL)["BERTH_HTTP_HOSTS"], hosts)
 
     def test_insecure_client_port_is_limited_to_namespace(self) -> None:
         rules = render(INSECURE)["NetworkPolicy", "berth"]["spec"]["ingress"]

@@ -60,6 +60,24 @@ credential = {{ .credential | quote }}
 {{- end }}
 {{- end }}
 
+{{- define "berth.image" -}}
+{{- if kindIs "map" . }}
+{{- list .registry .repository | compact | join "/" }}
+{{- with .tag }}:{{ ternary . (int64 .) (kindIs "string" .) }}{{ end }}
+{{- with .digest }}@{{ . }}{{ end }}
+{{- else }}{{ . }}{{ end }}
+{{- end }}
+
+{{/* The credential references that scopes may use. The Secret offers no token file, because its other keys would become bearer tokens. */}}
+{{- define "berth.allowedCredentials" -}}
+workload-identity,managed-identity,file:/etc/berth/secrets/
+{{- range .Values.env }},env:{{ .name }}{{ end }}
+{{- range .Values.volumeMounts }}
+{{- $path := print (trimSuffix "/" .mountPath) "/" }}
+{{- range list $path | concat (ternary (list .mountPath) list (hasKey . "subPath")) }},file:{{ . }},token-file:{{ . }}{{ end }}
+{{- end }}
+{{- end }}
+
 {{- define "berth.claimSpec" -}}
 accessModes: [ReadWriteOnce]
 {{- with .Values.storage.class }}
@@ -144,7 +162,14 @@ spec:
   {{- with .root.Values.imagePullSecrets }}
   imagePullSecrets: {{- toYaml . | nindent 4 }}
   {{- end }}
-  {{- range $key, $value := pick .values "nodeSelector" "tolerations" "affinity" }}
+  {{- $placement := pick .values "nodeSelector" "tolerations" "affinity" | deepCopy }}
+  {{- if and (eq .component "node") .values.distinctHosts }}
+  {{- $key := "requiredDuringSchedulingIgnoredDuringExecution" }}
+  {{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (fromYaml $labels)) }}
+  {{- $terms := append ($placement.affinity | default dict | dig "podAntiAffinity" $key list) $term }}
+  {{- $placement = mergeOverwrite $placement (dict "affinity" (dict "podAntiAffinity" (dict $key $terms))) }}
+  {{- end }}
+  {{- range $key, $value := $placement }}
   {{- if $value }}
   {{ $key }}: {{- toYaml $value | nindent 4 }}
   {{- end }}
@@ -163,7 +188,10 @@ spec:
   {{- end }}
   containers:
     - name: berth
-      image: {{ .root.Values.image | quote }}
+      image: {{ include "berth.image" .root.Values.image | quote }}
+      {{- with and (kindIs "map" .root.Values.image) .root.Values.image.pullPolicy }}
+      imagePullPolicy: {{ . }}
+      {{- end }}
       args: {{- toYaml .args | nindent 8 }}
       {{- with concat (.env | default list) .values.env }}
       env: {{- toYaml . | nindent 8 }}
@@ -179,6 +207,10 @@ spec:
         failureThreshold: 6
       readinessProbe:
         httpGet: { path: /readyz, port: metrics }
+        {{- if and (eq $.component "node") (gt (int $.values.replicas) 1) }}
+        # Lets DNS caches drop this pod's old address before an upgrade stops the next pod.
+        initialDelaySeconds: 30
+        {{- end }}
         periodSeconds: 2
         timeoutSeconds: 2
       lifecycle:

@@ -6,6 +6,9 @@
 {{- if $.Values.backup.to }}
 {{- $env = append $env (dict "name" "BERTH_BACKUP_CREDENTIAL" "value" $.Values.backup.credential) }}
 {{- end }}
+{{- with regexFind "(?m)^[^#\\n]*\\bcloud[\"']?\\s*=\\s*[\"']+[A-Za-z]+" $.Values.config }}
+{{- $env = append $env (dict "name" "BERTH_CLOUD" "value" (regexFind "[A-Za-z]+$" .)) }}
+{{- end }}
 {{- if include "berth.nodeSecret" $ }}
 {{- $env = append $env (dict "name" "BERTH_TLS" "value" "/etc/berth/tls") }}
 {{- end -}}

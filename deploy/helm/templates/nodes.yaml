@@ -31,7 +31,10 @@
 {{- $env := list
   (dict "name" "POD_NAME" "valueFrom" (dict "fieldRef" (dict "fieldPath" "metadata.name")))
   (dict "name" "BERTH_HTTP_HOSTS" "value" (include "berth.hosts" (list . "" .Values.httpHosts)))
--}}
+}}
+{{- if not (regexMatch "(?m)^[^#\\n]*allowed_credentials\\s*=" .Values.config) }}
+{{- $env = append $env (dict "name" "BERTH_ALLOWED_CREDENTIALS" "value" (include "berth.allowedCredentials" .)) }}
+{{- end -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -41,7 +44,7 @@ spec:
   serviceName: {{ $name }}-peers
   # No pod is ready before all founders run. Updates still replace one pod at a time.
   podManagementPolicy: Parallel
-  # Lets DNS caches drop a pod's old address before the next pod stops.
+  # Before version 1.34, Kubernetes ignores this in an update of parallel pods, so the readiness probe waits too.
   minReadySeconds: 30
   selector:
     matchLabels: {{- $labels | nindent 6 }}

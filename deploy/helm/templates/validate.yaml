@@ -1,3 +1,6 @@
+{{- if not (regexMatch "^[a-z][-a-z0-9]*$" .Release.Name) }}
+{{- fail (printf "the release name %q cannot name a Service; start it with a letter, and use only a-z, 0-9 and hyphens" .Release.Name) }}
+{{- end }}
 {{- with .Values }}
 {{- if not (has (toString .replicas) (list "1" "3" "5")) }}
 {{- fail (printf "replicas is %v; use 1, 3 or 5" .replicas) }}
@@ -5,16 +8,14 @@
 {{- if not .image }}
 {{- fail "image is not set; build deploy/Dockerfile, push the image and pass --set image=REPOSITORY:TAG" }}
 {{- end }}
-{{- if not (kindIs "bool" .insecure) }}
-{{- fail (printf "insecure is %#v; use true or false without quotes" .insecure) }}
+{{- if and (kindIs "map" .image) (not (and .image.repository (or .image.tag .image.digest))) }}
+{{- fail (printf "image is %s; set image.repository, and image.tag or image.digest" (toJson .image)) }}
 {{- end }}
 {{- if not (or .tls.issuer .tls.secret .insecure) }}
 {{- fail "the nodes have no certificate; set tls.issuer or tls.secret, or set insecure=true on a trusted network" }}
 {{- end }}
-{{- range $name, $text := dict "access" .access "config" .config "gateway.config" .gateway.config }}
-{{- if not (kindIs "string" $text) }}
-{{- fail (printf "%s is a %s; write TOML text after `|`, or pass --set-file" $name (kindOf $text)) }}
-{{- end }}
+{{- if contains "AGE-SECRET-KEY-" (toJson .backup.recipients | upper) }}
+{{- fail "backup.recipients has a secret key; use the public key that `berth backup keygen` printed" }}
 {{- end }}
 {{- if regexMatch "(?m)^\\s*\\[backup\\]" .config }}
 {{- fail "config has a [backup] table; move its settings to the backup values" }}
