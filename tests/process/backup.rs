@@ -1,5 +1,6 @@
 //! `berth backup`, `berth backup verify` and `berth restore`.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -119,6 +120,15 @@ fn epochs(cluster: &Cluster) -> impl Iterator<Item = u64> + use<> {
 /// Compares everything that a restore preserves. Later versions may add fields.
 fn assert_preserved(old: &Value, new: &Value) {
     match (old, new) {
+        // A restore pauses each migration that could still move a member.
+        _ if old["phase"] != new["phase"] => {
+            assert_eq!((new["phase"].as_str(), &new["paused_in"]), (Some("PAUSED"), &old["phase"]));
+            let mut resumed = new.clone();
+            let pause = resumed["history"].as_array_mut().unwrap().pop().unwrap();
+            assert!(pause["reason"].as_str().unwrap().contains("restored"), "{pause}");
+            ["phase", "paused_in", "since"].iter().for_each(|key| resumed[key] = old[key].clone());
+            assert_preserved(old, &resumed);
+        }
         (Value::Object(fields), _) => {
             let changed = ["epoch", "revision", "next_steps", "blocked"];
             let fields = fields.iter().filter(|(key, _)| !changed.contains(&key.as_str()));
@@ -259,6 +269,36 @@ async fn format_1_restores_with_all_its_data() {
         let old = fs::read_to_string(format!("{FORMATS}/1/{kind}.jsonl")).unwrap();
         let old = old.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()).collect();
         assert_preserved(&old, &list(&cluster, kind).into());
+    }
+}
+
+#[tokio::test]
+async fn stdout_under_any_name_gets_only_the_data() {
+    let (cluster, _) = start(1).await;
+    let (file, link) = (format!("{}.out", data_dir(&cluster, 0)), format!("{}.link", data_dir(&cluster, 0)));
+    std::os::unix::fs::symlink("/dev/stdout", &link).unwrap();
+    for command in ["backup", "export", "export --topology"] {
+        let output = |out: &str, stdout: Stdio| {
+            let line = format!("{command} --out {out} {}", at(&cluster, 0));
+            let output = Command::new(binary()).args(line.split(' ')).stdout(stdout).output().unwrap();
+            assert!(output.status.success(), "{line}: {output:?}");
+            assert_eq!(String::from_utf8_lossy(&output.stderr).contains(&format!("to {out}")), out != "-");
+            output.stdout
+        };
+        let lines = |bytes: &[u8]| bytes.split(|byte| *byte == b'\n').map(Vec::from).collect::<BTreeSet<_>>();
+        let expected = output("-", Stdio::piped());
+        for out in ["/dev/stdout", "/dev/fd/1", &link, &file] {
+            if out == file {
+                output(out, fs::File::create(&file).unwrap().into());
+            } else {
+                fs::write(&file, output(out, Stdio::piped())).unwrap();
+            }
+            if command == "backup" {
+                assert_eq!(succeed(&format!("backup verify {file}"))["devices"], 10);
+            } else {
+                assert_eq!(lines(&fs::read(&file).unwrap()), lines(&expected), "{command} --out {out}");
+            }
+        }
     }
 }
 

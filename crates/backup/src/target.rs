@@ -141,10 +141,11 @@ pub fn is_location(text: &str) -> bool {
 pub async fn open_backup(
     location: &str,
     credential: Option<&str>,
+    cloud: Cloud,
 ) -> Result<(String, Box<dyn Read + Send>), TargetError> {
     let location = Location::parse(location).map_err(TargetError)?;
     let credential = CredentialRef::parse(credential.unwrap_or(DEFAULT_CREDENTIAL)).map_err(TargetError)?;
-    let access = AzureAccess { credential, cloud: Cloud::Public, endpoints: Endpoints::public() };
+    let access = AzureAccess { credential, cloud, endpoints: Endpoints::public() };
     let task = tokio::task::spawn_blocking(move || {
         find_backup(&location, &access)
             .map_err(|error| TargetError(format!("cannot read {location}: {error}")))

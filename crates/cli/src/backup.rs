@@ -6,6 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use berth_azure::Cloud;
 use berth_backup::file::{self, Backup, Hashed};
 use berth_backup::keys::{KeyPair, Keys, Recipients};
 use berth_backup::target;
@@ -13,6 +14,7 @@ use berth_client::{BackupStream, v1};
 use berth_commands::atomic_file::AtomicFile;
 use berth_commands::failure::{EXIT_DONE, Failure};
 use berth_commands::options::{GlobalArgs, ReadArgs};
+use berth_commands::parse;
 use berth_commands::progress::Progress;
 use berth_commands::screen::{Format, Screen};
 use berth_commands::signals::Signals;
@@ -63,6 +65,9 @@ pub(crate) struct SourceArgs {
     /// workload-identity [default: env:AZURE_STORAGE_CONNECTION_STRING]
     #[arg(long, env = "BERTH_BACKUP_CREDENTIAL", hide_env_values = true, value_name = "REF")]
     credential: Option<String>,
+    /// Azure cloud of an az:// URL: public, government or china
+    #[arg(long, env = "BERTH_CLOUD", value_name = "CLOUD", default_value = "public", value_parser = parse::cloud)]
+    cloud: Cloud,
 }
 
 impl SourceArgs {
@@ -72,7 +77,7 @@ impl SourceArgs {
         let (name, input): (String, Box<dyn Read + Send>) = match self.source.as_str() {
             "-" => ("stdin".to_owned(), Box::new(io::stdin())),
             url if target::is_location(url) => {
-                target::open_backup(url, self.credential.as_deref()).await.map_err(refused)?
+                target::open_backup(url, self.credential.as_deref(), self.cloud).await.map_err(refused)?
             }
             path => (
                 path.to_owned(),
@@ -119,7 +124,7 @@ async fn create(common: &GlobalArgs, args: BackupArgs, screen: &mut Screen) -> R
         || format!("backup-{}.berth", format_time(SystemClock.now_ms()).replace(['-', ':'], "")).into();
     let path = args.out.unwrap_or_else(default_name);
     let file = (path != Path::new("-")).then(|| AtomicFile::create_private(&path)).transpose()?;
-    if file.is_none() && io::stdout().is_terminal() {
+    if file.as_ref().map_or_else(|| io::stdout().is_terminal(), AtomicFile::is_terminal) {
         return Err(Failure::usage("a backup is binary data; redirect stdout, or pass --out FILE"));
     }
     let request = v1::BackupRequest { consistency: Some(args.read.consistency), recipients: args.recipient };
@@ -136,7 +141,7 @@ async fn create(common: &GlobalArgs, args: BackupArgs, screen: &mut Screen) -> R
     };
     let v1::BackupSummary { cluster_id, revision, devices, size_bytes, sha256, omitted_entries } =
         download(stream, screen, |bytes, _| file.write(bytes)).await?;
-    file.finish()?;
+    file.finish_output(screen)?;
     let (path, encryption) =
         (path.display().to_string(), if encrypted { "encrypted" } else { "not encrypted" });
     let text = format!(

@@ -1,12 +1,15 @@
 //! Output files that appear complete or not at all.
 
 use std::fs::{self, File, TryLockError};
-use std::io::Write;
+use std::io::{self, IsTerminal, Write};
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use berth_fs::{MODE_DEFAULT, MODE_PRIVATE, Replacement, Step, write_options};
 
 use crate::failure::Failure;
+use crate::screen::Screen;
 
 /// A temporary file that `finish` renames into place. Dropping it earlier removes it.
 pub struct AtomicFile {
@@ -18,6 +21,8 @@ enum Output {
     Replacement(Replacement),
     /// A target that is not a regular file.
     Direct(File),
+    /// The process's stdout, under a name such as `/dev/stdout`.
+    Stdout(File),
 }
 
 impl AtomicFile {
@@ -32,6 +37,9 @@ impl AtomicFile {
     }
 
     fn with_mode(target: &Path, mode: u32) -> Result<Self, Failure> {
+        if let Some(stdout) = stdout_named(target) {
+            return Ok(Self { output: Output::Stdout(stdout), path: target.to_path_buf() });
+        }
         let destination = target.canonicalize().unwrap_or_else(|_| target.to_path_buf());
         if fs::metadata(&destination).is_ok_and(|metadata| !metadata.is_file()) {
             let file = write_options(mode).open(&destination);
@@ -59,10 +67,22 @@ impl AtomicFile {
         &self.path
     }
 
+    pub fn is_terminal(&self) -> bool {
+        matches!(&self.output, Output::Direct(file) | Output::Stdout(file) if file.is_terminal())
+    }
+
+    /// Finishes a command's output file. If that is stdout, the command's summary goes to stderr.
+    pub fn finish_output(self, screen: &mut Screen) -> Result<(), Failure> {
+        if matches!(self.output, Output::Stdout(_)) {
+            screen.release_stdout()?;
+        }
+        self.finish()
+    }
+
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         let mut file = match &self.output {
             Output::Replacement(replacement) => replacement.file(),
-            Output::Direct(file) => file,
+            Output::Direct(file) | Output::Stdout(file) => file,
         };
         file.write_all(bytes).map_err(|e| Failure::file("write", &self.path, &e))
     }
@@ -78,4 +98,11 @@ impl AtomicFile {
             Step::SyncDir => Err(Failure::file("sync the folder of", &self.path, &error.source)),
         })
     }
+}
+
+/// Returns stdout if `path` names the same file.
+fn stdout_named(path: &Path) -> Option<File> {
+    let stdout = File::from(io::stdout().as_fd().try_clone_to_owned().ok()?);
+    let (open, named) = (stdout.metadata().ok()?, fs::metadata(path).ok()?);
+    ((open.dev(), open.ino()) == (named.dev(), named.ino())).then_some(stdout)
 }

@@ -62,7 +62,7 @@ pub struct DrillArgs {
     #[arg(long, value_name = "NAME", value_parser = drill_name)]
     clean: Option<String>,
     /// Azure cloud: public, government or china
-    #[arg(long, value_name = "CLOUD", default_value = "public", value_parser = cloud)]
+    #[arg(long, env = "BERTH_CLOUD", value_name = "CLOUD", default_value = "public", value_parser = crate::parse::cloud)]
     cloud: Cloud,
     /// Connect to this address for every Azure host, such as an emulator's
     #[arg(long, value_name = "ADDR")]
@@ -88,10 +88,6 @@ fn drill_name(text: &str) -> Result<String, String> {
             "not the name of a drill; expected `{NAME_PREFIX}` and the {NAME_DIGITS} hexadecimal digits that it printed"
         )),
     }
-}
-
-fn cloud(text: &str) -> Result<Cloud, String> {
-    serde_json::from_value(text.into()).map_err(|_| "expected public, government or china".to_owned())
 }
 
 /// One run of the drill. `name` names the enrollment, the device and the migration.

@@ -105,7 +105,7 @@ async fn export_topology(client: &Client, args: ExportArgs, screen: &mut Screen)
     };
     let mut file = AtomicFile::create(&path)?;
     file.write(text.as_bytes())?;
-    file.finish()?;
+    file.finish_output(screen)?;
     let objects = topology.object_count();
     screen.print_result(
         &format!("Exported {objects} topology objects to {}.", path.display()),
@@ -162,7 +162,7 @@ async fn export(common: &GlobalArgs, args: ExportArgs, screen: &mut Screen) -> R
     encoder.flush_to(file.as_mut(), screen)?;
     progress.finish();
     if let (Some(file), Some(path)) = (file, &out_path) {
-        file.finish()?;
+        file.finish_output(screen)?;
         let seconds = progress.seconds();
         screen.print_result(
             &format!(

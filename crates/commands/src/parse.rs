@@ -106,6 +106,12 @@ pub(crate) fn micros(text: &str) -> Result<u64, String> {
     whole.checked_mul(1_000_000).and_then(|whole| whole.checked_add(fraction)).ok_or_else(invalid)
 }
 
+/// Parses the name of an Azure cloud.
+pub fn cloud(text: &str) -> Result<berth_azure::Cloud, String> {
+    serde_json::from_value(text.to_ascii_lowercase().into())
+        .map_err(|_| "expected public, government or china".to_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -164,6 +164,13 @@ impl Screen {
         &mut self.out
     }
 
+    /// Sends all later results to stderr, because stdout carries a file.
+    pub(crate) fn release_stdout(&mut self) -> io::Result<()> {
+        self.out.flush()?;
+        self.out = BufWriter::new(Box::new(io::stderr()));
+        Ok(())
+    }
+
     pub fn stderr(&self) -> StderrHandle {
         self.err.clone()
     }
