@@ -327,7 +327,10 @@ impl Cluster {
             let log = self.log(index);
             let lines: Vec<&str> = log.lines().collect();
             output += &format!("--- {} ({} lines)\n", node.name, lines.len());
-            for line in &lines[lines.len().saturating_sub(LOG_TAIL_LINES)..] {
+            let (head, tail) = lines.split_at(lines.len().saturating_sub(LOG_TAIL_LINES));
+            // A panic in a background task can precede the failure by minutes.
+            let panics = head.iter().filter(|line| line.contains("panicked"));
+            for line in panics.take(LOG_TAIL_LINES).chain(tail) {
                 output += line.get(..400).unwrap_or(line);
                 output.push('\n');
             }

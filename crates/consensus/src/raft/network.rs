@@ -3,6 +3,7 @@
 //! Each peer has four connections, so snapshots, entries and forwarded calls never block a heartbeat or a
 //! vote.
 
+mod append_stream;
 mod client;
 mod hello;
 mod reversions;

@@ -153,7 +153,7 @@ impl RaftLogReader<BerthConfig> for LogReader {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let entries = self.read(start, end, READ_BYTES_MAX)?;
-        // A replication stream that Raft has abandoned can still ask for purged entries. It must not send the later ones instead.
+        // An outdated replication stream can ask for purged entries. It must not send later ones instead.
         let follows = entries.first().is_some_and(|first| first.log_id.index() == start);
         Ok(if follows { entries } else { Vec::new() })
     }

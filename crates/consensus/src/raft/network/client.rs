@@ -21,6 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tonic::{Code, Response, Status};
 
+use super::append_stream::{end_when_stuck, fail_if_empty};
 use super::{Client, Lane, PeerLinks, STREAM_OPEN_TIMEOUT, with_timeout};
 use crate::raft::heartbeats::QUORUM_TIMEOUT;
 use crate::raft::{snapshot, wire};
@@ -151,7 +152,7 @@ impl RaftNetworkV2<BerthConfig> for PeerClient {
             self.check_quorum()?;
             let (links, target, term) = (Arc::clone(&self.links), self.target, first.vote.leader_id.term);
             let progress = links.reversions.progress(target);
-            let requests = stream::iter([first]).chain(input).map(wire::append_request);
+            let requests = end_when_stuck(stream::iter([first]).chain(input)).map(wire::append_request);
             let request = self.links.with_envelope(self.target, requests);
             let mut client = self.client(Lane::Entries)?;
             let open = self.call_with_timeout(
@@ -170,7 +171,7 @@ impl RaftNetworkV2<BerthConfig> for PeerClient {
                 }
                 _ => {}
             });
-            Ok(Box::pin(responses) as BoxStream<'s, _>)
+            Ok(Box::pin(fail_if_empty(responses)) as BoxStream<'s, _>)
         })
     }
 

@@ -107,13 +107,21 @@ async fn node_behind_purged_log_recovers_from_snapshot() {
                 .all(|&index| cluster.node(index).log.purged().is_some_and(|purged| purged.index > 150))
         })
         .await;
+    // The node refuses the leader while it waits for the silent voter. Each commit sends it a request meanwhile.
+    let silent = 3 - offline - cluster.leader().await;
+    cluster.faults.cut(&cluster.storages[offline].name, &cluster.storages[silent].addr);
     cluster.restart(offline).await;
-    cluster.wait_for_commands(451).await;
+    for n in 0..20 {
+        cluster.write(&format!("refused {n}")).await;
+        tokio::time::sleep(Duration::from_millis(30)).await;
+    }
+    cluster.faults.heal();
+    cluster.wait_for_commands(471).await;
     cluster
         .until("the snapshot is installed", |cluster| cluster.node(offline).raft.status().snapshot.is_some())
         .await;
     cluster.write("more").await;
-    cluster.wait_for_commands(452).await;
+    cluster.wait_for_commands(472).await;
 
     // The node now loses its pages. Its log is partly purged, so it needs a peer's checkpoint.
     cluster.take(offline).crash().await;
@@ -138,9 +146,9 @@ async fn node_behind_purged_log_recovers_from_snapshot() {
     let expected = format!("ends at log index {}", newest.index());
     assert!(causes.len() == 2 && causes.iter().any(|cause| cause.contains(&expected)), "{error}");
     cluster.restart(offline).await;
-    cluster.wait_for_commands(452).await;
+    cluster.wait_for_commands(472).await;
     cluster.write("with new pages").await;
-    cluster.wait_for_commands(453).await;
+    cluster.wait_for_commands(473).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
