@@ -9,6 +9,7 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 from .chart import FULL, INSECURE, RESTORE, WAIT_SECONDS, CommandError, Object, render, run
@@ -124,13 +125,12 @@ class Pods(Sandbox):
         job = self.start("job", ("Job", "berth-maintenance-1"))
         self.assertEqual(job.process.wait(WAIT_SECONDS), 0, self.logs())
 
-    def voters(self) -> list[str]:
-        nodes = json.loads(self.berth("cluster status --json"))["nodes"]
-        return sorted(node["name"] for node in nodes if node["role"] != "LEARNER")
+    def wait_for_voters(self) -> None:
+        def all_vote() -> bool:
+            nodes = json.loads(self.berth("cluster status --json"))["nodes"]
+            return sorted(node["name"] for node in nodes if node["role"] != "LEARNER") == NODES
 
-    def promote(self, node: str) -> None:
-        self.wait_for_probe(node)
-        self.wait_until(f"the promotion of {node}", lambda: self.berth(f"cluster promote {node}"))
+        self.wait_until("three voters", all_vote)
 
     def start_gateway(self) -> Callable[[str, str, bytes | None], Object]:
         """Starts the emulator and a gateway. Returns a function that calls the gateway."""
@@ -241,8 +241,7 @@ class Pods(Sandbox):
             fetch(f"http://berth-0.{DOMAIN}:7402/readyz")
         self.berth("cluster remove berth-0")
         self.wait_for_probe("berth-0")
-        self.assertEqual(self.voters(), NODES[1:])
-        self.promote("berth-0")
+        self.wait_for_voters()
         # This write needs the vote of the new node.
         self.pods.pop("berth-1").stop()
         self.berth(f"device assign after --hub {HUB}")
@@ -266,9 +265,7 @@ class Pods(Sandbox):
         self.assertIn(("PersistentVolumeClaim", "data-berth-0"), self.manifests)
         self.manifests = render(FULL)
         self.start_nodes(NODES)
-        for node in NODES[1:]:
-            self.promote(node)
-        self.assertEqual(self.voters(), NODES)
+        self.wait_for_voters()
         self.assertIn(HUB, self.berth("lookup saved"))
 
     def test_restore_calls_only_the_selected_cloud(self) -> None:
@@ -292,7 +289,7 @@ class Pods(Sandbox):
             shutil.rmtree(self.work / f"claims/data-{node}")
         self.manifests = render(FULL)
         self.start_nodes(NODES)
-        self.assertEqual(self.voters(), ["berth-2"])
+        self.wait_for_voters()
         self.assertIn(HUB, self.berth("hub list"))
 
     def test_hook_uses_its_certificate_and_secret(self) -> None:
@@ -312,7 +309,8 @@ class Pods(Sandbox):
         self.start_nodes(NODES[1:])
         self.pods["berth-0"].stop()
         self.start_nodes(NODES[:1])
+        # Only the replacement of a founder is promoted automatically.
         for node in NODES[1:]:
-            self.promote(node)
-        self.assertEqual(self.voters(), NODES)
+            self.wait_until(f"the promotion of {node}", partial(self.berth, f"cluster promote {node}"))
+        self.wait_for_voters()
         self.assertIn(HUB, self.berth("hub list"))
