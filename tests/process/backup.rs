@@ -122,7 +122,8 @@ fn assert_preserved(old: &Value, new: &Value) {
     match (old, new) {
         // A restore pauses each migration that could still move a member.
         _ if old["phase"] != new["phase"] => {
-            assert_eq!((new["phase"].as_str(), &new["paused_in"]), (Some("PAUSED"), &old["phase"]));
+            let resumes_in = old["phase"].as_str().unwrap().replace("SETTLING", "MOVING");
+            assert_eq!((&new["phase"], &new["paused_in"]), (&"PAUSED".into(), &resumes_in.into()));
             let mut resumed = new.clone();
             let pause = resumed["history"].as_array_mut().unwrap().pop().unwrap();
             assert!(pause["reason"].as_str().unwrap().contains("restored"), "{pause}");
