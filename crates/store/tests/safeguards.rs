@@ -321,3 +321,11 @@ async fn cut_over_and_roll_back(replica: &mut Replica, migration: MigrationNo) {
         assert_eq!(current_side(&replica.machine.handle().reader().snapshot()), expected_side);
     }
 }
+
+#[test]
+fn new_data_directory_is_private() {
+    use std::os::unix::fs::PermissionsExt;
+    let parent = tempfile::tempdir().unwrap();
+    let dir = berth_store::disk::DataDir::lock(&parent.path().join("data")).unwrap();
+    assert_eq!(dir.path().metadata().unwrap().permissions().mode() & 0o777, 0o700);
+}

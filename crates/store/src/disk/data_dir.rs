@@ -3,8 +3,9 @@
 use super::stats::FreeSpace;
 use super::{DiskError, tree};
 use berth_fs::{MODE_DEFAULT, replace_file};
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{ErrorKind, Write};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 const LOCK: &str = "LOCK";
@@ -52,10 +53,16 @@ pub(crate) enum CurrentFile {
 }
 
 impl DataDir {
-    /// Creates the directory if necessary and locks it. Returns [`DiskError::InUse`] if it is already locked.
+    /// Locks the directory. Returns [`DiskError::InUse`] if it is already locked.
+    ///
+    /// A missing directory is created for its owner only. An existing one keeps its mode.
     pub fn lock(path: &Path) -> Result<Self, DiskError> {
         let is_new = !path.exists();
-        fs::create_dir_all(path).map_err(|e| DiskError::io("create", path, e))?;
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(path)
+            .map_err(|e| DiskError::io("create", path, e))?;
         let path = path.canonicalize().map_err(|e| DiskError::io("find", path, e))?;
         if is_new && let Some(parent) = path.parent() {
             sync_dir(parent)?;
