@@ -119,6 +119,7 @@ fn responses_equal_the_command_line() {
         ("/v1/routes", "route list"),
         ("/v1/routes/app.example", "route lookup app.example"),
         ("/v1/capacity", "capacity"),
+        ("/v1/devices?label=ring:a%3Db", "device list --label ring=a=b"),
         ("/v1/cost?by=label:ring", "cost --by label:ring"),
         ("/v1/migrations", "migrate list"),
         ("/v1/migrations/1", "migrate status 1"),

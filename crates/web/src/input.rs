@@ -177,7 +177,7 @@ pub(crate) fn labels<'a>(
 ) -> Result<BTreeMap<String, String>, Problem> {
     let mut labels = BTreeMap::new();
     for pair in pairs {
-        let Some((key, value)) = pair.split_once('=').or_else(|| pair.split_once(':')) else {
+        let Some((key, value)) = pair.split_once(['=', ':']) else {
             return Err(Problem::invalid(field, format_args!("`{pair}` is not a label; use key=value")));
         };
         if labels.insert(key.to_owned(), value.to_owned()).is_some() {
