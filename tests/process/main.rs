@@ -22,6 +22,7 @@
 //! | `monitoring` | Problems in the status, the log and the metrics |
 //! | `tokens` | Credentials, token issuers and the role file |
 //! | `audit` | Audit lines, rotation and a full disk |
+//! | `output` | Control characters in output, and printed commands in a shell |
 //! | `limits` | Overload from one client |
 //! | `blocking` | Credential files and log pipes that block |
 //! | `amqp_frames` | Malformed and oversized AMQP input at the gateway |
@@ -67,6 +68,7 @@ mod membership;
 mod monitoring;
 mod moves;
 mod network;
+mod output;
 mod power_loss;
 mod progress;
 mod rebuild;

@@ -125,7 +125,8 @@ fn create_token(name: &str, roles: Roles, add_to: Option<&Path>, screen: &mut Sc
             screen.print_note(&format!("Earlier entries named `{name}` stay valid until you remove them."));
         }
     } else if screen.format == Format::Table {
-        screen.print_note(&format!("Add this entry to the role file on every node:\n\n{entry}"));
+        screen.print_note("Add this entry to the role file on every node:");
+        format!("\n{entry}").split('\n').for_each(|line| screen.print_note(line));
     }
     let object = json!({ "name": name, "roles": roles, "token": token.expose(), "is": selector });
     Ok(screen.print_result(token.expose(), &object)?)

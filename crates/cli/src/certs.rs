@@ -14,6 +14,7 @@ use berth_auth::tls::{CA_FILE, DEFAULT_NODE_NAME};
 use berth_commands::failure::Failure;
 use berth_commands::options::GlobalArgs;
 use berth_commands::screen::Screen;
+use berth_text::shell;
 use clap::{Args, Subcommand};
 use rustls::pki_types::ServerName;
 use serde_json::json;
@@ -145,7 +146,10 @@ fn create(
     }
     for (subject, folder) in subjects.iter().zip(&folders) {
         lines.push(match subject.is_node() {
-            true => format!("Created {folder}. Copy it to each node and run `berth server --tls {folder}`."),
+            true => format!(
+                "Created {folder}. Copy it to each node and run `berth server {}`.",
+                shell::option("--tls", folder)
+            ),
             false => {
                 format!("Created {folder}. Grant roles to \"cert:CN={}\" in the role file.", subject.name)
             }
@@ -191,7 +195,7 @@ fn rotate(args: &IssueArgs, screen: &mut Screen) -> Result<u8, Failure> {
     find_node(&args.dir, &mut subjects)?;
     let repeat = format!(
         "When every node has loaded its files, run `berth certs rotate {}` again.",
-        args.dir.display()
+        shell::operand(&args.dir.to_string_lossy())
     );
     let (step, result, next) = match authority.rotate(&subjects, args.days)? {
         RotationStep::TrustNew => (1, "added a new authority", repeat.as_str()),
@@ -211,11 +215,11 @@ fn rotate(args: &IssueArgs, screen: &mut Screen) -> Result<u8, Failure> {
 
 /// Fails if the node's folder is missing, because the nodes would keep outdated files.
 fn find_node<'a>(dir: &Path, subjects: &'a mut [Subject]) -> Result<&'a mut Subject, Failure> {
-    let dir = dir.display();
+    let dir = dir.to_string_lossy();
     subjects.iter_mut().find(|subject| subject.is_node()).ok_or_else(|| {
         refused(format!(
             "{dir}/{NODE_FOLDER} has no certificate from this authority; copy the folder back from a node, or \
-             remove it and run `berth certs create {dir}`"
+             remove it and run `berth certs create {}`", shell::operand(&dir)
         ))
     })
 }

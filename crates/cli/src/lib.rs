@@ -47,7 +47,7 @@ where
     // With 2 MiB pages, the allocator's partly used blocks add about 70 MB to a node. The call can only fail on old kernels.
     #[cfg(target_os = "linux")]
     let _ = rustix::thread::disable_transparent_huge_pages(true);
-    ExitCode::from(run_with(args, Box::new(std::io::stdout()), Box::new(std::io::stderr())))
+    ExitCode::from(run_with(args, screen::process_stdout(), Box::new(std::io::stderr())))
 }
 
 /// Runs a command and returns its exit code. Writes results to `out`, and progress and errors to `err`.
@@ -70,7 +70,7 @@ fn execute(
         Err(usage) => {
             let (mut stream, code) = if usage.use_stderr() { (err, EXIT_USAGE) } else { (out, EXIT_DONE) };
             // A closed pipe is not an error when printing help.
-            let _ = write!(stream, "{}", usage.render());
+            let _ = write!(stream, "{}", berth_text::terminal::escape_lines(&usage.render().to_string()));
             let _ = stream.flush();
             return code;
         }

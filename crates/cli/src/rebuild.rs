@@ -14,6 +14,7 @@ use berth_proto::internal::HelloResponse;
 use berth_store::disk::Replacement;
 use berth_store::machine::{AzureHold, Image, NodeRecord, RestoreOptions};
 use berth_store::raft::{BerthNode, LogId, log_id};
+use berth_text::shell;
 use serde_json::{Value, json};
 use tonic::Code;
 use uuid::Uuid;
@@ -78,8 +79,9 @@ pub(crate) async fn find_live_peers(image: &Image, tls: Option<Tls>) -> Result<V
         if hello.restore_epoch > u64::from(cluster.restore_epoch) {
             return Err(refused(format!(
                 "the cluster was already restored or recovered, and runs at {0}. Start this node with an empty data \
-                 directory and --join {0}, or stop all nodes of that cluster to replace it",
-                node.peer_addr
+                 directory and {1}, or stop all nodes of that cluster to replace it",
+                node.peer_addr,
+                shell::option("--join", &node.peer_addr)
             )));
         }
         peers.push(LivePeer {
@@ -197,7 +199,11 @@ fn next_steps(dir: &str, name: &str, is_copy: bool) -> [String; 5] {
     [
         hold.to_owned(),
         "Next:".to_owned(),
-        format!("  1. Run `berth server --data-dir {dir} --node-name {name}` with your usual settings."),
+        format!(
+            "  1. Run `berth server {} {}` with your usual settings.",
+            shell::option("--data-dir", dir),
+            shell::option("--node-name", name)
+        ),
         format!(
             "  2. Start the other nodes with empty data directories and --join set to the peer address of {name}."
         ),

@@ -11,6 +11,7 @@ use berth_consensus::raft::identity::{Identity, read_identity};
 use berth_consensus::raft::{Clock, SystemClock};
 use berth_store::disk::{DiskError, Replacement};
 use berth_store::machine::Image;
+use berth_text::shell;
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -45,18 +46,18 @@ pub(crate) async fn run(common: &GlobalArgs, args: RecoverArgs, screen: &mut Scr
     let peers = find_live_peers(&image, tls).await?;
     let silent = check_peers(&image, &identity, &peers)?;
     let expected = if silent.is_empty() { NONE.to_owned() } else { silent.join(",") };
+    let flag = shell::option("--lost", &expected);
     let (mut lines, mut object) = describe(&image, log_damage.as_deref(), &identity, &peers, &silent);
     if args.lost.is_empty() {
         lines.push(format!(
-            "This is only a plan. To make {} the only node, repeat with --lost {expected}.",
+            "This is only a plan. To make {} the only node, repeat with {flag}.",
             identity.name
         ));
         return print(screen, &lines, &object);
     }
     if args.lost.iter().map(|name| name.trim()).collect::<BTreeSet<_>>() != expected.split(',').collect() {
         return Err(refused(format!(
-            "--lost {} does not match the voters that do not respond; if they are permanently lost, pass --lost \
-             {expected}",
+            "--lost {} does not match the voters that do not respond; if they are permanently lost, pass {flag}",
             args.lost.join(",")
         )));
     }

@@ -49,8 +49,9 @@ pub async fn run(common: &GlobalArgs, args: DoctorArgs, screen: &mut Screen) -> 
     let (problems, unfinished) = (count(CheckStatus::Problem), count(CheckStatus::Incomplete));
     if screen.format == Format::Table {
         print_checks(&checks, if args.all { usize::MAX } else { SIMILAR_MAX }, screen)?;
+        screen.print_text("")?;
         screen.print_text(&format!(
-            "\nProblems: {problems}. Incomplete: {unfinished}. Warnings: {}. Unverified: {}. Passed: {}.",
+            "Problems: {problems}. Incomplete: {unfinished}. Warnings: {}. Unverified: {}. Passed: {}.",
             count(CheckStatus::Warning),
             count(CheckStatus::Unverified),
             count(CheckStatus::Ok)

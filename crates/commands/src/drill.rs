@@ -164,13 +164,14 @@ impl Drill {
 
     async fn confirm(&self) -> Result<(), Failure> {
         let Self { name, args: DrillArgs { from, to, .. }, .. } = self;
-        self.stderr.line(&format!(
-            "The drill creates these, all named {name}, and removes them afterwards:\n  \
-             an enrollment and a registration record in {}\n  \
-             a device identity in {from} and in {to}\n  \
-             a device and a migration in the directory",
-            self.azure.dps.host()
-        ));
+        for line in [
+            format!("The drill creates these, all named {name}, and removes them afterwards:"),
+            format!("  an enrollment and a registration record in {}", self.azure.dps.host()),
+            format!("  a device identity in {from} and in {to}"),
+            "  a device and a migration in the directory".to_owned(),
+        ] {
+            self.stderr.line(&line);
+        }
         if !self.args.yes {
             if !prompt::is_interactive() {
                 return Err(Failure::usage(

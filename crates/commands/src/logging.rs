@@ -6,8 +6,10 @@ use std::io::{self, Write};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use berth_text::terminal::escape;
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::{LevelFilter, Targets};
-use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::fmt::writer::MakeWriterExt;
 use tracing_subscriber::layer::{Layer, SubscriberExt};
@@ -17,6 +19,8 @@ use crate::screen::stderr_is_terminal;
 use queue::{LogQueue, QueueWriter};
 
 static QUEUE: OnceLock<Arc<LogQueue>> = OnceLock::new();
+/// Records above this level do not wait until they are written. There are many, so waiting would slow the node down.
+const WAITING_LEVEL: tracing::Level = tracing::Level::INFO;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Holds the log filter, such as `info` or `berth_server=debug`.
@@ -76,11 +80,18 @@ pub fn start() {
     let filter: Targets = keep_audit(directives).parse().unwrap_or_default();
     let filter = add_aliases(filter);
     let queue: &LogQueue = QUEUE.get_or_init(|| LogQueue::start(io::stderr()));
-    let writer = move |waits| move || SingleLine(QueueWriter { queue, waits });
-    // Waiting for each of the many debug records would slow the node down.
-    let writer = writer(true).with_max_level(tracing::Level::INFO).or_else(writer(false));
-    let log = tracing_subscriber::fmt::layer().with_writer(writer);
-    let log = if stderr_is_terminal() { log.boxed() } else { log.json().boxed() };
+    let writer = move |waits| move || QueueWriter { queue, waits };
+    let log = tracing_subscriber::fmt::layer();
+    let log = match stderr_is_terminal() {
+        true => log
+            .fmt_fields(EscapedFields)
+            .with_writer(writer(true).with_max_level(WAITING_LEVEL).or_else(writer(false)))
+            .boxed(),
+        false => {
+            let writer = move |waits| move || EscapedJson(writer(waits)());
+            log.json().with_writer(writer(true).with_max_level(WAITING_LEVEL).or_else(writer(false))).boxed()
+        }
+    };
     // An in-process test may have installed a subscriber already.
     let _ = tracing_subscriber::registry().with(log).with(filter).try_init();
     for word in unknown {
@@ -114,16 +125,24 @@ fn keep_audit(directives: String) -> String {
     if directives.contains("berth::audit") { directives } else { directives + ",berth::audit=info" }
 }
 
-/// Escapes line breaks inside a record, so that a caller's text cannot forge another record.
-///
-/// The subscriber passes each record in one write.
-struct SingleLine<W>(W);
+/// Escapes the fields of a text record. The rest of the record keeps its colours.
+struct EscapedFields;
 
-impl<W: Write> Write for SingleLine<W> {
+impl<'w> FormatFields<'w> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&escape(&text))
+    }
+}
+
+/// Escapes the control characters that JSON allows. The subscriber passes each record in one write.
+struct EscapedJson<W>(W);
+
+impl<W: Write> Write for EscapedJson<W> {
     fn write(&mut self, record: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(record.strip_suffix(b"\n").unwrap_or(record));
-        let line = text.replace('\n', "\\n").replace('\r', "\\r") + "\n";
-        self.0.write_all(line.as_bytes()).map(|()| record.len())
+        self.0.write_all(format!("{}\n", escape(&text)).as_bytes()).map(|()| record.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -205,14 +224,22 @@ mod tests {
     }
 
     #[test]
-    fn text_record_stays_on_one_line() {
+    fn records_are_escaped_and_keep_their_colours() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let writer = std::sync::Mutex::new(SingleLine(file.reopen().unwrap()));
-        let text = "a\r\nb";
-        let subscriber = tracing_subscriber::fmt().with_writer(writer).finish();
-        tracing::subscriber::with_default(subscriber, || tracing::info!(%text, "{text}"));
+        let open = || std::fs::File::options().append(true).open(file.path()).unwrap();
+        let text = "a\r\n\u{1b}[2J\u{9b}\u{202e}";
+        let log = || tracing::info!(%text, "{text}");
+        let coloured =
+            tracing_subscriber::fmt().fmt_fields(EscapedFields).with_ansi(true).with_writer(open());
+        tracing::subscriber::with_default(coloured.finish(), log);
+        let json = tracing_subscriber::fmt().json().with_writer(std::sync::Mutex::new(EscapedJson(open())));
+        tracing::subscriber::with_default(json.finish(), log);
         let log = std::fs::read_to_string(file.path()).unwrap();
-        assert_eq!((log.lines().count(), log.matches(r"a\r\nb").count()), (1, 2), "{log}");
+        assert_eq!((log.lines().count(), log.matches(r"a\r\n").count()), (2, 4), "{log}");
+        assert!(!log.contains(['\u{9b}', '\u{202e}']) && !log.contains("\u{1b}[2J"), "{log}");
+        assert!(log.contains("\u{1b}[32m INFO"), "{log}");
+        let record: serde_json::Value = log.lines().last().unwrap().parse().unwrap();
+        assert_eq!(record["fields"]["text"], text);
     }
 
     #[test]

@@ -5,6 +5,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use berth_text::terminal::escape;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::screen::{Format, Screen, stderr_is_terminal};
@@ -63,7 +64,7 @@ impl Progress {
                 state.set_len(self.meter.total.unwrap_or(0));
                 state.set_pos(done);
             });
-            bar.set_message(line);
+            bar.set_message(escape(&line).into_owned());
         } else if self.throttle.allow(now, screen.format) {
             screen.print_note(&line);
         }

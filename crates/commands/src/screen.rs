@@ -1,9 +1,12 @@
 //! Command output: results on stdout, and diagnostics on stderr.
+//!
+//! All text is escaped here, so no stored or remote value can control the terminal or forge a line.
 
 use std::fmt;
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::sync::Arc;
 
+use berth_text::terminal::{escape, escape_lines};
 use clap::ValueEnum;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -33,7 +36,7 @@ impl StderrHandle {
 
     pub fn line(&self, line: &str) {
         // A failed write to stderr cannot be reported.
-        let _ = writeln!(self.0.lock(), "{line}");
+        let _ = writeln!(self.0.lock(), "{}", escape(line));
     }
 }
 
@@ -86,17 +89,17 @@ impl Screen {
         }
     }
 
-    /// Prints `text` in table mode, and `object` otherwise.
+    /// Prints the lines of `text` in table mode, and `object` otherwise.
     pub fn print_result(&mut self, text: &str, object: &impl Serialize) -> io::Result<()> {
         match self.format {
-            Format::Table => self.print_text(text),
+            Format::Table => text.split('\n').try_for_each(|line| self.print_text(line)),
             _ => self.print_object(object),
         }
     }
 
     /// Prints a table, in table mode only.
     pub fn print_table<T>(&mut self, columns: &[Column<T>], rows: &[T]) -> io::Result<()> {
-        self.print_text(&table::lines(columns, rows).join("\n"))
+        table::lines(columns, rows).iter().try_for_each(|line| self.print_text(line))
     }
 
     /// Prints a blank line and a table, unless there are no rows.
@@ -116,7 +119,7 @@ impl Screen {
 
     /// Prints one element of a streamed JSON array. Call [`Screen::close_array`] after the last one.
     pub(crate) fn print_element(&mut self, object: &Value, is_first: bool) -> io::Result<()> {
-        let text = serde_json::to_string_pretty(object)?.replace('\n', "\n  ");
+        let text = escape_lines(&serde_json::to_string_pretty(object)?).replace('\n', "\n  ");
         write!(self.out, "{}{text}", if is_first { "[\n  " } else { ",\n  " })
     }
 
@@ -143,20 +146,20 @@ impl Screen {
         self.print_json(object)
     }
 
-    /// Prints a line on stdout, in table mode only.
+    /// Prints one line on stdout, in table mode only. A line break in it is escaped.
     pub fn print_text(&mut self, line: &str) -> io::Result<()> {
         match self.format {
-            Format::Table => writeln!(self.out, "{line}"),
+            Format::Table => writeln!(self.out, "{}", escape(line)),
             _ => Ok(()),
         }
     }
 
     fn print_json(&mut self, value: Value) -> io::Result<()> {
-        match self.format {
-            Format::Jsonl => serde_json::to_writer(&mut self.out, &value)?,
-            _ => serde_json::to_writer_pretty(&mut self.out, &value)?,
-        }
-        writeln!(self.out)
+        let json = match self.format {
+            Format::Jsonl => serde_json::to_string(&value)?,
+            _ => serde_json::to_string_pretty(&value)?,
+        };
+        writeln!(self.out, "{}", escape_lines(&json))
     }
 
     /// Returns stdout, for output that has its own format.
@@ -175,7 +178,7 @@ impl Screen {
         self.err.clone()
     }
 
-    /// Prints a line on stderr.
+    /// Prints one line on stderr. A line break in it is escaped.
     pub fn print_note(&mut self, line: &str) {
         self.err.line(line);
     }
@@ -187,6 +190,24 @@ impl Screen {
 
     pub fn flush(&mut self) -> io::Result<()> {
         self.out.flush()
+    }
+}
+
+/// Returns the process's stdout. On a terminal, it also escapes formats that have no escapes of their own, such as CSV.
+pub fn process_stdout() -> Box<dyn Write + Send> {
+    if io::stdout().is_terminal() { Box::new(Escaping(io::stdout())) } else { Box::new(io::stdout()) }
+}
+
+/// Each write must end with a whole character.
+struct Escaping<W>(W);
+
+impl<W: Write> Write for Escaping<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write_all(escape_lines(&String::from_utf8_lossy(bytes)).as_bytes()).map(|()| bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
     }
 }
 
@@ -245,6 +266,21 @@ pub(crate) mod tests {
         let array: Value =
             serde_json::from_str(&printed(Format::Json, |s| s.print_list(&columns, &rows).unwrap())).unwrap();
         assert_eq!(array, json!(rows));
+    }
+
+    #[test]
+    fn control_characters_are_escaped_and_json_keeps_its_values() {
+        let (text, escaped) = ("a\n\u{1b}\u{7f}\u{9b}\u{202e}", r"a\n\u001b\u007f\u009b\u202e");
+        let columns: [Column<&str>; 2] = [Column::new("A", cell), Column::new("B", |_| cell("b"))];
+        let print = |format| printed(format, |s| s.print_list(&columns, &[text]).unwrap());
+        assert_eq!(print(Format::Table), format!(" {:27}  B\n {escaped}  b\n", "A"));
+        assert_eq!(print(Format::Json), format!("[\n  \"{escaped}\"\n]\n"));
+        assert_eq!(serde_json::from_str::<String>(&print(Format::Jsonl)).unwrap(), text);
+        assert_eq!(printed(Format::Table, |s| s.print_text(text).unwrap()), format!("{escaped}\n"));
+
+        let mut terminal = Escaping(Vec::new());
+        terminal.write_all("d1,\u{202e}\n".as_bytes()).unwrap();
+        assert_eq!(terminal.0, b"d1,\\u202e\n");
     }
 
     #[test]

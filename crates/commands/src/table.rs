@@ -1,5 +1,6 @@
 //! Tables of typed rows.
 
+use berth_text::terminal::escape;
 use comfy_table::presets;
 use serde::Serialize;
 use serde_json::Value;
@@ -53,7 +54,8 @@ fn layout(headings: Vec<Heading>, cells: Vec<Cell>) -> Vec<String> {
     table.set_header(headings.iter().filter(|heading| is_shown(heading)).map(|heading| heading.text));
     for row in cells.chunks(headings.len().max(1)) {
         let shown = row.iter().zip(&headings).filter(|(_, heading)| is_shown(heading));
-        table.add_row(shown.map(|(cell, _)| cell.as_deref().unwrap_or_default()));
+        // Escapes count towards the width of a column.
+        table.add_row(shown.map(|(cell, _)| escape(cell.as_deref().unwrap_or_default())));
     }
     table.lines().map(|line| line.trim_end().to_owned()).collect()
 }

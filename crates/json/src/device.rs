@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use berth_proto::v1;
+use berth_text::shell;
 
 use crate::common::{CapacityWarning, Header};
-use crate::format::{each, millis, shell_quote, text, time};
+use crate::format::{each, millis, text, time};
 use crate::names::Name;
 
 documents! {
@@ -97,7 +98,7 @@ documents! {
 /// A migration rejects a device that already maps to its target, so the command first reverses the write.
 fn move_command(device_id: &str, dry_run: bool, epoch: u64, change: &v1::MappingOnlyMove) -> String {
     let v1::MappingOnlyMove { from, to, from_closed } = change;
-    let id = format!("{}{}", if device_id.starts_with('-') { "-- " } else { "" }, shell_quote(device_id));
+    let id = shell::operand(device_id);
     let create = format!("berth migrate create --to-hub {to} --automatic {id}");
     match (dry_run, from_closed) {
         (true, _) => create,

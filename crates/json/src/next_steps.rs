@@ -1,6 +1,7 @@
 //! Suggests the next commands for a migration.
 
 use berth_proto::v1;
+use berth_text::shell;
 use v1::migration_spec::Population;
 use v1::{MigrationPhase as Phase, MigrationVerb as Verb};
 
@@ -91,7 +92,7 @@ pub fn uncordon_command(migration: &v1::Migration) -> Option<String> {
     let Some(Population::Selector(selector)) = &spec.population else { return None };
     match (selector.hub.as_str(), selector.stamp.as_str()) {
         ("", "") => None,
-        ("", stamp) => Some(format!("berth stamp uncordon {stamp}")),
+        ("", stamp) => Some(format!("berth stamp uncordon {}", shell::operand(stamp))),
         (hub, _) => Some(format!("berth hub uncordon {hub}")),
     }
 }

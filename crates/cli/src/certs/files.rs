@@ -56,23 +56,18 @@ impl Certificate {
 
 fn common_name(name: &X509Name<'_>) -> String {
     let common = name.iter_common_name().find_map(|attribute| attribute.as_str().ok());
-    printable(common.unwrap_or(&name.to_string()))
+    common.map_or_else(|| name.to_string(), str::to_owned)
 }
 
 fn alternative_name(name: &GeneralName<'_>) -> Option<String> {
     match *name {
-        GeneralName::DNSName(text) | GeneralName::URI(text) => Some(printable(text)),
+        GeneralName::DNSName(text) | GeneralName::URI(text) => Some((*text).to_owned()),
         GeneralName::IPAddress(bytes) => {
             let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
             v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok().map(|ip| ip.to_string())
         }
         _ => None,
     }
-}
-
-/// Keeps a remote certificate from sending control sequences to the terminal.
-fn printable(text: &str) -> String {
-    text.replace(char::is_control, "?")
 }
 
 pub(super) fn read_certificates(path: &Path) -> Result<Vec<Certificate>, Failure> {

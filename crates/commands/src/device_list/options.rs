@@ -1,5 +1,6 @@
 //! Flags that override the detection of a list's layout.
 
+use berth_text::shell;
 use clap::{Args, ValueEnum};
 use encoding_rs::Encoding;
 
@@ -56,13 +57,13 @@ impl IdListArgs {
         Options { purpose, format: self.ids_format, args: self.list.clone() }
     }
 
-    /// The arguments that repeat these flags in a suggested command.
+    /// The quoted arguments that repeat these flags in a suggested command.
     pub(crate) fn to_words(&self) -> Vec<String> {
         let format = self.ids_format.and_then(|format| format.to_possible_value());
         let words = [
             format.map(|format| format!("--ids-format={}", format.get_name())),
-            self.list.id_column.as_ref().map(|name| format!("--id-column={name}")),
-            self.list.columns.as_ref().map(|names| format!("--columns={names}")),
+            self.list.id_column.as_ref().map(|name| shell::option("--id-column", name)),
+            self.list.columns.as_ref().map(|names| shell::option("--columns", names)),
             self.list.encoding.map(|encoding| format!("--encoding={}", encoding.name())),
             self.list.allow_scientific_ids.then(|| "--allow-scientific-ids".to_owned()),
         ];

@@ -180,7 +180,8 @@ fn print_plan(plan: &v1::BalancePlan, screen: &mut Screen) -> io::Result<()> {
             number => format!("Migration {number}: "),
         };
         let effects = describe_effects(*devices, *takes, costs);
-        screen.print_text(&format!("{prefix}{from} -> {to}: {effects}\n  {reason}"))?;
+        screen.print_text(&format!("{prefix}{from} -> {to}: {effects}"))?;
+        screen.print_text(&format!("  {reason}"))?;
     }
     if plan.moves.len() > 1 {
         let effects = describe_effects(total_devices(plan), plan.takes, &plan.costs);

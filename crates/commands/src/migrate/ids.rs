@@ -6,8 +6,8 @@ use std::sync::{Arc, Once, OnceLock};
 
 use berth_client::{STAGE_CHUNK_IDS_MAX, v1};
 use berth_core::DeviceId;
-use berth_json::format::shell_quote;
 use berth_json::migration::RefusedLine;
+use berth_text::shell;
 use clap::Args;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -122,15 +122,11 @@ impl IdList {
     /// Returns the arguments that repeat this list at the end of a suggested command.
     pub(super) fn to_arguments(&self) -> String {
         match &self.source {
-            IdSource::Arguments(ids) => {
-                let words = ids.iter().map(|id| shell_quote(id)).collect::<Vec<_>>().join(" ");
-                // An ID can start with a dash.
-                if ids.iter().any(|id| id.starts_with('-')) { format!("-- {words}") } else { words }
-            }
+            IdSource::Arguments(ids) => shell::operands(&Vec::from_iter(ids.iter().map(String::as_str))),
             IdSource::File(file) => {
                 let mut words = file.args.to_words();
-                words.extend(["--ids-file".to_owned(), file.path.display().to_string()]);
-                words.iter().map(|word| shell_quote(word)).collect::<Vec<_>>().join(" ")
+                words.push(shell::option("--ids-file", &file.path.to_string_lossy()));
+                words.join(" ")
             }
         }
     }

@@ -5,8 +5,8 @@ pub(super) mod text;
 use std::sync::Arc;
 
 use berth_client::{Client, Error, v1};
-use berth_json::format::shell_quote;
 use berth_json::plan::{ENROLLMENTS_MAX, Plan, PlanContext};
+use berth_text::shell;
 use clap::Args;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
@@ -159,7 +159,7 @@ fn command_line(
         .push(if spec.mode() == v1::MigrationMode::CutOver { "--cut-over" } else { "--handover" }.to_owned());
     let mut flag = |flag: &str, value: &str| {
         if !value.is_empty() {
-            words.push(format!("{flag} {}", shell_quote(value)));
+            words.push(shell::option(flag, value));
         }
     };
     if let Some(Population::Selector(selector)) = &spec.population {
@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_costs_and_shell_words_are_formatted() {
+    fn durations_and_costs_are_formatted() {
         for (ms, expected) in [
             (0, "0 s"),
             (999, "1 s"),
@@ -231,8 +231,6 @@ mod tests {
             assert_eq!(text::format_millis(ms), expected);
         }
         assert_eq!((signed(-1_500_000), signed(0)), ("-1.5".to_owned(), "+0".to_owned()));
-        assert_eq!(shell_quote("h-1.example"), "h-1.example");
-        assert_eq!(shell_quote("it's so"), r"'it'\''s so'");
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use berth_client::{Client, v1};
 use berth_json::migration::Migration;
 use berth_json::progress::Progress;
+use berth_text::terminal::escape;
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget};
 
 use super::{actions, next, plan, render, traffic};
@@ -243,7 +244,7 @@ impl WaveBars {
     }
 
     fn show(&mut self, migration: &v1::Migration, line: &str) {
-        self.head.set_message(format!("{} {line}", migration.name));
+        self.head.set_message(escape(&format!("{} {line}", migration.name)).into_owned());
         // There are at most 64 waves.
         while self.waves.len() < migration.waves.len() {
             let bar = ProgressBar::new(0)
@@ -263,7 +264,7 @@ impl WaveBars {
 
     fn println(&self, line: &str) {
         // A failed write to stderr cannot be reported.
-        let _ = self.all.println(line);
+        let _ = self.all.println(escape(line));
     }
 
     fn clear(&self) {

@@ -77,7 +77,8 @@ pub enum IdentityError {
     Damaged { path: PathBuf, problem: String },
     #[error(
         "{path} shows that this data directory belongs to node {found:?}, not {expected:?}; use the \
-         correct directory, or start with --node-name {found}"
+         correct directory, or start with {}",
+        berth_text::shell::option("--node-name", found)
     )]
     WrongName { path: PathBuf, found: String, expected: String },
     #[error(

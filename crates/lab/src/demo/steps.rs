@@ -66,11 +66,13 @@ impl<'a> Steps<'a> {
         Failure { message: format!("the demo failed: {}", failure.message), ..failure }
     }
 
-    /// Prints a line immediately. With JSON output, it goes to stderr.
-    pub(super) fn print(&mut self, line: &str) -> Result<(), Failure> {
-        match self.screen.format {
-            Format::Table => self.screen.print_text(line)?,
-            Format::Json | Format::Jsonl => self.screen.print_note(line),
+    /// Prints lines immediately. With JSON output, they go to stderr.
+    pub(super) fn print(&mut self, text: &str) -> Result<(), Failure> {
+        for line in text.split('\n') {
+            match self.screen.format {
+                Format::Table => self.screen.print_text(line)?,
+                Format::Json | Format::Jsonl => self.screen.print_note(line),
+            }
         }
         Ok(self.screen.flush()?)
     }

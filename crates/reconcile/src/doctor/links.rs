@@ -85,9 +85,9 @@ impl<'a> ScopeLinks<'a> {
             |instance: &&DpsProperties| instance.id_scope.iter().any(|id| id.eq_ignore_ascii_case(name));
         let Some(instance) = instances.iter().find(has_id) else {
             let id = instances.iter().find(|instance| has_host(instance, self.scope))?.id_scope.as_ref()?;
-            let host = &self.scope.service_host;
+            let (host, operand) = (&self.scope.service_host, berth_text::shell::operand(id));
             let fix = format!(
-                "run `berth scope create {id} --service-host {host} --credential-ref REFERENCE` and use that scope, \
+                "run `berth scope create {operand} --service-host {host} --credential-ref REFERENCE` and use that scope, \
                  or `berth scope update {name} --service-host HOST`"
             );
             return Some(vec![self.subject.problem(

@@ -5,6 +5,7 @@ use std::time::Duration;
 use berth_core::migration::{Migration, Phase};
 use berth_proto::v1::{Condition, PlaceFill};
 use berth_store::machine::AzureHold;
+use berth_text::shell;
 
 use crate::metrics::NodeHealth;
 
@@ -50,7 +51,8 @@ pub(super) fn unreachable(node: &NodeHealth, has_quorum: bool) -> Option<Conditi
     let problem = format!("node {name} at {} has not responded for {seconds} s", node.peer_addr);
     let mut fix = format!("start {name} or repair the network");
     if has_quorum {
-        fix += &format!("; if its data is lost, run `berth cluster remove {name}` and add a new node");
+        let node = shell::operand(name);
+        fix += &format!("; if its data is lost, run `berth cluster remove {node}` and add a new node");
     }
     Some(warning("NODE_UNREACHABLE", name, problem, &fix))
 }
@@ -106,10 +108,12 @@ pub(super) fn full_places(places: &[PlaceFill]) -> impl Iterator<Item = Conditio
         let PlaceFill { kind, name, devices, reserved, capacity } = place;
         let capacity = (*capacity)?;
         ((devices + reserved) * 100 > capacity.saturating_mul(FILL_PERCENT_MAX)).then(|| {
-            let problem =
-                format!("{kind} {name} has {devices} devices and {reserved} reservations; its capacity is {capacity}");
+            let problem = format!(
+                "{kind} {name} has {devices} devices and {reserved} reservations; its capacity is {capacity}"
+            );
+            let source = shell::option(&format!("--{kind}"), name);
             let fix = format!(
-                "move devices with `berth migrate create --{kind} {name} --percent 20 --to TARGET`, or raise its \
+                "move devices with `berth migrate create {source} --percent 20 --to TARGET`, or raise its \
                  hard capacity if Azure's limits allow"
             );
             warning("PLACE_FULL", name, problem, &fix)

@@ -2,6 +2,7 @@
 
 use berth_consensus::raft::Divergence;
 use berth_proto::v1::Condition;
+use berth_text::shell;
 
 use super::conditions::{no_quorum, warning};
 use crate::metrics::NodeHealth;
@@ -62,7 +63,9 @@ pub(super) fn too_few_voters(nodes: &[NodeHealth], expected: usize) -> Option<Co
             problem += ", so it stops if one fails";
         }
         let fix = match nodes.iter().find(|node| !node.is_voter) {
-            Some(learner) => format!("run `berth cluster promote {}` once it has caught up", learner.name),
+            Some(learner) => {
+                format!("run `berth cluster promote {}` once it has caught up", shell::operand(&learner.name))
+            }
             None => {
                 "add a node; to keep a smaller cluster, take the removed nodes out of --bootstrap".to_owned()
             }

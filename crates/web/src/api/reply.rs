@@ -102,9 +102,14 @@ pub(crate) fn query_with_token(request: &Uri, token: &str) -> String {
 
 /// Serializes a document as one line.
 pub(crate) fn to_json(document: &impl Serialize) -> Vec<u8> {
-    let mut line = Vec::with_capacity(512);
     // Documents have only string keys, so this cannot fail.
-    let _ = serde_json::to_writer(&mut line, document);
-    line.push(b'\n');
-    line
+    into_line(serde_json::to_string(document).unwrap_or_default())
+}
+
+/// Escapes the control characters that JSON allows, because `curl` may print the line on a terminal.
+fn into_line(mut json: String) -> Vec<u8> {
+    if let std::borrow::Cow::Owned(escaped) = berth_text::terminal::escape(&json) {
+        json = escaped;
+    }
+    (json + "\n").into_bytes()
 }

@@ -53,7 +53,8 @@ pub(super) fn print(mode: v1::MigrationMode, plan: &Plan, screen: &mut Screen) -
     screen.print_section(&conflict_columns(plan), &plan.conflicts)?;
     screen.print_section(&LIMIT_COLUMNS, &plan.limits)?;
     if let Some(tightest) = plan.limits.first() {
-        screen.print_text(&format!("\nBottleneck: {} at {}", tightest.kind, resource(tightest)))?;
+        screen.print_text("")?;
+        screen.print_text(&format!("Bottleneck: {} at {}", tightest.kind, resource(tightest)))?;
         tightest.arithmetic.iter().try_for_each(|line| screen.print_text(&format!("  {line}")))?;
     }
     screen.print_text("")?;

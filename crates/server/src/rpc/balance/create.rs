@@ -163,7 +163,10 @@ impl Api {
         let edit =
             TopologyEdit { patches: vec![(ObjectPrecondition::Present, patch)], ..TopologyEdit::default() };
         self.execute(write, Command::Topology(edit)).await?;
-        Ok(Some(format!("the {kind} is now cordoned; `berth {kind} uncordon {name}` reopens it")))
+        Ok(Some(format!(
+            "the {kind} is now cordoned; `berth {kind} uncordon {}` reopens it",
+            berth_text::shell::operand(&name)
+        )))
     }
 }
 

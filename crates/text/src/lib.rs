@@ -1,0 +1,4 @@
+//! Makes arbitrary text safe to print on a terminal, and to paste into a shell.
+
+pub mod shell;
+pub mod terminal;
