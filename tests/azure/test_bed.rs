@@ -230,6 +230,7 @@ impl TestBed {
                 hook_secret: Some(format!("file:{}", hook_secret.display())),
                 ..AzureSettings::default()
             },
+            audit_file: Some(dir.path().join("audit")),
             ..Settings::default()
         };
         let injected = Dependencies {

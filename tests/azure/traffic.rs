@@ -13,6 +13,7 @@ use berth_azure::traffic_manager::{
 use berth_azure::{ARM_SCOPE, Client, Credential, Endpoints, KeySource, StoredToken, System, Transport};
 use berth_client::v1;
 use berth_emulator::{Command, FailNext};
+use serde_json::{Value, json};
 use tonic::Code;
 
 use crate::migrations::MigrationTest;
@@ -309,6 +310,27 @@ async fn rollback_flips_then_restores_endpoints() {
     );
     assert_eq!(test.base.calls(PATCH), 4, "each endpoint was written once in each direction");
     assert_eq!(ended.outcomes.unwrap().rolled_back, DEVICES as u64);
+
+    // The wait for the TTL has given the log's thread time to write these lines.
+    let log = std::fs::read_to_string(test.base.bed.dir.path().join("audit")).unwrap();
+    let lines =
+        Vec::from_iter(log.lines().filter_map(|line| Some(line.parse::<Value>().ok()?["fields"].take())));
+    let details = |action: &'static str| {
+        let lines = lines.iter().filter(move |line| line["action"] == action && line["result"] == "OK");
+        lines.map(|line| &line["details"])
+    };
+    let writes = details("traffic.update").map(|write| {
+        json!([write["traffic"][0]["endpoint"], write["from"]["enabled"], write["to"], write["rollback"]])
+    });
+    let expected = json!([
+        ["green", false, { "weight": 500, "enabled": true }, false],
+        ["blue", true, { "weight": null, "enabled": false }, false],
+        ["blue", false, { "weight": null, "enabled": true }, true],
+        ["green", true, { "weight": 5, "enabled": false }, true],
+    ]);
+    assert_eq!(writes.collect::<Value>(), expected);
+    let profiles = details("migration.create").chain(details("migration.traffic"));
+    assert_eq!(profiles.filter(|details| details["traffic"][0]["profile"] == "fleet").count(), 9, "{log}");
     test.base.stop().await;
 }
 

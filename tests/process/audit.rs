@@ -11,6 +11,7 @@ use berth_tests::process::{Cli, Cluster, ClusterOptions, Security, eventually, r
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+use tower::ServiceExt;
 
 use crate::common::binary;
 use crate::hold::{call_hook_for, start_with_azure, wait_for_output};
@@ -173,6 +174,104 @@ async fn caller_text_cannot_forge_a_line_or_a_name() {
     ] {
         assert_eq!(find(&log, &pattern).len(), 1, "{pattern}\n{log}");
     }
+}
+
+#[tokio::test]
+async fn migration_lines_have_the_specification_and_topology_changes() {
+    let mut cluster = start(ClusterOptions::default()).await;
+    let cli = cluster.cli(0);
+    for line in [
+        "stamp create t",
+        "hub create c.example.net --stamp t",
+        "route create app.example --stamp s",
+        &format!("device assign d1 --hub {A}"),
+        &format!(
+            "migrate create --cut-over --hub {A} --status assigned --percent 99.99 --to t --route app.example \
+             --cordon-source --overcommit --ready 0.07% --abort-failed 5% --abort-rolls-back --nudge reconnect"
+        ),
+        "migrate stage 1",
+        "migrate start 1 --accept-no-lever",
+        "migrate rollback 1",
+    ] {
+        cli.ok(line);
+    }
+    cluster.stop(0);
+
+    let diff = |object: &str, field: &str, from, to| json!([{ "object": object, "change": "UPDATED", "fields": { field: { "from": from, "to": to } } }]);
+    let created = json!({
+        "mode": "CUT_OVER", "selector": { "hub": A, "status": "ASSIGNED", "percent": "99.99%" }, "waves": ["rest"],
+        "routes": ["app.example"], "cordon_source": true, "overcommit": true, "source_lost": false,
+        "ramp": { "ready": "0.07%", "abort": { "failed": "5%" }, "nudge": "reconnect" },
+        "diff": diff(&format!("hubs/{A}"), "state", "ACTIVE", "CORDONED"),
+    });
+    let log = cluster.log(0);
+    for (action, details) in [
+        ("migration.create", created),
+        (
+            "migration.start",
+            json!({ "accept_no_lever": true, "diff": diff("routes/app.example", "stamp", "s", "t") }),
+        ),
+        ("migration.roll_back", json!({ "diff": diff("routes/app.example", "stamp", "t", "s") })),
+    ] {
+        assert_eq!(find(&log, &json!({ "action": action, "details": details })).len(), 1, "{details}\n{log}");
+    }
+}
+
+#[tokio::test]
+async fn only_a_new_hub_counts_as_moved() {
+    let mut cluster = start(ClusterOptions::default()).await;
+    let (cli, csv) = (cluster.cli(0).env("BERTH_ACTOR", "Zoë 山田"), cluster.path("devices.csv"));
+    for rows in [format!("d1,{A},assigned\nd2,{A},assigned"), format!("d1,{A},disabled\nd2,{B},disabled")] {
+        fs::write(&csv, format!("device_id,hub,status\n{rows}\n")).unwrap();
+        cli.ok(&format!("import {} --if-exists update", csv.display()));
+    }
+    cli.ok("device assign d1 --status assigned");
+    cluster.stop(0);
+
+    let line = |object, moved, status_changed| json!({ "actor": "Zoë 山田", "object": object, "details": { "moved": moved, "status_changed": status_changed } });
+    assert_lines(&cluster.log(0), &[line("devices", 0, 0), line("devices", 1, 1), line("devices/d1", 0, 1)]);
+}
+
+#[tokio::test]
+async fn refused_http_request_is_recorded_once_as_its_call() {
+    let mut cluster = start(with_roles(Security::Tls)).await;
+    let (form, large) = ("application/x-www-form-urlencoded", "x".repeat(20_000));
+    let (cordon, assign) = ("POST /console/action?do=cordon&id=stamp:s", "PUT /v1/devices/d1");
+    let (create, release) = ("POST /console/new-migration", "POST /v1/migrations/1/release");
+    let cases = [
+        ("anonymous", assign, "{", 401, "UNAUTHENTICATED", "DeviceService/Assign"),
+        ("anonymous", assign, &large, 401, "UNAUTHENTICATED", "DeviceService/Assign"),
+        ("anonymous", release, "{}", 401, "UNAUTHENTICATED", "MigrationService/ReleaseWave"),
+        ("anonymous", cordon, "", 401, "UNAUTHENTICATED", "TopologyService/SetState"),
+        ("anonymous", create, "plan_token=1", 401, "UNAUTHENTICATED", "MigrationService/CreateMigration"),
+        ("anonymous", create, "", 401, "UNAUTHENTICATED", "MigrationService/PlanMigration"),
+        ("viewer", cordon, "", 403, "PERMISSION_DENIED", "TopologyService/SetState"),
+        ("operator", assign, "{", 400, "INVALID_ARGUMENT", "DeviceService/Assign"),
+        ("operator", assign, r#"{"hub": "c"}"#, 404, "HUB_UNKNOWN", "DeviceService/Assign"),
+        ("operator", cordon, "", 403, "CROSS_ORIGIN", "TopologyService/SetState"),
+        ("anonymous", assign, "{}", 403, "CROSS_ORIGIN", "DeviceService/Assign"),
+    ];
+    let mut lines = Vec::new();
+    for (index, (caller, line, body, status, result, rpc)) in cases.into_iter().enumerate() {
+        let ((method, uri), actor) = (line.split_once(' ').unwrap(), format!("Zoë {index}"));
+        let latin_1 = Vec::from_iter(actor.chars().map(|character| character as u8));
+        let request = http::Request::builder()
+            .method(method)
+            .uri(uri)
+            .header("content-type", if uri.starts_with("/v1/") { "application/json" } else { form })
+            .header("sec-fetch-site", if result == "CROSS_ORIGIN" { "cross-site" } else { "same-origin" })
+            .header("berth-actor", if index % 2 == 0 { actor.as_bytes() } else { &latin_1 });
+        let folder =
+            if caller == "anonymous" { cluster.certs().ca_only() } else { cluster.certs().client(caller) };
+        let request = request.body(tonic::body::Body::new(body.to_owned())).unwrap();
+        let response = cluster.channel_as(0, Some(&folder)).oneshot(request).await.unwrap();
+        assert_eq!(response.status(), status, "case {index}");
+        lines.push(
+            json!({ "actor": actor, "caller": caller, "result": result, "rpc": format!("berth.v1.{rpc}") }),
+        );
+    }
+    cluster.stop(0);
+    assert_lines(&cluster.log(0), &lines);
 }
 
 #[tokio::test]

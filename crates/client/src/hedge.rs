@@ -23,6 +23,11 @@ impl Client {
     pub(crate) fn request_with_actor<Q>(&self, message: Q) -> tonic::Request<Q> {
         let mut request = tonic::Request::new(message);
         let actor: String = self.options().actor.chars().filter(|c| matches!(c, ' '..='~')).collect();
+        // Nodes of earlier releases read only the ASCII form.
+        if actor != self.options().actor {
+            let name = tonic::metadata::MetadataValue::from_bytes(self.options().actor.as_bytes());
+            request.metadata_mut().insert_bin(berth_auth::ACTOR_BINARY_HEADER, name);
+        }
         if let (false, Ok(actor)) = (actor.is_empty(), actor.parse()) {
             request.metadata_mut().insert(ACTOR_KEY, actor);
         }

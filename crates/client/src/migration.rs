@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_auth::ACTOR_BINARY_HEADER;
 use berth_proto::convert::ACTOR_KEY;
 use berth_proto::method::HasHeader;
 use berth_proto::v1;
@@ -225,13 +226,16 @@ async fn open_staging(
     start: tonic::Request<v1::StageMigrationStart>,
 ) -> Result<tonic::Response<StagingStream>, tonic::Status> {
     let (requests, queue) = mpsc::channel(STAGE_CHUNKS_AHEAD_MAX);
-    let actor = start.metadata().get(ACTOR_KEY).cloned();
-    let message = Some(Message::Start(start.into_inner()));
+    let (metadata, _, start) = start.into_parts();
+    let message = Some(Message::Start(start));
     // Cannot fail: the channel is empty and its receiver is alive.
     let _ = requests.try_send(v1::StageMigrationRequest { message });
     let mut stream = tonic::Request::new(ReceiverStream::new(queue));
-    if let Some(actor) = actor {
-        stream.metadata_mut().insert(ACTOR_KEY, actor);
+    if let Some(actor) = metadata.get(ACTOR_KEY) {
+        stream.metadata_mut().insert(ACTOR_KEY, actor.clone());
+    }
+    if let Some(actor) = metadata.get_bin(ACTOR_BINARY_HEADER) {
+        stream.metadata_mut().insert_bin(ACTOR_BINARY_HEADER, actor.clone());
     }
     let mut service = MigrationServiceClient::new(channel).max_encoding_message_size(STAGE_CHUNK_BYTES_MAX);
     let responses = service.stage_migration(stream).await?;

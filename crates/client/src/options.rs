@@ -23,7 +23,7 @@ pub struct Options {
     /// After this time a lookup is also sent to a second node, and the first response wins. The retry budget
     /// limits the number of such requests.
     pub hedge_after: Duration,
-    /// The caller's name, recorded with each change. Only printable ASCII is sent. Empty sends no name.
+    /// The caller's name, recorded with each change. Empty sends no name.
     pub actor: String,
     /// Connections per node, used round-robin. HTTP/2 serializes each connection's frames, so two or more
     /// help.

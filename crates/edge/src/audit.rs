@@ -8,27 +8,32 @@ mod call;
 mod command;
 mod line;
 mod metrics;
+mod migration;
 mod queue;
 mod sink;
 
+use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use berth_auth::ACTOR_BINARY_HEADER;
 use berth_core::Outcome;
 use berth_proto::convert::{ACTOR_KEY, Envelope};
 use berth_proto::error::ApiError;
 use bytes::Bytes;
-use http::HeaderMap;
+use http::{HeaderMap, HeaderName, HeaderValue};
 use serde_json::Value;
 use tonic::Status;
+use tonic::metadata::MetadataMap;
 
 pub use call::{
     AuditedCall, for_report, inherit, note_object, note_repeat, note_request, note_revision, side_effect,
 };
-pub use command::describe_spec;
+pub use command::CommandEffects;
 pub use metrics::AuditMetrics;
+pub use migration::{describe_spec, describe_switch};
 pub use sink::AuditFileError;
 
 use crate::access::{Caller, CredentialKind};
@@ -63,8 +68,11 @@ impl AuditLog {
 
     /// Records a call that was refused before it reached its handler.
     pub fn refusal(&self, call: CallInfo, status: &Status) {
-        let result = AuditResult::from(&ApiError::from(status));
-        self.record(Record { call: Some(Arc::new(call)), result, ..Record::default() });
+        self.refusal_with(call, AuditResult::from(&ApiError::from(status)), Value::Null);
+    }
+
+    pub(crate) fn refusal_with(&self, call: CallInfo, result: AuditResult, details: Value) {
+        self.record(Record { call: Some(Arc::new(call)), result, details, ..Record::default() });
     }
 
     /// Starts the record of a change that is not a directory command. The current call, if any, is its author.
@@ -112,16 +120,27 @@ pub struct CallInfo {
 
 impl CallInfo {
     pub fn new(caller: Option<&Caller>, address: SocketAddr, rpc: &'static str, headers: &HeaderMap) -> Self {
-        let actor = headers.get(ACTOR_KEY).and_then(|value| value.to_str().ok());
         Self {
             name: caller.map_or(Caller::ANONYMOUS, |caller| caller.name.as_str()).to_owned(),
             credential: caller.map_or(CredentialKind::None, |caller| caller.credential),
-            actor: Envelope::actor(actor.unwrap_or_default()),
+            actor: Envelope::actor(&declared_actor(headers).unwrap_or_default()),
             address,
             rpc,
             trace_id: TraceContext::from_headers(headers).map(|context| context.trace_id),
         }
     }
+}
+
+/// Reads the name as UTF-8, or else as Latin-1, which browsers and many HTTP libraries send.
+fn declared_actor(headers: &HeaderMap) -> Option<String> {
+    let binary = headers.get(ACTOR_BINARY_HEADER).and_then(|value| {
+        let headers = HeaderMap::from_iter([(HeaderName::from_static(ACTOR_BINARY_HEADER), value.clone())]);
+        MetadataMap::from_headers(headers).get_bin(ACTOR_BINARY_HEADER)?.to_bytes().ok()
+    });
+    let bytes = binary.as_deref().or_else(|| headers.get(ACTOR_KEY).map(HeaderValue::as_bytes))?;
+    Some(
+        str::from_utf8(bytes).map_or_else(|_| bytes.iter().copied().map(char::from).collect(), str::to_owned),
+    )
 }
 
 #[derive(Debug, Clone, Default)]
@@ -135,14 +154,14 @@ pub enum AuditResult {
     #[default]
     Unknown,
     Failed {
-        reason: &'static str,
+        reason: Cow<'static, str>,
         message: String,
     },
 }
 
 impl AuditResult {
-    pub fn failed(reason: &'static str, error: &impl ToString) -> Self {
-        let message = error.to_string();
+    pub fn failed(reason: impl Into<Cow<'static, str>>, error: &impl ToString) -> Self {
+        let (reason, message) = (reason.into(), error.to_string());
         Self::Failed { reason, message: message[..message.floor_char_boundary(ERROR_BYTES_MAX)].to_owned() }
     }
 }
@@ -172,6 +191,8 @@ struct Record {
     /// The encoded proposal, if the change is a directory command. Its content replaces the fields above.
     proposal: Bytes,
     outcome: Option<Outcome>,
+    /// `None` for a retry, because only its outcome is stored.
+    effects: Option<CommandEffects>,
 }
 
 impl Record {
@@ -199,8 +220,18 @@ impl PendingRecord {
         self.with_revision(outcome.revision().0)
     }
 
+    pub fn with_effects(mut self, effects: CommandEffects) -> Self {
+        self.record.effects = Some(effects);
+        self
+    }
+
     pub fn finish(mut self, result: AuditResult) {
         self.record.result = result;
+    }
+
+    /// Writes no line, because nothing has changed.
+    pub fn discard(mut self) {
+        self.log = AuditLog::default();
     }
 
     /// Records `result` and returns it.

@@ -46,7 +46,7 @@ use tonic::body::Body;
 use tower::{Service, ServiceBuilder, service_fn};
 
 pub use accept::{BoundPort, ListenError, listen};
-pub use access::AccessControl;
+pub use access::{AccessControl, Probe, WebRefusal};
 pub use body_timeout::{DecodePermit, StreamActivity};
 pub use budget::{Account, Budget, Charge, WaitsFor};
 pub use forward::{LeaderRoute, ProxyTarget, REJECTION_KEY, Upstream, is_peer_rejection};

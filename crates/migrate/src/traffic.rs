@@ -19,6 +19,8 @@ use berth_core::migration::{
     TrafficEvent, TrafficState, TrafficStep, TrafficUpdate,
 };
 use berth_core::{Backoff, MigrationAction, MigrationNo, Rejection, Timestamp};
+use berth_edge::audit::{AuditLog, AuditResult, describe_switch};
+use berth_proto::convert::migration_name;
 use berth_reconcile::{AuthorityError, millis, while_leading};
 use berth_store::machine::Snapshot;
 use futures_util::future::BoxFuture;
@@ -43,6 +45,7 @@ pub struct TrafficSwitcher {
     fence: Arc<Fence>,
     arm: Option<Arc<ArmClient>>,
     clock: Arc<dyn Clock>,
+    audit: AuditLog,
     retries: BTreeMap<EndpointSwitch, RetryState>,
 }
 
@@ -68,8 +71,9 @@ impl TrafficSwitcher {
         fence: Arc<Fence>,
         arm: Option<ArmClient>,
         clock: Arc<dyn Clock>,
+        audit: AuditLog,
     ) -> Self {
-        Self { directory, raft, fence, arm: arm.map(Arc::new), clock, retries: BTreeMap::new() }
+        Self { directory, raft, fence, arm: arm.map(Arc::new), clock, audit, retries: BTreeMap::new() }
     }
 
     /// Runs forever, and works while this node is the leader.
@@ -135,7 +139,7 @@ impl TrafficSwitcher {
             },
             TrafficAction::Record(TrafficEvent::Failed(problem)) => self.fail(switch, &state, problem).await,
             TrafficAction::Record(event) => self.record(switch, event).await.is_ok(),
-            TrafficAction::Write(setting) => self.write(term, switch, (step, state), setting).await,
+            TrafficAction::Write(setting) => self.write(term, switch, (step, state), actual, setting).await,
         }
     }
 
@@ -162,6 +166,7 @@ impl TrafficSwitcher {
         term: u64,
         switch: EndpointSwitch,
         (step, state): (TrafficStep, TrafficState),
+        before: EndpointSetting,
         setting: EndpointSetting,
     ) -> bool {
         let Some(arm) = &self.arm else { return false };
@@ -169,7 +174,12 @@ impl TrafficSwitcher {
             Some((_, current)) if current == state => self.fence.permit(term),
             _ => Err(FenceError::Superseded),
         };
-        let result = match arm.change(&step, &setting, permit).await {
+        // The write has its own line, because the commit that follows it can fail.
+        let details = describe_switch(&step, &before, &setting, switch.is_rollback);
+        let line = self.audit.begin("traffic.update", migration_name(switch.no), details);
+        let response = arm.change(&step, &setting, permit).await;
+        let is_unknown = matches!(response, Err(ArmError::OutcomeUnknown(_)));
+        let result = match response {
             // The write may have been applied.
             Err(ArmError::OutcomeUnknown(cause)) => match arm.endpoint(&step).await {
                 Ok(actual) if setting.is_satisfied_by(&actual) => Ok(actual),
@@ -177,6 +187,11 @@ impl TrafficSwitcher {
             },
             result => result,
         };
+        match &result {
+            Ok(actual) if setting.is_satisfied_by(actual) => line.finish(AuditResult::Ok),
+            Err(_) if !is_unknown => line.discard(),
+            _ => line.finish(AuditResult::Unknown),
+        }
         match result {
             Ok(actual) if setting.is_satisfied_by(&actual) => {
                 let done = if switch.is_rollback { TrafficEvent::Returned } else { TrafficEvent::Done };

@@ -277,7 +277,10 @@ impl Node {
         tasks.spawn(Driver::new(directory.clone(), Arc::clone(&raft), Arc::clone(&clock), margin).run());
         tasks.spawn(MemberMover::new(directory.clone(), reconciler.clone(), Arc::clone(&clock)).run());
         let has_arm_credential = arm.is_some();
-        tasks.spawn(TrafficSwitcher::new(directory.clone(), Arc::clone(&raft), fence, arm, clock).run());
+        tasks.spawn(
+            TrafficSwitcher::new(directory.clone(), Arc::clone(&raft), fence, arm, clock, audit.clone())
+                .run(),
+        );
 
         let doctor = Doctor::new(reconciler.clone(), &config.azure)?;
         let api = Arc::new(Api::new(directory.clone(), reconciler.clone(), doctor, has_arm_credential));

@@ -2,8 +2,11 @@
 
 use std::sync::Arc;
 
-use berth_edge::listener::{Account, Handler, RequestBody, ResponseFuture, WebHandler, meter_data};
-use berth_web::{AllowedHosts, Reservation, Transport};
+use berth_edge::audit::AuditResult;
+use berth_edge::listener::{
+    Account, Handler, Probe, RequestBody, ResponseFuture, WebHandler, WebRefusal, meter_data,
+};
+use berth_web::{AllowedHosts, Refusal, Reservation, Transport};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
@@ -43,6 +46,20 @@ impl Transport for LocalTransport {
     fn call(&self, request: Request<Bytes>) -> BoxFuture<'static, Response<Body>> {
         let request = request.map(|messages| RequestBody::Right(Full::new(messages)));
         (self.handler)(request, Arc::clone(&self.account)).map(|Ok(response)| response).boxed()
+    }
+
+    fn probe(
+        &self,
+        mut request: Request<Bytes>,
+        refusal: Option<Refusal>,
+    ) -> Option<BoxFuture<'static, Response<Body>>> {
+        let refusal = refusal.map(|Refusal { request, reason, message, is_forbidden }| WebRefusal {
+            request,
+            result: AuditResult::failed(reason, &message),
+            is_forbidden,
+        });
+        request.extensions_mut().insert(Probe { refusal });
+        Some(self.call(request))
     }
 
     fn is_tls(&self) -> bool {

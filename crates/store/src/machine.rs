@@ -3,6 +3,7 @@
 mod checkpoint;
 mod clock;
 mod counts;
+mod effects;
 mod handle;
 mod hold;
 mod image;
@@ -18,6 +19,7 @@ mod view;
 mod writer;
 
 pub use checkpoint::CheckpointError;
+pub use effects::Effects;
 pub use handle::{ApplyWork, MachineHandle, SnapshotDownload};
 pub use hold::AzureHold;
 pub use image::{CheckpointSummary, Image, ImageLoader};

@@ -76,6 +76,8 @@ pub struct EntryResults {
     pub results: Vec<CommandResult>,
     /// Ascending indexes of the commands that were retries and got the outcome of an earlier attempt.
     pub repeats: Vec<usize>,
+    /// The commands that had effects, by ascending index.
+    pub effects: Vec<(usize, crate::machine::Effects)>,
 }
 
 /// Locates a snapshot on disk. It holds no pages.

@@ -18,7 +18,7 @@ use tonic::body::Body;
 
 pub use openapi::openapi;
 pub(crate) use reply::{query_with_token, to_json};
-use router::{Answer, Route, Router};
+use router::{Answer, Endpoint, Route, Router};
 
 use crate::respond;
 use crate::rpc::Rpc;
@@ -45,18 +45,23 @@ pub(crate) async fn serve(request: Request<Body>, rpc: Rpc) -> Answer {
     ROUTER.serve(request, rpc).await
 }
 
-fn get(path: &'static str) -> (Method, &'static str) {
-    (Method::GET, path)
+/// Returns the call that a request intends, unless it is a GET or has no route.
+pub(crate) fn intended_call(request: &Request<Body>) -> Option<&'static str> {
+    if request.method().is_safe() { None } else { ROUTER.intended_call(request) }
 }
 
-fn post(path: &'static str) -> (Method, &'static str) {
-    (Method::POST, path)
+fn get(path: &'static str) -> Endpoint {
+    (Method::GET, path, None)
 }
 
-fn put(path: &'static str) -> (Method, &'static str) {
-    (Method::PUT, path)
+fn post(path: &'static str, call: &'static str) -> Endpoint {
+    (Method::POST, path, Some(call))
 }
 
-fn delete(path: &'static str) -> (Method, &'static str) {
-    (Method::DELETE, path)
+fn put(path: &'static str, call: &'static str) -> Endpoint {
+    (Method::PUT, path, Some(call))
+}
+
+fn delete(path: &'static str, call: &'static str) -> Endpoint {
+    (Method::DELETE, path, Some(call))
 }

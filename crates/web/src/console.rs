@@ -17,6 +17,7 @@ mod plan;
 mod text;
 mod widgets;
 
+use berth_proto::method::PLAN_MIGRATION;
 use berth_proto::v1;
 use http::header::{ALLOW, CONTENT_SECURITY_POLICY, LOCATION, REFERRER_POLICY};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri};
@@ -25,7 +26,7 @@ use serde::de::DeserializeOwned;
 use tonic::body::Body;
 
 use crate::problem::Problem;
-use crate::rpc::Rpc;
+use crate::rpc::{Rpc, path};
 use crate::{Content, input, respond, set_header};
 use layout::{Overview, Section};
 
@@ -85,6 +86,15 @@ pub(crate) fn serves(path: &str) -> bool {
     path == "/" || path == "/console" || path.starts_with("/console/")
 }
 
+/// Returns the call that a submitted form intends.
+pub(crate) fn intended_call(request: &Request<Body>) -> Option<&'static str> {
+    match (request.method() == Method::POST, request.uri().path()) {
+        (true, "/console/action") => action::intended_call(request.uri().query()?),
+        (true, "/console/new-migration") => Some(path::<v1::CreateMigrationRequest>()),
+        _ => None,
+    }
+}
+
 pub(crate) async fn serve(request: Request<Body>, rpc: Rpc) -> Response<Content> {
     let (parts, body) = request.into_parts();
     let Some(name) = parts.uri.path().strip_prefix("/console/") else {
@@ -101,21 +111,26 @@ pub(crate) async fn serve(request: Request<Body>, rpc: Rpc) -> Response<Content>
     if let Some(asset) = assets::serve(name, &parts.headers) {
         return asset;
     }
-    let prepare = async {
-        let overview = read_overview(&rpc).await?;
-        let form = input::read_body(&parts.headers, body, "application/x-www-form-urlencoded", &rpc).await?;
-        Ok(Visit { rpc: rpc.clone(), uri: parts.uri.clone(), form: is_post.then_some(form), overview })
+    // A viewer may submit the form of a new migration to get a plan. Only the body shows which it is.
+    let planner = (is_post && name == "new-migration").then(|| rpc.clone().intending(Some(PLAN_MIGRATION)));
+    let reader = planner.as_ref().unwrap_or(&rpc);
+    let form = match input::read_body(&parts.headers, body, "application/x-www-form-urlencoded", reader).await
+    {
+        Ok(form) => form,
+        Err(problem) => return refuse(&reader.fail(problem).await),
     };
-    let visit = match prepare.await {
-        Ok(visit) => visit,
+    let rpc = planner.filter(|_| !new_migration::creates(&form.data)).unwrap_or(rpc);
+    let overview = match read_overview(&rpc).await {
+        Ok(overview) => overview,
         Err(problem) => return refuse(&problem),
     };
+    let visit = Visit { rpc, uri: parts.uri.clone(), form: is_post.then_some(form), overview };
     let (section, view) = render(name, &visit).await;
     match view {
         Ok(View::Page(page)) => html(page, section, Some(&visit.overview)),
         Ok(View::Redirect(location)) => redirect(location),
         Err(problem) => {
-            let page = layout::error_page(&problem);
+            let page = layout::error_page(&visit.rpc.fail(problem).await);
             html(Page { is_live: page.is_live && !is_post, ..page }, section, Some(&visit.overview))
         }
     }

@@ -27,16 +27,35 @@ use tonic::body::Body;
 
 pub use api::openapi;
 pub use guard::AllowedHosts;
-use problem::Problem;
 use rpc::Rpc;
 
 /// Holds buffer space until it is dropped.
 pub type Reservation = Box<dyn Send + Sync>;
 
+/// An HTTP request that was refused before its call.
+pub struct Refusal {
+    /// The HTTP method and path.
+    pub request: String,
+    pub reason: String,
+    pub message: String,
+    /// True if the request is refused whatever the caller's roles are. Otherwise it is invalid.
+    pub is_forbidden: bool,
+}
+
 /// Connects one HTTP client to the gRPC services.
 pub trait Transport: Send + Sync {
     /// Runs a gRPC call. The request's body holds all its messages.
     fn call(&self, request: Request<Bytes>) -> BoxFuture<'static, Response<Body>>;
+
+    /// Checks that the caller may make a call, without running it, and records `refusal` in the audit log. Returns
+    /// `None` if the transport cannot do that.
+    fn probe(
+        &self,
+        _request: Request<Bytes>,
+        _refusal: Option<Refusal>,
+    ) -> Option<BoxFuture<'static, Response<Body>>> {
+        None
+    }
 
     /// Returns true if the client's connection uses TLS.
     fn is_tls(&self) -> bool {
@@ -67,12 +86,23 @@ pub fn serve(
 ) -> BoxFuture<'static, Response<Body>> {
     let checked = guard::check(&request, transport.is_tls(), hosts);
     Box::pin(async move {
-        let rpc = checked.and_then(|()| Rpc::new(Arc::clone(&transport), request.headers()));
-        let mut response = match (console::serves(request.uri().path()), rpc) {
-            (true, Ok(rpc)) => Box::pin(console::serve(request, rpc)).await,
-            (true, Err(problem)) => console::refuse(&problem),
-            (false, Ok(rpc)) => api::serve(request, rpc).await.unwrap_or_else(Problem::into_response),
-            (false, Err(problem)) => problem.into_response(),
+        let is_console = console::serves(request.uri().path());
+        let intended =
+            if is_console { console::intended_call(&request) } else { api::intended_call(&request) };
+        let rpc = Rpc::new(Arc::clone(&transport), &request).intending(intended);
+        let admitted = match checked {
+            Ok(()) => rpc.clone().with_timeout_of(request.headers()),
+            Err(problem) => Err(rpc.forbid(problem).await),
+        };
+        let result = match admitted {
+            Ok(rpc) if is_console => Ok(Box::pin(console::serve(request, rpc)).await),
+            Ok(rpc) => api::serve(request, rpc).await,
+            Err(problem) => Err(problem),
+        };
+        let mut response = match result {
+            Ok(response) => response,
+            Err(problem) if is_console => console::refuse(&rpc.fail(problem).await),
+            Err(problem) => rpc.fail(problem).await.into_response(),
         };
         let headers = response.headers_mut();
         headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));

@@ -1,25 +1,31 @@
 //! Makes gRPC calls on behalf of one HTTP request.
+//!
+//! A request that is not a GET names the call that it intends. If it fails earlier, or makes other calls first, the
+//! transport authorizes the intended call. A refusal therefore has one audit line, which names that call.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use berth_proto::convert::ACTOR_KEY;
 use berth_proto::method::{Caller, Method};
 use bytes::{Buf, Bytes};
 use futures_util::future::BoxFuture;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, TE};
-use http::{HeaderMap, HeaderName, HeaderValue, Request, Uri};
+use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, Uri};
 use http_body_util::BodyExt;
 use prost::Message;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use crate::Transport;
 use crate::problem::Problem;
+use crate::{Refusal, Transport};
 
 /// Size of the gRPC message prefix: a compression flag and a length.
 const PREFIX_BYTES: usize = 5;
 pub(crate) const TIMEOUT_HEADER: &str = "berth-timeout-ms";
 pub(crate) const TIMEOUT_MS_MAX: u32 = 3_600_000;
+/// Maximum length of an HTTP method and path in the audit log.
+const REQUEST_CHARS_MAX: usize = 256;
 /// The only request headers that reach the gRPC layers.
 static COPIED_HEADERS: [HeaderName; 5] = [
     AUTHORIZATION,
@@ -33,19 +39,45 @@ static COPIED_HEADERS: [HeaderName; 5] = [
 pub(crate) struct Rpc {
     pub(crate) transport: Arc<dyn Transport>,
     headers: HeaderMap,
+    method: http::Method,
+    uri: Uri,
+    intent: Option<Arc<Intent>>,
+}
+
+struct Intent {
+    path: &'static str,
+    /// True once the call is made or its refusal is recorded.
+    is_settled: AtomicBool,
 }
 
 impl Rpc {
-    pub(crate) fn new(transport: Arc<dyn Transport>, from: &HeaderMap) -> Result<Self, Problem> {
+    pub(crate) fn new(transport: Arc<dyn Transport>, request: &Request<Body>) -> Self {
+        let from = request.headers();
         let mut headers = HeaderMap::with_capacity(4);
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         headers.insert(TE, HeaderValue::from_static("trailers"));
         headers
             .extend(COPIED_HEADERS.iter().filter_map(|name| Some((name.clone(), from.get(name)?.clone()))));
-        let rpc = Self { transport, headers };
-        let Some(timeout) = from.get(TIMEOUT_HEADER) else { return Ok(rpc) };
+        Self {
+            transport,
+            headers,
+            method: request.method().clone(),
+            uri: request.uri().clone(),
+            intent: None,
+        }
+    }
+
+    pub(crate) fn intending(self, path: Option<&'static str>) -> Self {
+        Self {
+            intent: path.map(|path| Arc::new(Intent { path, is_settled: AtomicBool::new(false) })),
+            ..self
+        }
+    }
+
+    pub(crate) fn with_timeout_of(self, headers: &HeaderMap) -> Result<Self, Problem> {
+        let Some(timeout) = headers.get(TIMEOUT_HEADER) else { return Ok(self) };
         match timeout.to_str().unwrap_or_default().parse() {
-            Ok(millis @ 1..=TIMEOUT_MS_MAX) => Ok(rpc.with_timeout(millis)),
+            Ok(millis @ 1..=TIMEOUT_MS_MAX) => Ok(self.with_timeout(millis)),
             _ => Err(Problem::invalid(
                 TIMEOUT_HEADER,
                 format_args!("{timeout:?} is not a number of milliseconds from 1 to {TIMEOUT_MS_MAX}"),
@@ -89,13 +121,77 @@ impl Rpc {
     }
 
     async fn open(&self, path: &'static str, messages: Bytes) -> Result<Responses, Problem> {
+        match self.unsettled() {
+            Some(intent) if intent.path == path => self.settle(),
+            Some(intent) => self.probe(intent.path, None).await?,
+            None => {}
+        }
+        let (parts, body) = self.transport.call(self.request(path, messages)).await.into_parts();
+        Ok(Responses { is_complete: has_ended(&parts.headers)?, body, unread: Bytes::new() })
+    }
+
+    /// Records a request that no caller may send.
+    pub(crate) async fn forbid(&self, problem: Problem) -> Problem {
+        let path = self.unsettled().map_or("/", |intent| intent.path);
+        // If the credential is invalid too, that refusal is recorded instead.
+        let _ = self.probe(path, Some(self.refusal(&problem, true))).await;
+        problem
+    }
+
+    /// Records a request that was invalid before its call. A missing credential or role takes precedence over `problem`.
+    pub(crate) async fn fail(&self, problem: Problem) -> Problem {
+        let is_invalid =
+            problem.status().is_client_error() && problem.status() != StatusCode::TOO_MANY_REQUESTS;
+        match self.unsettled().filter(|_| is_invalid) {
+            Some(intent) => {
+                self.probe(intent.path, Some(self.refusal(&problem, false))).await.err().unwrap_or(problem)
+            }
+            None => problem,
+        }
+    }
+
+    fn refusal(&self, problem: &Problem, is_forbidden: bool) -> Refusal {
+        let request = format!("{:.REQUEST_CHARS_MAX$}", format!("{} {}", self.method, self.uri.path()));
+        Refusal { request, reason: problem.reason.clone(), message: problem.detail.clone(), is_forbidden }
+    }
+
+    /// The future is boxed, so that its state is not part of every call.
+    fn probe(&self, path: &'static str, refusal: Option<Refusal>) -> BoxFuture<'_, Result<(), Problem>> {
+        Box::pin(async move {
+            let is_refusal = refusal.is_some();
+            let Some(response) = self.transport.probe(self.request(path, Bytes::new()), refusal) else {
+                return Ok(());
+            };
+            let result = has_ended(response.await.headers());
+            if is_refusal || result.is_err() {
+                self.settle();
+            }
+            result.map(drop).map_err(Problem::from)
+        })
+    }
+
+    fn unsettled(&self) -> Option<&Intent> {
+        self.intent.as_deref().filter(|intent| !intent.is_settled.load(Ordering::Relaxed))
+    }
+
+    fn settle(&self) {
+        if let Some(intent) = &self.intent {
+            intent.is_settled.store(true, Ordering::Relaxed);
+        }
+    }
+
+    fn request(&self, path: &'static str, messages: Bytes) -> Request<Bytes> {
         let mut request = Request::new(messages);
         *request.method_mut() = http::Method::POST;
         *request.uri_mut() = Uri::from_static(path);
         *request.headers_mut() = self.headers.clone();
-        let (parts, body) = self.transport.call(request).await.into_parts();
-        Ok(Responses { is_complete: has_ended(&parts.headers)?, body, unread: Bytes::new() })
+        request
     }
+}
+
+/// Returns the path of the call that takes the request `M`.
+pub(crate) const fn path<M: Method>() -> &'static str {
+    M::INFO.path
 }
 
 impl Caller for Rpc {

@@ -9,8 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use berth_edge::audit::{AuditLog, AuditResult, AuditedCall, PendingRecord};
+use berth_edge::audit::{AuditLog, AuditResult, AuditedCall, CommandEffects, PendingRecord};
 use berth_proto::error::rejection_reason;
+use berth_store::machine::Effects;
 use berth_store::payload::{COMMAND_BYTES_MAX, FRAME_BYTES_MAX, FRAME_COMMANDS_MAX};
 use berth_store::raft::{BerthNode, CommandResult, EntryResults, LogId, Payload};
 use bytes::Bytes;
@@ -280,11 +281,18 @@ impl<R: Replicate> GroupingTask<R> {
 
 /// Completes the audit records of an entry, even if its callers have disconnected.
 fn audit_results(records: Vec<PendingRecord>, outcome: Result<&EntryResults, &WriteError>) {
+    let mut effects = outcome.into_iter().flat_map(|applied| &applied.effects).peekable();
     for (index, record) in records.into_iter().enumerate() {
         let is_repeat = outcome.is_ok_and(|applied| applied.repeats.binary_search(&index).is_ok());
         match outcome.map(|applied| applied.results.get(index)) {
             Ok(Some(Ok(outcome))) if is_repeat => record.with_outcome(outcome).finish(AuditResult::Repeated),
-            Ok(Some(Ok(outcome))) => record.with_outcome(outcome).finish(AuditResult::Ok),
+            Ok(Some(Ok(outcome))) => {
+                let effects =
+                    effects.next_if(|(command, _)| *command == index).map(|(_, found)| found.clone());
+                let Effects { topology, traffic, status_changes } = effects.unwrap_or_default();
+                let effects = CommandEffects { topology, traffic, status_changes };
+                record.with_outcome(outcome).with_effects(effects).finish(AuditResult::Ok);
+            }
             Ok(Some(Err(rejection))) => {
                 record.finish(AuditResult::failed(rejection_reason(rejection), rejection))
             }

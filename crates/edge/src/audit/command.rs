@@ -2,14 +2,16 @@
 
 use std::collections::BTreeMap;
 
-use berth_core::migration::{MigrationSpec, Mode, Population, Target};
+use berth_core::migration::TrafficStep;
 use berth_core::{
     Assign, Command, DeviceId, DiffEntry, HubName, MemberEvent, MigrationAction, MigrationStep, ObjectRef,
-    Outcome, TopologyEdit,
+    Outcome, StageChunk, Status, TopologyEdit,
 };
 use berth_proto::convert::{labels_message, migration_name};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
+
+use super::migration::{describe_endpoint, describe_spec, describe_traffic_update};
 
 /// A change and the objects that it affects.
 pub(super) struct Subject<'a> {
@@ -52,14 +54,36 @@ impl<'a> Subject<'a> {
     }
 }
 
-pub(super) fn describe<'a>(command: &'a Command, outcome: Option<&Outcome>) -> Subject<'a> {
+/// The effects of an accepted command that neither the command nor its outcome states.
+#[derive(Debug)]
+pub struct CommandEffects {
+    /// The objects that a migration changed.
+    pub topology: Vec<DiffEntry>,
+    /// The Traffic Manager step whose progress the command records.
+    pub traffic: Option<Box<TrafficStep>>,
+    /// Devices that changed their status and kept their hub.
+    pub status_changes: u32,
+}
+
+pub(super) fn describe<'a>(
+    command: &'a Command,
+    outcome: Option<&Outcome>,
+    effects: Option<&CommandEffects>,
+) -> Subject<'a> {
     let mut subject = describe_command(command);
     if let Some(Outcome::MigrationStepped { migration, .. }) = outcome {
         subject.object = migration_name(*migration);
     }
+    // A retry has only an outcome, which counts a status change as a move.
+    let names_status = subject.devices.iter().any(|group| group.destination.status.is_some());
+    let status_changes = effects.map(|effects| effects.status_changes).or((!names_status).then_some(0));
     if let Value::Object(details) = &mut subject.details {
-        if let Some(Value::Object(effects)) = outcome.map(describe_outcome) {
-            details.extend(effects);
+        for part in
+            [effects.map(describe_effects), outcome.map(|outcome| describe_outcome(outcome, status_changes))]
+        {
+            if let Some(Value::Object(fields)) = part {
+                details.extend(fields);
+            }
         }
         details.retain(|_, value| !value.is_null());
     }
@@ -100,15 +124,18 @@ fn describe_command(command: &Command) -> Subject<'_> {
 }
 
 fn assignment(assign: &Assign) -> (Destination<'_>, &DeviceId) {
-    use berth_core::Status;
-    let status = assign.status.map(|status| match status {
+    let (hub, status) = (assign.hub.as_ref().map(HubName::as_str), assign.status.map(status_name));
+    (Destination { hub, status, wave: None }, &assign.device)
+}
+
+pub(super) fn status_name(status: Status) -> &'static str {
+    match status {
         Status::Unassigned => "UNASSIGNED",
         Status::Enrolling => "ENROLLING",
         Status::Assigned => "ASSIGNED",
         Status::Disabled => "DISABLED",
         Status::Failed => "FAILED",
-    });
-    (Destination { hub: assign.hub.as_ref().map(HubName::as_str), status, wave: None }, &assign.device)
+    }
 }
 
 fn edited_object(edit: &TopologyEdit) -> String {
@@ -125,35 +152,13 @@ fn edited_object(edit: &TopologyEdit) -> String {
     }
 }
 
-pub fn describe_spec(spec: &MigrationSpec) -> Value {
-    let selector = match &spec.population {
-        Population::Listed => Value::Null,
-        Population::Selected(selector) => json!({
-            "hub": selector.hub.as_ref().map(ToString::to_string),
-            "stamp": selector.stamp.as_ref().map(ToString::to_string),
-            "scope": selector.scope.as_ref().map(ToString::to_string),
-            "labels": labels_message(&selector.labels),
-        }),
-    };
-    let target = match &spec.target {
-        Target::Hub(name) => format!("hubs/{name}"),
-        Target::Stamp(name) => format!("stamps/{name}"),
-    };
-    let mode = match spec.mode {
-        Mode::Handover => "HANDOVER",
-        Mode::CutOver => "CUT_OVER",
-    };
-    json!({ "name": spec.name, "mode": mode, "selector": selector, "target": target, "automatic": spec.is_automatic })
-}
-
 fn describe_step<'a>(step: &'a MigrationStep) -> Subject<'a> {
     let subject = |action, details| Subject::<'a>::new(action, migration_name(step.migration), details);
     match &step.action {
-        MigrationAction::Stage(chunk) => {
-            let hub = Some(chunk.target.as_str());
-            let members = chunk.members.iter();
-            subject("migration.stage", json!({ "source": chunk.source.as_str() })).with_devices(
-                members.map(|(device, wave)| {
+        MigrationAction::Stage(StageChunk { chunk, source, target, members }) => {
+            let hub = Some(target.as_str());
+            subject("migration.stage", json!({ "source": source.as_str(), "chunk": chunk.0 })).with_devices(
+                members.iter().map(|(device, wave)| {
                     (Destination { hub, status: None, wave: Some(wave.0.into()) }, device)
                 }),
             )
@@ -167,7 +172,9 @@ fn describe_step<'a>(step: &'a MigrationStep) -> Subject<'a> {
         }
         MigrationAction::BeginStaging => subject("migration.begin_staging", json!({})),
         MigrationAction::Seal => subject("migration.seal", json!({})),
-        MigrationAction::Start { .. } => subject("migration.start", json!({ "wave": 0 })),
+        MigrationAction::Start { accepts_no_lever } => {
+            subject("migration.start", json!({ "wave": 0, "accept_no_lever": accepts_no_lever }))
+        }
         MigrationAction::Release(wave) => subject("migration.release", json!({ "wave": wave.0 })),
         MigrationAction::Pause => subject("migration.pause", json!({})),
         MigrationAction::Resume => subject("migration.resume", json!({})),
@@ -176,23 +183,42 @@ fn describe_step<'a>(step: &'a MigrationStep) -> Subject<'a> {
             subject("migration.roll_back", json!({ "at_once": at_once }))
         }
         MigrationAction::Settle => subject("migration.settle", json!({})),
-        MigrationAction::Complete { .. } => subject("migration.complete", json!({})),
-        MigrationAction::Finalize { chunk, .. } => subject("migration.finalize", json!({ "chunk": chunk.0 })),
+        MigrationAction::Complete { stragglers_max } => {
+            subject("migration.complete", json!({ "stragglers": stragglers_max }))
+        }
+        MigrationAction::Finalize { chunk, leaves_stragglers } => {
+            subject("migration.finalize", json!({ "chunk": chunk.0, "leaves_stragglers": leaves_stragglers }))
+        }
         MigrationAction::Finish => subject("migration.finish", json!({})),
         MigrationAction::Forget => subject("migration.forget", json!({})),
-        MigrationAction::Traffic(update) => subject("migration.traffic", json!({ "step": update.step })),
+        MigrationAction::Traffic(update) => subject("migration.traffic", describe_traffic_update(update)),
         MigrationAction::Remark => subject("migration.remark", json!({})),
     }
 }
 
-fn describe_outcome(outcome: &Outcome) -> Value {
+fn describe_effects(CommandEffects { topology, traffic, status_changes: _ }: &CommandEffects) -> Value {
+    let diff = (!topology.is_empty()).then(|| topology.iter().map(describe_diff).collect::<Value>());
+    traffic
+        .as_deref()
+        .map_or_else(|| json!({ "diff": diff }), |step| json!({ "traffic": [describe_endpoint(step)] }))
+}
+
+fn describe_outcome(outcome: &Outcome, status_changes: Option<u32>) -> Value {
+    let hub_changes = |moved: u32| status_changes.map(|changes| moved.saturating_sub(changes));
     match outcome {
         // Counts instead of booleans give these fields one type in all lines, which log indexes require.
         Outcome::Assigned { epoch, created, moved, .. } => {
-            json!({ "epoch": epoch.0, "created": u8::from(*created), "moved": u8::from(*moved && !*created) })
+            let moved = hub_changes(u32::from(*moved && !*created));
+            json!({ "epoch": epoch.0, "created": u8::from(*created), "moved": moved, "status_changed": status_changes })
         }
         Outcome::BatchAssigned { created, moved, touched, unchanged, .. } => {
-            json!({ "created": created, "moved": moved, "touched": touched, "unchanged": unchanged })
+            json!({
+                "created": created,
+                "moved": hub_changes(*moved),
+                "status_changed": status_changes,
+                "touched": touched,
+                "unchanged": unchanged,
+            })
         }
         Outcome::Removed { epoch, .. } => json!({ "epoch": epoch.0 }),
         Outcome::TopologyEdited { diff, .. } => {

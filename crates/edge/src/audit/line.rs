@@ -1,11 +1,11 @@
 //! Formats a record as one line of JSON, in the same envelope as other log lines.
 
-use std::fmt::Write;
 use std::net::SocketAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use berth_azure::Timestamp;
 use berth_proto::disk::decode_proposal;
+use berth_text::terminal::escape;
 use serde::Serialize;
 use serde_json::Value;
 
@@ -48,7 +48,9 @@ pub(super) fn append(text: &mut String, node: &str, time: SystemTime, record: &R
     let (call, proposal) = (record.call.as_deref(), decode_proposal(&record.proposal).ok());
     let proposal = proposal.as_ref();
     let subject = match proposal {
-        Some(proposal) => command::describe(&proposal.command, record.outcome.as_ref()),
+        Some(proposal) => {
+            command::describe(&proposal.command, record.outcome.as_ref(), record.effects.as_ref())
+        }
         None => Subject::new(record.action, record.object.clone(), record.details.clone()),
     };
     let (result, error) = match &record.result {
@@ -56,7 +58,7 @@ pub(super) fn append(text: &mut String, node: &str, time: SystemTime, record: &R
         AuditResult::Repeated => ("REPEATED", None),
         AuditResult::Cancelled => ("CANCELLED", None),
         AuditResult::Unknown => ("WRITE_OUTCOME_UNKNOWN", None),
-        AuditResult::Failed { reason, message } => (*reason, Some(message.as_str())),
+        AuditResult::Failed { reason, message } => (reason.as_ref(), Some(message.as_str())),
     };
     let actor = call.map(|call| &call.actor).or(proposal.map(|proposal| &proposal.actor));
     let request_id = proposal.and_then(|proposal| proposal.request_id).map(|id| id.to_string());
@@ -87,25 +89,10 @@ pub(super) fn append(text: &mut String, node: &str, time: SystemTime, record: &R
         fields,
     };
     // These types always serialize.
-    push_escaped(text, &serde_json::to_string(&line).unwrap_or_default());
+    text.push_str(&escape(&serde_json::to_string(&line).unwrap_or_default()));
     text.push('\n');
 }
 
 fn non_empty(text: &str) -> Option<&str> {
     (!text.is_empty()).then_some(text)
-}
-
-/// Escapes the characters that are valid in JSON, but that viewers treat as line breaks or changes of text direction.
-fn push_escaped(text: &mut String, json: &str) {
-    if json.is_ascii() {
-        return text.push_str(json);
-    }
-    for character in json.chars() {
-        if character.is_control() || matches!(character, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}') {
-            // Writing to a string cannot fail.
-            let _ = write!(text, "\\u{:04x}", u32::from(character));
-        } else {
-            text.push(character);
-        }
-    }
 }

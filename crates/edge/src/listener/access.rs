@@ -7,6 +7,7 @@
 mod control;
 mod insecure;
 mod permission;
+mod probe;
 mod refusal;
 mod session;
 
@@ -25,6 +26,7 @@ use tower::{Layer, Service};
 
 pub use control::AccessControl;
 pub(super) use permission::Permission;
+pub use probe::{Probe, WebRefusal};
 pub(super) use session::Session;
 
 use super::call::Call;
@@ -74,7 +76,7 @@ where
     }
 
     fn call(&mut self, mut call: Call<B>) -> Self::Future {
-        if self.control.admits_unidentified(&call) {
+        if call.request.extensions().get::<Probe>().is_none() && self.control.admits_unidentified(&call) {
             // Anyone can open health watches, so they must leave permits for callers with roles.
             if call.method.streams && self.control.requires_tls() {
                 call.request.extensions_mut().insert(LowPriority);
@@ -86,7 +88,7 @@ where
         }
         let charge = match call.account.try_charge(WAITING_BYTES + header_bytes(&call.request)) {
             Ok(charge) => charge,
-            Err(status) => return Either::Right(reject(status)),
+            Err(status) => return Either::Right(respond(status)),
         };
         let mut service = self.clone();
         Either::Right(Box::pin(async move {
@@ -108,8 +110,11 @@ impl<S> AccessService<S> {
         S: Service<Call<B>, Response = Response<Body>, Error = Infallible>,
         S::Future: Send + 'static,
     {
+        if let Some(probe) = call.request.extensions().get::<Probe>() {
+            return Either::Right(respond(self.control.probe(probe, &caller, &call)));
+        }
         if let Err(status) = self.control.admit(&caller, &call) {
-            return Either::Right(reject(status));
+            return Either::Right(respond(status));
         }
         let revocation = self.control.watch_stream(&call).map(FutureExt::shared);
         // A write stream is read by its own task, so `receive` must end the request too.
@@ -129,7 +134,7 @@ impl<S> AccessService<S> {
     }
 }
 
-fn reject(status: Status) -> ResponseFuture {
+fn respond(status: Status) -> ResponseFuture {
     std::future::ready(Ok(errors::response(status))).boxed()
 }
 

@@ -15,7 +15,7 @@ use crate::access::Caller;
 use crate::audit::{AuditLog, AuditResult, AuditedCall, CallInfo};
 
 /// New write and admin methods are audited by default.
-fn is_audited(method: Method) -> bool {
+pub(super) fn is_audited(method: Method) -> bool {
     match method.name() {
         "berth.v1.DeviceService/Export" | "berth.v1.ClusterService/Backup" => true,
         // Front-ends call these as often as lookups. The repairs that follow a report have their own lines.

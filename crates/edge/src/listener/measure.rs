@@ -36,6 +36,8 @@ struct CallTimer {
     rpc: Arc<RpcMetrics>,
     method: Method,
     arrived: Instant,
+    /// A probe counts as a call only if it fails.
+    is_probe: bool,
 }
 
 impl<S> Layer<S> for MeasureLayer {
@@ -60,7 +62,8 @@ where
 
     fn call(&mut self, call: Call<B>) -> Self::Future {
         let (method, arrived) = (call.method, call.arrived);
-        let guard = CancelGuard(Some(CallTimer { rpc: Arc::clone(&self.rpc), method, arrived }));
+        let is_probe = call.request.extensions().get::<super::Probe>().is_some();
+        let guard = CancelGuard(Some(CallTimer { rpc: Arc::clone(&self.rpc), method, arrived, is_probe }));
         MeasureFuture { inner: self.inner.call(call), guard }
     }
 }
@@ -104,6 +107,8 @@ impl Drop for CancelGuard {
 
 impl CompletionObserver for CallTimer {
     fn on_complete(self, code: Code, _message: Option<&str>) {
-        self.rpc.record(self.method, code, self.arrived.elapsed());
+        if !self.is_probe || code != Code::Ok {
+            self.rpc.record(self.method, code, self.arrived.elapsed());
+        }
     }
 }

@@ -8,6 +8,7 @@ use berth_core::{ChunkNo, Decision, Delta, MigrationNo, Revision, Timestamp, Top
 use berth_proto::disk;
 
 use super::clock;
+use super::effects::{self, Effects};
 use super::hold::AzureHold;
 use super::keys::{self, MigrationRow, ObjectRow};
 use super::level::{FIRST_LEVEL, FeatureLevels, UnsupportedLevel};
@@ -154,7 +155,8 @@ fn apply_entry(
                         let proposal = disk::decode_proposal(bytes)
                             .map_err(|source| ApplyError::Command { index, command, source })?;
                         let revision = meta.revision;
-                        let result = apply_proposal(working, meta, &proposal)?;
+                        let (result, effects) = apply_proposal(working, meta, &proposal)?;
+                        applied.effects.extend((effects != Effects::default()).then_some((command, effects)));
                         applied
                             .repeats
                             .extend((result.is_ok() && meta.revision == revision).then_some(command));
@@ -197,22 +199,27 @@ fn apply_proposal(
     working: &mut WorkingSet<'_, MachineMeta>,
     meta: &mut MachineMeta,
     proposal: &berth_core::Proposal,
-) -> Result<CommandResult, ApplyError> {
+) -> Result<(CommandResult, Effects), ApplyError> {
     clock::requeue_future_replies(working, meta)?;
     let revision = meta.revision.next();
     let row_view = RowView::new(working, meta);
     let decision = decide(&row_view, proposal, revision, meta.log_time);
+    let effects = match &decision {
+        Decision::Accepted { outcome, delta } => effects::find(&row_view, &proposal.command, outcome, delta),
+        Decision::Repeated(_) | Decision::Rejected(_) => Effects::default(),
+    };
     if let Some(damage) = row_view.damage() {
         return Err(damage.into());
     }
-    match decision {
+    let result = match decision {
         Decision::Accepted { outcome, delta } => {
             write_delta(working, meta, &delta, revision)?;
-            Ok(Ok(outcome))
+            Ok(outcome)
         }
-        Decision::Repeated(outcome) => Ok(Ok(outcome)),
-        Decision::Rejected(rejection) => Ok(Err(rejection)),
-    }
+        Decision::Repeated(outcome) => Ok(outcome),
+        Decision::Rejected(rejection) => Err(rejection),
+    };
+    Ok((result, effects))
 }
 
 /// Records a new node or updates a known one. A different incarnation with a known ID is ignored, so the

@@ -13,16 +13,27 @@ use super::lookups::registration;
 use super::reply::{Json, Page, Versioned};
 use super::{Route, delete, get, put};
 use crate::problem::Problem;
+use crate::rpc::path;
 
 pub(super) fn routes() -> Vec<Route> {
     let device = "/v1/devices/{device_id}";
     vec![
         Route::new(get("/v1/devices"), "listDevices", "List devices at one revision", list),
         Route::new(get(device), "getDevice", "Get a device's mapping in any status", read),
-        Route::new(put(device), "assignDevice", "Create or change a device", assign)
-            .obeys(&[IF_MATCH, IF_NONE_MATCH]),
-        Route::new(delete(device), "removeDevice", "Remove a device from the directory", remove)
-            .obeys(&[IF_MATCH]),
+        Route::new(
+            put(device, path::<v1::AssignRequest>()),
+            "assignDevice",
+            "Create or change a device",
+            assign,
+        )
+        .obeys(&[IF_MATCH, IF_NONE_MATCH]),
+        Route::new(
+            delete(device, path::<v1::RemoveRequest>()),
+            "removeDevice",
+            "Remove a device from the directory",
+            remove,
+        )
+        .obeys(&[IF_MATCH]),
     ]
 }
 

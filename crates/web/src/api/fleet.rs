@@ -12,6 +12,7 @@ use super::call::{Call, Consistency, Empty, Write, inputs};
 use super::reply::{Json, Page};
 use super::{Route, get, put};
 use crate::problem::Problem;
+use crate::rpc::path;
 
 pub(super) fn routes() -> Vec<Route> {
     let hub_state = |call, write, body| set_state(Target::Hub, call, write, body);
@@ -21,9 +22,14 @@ pub(super) fn routes() -> Vec<Route> {
         Route::new(get("/v1/hubs"), "listHubs", "List hubs", hubs),
         Route::new(get("/v1/scopes"), "listScopes", "List DPS scopes", scopes),
         Route::new(get("/v1/routes"), "listRoutes", "List routes", list_routes),
-        Route::new(put("/v1/hubs/{name}/state"), "setHubState", "Cordon, drain or reopen a hub", hub_state),
         Route::new(
-            put("/v1/stamps/{name}/state"),
+            put("/v1/hubs/{name}/state", path::<v1::SetStateRequest>()),
+            "setHubState",
+            "Cordon, drain or reopen a hub",
+            hub_state,
+        ),
+        Route::new(
+            put("/v1/stamps/{name}/state", path::<v1::SetStateRequest>()),
             "setStampState",
             "Cordon, drain or reopen a stamp",
             stamp_state,

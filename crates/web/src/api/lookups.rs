@@ -12,14 +12,20 @@ use super::reply::Json;
 use super::{Route, get, post};
 use crate::input::check_count;
 use crate::problem::Problem;
+use crate::rpc::path;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(get("/v1/lookup/{device_id}"), "lookup", "Look up a device's hub", lookup),
-        Route::new(post("/v1/lookup"), "batchLookup", "Look up to 10,000 devices at one revision", batch),
+        Route::new(
+            post("/v1/lookup", path::<v1::BatchLookupRequest>()),
+            "batchLookup",
+            "Look up to 10,000 devices at one revision",
+            batch,
+        ),
         Route::new(get("/v1/routes/{key}"), "lookupRoute", "Look up the stamp of a host or tenant", route),
         Route::new(
-            post("/v1/devices/{device_id}/report"),
+            post("/v1/devices/{device_id}/report", path::<v1::ReportRequest>()),
             "report",
             "Report the result of a hub call",
             report,

@@ -3,16 +3,17 @@
 use berth_json::migration::{MigrationChange, Staging};
 use berth_json::names::Name;
 use berth_ops::action::{Action, Context, Outcome};
+use berth_proto::method::STAGE_MIGRATION;
 use berth_proto::v1;
-use http::Method;
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::call::{Call, Empty, IF_MATCH, Write, inputs};
 use super::reply::Versioned;
-use super::{Route, delete, post};
+use super::{Endpoint, Route, delete, post};
 use crate::problem::Problem;
+use crate::rpc::path;
 use crate::staging;
 
 pub(super) fn routes() -> Vec<Route> {
@@ -25,27 +26,62 @@ pub(super) fn routes() -> Vec<Route> {
     let complete = |CompleteBody { stragglers }| Action::Complete { stragglers_max: stragglers };
     let forget = |Empty {}| Action::Forget;
     vec![
-        Route::new(post("/v1/migrations/{number}/stage"), "stageMigration", "Add members", stage),
-        action(post("/v1/migrations/{number}/seal"), "sealMigration", "Finalize the member list", seal),
-        action(post("/v1/migrations/{number}/start"), "startMigration", "Start the first wave", start),
-        action(post("/v1/migrations/{number}/release"), "releaseWave", "Start the next wave", release),
-        action(post("/v1/migrations/{number}/pause"), "pauseMigration", "Pause a migration", pause),
-        action(post("/v1/migrations/{number}/resume"), "resumeMigration", "Resume a migration", resume),
-        action(post("/v1/migrations/{number}/cancel"), "cancelMigration", "Cancel a migration", cancel),
+        Route::new(
+            post("/v1/migrations/{number}/stage", STAGE_MIGRATION),
+            "stageMigration",
+            "Add members",
+            stage,
+        ),
         action(
-            post("/v1/migrations/{number}/rollback"),
+            post("/v1/migrations/{number}/seal", path::<v1::SealMigrationRequest>()),
+            "sealMigration",
+            "Finalize the member list",
+            seal,
+        ),
+        action(
+            post("/v1/migrations/{number}/start", path::<v1::StartMigrationRequest>()),
+            "startMigration",
+            "Start the first wave",
+            start,
+        ),
+        action(
+            post("/v1/migrations/{number}/release", path::<v1::ReleaseWaveRequest>()),
+            "releaseWave",
+            "Start the next wave",
+            release,
+        ),
+        action(
+            post("/v1/migrations/{number}/pause", path::<v1::PauseMigrationRequest>()),
+            "pauseMigration",
+            "Pause a migration",
+            pause,
+        ),
+        action(
+            post("/v1/migrations/{number}/resume", path::<v1::ResumeMigrationRequest>()),
+            "resumeMigration",
+            "Resume a migration",
+            resume,
+        ),
+        action(
+            post("/v1/migrations/{number}/cancel", path::<v1::CancelMigrationRequest>()),
+            "cancelMigration",
+            "Cancel a migration",
+            cancel,
+        ),
+        action(
+            post("/v1/migrations/{number}/rollback", path::<v1::RollBackMigrationRequest>()),
             "rollBackMigration",
             "Return all members",
             roll_back,
         ),
         action(
-            post("/v1/migrations/{number}/complete"),
+            post("/v1/migrations/{number}/complete", path::<v1::CompleteMigrationRequest>()),
             "completeMigration",
             "Complete a migration",
             complete,
         ),
         action(
-            delete("/v1/migrations/{number}"),
+            delete("/v1/migrations/{number}", path::<v1::ForgetMigrationRequest>()),
             "forgetMigration",
             "Delete a migration that has ended",
             forget,
@@ -101,7 +137,7 @@ struct MigrationAction {
 }
 
 fn action<B: DeserializeOwned + JsonSchema + 'static>(
-    at: (Method, &'static str),
+    at: Endpoint,
     operation_id: &'static str,
     summary: &'static str,
     action: fn(B) -> Action,

@@ -17,13 +17,29 @@ use super::reply::{Json, Lines, Page, Versioned};
 use super::{Route, get, post};
 use crate::problem::Problem;
 use crate::queries;
+use crate::rpc::path;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(get("/v1/migrations"), "listMigrations", "List migrations", list),
-        Route::new(post("/v1/migrations"), "createMigration", "Create a migration", create),
-        Route::new(post("/v1/migrations/plan"), "planMigration", "Estimate a migration", plan),
-        Route::new(post("/v1/migrations/evacuate"), "evacuate", "Empty a hub or stamp at once", evacuate),
+        Route::new(
+            post("/v1/migrations", path::<v1::CreateMigrationRequest>()),
+            "createMigration",
+            "Create a migration",
+            create,
+        ),
+        Route::new(
+            post("/v1/migrations/plan", PLAN_MIGRATION),
+            "planMigration",
+            "Estimate a migration",
+            plan,
+        ),
+        Route::new(
+            post("/v1/migrations/evacuate", path::<v1::EvacuateRequest>()),
+            "evacuate",
+            "Empty a hub or stamp at once",
+            evacuate,
+        ),
         Route::new(get("/v1/migrations/{number}"), "getMigration", "Get a migration", read),
         Route::new(
             get("/v1/migrations/{number}/members"),

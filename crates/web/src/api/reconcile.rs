@@ -9,17 +9,18 @@ use super::call::{Call, Empty, Write, inputs};
 use super::reply::{Json, Page};
 use super::{Route, get, post};
 use crate::problem::Problem;
+use crate::rpc::path;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
         Route::new(
-            post("/v1/devices/{device_id}/reconcile"),
+            post("/v1/devices/{device_id}/reconcile", path::<v1::ReconcileDeviceRequest>()),
             "reconcileDevice",
             "Compare a device with Azure",
             device,
         ),
         Route::new(
-            post("/v1/devices/{device_id}/resolve"),
+            post("/v1/devices/{device_id}/resolve", path::<v1::ResolveDriftRequest>()),
             "resolveDrift",
             "Resolve a device's drift",
             resolve,

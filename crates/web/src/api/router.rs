@@ -19,10 +19,13 @@ use crate::{Content, input, set_header};
 
 type Handler = dyn Fn(Call, &[u8]) -> Result<BoxFuture<'static, Answer>, Problem> + Send + Sync;
 pub(super) type Answer = Result<Response<Content>, Problem>;
+/// An HTTP method, a path, and the gRPC call that any method but GET intends.
+pub(super) type Endpoint = (Method, &'static str, Option<&'static str>);
 
 pub(super) struct Route {
     pub(super) method: Method,
     pub(super) path: &'static str,
+    call: Option<&'static str>,
     pub(super) operation_id: &'static str,
     pub(super) summary: &'static str,
     /// The conditional headers that the route obeys. Other writes refuse them.
@@ -36,7 +39,7 @@ pub(super) struct Route {
 impl Route {
     /// Creates a route whose handler takes the query string as `Q` and the JSON body as `B`.
     pub(super) fn new<Q, B, R, F>(
-        (method, path): (Method, &'static str),
+        (method, path, call): Endpoint,
         operation_id: &'static str,
         summary: &'static str,
         handler: impl Fn(Call, Q, B) -> F + Send + Sync + 'static,
@@ -53,7 +56,7 @@ impl Route {
             Ok(into_answer(Box::pin(handler(call, query, body)), uri))
         });
         let (query, body, response) = (Q::json_schema, B::json_schema, R::describe);
-        Self { method, path, operation_id, summary, conditions: &[], query, body, response, handler }
+        Self { method, path, call, operation_id, summary, conditions: &[], query, body, response, handler }
     }
 
     pub(super) fn obeys(self, conditions: &'static [&'static str]) -> Self {
@@ -91,6 +94,11 @@ impl Router {
             let _ = router.insert(group[0].path, group.to_vec());
         }
         Self(router)
+    }
+
+    pub(super) fn intended_call(&self, request: &Request<Body>) -> Option<&'static str> {
+        let routes = self.0.at(request.uri().path()).ok()?.value;
+        routes.iter().find(|route| route.method == request.method())?.call
     }
 
     pub(super) async fn serve(&self, request: Request<Body>, rpc: Rpc) -> Answer {

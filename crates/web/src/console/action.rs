@@ -16,6 +16,7 @@ use super::text::{self, count, counted, link, words};
 use super::widgets::{self, Tone, card, heading, message, migration_link, parse_place, place_select};
 use super::{View, Visit, drift, migration_action, plan};
 use crate::problem::Problem;
+use crate::rpc::path;
 use crate::{input, queries};
 
 #[derive(Default, Deserialize)]
@@ -66,6 +67,21 @@ pub(super) struct Done {
     pub(super) next: Option<String>,
 }
 
+/// Returns the call that applies the action in `query`.
+pub(super) fn intended_call(query: &str) -> Option<&'static str> {
+    let pairs: Vec<(String, String)> = input::form(query.as_bytes()).ok()?;
+    let (_, action) = pairs.iter().find(|(key, _)| key == "do")?;
+    Some(match action.as_str() {
+        "cordon" | "uncordon" => path::<v1::SetStateRequest>(),
+        "evacuate" => path::<v1::EvacuateRequest>(),
+        "assign" => path::<v1::AssignRequest>(),
+        "compare" => path::<v1::ReconcileDeviceRequest>(),
+        "adopt" | "enforce" | "dismiss" => path::<v1::ResolveDriftRequest>(),
+        "sweep" => path::<v1::StartSweepRequest>(),
+        other => migration_action::call_of(other)?,
+    })
+}
+
 pub(super) async fn serve(visit: &Visit) -> Result<View, Problem> {
     let query: Query = visit.query()?;
     let change = match &visit.form {
@@ -96,6 +112,9 @@ pub(super) async fn serve(visit: &Visit) -> Result<View, Problem> {
         return Ok(View::Redirect(next.clone()));
     }
     let problem = proposal.result.as_ref().and_then(|result| result.as_ref().err());
+    if let Some(problem) = problem {
+        visit.rpc.fail(problem.clone()).await;
+    }
     Ok(View::still(&proposal.title, page(&proposal, &query, &change), problem))
 }
 

@@ -4,6 +4,7 @@ use berth_json::migration::{is_cut_over, is_listed, number, wave_members};
 use berth_json::next_steps::{pending_members, uncordon_command};
 use berth_json::progress::Progress;
 use berth_ops::action::{Action, Context, next_wave};
+use berth_proto::method::STAGE_MIGRATION;
 use berth_proto::v1;
 use http::StatusCode;
 use maud::{Markup, html};
@@ -14,21 +15,26 @@ use super::text::{counted, utc, words};
 use super::widgets::{self, migration_link};
 use super::{Visit, migration};
 use crate::problem::Problem;
+use crate::rpc::path;
 use crate::staging;
 
-/// Each verb's name in a link, its label and its button's class.
-const VERBS: [(Verb, &str, &str, &str); 10] = [
-    (Verb::Stage, "stage", "Stage", "primary"),
-    (Verb::Seal, "seal", "Seal", ""),
-    (Verb::Start, "start", "Start", "primary"),
-    (Verb::Release, "release", "Release next wave", "primary"),
-    (Verb::Resume, "resume", "Resume", "primary"),
-    (Verb::Pause, "pause", "Pause", ""),
-    (Verb::Complete, "complete", "Complete", ""),
-    (Verb::Cancel, "cancel", "Cancel", "danger"),
-    (Verb::RollBack, "rollback", "Roll back", "danger"),
-    (Verb::Forget, "forget", "Delete", "danger"),
+/// Each verb's name in a link, its label, its button's class and its call.
+const VERBS: [(Verb, &str, &str, &str, &str); 10] = [
+    (Verb::Stage, "stage", "Stage", "primary", STAGE_MIGRATION),
+    (Verb::Seal, "seal", "Seal", "", path::<v1::SealMigrationRequest>()),
+    (Verb::Start, "start", "Start", "primary", path::<v1::StartMigrationRequest>()),
+    (Verb::Release, "release", "Release next wave", "primary", path::<v1::ReleaseWaveRequest>()),
+    (Verb::Resume, "resume", "Resume", "primary", path::<v1::ResumeMigrationRequest>()),
+    (Verb::Pause, "pause", "Pause", "", path::<v1::PauseMigrationRequest>()),
+    (Verb::Complete, "complete", "Complete", "", path::<v1::CompleteMigrationRequest>()),
+    (Verb::Cancel, "cancel", "Cancel", "danger", path::<v1::CancelMigrationRequest>()),
+    (Verb::RollBack, "rollback", "Roll back", "danger", path::<v1::RollBackMigrationRequest>()),
+    (Verb::Forget, "forget", "Delete", "danger", path::<v1::ForgetMigrationRequest>()),
 ];
+
+pub(super) fn call_of(action: &str) -> Option<&'static str> {
+    VERBS.into_iter().find(|(_, name, ..)| *name == action).map(|(.., call)| call)
+}
 
 /// The revision of the last history entry. The migration's own revision also changes with each member's progress.
 fn last_change(migration: &v1::Migration) -> u64 {
@@ -41,7 +47,7 @@ pub(super) fn buttons(migration: &v1::Migration) -> Markup {
     let applies = |verb: Verb| {
         migration.next_steps.contains(&verb.into()) && !(verb == Verb::Stage && is_listed(migration))
     };
-    html! { @for (_, name, label, class) in VERBS.into_iter().filter(|(verb, ..)| applies(*verb)) {
+    html! { @for (_, name, label, class, _) in VERBS.into_iter().filter(|(verb, ..)| applies(*verb)) {
         (widgets::action(label, class, &[("do", name), ("id", number(&migration.name)), ("seen", &seen)]))
     } }
 }
@@ -52,7 +58,8 @@ pub(super) async fn propose(
     query: &Query,
     change: Change,
 ) -> Result<Option<Proposal>, Problem> {
-    let Some((verb, _, label, class)) = VERBS.into_iter().find(|(_, name, ..)| *name == query.action) else {
+    let Some((verb, _, label, class, _)) = VERBS.into_iter().find(|(_, name, ..)| *name == query.action)
+    else {
         return Ok(None);
     };
     let migration = migration::read(visit).await?;

@@ -86,6 +86,11 @@ impl Form {
     }
 }
 
+/// Returns true if a submitted form creates the migration. Otherwise it asks for a plan.
+pub(super) fn creates(form: &[u8]) -> bool {
+    input::form::<Form>(form).is_ok_and(|form| !form.plan_token.is_empty())
+}
+
 pub(super) async fn serve(visit: &Visit) -> Result<View, Problem> {
     let (mut form, mut change): (Form, Change) = match &visit.form {
         Some(body) => (input::form(&body.data)?, input::form(&body.data)?),
@@ -95,7 +100,7 @@ pub(super) async fn serve(visit: &Visit) -> Result<View, Problem> {
     if visit.form.is_some() && !form.plan_token.is_empty() {
         match Box::pin(create(visit, &form, &change)).await {
             Ok(name) => return Ok(View::Redirect(migration_link(&name))),
-            Err(problem) => failure = Some(problem),
+            Err(problem) => failure = Some(visit.rpc.fail(problem).await),
         }
     }
     let planned = match visit.form {

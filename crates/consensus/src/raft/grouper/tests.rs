@@ -31,7 +31,7 @@ impl Replicate for MockReplicator {
         let permits = Arc::clone(&self.permits);
         Box::pin(async move {
             permits.acquire().await.unwrap().forget();
-            Ok((log_id(1, index), EntryResults { results, repeats: Vec::new() }))
+            Ok((log_id(1, index), EntryResults { results, ..EntryResults::default() }))
         })
     }
 }

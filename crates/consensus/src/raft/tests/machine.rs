@@ -120,7 +120,7 @@ impl RaftStateMachine<BerthConfig> for MemoryMachine {
             }
             self.applied.send_replace(Some(entry.log_id));
             if let Some(responder) = responder {
-                responder.send(EntryResults { results, repeats: Vec::new() });
+                responder.send(EntryResults { results, ..EntryResults::default() });
             }
         }
         Ok(())

@@ -14,7 +14,7 @@ use tonic::Status;
 use super::insecure::{InsecureCallers, Source};
 use super::permission::Permission;
 use super::session::lifetime;
-use super::{TOKEN_HEADERS, refusal};
+use super::{Probe, TOKEN_HEADERS, refusal};
 use crate::access::{Authenticator, Caller, Credential, Origin, Role};
 use crate::audit::{AuditLog, CallInfo};
 use crate::listener::budget::Account;
@@ -130,6 +130,17 @@ impl AccessControl {
         }
         self.track_insecure(call, is_anonymous);
         Ok(())
+    }
+
+    /// Returns the status that ends a probe.
+    pub(super) fn probe<B>(&self, probe: &Probe, caller: &Caller, call: &Call<B>) -> Status {
+        if probe.checks_roles()
+            && let Err(status) = self.authorize(caller, call.method, &call.account, call.request.headers())
+        {
+            return status;
+        }
+        probe.record(&self.audit, caller, call);
+        Status::ok("")
     }
 
     /// For a stream, returns a future that completes when the caller's token expires or its role is removed.
