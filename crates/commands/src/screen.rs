@@ -67,9 +67,9 @@ impl Screen {
         Self { format, out: BufWriter::new(out), err, attached: serde_json::Map::new() }
     }
 
-    /// Adds a field to the next JSON object that `print_object` prints.
+    /// Adds a field to the next JSON object that `print_object` prints. An array extends an existing one.
     pub fn attach(&mut self, key: &str, value: Value) {
-        self.attached.insert(key.to_owned(), value);
+        add_field(&mut self.attached, key.to_owned(), value);
     }
 
     /// Prints rows as a table, a JSON array or JSON lines.
@@ -140,7 +140,11 @@ impl Screen {
                     self.print_text(format!("{key:width$}  {}", table::text(value)).trim_end())
                 });
             }
-            (_, Some(fields)) => fields.append(&mut self.attached),
+            (_, Some(fields)) => {
+                std::mem::take(&mut self.attached)
+                    .into_iter()
+                    .for_each(|(key, value)| add_field(fields, key, value));
+            }
             (_, None) => {}
         }
         self.print_json(object)
@@ -208,6 +212,13 @@ impl<W: Write> Write for Escaping<W> {
 
     fn flush(&mut self) -> io::Result<()> {
         self.0.flush()
+    }
+}
+
+fn add_field(fields: &mut serde_json::Map<String, Value>, key: String, value: Value) {
+    match (fields.entry(key).or_insert(Value::Null), value) {
+        (Value::Array(items), Value::Array(more)) => items.extend(more),
+        (field, value) => *field = value,
     }
 }
 

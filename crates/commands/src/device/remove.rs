@@ -76,7 +76,7 @@ pub(super) async fn run(common: &GlobalArgs, args: RemoveArgs, screen: &mut Scre
             return Err(Failure::usage(format!("--{flag} is empty; specify a name")));
         }
     }
-    let selection = match args.listed.into_list()? {
+    let selection = match args.listed.into_list(screen)? {
         Some(ids) => Selection::from_ids(&client, &ids, args.ignore_missing, screen).await?,
         None => Selection::from_filter(&client, args.filter.into_filter(), |_| true).await?,
     };

@@ -38,7 +38,7 @@ pub(super) struct CreateArgs {
 
 pub(super) async fn run(client: &Client, args: CreateArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let (dry_run, on_error, write) = (args.write.dry_run, args.on_error, args.write);
-    let (spec, listed) = args.spec.into_spec(client).await?;
+    let (spec, listed) = args.spec.into_spec(client, screen).await?;
     if let Some(ids) = listed.as_ref().filter(|_| dry_run || on_error == OnError::Stop) {
         validate_ids(ids, dry_run, screen)?;
     }

@@ -2,7 +2,7 @@
 
 use std::io::{Seek, SeekFrom};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Once, OnceLock};
+use std::sync::Arc;
 
 use berth_client::{STAGE_CHUNK_IDS_MAX, v1};
 use berth_core::DeviceId;
@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 
 use crate::device_list::{DeviceList, IdListArgs, NumberedLine, Purpose, Warnings};
 use crate::failure::Failure;
-use crate::screen::StderrHandle;
+use crate::screen::Screen;
 use crate::text::open;
 
 /// Maximum number of runs of consecutive lines in a [`LineIndex`]. Each takes 16 bytes.
@@ -39,10 +39,16 @@ impl IdArgs {
         self.ids.first().filter(|_| self.ids.len() == 1).map(String::as_str)
     }
 
-    /// Returns `None` if no IDs and no file were specified.
-    pub(crate) fn into_list(self) -> Result<Option<IdList>, Failure> {
+    /// Returns `None` if no IDs and no file were specified. Prints a file's warnings and adds them to the JSON result.
+    pub(crate) fn into_list(self, screen: &mut Screen) -> Result<Option<IdList>, Failure> {
         match self.ids_file {
-            Some(path) => IdList::from_file(path, self.list).map(Some),
+            Some(path) => {
+                let warnings = Warnings::default();
+                let list = IdList::from_file(path, self.list, warnings.clone())?;
+                warnings.print(&screen.stderr());
+                screen.attach("warnings", warnings.messages().into());
+                Ok(Some(list))
+            }
             None if self.ids.is_empty() => Ok(None),
             None => Ok(Some(IdList { source: IdSource::Arguments(self.ids) })),
         }
@@ -67,10 +73,8 @@ struct ListFile {
     /// A copy of stdin or another pipe, which can be read only once.
     spool: Option<std::fs::File>,
     args: IdListArgs,
-    /// Prints the warnings after the first pass only.
-    warn: Once,
-    /// Number of valid IDs, known after the first scan.
-    count: OnceLock<u64>,
+    valid: u64,
+    has_invalid: bool,
 }
 
 impl ListFile {
@@ -89,16 +93,20 @@ impl ListFile {
 }
 
 impl IdList {
-    fn from_file(path: PathBuf, args: IdListArgs) -> Result<Self, Failure> {
+    /// Reads the whole file once, so that its errors and warnings precede any write.
+    fn from_file(path: PathBuf, args: IdListArgs, warnings: Warnings) -> Result<Self, Failure> {
         let mut spool = None;
         if path == Path::new("-") || !path.is_file() {
             let failed = |e| Failure::file("read", &path, &e);
             std::io::copy(&mut open(&path)?, spool.insert(tempfile::tempfile().map_err(failed)?))
                 .map_err(failed)?;
         }
-        let file = ListFile { path, spool, args, warn: Once::new(), count: OnceLock::new() };
-        // Refuse an ambiguous file before the command writes anything.
-        file.open(Warnings::default())?;
+        let mut file = ListFile { path, spool, args, valid: 0, has_invalid: false };
+        let mut list = file.open(warnings)?;
+        while let Some((_, id)) = list.next_id().map_err(|e| Failure::file("read", &file.path, &e))? {
+            file.valid += u64::from(id.is_ok());
+            file.has_invalid |= id.is_err();
+        }
         Ok(Self { source: IdSource::File(Arc::new(file)) })
     }
 
@@ -148,19 +156,22 @@ impl IdList {
             }
             IdSource::File(file) => file,
         };
-        let warnings = Warnings::default();
-        let mut list = file.open(warnings.clone())?;
+        let mut list = file.open(Warnings::default())?;
         while let Some(line) = list.next_id().map_err(failed)? {
             if !visit(line)? {
                 break;
             }
         }
-        file.warn.call_once(|| warnings.print(&StderrHandle::default()));
         Ok(())
     }
 
     /// Returns the number of valid IDs, and calls `on_invalid` for the others.
     pub(crate) fn scan(&self, mut on_invalid: impl FnMut(RefusedLine)) -> Result<u64, Failure> {
+        if let IdSource::File(file) = &self.source
+            && !file.has_invalid
+        {
+            return Ok(file.valid);
+        }
         let mut valid = 0;
         self.walk(|(line, id)| {
             match id {
@@ -169,19 +180,15 @@ impl IdList {
             }
             Ok(true)
         })?;
-        if let IdSource::File(file) = &self.source {
-            file.count.get_or_init(|| valid);
-        }
         Ok(valid)
     }
 
-    /// Returns the number of valid IDs, or `None` if the list is unreadable. Scans the list if necessary.
+    /// Returns the number of valid IDs.
     pub(super) fn count(&self) -> Option<u64> {
-        let cached = match &self.source {
-            IdSource::File(file) => file.count.get().copied(),
-            IdSource::Arguments(_) => None,
-        };
-        cached.or_else(|| self.scan(|_| ()).ok())
+        match &self.source {
+            IdSource::File(file) => Some(file.valid),
+            IdSource::Arguments(_) => self.scan(|_| ()).ok(),
+        }
     }
 
     /// Sends the valid IDs in chunks, records their line numbers, and calls `on_invalid` for the others.
@@ -312,7 +319,8 @@ mod tests {
         for no in 0..STAGE_CHUNK_IDS_MAX {
             writeln!(file, "e{no}").unwrap();
         }
-        let ids = IdList::from_file(file.path().to_owned(), IdListArgs::default()).unwrap();
+        let ids =
+            IdList::from_file(file.path().to_owned(), IdListArgs::default(), Warnings::default()).unwrap();
         let (chunks, bad, line_index) = sent(&ids);
         assert_eq!(chunks, [STAGE_CHUNK_IDS_MAX, 2]);
         assert_eq!((bad.len(), bad[0].line), (1, 4));
@@ -328,8 +336,12 @@ mod tests {
         let (reader, mut writer) = std::io::pipe().unwrap();
         writer.write_all(b"a\nb\n").unwrap();
         drop(writer);
-        let ids = IdList::from_file(format!("/dev/fd/{}", reader.as_raw_fd()).into(), IdListArgs::default())
-            .unwrap();
+        let ids = IdList::from_file(
+            format!("/dev/fd/{}", reader.as_raw_fd()).into(),
+            IdListArgs::default(),
+            Warnings::default(),
+        )
+        .unwrap();
         assert_eq!((ids.scan(|_| ()).unwrap(), sent(&ids).0), (2, vec![2]));
     }
 

@@ -40,7 +40,7 @@ pub(super) struct PlanArgs {
 }
 
 pub(super) async fn run(client: &Client, args: PlanArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let (spec, listed) = args.spec.into_spec(client).await?;
+    let (spec, listed) = args.spec.into_spec(client, screen).await?;
     if let Some(ids) = &listed {
         validate_ids(ids, screen)?;
     }

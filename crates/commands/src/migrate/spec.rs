@@ -12,6 +12,7 @@ use super::ids::{IdArgs, IdList};
 use super::ramp::RampArgs;
 use super::traffic;
 use crate::failure::Failure;
+use crate::screen::Screen;
 
 /// Specification of a migration.
 #[derive(Debug, Args)]
@@ -112,6 +113,7 @@ impl SpecArgs {
     pub(super) async fn into_spec(
         mut self,
         client: &Client,
+        screen: &mut Screen,
     ) -> Result<(v1::MigrationSpec, Option<IdList>), Failure> {
         if let Some(source) = &self.selector.from {
             match resolve_place(client, source).await? {
@@ -119,7 +121,7 @@ impl SpecArgs {
                 Place::Stamp(stamp) => self.selector.stamp = Some(stamp),
             }
         }
-        let listed = self.listed.into_list()?;
+        let listed = self.listed.into_list(screen)?;
         let spec = SpecInput {
             mode: self.mode.cut_over.then(|| Name::new(v1::MigrationMode::CutOver.into())),
             listed: listed.is_some(),

@@ -69,7 +69,7 @@ pub(super) enum OnError {
 }
 
 pub(super) async fn run(client: &Client, args: StageArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let listed = args.listed.into_list()?;
+    let listed = args.listed.into_list(screen)?;
     let migration = actions::read(client, &args.migration.name).await?;
     let (name, number) = (migration.name.as_str(), render::number(&migration.name));
     match (render::is_listed(&migration), listed) {
