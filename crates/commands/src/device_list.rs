@@ -2,14 +2,18 @@
 //!
 //! [`detect`] picks a layout from the first lines: a table with a header, a plain list of IDs, JSON lines or a
 //! JSON document. Each layout yields the same [`Entry`] values. Ambiguous input is refused with the flag that
-//! settles it. Assumptions and ignored content are recorded in [`Warnings`].
+//! settles it. Assumptions and ignored content are recorded in [`Warnings`], and so are [`suspects`]: valid IDs
+//! that are probably not devices.
 
 mod detect;
 mod document;
 mod entry;
 mod header;
 mod json;
+mod limits;
 mod options;
+mod row_numbers;
+mod suspects;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -25,12 +29,11 @@ use detect::Layout;
 use document::Document;
 pub(crate) use entry::{Device, Entry, Origin, Skip, labels_text};
 pub(crate) use json::describe as describe_json_error;
+pub(crate) use limits::LINE_BYTES_MAX;
 pub(crate) use options::{FileFormat, IdListArgs, ListArgs, Options, Purpose};
+use suspects::Suspects;
 use table::Table;
 pub(crate) use warnings::{Warnings, redact};
-
-/// Maximum size of a line or table row. A device with a full twin takes about 100 KiB.
-pub(crate) const LINE_BYTES_MAX: usize = 1 << 20;
 
 /// A line number, from 1, with the value or the error found there.
 pub(crate) type NumberedLine<T> = (u64, Result<T, String>);
@@ -41,11 +44,15 @@ pub(crate) struct DeviceList {
     options: Options,
     warnings: Warnings,
     is_blank: bool,
+    /// `None` if each line is taken literally, and after the report.
+    suspects: Option<Suspects>,
+    /// The line of the current entry, until [`DeviceList::entry`] has examined it.
+    unexamined: Option<u64>,
 }
 
 enum EntryReader {
     Table(Box<Table>),
-    Ids { lines: Lines, padding: Option<char> },
+    Ids { lines: Lines, padding: Option<char>, has_heading: bool },
     JsonLines(Lines),
     Document(Document),
 }
@@ -58,13 +65,20 @@ impl DeviceList {
         let layout = detect::layout(&sample, &options, &warnings);
         let (layout, first_line) = layout.map_err(|problem| io::Error::other(redact(&problem)))?;
         input.skip_to_line(first_line)?;
+        let names = if let Layout::Table(header) = &layout { &header.names[..] } else { &[] };
+        let suspects = (options.format != Some(FileFormat::Ids)).then(|| Suspects::new(names));
         let source = match layout {
             Layout::Table(header) => EntryReader::Table(Box::new(Table::new(input, header))),
-            Layout::Ids { padding } => EntryReader::Ids { lines: Lines::new(input), padding },
+            Layout::Ids { padding } => {
+                EntryReader::Ids { lines: Lines::new(input), padding, has_heading: false }
+            }
+            Layout::Results => {
+                EntryReader::Ids { lines: Lines::new(input), padding: None, has_heading: true }
+            }
             Layout::JsonLines => EntryReader::JsonLines(Lines::new(input)),
             Layout::Document { is_wrapped } => EntryReader::Document(Document::new(input, is_wrapped)),
         };
-        Ok(Self { source, options, warnings, is_blank: sample.is_empty() })
+        Ok(Self { source, options, warnings, is_blank: sample.is_empty(), suspects, unexamined: None })
     }
 
     /// Returns true if the file holds only white space.
@@ -75,40 +89,59 @@ impl DeviceList {
     /// Moves to the next entry and returns the line on which it starts.
     pub(crate) fn advance(&mut self) -> io::Result<Option<u64>> {
         let is_literal = self.options.format == Some(FileFormat::Ids);
-        match &mut self.source {
+        self.unexamined = match &mut self.source {
             EntryReader::Table(table) => table.advance(&self.warnings),
-            EntryReader::Ids { lines, .. } => {
-                lines.advance(&self.warnings, |line| !is_literal && detect::is_filler(line))
-            }
+            EntryReader::Ids { lines, has_heading, .. } => lines.advance(&self.warnings, |line| {
+                let is_repeat = *has_heading && (line == detect::RESULT || detect::is_rule(line));
+                if is_repeat {
+                    self.warnings.once(&format!("skipped `{line:.40}`, which repeats the header"));
+                }
+                is_repeat || (!is_literal && detect::is_filler(line))
+            }),
             EntryReader::JsonLines(lines) => lines.advance(&self.warnings, detect::is_comment),
             EntryReader::Document(document) => document.advance(&self.warnings),
+        }?;
+        if self.unexamined.is_none() {
+            self.report_suspects(true);
+        }
+        Ok(self.unexamined)
+    }
+
+    fn report_suspects(&mut self, is_complete: bool) {
+        if let Some(suspects) = self.suspects.take() {
+            suspects.report(is_complete, &self.options, &self.warnings);
         }
     }
 
     /// Parses the current entry. Pass errors through [`redact`] before printing them.
-    pub(crate) fn entry(&self) -> Result<Entry<'_>, String> {
-        match &self.source {
-            EntryReader::Table(table) => table.entry(&self.options, &self.warnings),
-            EntryReader::Ids { lines, padding } => {
-                let id = unquote(lines.current()?.trim_end_matches(padding.as_slice()).trim_end());
-                if self.options.format != Some(FileFormat::Ids) {
-                    entry::check_not_rounded(id, &self.options)?;
-                    entry::check_single_value(id, &self.options)?;
-                }
-                Ok(Entry::from_id(id.into()))
+    pub(crate) fn entry(&mut self) -> Result<Entry<'_>, String> {
+        let line = self.unexamined.take();
+        let entry = self.source.entry(&self.options, &self.warnings)?;
+        let (Entry::Device(device), purpose) = (&entry, self.options.purpose) else { return Ok(entry) };
+        // Another command may apply to exactly the devices that a hub rejected.
+        if device.is_job_error && purpose == Purpose::Import {
+            if let Some(line) = line {
+                self.warnings.add("job error", || {
+                    redact(&format!(
+                        "line {line}: skipped `{:.128}`, whose record reports an error",
+                        device.id
+                    ))
+                });
             }
-            EntryReader::JsonLines(lines) => {
-                json::parse(lines.current()?.trim_end_matches(','), None, &self.warnings)
-            }
-            EntryReader::Document(document) => document.entry(&self.warnings),
+            return Ok(Entry::Skipped(Skip::ErrorRecord));
         }
+        if let (Some(line), Some(suspects), false) = (line, &mut self.suspects, device.is_from_azure) {
+            suspects.check(line, device, &self.options);
+        }
+        Ok(entry)
     }
 
     /// Returns the next validated ID, for commands that need no other field.
     pub(crate) fn next_id(&mut self) -> io::Result<Option<NumberedLine<String>>> {
+        let purpose = self.options.purpose;
         while let Some(line) = self.advance()? {
             let id = match self.entry() {
-                Ok(Entry::Device(device)) => self.validated_id(device),
+                Ok(Entry::Device(device)) => Self::validated_id(device, purpose),
                 // Skipping these would make `device remove` remove exactly the devices that the file keeps.
                 Ok(Entry::Skipped(Skip::Deletion)) => {
                     Err("the line has importMode `delete`, so the file is \
@@ -126,8 +159,8 @@ impl DeviceList {
         Ok(None)
     }
 
-    fn validated_id(&self, device: Device<'_>) -> Result<String, String> {
-        if self.options.purpose != Purpose::RegistrationIds {
+    fn validated_id(device: Device<'_>, purpose: Purpose) -> Result<String, String> {
+        if purpose != Purpose::RegistrationIds {
             DeviceId::parse(&device.id).map_err(|e| e.to_string())?;
             return Ok(device.id.into_owned());
         }
@@ -140,6 +173,31 @@ impl DeviceList {
         };
         RegistrationId::parse(&id).map_err(|e| e.to_string())?;
         Ok(id.into_owned())
+    }
+}
+
+/// A command that stops early still gets the warnings about the lines that it has read.
+impl Drop for DeviceList {
+    fn drop(&mut self) {
+        self.report_suspects(false);
+    }
+}
+
+impl EntryReader {
+    fn entry(&self, options: &Options, warnings: &Warnings) -> Result<Entry<'_>, String> {
+        match self {
+            Self::Table(table) => table.entry(options, warnings),
+            Self::Ids { lines, padding, .. } => {
+                let id = unquote(lines.current()?.trim_end_matches(padding.as_slice()).trim_end());
+                if options.format != Some(FileFormat::Ids) {
+                    entry::check_not_rounded(id, options)?;
+                    entry::check_single_value(id, options)?;
+                }
+                Ok(Entry::from_id(id.into()))
+            }
+            Self::JsonLines(lines) => json::parse(lines.current()?.trim_end_matches(','), None, warnings),
+            Self::Document(document) => document.entry(warnings),
+        }
     }
 }
 

@@ -8,7 +8,9 @@ use serde::de::IgnoredAny;
 
 use super::entry::{has_hub_or_key, is_rounded};
 use super::header::{Column, Header, normalize, split};
-use super::{FileFormat, LINE_BYTES_MAX, Options, Purpose, Warnings, decode, document, trim, unquote};
+use super::{
+    FileFormat, LINE_BYTES_MAX, Options, Purpose, Warnings, decode, document, row_numbers, trim, unquote,
+};
 use crate::text::{Input, count_lines};
 
 /// Number of lines that detection examines.
@@ -29,12 +31,17 @@ const HEADINGS: [&str; 10] = [
     "column1",
 ];
 
+/// The header of `az -o table` for a list of strings.
+pub(super) const RESULT: &str = "Result";
+
 pub(super) enum Layout {
     Table(Header),
     /// One ID per line. `padding` is a separator that ends every line.
     Ids {
         padding: Option<char>,
     },
+    /// One ID per line, below [`RESULT`] and a rule.
+    Results,
     JsonLines,
     /// JSON that is not split by lines. If `is_wrapped`, a top-level object holds the list.
     Document {
@@ -62,11 +69,11 @@ impl Line {
         let rest = text.trim_start_matches(['[', '{', ' ', '\t']);
         text.starts_with(['[', '{']) && (rest.is_empty() || rest.starts_with(['"', '\'', ']', '}']))
     }
+}
 
-    /// Returns true for the dashes that `az -o table` and PowerShell print under a header.
-    fn is_rule(&self) -> bool {
-        self.text.contains("--") && self.text.chars().all(|c| "-|: ".contains(c))
-    }
+/// Returns true for the dashes that `az -o table`, PowerShell and SQL clients print under a header.
+pub(super) fn is_rule(line: &str) -> bool {
+    line.contains("--") && line.chars().all(|c| "-|:+ ".contains(c))
 }
 
 /// Returns the first lines without consuming them. The result does not depend on the size of reads.
@@ -132,9 +139,9 @@ pub(super) fn layout(
             "no header in the first {SAMPLE_LINES} lines has a column `{name}`; check --id-column"
         ));
     }
-    if let Some(rule) = lines.get(1).filter(|line| line.is_rule()) {
-        if first.value() == "Result" {
-            return Ok((Layout::Ids { padding: None }, rule.number + 1));
+    if let Some(rule) = lines.get(1).filter(|line| is_rule(&line.text)) {
+        if first.value() == RESULT {
+            return Ok((Layout::Results, rule.number + 1));
         }
         return Err(
             "it is a table formatted for display, as from `az -o table`; use `-o json` or CSV".to_owned()
@@ -249,8 +256,12 @@ fn table_layout(
     if at > 0 {
         warnings.once(&format!("skipped the title rows above the header on line {number}"));
     }
+    if options.args.id_column.is_none() {
+        let rows: Vec<_> = lines[at + 1..].iter().map(|line| split(&line.text, header.separator)).collect();
+        row_numbers::check(&header, &rows, warnings)?;
+    }
     let header = header.validate(options, warnings).map_err(|problem| format!("line {number}: {problem}"))?;
-    let rule = lines.get(at + 1).filter(|line| line.is_rule());
+    let rule = lines.get(at + 1).filter(|line| is_rule(&line.text));
     Ok((Layout::Table(header), rule.map_or(number, |rule| rule.number) + 1))
 }
 

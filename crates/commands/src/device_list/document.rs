@@ -7,11 +7,10 @@ use std::{fmt, io};
 use serde::Deserializer as _;
 use serde::de::{IgnoredAny, MapAccess, Visitor};
 
+use super::limits::{LINE_BYTES_MAX, VALUE_BYTES_MAX};
 use super::{Entry, Warnings, decode, json};
 use crate::text::Input;
 
-/// Maximum size of a record or a skipped section. A record of a hub state export includes its modules.
-const VALUE_BYTES_MAX: usize = 32 << 20;
 /// Maximum depth of containers around the records.
 const DEPTH_MAX: usize = 4;
 /// Keys under which a top-level object holds the list.
@@ -120,7 +119,7 @@ impl Document {
     }
 
     fn next_record(&mut self, warnings: &Warnings) -> Result<Option<u64>, ReadError> {
-        self.key = None;
+        (self.key, self.current) = (None, Ok(String::new()));
         loop {
             match (self.open.last().copied(), self.peek()?) {
                 (None, None) => return Ok(None),
@@ -200,6 +199,7 @@ impl Document {
     }
 
     fn read_value(&mut self, warnings: &Warnings) -> Result<String, ReadError> {
+        let too_long = || syntax(format!("a JSON value is longer than {VALUE_BYTES_MAX} bytes"));
         let mut has_more = true;
         loop {
             let bytes = self.input.buffered();
@@ -210,7 +210,7 @@ impl Document {
                 Some(Ok(_)) if len < bytes.len() || !has_more => {
                     let text = decode(&bytes[..len], warnings).into_owned();
                     self.input.consume(len);
-                    return Ok(text);
+                    return if text.len() > VALUE_BYTES_MAX { too_long() } else { Ok(text) };
                 }
                 // The parser reports a number that is cut after `-`, `.` or `e` as invalid, so an error counts
                 // only when no more input can change it.
@@ -220,10 +220,10 @@ impl Document {
                     return syntax(problem);
                 }
                 None if !has_more => return syntax(json::TRUNCATED),
-                _ if bytes.len() >= VALUE_BYTES_MAX => {
-                    return syntax(format!("a JSON value is longer than {VALUE_BYTES_MAX} bytes"));
-                }
-                _ => has_more = self.input.fill_to((bytes.len() * 2 + 1).min(VALUE_BYTES_MAX))?,
+                _ if bytes.len() >= VALUE_BYTES_MAX => return too_long(),
+                // Each attempt parses the value from its start, so a large value gets only one more.
+                _ if bytes.len() >= LINE_BYTES_MAX => has_more = self.input.fill_to(VALUE_BYTES_MAX)?,
+                _ => has_more = self.input.fill_to(bytes.len() * 2 + 1)?,
             }
         }
     }

@@ -6,6 +6,8 @@ use serde_json::value::RawValue;
 
 use super::{Options, Purpose, redact};
 
+const EDGE_SCOPE: &str = "ms-azure-iot-edge:";
+
 /// One row, line or JSON record.
 #[allow(clippy::large_enum_variant, reason = "nearly every entry is a device")]
 pub(crate) enum Entry<'a> {
@@ -37,6 +39,37 @@ pub(crate) struct Device<'a> {
     pub(crate) tags: Option<&'a RawValue>,
     pub(crate) is_edge: bool,
     pub(crate) has_parent: bool,
+    /// The record has fields that only Azure writes, so the device exists under this ID.
+    pub(crate) is_from_azure: bool,
+    /// The record has an error code or message.
+    pub(crate) has_error: bool,
+    /// The record is from the error log of an import job.
+    pub(crate) is_job_error: bool,
+    /// One bit for each of the first 64 cells of a table row that is empty.
+    pub(crate) blank_cells: u64,
+}
+
+impl Device<'_> {
+    /// Derives the IoT Edge role from a device scope, which Azure PowerShell prints as `Scope`.
+    pub(super) fn apply_edge_scope(&mut self, device_scope: &str) {
+        let is_misplaced = self.scope.starts_with(EDGE_SCOPE);
+        let scope = if is_misplaced { &self.scope } else { device_scope };
+        // An Edge device has a scope of its own: its ID and a number. A leaf device has the scope of its parent.
+        let owner = scope.strip_prefix(EDGE_SCOPE).and_then(|rest| rest.strip_prefix("//")?.rsplit_once('-'));
+        self.is_edge |= owner.is_some_and(|(owner, _)| owner == self.id);
+        self.has_parent |= !self.is_edge && !scope.is_empty();
+        if is_misplaced {
+            self.scope = Cow::Borrowed("");
+        }
+    }
+
+    /// Records the value of an error field. Returns true if it reports an error.
+    pub(super) fn note_error(&mut self, value: &str) -> bool {
+        let is_error =
+            !["", "0", "false", "null", "none", "ok"].iter().any(|ok| value.eq_ignore_ascii_case(ok));
+        self.has_error |= is_error;
+        is_error
+    }
 }
 
 /// The kind of record that describes a device.
@@ -60,6 +93,7 @@ pub(crate) enum Skip {
     Deletion,
     Configuration,
     EnrollmentGroup,
+    ErrorRecord,
 }
 
 impl serde::Serialize for Skip {
@@ -69,8 +103,8 @@ impl serde::Serialize for Skip {
 }
 
 impl Skip {
-    pub(crate) const ALL: [Self; 4] =
-        [Self::Module, Self::Deletion, Self::Configuration, Self::EnrollmentGroup];
+    pub(crate) const ALL: [Self; 5] =
+        [Self::Module, Self::Deletion, Self::Configuration, Self::EnrollmentGroup, Self::ErrorRecord];
 
     /// The name of the counter in JSON output.
     pub(crate) fn key(self) -> &'static str {
@@ -79,6 +113,7 @@ impl Skip {
             Self::Deletion => "deletions",
             Self::Configuration => "configurations",
             Self::EnrollmentGroup => "enrollment_groups",
+            Self::ErrorRecord => "error_records",
         }
     }
 
@@ -96,6 +131,7 @@ impl Skip {
                 "enrollment groups, which are not devices; list their devices with \
                  `az iot dps enrollment-group registration list`"
             }
+            Self::ErrorRecord => "errors of an import job; the hub rejected those devices",
         }
     }
 
@@ -187,16 +223,15 @@ pub(super) fn parse_labels(text: &str) -> Result<Vec<(String, String)>, String> 
             labels.push((key, std::mem::take(value)));
             Ok(())
         }
-        None => Err(format!("labels `{text}` have a part without =; write key=value;key=value")),
+        None => Err(format!("labels `{text:.200}` have a part without =; write key=value;key=value")),
     };
     if text.is_empty() {
         return Ok(Vec::new());
     }
     while let Some(c) = chars.next() {
         match c {
-            '\\' => {
-                value.push(chars.next().ok_or_else(|| format!("labels `{text}` end in a lone backslash"))?)
-            }
+            '\\' => value
+                .push(chars.next().ok_or_else(|| format!("labels `{text:.200}` end in a lone backslash"))?),
             ';' => end(&mut key, &mut value)?,
             '=' if key.is_none() => key = Some(std::mem::take(&mut value)),
             c => value.push(c),

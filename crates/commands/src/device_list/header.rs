@@ -1,9 +1,12 @@
 //! Table headers: splits a row and maps column names to fields.
 
+use std::collections::HashMap;
+
+use super::limits::FIELDS_MAX;
 use super::{Options, Purpose, Warnings, redact, trim, unquote};
 
 /// The field that a column holds.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) enum Column {
     Id,
     Hub,
@@ -17,6 +20,11 @@ pub(super) enum Column {
     EvidenceTime,
     ModuleId,
     ImportMode,
+    DeviceScope,
+    EdgeEnabled,
+    ErrorCode,
+    ErrorStatus,
+    ErrorMessage,
     /// Written by `berth export`, or not needed by this command.
     Unused,
     Unknown,
@@ -63,24 +71,30 @@ impl Header {
 
     /// Refuses duplicate columns and reports unknown ones.
     pub(super) fn validate(mut self, options: &Options, warnings: &Warnings) -> Result<Self, String> {
+        if self.columns.len() > FIELDS_MAX {
+            return Err(format!("the header has more than {FIELDS_MAX} columns; remove unused columns"));
+        }
         if options.purpose != Purpose::Import {
             for column in &mut self.columns {
-                if !matches!(column, Column::Id | Column::ModuleId | Column::ImportMode | Column::Unnamed) {
+                let is_error =
+                    matches!(column, Column::ErrorCode | Column::ErrorStatus | Column::ErrorMessage);
+                if !is_error
+                    && !matches!(column, Column::Id | Column::ModuleId | Column::ImportMode | Column::Unnamed)
+                {
                     *column = Column::Unused;
                 }
             }
         }
-        let mut unknown = Vec::new();
-        for (at, (name, column)) in self.names.iter().zip(&self.columns).enumerate() {
+        let (mut unknown, mut seen) = (Vec::new(), HashMap::new());
+        for (name, column) in self.names.iter().zip(&self.columns) {
             match column {
                 Column::Unknown => unknown.push(format!("`{name:.40}`")),
-                Column::Unused | Column::Unnamed => {}
+                Column::Unused | Column::Unnamed | Column::ErrorMessage => {}
                 _ => {
-                    if let Some(first) = self.position(column).filter(|first| *first != at) {
+                    if let Some(first) = seen.insert(column, name) {
                         let or = if *column == Column::Id { ", or choose one with --id-column" } else { "" };
-                        let first = &self.names[first];
                         return Err(format!(
-                            "the header has the same field twice, as `{first}` and `{name}`; rename one{or}"
+                            "the header has the same field twice, as `{first:.40}` and `{name:.40}`; rename one{or}"
                         ));
                     }
                 }
@@ -97,15 +111,16 @@ impl Header {
     }
 }
 
-/// Splits one line into trimmed cells.
+/// Splits one line into trimmed cells. It stops at the first cell past the limit.
 pub(super) fn split(line: &str, separator: u8) -> Vec<String> {
     let clean = |cell: &str| unquote(trim(cell)).to_owned();
     if !line.contains('"') {
-        return line.split(char::from(separator)).map(clean).collect();
+        return line.split(char::from(separator)).take(FIELDS_MAX + 1).map(clean).collect();
     }
     let reader =
         csv::ReaderBuilder::new().has_headers(false).delimiter(separator).from_reader(line.as_bytes());
-    reader.into_records().next().and_then(Result::ok).unwrap_or_default().iter().map(clean).collect()
+    let cells = reader.into_records().next().and_then(Result::ok).unwrap_or_default();
+    cells.iter().take(FIELDS_MAX + 1).map(clean).collect()
 }
 
 /// Folds the spellings of a name: `Device ID`, `DEVICE_ID` and `deviceId` all become `deviceid`.
@@ -135,6 +150,11 @@ fn column(name: &str) -> Column {
         "labels" => Column::Labels,
         "moduleid" => Column::ModuleId,
         "importmode" => Column::ImportMode,
+        "devicescope" => Column::DeviceScope,
+        "edgeenabled" => Column::EdgeEnabled,
+        "errorcode" => Column::ErrorCode,
+        "errorstatus" => Column::ErrorStatus,
+        "error" | "errormessage" => Column::ErrorMessage,
         "origin" => Column::Origin,
         "evidencesource" => Column::EvidenceSource,
         "evidencetime" => Column::EvidenceTime,

@@ -7,12 +7,14 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 
-use serde::de::{IgnoredAny, MapAccess, Visitor};
+use serde::de::{Error as _, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
 use super::header::normalize;
-use super::{Device, Entry, Origin, Skip, Warnings, redact};
+use super::limits::{FIELDS_MAX, LINE_BYTES_MAX, check_depth};
+use super::suspects::names_devices;
+use super::{Device, Entry, Origin, Skip, Warnings, redact, row_numbers};
 
 pub(super) const TRUNCATED: &str = "the JSON ends too early, so it is probably truncated";
 
@@ -40,6 +42,10 @@ enum Field {
     IotEdge,
     DeviceScope,
     ParentScopes,
+    ErrorCode,
+    ErrorStatus,
+    Error,
+    ErrorMessage,
     Parent,
 }
 
@@ -49,6 +55,8 @@ const FIELDS: usize = Field::Parent as usize + 1;
 enum Key {
     Field(Field),
     HubMarker,
+    /// A field that only an export job spells this way.
+    ExportMarker,
     DpsMarker,
     ConfigurationMarker,
     Unused,
@@ -64,7 +72,8 @@ impl Key {
         Some(Self::Field(match name {
             "id" => Field::Id,
             "status" => Field::Status,
-            "eTag" | "authentication" | "twinETag" | "properties" => return Some(Self::HubMarker),
+            "eTag" | "twinETag" => return Some(Self::ExportMarker),
+            "authentication" | "properties" => return Some(Self::HubMarker),
             "tags" => Field::Tags,
             "capabilities" => Field::Capabilities,
             "iotEdge" | "iotedge" | "edgeenabled" => Field::IotEdge,
@@ -86,6 +95,10 @@ impl Key {
             "identity" => Field::Identity,
             "registrationstate" => Field::RegistrationState,
             "parent" => Field::Parent,
+            "errorcode" => Field::ErrorCode,
+            "errorstatus" => Field::ErrorStatus,
+            "error" => Field::Error,
+            "errormessage" => Field::ErrorMessage,
             "statusReason" | "etag" | "authenticationtype" | "connectionstate" => {
                 return Some(Self::HubMarker);
             }
@@ -121,7 +134,10 @@ struct Object<'a> {
     fields: [Option<&'a RawValue>; FIELDS],
     unknown: Vec<Cow<'a, str>>,
     duplicate: Option<Cow<'a, str>>,
+    /// The limit that the object exceeds.
+    excess: Option<String>,
     is_hub: bool,
+    is_export: bool,
     is_dps: bool,
     is_configuration: bool,
 }
@@ -134,15 +150,33 @@ impl<'de> Visitor<'de> for &mut Object<'de> {
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
+        let mut refuse = |problem| {
+            self.excess = Some(problem);
+            Err(A::Error::custom("limit"))
+        };
+        let too_long = |name: &str| format!("the field `{name:.40}` is longer than {LINE_BYTES_MAX} bytes");
+        let mut count = 0;
         while let Some(Text(name)) = map.next_key()? {
+            count += 1;
+            if count > FIELDS_MAX {
+                return refuse(format!("the record has more than {FIELDS_MAX} fields"));
+            }
+            if name.len() > LINE_BYTES_MAX {
+                return refuse(too_long(&name));
+            }
             match Key::from_name(&name) {
                 Some(Key::Field(field)) => {
-                    if self.fields[field as usize].replace(map.next_value()?).is_some() {
+                    let value: &RawValue = map.next_value()?;
+                    if value.get().len() > LINE_BYTES_MAX {
+                        return refuse(too_long(&name));
+                    }
+                    if self.fields[field as usize].replace(value).is_some() {
                         self.duplicate = Some(name);
                     }
                     continue;
                 }
                 Some(Key::HubMarker) => self.is_hub = true,
+                Some(Key::ExportMarker) => (self.is_hub, self.is_export) = (true, true),
                 Some(Key::DpsMarker) => self.is_dps = true,
                 Some(Key::ConfigurationMarker) => self.is_configuration = true,
                 Some(Key::Unused) => {}
@@ -159,9 +193,12 @@ impl<'a> Object<'a> {
     fn read(&mut self, text: &'a str) -> Result<(), String> {
         let mut parser = serde_json::Deserializer::from_str(text);
         let parsed = parser.deserialize_map(&mut *self).and_then(|()| parser.end());
-        parsed.map_err(|error| describe(&error, text.as_bytes()))?;
+        parsed.map_err(|error| match self.excess.take() {
+            Some(problem) => format!("{problem}; remove unused data"),
+            None => describe(&error, text.as_bytes()),
+        })?;
         match &self.duplicate {
-            Some(name) => Err(format!("the record has the field `{name}` twice; remove one")),
+            Some(name) => Err(format!("the record has the field `{name:.40}` twice; remove one")),
             None => Ok(()),
         }
     }
@@ -206,6 +243,33 @@ impl<'a> Object<'a> {
         Ok(flag.is_some_and(|flag| flag.get().trim_matches('"').eq_ignore_ascii_case("true")))
     }
 
+    /// Records the error fields. An identity or a DPS record with such a field still describes a device.
+    fn note_errors(&self, device: &mut Device<'_>) {
+        let has_state = device.is_from_azure || !device.status.is_empty();
+        let fields = [Field::ErrorCode, Field::ErrorStatus, Field::Error, Field::ErrorMessage];
+        let [has_code, has_status, ..] = fields.map(|field| {
+            self.get(field).is_some_and(|value| device.note_error(value.get().trim_matches('"')))
+        });
+        let has_both = self.has(Field::ErrorCode) && self.has(Field::ErrorStatus);
+        device.is_job_error = has_both && (has_code || has_status) && !has_state;
+    }
+
+    /// Warns about fields that may be typos, or may hold the real ID.
+    fn report_unknown(&self, device: &Device<'_>, warnings: &Warnings) {
+        let names: Vec<_> = self.unknown.iter().map(|name| &name[..name.floor_char_boundary(40)]).collect();
+        warnings.once(&redact(&format!("ignored unknown fields: `{:.1000}`", names.join("`, `"))));
+        let is_number = !self.has(Field::DeviceId) && row_numbers::parse(&device.id).is_some();
+        if let Some(name) = self.unknown.iter().find(|name| is_number && names_devices(name)) {
+            warnings.add("row number", || {
+                redact(&format!(
+                    "read the ID `{}`, which looks like a row number; if `{name:.40}` holds the device ID, rename \
+                     it to `device_id`",
+                    device.id
+                ))
+            });
+        }
+    }
+
     fn skip(&self) -> Result<Option<Skip>, String> {
         if self.is_configuration && !self.has(Field::DeviceId) && !self.has(Field::Status) {
             return Ok(Some(Skip::Configuration));
@@ -243,6 +307,7 @@ pub(super) fn parse<'a>(
     {
         return Ok(Entry::from_id(id));
     }
+    check_depth(text)?;
     let mut object = Object::default();
     object.read(text)?;
     if key.is_some()
@@ -274,21 +339,23 @@ pub(super) fn parse<'a>(
         device.mapping_origin = object.text(Field::Origin, "origin")?;
         (device.evidence_source, device.evidence_time) = (source, time);
     }
-    // Azure PowerShell prints `deviceScope` as `Scope`.
-    let has_edge_scope = device.scope.starts_with("ms-azure-iot-edge:");
-    if has_edge_scope {
-        device.scope = Cow::Borrowed("");
-    }
-    // An Edge device has a scope of its own. A leaf device has the scope of its parent.
-    device.has_parent |= !device.is_edge && (has_edge_scope || object.is_filled(Field::DeviceScope));
+    device.is_from_azure = object.is_hub || device.origin == Origin::Dps;
+    object.note_errors(&mut device);
     if object.has(Field::Twin) {
         device.tags = object.child(Field::Twin, "twin")?.get(Field::Tags).or(device.tags);
     }
     if device.origin == Origin::Dps {
         apply_registration(&object, &mut device)?;
-    } else if device.status.is_empty() && object.has(Field::Id) && !object.has(Field::DeviceId) {
+    } else if object.is_export
+        && !object.has(Field::Status)
+        && object.has(Field::Id)
+        && !object.has(Field::DeviceId)
+    {
         // In the format of export jobs, an identity without a status is enabled.
         device.status = Cow::Borrowed("enabled");
+        warnings.add("no status", || {
+            redact(&format!("a record of an export job without `status` means enabled: `{:.128}`", device.id))
+        });
     }
     if device.id.is_empty() {
         device.id = match key {
@@ -300,9 +367,11 @@ pub(super) fn parse<'a>(
             None => return Err("the record has no `device_id`, `deviceId` or `id`".to_owned()),
         };
     }
-    // Azure records have many fields that Berth does not need. Elsewhere an unknown field may be a typo.
-    if !object.unknown.is_empty() && !object.is_hub && device.origin != Origin::Dps {
-        warnings.once(&redact(&format!("ignored unknown fields: `{:.1000}`", object.unknown.join("`, `"))));
+    let device_scope = object.get(Field::DeviceScope).and_then(|scope| string(scope.get()));
+    device.apply_edge_scope(&device_scope.unwrap_or_default());
+    // Azure records have many fields that Berth does not need.
+    if !object.unknown.is_empty() && !device.is_from_azure {
+        object.report_unknown(&device, warnings);
     }
     Ok(Entry::Device(device))
 }

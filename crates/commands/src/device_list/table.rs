@@ -53,6 +53,8 @@ pub(super) struct Table {
     fields_min: usize,
     /// `berth export` wrote the table, so spaces in label values are significant.
     is_export: bool,
+    /// The previous row repeated the header, so a rule may follow.
+    is_below_header: bool,
 }
 
 impl Table {
@@ -77,6 +79,7 @@ impl Table {
                 .iter()
                 .take(EXPORT_COLUMNS_MIN)
                 .eq(&crate::export::CSV_HEADER[..EXPORT_COLUMNS_MIN]),
+            is_below_header: false,
             header,
         }
     }
@@ -87,7 +90,12 @@ impl Table {
         while self.reader.read_byte_record(&mut self.row)? {
             self.reader.get_mut().row_bytes = 0;
             let is_complete = !self.reader.get_ref().at_eof;
-            if is_complete && (self.is_filler() || self.repeats_header()) {
+            let is_below_header = std::mem::take(&mut self.is_below_header);
+            if is_complete && (self.is_filler() || (is_below_header && self.is_rule())) {
+                continue;
+            }
+            if is_complete && self.repeats_header() {
+                self.is_below_header = true;
                 continue;
             }
             // The row's start position precedes skipped empty lines, so count back from its end.
@@ -112,6 +120,10 @@ impl Table {
         bytes.is_empty() || (self.row.len() == 1 && str::from_utf8(bytes).is_ok_and(detect::is_comment))
     }
 
+    fn is_rule(&self) -> bool {
+        str::from_utf8(self.row.as_slice()).is_ok_and(detect::is_rule)
+    }
+
     /// Detects the header of the next file in a concatenation. A lone `id` is a device.
     fn repeats_header(&self) -> bool {
         let is_name =
@@ -134,9 +146,10 @@ impl Table {
         let has_surplus =
             found > expected && self.row.iter().skip(expected).any(|cell| !cell.trim_ascii().is_empty());
         if found < self.fields_min || has_surplus {
+            let start = String::from_utf8_lossy(self.row.get(0).unwrap_or_default());
             return Err(format!(
-                "the line has {found} fields where the header has {expected}; separate fields with {:?} and quote \
-                 values that contain it",
+                "the line has {found} fields where the header has {expected}, and starts with `{start:.40}`; \
+                 separate fields with {:?} and quote values that contain it",
                 char::from(self.header.separator)
             ));
         }
@@ -147,7 +160,9 @@ impl Table {
         self.check_shape()?;
         let mut device = Device::default();
         let (mut module_id, mut import_mode) = (Cow::Borrowed(""), Cow::Borrowed(""));
-        for (column, bytes) in self.header.columns.iter().zip(&self.row) {
+        let (mut device_scope, mut job_error_fields) = (Cow::Borrowed(""), 0);
+        for (at, (column, bytes)) in (0..).zip(self.header.columns.iter().zip(&self.row)) {
+            device.blank_cells |= u64::from(bytes.trim_ascii().is_empty()).unbounded_shl(at);
             let text = || match decode(bytes, warnings) {
                 Cow::Borrowed(text) => Cow::Borrowed(text.trim()),
                 Cow::Owned(text) => Cow::Owned(text.trim().to_owned()),
@@ -163,6 +178,12 @@ impl Table {
                 Column::EvidenceTime => device.evidence_time = text(),
                 Column::ModuleId => module_id = text(),
                 Column::ImportMode => import_mode = text(),
+                Column::DeviceScope => device_scope = text(),
+                Column::EdgeEnabled => device.is_edge = text().eq_ignore_ascii_case("true"),
+                Column::ErrorCode | Column::ErrorStatus => {
+                    job_error_fields += u8::from(device.note_error(&text()))
+                }
+                Column::ErrorMessage => drop(device.note_error(&text())),
                 Column::Labels => {
                     let text = if self.is_export { decode(bytes, warnings) } else { text() };
                     device.labels.get_or_insert_default().extend(parse_labels(text.trim_start())?);
@@ -179,6 +200,8 @@ impl Table {
                 Column::Unnamed | Column::Unknown | Column::Unused => {}
             }
         }
+        device.is_job_error = job_error_fields == 2 && device.status.is_empty();
+        device.apply_edge_scope(&device_scope);
         check_not_rounded(&device.id, options)?;
         // An ID that contains the table's own separator was quoted, so it is deliberate.
         if self.header.columns.len() == 1 && !device.id.as_bytes().contains(&self.header.separator) {

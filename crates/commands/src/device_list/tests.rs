@@ -86,6 +86,9 @@ fn lists_yield_ids_and_line_numbers() {
         ("a1;\na2;\n;\n", "1:a1 2:a2"),
         ("DeviceId\n--------\na1", "3:a1"),
         ("Result\n------\na1", "3:a1"),
+        ("Result\n------\na1\nResult\n---\na2", "3:a1 6:a2"),
+        ("DeviceId\n--------\na1\n\nDeviceId\n--------\na2", "3:a1 7:a2"),
+        ("id,site\n1,Hall\n2,Yard", "2:1 3:2"),
         ("Device;Owner\na1;me", "2:a1"),
         ("device_id,hub\na1,h\n\u{feff}device_id,hub\na2,h", "2:a1 4:a2"),
         ("device_id,stamp\n\na,\"x\n\ny\"\nb,\n\nc,\"s\"", "3:a 6:b 8:c"),
@@ -116,6 +119,8 @@ fn ambiguity_names_the_flag_that_settles_it() {
         ("gateway\npump-1", "--ids-format ids", "1:gateway 2:pump-1"),
         ("Serial;Hub\n17;h.x", "--id-column serial", "2:17"),
         ("device_id,id\na,7", "--id-column device_id", "2:a"),
+        ("id,device\n1,fan\n2,pump\nTotal,2", "--id-column id", "2:1 3:2 4:Total"),
+        ("ID;Laite\n1;a1\n0;a2", "--id-column laite", "2:a1 3:a2"),
         ("a1\ndevice_id", "--ids-format ids", "1:a1 2:device_id"),
         ("id;hub\n3,52099E+14;h.x", "--allow-scientific-ids", "2:3,52099E+14"),
         ("1E+15", "--allow-scientific-ids", "1:1E+15"),
@@ -132,7 +137,7 @@ fn ambiguity_names_the_flag_that_settles_it() {
 #[test]
 fn errors_name_the_cause() {
     for (text, expected) in [
-        ("device_id,hub\na", "2!the line has 1 fields where the header has 2"),
+        ("device_id,hub\na", "2!the line has 1 fields where the header has 2, and starts with `a`"),
         ("device_id,hub\n,h.x", "2!device ID `` is empty"),
         ("device_id,stamp\na,s\n\nb,\"s\nc,s\n", "2:a 4!a quote is opened and never closed"),
         ("device_id,\"hub\na,h.x\n", "line 1: a quote"),
@@ -152,6 +157,24 @@ fn errors_name_the_cause() {
         (&format!("id\n\"{}", "x\n".repeat(LINE_BYTES_MAX)), "2!a quote"),
     ] {
         let found = ids(text, Purpose::Import, "");
+        assert!(found.contains(expected), "{text:.80}: {found}");
+    }
+}
+
+#[test]
+fn records_past_a_limit_are_refused() {
+    let nested = |depth| format!(r#"{{"id":"a","y":"\"[","x":{}{}}}"#, "[".repeat(depth), "]".repeat(depth));
+    assert_eq!(ids(&nested(127), Purpose::Import, ""), "1:a");
+    let zeros = "0,".repeat(LINE_BYTES_MAX / 2);
+    for (text, expected) in [
+        (nested(128), "more than 128 levels"),
+        (format!("[{}]", nested(128)), "more than 128 levels"),
+        (format!(r#"[{{"id":"a","tags":{{"r":[{zeros}0]}}}}]"#), "`tags` is longer than 1048576 bytes"),
+        (format!(r#"[{{"id":"a","{zeros} ":0}}]"#), "is longer than 1048576 bytes"),
+        (format!(r#"{{{}"id":"a"}}"#, r#""x":0,"#.repeat(limits::FIELDS_MAX)), "more than 16384 fields"),
+        (format!("id{}\na", ",x".repeat(limits::FIELDS_MAX)), "more than 16384 columns"),
+    ] {
+        let found = ids(&text, Purpose::Import, "");
         assert!(found.contains(expected), "{text:.80}: {found}");
     }
 }
