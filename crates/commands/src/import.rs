@@ -10,6 +10,7 @@ mod labels;
 mod line;
 mod source;
 mod summary;
+mod tag_scan;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -229,9 +230,7 @@ impl AckIntervals {
 }
 
 pub(crate) async fn run(common: &GlobalArgs, args: ImportArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let signals = Signals::new()?;
-    let summary =
-        import_interruptibly(Some(signals), common, &args, &AckIntervals::default(), screen).await?;
+    let summary = import_interruptibly(true, common, &args, &AckIntervals::default(), screen).await?;
     screen.print_result(&summary.text(), &summary)?;
     if summary.stopped {
         let (line, problem) = summary.stopped_at.map(|bad| (bad.line, bad.problem)).unwrap_or_default();
@@ -257,12 +256,12 @@ pub fn import_file<'a>(
     acks: &'a AckIntervals,
     screen: &'a mut Screen,
 ) -> LocalBoxFuture<'a, Result<ImportSummary, Failure>> {
-    Box::pin(import_interruptibly(None, common, args, acks, screen))
+    Box::pin(import_interruptibly(false, common, args, acks, screen))
 }
 
 /// Runs an import. If a signal interrupts it, the error names the flags that resume it.
 async fn import_interruptibly(
-    signals: Option<Signals>,
+    handles_signals: bool,
     common: &GlobalArgs,
     args: &ImportArgs,
     acks: &AckIntervals,
@@ -273,6 +272,8 @@ async fn import_interruptibly(
     let (tracker, state) = (Arc::new(LineTracker::default()), Arc::new(Mutex::new(ImportState::default())));
     let warnings = Warnings::default();
     let mut source = ImportSource::open(args, &warnings)?;
+    // Opening can read the whole file. Nothing is written yet, so a signal may simply end the process.
+    let signals = handles_signals.then(Signals::new).transpose()?;
     let start = start_message(args, &import_id, source.default_hub());
     let position = source.position.clone();
     check_hub(&client, args.hub.as_deref()).await?;

@@ -1,13 +1,18 @@
 //! Labels that an import derives from twin tags and IoT Edge fields.
 
+use std::collections::BTreeMap;
+use std::fmt;
+
 use berth_client::v1;
 use berth_core::{LABELS_MAX, Labels};
 use serde_json::Value;
+use serde_json::value::RawValue;
 
 use crate::device_list::{Device, Warnings};
 
 const EDGE_LABEL: &str = "iot-edge";
 const CHILD_LABEL: &str = "iot-edge-child";
+const INVALID_TAGS: &str = "the tags have an invalid escape or a number out of range";
 
 /// A twin tag that becomes a label.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,6 +34,51 @@ impl LabelTag {
     }
 }
 
+impl fmt::Display for LabelTag {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.path.join("."))
+    }
+}
+
+/// One level of a twin's tags. The values stay unparsed, because a tree takes many times the size of its text.
+#[derive(Default)]
+pub(super) struct Tags<'a>(BTreeMap<String, &'a RawValue>);
+
+impl<'a> Tags<'a> {
+    /// Parses an object. Any other value has no tags.
+    pub(super) fn parse(json: &'a RawValue) -> Result<Self, String> {
+        if !json.get().starts_with('{') {
+            return Ok(Self::default());
+        }
+        serde_json::from_str(json.get()).map(Self).map_err(|_| INVALID_TAGS.to_owned())
+    }
+
+    fn get(&self, path: &[String]) -> Option<&'a RawValue> {
+        let (name, rest) = path.split_first()?;
+        let value = *self.0.get(name)?;
+        if rest.is_empty() { Some(value) } else { Self::parse(value).ok()?.get(rest) }
+    }
+
+    /// Returns true if the tag is a string, a number or a boolean.
+    pub(super) fn has_value(&self, tag: &LabelTag) -> bool {
+        self.get(&tag.path).is_some_and(|value| !value.get().starts_with(['{', '[', 'n']))
+    }
+
+    /// Returns a path that exists and differs from the tag's only in letter case.
+    pub(super) fn other_spelling(&self, tag: &LabelTag) -> Option<String> {
+        self.spelling(&tag.path).filter(|spelling| *spelling != tag.to_string())
+    }
+
+    fn spelling(&self, path: &[String]) -> Option<String> {
+        let (wanted, rest) = path.split_first()?;
+        let (name, value) = self.0.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted))?;
+        if rest.is_empty() {
+            return Some(name.clone());
+        }
+        Some(format!("{name}.{}", Self::parse(value).ok()?.spelling(rest)?))
+    }
+}
+
 /// Returns the labels for the selected tags. A tag that is not a valid label value is omitted with a warning.
 pub(super) fn tag_labels(
     device: &Device<'_>,
@@ -36,19 +86,20 @@ pub(super) fn tag_labels(
     warnings: &Warnings,
 ) -> Result<Vec<(String, String)>, String> {
     let Some(json) = device.tags else { return Ok(Vec::new()) };
-    let root: Value = serde_json::from_str(json.get())
-        .map_err(|_| "the tags have an invalid escape, a number out of range or too many levels")?;
+    let root = Tags::parse(json)?;
     let mut labels = Vec::new();
-    for LabelTag { label, path } in tags {
-        let value = match path.iter().try_fold(&root, |value, part| value.get(part)) {
-            None | Some(Value::Null) => continue,
-            Some(Value::String(text)) => {
-                Labels::parse([(label, text)]).map(|_| text.clone()).map_err(|e| e.to_string())
+    for tag @ LabelTag { label, path } in tags {
+        let Some(json) = root.get(path).map(RawValue::get) else { continue };
+        let value = if json.starts_with(['{', '[']) {
+            Err(format!("tag `{tag}` is a list or an object"))
+        } else {
+            match serde_json::from_str(json).map_err(|_| INVALID_TAGS)? {
+                Value::Null => continue,
+                Value::String(text) => {
+                    Labels::parse([(label, &text)]).map_err(|e| e.to_string()).map(|_| text)
+                }
+                scalar => Ok(scalar.to_string()),
             }
-            Some(Value::Array(_) | Value::Object(_)) => {
-                Err(format!("tag `{}` is a list or an object", path.join(".")))
-            }
-            Some(scalar) => Ok(scalar.to_string()),
         };
         match value {
             Ok(value) => labels.push((label.clone(), value)),
@@ -64,11 +115,18 @@ fn warn_omitted(warnings: &Warnings, device: &str, label: &str, reason: &str) {
     });
 }
 
-/// Returns the labels of a device's row, including its IoT Edge labels.
-pub(super) fn label_set(device: &mut Device<'_>, warnings: &Warnings) -> Option<v1::LabelSet> {
+/// Returns the labels of a device's row, including its IoT Edge labels. Unless `replaces` is set, they are
+/// added to the stored labels.
+pub(super) fn label_set(
+    device: &mut Device<'_>,
+    replaces: bool,
+    warnings: &Warnings,
+) -> Option<v1::LabelSet> {
     // A row without labels of its own must keep the stored ones. The prefix makes the cluster merge them.
-    let prefix = if device.labels.is_none() { "+" } else { "" };
-    let mut set = device.labels.take().map(|labels| v1::LabelSet { labels: labels.into_iter().collect() });
+    let prefix = if replaces && device.labels.is_some() { "" } else { "+" };
+    let prefixed = |(key, value)| (if replaces { key } else { format!("{prefix}{key}") }, value);
+    let own = device.labels.take().filter(|labels| replaces || !labels.is_empty());
+    let mut set = own.map(|labels| v1::LabelSet { labels: labels.into_iter().map(prefixed).collect() });
     let roles = [device.is_edge.then_some(EDGE_LABEL), device.has_parent.then_some(CHILD_LABEL)];
     for label in roles.into_iter().flatten() {
         let labels = &mut set.get_or_insert_default().labels;
@@ -105,7 +163,7 @@ mod tests {
         let labels = Some((0..7).map(|n| (format!("k{n}"), String::new())).collect());
         let mut device = Device { labels, is_edge: true, has_parent: true, ..Device::default() };
         let warnings = Warnings::default();
-        assert_eq!(label_set(&mut device, &warnings).unwrap().labels.len(), 8);
+        assert_eq!(label_set(&mut device, true, &warnings).unwrap().labels.len(), 8);
         assert!(warnings.messages()[0].contains("maximum of 8"));
     }
 }

@@ -20,6 +20,8 @@ pub(super) enum ImportLine {
 #[derive(Default)]
 pub(super) struct Converter {
     pub(super) tags: Vec<LabelTag>,
+    /// No record has one of the tags, so the others must not replace the stored labels.
+    pub(super) lacks_tag: bool,
     /// The hub that the cluster gives to rows without one.
     pub(super) default_hub: Option<String>,
     pub(super) feature_level: u32,
@@ -44,16 +46,18 @@ impl Converter {
         let status = match &*device.status {
             "" => v1::MappingStatus::Unspecified,
             text if text.eq_ignore_ascii_case("enabled") => v1::MappingStatus::Assigned,
-            text => crate::parse::status(text)?,
+            text => crate::parse::status(&text[..text.floor_char_boundary(64)])?,
         };
         // Only a hub knows all tags. Other records without tags leave the labels unchanged.
-        if !self.tags.is_empty() && (device.origin == Origin::Hub || device.tags.is_some()) {
+        let knows_tags = device.tags.is_some() || (device.origin == Origin::Hub && device.is_from_azure);
+        let takes_tags = !self.tags.is_empty() && knows_tags;
+        if takes_tags {
             device.labels = Some(tag_labels(&device, &self.tags, &self.warnings)?);
         }
         if let Some(labels) = &device.labels {
             Labels::parse(labels.iter().map(|(key, value)| (key, value))).map_err(|e| e.to_string())?;
         }
-        let labels = label_set(&mut device, &self.warnings);
+        let labels = label_set(&mut device, !(takes_tags && self.lacks_tag), &self.warnings);
         let keeps_provenance = self.keeps_provenance(&device);
         let is_plain = device.hub.is_empty()
             && device.scope.is_empty()

@@ -4,9 +4,9 @@ use std::io::{self, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::ImportArgs;
 use super::labels::LabelTag;
 use super::line::{Converter, ImportLine};
+use super::{ImportArgs, tag_scan};
 use crate::device_list::{
     DeviceList, Entry, FileFormat, NumberedLine, Options, Origin, Purpose, Warnings, redact,
 };
@@ -49,6 +49,8 @@ pub(super) struct ImportSource {
     converter: Converter,
     /// The line of the first entry, which `open` has read but `next_line` has not returned.
     peeked: Option<u64>,
+    /// The error in that entry. It is kept because an oversized record is slow to parse.
+    peeked_error: Option<String>,
 }
 
 impl ImportSource {
@@ -62,10 +64,11 @@ impl ImportSource {
         let failed = |error| Failure::file("read", path, &error);
         let metadata = path.metadata().ok().filter(std::fs::Metadata::is_file);
         let position = FilePosition { size: metadata.map(|metadata| metadata.len()), offset: Arc::default() };
-        let file = CountingReader { file: text::open(path)?, offset: Arc::clone(&position.offset) };
+        let (file, has_all_tags) = tag_scan::open(path, &options, &tags, warnings)?;
+        let file = CountingReader { file, offset: Arc::clone(&position.offset) };
         let mut list = DeviceList::open(Box::new(file), options, warnings.clone()).map_err(failed)?;
         let peeked = list.advance().map_err(failed)?;
-        let mut default_hub = args.hub.clone();
+        let (mut default_hub, mut peeked_error) = (args.hub.clone(), None);
         if peeked.is_none() {
             if list.is_blank() && matches!(format, None | Some(FileFormat::Csv)) && tags.is_empty() {
                 return Err(Failure::refused(format!(
@@ -73,7 +76,8 @@ impl ImportSource {
                 )));
             }
             warnings.once(&format!("{name} is empty: it lists no devices"));
-        } else if let Ok(Entry::Device(first)) = list.entry() {
+        } else if let Ok(Entry::Device(first)) = list.entry().map_err(|problem| peeked_error = Some(problem))
+        {
             if !tags.is_empty()
                 && (matches!(first.origin, Origin::Table | Origin::IdList) || first.labels.is_some())
             {
@@ -99,8 +103,15 @@ impl ImportSource {
         Ok(Self {
             position,
             list,
-            converter: Converter { tags, default_hub, feature_level: 0, warnings: warnings.clone() },
+            converter: Converter {
+                tags,
+                lacks_tag: !has_all_tags,
+                default_hub,
+                feature_level: 0,
+                warnings: warnings.clone(),
+            },
             peeked,
+            peeked_error,
         })
     }
 
@@ -119,7 +130,8 @@ impl ImportSource {
             peeked => peeked,
         };
         Ok(number.map(|number| {
-            let line = self.list.entry().and_then(|entry| self.converter.convert(entry));
+            let entry = self.peeked_error.take().map_or_else(|| self.list.entry(), Err);
+            let line = entry.and_then(|entry| self.converter.convert(entry));
             (number, line.map_err(|problem| redact(&problem)))
         }))
     }
