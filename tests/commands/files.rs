@@ -109,6 +109,79 @@ fn records_that_are_not_devices_change_nothing() {
 }
 
 #[test]
+fn powershell_csv_gives_edge_roles() {
+    let bed = TestBed::with_topology();
+    let rows = "Id,Status,Scope\nfan,Enabled,\ngate,Enabled,ms-azure-iot-edge://gate-63\n\
+                leaf,Disabled,ms-azure-iot-edge://gate-63\n";
+    bed.json(&["import", &utf16_file(&bed, "devices.csv", rows), "--hub", "h1.example"]);
+    let get = |id| fields(&bed, id, &["status", "labels"]);
+    assert_eq!(get("fan"), json!(["ASSIGNED", {}]));
+    assert_eq!(get("gate"), json!(["ASSIGNED", {"iot-edge": "true"}]));
+    assert_eq!(get("leaf"), json!(["DISABLED", {"iot-edge-child": "true"}]));
+}
+
+#[test]
+fn only_an_export_job_enables_a_device_without_a_status() {
+    let bed = TestBed::with_topology();
+    bed.json(&["device", "assign", "fan", "--hub", "h1.example", "--status", "disabled"]);
+    for record in
+        [json!({"id": "fan"}), json!({"id": "fan", "etag": "AA=="}), json!({"Id": "fan", "tags": {}})]
+    {
+        import(&bed, &record, &["--hub", "h1.example"]).assert_exit(0, &[]);
+        assert_eq!(fields(&bed, "fan", &["status"]), json!(["DISABLED"]), "{record}");
+    }
+    import(&bed, &json!({"id": "fan", "eTag": "MQ=="}), &["--hub", "h1.example"])
+        .assert_exit(0, &["means enabled: `fan`"]);
+    assert_eq!(fields(&bed, "fan", &["status"]), json!(["ASSIGNED"]));
+}
+
+#[test]
+fn tag_that_no_record_has_removes_no_labels() {
+    let bed = TestBed::with_topology();
+    bed.json(&["device", "assign", "fan", "--hub", "h1.example", "--label", "ring=1"]);
+    let twins = json!([{"id": "new", "tags": {}}, {"id": "fan", "tags": {"site": {"ring": 2}, "zone": "a"}}]);
+    let run = |tags: &[&str]| import(&bed, &twins, &[&["--hub", "h1.example"], tags].concat());
+    run(&["--label-tag=site.Ring"]).assert_exit(1, &["`site.Ring`", "`site.ring`"]);
+    assert_eq!(bed.json(&["cluster", "status"])["devices"], 1);
+    run(&["--label-tag=ring"]).assert_exit(0, &["tag `ring`"]);
+    run(&["--label-tag=site", "--label-tag=zone"]).assert_exit(0, &["tag `site`"]);
+    assert_eq!(fields(&bed, "fan", &["labels"]), json!([{"ring": "1", "zone": "a"}]));
+    run(&["--label-tag=zone"]).assert_exit(0, &[]);
+    assert_eq!(fields(&bed, "fan", &["labels"]), json!([{"zone": "a"}]));
+}
+
+#[test]
+fn error_log_of_an_import_job_creates_no_devices() {
+    let bed = TestBed::with_topology();
+    for log in [
+        r#"{"deviceId":"fan","errorCode":409001,"errorStatus":"exists"}"#,
+        "DeviceId,ErrorCode,ErrorStatus\nfan,DeviceAlreadyExists,exists",
+    ] {
+        let summary = bed.json(&["import", &bed.file("errors.log", log), "--hub", "h1.example"]);
+        assert_eq!((&summary["created"], &summary["error_records"]), (&json!(0), &json!(1)), "{summary}");
+        assert!(summary["warnings"].to_string().contains("`fan`"), "{summary}");
+    }
+}
+
+#[test]
+fn every_command_reports_suspect_ids_in_its_json() {
+    let bed = TestBed::with_topology();
+    let file = bed.file("fans.csv", "device_id,status\nfan-1,enabled\nfan-2,enabled\nSumme,\n");
+    for command in [
+        "import --hub h1.example",
+        "migrate plan --cut-over --to-hub h2.example --ids-file",
+        "device remove --dry-run --ids-file",
+        "migrate create --cut-over --to-hub h2.example --ids-file",
+    ] {
+        let args: Vec<_> = command.split(' ').chain([file.as_str(), "--output", "json"]).collect();
+        let output = bed.berth(&args);
+        output.assert_exit(0, &["`Summe` (line 4)"]);
+        let warnings = serde_json::from_str::<Value>(&output.out).unwrap()["warnings"].to_string();
+        assert_eq!(warnings.matches("`Summe` (line 4)").count(), 1, "{command}: {}", output.out);
+    }
+}
+
+#[test]
 fn exports_round_trip_and_serve_as_id_files() {
     let bed = TestBed::with_topology();
     let sheet = "Inventory;;\nDevice ID;Status;Owner\na,1;Enabled;me\n#2;Enabled;\ndevice_id;Enabled;\n";
