@@ -4,6 +4,7 @@ import base64
 import hmac
 import json
 import logging
+import os
 import socket
 import ssl
 import time
@@ -11,7 +12,6 @@ import urllib.error
 import urllib.request
 from urllib.parse import quote_plus, urlencode
 
-import certifi
 import uamqp
 
 from .cluster import GATEWAY, HUB_A, KEY, WAIT_SECONDS, create_device, emulator, queued, wait_until
@@ -66,7 +66,7 @@ class Plain(Scenario):
         with socket.create_connection((GATEWAY, 5671)) as plain:
             plain.sendall(b"AMQP\0\1\0\0")
             self.assert_logged("not TLS")
-        context = ssl.create_default_context(cafile=certifi.where())
+        context = ssl.create_default_context(cafile=os.environ["REQUESTS_CA_BUNDLE"])
         with self.assertRaises(urllib.error.HTTPError):
             urllib.request.urlopen(f"https://{GATEWAY}/devices", context=context)
         self.assert_logged("Authorization header missing")

@@ -81,7 +81,8 @@ mod tests {
         assert_eq!((check(OLD).await, check(NEW).await), (SecretCheck::Valid, SecretCheck::Invalid));
         std::fs::write(&path, format!(" {OLD} \n\n{NEW}\n")).unwrap();
         assert_eq!((check(OLD).await, check(NEW).await), (SecretCheck::Valid, SecretCheck::Valid));
-        std::fs::write(&path, NEW).unwrap();
+        let utf16 = format!("\u{feff}{NEW}\r\n");
+        std::fs::write(&path, Vec::from_iter(utf16.encode_utf16().flat_map(u16::to_le_bytes))).unwrap();
         assert_eq!((check(OLD).await, check(NEW).await), (SecretCheck::Invalid, SecretCheck::Valid));
         assert_eq!(secret.check(None).await, SecretCheck::Invalid);
         assert_eq!(check("").await, SecretCheck::Invalid);
