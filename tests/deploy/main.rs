@@ -18,8 +18,9 @@ const DOCKERFILE: &str = include_str!("../../deploy/Dockerfile");
 #[test]
 fn example_config_requires_tls_and_otherwise_matches_defaults() {
     let example = Settings::from_toml(EXAMPLE).expect("the example parses");
-    let minimal =
+    let mut minimal =
         Settings { tls: example.tls.clone(), access: example.access.clone(), ..Settings::default() };
+    minimal.azure.allowed_credentials = Some(example.azure.allowed_credentials.clone().expect("it is set"));
     for path in [&example.tls, &example.access] {
         let path = path.as_ref().expect("the example sets `tls` and `access`").to_str().unwrap();
         assert!(UNIT.contains(path), "berth.service does not install {path}");

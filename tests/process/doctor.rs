@@ -236,7 +236,10 @@ async fn each_fault_gets_its_own_diagnosis() {
         "WRONG_ID_SCOPE scope 0ne00000009",
     ];
     report.assert("PROBLEM", &problems);
-    report.assert("WARNING", &["UNUSED_CREDENTIAL hub unused"]);
+    report.assert(
+        "WARNING",
+        &["UNRESTRICTED_CREDENTIALS setting azure.allowed_credentials", "UNUSED_CREDENTIAL hub unused"],
+    );
     assert_eq!(cluster.status(0).await.unwrap().last_log_index, log_index);
 
     let fix = report.find("LINK_MISSING_IN_TOPOLOGY").unwrap()["fix"].as_str().unwrap();

@@ -279,3 +279,45 @@ proptest! {
         }
     }
 }
+
+/// Earlier releases accepted these values, so `decide` must still accept them from the log.
+#[test]
+fn stored_secrets_are_named_hidden_and_correctable() {
+    const SECRET: &str = "S3CRETS3CRETS3CRETS3CRET==";
+    let mut model = new_model();
+    let route = ObjectRef::Route(SECRET.parse().unwrap());
+    let scope = |reference: &str| {
+        let scope = berth_core::ScopePatch::new(SCOPES[0].parse().unwrap());
+        ObjectPatch::Scope(berth_core::ScopePatch { credential_ref: Some(reference.to_owned()), ..scope })
+    };
+    let old = [
+        stamp(STAMPS[0], |stamp| stamp.app_endpoint = Some("https://a.example/?code=S3CRET".to_owned())),
+        stamp(STAMPS[1], |stamp| stamp.labels = Some(Labels::parse([("a", SECRET)]).unwrap())),
+        scope("S3CRET"),
+        ObjectPatch::Route(RoutePatch { key: SECRET.parse().unwrap(), stamp: STAMPS[0].parse().ok() }),
+    ];
+    for patch in &old {
+        let refusal =
+            model.topology.check_no_secret(&Command::Topology(patches([patch.clone()]))).unwrap_err();
+        assert!(!format!("{refusal:?}").to_uppercase().contains("S3CRET"), "{refusal:?}");
+    }
+    edit(&mut model, patches(old)).unwrap();
+    let mut fields: Vec<_> = model.topology.stored_secrets().iter().map(|secret| secret.field).collect();
+    fields.sort_unstable();
+    assert_eq!(fields, ["app_endpoint", "credential_ref", "key", "labels"]);
+    let stamps = model.topology.stamps().map(|stamp| format!("{:?}", stamp.redacted()));
+    let mut shown: Vec<_> =
+        stamps.chain(model.topology.scopes().map(|scope| format!("{:?}", scope.redacted()))).collect();
+
+    for change in [
+        patches([stamp(STAMPS[0], |stamp| stamp.state = Some(PlaceState::Cordoned))]),
+        patches([stamp(STAMPS[0], |stamp| stamp.app_endpoint = Some("https://a.example/".to_owned()))]),
+        patches([stamp(STAMPS[1], |stamp| stamp.labels = Some(Labels::default())), scope("env:DPS")]),
+        deletes([route]),
+    ] {
+        model.topology.check_no_secret(&Command::Topology(change.clone())).unwrap();
+        shown.push(format!("{:?}", edit(&mut model, change).unwrap()));
+    }
+    assert!(!shown.concat().contains("S3CRET"), "{shown:?}");
+    assert_eq!(model.topology.stored_secrets(), []);
+}

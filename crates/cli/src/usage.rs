@@ -1,7 +1,8 @@
 //! Command aliases and hints for usage errors.
 
+use berth_core::secret::{HIDDEN, looks_secret};
 use clap::Command;
-use clap::error::{ContextKind, ContextValue};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 /// Commands that are suggested only if the user typed their first letters.
 const DESTRUCTIVE: [&str; 5] = ["remove", "rm", "delete", "forget", "evacuate"];
@@ -22,6 +23,12 @@ pub(crate) fn with_aliases(command: Command) -> Command {
 
 /// Corrects the usage line and the suggestions of a parse error.
 pub(crate) fn improve(mut error: clap::Error, mut root: Command) -> clap::Error {
+    let is_unknown = error.kind() == ErrorKind::UnknownArgument;
+    let quoted = if is_unknown { ContextKind::InvalidArg } else { ContextKind::InvalidValue };
+    if error.get(quoted).is_some_and(|typed| looks_secret(&typed.to_string())) {
+        error.insert(quoted, ContextValue::String(HIDDEN.to_owned()));
+        error.remove(ContextKind::Suggested);
+    }
     let Some(usage) = error.get(ContextKind::Usage).map(ToString::to_string) else { return error };
     root.build();
     // The line has the form `Usage: berth device assign <ID>`.

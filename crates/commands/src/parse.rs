@@ -4,8 +4,9 @@ use berth_client::v1;
 pub use berth_json::parse::{consistency, duration, migration};
 
 pub(crate) fn label(text: &str) -> Result<(String, String), String> {
-    let (key, value) =
-        text.split_once('=').ok_or_else(|| format!("`{text}` is not a label; use key=value"))?;
+    let (key, value) = text
+        .split_once('=')
+        .ok_or_else(|| format!("`{}` is not a label; use key=value", berth_core::secret::redact(text)))?;
     berth_core::Labels::parse([(key, value)]).map_err(|e| e.to_string())?;
     Ok((key.to_owned(), value.to_owned()))
 }

@@ -14,7 +14,6 @@ use std::time::{Duration, Instant};
 
 use berth_core::{
     Command, Decision, MigrationAction, Outcome, Proposal, Rejection, RequestId, Revision, View, decide,
-    misplaced_secret,
 };
 use berth_proto::ReadToken;
 use berth_proto::convert::Consistency;
@@ -268,7 +267,7 @@ impl Directory {
         if let Err(rejection) = downlevel::adapt(&self.newest(), &mut proposal.command) {
             return Ok(Err(rejection));
         }
-        if let Some(rejection) = misplaced_secret(&proposal.command) {
+        if let Err(rejection) = self.newest().topology().check_no_secret(&proposal.command) {
             return Ok(Err(rejection));
         }
         // Only the leader checks disk space. A follower with a full disk must still redirect callers to the
@@ -346,6 +345,9 @@ impl Directory {
         Box::pin(async move {
             let fresh = self.barrier().await?;
             if let Err(rejection) = downlevel::adapt(&fresh.snapshot, &mut proposal.command) {
+                return Ok((fresh, Err(rejection)));
+            }
+            if let Err(rejection) = fresh.snapshot.topology().check_no_secret(&proposal.command) {
                 return Ok((fresh, Err(rejection)));
             }
             let bytes = disk::encode_proposal(&proposal).map_err(|e| ApiError::invalid("request", e))?;

@@ -9,6 +9,7 @@ mod topology;
 
 pub(crate) use migration::check_target;
 pub use migration::pause_after_restore;
+pub(crate) use topology::fields::{check_credential_ref, check_endpoint, check_host};
 
 use crate::{Command, Decision, Delta, Outcome, Proposal, Rejection, Revision, Timestamp, View};
 
@@ -36,22 +37,6 @@ pub fn decide(view: &impl View, proposal: &Proposal, revision: Revision, now: Ti
             Decision::Accepted { outcome, delta: Box::new(delta) }
         }
         Err(rejection) => Decision::Rejected(rejection),
-    }
-}
-
-/// Returns a rejection if the command has a secret in place of a credential reference.
-///
-/// Call this before appending to the log. [`decide`] also rejects such a command, but the log keeps rejected
-/// entries.
-pub fn misplaced_secret(command: &Command) -> Option<Rejection> {
-    match command {
-        Command::Topology(edit) => topology::misplaced_secret(edit),
-        Command::Assign(_)
-        | Command::BatchAssign(_)
-        | Command::Remove(_)
-        | Command::Learn(_)
-        | Command::CreateMigration(_)
-        | Command::Migration(_) => None,
     }
 }
 

@@ -12,7 +12,7 @@ const ERROR_CHARS_MAX: usize = 64;
 pub struct IdError {
     /// The expected kind of identifier, such as `device ID`.
     pub kind: &'static str,
-    /// The invalid text, truncated to 64 characters.
+    /// The invalid text, truncated to 64 characters, or a placeholder if it looks secret.
     pub value: String,
     /// The rule that the value violates.
     pub problem: String,
@@ -20,6 +20,7 @@ pub struct IdError {
 
 impl IdError {
     pub fn new(kind: &'static str, value: &str, problem: impl Into<String>) -> Self {
+        let value = crate::secret::redact(value);
         let mut shown: String = value.chars().take(ERROR_CHARS_MAX).collect();
         if shown.len() < value.len() {
             shown.push('…');

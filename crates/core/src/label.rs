@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use crate::secret::redact;
+
 /// Maximum labels per device or stamp.
 pub const LABELS_MAX: usize = 8;
 /// Maximum length of a key or value.
@@ -22,10 +24,10 @@ pub enum LabelError {
     TooMany(usize),
     #[error("label key `{0}` needs 1 to 63 ASCII letters, digits or - . _ /")]
     Key(String),
-    #[error(
-        "value of label `{key}` is {bytes} bytes long or has control characters; at most 63 bytes of plain text are allowed"
-    )]
+    #[error("value of label `{key}` is {bytes} bytes long; at most {LABEL_BYTES_MAX} are allowed")]
     Value { key: String, bytes: usize },
+    #[error("value of label `{key}` has the control character {character:?}; remove it")]
+    Control { key: String, character: char },
 }
 
 /// A set of labels, ordered by key.
@@ -42,10 +44,13 @@ impl Labels {
             let (key, value) = (key.as_ref(), value.as_ref());
             let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"-._/".contains(&b);
             if key.is_empty() || key.len() > LABEL_BYTES_MAX || !key.bytes().all(is_allowed) {
-                return Err(LabelError::Key(key.chars().take(LABEL_BYTES_MAX).collect()));
+                return Err(LabelError::Key(redact(key).chars().take(LABEL_BYTES_MAX).collect()));
             }
-            if value.len() > LABEL_BYTES_MAX || value.chars().any(char::is_control) {
-                return Err(LabelError::Value { key: key.to_owned(), bytes: value.len() });
+            if value.len() > LABEL_BYTES_MAX {
+                return Err(LabelError::Value { key: redact(key).to_owned(), bytes: value.len() });
+            }
+            if let Some(character) = value.chars().find(|character| character.is_control()) {
+                return Err(LabelError::Control { key: redact(key).to_owned(), character });
             }
             labels.insert(key.into(), value.into());
             if labels.len() > LABELS_MAX {

@@ -27,6 +27,7 @@ mod outcome;
 pub mod placement;
 pub mod plan;
 pub mod reconcile;
+pub mod secret;
 pub mod token_bucket;
 mod topology;
 mod view;
@@ -36,7 +37,7 @@ pub use command::{
     Assign, BATCH_DEVICES_MAX, Command, Learn, MemberEvent, MemberUpdate, MigrationAction, MigrationStep,
     Precondition, Proposal, Provenance, Remove, StageChunk,
 };
-pub use decide::{decide, misplaced_secret};
+pub use decide::decide;
 pub use delta::{Decision, Delta};
 pub use id::{
     ArmName, DeviceId, DeviceIdRef, HubName, IdError, RegistrationId, RequestId, RouteKey, ScopeName,
@@ -53,6 +54,7 @@ pub use topology::edit::{
 };
 pub use topology::hosts::HubEndpoint;
 pub use topology::routing::{Routing, RoutingError, check_routing};
+pub use topology::secrets::{SECRET_PROBLEM, StoredSecret, redact_endpoint, redact_routing};
 pub use topology::{
     Capacity, CapacityError, Cost, Hub, PlaceState, RepairRule, Route, Scope, Stamp, Tier, Topology,
     TopologyChange,

@@ -5,6 +5,7 @@
 pub mod edit;
 pub mod hosts;
 pub mod routing;
+pub mod secrets;
 
 use std::collections::BTreeMap;
 
@@ -221,6 +222,11 @@ pub struct Topology {
 impl Topology {
     /// The highest hub number that a row can hold.
     pub const HUB_NO_MAX: u32 = (1 << 24) - 2;
+    // The object counts are bounded because every edit clones the topology.
+    pub const STAMPS_MAX: usize = 10_000;
+    pub const HUBS_MAX: usize = 20_000;
+    pub const SCOPES_MAX: usize = 1_000;
+    pub const ROUTES_MAX: usize = 100_000;
 
     /// Returns true if the hub and its stamp are both active.
     pub fn accepts_new_devices(&self, hub: &Hub) -> bool {

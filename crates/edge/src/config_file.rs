@@ -6,6 +6,7 @@ use serde::de::DeserializeOwned;
 use toml::de::Error;
 
 const FILE_BYTES_MAX: u64 = 1024 * 1024;
+const TABLES_MAX: usize = 100_000;
 
 /// Reads a configuration file as text, and normalizes its line endings.
 pub fn read_text(path: &Path) -> std::io::Result<String> {
@@ -14,6 +15,10 @@ pub fn read_text(path: &Path) -> std::io::Result<String> {
 
 /// Parses TOML. An error names the line, the setting and the expected type, but never a value.
 pub fn from_toml<T: DeserializeOwned>(text: &str) -> Result<T, String> {
+    // Each of these characters can open a table, for which the parser needs over a kilobyte.
+    if text.bytes().filter(|byte| b"[{.".contains(byte)).count() > TABLES_MAX {
+        return Err(format!("the file has more than the limit of {TABLES_MAX} opening brackets and dots"));
+    }
     toml::from_str(text).map_err(|error| describe_error(text, &error))
 }
 
@@ -31,7 +36,9 @@ fn describe_error(text: &str, error: &Error) -> String {
     // serde writes "invalid ...: VALUE, expected TYPE". Split at the last match, because the value can
     // contain it too.
     let expected = match message.rsplit_once(", expected ") {
-        Some((_, expected)) if message.starts_with("invalid ") => expected.to_owned(),
+        Some((_, expected)) if message.starts_with("invalid ") || message.starts_with("unknown variant") => {
+            expected.to_owned()
+        }
         _ if line.starts_with("```") => "TOML without a Markdown code fence".to_owned(),
         _ if line.contains('\u{a0}') => "a plain space instead of the non-breaking space".to_owned(),
         _ => "TOML; see the example in deploy/".to_owned(),

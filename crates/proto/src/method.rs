@@ -212,7 +212,7 @@ methods! {
         Read ListRoutes(ListRoutesRequest) -> ListRoutesResponse;
         Write UpdateRoute(UpdateRouteRequest) -> UpdateRouteResponse;
         Write DeleteRoute(DeleteRouteRequest) -> DeleteRouteResponse;
-        Write Apply(ApplyRequest) -> ApplyResponse;
+        Write Apply(ApplyRequest) -> ApplyResponse { response_bytes_max: PAGE_BYTES_MAX };
         Write SetState(SetStateRequest) -> SetStateResponse;
         Read GetCapacity(GetCapacityRequest) -> GetCapacityResponse;
         Read SuggestPlacement(SuggestPlacementRequest) -> SuggestPlacementResponse;
@@ -231,8 +231,10 @@ pub const STAGE_MIGRATION: &str = "/berth.v1.MigrationService/StageMigration";
 pub const WATCH_MIGRATION: &str = "/berth.v1.MigrationService/WatchMigration";
 
 impl Method for v1::ApplyWithRoutingRequest {
-    const INFO: MethodInfo =
-        MethodInfo::new("/berth.v1.RoutingService/ApplyWithRouting", Kind::Write, "ApplyWithRoutingRequest");
+    const INFO: MethodInfo = MethodInfo {
+        response_bytes_max: PAGE_BYTES_MAX,
+        ..MethodInfo::new("/berth.v1.RoutingService/ApplyWithRouting", Kind::Write, "ApplyWithRoutingRequest")
+    };
     type Response = v1::ApplyResponse;
 
     fn write_fields(&mut self) -> Option<(&mut String, bool)> {

@@ -4,3 +4,4 @@ pub mod authority;
 pub mod client;
 mod enrollment_writer;
 pub mod listing;
+pub mod scope_access;

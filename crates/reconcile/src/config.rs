@@ -9,6 +9,8 @@ use berth_azure::{Cloud, CredentialRef, EndpointError, Endpoints, KeySource};
 use berth_core::HubName;
 use berth_core::limits::QuotaConfig;
 
+use crate::AllowedCredentials;
+
 /// How a node reaches Azure, and how much it may ask of it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AzureConfig {
@@ -22,6 +24,8 @@ pub struct AzureConfig {
     /// Use plain HTTP for the hosts in `addresses`.
     pub plain_http: bool,
     pub hub_credentials: BTreeMap<HubName, CredentialRef>,
+    /// The credentials that scopes may use.
+    pub allowed_credentials: AllowedCredentials,
     /// Interval between the starts of automatic sweeps. `None` disables them.
     pub sweep_every: Option<Duration>,
     /// Extra wait after a Traffic Manager profile's TTL, for a change to reach Azure's name servers.

@@ -7,6 +7,7 @@ mod check;
 mod explain;
 mod links;
 mod probe;
+mod secrets;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -86,7 +87,7 @@ impl Doctor {
             };
             let nodes = diagnosis.check_nodes().await;
             let (scopes, hubs) = tokio::join!(diagnosis.check_scopes(), diagnosis.check_hubs());
-            Ok(check::merge([nodes, scopes, hubs].concat()))
+            Ok(check::merge([secrets::check(snapshot.topology()), nodes, scopes, hubs].concat()))
         })
     }
 
@@ -142,7 +143,9 @@ impl Diagnosis<'_> {
     }
 
     async fn check_scopes(&self) -> Vec<Check> {
-        let (scopes, hostless): (Vec<_>, Vec<_>) = self.topology.scopes().partition(|scope| has_dps(scope));
+        // The results of a probe quote the host and the reference.
+        let scopes = self.topology.scopes().filter(|scope| scope.redacted() == **scope);
+        let (scopes, hostless): (Vec<_>, Vec<_>) = scopes.partition(|scope| has_dps(scope));
         let mut instances = Vec::new();
         let search =
             timeout_at(self.deadline, links::find_instances(&self.doctor.prober, &scopes, &mut instances));

@@ -53,6 +53,7 @@ pub use azure::authority::{
 };
 pub use azure::client::AzureAuthority;
 pub use azure::listing::{Cursor, EnrollmentRow, IdentityRow, Listing, RegistrationRow};
+pub use azure::scope_access::AllowedCredentials;
 pub use config::AzureConfig;
 pub use doctor::Doctor;
 pub use enroll::enforce::Enforcement;

@@ -62,6 +62,7 @@ pub struct Api {
     doctor: Arc<Doctor>,
     /// Traffic Manager steps require a Resource Manager credential.
     has_arm_credential: bool,
+    allowed_credentials: Arc<berth_reconcile::AllowedCredentials>,
     resolved_drift: LocalReplies<v1::ResolveDriftResponse>,
     started_sweeps: LocalReplies<v1::StartSweepResponse>,
     balance_lock: Arc<tokio::sync::Mutex<()>>,
@@ -74,13 +75,14 @@ impl Api {
         directory: Directory,
         reconciler: Reconciler,
         doctor: Doctor,
-        has_arm_credential: bool,
+        azure: &berth_reconcile::AzureConfig,
     ) -> Self {
         Self {
             directory,
             reconciler,
             doctor: Arc::new(doctor),
-            has_arm_credential,
+            has_arm_credential: azure.arm_credential.is_some(),
+            allowed_credentials: Arc::new(azure.allowed_credentials.clone()),
             resolved_drift: LocalReplies::default(),
             started_sweeps: LocalReplies::default(),
             balance_lock: Arc::default(),

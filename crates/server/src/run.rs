@@ -276,14 +276,13 @@ impl Node {
         let margin = config.azure.traffic_margin;
         tasks.spawn(Driver::new(directory.clone(), Arc::clone(&raft), Arc::clone(&clock), margin).run());
         tasks.spawn(MemberMover::new(directory.clone(), reconciler.clone(), Arc::clone(&clock)).run());
-        let has_arm_credential = arm.is_some();
         tasks.spawn(
             TrafficSwitcher::new(directory.clone(), Arc::clone(&raft), fence, arm, clock, audit.clone())
                 .run(),
         );
 
         let doctor = Doctor::new(reconciler.clone(), &config.azure)?;
-        let api = Arc::new(Api::new(directory.clone(), reconciler.clone(), doctor, has_arm_credential));
+        let api = Arc::new(Api::new(directory.clone(), reconciler.clone(), doctor, &config.azure));
         hook.serve(api.allocator());
         let cluster = ClusterApi::new(
             Api::clone(&api),

@@ -1,13 +1,13 @@
 //! Applies a topology edit atomically, by validating its patches and deletions on a copy.
 
-mod fields;
+pub(super) mod fields;
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::fields::{
-    check_credential_ref, check_endpoint, check_host, differences, hub_fields, route_fields, scope_fields,
-    stamp_fields,
+    check_credential_ref, check_endpoint, check_host, differences, hub_fields, redact_hub, route_fields,
+    scope_fields, stamp_fields,
 };
 use super::DecideResult;
 use crate::migration::Migration;
@@ -20,30 +20,14 @@ use crate::{
     StampNo, Tier, Topology, TopologyChange, View,
 };
 
-const EDIT_OBJECTS_MAX: usize = 10_000;
-/// The object counts are bounded because every edit clones the topology.
-const STAMPS_MAX: usize = 10_000;
-const HUBS_MAX: usize = 20_000;
-const SCOPES_MAX: usize = 1_000;
-const ROUTES_MAX: usize = 100_000;
 const LINKED_HUBS_MAX: usize = 100;
 /// Default share of a DPS instance's quotas that Berth may use.
 const BUDGET_PERCENT_DEFAULT: u8 = 60;
 
-pub(super) fn misplaced_secret(edit: &TopologyEdit) -> Option<Rejection> {
-    edit.patches.iter().find_map(|(_, patch)| match patch {
-        ObjectPatch::Scope(scope) => {
-            let reference = scope.credential_ref.as_deref()?;
-            check_credential_ref(ObjectKind::Scope, scope.name.as_str(), reference).err()
-        }
-        ObjectPatch::Stamp(_) | ObjectPatch::Hub(_) | ObjectPatch::Route(_) => None,
-    })
-}
-
 pub(super) fn edit(view: &impl View, edit: &TopologyEdit, revision: Revision) -> DecideResult {
     let named = edit.patches.len() + edit.deletes.len();
-    if named > EDIT_OBJECTS_MAX {
-        return Err(Rejection::BatchSize { count: named as u64, max: EDIT_OBJECTS_MAX as u64 });
+    if named > TopologyEdit::OBJECTS_MAX {
+        return Err(Rejection::BatchSize { count: named as u64, max: TopologyEdit::OBJECTS_MAX as u64 });
     }
     check_named_once(edit)?;
     let mut draft = TopologyDraft {
@@ -57,7 +41,7 @@ pub(super) fn edit(view: &impl View, edit: &TopologyEdit, revision: Revision) ->
     };
     // Patch referenced objects first: stamps before their hubs, and hubs before their scopes.
     for kind in [ObjectKind::Stamp, ObjectKind::Hub, ObjectKind::Scope, ObjectKind::Route] {
-        for (expect, patch) in edit.patches.iter().filter(|(_, patch)| kind_of(&patch.object()) == kind) {
+        for (expect, patch) in edit.patches.iter().filter(|(_, patch)| patch.object().kind() == kind) {
             draft.patch(*expect, patch)?;
         }
     }
@@ -68,7 +52,7 @@ pub(super) fn edit(view: &impl View, edit: &TopologyEdit, revision: Revision) ->
     }
     // Delete in the opposite order, so that no remaining object refers to a deleted one.
     deletes.sort_by(|a, b| b.1.cmp(&a.1));
-    for same_kind in deletes.chunk_by(|a, b| kind_of(&a.1) == kind_of(&b.1)) {
+    for same_kind in deletes.chunk_by(|a, b| a.1.kind() == b.1.kind()) {
         // Objects never refer to their own kind, so one count serves all deletions of a kind.
         let uses = ReferenceCounts::new(&draft.topology);
         for (expect, object) in same_kind {
@@ -91,8 +75,8 @@ fn check_named_once(edit: &TopologyEdit) -> Result<(), Rejection> {
     for object in patched.chain(edit.deletes.iter().map(|(_, object)| object.clone())) {
         if named.contains(&object) {
             return Err(invalid(
-                kind_of(&object),
-                name_of(&object),
+                object.kind(),
+                object.name(),
                 "is named twice; name each object once in an edit",
             ));
         }
@@ -176,7 +160,7 @@ impl<V: View> TopologyDraft<'_, V> {
                 format!("currency {currency:?} is not three capital letters (ISO 4217)"),
             ));
         }
-        let fields = differences(before.as_ref().map(stamp_fields), stamp_fields(&stamp));
+        let fields = differences(before.as_ref(), &stamp, &stamp_fields, Stamp::redacted);
         stamp.revision = self.revision;
         let created = before.is_none();
         self.put(kind, name, created, fields, TopologyChange::PutStamp(stamp));
@@ -239,10 +223,7 @@ impl<V: View> TopologyDraft<'_, V> {
         if hub.units > 200 {
             return Err(invalid(kind, name, format!("{} units; a hub has at most 200", hub.units)));
         }
-        let fields = differences(
-            before.as_ref().map(|h| hub_fields(&self.topology, h)),
-            hub_fields(&self.topology, &hub),
-        );
+        let fields = differences(before.as_ref(), &hub, &|hub| hub_fields(&self.topology, hub), redact_hub);
         hub.revision = self.revision;
         let created = before.is_none();
         self.put(kind, name, created, fields, TopologyChange::PutHub(hub));
@@ -299,8 +280,10 @@ impl<V: View> TopologyDraft<'_, V> {
             return Err(invalid(kind, name, problem));
         }
         let fields = differences(
-            before.as_ref().map(|s| scope_fields(&self.topology, s)),
-            scope_fields(&self.topology, &scope),
+            before.as_ref(),
+            &scope,
+            &|scope| scope_fields(&self.topology, scope),
+            Scope::redacted,
         );
         scope.revision = self.revision;
         let created = before.is_none();
@@ -318,10 +301,8 @@ impl<V: View> TopologyDraft<'_, V> {
             (None, None) => return Err(invalid(kind, name, "needs a stamp to point at")),
         };
         let route = Route { key: patch.key.clone(), stamp, revision: self.revision };
-        let fields = differences(
-            before.as_ref().map(|r| route_fields(&self.topology, r)),
-            route_fields(&self.topology, &route),
-        );
+        let fields =
+            differences(before.as_ref(), &route, &|route| route_fields(&self.topology, route), Route::clone);
         let created = before.is_none();
         self.put(kind, name, created, fields, TopologyChange::PutRoute(route));
         Ok(())
@@ -369,7 +350,7 @@ impl<V: View> TopologyDraft<'_, V> {
         object: &ObjectRef,
         uses: &ReferenceCounts,
     ) -> Result<(), Rejection> {
-        let (kind, name) = (kind_of(object), name_of(object));
+        let (kind, name) = (object.kind(), object.name());
         let topology = &self.topology;
         let entry = match object {
             ObjectRef::Stamp(name) => topology.stamp_named(name).map(|s| {
@@ -443,10 +424,10 @@ impl<V: View> TopologyDraft<'_, V> {
 
     fn check_counts(&self) -> Result<(), Rejection> {
         let counts = [
-            (ObjectKind::Stamp, self.topology.stamps().count(), STAMPS_MAX),
-            (ObjectKind::Hub, self.topology.hubs().count(), HUBS_MAX),
-            (ObjectKind::Scope, self.topology.scopes().count(), SCOPES_MAX),
-            (ObjectKind::Route, self.topology.routes().count(), ROUTES_MAX),
+            (ObjectKind::Stamp, self.topology.stamps().count(), Topology::STAMPS_MAX),
+            (ObjectKind::Hub, self.topology.hubs().count(), Topology::HUBS_MAX),
+            (ObjectKind::Scope, self.topology.scopes().count(), Topology::SCOPES_MAX),
+            (ObjectKind::Route, self.topology.routes().count(), Topology::ROUTES_MAX),
         ];
         match counts.into_iter().find(|(_, count, max)| count > max) {
             None => Ok(()),
@@ -477,24 +458,6 @@ impl<V: View> TopologyDraft<'_, V> {
 
 fn count<K: Ord>(counts: &BTreeMap<K, u64>, key: K) -> u64 {
     counts.get(&key).copied().unwrap_or(0)
-}
-
-fn kind_of(object: &ObjectRef) -> ObjectKind {
-    match object {
-        ObjectRef::Stamp(_) => ObjectKind::Stamp,
-        ObjectRef::Hub(_) => ObjectKind::Hub,
-        ObjectRef::Scope(_) => ObjectKind::Scope,
-        ObjectRef::Route(_) => ObjectKind::Route,
-    }
-}
-
-fn name_of(object: &ObjectRef) -> &str {
-    match object {
-        ObjectRef::Stamp(name) => name.as_str(),
-        ObjectRef::Hub(name) => name.as_str(),
-        ObjectRef::Scope(name) => name.as_str(),
-        ObjectRef::Route(key) => key.as_str(),
-    }
 }
 
 fn check_expected(

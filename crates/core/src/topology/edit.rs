@@ -1,7 +1,9 @@
 //! Declarative topology edits. In every patch, `None` leaves a field unchanged.
 
 use super::routing::Routing;
-use crate::{Cost, HubName, Labels, PlaceState, RepairRule, Revision, RouteKey, ScopeName, StampName, Tier};
+use crate::{
+    Cost, HubName, Labels, ObjectKind, PlaceState, RepairRule, Revision, RouteKey, ScopeName, StampName, Tier,
+};
 
 /// The precondition of a patch or deletion.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -86,6 +88,31 @@ pub struct RoutePatch {
     pub key: RouteKey,
     /// Required for a new route.
     pub stamp: Option<StampName>,
+}
+
+impl TopologyEdit {
+    /// Maximum number of patches and deletions.
+    pub const OBJECTS_MAX: usize = 10_000;
+}
+
+impl ObjectRef {
+    pub fn kind(&self) -> ObjectKind {
+        match self {
+            Self::Stamp(_) => ObjectKind::Stamp,
+            Self::Hub(_) => ObjectKind::Hub,
+            Self::Scope(_) => ObjectKind::Scope,
+            Self::Route(_) => ObjectKind::Route,
+        }
+    }
+
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Stamp(name) => name.as_str(),
+            Self::Hub(name) => name.as_str(),
+            Self::Scope(name) => name.as_str(),
+            Self::Route(key) => key.as_str(),
+        }
+    }
 }
 
 impl StampPatch {

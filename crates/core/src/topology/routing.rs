@@ -43,6 +43,7 @@ fn check_endpoint(name: &str, url: &str) -> Result<(), RoutingError> {
     if name.len() > NAME_BYTES_MAX || !is_word(name, "-._") {
         return Err(RoutingError::Name);
     }
+    let name = crate::secret::redact(name);
     // Connection strings, signatures and passwords need one of these characters, even when they are escaped.
     if url.contains(['=', ';', '?', '#', '@', '%']) {
         return Err(RoutingError::Secret(name.to_owned()));

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use berth_core::migration::TrafficStep;
+use berth_core::secret::redact;
 use berth_core::{
-    Assign, Command, DeviceId, DiffEntry, HubName, MemberEvent, MigrationAction, MigrationStep, ObjectRef,
-    Outcome, StageChunk, Status, TopologyEdit,
+    Assign, Command, DeviceId, DiffEntry, HubName, MemberEvent, MigrationAction, MigrationStep, Outcome,
+    StageChunk, Status, TopologyEdit,
 };
 use berth_proto::convert::{labels_message, migration_name};
 use serde::Serialize;
@@ -144,12 +145,7 @@ fn edited_object(edit: &TopologyEdit) -> String {
         ([], [(_, object)], false) => object.clone(),
         _ => return "topology".to_owned(),
     };
-    match object {
-        ObjectRef::Stamp(name) => format!("stamps/{name}"),
-        ObjectRef::Hub(name) => format!("hubs/{name}"),
-        ObjectRef::Scope(name) => format!("scopes/{name}"),
-        ObjectRef::Route(key) => format!("routes/{key}"),
-    }
+    format!("{}s/{}", object.kind(), redact(object.name()))
 }
 
 fn describe_step<'a>(step: &'a MigrationStep) -> Subject<'a> {
@@ -235,7 +231,7 @@ fn describe_diff(entry: &DiffEntry) -> Value {
     let fields: Map<_, _> = fields
         .map(|change| (change.field.clone(), json!({ "from": change.before, "to": change.after })))
         .collect();
-    json!({ "object": format!("{}s/{}", entry.kind, entry.name), "change": variant_name(entry.action), "fields": fields })
+    json!({ "object": format!("{}s/{}", entry.kind, redact(&entry.name)), "change": variant_name(entry.action), "fields": fields })
 }
 
 fn variant_name(variant: impl std::fmt::Debug) -> String {

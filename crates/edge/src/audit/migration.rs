@@ -48,7 +48,7 @@ pub fn describe_spec(spec: &MigrationSpec) -> Value {
         "selector": selector,
         "target": target,
         "waves": waves.iter().map(describe_wave).collect::<Value>(),
-        "routes": routes.iter().map(|key| key.as_str()).collect::<Value>(),
+        "routes": routes.iter().map(|key| berth_core::secret::redact(key.as_str())).collect::<Value>(),
         "traffic": traffic.iter().map(describe_endpoint).collect::<Value>(),
         "cordon_source": cordons_source,
         "overcommit": overcommits,

@@ -319,7 +319,9 @@ fn routes_from(violations: &mut Violations, field: &str, keys: &[String]) -> Opt
         violations.add(field, problem);
         return None;
     }
-    let read = |(n, key): (usize, &String)| violations.check(format!("{field}[{n}]"), RouteKey::parse(key));
+    let read = |(n, key): (usize, &String)| {
+        violations.check(format!("{field}[{n}]"), super::topology::parse_caseless(key, RouteKey::parse))
+    };
     keys.iter().enumerate().map(read).collect::<Vec<_>>().into_iter().collect()
 }
 

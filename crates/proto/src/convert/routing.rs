@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use berth_core::{HubName, ObjectPatch, Topology, TopologyEdit, check_routing};
+use berth_core::secret::redact;
+use berth_core::{HubName, ObjectPatch, Topology, TopologyEdit, check_routing, redact_routing};
 
 use super::desired_edit;
 use crate::error::ApiError;
@@ -16,7 +17,7 @@ pub fn routing_messages<'a>(
     hubs.into_iter()
         .filter_map(|name| topology.hub_named(&HubName::parse(name).ok()?))
         .filter(|hub| !hub.routing.is_empty())
-        .map(|hub| (hub.name.to_string(), v1::Routing { endpoints: hub.routing.clone() }))
+        .map(|hub| (hub.name.to_string(), v1::Routing { endpoints: redact_routing(&hub.routing) }))
         .collect()
 }
 
@@ -41,8 +42,9 @@ pub fn desired_edit_with_routing(
     });
     for (patch, routing) in patches.zip(by_position) {
         let Some(v1::Routing { endpoints }) = routing else { continue };
-        check_routing(&endpoints)
-            .map_err(|error| ApiError::invalid("routing", format_args!("hub `{}`: {error}", patch.name)))?;
+        check_routing(&endpoints).map_err(|error| {
+            ApiError::invalid("routing", format_args!("hub `{}`: {error}", redact(patch.name.as_str())))
+        })?;
         patch.routing = Some(endpoints);
     }
     Ok(edit)

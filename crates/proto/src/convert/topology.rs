@@ -5,9 +5,11 @@
 
 use std::fmt::Display;
 
+use berth_core::secret::{HIDDEN, looks_secret, redact};
 use berth_core::{
     Cost, DiffAction, DiffEntry, Hub, HubName, HubPatch, ObjectPatch, ObjectPrecondition, Revision, Route,
-    RouteKey, RoutePatch, Scope, ScopeName, ScopePatch, Stamp, StampName, StampPatch, Topology, TopologyEdit,
+    RouteKey, RoutePatch, SECRET_PROBLEM, Scope, ScopeName, ScopePatch, Stamp, StampName, StampPatch,
+    Topology, TopologyEdit,
 };
 
 use super::enums::{repair_from, repair_message, state_from, state_message, tier_from, tier_message};
@@ -16,7 +18,7 @@ use crate::error::ApiError;
 use crate::v1;
 
 /// Maximum number of objects in one `Apply` request.
-const DESIRED_OBJECTS_MAX: usize = 10_000;
+const DESIRED_OBJECTS_MAX: usize = TopologyEdit::OBJECTS_MAX;
 /// Maximum length of a text field, such as a URL or host name.
 const TEXT_BYTES_MAX: usize = 1_024;
 /// Maximum number of hubs linked to a scope. Mirrors the core's limit to reject a request early.
@@ -26,12 +28,13 @@ const LINKED_HUBS_MAX: usize = 100;
 pub type ExpectedPatch = (ObjectPrecondition, ObjectPatch);
 
 pub fn stamp_message(stamp: &Stamp) -> v1::Stamp {
+    let stamp = stamp.redacted();
     v1::Stamp {
         name: stamp.name.to_string(),
         state: state_message(stamp.state) as i32,
         labels: labels_message(&stamp.labels),
         capacity: Some(v1::Capacity { soft: stamp.capacity.soft, hard: stamp.capacity.hard }),
-        app_endpoint: stamp.app_endpoint.clone(),
+        app_endpoint: stamp.app_endpoint,
         cost: cost_message(&stamp.cost),
         revision: stamp.revision.0,
     }
@@ -59,11 +62,12 @@ pub fn hub_message(topology: &Topology, hub: &Hub) -> v1::Hub {
 }
 
 pub fn scope_message(topology: &Topology, scope: &Scope) -> v1::Scope {
+    let scope = scope.redacted();
     let linked = scope.linked_hubs.iter().filter_map(|no| topology.hub(*no));
     v1::Scope {
         name: scope.name.to_string(),
-        service_host: scope.service_host.clone(),
-        credential_ref: scope.credential_ref.clone(),
+        service_host: scope.service_host,
+        credential_ref: scope.credential_ref,
         linked_hubs: linked.map(|hub| hub.name.to_string()).collect(),
         budget_percent: u32::from(scope.budget_percent),
         repair: repair_message(scope.repair) as i32,
@@ -74,7 +78,7 @@ pub fn scope_message(topology: &Topology, scope: &Scope) -> v1::Scope {
 
 pub fn route_message(topology: &Topology, route: &Route) -> v1::Route {
     v1::Route {
-        key: route.key.to_string(),
+        key: redact(route.key.as_str()).to_owned(),
         stamp: topology.stamp(route.stamp).map(|stamp| stamp.name.to_string()).unwrap_or_default(),
         revision: route.revision.0,
     }
@@ -94,7 +98,7 @@ pub fn change_message(entry: &DiffEntry) -> v1::TopologyChange {
     v1::TopologyChange {
         kind: kind as i32,
         object: kind_message(entry.kind) as i32,
-        name: entry.name.clone(),
+        name: redact(&entry.name).to_owned(),
         fields: entry.fields.iter().map(field).collect(),
     }
 }
@@ -204,7 +208,8 @@ pub fn desired_edit(message: Option<v1::DesiredTopology>, prune: bool) -> Result
     for (n, scope) in desired.scopes.into_iter().enumerate() {
         patches.extend(scope_patch(v, &format!("desired.scopes[{n}]"), scope).map(ObjectPatch::Scope));
     }
-    for (n, route) in desired.routes.into_iter().enumerate() {
+    // An export lists a route with a hidden key, but cannot name it.
+    for (n, route) in desired.routes.into_iter().enumerate().filter(|(_, route)| route.key != HIDDEN) {
         patches.extend(route_patch(v, &format!("desired.routes[{n}]"), route).map(ObjectPatch::Route));
     }
     violations.finish()?;
@@ -344,8 +349,9 @@ impl<'a> FieldParser<'a> {
         value.and_then(|value| self.check(name, parse(value)))
     }
 
+    /// A field that was read as [`HIDDEN`] and is written back keeps its value.
     fn text(&mut self, name: &str, value: Option<String>) -> Option<String> {
-        self.optional(name, value, |text| {
+        self.optional(name, value.filter(|text| text != HIDDEN), |text| {
             if text.len() > TEXT_BYTES_MAX {
                 return Err(format!("is {} bytes long; at most {TEXT_BYTES_MAX} are allowed", text.len()));
             }
@@ -373,11 +379,25 @@ fn stamp_patch(violations: &mut Violations, path: &str, stamp: v1::DesiredStamp)
     fields.is_valid.then_some(patch)
 }
 
+/// Parses a name that is stored in lower case, where a key is harder to recognize.
+///
+/// [`Topology::check_no_secret`] checks the stored form, and admits the names of existing objects.
+pub(super) fn parse_caseless<T>(
+    text: &str,
+    parse: fn(&str) -> Result<T, berth_core::IdError>,
+) -> Result<T, String> {
+    if text == HIDDEN || looks_secret(text) && !looks_secret(&text.to_ascii_lowercase()) {
+        return Err(SECRET_PROBLEM.to_owned());
+    }
+    parse(text).map_err(|error| error.to_string())
+}
+
 /// Requires a dot in the name, because every IoT hub has a public DNS name.
 fn parse_hub_name(text: &str) -> Result<HubName, String> {
-    let name = HubName::parse(text).map_err(|error| error.to_string())?;
+    let name = parse_caseless(text, HubName::parse)?;
     match name.as_str().contains('.') {
         true => Ok(name),
+        false if looks_secret(text) => Err(SECRET_PROBLEM.to_owned()),
         false => Err(format!(
             "hub name `{name}` is not a full host name; use a name such as {name}.azure-devices.net"
         )),
@@ -418,7 +438,7 @@ fn scope_patch(violations: &mut Violations, path: &str, scope: v1::DesiredScope)
 
 fn route_patch(violations: &mut Violations, path: &str, route: v1::Route) -> Option<RoutePatch> {
     let mut fields = FieldParser::new(violations, path);
-    let key = fields.check("key", RouteKey::parse(&route.key));
+    let key = fields.check("key", parse_caseless(&route.key, RouteKey::parse));
     let stamp = fields.check("stamp", StampName::parse(&route.stamp));
     Some(RoutePatch { key: key?, stamp: Some(stamp?) })
 }
@@ -432,7 +452,7 @@ fn cost_from(cost: v1::Cost) -> Result<Cost, String> {
     let is_valid = cost.currency.is_empty()
         || cost.currency.len() == 3 && cost.currency.bytes().all(|byte| byte.is_ascii_uppercase());
     if !is_valid {
-        let excerpt: String = cost.currency.chars().take(16).collect();
+        let excerpt: String = redact(&cost.currency).chars().take(16).collect();
         return Err(format!("currency `{excerpt}` is not an ISO 4217 code such as EUR"));
     }
     Ok(Cost {
@@ -446,7 +466,7 @@ fn linked_hubs_from(linked: v1::DesiredLinkedHubs) -> Result<Vec<HubName>, Strin
     if linked.hubs.len() > LINKED_HUBS_MAX {
         return Err(format!("{} hubs; at most {LINKED_HUBS_MAX} are allowed", linked.hubs.len()));
     }
-    linked.hubs.iter().map(|hub| HubName::parse(hub).map_err(|error| error.to_string())).collect()
+    linked.hubs.iter().map(|hub| parse_caseless(hub, HubName::parse)).collect()
 }
 
 fn percent_from(percent: u32) -> Result<u8, String> {

@@ -14,6 +14,7 @@ use berth_azure::{
 };
 use berth_core::member_check::EnrollmentPolicy;
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
+use berth_core::secret::looks_secret;
 use berth_core::{DeviceId, HubName, RegistrationId, Scope, ScopeNo, Timestamp};
 use futures_util::{Stream, StreamExt};
 use parking_lot::Mutex;
@@ -25,7 +26,7 @@ use super::authority::{
 };
 use super::enrollment_writer::{EnrollmentWriter, listed_hubs};
 use super::listing::{Cursor, EnrollmentRow, IdentityRow, Listing, PAGE_ROWS, RegistrationRow};
-use crate::AzureConfig;
+use crate::{AllowedCredentials, AzureConfig};
 
 /// Selects few columns, to keep pages small.
 const IDENTITIES_QUERY: &str = "SELECT deviceId, status FROM devices";
@@ -41,6 +42,7 @@ const STATUS_CHARS_MAX: usize = 20;
 pub struct AzureAuthority {
     client: Client,
     hub_credentials: BTreeMap<HubName, CredentialRef>,
+    allowed_credentials: AllowedCredentials,
     credentials: CredentialLoader,
     /// Created on first use.
     services: Mutex<ServiceCache>,
@@ -71,6 +73,7 @@ impl AzureAuthority {
         Ok(Self {
             client,
             hub_credentials: config.hub_credentials.clone(),
+            allowed_credentials: config.allowed_credentials.clone(),
             credentials,
             services: Mutex::default(),
             writer,
@@ -78,17 +81,23 @@ impl AzureAuthority {
     }
 
     async fn dps(&self, scope: &Scope) -> Result<dps::Service, AuthorityError> {
+        let no_access =
+            |problem: &str| AuthorityError::NoAccess(format!("scope `{}`: {problem}", scope.name));
+        let reference = CredentialRef::parse(&scope.credential_ref).map_err(|problem| no_access(&problem))?;
+        // A cached credential reads its file again, so it needs the check too.
+        self.allowed_credentials.check_file(&reference).await.map_err(no_access)?;
         if let Some((cached, service)) = self.services.lock().scopes.get(&scope.no)
             && (&cached.service_host, &cached.credential_ref) == (&scope.service_host, &scope.credential_ref)
         {
             return Ok(service.clone());
         }
-        let no_access =
-            |problem: String| AuthorityError::NoAccess(format!("scope `{}`: {problem}", scope.name));
-        let host = id::HostName::new(&scope.service_host).map_err(|error| no_access(error.to_string()))?;
-        let reference = CredentialRef::parse(&scope.credential_ref).map_err(&no_access)?;
-        let credential =
-            self.credentials.dps(&reference, &host).await.map_err(|error| no_access(error.to_string()))?;
+        if looks_secret(&scope.service_host) {
+            return Err(no_access("its service host looks like a secret; run `berth doctor`"));
+        }
+        let host = id::HostName::new(&scope.service_host).map_err(|error| no_access(&error.to_string()))?;
+        let credential = self.credentials.dps(&reference, &host).await.map_err(|error| {
+            no_access(&if looks_secret(&scope.credential_ref) { error.problem } else { error.to_string() })
+        })?;
         let service = dps::Service::new(self.client.clone(), host, credential);
         self.services.lock().scopes.insert(scope.no, (scope.clone(), service.clone()));
         Ok(service)

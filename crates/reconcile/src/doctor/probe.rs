@@ -61,6 +61,11 @@ impl Prober {
                 &fix,
             )));
         };
+        if let Err(problem) = self.config.allowed_credentials.check_file(&reference).await {
+            let fix =
+                format!("change the file or the setting, or run {}", update("--credential-ref REFERENCE"));
+            return Ok(single(subject.problem("CREDENTIAL_NOT_ALLOWED", problem, &fix)));
+        }
         let access = Access { subject, service: ServiceKind::Dps, host: host.name(), credential: &reference };
         let credential = match self.credentials.dps(&reference, &host).await {
             Ok(credential) => credential,
@@ -112,6 +117,13 @@ impl Prober {
             }
         };
         result.checks.push(self.check_hook_secret().await);
+        if !self.config.allowed_credentials.is_restricted() {
+            result.checks.push(Subject::new("setting", "azure.allowed_credentials").warning(
+                "UNRESTRICTED_CREDENTIALS",
+                "a caller with the role `topology` can make the node send any of its files or identities to a DPS host",
+                "list the references or folders that scopes may use in azure.allowed_credentials, and restart the node",
+            ));
+        }
         result.checks.extend(self.unused_settings(topology));
         Ok(result)
     }

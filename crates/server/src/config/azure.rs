@@ -9,6 +9,7 @@ use berth_azure::id::HostName;
 use berth_azure::{Cloud, CredentialRef, KeySource, OVERRIDES_MAX};
 use berth_core::limits::QuotaConfig;
 use berth_core::{HubName, IdError, ScopeName};
+use berth_reconcile::AllowedCredentials;
 use serde::Deserialize;
 
 use super::{AzureConfig, ConfigError, invalid_value};
@@ -33,6 +34,7 @@ pub struct AzureSettings {
     pub addresses: Option<BTreeMap<String, String>>,
     pub plain_http: Option<bool>,
     pub hub_credentials: Option<BTreeMap<String, String>>,
+    pub allowed_credentials: Option<Vec<String>>,
     pub sweep_every: Option<String>,
     pub traffic_margin_seconds: Option<u16>,
     pub quota_factor: Option<u32>,
@@ -52,6 +54,7 @@ impl AzureSettings {
             addresses: self.addresses.or(fallback.addresses),
             plain_http: self.plain_http.or(fallback.plain_http),
             hub_credentials: self.hub_credentials.or(fallback.hub_credentials),
+            allowed_credentials: self.allowed_credentials.or(fallback.allowed_credentials),
             sweep_every: self.sweep_every.or(fallback.sweep_every),
             traffic_margin_seconds: self.traffic_margin_seconds.or(fallback.traffic_margin_seconds),
             quota_factor: self.quota_factor.or(fallback.quota_factor),
@@ -91,6 +94,8 @@ impl AzureSettings {
         };
         let hub_credentials = self.hub_credentials.unwrap_or_default();
         let hub_credentials = hub_credentials.iter().map(credential).collect::<Result<_, ConfigError>>()?;
+        let allowed_credentials =
+            self.allowed_credentials.as_deref().map(AllowedCredentials::parse).transpose();
         let hook_secret = self.hook_secret.as_deref().map(KeySource::named).transpose();
         let arm_credential = self.arm_credential.as_deref().map(CredentialRef::parse).transpose();
         let by_scope = |setting, table| quota_table(setting, table, ScopeName::parse, DPS_QUOTA_RANGE);
@@ -112,6 +117,9 @@ impl AzureSettings {
             addresses,
             plain_http: self.plain_http.unwrap_or(false),
             hub_credentials,
+            allowed_credentials: allowed_credentials
+                .map_err(|problem| invalid_value("azure.allowed_credentials", "(not shown)", problem))?
+                .unwrap_or_default(),
             sweep_every: parse_sweep_interval(self.sweep_every.as_deref())?,
             traffic_margin: Duration::from_secs(
                 self.traffic_margin_seconds.unwrap_or(TRAFFIC_MARGIN_SECONDS_DEFAULT).into(),

@@ -17,6 +17,12 @@ fn default_is_single_node_on_loopback() {
 }
 
 #[test]
+fn file_with_too_many_tables_is_refused() {
+    let error = Settings::from_toml(&format!("a = [{}]", "{},".repeat(100_000))).unwrap_err();
+    assert!(error.contains("the limit of 100000"), "{error}");
+}
+
+#[test]
 fn earlier_source_takes_precedence() {
     let file =
         Settings::from_toml("node_name = \"file\"\nlisten = \"127.0.0.1:1\"\n[limits]\nbulk = 3").unwrap();
@@ -88,6 +94,10 @@ fn parse_error_names_line_and_setting_but_no_value() {
         ),
         ("[limits]\nbulk = 'topsecret, expected a'", "line 2: `bulk` has an invalid value; expected usize"),
         ("[azure]\nhook_secret = 'topsecret", "line 2: `hook_secret` has an invalid value; expected `'`"),
+        (
+            "[azure]\ncloud = 'topsecret'",
+            "line 2: `cloud` has an invalid value; expected one of `public`, `gov",
+        ),
         ("[azure]\ntopsecret Text", "line 2: expected TOML"),
         ("[azure]\nhook_secrets = 'topsecret'", "line 2: unknown field `hook_secrets`, expected one of"),
     ] {

@@ -87,12 +87,13 @@ impl LookupService for Api {
         let find = |snapshot: &Snapshot| {
             let topology = snapshot.topology();
             let found = topology.route(&key).and_then(|route| Some((route, topology.stamp(route.stamp)?)));
-            let (route, stamp) = found.ok_or_else(|| names::unknown(ObjectKind::Route, &key))?;
+            let (route, stamp) =
+                found.ok_or_else(|| names::unknown_caseless(ObjectKind::Route, &request.key))?;
             Ok(LookupRouteResponse {
                 header: None,
                 key: key.to_string(),
                 stamp: stamp.name.to_string(),
-                app_endpoint: stamp.app_endpoint.clone(),
+                app_endpoint: berth_core::redact_endpoint(&stamp.app_endpoint),
                 state: state_message(stamp.state) as i32,
                 revision: route.revision.0,
             })

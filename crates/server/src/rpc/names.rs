@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use berth_consensus::directory::data_loss;
+use berth_core::secret::redact;
 use berth_core::{
     DeviceId, HubName, HubNo, Mapping, ObjectKind, RegistrationId, Rejection, ScopeName, ScopeNo, StampName,
     StampNo, Status,
@@ -124,5 +125,10 @@ pub(super) fn scope_no(snapshot: &Snapshot, name: &ScopeName) -> Result<ScopeNo,
 
 /// Returns the "not found" error for a topology object.
 pub(super) fn unknown(kind: ObjectKind, name: impl ToString) -> ApiError {
-    Rejection::Unknown { kind, name: name.to_string() }.into()
+    Rejection::Unknown { kind, name: redact(&name.to_string()).to_owned() }.into()
+}
+
+/// Like [`unknown`], for a name that is stored in lower case. A secret is easier to recognize as it was typed.
+pub(super) fn unknown_caseless(kind: ObjectKind, typed: &str) -> ApiError {
+    unknown(kind, redact(typed).to_ascii_lowercase())
 }

@@ -23,6 +23,8 @@ const DEFAULT: SizeLimits = SizeLimits { request: 4 * 1024 * 1024, response: usi
 const SMALL: SizeLimits = SizeLimits { request: LOOKUP_BYTES_MAX, ..DEFAULT };
 const RECONCILE: SizeLimits = SizeLimits { response: RESPONSE_BYTES_MAX, ..SMALL };
 const BULK: SizeLimits = SizeLimits { request: REQUEST_BYTES_MAX, response: RESPONSE_BYTES_MAX };
+/// An edit that prunes can report every object.
+const TOPOLOGY: SizeLimits = SizeLimits { response: berth_proto::method::PAGE_BYTES_MAX, ..BULK };
 
 /// Routes the methods of a generated service trait to its implementation in `$state`.
 macro_rules! service {
@@ -74,10 +76,10 @@ fn routers(api: &Arc<Api>, cluster: &Arc<ClusterApi>) -> Vec<MethodRouter> {
             unary: reconcile_device, list_drift, resolve_drift, start_sweep, get_sweep, cancel_sweep,
                 resume_azure_writes, get_budget, grant_operations;
         }),
-        service!(api, RoutingService, BULK {
+        service!(api, RoutingService, TOPOLOGY {
             unary: lookup_with_routing, batch_lookup_with_routing, apply_with_routing;
         }),
-        service!(api, TopologyService, BULK {
+        service!(api, TopologyService, TOPOLOGY {
             unary: create_stamp, get_stamp, list_stamps, update_stamp, delete_stamp, create_hub, get_hub,
                 list_hubs, update_hub, delete_hub, create_scope, get_scope, list_scopes, update_scope,
                 delete_scope, create_route, get_route, list_routes, update_route, delete_route, apply,

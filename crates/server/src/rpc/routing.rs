@@ -20,7 +20,7 @@ impl RoutingService for Api {
         let mut endpoints = berth_core::Routing::new();
         let lookup = self.look_up(request.into_inner(), |snapshot, mapping| {
             if let Some(hub) = mapping.hub.and_then(|no| snapshot.topology().hub(no)) {
-                endpoints.clone_from(&hub.routing);
+                endpoints = berth_core::redact_routing(&hub.routing);
             }
         });
         let lookup = lookup.await.map_err(|error| self.lookup_status(error))?;

@@ -6,10 +6,12 @@ mod stored;
 
 use std::collections::BTreeMap;
 
+use berth_azure::CredentialRef;
 use berth_consensus::directory::data_loss;
+use berth_core::secret::{looks_secret, redact};
 use berth_core::{
-    Command, HubName, HubPatch, ObjectPatch, ObjectPrecondition, ObjectRef, Outcome, PlaceState, Revision,
-    RouteKey, ScopeName, StampName, StampPatch, TopologyEdit,
+    Command, HubName, HubPatch, ObjectKind, ObjectPatch, ObjectPrecondition, ObjectRef, Outcome, PlaceState,
+    Rejection, Revision, RouteKey, ScopeName, StampName, StampPatch, TopologyEdit,
 };
 use berth_proto::convert::{
     Consistency, ExpectedPatch, change_message, desired_edit_with_routing, hub_message, hub_update, new_hub,
@@ -173,6 +175,9 @@ impl TopologyService for Api {
     ) -> Result<Response<v1::DeleteHubResponse>, Status> {
         let (request, write) = parse_write!(request);
         let name = HubName::parse(&request.name).map_err(|error| ApiError::invalid("name", error))?;
+        if looks_secret(&request.name) {
+            stored::hub(&self.directory.newest(), &request.name)?;
+        }
         let header = self.delete(&write, request.expected_revision, ObjectRef::Hub(name)).await?;
         Ok(Response::new(v1::DeleteHubResponse { header: Some(header) }))
     }
@@ -302,6 +307,10 @@ impl TopologyService for Api {
     ) -> Result<Response<v1::DeleteRouteResponse>, Status> {
         let (request, write) = parse_write!(request);
         let name = RouteKey::parse(&request.key).map_err(|error| ApiError::invalid("key", error))?;
+        // The check before the proposal sees only lower case, in which a secret is harder to recognize.
+        if looks_secret(&request.key) {
+            stored::route(&self.directory.newest(), &request.key)?;
+        }
         let header = self.delete(&write, request.expected_revision, ObjectRef::Route(name)).await?;
         Ok(Response::new(v1::DeleteRouteResponse { header: Some(header) }))
     }
@@ -373,6 +382,7 @@ impl Api {
     ) -> Result<v1::ApplyResponse, ApiError> {
         let write = WriteContext::parse(actor, &request.request_id, &request.reason, request.validate_only)?;
         let edit = desired_edit_with_routing(request.desired, routing, request.prune)?;
+        edit.patches.iter().try_for_each(|(_, patch)| self.check_credential(patch))?;
         let (header, outcome) = self.execute(&write, Command::Topology(edit)).await?;
         let Outcome::TopologyEdited { diff, over_capacity, .. } = &outcome else {
             return Err(unexpected_outcome(&outcome));
@@ -389,7 +399,28 @@ impl Api {
         write: &WriteContext,
         patch: ExpectedPatch,
     ) -> Result<v1::ResponseHeader, ApiError> {
+        self.check_credential(&patch.1)?;
         self.execute(write, Command::Topology(single_edit(patch))).await.map(|(header, _)| header)
+    }
+
+    /// Refuses a credential reference that this node would not use. A scope may keep the one that it has.
+    fn check_credential(&self, patch: &ObjectPatch) -> Result<(), ApiError> {
+        let ObjectPatch::Scope(scope) = patch else { return Ok(()) };
+        let Some(text) = scope.credential_ref.as_deref().filter(|text| !text.is_empty()) else {
+            return Ok(());
+        };
+        let snapshot = self.directory.newest();
+        if snapshot.topology().scope_named(&scope.name).is_some_and(|stored| stored.credential_ref == text) {
+            return Ok(());
+        }
+        let problem =
+            match CredentialRef::parse(text).map(|reference| self.allowed_credentials.check(&reference)) {
+                Ok(Ok(())) => return Ok(()),
+                Ok(Err(problem)) => format!("credential_ref: {problem}; use one that it lists"),
+                Err(problem) => format!("credential_ref must name the source of a secret: {problem}"),
+            };
+        let name = redact(scope.name.as_str()).to_owned();
+        Err(Rejection::Invalid { kind: ObjectKind::Scope, name, problem }.into())
     }
 
     async fn delete(

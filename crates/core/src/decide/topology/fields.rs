@@ -1,6 +1,9 @@
 //! Validates the text fields of topology objects and formats fields for diffs.
+//!
+//! Errors quote no text, because it could be a secret.
 
 use super::invalid;
+use crate::secret::HIDDEN;
 use crate::{FieldChange, Hub, Labels, ObjectKind, Rejection, RepairRule, Route, Scope, Stamp, Topology};
 
 /// Maximum length of a URL, host or credential reference, so that an object fits in one stored value.
@@ -17,29 +20,25 @@ fn check_text(kind: ObjectKind, name: &str, field: &str, text: &str) -> Result<(
     Ok(())
 }
 
-pub(super) fn check_endpoint(kind: ObjectKind, name: &str, url: &str) -> Result<(), Rejection> {
+pub(crate) fn check_endpoint(kind: ObjectKind, name: &str, url: &str) -> Result<(), Rejection> {
     check_text(kind, name, "app_endpoint", url)?;
     let host = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
     if !url.is_empty() && host.is_none_or(str::is_empty) {
-        return Err(invalid(kind, name, format!("app_endpoint `{url}` is not a URL; write https://host/…")));
+        return Err(invalid(kind, name, "app_endpoint is not a URL; write https://host/…"));
     }
     Ok(())
 }
 
-pub(super) fn check_host(kind: ObjectKind, name: &str, host: &str) -> Result<(), Rejection> {
+pub(crate) fn check_host(kind: ObjectKind, name: &str, host: &str) -> Result<(), Rejection> {
     check_text(kind, name, "service_host", host)?;
     if !host.bytes().all(|b| b.is_ascii_alphanumeric() || b"-.:".contains(&b)) {
-        return Err(invalid(
-            kind,
-            name,
-            format!("service_host `{host}` is not a host name; leave out scheme and path"),
-        ));
+        return Err(invalid(kind, name, "service_host is not a host name; leave out scheme and path"));
     }
     Ok(())
 }
 
-/// Rejects a reference that looks like a secret. The error does not include the value.
-pub(super) fn check_credential_ref(kind: ObjectKind, name: &str, reference: &str) -> Result<(), Rejection> {
+/// Old logs must replay identically, so newer rules belong in [`Topology::check_no_secret`].
+pub(crate) fn check_credential_ref(kind: ObjectKind, name: &str, reference: &str) -> Result<(), Rejection> {
     check_text(kind, name, "credential_ref", reference)?;
     let lower = reference.to_ascii_lowercase();
     if lower.contains("sharedaccesskey") || lower.contains("sig=") || lower.ends_with('=') {
@@ -49,8 +48,9 @@ pub(super) fn check_credential_ref(kind: ObjectKind, name: &str, reference: &str
     Ok(())
 }
 
-/// Field names with their formatted values.
-pub(super) type Fields = Vec<(&'static str, String)>;
+/// A field's name and its formatted value.
+type Field = (&'static str, String);
+pub(super) type Fields = Vec<Field>;
 
 fn format_limit(limit: Option<u64>) -> String {
     limit.map_or_else(String::new, |limit| limit.to_string())
@@ -110,10 +110,29 @@ pub(super) fn route_fields(topology: &Topology, route: &Route) -> Fields {
     vec![("stamp", topology.stamp(route.stamp).map_or_else(String::new, |s| s.name.to_string()))]
 }
 
-pub(super) fn differences(before: Option<Fields>, after: Fields) -> Vec<FieldChange> {
-    let before = before.unwrap_or_else(|| after.iter().map(|(field, _)| (*field, String::new())).collect());
-    let pairs = before.into_iter().zip(after).filter(|(before, after)| before.1 != after.1);
-    pairs
-        .map(|((field, before), (_, after))| FieldChange { field: field.to_owned(), before, after })
-        .collect()
+pub(super) fn redact_hub(hub: &Hub) -> Hub {
+    Hub { routing: crate::redact_routing(&hub.routing), ..hub.clone() }
+}
+
+/// Compares the stored values, but reports them as readers see them.
+pub(super) fn differences<T>(
+    before: Option<&T>,
+    after: &T,
+    fields: &dyn Fn(&T) -> Fields,
+    redacted: fn(&T) -> T,
+) -> Vec<FieldChange> {
+    let views = |object: &T| [fields(object), fields(&redacted(object))];
+    compare(before.map(views), views(after))
+}
+
+fn compare(before: Option<[Fields; 2]>, [stored, shown]: [Fields; 2]) -> Vec<FieldChange> {
+    let unset = || stored.iter().map(|(field, _)| (*field, String::new())).collect();
+    let [old_stored, old_shown] = before.unwrap_or_else(|| [unset(), unset()]);
+    let changes = old_shown.into_iter().zip(shown).zip(old_stored.into_iter().zip(stored));
+    let change = |(((field, before), (_, after)), ((_, old), (_, new))): ((Field, Field), (Field, Field))| {
+        // Removing a secret must not read as a change from one value to the same value.
+        let before = if before == after && before != old { HIDDEN.to_owned() } else { before };
+        (old != new).then(|| FieldChange { field: field.to_owned(), before, after })
+    };
+    changes.filter_map(change).collect()
 }

@@ -18,12 +18,12 @@ pub(in crate::rpc) fn stamp(snapshot: &Snapshot, name: &str) -> Result<v1::Stamp
 
 pub(in crate::rpc) fn hub(
     snapshot: &Snapshot,
-    name: &str,
+    typed: &str,
 ) -> Result<(v1::Hub, BTreeMap<String, v1::Routing>), ApiError> {
-    let name = HubName::parse(name).map_err(|error| ApiError::invalid("name", error))?;
+    let name = HubName::parse(typed).map_err(|error| ApiError::invalid("name", error))?;
     let topology = snapshot.topology();
     let message = topology.resolve_hub(&name).map(|hub| hub_message(topology, hub));
-    let hub = message.ok_or_else(|| names::unknown(ObjectKind::Hub, &name))?;
+    let hub = message.ok_or_else(|| names::unknown_caseless(ObjectKind::Hub, typed))?;
     let routing = routing_messages(topology, [&hub.name]);
     Ok((hub, routing))
 }
@@ -35,9 +35,9 @@ pub(in crate::rpc) fn scope(snapshot: &Snapshot, name: &str) -> Result<v1::Scope
     message.ok_or_else(|| names::unknown(ObjectKind::Scope, &name))
 }
 
-pub(in crate::rpc) fn route(snapshot: &Snapshot, key: &str) -> Result<v1::Route, ApiError> {
-    let key = RouteKey::parse(key).map_err(|error| ApiError::invalid("key", error))?;
+pub(in crate::rpc) fn route(snapshot: &Snapshot, typed: &str) -> Result<v1::Route, ApiError> {
+    let key = RouteKey::parse(typed).map_err(|error| ApiError::invalid("key", error))?;
     let topology = snapshot.topology();
     let message = topology.route(&key).map(|route| route_message(topology, route));
-    message.ok_or_else(|| names::unknown(ObjectKind::Route, &key))
+    message.ok_or_else(|| names::unknown_caseless(ObjectKind::Route, typed))
 }
