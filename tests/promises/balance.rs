@@ -213,6 +213,29 @@ fn empties(goal: Goal, hub: &Hub) -> bool {
 proptest! {
     #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Default::default() })]
 
+    /// The solver compares all hubs of a scope, but only a shortlist for devices without one.
+    #[test]
+    fn shortlist_gives_the_plan_of_a_full_search(
+        hubs in vec(any_hub(), 2..30),
+        stamps in prop::array::uniform3(prop::option::weighted(0.5, 0..9_000u64)),
+        spec in any_spec(),
+    ) {
+        let [scoped, unscoped] = [0, 2].map(|scope| {
+            let mut hubs = hubs.clone();
+            for hub in &mut hubs {
+                let devices = hub.movable.iter().sum();
+                (hub.is_linked, hub.movable) = ([true; 2], [0; 3]);
+                hub.movable[scope] = devices;
+            }
+            let mut world = World::numbered(&hubs, stamps, 0..);
+            let scope = world.topology.scope(ScopeNo(0)).unwrap().clone();
+            world.topology.apply(&TopologyChange::PutScope(Scope { service_host: String::new(), ..scope }));
+            let plan = world.plan(&spec);
+            (plan.hubs, plan.deferred, plan.problems)
+        });
+        prop_assert_eq!(scoped, unscoped);
+    }
+
     #[test]
     fn no_move_is_forbidden(world in any_world(), spec in any_spec()) {
         let plan = world.plan(&spec);

@@ -4,6 +4,7 @@
 //! destination, so it never repeats a move that is already staged.
 
 mod explain;
+mod shortlist;
 mod solver;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,14 +60,14 @@ impl BalanceSpec {
 }
 
 /// Devices that are interchangeable in a plan.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Cohort {
     pub hub: HubNo,
     pub scope: Option<ScopeNo>,
     pub mobility: Mobility,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Mobility {
     Movable,
     Fixed,

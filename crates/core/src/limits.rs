@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::{Hub, HubName, Scope, ScopeName, Tier};
+use crate::{Hub, HubEndpoint, HubName, Scope, ScopeName, Tier};
 
 /// Service API calls per minute of one DPS instance (DPS, quotas and limits).
 pub const DPS_OPERATIONS_PER_MINUTE: u64 = 1_000;
@@ -63,8 +63,10 @@ impl QuotaConfig {
 
     /// Returns the multiplier for the throttles of a hub.
     pub fn hub_factor(&self, hub: &Hub) -> u64 {
-        let entry = self.hub_factors.iter().find(|(name, _)| name.same_hub(&hub.name));
-        entry.map_or(self.factor, |(_, factor)| *factor).max(1).into()
+        let endpoints = HubEndpoint::ALL.into_iter().filter(|_| !self.hub_factors.is_empty());
+        let entries = endpoints
+            .filter_map(|endpoint| self.hub_factors.get_key_value(&hub.name.with_endpoint(endpoint)));
+        entries.min().map_or(self.factor, |(_, factor)| *factor).max(1).into()
     }
 
     /// Returns the registry operation limit of a hub, per minute.

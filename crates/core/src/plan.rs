@@ -5,24 +5,28 @@
 
 pub(crate) mod estimate;
 pub(crate) mod messages;
+mod pending;
 mod sample;
+mod targets;
 mod unreachable;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::estimate::{MovesByPair, Rates, UpdatesByScope};
 pub use self::messages::hub_limit_warning;
+use self::pending::Pending;
 pub use self::sample::{DeviceGroup, EnrollmentSample, PLAN_ENROLLMENTS_MAX, SampleDevice};
+use self::targets::Targets;
 pub use self::unreachable::{AzureFindings, Unreachable};
 use crate::limits::QuotaConfig;
 use crate::migration::{
     Conflict, HUB_PAIRS_MAX, MemberSource, MigrationSpec, Population, Target, TrafficStep, WaveCursor,
-    choose_target_with, controlling_scope, device_digest, stable_hash,
+    controlling_scope, device_digest, stable_hash,
 };
 use crate::{
     BATCH_DEVICES_MAX, Capacity, Command, Decision, DeviceId, HubName, HubNo, Labels, Mapping, ObjectKind,
-    Proposal, Rejection, Revision, ScopeName, ScopeNo, Seats, StampNo, Status, Timestamp, Topology, View,
-    WaveNo, decide,
+    Proposal, Rejection, Revision, ScopeName, ScopeNo, Seats, Status, Timestamp, Topology, View, WaveNo,
+    decide,
 };
 
 /// Maximum listed devices in a plan. The planner stores a hash of each to detect duplicates.
@@ -181,12 +185,10 @@ pub struct Planner {
     /// Hashes of the listed devices. With [`PLAN_LISTED_MAX`] devices, the chance of any collision is about
     /// one in a million. A collision is reported as a duplicate.
     listed: BTreeSet<u64>,
-    /// Usage of the target hubs and stamps, including the planned reservations.
-    hub_seats: BTreeMap<HubNo, Seats>,
-    stamp_seats: BTreeMap<StampNo, Seats>,
-    /// Members that have no target hub yet.
-    pending: BTreeMap<MemberSource, PendingMembers>,
-    pending_count: u64,
+    targets: Targets,
+    /// Indexed by hub number, because a tree lookup for each device would dominate the time.
+    hubs: Vec<HubRole>,
+    pending: Pending,
     /// Members that do not fit at the target, by source hub.
     unplaced: BTreeMap<HubNo, u64>,
     /// At most [`HUB_PAIRS_MAX`] entries.
@@ -195,11 +197,11 @@ pub struct Planner {
     scopes: UpdatesByScope,
 }
 
-#[derive(Debug, Default)]
-struct PendingMembers {
-    devices: u64,
-    /// Keyed by wave and by the scope in which Berth can update the enrollment.
-    groups: BTreeMap<(WaveNo, Option<ScopeNo>), DeviceGroup>,
+#[derive(Debug, Clone, Copy, Default)]
+struct HubRole {
+    /// The selector's hub and stamp match.
+    is_selected: bool,
+    is_at_target: bool,
 }
 
 impl Planner {
@@ -234,13 +236,15 @@ impl Planner {
 
     fn empty(view: &impl View, spec: MigrationSpec) -> Self {
         let topology = view.topology();
-        let targets = topology.hubs().filter(|hub| spec.target.includes(topology, hub.no));
-        let (mut hub_seats, mut stamp_seats) = (BTreeMap::new(), BTreeMap::new());
-        for hub in targets {
-            hub_seats.insert(hub.no, view.hub_seats(hub.no));
-            stamp_seats.entry(hub.stamp).or_insert_with(|| view.stamp_seats(hub.stamp));
+        let mut hubs = Vec::new();
+        for hub in topology.hubs() {
+            let index = hub.no.0 as usize;
+            hubs.resize(hubs.len().max(index + 1), HubRole::default());
+            let is_selected = matches!(&spec.population, Population::Selected(selector) if selector.matches_hub(topology, Some(hub.no)));
+            hubs[index] = HubRole { is_selected, is_at_target: spec.is_at_target(topology, hub.no) };
         }
         Self {
+            targets: Targets::new(view, &spec),
             waves: WaveCursor::new(&spec),
             by_wave: vec![0; spec.waves.len()],
             spec,
@@ -251,10 +255,8 @@ impl Planner {
             enrollment_sample: EnrollmentSample::default(),
             conflicts: BTreeMap::new(),
             listed: BTreeSet::new(),
-            hub_seats,
-            stamp_seats,
-            pending: BTreeMap::new(),
-            pending_count: 0,
+            hubs,
+            pending: Pending::default(),
             unplaced: BTreeMap::new(),
             moves: BTreeMap::new(),
             has_too_many_pairs: false,
@@ -283,23 +285,31 @@ impl Planner {
         labels: Option<&Labels>,
     ) {
         if let Population::Selected(selector) = &self.spec.population {
-            let fits = |mapping, labels| selector.matches(topology, device, mapping, labels);
+            let is_selected = |hub| {
+                self.role(hub).map_or_else(|| selector.matches_hub(topology, hub), |role| role.is_selected)
+            };
+            let fits = |mapping: &Mapping, labels| {
+                is_selected(mapping.hub) && selector.matches_device(topology, device, mapping, labels)
+            };
             if !mapping.zip(labels).is_some_and(|(mapping, labels)| fits(mapping, labels)) {
                 return;
             }
         }
         let sample = SampleDevice { ordinal: self.candidates, device: device.clone() };
         self.candidates += 1;
-        match self.check_eligible(topology, device, mapping) {
+        match self.check_eligible(device, mapping) {
             Ok((source, mapping)) => self.add_member(topology, source, mapping, labels, sample),
             Err(conflict) => self.conflicts.entry(conflict).or_default().record(sample),
         }
     }
 
+    fn role(&self, hub: Option<HubNo>) -> Option<HubRole> {
+        self.hubs.get(hub?.0 as usize).copied()
+    }
+
     /// Returns the device's source if staging would accept it.
     fn check_eligible<'m>(
         &mut self,
-        topology: &Topology,
         device: &DeviceId,
         mapping: Option<&'m Mapping>,
     ) -> Result<(MemberSource, &'m Mapping), Conflict> {
@@ -313,7 +323,7 @@ impl Planner {
             return Err(Conflict::InMigration);
         }
         let source = MemberSource::from_mapping(mapping).ok_or(Conflict::NoHub)?;
-        match self.spec.is_at_target(topology, source.hub) {
+        match self.role(mapping.hub).is_some_and(|role| role.is_at_target) {
             true => Err(Conflict::AtTarget),
             false => Ok((source, mapping)),
         }
@@ -350,47 +360,40 @@ impl Planner {
             Ok(_) => self.enrollment_sample.offer(digest, &sample),
             Err(conflict) => record_conflict(conflict),
         }
-        let pending = self.pending.entry(source).or_default();
-        pending.groups.entry((wave, scope.ok())).or_default().record(sample);
-        pending.devices += 1;
-        self.pending_count += 1;
-        if pending.devices >= BATCH_DEVICES_MAX as u64 {
+        if self.pending.add(source, (wave, scope.ok()), sample) >= BATCH_DEVICES_MAX as u64 {
             self.place_pending(topology, source);
-        } else if self.pending_count > PENDING_MAX {
-            let fullest =
-                self.pending.iter().max_by_key(|(_, pending)| pending.devices).map(|(source, _)| *source);
+        } else if self.pending.devices() > PENDING_MAX {
+            let fullest = self.pending.fullest();
             self.place_pending(topology, fullest.unwrap_or(source));
         }
     }
 
-    /// Chooses a target for the pending members of `source` and places as many as fit, as staging does.
-    fn place_pending(&mut self, topology: &Topology, source: MemberSource) {
-        let Some(mut pending) = self.pending.remove(&source) else { return };
-        let hub_usage = |hub| self.hub_seats.get(&hub).copied().unwrap_or_default();
-        let stamp_usage = |stamp| self.stamp_seats.get(&stamp).copied().unwrap_or_default();
-        let Some((target, free)) = choose_target_with(topology, &self.spec, source, hub_usage, stamp_usage)
-        else {
-            self.pending_count -= pending.devices;
+    /// Chooses a target for the pending members of `source` and places as many as fit, as staging does. Returns true
+    /// if some still wait for a target.
+    fn place_pending(&mut self, topology: &Topology, source: MemberSource) -> bool {
+        let Some(mut pending) = self.pending.take(source) else { return false };
+        let Some((target, free)) = self.targets.choose(topology, &self.spec, source) else {
             *self.unplaced.entry(source.hub).or_default() += pending.devices;
             let unplaced = self.conflicts.entry(Conflict::NoSeat).or_default();
-            pending.groups.into_values().for_each(|group| unplaced.add(group));
-            return;
+            pending.groups.into_iter().for_each(|(_, group)| unplaced.add(group));
+            return false;
         };
         let mut free = free.min(BATCH_DEVICES_MAX as u64);
-        while let Some(mut group) = pending.groups.first_entry().filter(|_| free > 0) {
-            let (wave, scope) = *group.key();
-            let batch = group.get_mut().split_off(free);
-            if group.get().devices == 0 {
-                group.remove();
+        for ((wave, scope), group) in &mut pending.groups {
+            if free == 0 {
+                break;
             }
+            let batch = group.split_off(free);
             free -= batch.devices;
             pending.devices -= batch.devices;
-            self.pending_count -= batch.devices;
-            self.reserve(topology, (wave, source, target), scope, batch);
+            self.reserve(topology, (*wave, source, target), *scope, batch);
         }
-        if pending.devices > 0 {
-            self.pending.insert(source, pending);
+        pending.groups.retain(|(_, group)| group.devices > 0);
+        let has_rest = pending.devices > 0;
+        if has_rest {
+            self.pending.put_back(pending);
         }
+        has_rest
     }
 
     /// Reserves capacity for a batch of members and counts their move.
@@ -402,24 +405,11 @@ impl Planner {
         batch: DeviceGroup,
     ) {
         let devices = batch.devices;
-        let release = |seats: Option<&mut Seats>| {
-            if let Some(seats) = seats {
-                seats.reserved = seats.reserved.saturating_sub(devices);
-            }
-        };
+        let change = i64::try_from(devices).unwrap_or(i64::MAX);
         if let Some(reserved_at) = reserved_at {
-            release(self.hub_seats.get_mut(&reserved_at));
-            release(
-                topology.reservation_stamp(reserved_at, source).and_then(|no| self.stamp_seats.get_mut(&no)),
-            );
+            self.targets.reserve(topology, &self.spec, (source, reserved_at), -change);
         }
-        let reserve = |seats: Option<&mut Seats>| {
-            if let Some(seats) = seats {
-                seats.reserved = seats.reserved.saturating_add(devices);
-            }
-        };
-        reserve(self.hub_seats.get_mut(&target));
-        reserve(topology.reservation_stamp(target, source).and_then(|no| self.stamp_seats.get_mut(&no)));
+        self.targets.reserve(topology, &self.spec, (source, target), change);
         let linked = scope.filter(|no| topology.scope(*no).is_some_and(|s| s.linked_hubs.contains(&target)));
         match (scope, linked) {
             (_, Some(no)) => *self.scopes.entry((wave, no)).or_default() += devices,
@@ -437,8 +427,8 @@ impl Planner {
 
     pub fn finish(mut self, view: &impl View) -> Plan {
         let topology = view.topology();
-        while let Some(source) = self.pending.keys().next().copied() {
-            self.place_pending(topology, source);
+        for source in self.pending.sources() {
+            while self.place_pending(topology, source) {}
         }
         let seats = self.seats(view);
         let obstacles = self.obstacles(&seats);
@@ -494,7 +484,7 @@ impl Planner {
         let is_hub = matches!(self.spec.target, Target::Hub(_));
         let mut places = Vec::new();
         for stamp in topology.stamps() {
-            let Some(planned) = self.stamp_seats.get(&stamp.no) else { continue };
+            let Some(planned) = self.targets.stamp_seats(stamp.no) else { continue };
             let seats = view.stamp_seats(stamp.no);
             let from_elsewhere = |source: HubNo| topology.hub(source).map(|hub| hub.stamp) != Some(stamp.no);
             let needed = planned
@@ -504,7 +494,7 @@ impl Planner {
             let (kind, name) = (ObjectKind::Stamp, stamp.name.to_string());
             places.push(PlannedSeats { kind, name, needed, seats, capacity: stamp.capacity });
             for hub in topology.hubs().filter(|hub| hub.stamp == stamp.no) {
-                let Some(planned) = self.hub_seats.get(&hub.no) else { continue };
+                let Some(planned) = self.targets.hub_seats(hub.no) else { continue };
                 let seats = view.hub_seats(hub.no);
                 let unplaced = if is_hub { count_unplaced(&|_| true) } else { 0 };
                 let needed = planned.reserved.saturating_sub(seats.reserved).saturating_add(unplaced);

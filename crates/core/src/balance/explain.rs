@@ -8,6 +8,7 @@ use super::{BalanceMove, BalancePlan, Cohort, Fleet, Goal, HubUsage, Mobility};
 use crate::plan::CostChange;
 use crate::plan::estimate::{MovesByPair, Rates, UpdatesByScope, costs, estimate};
 use crate::plan::messages::{format_count, format_duration, pluralize};
+use crate::secret::redact;
 use crate::{Cost, ScopeNo, WaveNo};
 
 /// Maximum hub names in one message.
@@ -111,10 +112,7 @@ fn check_even(solver: &Solver<'_>, plan: &mut BalancePlan) -> bool {
         pools.entry(hub.pool).or_default().push(hub);
     }
     pools.values().for_each(|pool| check_seats(pool, plan));
-    let sources = (0..solver.hubs.len()).filter(|index| solver.hubs[*index].is_source);
-    let blocked = sources.flat_map(|source| solver.lanes(source)).filter(|lane| solver.wanted(*lane) > 0);
-    let blocked: BTreeSet<_> = blocked.map(|lane| lane.target).collect();
-    let blocked: Vec<_> = blocked.into_iter().map(|index| &solver.hubs[index]).collect();
+    let blocked: Vec<_> = solver.wanted_targets().into_iter().map(|index| &solver.hubs[index]).collect();
     if !blocked.is_empty() {
         plan.problems.push(format!(
             "a stamp's capacity or reserved seats keep more devices from moving to {}; raise the limit that \
@@ -189,13 +187,14 @@ fn check_empty(solver: &Solver<'_>, plan: &mut BalancePlan) -> bool {
 }
 
 fn add_notes(fleet: &Fleet<'_>, solver: &Solver<'_>, plan: &mut BalancePlan) {
-    let keys = fleet.topology.stamps().flat_map(|stamp| stamp.labels.iter().map(|(key, _)| key));
-    let mut keys: BTreeSet<_> = keys.filter(|key| !solver.spec.across.contains(*key)).collect();
-    keys.retain(|key| {
-        solver.hubs.windows(2).any(|pair| pair[0].stamp.labels.get(key) != pair[1].stamp.labels.get(key))
-    });
+    let mut keys = BTreeSet::new();
+    for pair in solver.hubs.windows(2) {
+        let (left, right) = (&pair[0].stamp.labels, &pair[1].stamp.labels);
+        let all = left.iter().chain(right.iter()).map(|(key, _)| key);
+        keys.extend(all.filter(|key| left.get(key) != right.get(key) && !solver.spec.across.contains(*key)));
+    }
     if !keys.is_empty() {
-        let keys = Vec::from_iter(keys).join(",");
+        let keys = Vec::from_iter(keys.into_iter().map(redact)).join(",");
         plan.notes.push(format!(
             "devices move only between stamps with equal labels; `--across {keys}` lifts this"
         ));

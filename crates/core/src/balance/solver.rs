@@ -4,8 +4,9 @@
 //! moves twice, and a scope with `n` hubs needs fewer than `n` moves.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 
+use super::shortlist::{Candidate, Shortlist};
 use super::{BalanceSpec, Cohort, Fleet, Goal, Mobility};
 use crate::limits::{HUB_DEVICES_MAX, hub_connection_limit};
 use crate::plan::estimate::devices_within_dps_operations;
@@ -17,6 +18,8 @@ const FULL: i64 = 1_000_000_000;
 const STEP_PARTS: i64 = 8;
 /// Maximum hub comparisons per pass, which take about a second.
 const WORK_MAX: usize = 200_000_000;
+/// The cost of a step without its comparisons, in the unit of [`WORK_MAX`].
+const STEP_WORK: usize = 50;
 
 /// Device counts by the positions of source and target in [`Solver::hubs`].
 pub(super) type Transfers = BTreeMap<(usize, usize), BTreeMap<Cohort, u64>>;
@@ -30,6 +33,8 @@ pub(super) struct Solver<'a> {
     stamps: Vec<StampState>,
     /// Scopes with few targets come first. The last entry is for devices without a scope.
     scopes: Vec<ScopeState>,
+    /// `None` if every movable device has a scope.
+    shortlist: Option<Shortlist>,
 }
 
 #[derive(Clone)]
@@ -51,6 +56,8 @@ pub(super) struct HubState<'a> {
     budget: HubBudget,
     /// Keyed by the position in [`Solver::scopes`].
     stock: BTreeMap<usize, Stock>,
+    /// The hub's entry in the shortlist.
+    listed: Option<Candidate>,
 }
 
 /// Devices that a hub's throttles still allow within the time limit.
@@ -77,16 +84,17 @@ struct StampState {
 #[derive(Clone)]
 struct ScopeState {
     no: Option<ScopeNo>,
-    targets: Vec<usize>,
+    /// Pools and positions, in ascending order.
+    targets: Vec<(usize, usize)>,
     /// Devices that DPS can still move within the time limit. `None` if Berth does not call DPS.
     budget: Option<i64>,
 }
 
 /// A way to move devices, given as positions in the solver's lists.
 #[derive(Clone, Copy)]
-pub(super) struct Lane {
-    pub(super) source: usize,
-    pub(super) target: usize,
+struct Lane {
+    source: usize,
+    target: usize,
     scope: usize,
 }
 
@@ -116,6 +124,10 @@ fn add_change(change: &mut i64, devices: i64) -> (i64, i64) {
 impl HubState<'_> {
     pub(super) fn movable(&self) -> i64 {
         self.stock.values().map(|stock| stock.movable).sum()
+    }
+
+    fn movable_scopes(&self) -> impl Iterator<Item = usize> {
+        self.stock.iter().filter(|(_, stock)| stock.movable > 0).map(|(scope, _)| *scope)
     }
 
     pub(super) fn size(&self) -> i64 {
@@ -170,6 +182,7 @@ fn hub_states<'a>(fleet: &Fleet<'a>, spec: &BalanceSpec) -> Vec<HubState<'a>> {
             free_seats: free_seats(limit(hub.capacity).unwrap_or(HUB_DEVICES_MAX), (fleet.hub_seats)(hub.no)),
             budget: HubBudget { connections, arrivals: registry, departures: registry },
             stock: BTreeMap::new(),
+            listed: None,
         })
     };
     let mut hubs: Vec<_> = topology.hubs().filter_map(state).collect();
@@ -183,7 +196,9 @@ fn hub_states<'a>(fleet: &Fleet<'a>, spec: &BalanceSpec) -> Vec<HubState<'a>> {
 }
 
 fn scope_states(fleet: &Fleet<'_>, spec: &BalanceSpec, hubs: &[HubState<'_>]) -> Vec<ScopeState> {
-    let targets = || (0..hubs.len()).filter(|index| hubs[*index].is_target);
+    let targets = hubs.iter().zip(0..).filter(|(state, _)| state.is_target);
+    let targets: BTreeMap<HubNo, _> =
+        targets.map(|(state, index)| (state.hub.no, (state.pool, index))).collect();
     let mut scopes = Vec::new();
     for scope in fleet.topology.scopes() {
         let operations = within_time_limit(spec, fleet.quotas.operation_budget(scope).max(1));
@@ -191,12 +206,13 @@ fn scope_states(fleet: &Fleet<'_>, spec: &BalanceSpec, hubs: &[HubState<'_>]) ->
         let budget = capped(devices_within_dps_operations(operations).min(registrations));
         scopes.push(ScopeState {
             no: Some(scope.no),
-            targets: targets().filter(|index| scope.linked_hubs.contains(&hubs[*index].hub.no)).collect(),
+            targets: scope.linked_hubs.iter().filter_map(|no| targets.get(no).copied()).collect(),
             budget: (!scope.service_host.is_empty()).then_some(budget),
         });
     }
     scopes.sort_by_key(|scope| scope.targets.len());
-    scopes.push(ScopeState { no: None, targets: targets().collect(), budget: None });
+    scopes.push(ScopeState { no: None, targets: targets.into_values().collect(), budget: None });
+    scopes.iter_mut().for_each(|scope| scope.targets.sort_unstable());
     scopes
 }
 
@@ -208,7 +224,10 @@ impl<'a> Solver<'a> {
             free_seats: free_seats(limit(stamp.capacity).unwrap_or(u64::MAX), (fleet.stamp_seats)(stamp.no)),
             change_by_scope: BTreeMap::new(),
         });
-        let mut solver = Self { spec, hubs, has_time_limit: true, stamps: stamps.collect(), scopes };
+        let is_unscoped = |cohort: &Cohort| cohort.scope.is_none() && cohort.mobility == Mobility::Movable;
+        let (stamps, shortlist) =
+            (stamps.collect(), fleet.cohorts.keys().any(is_unscoped).then(Shortlist::default));
+        let mut solver = Self { spec, hubs, has_time_limit: true, stamps, scopes, shortlist };
         solver.add_cohorts(fleet.cohorts);
         solver
     }
@@ -238,28 +257,31 @@ impl<'a> Solver<'a> {
     /// Shifts devices until no allowed step comes closer to the goal. A plan for the result is therefore empty.
     pub(super) fn solve(&mut self) {
         let mut work = 0;
+        (0..self.hubs.len()).for_each(|index| self.update_shortlist(index));
+        let sources: Vec<usize> = (0..self.hubs.len()).filter(|index| self.hubs[*index].is_source).collect();
         if self.spec.goal != Goal::Even {
+            let mut by_scope: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+            for &source in &sources {
+                self.hubs[source]
+                    .movable_scopes()
+                    .for_each(|scope| by_scope.entry(scope).or_default().push(source));
+            }
             // Devices with few targets choose first, so that other devices do not take their seats.
-            (0..self.scopes.len()).for_each(|scope| _ = self.drain_sources(Some(scope), &mut work));
+            for (scope, sources) in by_scope {
+                self.drain(&sources, Some(scope), &mut work);
+            }
         }
-        while self.drain_sources(None, &mut work) {}
+        while self.drain(&sources, None, &mut work) {}
     }
 
     /// Takes steps from the fullest source, and drops each source that has none. Returns true if it took any.
-    fn drain_sources(&mut self, only_scope: Option<usize>, work: &mut usize) -> bool {
-        let sources = self.hubs.iter().enumerate().filter(|(_, hub)| hub.is_source);
-        let mut sources: BinaryHeap<_> = sources.map(|(index, hub)| (hub.fill, Reverse(index))).collect();
+    fn drain(&mut self, sources: &[usize], only_scope: Option<usize>, work: &mut usize) -> bool {
+        let mut sources: BinaryHeap<_> =
+            sources.iter().map(|index| (self.hubs[*index].fill, Reverse(*index))).collect();
         let mut has_moved = false;
         while let Some((_, Reverse(source))) = sources.pop().filter(|_| *work < WORK_MAX) {
-            let mut best: Option<(Lane, i64)> = None;
-            for lane in self.lanes(source).filter(|lane| only_scope.is_none_or(|scope| scope == lane.scope)) {
-                *work += 1;
-                if best.is_none_or(|(best, _)| self.hubs[lane.target].fill < self.hubs[best.target].fill) {
-                    let devices = self.wanted(lane).min(self.allowed(lane));
-                    best = if devices > 0 { Some((lane, devices)) } else { best };
-                }
-            }
-            let Some((lane, devices)) = best else { continue };
+            let Some((lane, devices)) = self.best_step(source, only_scope, work) else { continue };
+            *work += STEP_WORK;
             self.shift(source, lane.scope, -devices);
             self.shift(lane.target, lane.scope, devices);
             sources.push((self.hubs[source].fill, Reverse(source)));
@@ -268,15 +290,70 @@ impl<'a> Solver<'a> {
         has_moved
     }
 
-    /// Lists the targets that labels and links allow for the movable devices of `source`.
-    pub(super) fn lanes(&self, source: usize) -> impl Iterator<Item = Lane> {
-        let scopes = self.hubs[source].stock.iter().filter(|(_, stock)| stock.movable > 0);
-        let lanes = scopes.flat_map(move |(&scope, _)| {
-            self.scopes[scope].targets.iter().map(move |&target| Lane { source, target, scope })
-        });
-        lanes.filter(move |lane| {
-            lane.target != source && self.hubs[lane.target].pool == self.hubs[source].pool
-        })
+    /// Returns the lane to the emptiest target that accepts a step, and the size of that step.
+    fn best_step(&self, source: usize, only_scope: Option<usize>, work: &mut usize) -> Option<(Lane, i64)> {
+        let rank = |lane: Lane| (self.hubs[lane.target].fill, lane.scope, lane.target);
+        let mut best: Option<(Lane, i64)> = None;
+        let mut compare = |lane: Lane| {
+            *work += 1;
+            if best.is_none_or(|(best, _)| rank(lane) < rank(best)) {
+                let devices = self.wanted(lane).min(self.allowed(lane));
+                best = if devices > 0 { Some((lane, devices)) } else { best };
+            }
+        };
+        let hub = &self.hubs[source];
+        for scope in hub.movable_scopes().filter(|scope| only_scope.is_none_or(|only| only == *scope)) {
+            if self.scopes[scope].no.is_some() {
+                self.lanes(source, scope).for_each(&mut compare);
+            } else if let Some(shortlist) = &self.shortlist {
+                let targets = shortlist.targets(hub.pool, hub.stamp_index);
+                targets
+                    .filter(|target| *target != source)
+                    .for_each(|target| compare(Lane { source, target, scope }));
+            }
+        }
+        best
+    }
+
+    /// Lists the targets that labels and links allow for the devices of `source` in `scope`.
+    fn lanes(&self, source: usize, scope: usize) -> impl Iterator<Item = Lane> {
+        let (pool, targets) = (self.hubs[source].pool, &self.scopes[scope].targets);
+        let targets = &targets[targets.partition_point(|(other, _)| *other < pool)..];
+        let targets = targets.iter().take_while(move |(other, _)| *other == pool);
+        targets
+            .map(move |&(_, target)| Lane { source, target, scope })
+            .filter(move |lane| lane.target != source)
+    }
+
+    /// Returns the targets to which a step would help to even out the hubs.
+    pub(super) fn wanted_targets(&self) -> BTreeSet<usize> {
+        // The most loaded source of a pool and scope wants every target that another one does.
+        let mut fullest: BTreeMap<(usize, usize), (bool, i64, usize)> = BTreeMap::new();
+        for (index, hub) in self.hubs.iter().enumerate().filter(|(_, hub)| hub.is_source) {
+            for scope in hub.movable_scopes() {
+                let entry = fullest.entry((hub.pool, scope)).or_default();
+                *entry = (hub.excess() > 0, hub.fill, index).max(*entry);
+            }
+        }
+        let lanes = fullest.into_iter().flat_map(|((_, scope), (.., source))| self.lanes(source, scope));
+        lanes.filter(|lane| self.wanted(*lane) > 0).map(|lane| lane.target).collect()
+    }
+
+    /// Lists the hub unless its own limits rule out every step to it. See [`Self::wanted`] and [`Self::allowed`].
+    fn update_shortlist(&mut self, index: usize) {
+        let tolerance = self.tolerance();
+        let Some(shortlist) = &mut self.shortlist else { return };
+        let (hub, is_even) = (&self.hubs[index], self.spec.goal == Goal::Even);
+        let accepts = hub.is_target
+            && hub.free_seats > 0
+            && (!self.has_time_limit || hub.budget.connections > 0)
+            && (!is_even || hub.load < hub.size());
+        // If one device fills more of a hub than the tolerance, its size decides whether it accepts a step.
+        let class = if is_even && FULL / hub.size().max(1) >= tolerance { hub.size() } else { 0 };
+        let listed = accepts.then_some(Candidate { class, fill: hub.fill, hub: index });
+        let is_open = self.stamps[hub.stamp_index].free_seats > 0;
+        shortlist.replace((hub.pool, hub.stamp_index), (hub.listed, listed), is_open);
+        self.hubs[index].listed = listed;
     }
 
     pub(super) fn tolerance(&self) -> i64 {
@@ -284,7 +361,7 @@ impl<'a> Solver<'a> {
     }
 
     /// Returns the size of the next step toward the goal, or 0 if the lane does not help.
-    pub(super) fn wanted(&self, lane: Lane) -> i64 {
+    fn wanted(&self, lane: Lane) -> i64 {
         let (source, target) = (&self.hubs[lane.source], &self.hubs[lane.target]);
         if self.spec.goal != Goal::Even {
             return (target.size() * self.tolerance() / FULL).max(1);
@@ -327,6 +404,7 @@ impl<'a> Solver<'a> {
         let stamp = &mut self.stamps[hub.stamp_index];
         stamp.free_seats -= add_change(stamp.change_by_scope.entry(scope).or_default(), devices).0;
         self.charge_budgets(index, scope, (arrivals, departures));
+        self.update_shortlist(index);
     }
 
     fn charge_budgets(&mut self, hub: usize, scope: usize, (arrivals, departures): (i64, i64)) {
@@ -354,23 +432,24 @@ impl<'a> Solver<'a> {
             let (mut losses, mut gains): (Vec<_>, Vec<_>) =
                 changes.into_iter().partition(|(change, _)| *change < 0);
             for may_leave_stamp in [false, true] {
+                let group = |hub: usize| (!may_leave_stamp).then_some(self.hubs[hub].stamp_index);
+                let mut queues: BTreeMap<_, VecDeque<_>> = BTreeMap::new();
+                for entry in gains.iter_mut().filter(|(gain, _)| *gain > 0) {
+                    queues.entry(group(entry.1)).or_default().push_back(entry);
+                }
                 for (loss, source) in &mut losses {
-                    let from = &self.hubs[*source];
-                    let cohort = Cohort {
-                        hub: from.hub.no,
-                        scope: self.scopes[scope].no,
-                        mobility: Mobility::Movable,
-                    };
-                    for (gain, target) in &mut gains {
+                    let Some(queue) = queues.get_mut(&group(*source)) else { continue };
+                    let (hub, scope) = (self.hubs[*source].hub.no, self.scopes[scope].no);
+                    while let Some((gain, target)) = queue.front_mut().filter(|_| *loss < 0) {
                         let devices = (*gain).min(-*loss);
-                        if devices > 0
-                            && (may_leave_stamp || self.hubs[*target].stamp_index == from.stamp_index)
-                        {
-                            (*loss, *gain) = (*loss + devices, *gain - devices);
-                            transfers
-                                .entry((*source, *target))
-                                .or_default()
-                                .insert(cohort, devices.unsigned_abs());
+                        (*loss, *gain) = (*loss + devices, *gain - devices);
+                        let cohorts = transfers.entry((*source, *target)).or_default();
+                        cohorts.insert(
+                            Cohort { hub, scope, mobility: Mobility::Movable },
+                            devices.unsigned_abs(),
+                        );
+                        if *gain == 0 {
+                            queue.pop_front();
                         }
                     }
                 }

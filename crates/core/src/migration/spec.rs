@@ -171,12 +171,27 @@ impl Selector {
         mapping: &Mapping,
         labels: &Labels,
     ) -> bool {
-        let hub = mapping.hub.and_then(|no| topology.hub(no));
+        self.matches_hub(topology, mapping.hub) && self.matches_device(topology, device, mapping, labels)
+    }
+
+    /// Applies the filters for hub and stamp.
+    pub(crate) fn matches_hub(&self, topology: &Topology, hub: Option<HubNo>) -> bool {
+        let hub = hub.and_then(|no| topology.hub(no));
         let stamp = hub.and_then(|hub| topology.stamp(hub.stamp));
-        let scope = mapping.scope.and_then(|no| topology.scope(no));
         self.hub.as_ref().is_none_or(|name| hub.is_some_and(|hub| hub.name == *name))
             && self.stamp.as_ref().is_none_or(|name| stamp.is_some_and(|stamp| stamp.name == *name))
-            && self.scope.as_ref().is_none_or(|name| scope.is_some_and(|scope| scope.name == *name))
+    }
+
+    /// Applies the other filters.
+    pub(crate) fn matches_device(
+        &self,
+        topology: &Topology,
+        device: &DeviceId,
+        mapping: &Mapping,
+        labels: &Labels,
+    ) -> bool {
+        let scope = || mapping.scope.and_then(|no| topology.scope(no));
+        self.scope.as_ref().is_none_or(|name| scope().is_some_and(|scope| scope.name == *name))
             && labels.contains_all(&self.labels)
             && self.status.is_none_or(|status| mapping.status == status)
             && self.parts.is_none_or(|parts| share_bucket(device, 0) < parts)

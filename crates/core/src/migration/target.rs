@@ -1,10 +1,12 @@
 //! Checks the capacity of a migration's target, and chooses the target hub of each member.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{MigrationSpec, Population, Target};
-use crate::{Capacity, Hub, HubNo, Mapping, ObjectKind, Rejection, ScopeNo, Seats, StampNo, Topology, View};
+use crate::{
+    Capacity, Hub, HubNo, Mapping, ObjectKind, Rejection, ScopeNo, Seats, Stamp, StampNo, Topology, View,
+};
 
 /// Checks that the target has capacity for all devices of the selected hub or stamp.
 ///
@@ -23,7 +25,8 @@ pub fn check_target_capacity(view: &impl View, spec: &MigrationSpec) -> Result<(
     let Some(first) = sources.first() else { return Ok(()) };
     let needed = sources.iter().fold(0u64, |sum, hub| sum.saturating_add(view.hub_seats(hub.no).devices));
     let targets: Vec<&Hub> = topology.hubs().filter(|hub| spec.target.includes(topology, hub.no)).collect();
-    let is_source = |hub: &Hub| sources.iter().any(|source| source.no == hub.no);
+    let sources: BTreeSet<HubNo> = sources.iter().map(|hub| hub.no).collect();
+    let is_source = |hub: &Hub| sources.contains(&hub.no);
     let mut open =
         targets.iter().filter(|hub| topology.accepts_new_devices(hub) && !is_source(hub)).peekable();
     // A move within a stamp needs another open hub. `check_target` rejects a stamp that has no open hub at
@@ -86,10 +89,14 @@ pub fn no_other_hub(spec: &MigrationSpec) -> Rejection {
 }
 
 /// Returns, by hub, the reservations that an evacuation would take over from other migrations.
-fn inherited_reservations(view: &impl View, spec: &MigrationSpec, sources: &[&Hub]) -> BTreeMap<HubNo, u64> {
+fn inherited_reservations(
+    view: &impl View,
+    spec: &MigrationSpec,
+    sources: &BTreeSet<HubNo>,
+) -> BTreeMap<HubNo, u64> {
     let mut inherited: BTreeMap<HubNo, u64> = BTreeMap::new();
     let mut add = |reserved_at: HubNo, current_hub: HubNo, seats: u64| {
-        if sources.iter().any(|source| source.no == current_hub) {
+        if sources.contains(&current_hub) {
             let count = inherited.entry(reserved_at).or_default();
             *count = count.saturating_add(seats);
         }
@@ -136,46 +143,65 @@ impl MemberSource {
 /// Hubs linked to the scope come first. Ties go to the most free capacity, then the lowest usage, then the
 /// name.
 pub fn choose_target(view: &impl View, spec: &MigrationSpec, source: MemberSource) -> Option<(HubNo, u64)> {
-    let hub_usage = |hub| view.hub_seats(hub);
-    choose_target_with(view.topology(), spec, source, hub_usage, |stamp| view.stamp_seats(stamp))
+    let topology = view.topology();
+    let hubs = topology.hubs().filter(|hub| spec.target.includes(topology, hub.no));
+    choose_target_among(
+        topology,
+        spec,
+        source,
+        hubs,
+        |hub| view.hub_seats(hub),
+        |stamp| view.stamp_seats(stamp),
+    )
 }
 
-/// Like [`choose_target`], but the caller supplies the usage.
-pub(crate) fn choose_target_with(
+/// Like [`choose_target`], but the caller supplies the candidates and the usage.
+pub(crate) fn choose_target_among<'a>(
     topology: &Topology,
     spec: &MigrationSpec,
     source: MemberSource,
+    hubs: impl Iterator<Item = &'a Hub>,
     hub_usage: impl Fn(HubNo) -> Seats,
     stamp_usage: impl Fn(StampNo) -> Seats,
 ) -> Option<(HubNo, u64)> {
-    let source_stamp = topology.hub(source.hub).map(|hub| hub.stamp);
     let scope = source.scope.and_then(|no| topology.scope(no));
-    let reserved_stamp =
-        source.reserved_at.and_then(|reserved_at| topology.reservation_stamp(reserved_at, source.hub));
     let available = |hub: &Hub| {
         let stamp = topology.stamp(hub.stamp)?;
         if !topology.accepts_new_devices(hub) || hub.no == source.hub {
             return None;
         }
-        let free = |capacity: Capacity, seats: Seats| match spec.overcommits {
-            true => u64::MAX,
-            false => capacity.headroom(seats.taken()).unwrap_or(u64::MAX),
-        };
-        // A device needs no new capacity where it is already counted or has a reservation.
         let at_hub = match source.reserved_at == Some(hub.no) {
             true => u64::MAX,
-            false => free(hub.capacity, hub_usage(hub.no)),
+            false => free_seats(spec, hub.capacity, hub_usage(hub.no)),
         };
-        let at_stamp = match source_stamp == Some(stamp.no) || reserved_stamp == Some(stamp.no) {
-            true => u64::MAX,
-            false => free(stamp.capacity, stamp_usage(stamp.no)),
-        };
+        let at_stamp = stamp_room(topology, spec, source, stamp, stamp_usage(stamp.no));
         Some(at_hub.min(at_stamp)).filter(|available| *available > 0)
     };
-    let candidates = topology.hubs().filter(|hub| spec.target.includes(topology, hub.no));
-    let candidates = candidates.filter_map(|hub| Some((hub.no, available(hub)?)));
     // DPS assigns devices only to linked hubs.
-    let is_unlinked = |hub: &HubNo| scope.is_some_and(|scope| !scope.linked_hubs.contains(hub));
-    // Hubs are ordered by name, and `min_by_key` returns the first minimum.
-    candidates.min_by_key(|(hub, available)| (is_unlinked(hub), Reverse(*available), hub_usage(*hub).taken()))
+    let is_unlinked = |hub: &Hub| scope.is_some_and(|scope| !scope.linked_hubs.contains(&hub.no));
+    let best = hubs.filter_map(|hub| Some((hub, available(hub)?))).min_by_key(|&(hub, available)| {
+        (is_unlinked(hub), Reverse(available), hub_usage(hub.no).taken(), &hub.name)
+    });
+    best.map(|(hub, available)| (hub.no, available))
+}
+
+pub(crate) fn free_seats(spec: &MigrationSpec, capacity: Capacity, seats: Seats) -> u64 {
+    capacity.headroom(seats.taken()).filter(|_| !spec.overcommits).unwrap_or(u64::MAX)
+}
+
+/// Returns how many devices of `source` the stamp can take.
+pub(crate) fn stamp_room(
+    topology: &Topology,
+    spec: &MigrationSpec,
+    source: MemberSource,
+    stamp: &Stamp,
+    seats: Seats,
+) -> u64 {
+    let source_stamp = topology.hub(source.hub).map(|hub| hub.stamp);
+    let reserved_stamp = source.reserved_at.and_then(|hub| topology.reservation_stamp(hub, source.hub));
+    // A device needs no new capacity where it is already counted or has a reservation.
+    match source_stamp == Some(stamp.no) || reserved_stamp == Some(stamp.no) {
+        true => u64::MAX,
+        false => free_seats(spec, stamp.capacity, seats),
+    }
 }

@@ -20,7 +20,7 @@ pub enum HubEndpoint {
 }
 
 impl HubEndpoint {
-    const ALL: [Self; 3] = [Self::Classic, Self::Device, Self::Service];
+    pub(crate) const ALL: [Self; 3] = [Self::Classic, Self::Device, Self::Service];
 
     fn prefix(self) -> &'static str {
         match self {

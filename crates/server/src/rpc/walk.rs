@@ -1,6 +1,7 @@
 //! Visits or counts all devices of one snapshot.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
+use std::hash::Hash;
 
 use berth_consensus::directory::data_loss;
 use berth_core::Mapping;
@@ -39,11 +40,11 @@ where
 }
 
 /// Counts the devices by `key`, such as hub and label set. Skips a device whose key is `None`.
-pub(super) async fn count_devices<K: Ord + Send + 'static>(
+pub(super) async fn count_devices<K: Ord + Hash + Send + 'static>(
     snapshot: &Snapshot,
     key: impl Fn(&Snapshot, &Mapping) -> Option<K> + Send + 'static,
 ) -> Result<BTreeMap<K, u64>, ApiError> {
-    let counts = visit_devices(snapshot, BTreeMap::<K, u64>::new(), move |counts, snapshot, _, mapping| {
+    let counts = visit_devices(snapshot, HashMap::<K, u64>::new(), move |counts, snapshot, _, mapping| {
         if let Some(key) = key(snapshot, &mapping).filter(|_| counts.len() <= GROUPS_MAX) {
             *counts.entry(key).or_default() += 1;
         }
@@ -54,5 +55,5 @@ pub(super) async fn count_devices<K: Ord + Send + 'static>(
             format!("divides the devices into more than {GROUPS_MAX} groups; analyze an export instead");
         return Err(ApiError::invalid("request", problem));
     }
-    Ok(counts)
+    Ok(counts.into_iter().collect())
 }
