@@ -29,6 +29,7 @@
 //! | `tls` | TLS listeners and peers, renewals and the move from plain to TLS |
 //! | `restarts` | Rolling restarts during lookups through the client library |
 //! | `environment` | Ports in use, full disks and invalid files |
+//! | `topology` | Secrets in topology fields, allowed credentials and large topologies |
 //! | `doctor` | `berth doctor` against a misconfigured Azure emulator |
 //! | `scheduled_backups` | Backups to a folder under leader kills, and to Azurite |
 //! | `secure_clients` | The CLI, the client library and the gateway with TLS and tokens |
@@ -82,4 +83,5 @@ mod secure_clients;
 mod targeted_kills;
 mod tls;
 mod tokens;
+mod topology;
 mod upgrade;

@@ -1,4 +1,6 @@
-//! `berth apply`: applies a topology file in one revision.
+//! `berth apply`: applies a topology file in one revision, or in parts if it is too large.
+
+mod parts;
 
 use std::path::PathBuf;
 
@@ -38,10 +40,8 @@ pub struct ApplyArgs {
 }
 
 pub async fn run(common: &GlobalArgs, args: ApplyArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let text = crate::text::read_file(&args.file)?;
-    let (desired, routing) =
-        topology_file::read(&args.file.display().to_string(), &text).map_err(Failure::refused)?;
-    if args.prune && !args.allow_empty && desired == v1::DesiredTopology::default() {
+    let desired = topology_file::read_file(&args.file)?;
+    if args.prune && !args.allow_empty && desired.0 == v1::DesiredTopology::default() {
         return Err(Failure::refused(format!(
             "{} is empty, so --prune would delete the whole topology; add --allow-empty to confirm",
             args.file.display()
@@ -51,10 +51,16 @@ pub async fn run(common: &GlobalArgs, args: ApplyArgs, screen: &mut Screen) -> R
         request_id: args.request_id,
         reason: args.reason,
         validate_only: args.dry_run,
-        desired: Some(desired),
+        desired: None,
         prune: args.prune,
     };
-    let response = common.client()?.apply_with_routing(request, routing).await?;
+    let client = common.client()?;
+    let (response, writes) = if parts::fits_one_request(&desired) {
+        let request = v1::ApplyRequest { desired: Some(desired.0), ..request };
+        (client.apply_with_routing(request, desired.1).await?, 1)
+    } else {
+        Box::pin(parts::apply(&client, request, &desired)).await?
+    };
     present::print_warnings(&response.warnings, screen);
     if screen.format != Format::Table {
         screen.print_object(&json!({
@@ -73,6 +79,9 @@ pub async fn run(common: &GlobalArgs, args: ApplyArgs, screen: &mut Screen) -> R
     screen.print_text(&match (count, args.dry_run) {
         (0, _) => format!("Nothing to change; the topology matches the file at revision {revision}."),
         (_, true) => format!("{count} objects would change. Nothing was written."),
+        (_, false) if writes > 1 => {
+            format!("{count} objects changed in {writes} steps, up to revision {revision}.")
+        }
         (_, false) => format!("{count} objects changed at revision {revision}."),
     })?;
     Ok(EXIT_DONE)

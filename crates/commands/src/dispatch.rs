@@ -36,7 +36,7 @@ pub enum ClientCommand {
     Import(import::ImportArgs),
     /// Export a consistent snapshot of the devices
     Export(export::ExportArgs),
-    /// Apply a topology file atomically
+    /// Apply a topology file, atomically up to 10,000 objects
     Apply(apply::ApplyArgs),
     /// Manage stamps
     #[command(alias = "stamps")]

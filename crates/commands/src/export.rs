@@ -90,12 +90,17 @@ pub async fn run(common: &GlobalArgs, args: ExportArgs, screen: &mut Screen) -> 
 
 async fn export_topology(client: &Client, args: ExportArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let topology = TopologyExport::read(client, args.read).await?;
+    if topology.hidden_routes() > 0 {
+        screen.print_diagnostic(
+            "warning: the export hides route keys that look like secrets; see `berth doctor`",
+        );
+    }
     let path = args.out.filter(|path| path != Path::new("-"));
     let text = if path.as_ref().map_or(screen.format != Format::Table, |path| has_extension(path, &["json"]))
     {
         serde_json::to_string(&topology).map_err(std::io::Error::other)? + "\n"
     } else if path.as_ref().is_some_and(|path| has_extension(path, &["yaml", "yml"])) {
-        serde_yaml_ng::to_string(&topology).map_err(std::io::Error::other)?
+        topology.to_yaml()
     } else {
         topology.to_toml().map_err(std::io::Error::other)?
     };

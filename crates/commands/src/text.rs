@@ -10,7 +10,7 @@ use memchr::{memchr, memchr_iter};
 
 use crate::failure::Failure;
 
-/// Maximum size of a file that is read into memory. A topology of 10,000 objects is smaller.
+/// Maximum size of a file that is read into memory.
 const FILE_BYTES_MAX: usize = 16 << 20;
 /// Size of one read.
 const READ_BYTES: usize = 1 << 18;

@@ -14,7 +14,7 @@ mod state;
 
 use std::fmt::Debug;
 
-use berth_client::Client;
+use berth_client::{Client, v1};
 use berth_json::common::{Capacity, Header};
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -112,7 +112,7 @@ pub async fn run<K: TopologyObject>(
         }
         ObjectCommand::Delete(DeleteArgs { name, expected, write }) => {
             let response = K::delete(&client, name.clone(), expected.if_revision, &write).await?;
-            print_result::<K>(&name, "deleted", &write, response, screen)?;
+            print_result::<K>(berth_core::secret::redact(&name), "deleted", &write, response, screen)?;
         }
         ObjectCommand::Extra(command) => K::run_extra(&client, command, screen).await?,
     }
@@ -133,6 +133,38 @@ async fn all_pages<K: ObjectApi>(
         }
         page_token = next;
     }
+}
+
+/// Lists the names of all objects of one kind.
+pub(crate) async fn object_names(client: &Client, kind: v1::TopologyKind) -> Result<Vec<String>, Failure> {
+    let all = &crate::options::ReadArgs { consistency: v1::Consistency::default() }.into();
+    Ok(match kind {
+        v1::TopologyKind::Stamp => {
+            all_pages::<v1::Stamp>(client, all).await?.into_iter().map(|stamp| stamp.name).collect()
+        }
+        v1::TopologyKind::Hub => {
+            all_pages::<v1::Hub>(client, all).await?.into_iter().map(|hub| hub.name).collect()
+        }
+        v1::TopologyKind::Scope => {
+            all_pages::<v1::Scope>(client, all).await?.into_iter().map(|scope| scope.name).collect()
+        }
+        _ => all_pages::<v1::Route>(client, all).await?.into_iter().map(|route| route.key).collect(),
+    })
+}
+
+pub(crate) async fn delete_object(
+    client: &Client,
+    kind: v1::TopologyKind,
+    name: String,
+    reason: &str,
+) -> Result<Option<v1::ResponseHeader>, Failure> {
+    let write = &WriteArgs { reason: reason.to_owned(), request_id: String::new(), dry_run: false };
+    Ok(match kind {
+        v1::TopologyKind::Stamp => v1::Stamp::delete(client, name, 0, write).await?.0,
+        v1::TopologyKind::Hub => v1::Hub::delete(client, name, 0, write).await?.0,
+        v1::TopologyKind::Scope => v1::Scope::delete(client, name, 0, write).await?.0,
+        _ => v1::Route::delete(client, name, 0, write).await?.0,
+    })
 }
 
 /// Builds the update mask. An empty mask is a usage error.

@@ -2,314 +2,88 @@
 //!
 //! Omitted fields keep their values. Unknown keys are errors, so that typos are noticed.
 
+mod entries;
+mod json;
+mod toml;
+mod tree;
+mod yaml;
+
 use std::collections::BTreeMap;
+use std::io;
 use std::path::Path;
 
 use berth_client::v1;
-use serde::Deserialize;
-use serde::de::{Deserializer, Error as _};
 
-use crate::device_list::describe_json_error;
-use crate::parse;
-use crate::text::has_extension;
-
-/// The whole file. `L` is the type of a label value; the YAML parser reads any scalar as a `String`.
-#[derive(Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct TopologyFile<L> {
-    #[serde(default = "Vec::new")]
-    stamps: Vec<StampEntry<L>>,
-    #[serde(default)]
-    hubs: Vec<HubEntry>,
-    #[serde(default)]
-    scopes: Vec<ScopeEntry>,
-    #[serde(default)]
-    routes: Vec<RouteEntry>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct StampEntry<L> {
-    name: String,
-    #[serde(default, deserialize_with = "state")]
-    state: Option<v1::AcceptState>,
-    labels: Option<BTreeMap<String, L>>,
-    capacity: Option<CapacityEntry>,
-    app_endpoint: Option<String>,
-    cost: Option<CostEntry>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct HubEntry {
-    name: String,
-    stamp: Option<String>,
-    #[serde(default, deserialize_with = "state")]
-    state: Option<v1::AcceptState>,
-    capacity: Option<CapacityEntry>,
-    #[serde(default, deserialize_with = "tier")]
-    tier: Option<v1::HubTier>,
-    units: Option<u32>,
-    #[serde(default, deserialize_with = "routing")]
-    routing: Option<v1::Routing>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct ScopeEntry {
-    name: String,
-    service_host: Option<String>,
-    credential_ref: Option<String>,
-    linked_hubs: Option<Vec<String>>,
-    budget_percent: Option<u32>,
-    #[serde(default, deserialize_with = "repair")]
-    repair: Option<v1::RepairRule>,
-    read_through: Option<bool>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RouteEntry {
-    key: String,
-    stamp: String,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct CapacityEntry {
-    soft: Option<LimitEntry>,
-    hard: Option<LimitEntry>,
-}
-
-/// A number of devices, or the word `unlimited`.
-#[derive(Debug, Clone, Copy)]
-struct LimitEntry(Option<u64>);
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct CostEntry {
-    // All three are required, because a cost is replaced as a whole.
-    currency: String,
-    // With `deserialize_with`, serde names a missing field instead of reporting an invalid amount.
-    #[serde(deserialize_with = "Amount::deserialize")]
-    fixed_per_month: Amount,
-    #[serde(deserialize_with = "Amount::deserialize")]
-    per_device_month: Amount,
-}
-
-/// An amount of money in millionths, written as a string or a number.
-#[derive(Debug, Clone, Copy)]
-struct Amount(u64);
+use self::tree::{BYTES_MAX, Parsed, Problem};
+use crate::failure::Failure;
+use crate::text::{Input, count_lines, has_extension, open};
 
 /// The objects of a file, and the routing endpoints of the hubs that set them.
 pub type Desired = (v1::DesiredTopology, BTreeMap<String, v1::Routing>);
 
+/// Reads and parses a file. `-` is stdin.
+pub(crate) fn read_file(path: &Path) -> Result<Desired, Failure> {
+    let text = Input::new(open(path)?, None).and_then(read_text);
+    let text = text.map_err(|error| Failure::file("read", path, &error))?;
+    read(&path.display().to_string(), &text).map_err(Failure::refused)
+}
+
+fn read_text(mut input: Input) -> io::Result<String> {
+    // Unused capacity costs no memory, but growing would hold two copies.
+    let mut bytes = Vec::with_capacity(BYTES_MAX);
+    while input.fill_to(1)? {
+        if bytes.len() + input.buffered().len() > BYTES_MAX {
+            return Err(io::Error::other(format!("it is larger than the limit of {} MiB", BYTES_MAX >> 20)));
+        }
+        bytes.extend_from_slice(input.buffered());
+        input.consume(input.buffered().len());
+    }
+    String::from_utf8(bytes).map_err(|error| {
+        let line = count_lines(&error.as_bytes()[..error.utf8_error().valid_up_to()]) + 1;
+        io::Error::other(format!("line {line} is not UTF-8; save the file as UTF-8 or UTF-16"))
+    })
+}
+
 /// Parses `text`. The file name `name` selects the format and appears in errors.
 pub fn read(name: &str, text: &str) -> Result<Desired, String> {
-    let path = Path::new(name);
-    let is_yaml = has_extension(path, &["yaml", "yml"]);
-    let topology = if is_yaml {
-        from_yaml(text).map(desired)
+    parse(Path::new(name), text).map_err(|Problem { line, message }| {
+        // YAML notices a broken key only on the next line.
+        let nearby = text.lines().take(line).skip(line.saturating_sub(2));
+        let hint = nearby.map(paste_hint).find(|hint| !hint.is_empty()).unwrap_or_default();
+        format!("{name} line {line}: {message}{hint}")
+    })
+}
+
+fn parse(path: &Path, text: &str) -> Parsed<Desired> {
+    // The YAML parser would take this for the end of the file.
+    if let Some(offset) = memchr::memchr(0, text.as_bytes()) {
+        let line = tree::Lines::new(text).at(offset);
+        return Err(tree::problem(line, "the line has a NUL byte; save the file as UTF-8 text"));
+    }
+    let documents = if has_extension(path, &["yaml", "yml"]) {
+        yaml::parse(text)?
     } else if text.trim_start().starts_with('{')
         || (has_extension(path, &["json"]) && !text.trim().is_empty())
     {
-        from_json(text).map(desired)
+        vec![json::parse(text)?]
     } else {
-        from_toml(text).map(desired)
+        vec![toml::parse(text)?]
     };
-    topology.map_err(|(line, problem)| match line {
-        Some(line) => format!(
-            "{name} line {line}: {problem}{}",
-            paste_hint(text.lines().nth(line.saturating_sub(1)).unwrap_or_default(), is_yaml)
-        ),
-        None => format!("{name}: {problem}"),
-    })
+    let mut desired = Desired::default();
+    documents.iter().try_for_each(|document| entries::add(document, &mut desired))?;
+    Ok(desired)
 }
 
 /// Names the copy-and-paste errors that parsers describe poorly.
-fn paste_hint(line: &str, is_yaml: bool) -> &'static str {
+fn paste_hint(line: &str) -> &'static str {
     if line.starts_with("```") {
         "; remove the Markdown code fence"
     } else if line.contains('\u{a0}') {
-        "; the line has a non-breaking space"
-    } else if is_yaml && line.trim_start_matches(' ').starts_with('\t') {
-        "; indent YAML with spaces, not tabs"
+        "; replace the non-breaking space"
+    } else if line.contains(['\u{201c}', '\u{201d}']) {
+        "; replace the typographic quotes"
     } else {
         ""
-    }
-}
-
-fn from_json(text: &str) -> Result<TopologyFile<LabelValue>, (Option<usize>, String)> {
-    if text.trim_start().starts_with('[') {
-        return Err((
-            None,
-            "expected a JSON object with stamps, hubs, scopes or routes, not an array".to_owned(),
-        ));
-    }
-    serde_json::from_str(text).map_err(|error| {
-        let message = match error.is_data() {
-            true => error.to_string(),
-            false => describe_json_error(&error, text.as_bytes()),
-        };
-        (
-            Some(error.line()),
-            clean_message(message.rsplit_once(" at line ").map_or(&message, |(start, _)| start)),
-        )
-    })
-}
-
-fn from_toml(text: &str) -> Result<TopologyFile<LabelValue>, (Option<usize>, String)> {
-    toml::from_str(text).map_err(|error| {
-        let line = error.span().map(|span| line_number(text, span.start));
-        (line, clean_message(error.message()))
-    })
-}
-
-fn from_yaml(text: &str) -> Result<TopologyFile<String>, (Option<usize>, String)> {
-    if text.trim().is_empty() {
-        return Ok(TopologyFile::default());
-    }
-    serde_yaml_ng::from_str(text).map_err(|error| {
-        let line = error.location().map(|location| location.line());
-        let message = error.to_string();
-        let message = message.rsplit_once(" at line ").map_or(message.as_str(), |(message, _)| message);
-        (line, clean_message(message))
-    })
-}
-
-fn line_number(text: &str, offset: usize) -> usize {
-    text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1
-}
-
-/// Puts a parser's message on one line. Replaces a message that quotes a connection string or signature.
-fn clean_message(text: &str) -> String {
-    let lower = text.to_ascii_lowercase();
-    if ["accesskey=", "accountkey=", "sig="].iter().any(|marker| lower.contains(marker)) {
-        return "the text contains a key; remove it, because the topology holds no secrets".to_owned();
-    }
-    text.split_whitespace().collect::<Vec<_>>().join(" ")
-}
-
-fn desired<L: Into<String>>(mut file: TopologyFile<L>) -> Desired {
-    let routing =
-        file.hubs.iter_mut().filter_map(|hub| Some((hub.name.clone(), hub.routing.take()?))).collect();
-    let capacity = |entry: CapacityEntry| v1::DesiredCapacity {
-        soft: entry.soft.map(|limit| v1::DesiredLimit { devices: limit.0 }),
-        hard: entry.hard.map(|limit| v1::DesiredLimit { devices: limit.0 }),
-    };
-    let cost = |entry: CostEntry| v1::Cost {
-        currency: entry.currency,
-        fixed_micros_per_month: entry.fixed_per_month.0,
-        device_micros_per_month: entry.per_device_month.0,
-    };
-    let stamp = |entry: StampEntry<L>| v1::DesiredStamp {
-        name: entry.name,
-        state: entry.state.map(i32::from),
-        labels: entry.labels.map(|labels| v1::DesiredLabels {
-            labels: labels.into_iter().map(|(key, value)| (key, value.into())).collect(),
-        }),
-        capacity: entry.capacity.map(capacity),
-        app_endpoint: entry.app_endpoint,
-        cost: entry.cost.map(cost),
-    };
-    let hub = |entry: HubEntry| v1::DesiredHub {
-        name: entry.name,
-        stamp: entry.stamp,
-        state: entry.state.map(i32::from),
-        capacity: entry.capacity.map(capacity),
-        tier: entry.tier.map(i32::from),
-        units: entry.units,
-    };
-    let scope = |entry: ScopeEntry| v1::DesiredScope {
-        name: entry.name,
-        service_host: entry.service_host,
-        credential_ref: entry.credential_ref,
-        linked_hubs: entry.linked_hubs.map(|hubs| v1::DesiredLinkedHubs { hubs }),
-        budget_percent: entry.budget_percent,
-        repair: entry.repair.map(i32::from),
-        read_through: entry.read_through,
-    };
-    let route = |entry: RouteEntry| v1::Route { key: entry.key, stamp: entry.stamp, revision: 0 };
-    let topology = v1::DesiredTopology {
-        stamps: file.stamps.into_iter().map(stamp).collect(),
-        hubs: file.hubs.into_iter().map(hub).collect(),
-        scopes: file.scopes.into_iter().map(scope).collect(),
-        routes: file.routes.into_iter().map(route).collect(),
-    };
-    (topology, routing)
-}
-
-/// Validates endpoints while parsing, so that a key is never sent to a node.
-fn routing<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<v1::Routing>, D::Error> {
-    // A type error from serde would quote the value.
-    let endpoints = serde_json::from_value(serde_json::Value::deserialize(deserializer)?)
-        .map_err(|_| D::Error::custom("routing must map names to URLs; use {} to remove all endpoints"))?;
-    berth_core::check_routing(&endpoints).map_err(D::Error::custom)?;
-    Ok(Some(v1::Routing { endpoints }))
-}
-
-fn state<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<v1::AcceptState>, D::Error> {
-    parse::accept_state(&String::deserialize(deserializer)?).map(Some).map_err(D::Error::custom)
-}
-
-fn tier<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<v1::HubTier>, D::Error> {
-    parse::tier(&String::deserialize(deserializer)?).map(Some).map_err(D::Error::custom)
-}
-
-fn repair<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<v1::RepairRule>, D::Error> {
-    parse::repair(&String::deserialize(deserializer)?).map(Some).map_err(D::Error::custom)
-}
-
-/// A label value in TOML or JSON. Floats are refused, because `1.10` would become `1.1`.
-#[derive(Debug, Deserialize)]
-#[serde(untagged, expecting = "a label value must be a string, an integer or a boolean; put it in quotes")]
-enum LabelValue {
-    Text(String),
-    Integer(i64),
-    Boolean(bool),
-}
-
-impl From<LabelValue> for String {
-    fn from(value: LabelValue) -> Self {
-        match value {
-            LabelValue::Text(text) => text,
-            LabelValue::Integer(number) => number.to_string(),
-            LabelValue::Boolean(flag) => flag.to_string(),
-        }
-    }
-}
-
-#[derive(Deserialize)]
-#[serde(untagged)]
-enum Scalar {
-    Integer(u64),
-    Number(f64),
-    Text(String),
-}
-
-impl<'de> Deserialize<'de> for LimitEntry {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let invalid =
-            |value: String| D::Error::custom(format!("{value} is not a number of devices or \"unlimited\""));
-        match Scalar::deserialize(deserializer).map_err(|_| invalid("the limit".to_owned()))? {
-            Scalar::Integer(devices) => Ok(Self(Some(devices))),
-            Scalar::Number(number) => Err(invalid(number.to_string())),
-            Scalar::Text(text) => parse::limit(&text).map(|limit| Self(limit.0)).map_err(D::Error::custom),
-        }
-    }
-}
-
-impl<'de> Deserialize<'de> for Amount {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let scalar =
-            Scalar::deserialize(deserializer).map_err(|_| D::Error::custom("the amount is not a number"))?;
-        let text = match scalar {
-            Scalar::Integer(integer) => integer.to_string(),
-            // `to_string` gives the shortest decimal that round-trips, which matches the input.
-            Scalar::Number(number) => number.to_string(),
-            Scalar::Text(text) => text,
-        };
-        parse::micros(&text).map(Self).map_err(D::Error::custom)
     }
 }
 
@@ -399,6 +173,102 @@ stamps:
             ("t.yml", "hubs:\n\t- name: a", "not tabs"),
         ] {
             assert!(read(name, text).unwrap_err().contains(cause), "{text}");
+        }
+    }
+
+    #[test]
+    fn yaml_merges_keys_and_documents() {
+        let merged = "---\n# empty\n---\nstamps:\n- &a {name: a, state: cordoned}\n- name: b\n  <<: [*a]\n---\n\
+                      stamps: [{name: c}]\nhubs:\n---\n";
+        let plain = "stamps: [{name: a, state: cordoned}, {name: b, state: cordoned}, {name: c}]";
+        assert_eq!(read("t.yaml", merged).unwrap(), read("t.yaml", plain).unwrap());
+    }
+
+    #[test]
+    fn yaml_brackets_need_no_indentation() {
+        let loose = "scopes:\n  - name: a\n    linked_hubs: [\n    'b'\n    ]\n";
+        assert_eq!(
+            read("t.yaml", loose).unwrap(),
+            read("t.yaml", "scopes: [{name: a, linked_hubs: [b]}]").unwrap()
+        );
+    }
+
+    #[test]
+    fn toml_spellings_agree() {
+        let inline = read("t.toml", "stamps = [\n  {name = 'a', capacity = {soft = 1_000}}, # a\n]").unwrap();
+        for text in ["capacity.soft = 1000", "[stamps.capacity]\n\"soft\" = 0x3e8\n"] {
+            assert_eq!(read("t.toml", &format!("[[stamps]]\nname = 'a'\n{text}")).unwrap(), inline);
+        }
+    }
+
+    #[test]
+    fn whole_numbers_may_have_a_fraction_or_exponent() {
+        let hub = |name, number: &str| {
+            read(
+                name,
+                &format!(
+                    r#"{{"hubs": [{{"name": "a", "units": {number}, "capacity": {{"hard": {number}}}}}]}}"#
+                ),
+            )
+        };
+        for name in ["t.json", "t.yaml"] {
+            for number in ["100.0", "1e+02"] {
+                assert_eq!(hub(name, number).unwrap(), hub(name, "100").unwrap());
+            }
+            assert!(hub(name, "1.5").unwrap_err().contains("`1.5` is not a number of devices"));
+        }
+        assert!(hub("t.yaml", "9.000").unwrap_err().contains("ambiguous"));
+    }
+
+    #[test]
+    fn yaml_errors_name_the_cause() {
+        for (stamp, cause) in [
+            ("cost: {currency: , fixed_per_month: 1, per_device_month: 0}", "`currency` has no value"),
+            ("labels: {ring: ~}", "`ring` has no value"),
+            ("name: b", "duplicate key `name`"),
+            ("state: *b", "names no anchor"),
+            ("state: !Ref b", "tags such as"),
+            ("state: {{ state }}", "placeholder"),
+            ("state: a: b", "put the value in quotes"),
+            ("state: 'active", "a quote is missing"),
+        ] {
+            let error = read("t.yaml", &format!("stamps:\n- name: a\n  {stamp}")).unwrap_err();
+            assert!(error.starts_with("t.yaml line 3: ") && error.contains(cause), "{error}");
+        }
+    }
+
+    #[test]
+    fn errors_quote_no_secret() {
+        for secret in ["SharedAccessKey=S3CRET", "S3CRETS3CRETS3CRETS3CRET=="] {
+            for field in ["state: X", "units: X", "capacity: X", "capacity: {hard: X}", "X: 1", "routing: X"]
+            {
+                let text = format!("hubs: [{{name: a, {}}}]", field.replace('X', secret));
+                let error = read("t.yaml", &text).unwrap_err();
+                assert!(!error.contains("S3CRET"), "{error}");
+            }
+        }
+    }
+
+    #[test]
+    fn limits_are_named() {
+        let aliases = |anchor: String, count| format!("a: &a {anchor}\nb: [{}]", "*a,".repeat(count));
+        for (name, text, limit) in [
+            ("t.yaml", aliases(format!("[{}]", "a,".repeat(1_000)), 1_000), "1000000 values"),
+            ("t.yaml", aliases("a".repeat(4_096), 41_000), "160 MiB of text"),
+            ("t.yaml", format!("stamps: {}", "[".repeat(4_000)), "16 levels"),
+            ("t.yaml", format!("{}a", "- ".repeat(17)), "16 levels"),
+            ("t.json", "[".repeat(17), "16 levels"),
+            ("t.toml", format!("a = {}", "[".repeat(17)), "16 levels"),
+            ("t.toml", format!("{}a = 1", "a.".repeat(17)), "16 levels"),
+            ("t.json", format!("[{}0]", "0,".repeat(100_000)), "100000 items"),
+            ("t.toml", "[[scopes]]\n".repeat(1_001), "1000 scopes"),
+            ("t.toml", (0..33).map(|key| format!("{key} = 1\n")).collect(), "32 keys"),
+            ("t.toml", format!("a = '{}'", "a".repeat(4_097)), "4096 bytes"),
+            ("t.json", format!("\"{}", "a".repeat(600_000)), "512 KiB"),
+            ("t.yaml", "a".repeat(600_000), "512 KiB"),
+        ] {
+            let error = read(name, &text).unwrap_err();
+            assert!(error.ends_with(&format!("the limit of {limit}")), "{error}");
         }
     }
 

@@ -14,6 +14,7 @@ use crate::table::limit;
 
 /// Maximum number of rereads while the topology changes.
 const REREADS_MAX: usize = 5;
+const HEADING: &str = "# Berth topology. Apply it with `berth apply -f FILE`.\n";
 
 /// The entries of a topology file. Empty fields are explicit, so that `apply` resets them.
 #[derive(PartialEq, Serialize)]
@@ -52,21 +53,47 @@ impl TopologyExport {
         self.tables().iter().map(|(_, entries)| entries.len()).sum()
     }
 
+    /// Counts the routes whose key the cluster hides. `apply` cannot create them.
+    pub(crate) fn hidden_routes(&self) -> usize {
+        self.routes.iter().filter(|route| route["key"] == berth_core::secret::HIDDEN).count()
+    }
+
     /// Writes one table for each object, with the name first and nested values inline.
     pub(crate) fn to_toml(&self) -> Result<String, toml::ser::Error> {
-        let mut text = "# Berth topology. Apply it with `berth apply -f FILE`.\n".to_owned();
+        let mut text = HEADING.to_owned();
         for (kind, entries) in self.tables() {
             for entry in entries {
                 text += &format!("\n[[{kind}]]\n");
-                let mut fields: Vec<_> = entry.as_object().into_iter().flatten().collect();
-                fields.sort_by_key(|(key, _)| *key != "name");
-                for (key, value) in fields {
+                for (key, value) in fields(entry) {
                     text += &format!("{key} = {}\n", toml::Value::try_from(value)?);
                 }
             }
         }
         Ok(text)
     }
+
+    /// Writes one line for each field. The values are JSON, which is also YAML.
+    pub(crate) fn to_yaml(&self) -> String {
+        let mut text = HEADING.to_owned();
+        for (kind, entries) in self.tables() {
+            text += &format!("{kind}:{}\n", if entries.is_empty() { " []" } else { "" });
+            for (index, (key, value)) in
+                entries.iter().flat_map(|entry| fields(entry).into_iter().enumerate())
+            {
+                text += &format!("{} {key}: {value}\n", if index == 0 { '-' } else { ' ' });
+            }
+        }
+        // YAML allows these characters only as escapes.
+        ['\u{2028}', '\u{2029}', '\u{feff}', '\u{fffe}', '\u{ffff}']
+            .into_iter()
+            .fold(text, |text, special| text.replace(special, &format!("\\u{:04x}", u32::from(special))))
+    }
+}
+
+fn fields(entry: &Value) -> Vec<(&String, &Value)> {
+    let mut fields: Vec<_> = entry.as_object().into_iter().flatten().collect();
+    fields.sort_by_key(|(key, _)| *key != "name");
+    fields
 }
 
 fn stamp_entry(stamp: &Stamp) -> Value {
