@@ -301,6 +301,14 @@ class Pods(Sandbox):
             with self.assertRaisesRegex(OSError, f"HTTP {status}"):
                 fetch(urllib.request.Request(url + code, b"{}"), self.secrets / "public-tls/tls.crt")
 
+    def test_scope_cannot_use_a_file_outside_the_secret(self) -> None:
+        self.install(FULL | {"replicas": 1})
+        self.start_nodes(NODES[:1])
+        self.berth("scope create 0ne00112233 --credential-ref file:/etc/berth/secrets/dps")
+        for reference in ("file:/etc/berth/tls/tls.key", "token-file:/etc/berth/secrets/hook"):
+            with self.assertRaisesRegex(CommandError, "allowed_credentials"):
+                self.berth(f"scope update 0ne00112233 --credential-ref {reference}")
+
     def test_insecure_node_grows_to_three(self) -> None:
         self.install(INSECURE)
         self.start_nodes(NODES[:1])

@@ -104,7 +104,8 @@ class Templates(unittest.TestCase):
         name = "BERTH_ALLOWED_CREDENTIALS"
         self.assertEqual(
             environment(FULL | {"env": [{"name": "DPS", "value": "x"}]})[name],
-            "workload-identity,managed-identity,file:/etc/berth/secrets/,env:DPS,file:/scratch/,token-file:/scratch/",
+            "workload-identity:*,managed-identity:*,file:/etc/berth/secrets/,"
+            "env:DPS,file:/scratch/,token-file:/scratch/",
         )
         self.assertNotIn(name, environment(INSECURE | {"config": "[azure]\nallowed_credentials = []"}))
 

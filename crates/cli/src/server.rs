@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use berth_commands::failure::{EXIT_DONE, Failure};
 use berth_commands::options::GlobalArgs;
 use berth_commands::signals::Signals;
-use berth_server::config::{Config, Settings};
+use berth_server::config::{AzureSettings, Config, Settings};
 use berth_server::health::Readiness;
 use berth_server::notify::Notifier;
 use berth_server::run::{Dependencies, Node};
@@ -61,6 +61,9 @@ pub(crate) struct ServerArgs {
     /// Write the audit log to this file instead of the node's log
     #[arg(long, env = "BERTH_AUDIT_FILE", value_name = "FILE")]
     audit_file: Option<PathBuf>,
+    /// Credential references and folders that scopes may use; replaces azure.allowed_credentials
+    #[arg(long, env = "BERTH_ALLOWED_CREDENTIALS", value_name = "REF,…", value_delimiter = ',')]
+    allowed_credentials: Option<Vec<String>>,
     /// Allow plain connections on any address, and give callers without credentials full access
     #[arg(long, env = "BERTH_INSECURE", value_parser = clap::builder::BoolishValueParser::new(), num_args = 0..=1,
         require_equals = true, default_missing_value = "true", value_name = "BOOL")]
@@ -92,6 +95,10 @@ impl ServerArgs {
             access: self.access.clone(),
             audit_file: self.audit_file.clone(),
             forward_to_leader: self.forward_to_leader,
+            azure: AzureSettings {
+                allowed_credentials: self.allowed_credentials.clone(),
+                ..Default::default()
+            },
             ..Settings::default()
         }
     }

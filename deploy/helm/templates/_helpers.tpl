@@ -70,7 +70,7 @@ credential = {{ .credential | quote }}
 
 {{/* The credential references that scopes may use. The Secret offers no token file, because its other keys would become bearer tokens. */}}
 {{- define "berth.allowedCredentials" -}}
-workload-identity,managed-identity,file:/etc/berth/secrets/
+workload-identity:*,managed-identity:*,file:/etc/berth/secrets/
 {{- range .Values.env }},env:{{ .name }}{{ end }}
 {{- range .Values.volumeMounts }}
 {{- $path := print (trimSuffix "/" .mountPath) "/" }}

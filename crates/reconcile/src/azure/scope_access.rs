@@ -3,6 +3,7 @@
 //! A caller with the role `topology` chooses a scope's host and credential reference. Without a restriction, the node
 //! would send any of its one-word files to that host as a token.
 
+use std::mem::discriminant;
 use std::path::{Component, Path, PathBuf};
 
 use berth_azure::blocking::{FILE_TIMEOUT, SharedReads};
@@ -18,6 +19,7 @@ pub struct AllowedCredentials(Option<Vec<Allowed>>);
 struct Allowed {
     reference: CredentialRef,
     is_folder: bool,
+    is_any_client: bool,
 }
 
 fn path_of(reference: &CredentialRef) -> Option<&Path> {
@@ -30,9 +32,18 @@ fn path_of(reference: &CredentialRef) -> Option<&Path> {
 }
 
 impl Allowed {
+    fn names(&self, reference: &CredentialRef) -> bool {
+        match (&self.reference, reference) {
+            (CredentialRef::Identity(ours), CredentialRef::Identity(theirs)) if self.is_any_client => {
+                discriminant(ours) == discriminant(theirs)
+            }
+            _ => !self.is_folder && self.reference == *reference,
+        }
+    }
+
     /// Returns the folder if `reference` is of the same kind and names a file below it.
     fn folder_of(&self, reference: &CredentialRef) -> Option<&Path> {
-        let is_same_kind = std::mem::discriminant(&self.reference) == std::mem::discriminant(reference);
+        let is_same_kind = discriminant(&self.reference) == discriminant(reference);
         let folder = path_of(&self.reference).filter(|_| self.is_folder && is_same_kind)?;
         let rest = path_of(reference)?.strip_prefix(folder).ok()?;
         let descends = rest.components().all(|part| matches!(part, Component::Normal(_)));
@@ -41,12 +52,14 @@ impl Allowed {
 }
 
 impl AllowedCredentials {
-    /// Parses references, and folders that end in `/`. The error quotes no entry.
+    /// Parses references, folders that end in `/`, and identities with the client ID `*`. The error quotes no entry.
     pub fn parse(entries: &[String]) -> Result<Self, String> {
         let parse = |(index, text): (usize, &String)| {
-            let reference =
-                CredentialRef::parse(text).map_err(|problem| format!("entry {}: {problem}", index + 1))?;
-            Ok(Allowed { is_folder: text.ends_with('/') && path_of(&reference).is_some(), reference })
+            let kind = text.strip_suffix(":*").filter(|kind| kind.ends_with("-identity"));
+            let reference = CredentialRef::parse(kind.unwrap_or(text))
+                .map_err(|problem| format!("entry {}: {problem}", index + 1))?;
+            let is_folder = text.ends_with('/') && path_of(&reference).is_some();
+            Ok(Allowed { reference, is_folder, is_any_client: kind.is_some() })
         };
         entries.iter().enumerate().map(parse).collect::<Result<_, _>>().map(|allowed| Self(Some(allowed)))
     }
@@ -81,7 +94,7 @@ impl AllowedCredentials {
     /// Returns the folder that allows `reference`, or `None` if it needs none.
     fn folder(&self, reference: &CredentialRef) -> Result<Option<&Path>, &'static str> {
         let Some(entries) = &self.0 else { return Ok(None) };
-        if entries.iter().any(|entry| !entry.is_folder && entry.reference == *reference) {
+        if entries.iter().any(|entry| entry.names(reference)) {
             return Ok(None);
         }
         let folders = entries.iter().filter_map(|entry| entry.folder_of(reference));
@@ -124,6 +137,13 @@ mod tests {
             assert!(allowed.check(&reference(text)).is_err(), "{text}");
             assert_eq!(AllowedCredentials::default().check(&reference(text)), Ok(()));
         }
+        let any = AllowedCredentials::parse(&["workload-identity:*".to_owned()]).unwrap();
+        let texts = [
+            "workload-identity",
+            "workload-identity:00000000-0000-0000-0000-000000000001",
+            "managed-identity",
+        ];
+        assert_eq!(texts.map(|text| any.check(&reference(text)).is_ok()), [true, true, false]);
         assert!(AllowedCredentials::parse(&[]).unwrap().check(&reference("env:DPS")).is_err());
     }
 
