@@ -84,7 +84,7 @@ async fn missing_capacity_is_explained() {
 async fn emptied_stamp_is_not_refilled() {
     let (_cluster, cli) = start(Some(1_000)).await;
     cli.ok("stamp update stamp-a --label region=north");
-    assert!(cli.run("balance --empty stamp-a").out.contains("`--across region`"));
+    assert!(cli.run("balance --empty stamp-a").out.contains("`--across=region`"));
     assert!(cli.run("balance --across regoin").err.contains("no stamp has the label `regoin`"));
     let plan = cli.json("balance --empty stamp-a --across region --create --cut-over --automatic");
     assert_eq!(plan["devices"], 950);

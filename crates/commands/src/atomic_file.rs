@@ -7,6 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use berth_fs::{MODE_DEFAULT, MODE_PRIVATE, Replacement, Step, write_options};
+use berth_text::terminal::escape_lines;
 
 use crate::failure::Failure;
 use crate::screen::Screen;
@@ -84,7 +85,9 @@ impl AtomicFile {
             Output::Replacement(replacement) => replacement.file(),
             Output::Direct(file) | Output::Stdout(file) => file,
         };
-        file.write_all(bytes).map_err(|e| Failure::file("write", &self.path, &e))
+        let escaped = self.is_terminal().then(|| escape_lines(&String::from_utf8_lossy(bytes)).into_owned());
+        file.write_all(escaped.as_ref().map_or(bytes, String::as_bytes))
+            .map_err(|e| Failure::file("write", &self.path, &e))
     }
 
     pub fn finish(self) -> Result<(), Failure> {

@@ -326,8 +326,9 @@ fn id_layout(
         if stands_out || HEADINGS.contains(&normalize(name).as_str()) {
             return Err(format!(
                 "line {} is either a device or the header of an unknown column `{name:.40}`; use \
-                 --id-column '{name:.40}' if it is a header, or {literal} if it is a device",
-                first.number
+                 {} if it is a header, or {literal} if it is a device",
+                first.number,
+                berth_text::shell::option("--id-column", &format!("{name:.40}"))
             ));
         }
         if lines.len() > 2 && most_lines(&|line| DeviceId::parse(unquote(&unpadded(line))).is_err()) {

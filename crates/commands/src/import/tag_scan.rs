@@ -16,9 +16,11 @@ use crate::text;
 /// Maximum size of the part of a pipe that is searched. It stays in memory, because it can hold device keys.
 const PIPE_BYTES_MAX: usize = 32 << 20;
 
+type Input = Box<dyn Read + Send>;
+
 /// A pipe, and the bytes that were read from it.
 #[derive(Clone)]
-struct Recorder(Arc<Mutex<(Box<dyn Read + Send>, Vec<u8>)>>);
+struct Recorder(Arc<Mutex<(Input, Vec<u8>)>>);
 
 impl Read for Recorder {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
@@ -36,7 +38,7 @@ pub(super) fn open(
     options: &Options,
     tags: &[LabelTag],
     warnings: &Warnings,
-) -> Result<(Box<dyn Read + Send>, bool), Failure> {
+) -> Result<(Input, bool), Failure> {
     let file = text::open(path)?;
     if tags.is_empty() {
         return Ok((file, true));
@@ -49,7 +51,7 @@ pub(super) fn open(
         let (pipe, recorded) =
             std::mem::replace(&mut *recorder.0.lock(), (Box::new(io::empty()), Vec::new()));
         let is_partial = recorded.len() == PIPE_BYTES_MAX;
-        (missing, Box::new(Cursor::new(recorded).chain(pipe)) as Box<dyn Read + Send>, is_partial)
+        (missing, Box::new(Cursor::new(recorded).chain(pipe)) as Input, is_partial)
     };
     let within =
         if is_partial { format!(" in the first {} MiB", PIPE_BYTES_MAX >> 20) } else { String::new() };
@@ -69,7 +71,7 @@ pub(super) fn open(
 ///
 /// It ignores errors, which the import itself reports.
 fn find_missing<'a>(
-    file: Box<dyn Read + Send>,
+    file: Input,
     options: &Options,
     tags: &'a [LabelTag],
 ) -> Vec<(&'a LabelTag, Option<String>)> {

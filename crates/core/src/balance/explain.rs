@@ -196,7 +196,7 @@ fn add_notes(fleet: &Fleet<'_>, solver: &Solver<'_>, plan: &mut BalancePlan) {
     if !keys.is_empty() {
         let keys = Vec::from_iter(keys.into_iter().map(redact)).join(",");
         plan.notes.push(format!(
-            "devices move only between stamps with equal labels; `--across {keys}` lifts this"
+            "devices move only between stamps with equal labels; `--across={keys}` lifts this"
         ));
     }
     if plan.pending > 0 {

@@ -9,6 +9,7 @@ const KIND: &str = "SECRET_IN_TOPOLOGY";
 
 pub fn check(topology: &Topology) -> Vec<Check> {
     let check = |StoredSecret { kind, name, field }| {
+        let operand = berth_text::shell::operand(name);
         let (subject, message) =
             (Subject::new(&kind.to_string(), name), format!("`{field}` holds what looks like a secret"));
         let fix =
@@ -20,8 +21,8 @@ pub fn check(topology: &Topology) -> Vec<Check> {
                 return subject.warning(KIND, &message, &fix(step));
             }
             (ObjectKind::Hub, _) => "correct the hub's `routing` with `berth apply`".to_owned(),
-            (_, "labels") => format!("run `berth stamp update {name} --label KEY=VALUE`"),
-            _ => format!("run `berth {kind} update {name} --{} VALUE`", field.replace('_', "-")),
+            (_, "labels") => format!("run `berth stamp update --label KEY=VALUE {operand}`"),
+            _ => format!("run `berth {kind} update --{} VALUE {operand}`", field.replace('_', "-")),
         };
         subject.problem(KIND, &message, &fix(correction))
     };
