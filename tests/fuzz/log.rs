@@ -130,6 +130,7 @@ fn mutated_frames_round_trip() {
             Frame::ReleaseHold { stamp_ms } => Ok(Payload::release_hold(*stamp_ms)),
             Frame::ResetClock { stamp_ms } => Ok(Payload::reset_clock(*stamp_ms)),
             Frame::RaiseLevel(rise) => Ok(Payload::raise_level(rise)),
+            Frame::TrimHistory { stamp_ms, bytes_max } => Ok(Payload::trim_history(*stamp_ms, *bytes_max)),
         };
         assert_eq!(round_trip.expect("a decoded frame encodes").frame().as_ref(), Ok(&frame));
     }

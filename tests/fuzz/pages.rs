@@ -102,8 +102,8 @@ fn mutated_manifest_is_rejected_or_round_trips() {
     let mut fuzz = Fuzzer::new("manifests", 1);
     let manifest = Manifest {
         generation: 7,
-        page_counts: [1, 2, 3, 4, 5, 6, 7],
-        row_counts: [10, 20, 30, 40, 50, 60, 70],
+        page_counts: [1, 2, 3, 4, 5, 6, 7, 8],
+        row_counts: [10, 20, 30, 40, 50, 60, 70, 80],
         live_bytes: 1_234,
         digest: 5,
         hash_key: KEY,

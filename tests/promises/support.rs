@@ -353,6 +353,12 @@ fn check_precondition(before: &Model, device: &DeviceId, precondition: Precondit
     match precondition {
         Precondition::None => {}
         Precondition::Absent => assert_eq!(epoch, None, "{device} violates its absence precondition"),
+        Precondition::UnchangedSince(since) => {
+            assert!(
+                before.device(device).is_some_and(|m| m.revision <= since),
+                "{device} changed after {since}"
+            )
+        }
         Precondition::Epoch(expected) => {
             assert_eq!(epoch, Some(expected), "{device} violates its epoch precondition")
         }

@@ -79,7 +79,8 @@ fn precondition() -> impl Strategy<Value = Precondition> {
     prop_oneof![
         Just(Precondition::None),
         Just(Precondition::Absent),
-        any::<u64>().prop_map(|epoch| Precondition::Epoch(Epoch(epoch)))
+        any::<u64>().prop_map(|epoch| Precondition::Epoch(Epoch(epoch))),
+        any::<u64>().prop_map(|revision| Precondition::UnchangedSince(berth_core::Revision(revision)))
     ]
 }
 

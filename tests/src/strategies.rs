@@ -419,6 +419,7 @@ fn precondition() -> impl Strategy<Value = Precondition> {
         8 => Just(Precondition::None),
         2 => Just(Precondition::Absent),
         2 => (1u64..30).prop_map(|e| Precondition::Epoch(Epoch(e))),
+        1 => (1u64..30).prop_map(|revision| Precondition::UnchangedSince(Revision(revision))),
     ]
 }
 

@@ -146,6 +146,11 @@ impl Directory {
         self.inner.reader.snapshot()
     }
 
+    /// The earliest time that a new change can get.
+    pub fn now(&self) -> berth_core::Timestamp {
+        self.newest().meta().log_time.max(berth_core::Timestamp(self.inner.clock.now_ms()))
+    }
+
     /// See [`DirectoryReader::checkpoint_overhead`].
     pub fn checkpoint_overhead(&self) -> u64 {
         self.inner.reader.checkpoint_overhead()
@@ -353,9 +358,8 @@ impl Directory {
             let bytes = disk::encode_proposal(&proposal).map_err(|e| ApiError::invalid("request", e))?;
             // Decoding computes the payload hash, which is needed to recognize a retry.
             let proposal = disk::decode_proposal(&bytes).map_err(|e| ApiError::invalid("request", e))?;
-            let meta = fresh.snapshot.meta();
-            let now = meta.log_time.max(berth_core::Timestamp(self.inner.clock.now_ms()));
-            let query = DryRun { proposal: &proposal, revision: meta.revision.next(), now };
+            let query =
+                DryRun { proposal: &proposal, revision: fresh.snapshot.revision().next(), now: self.now() };
             let decision = fresh.snapshot.view(query).map_err(|damage| data_loss(&damage))?;
             Ok((fresh, decision))
         })

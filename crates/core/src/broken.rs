@@ -1,10 +1,10 @@
-//! Injects bugs into `decide`, so that `.ci/break-it` can prove that the tests detect them.
+//! Injects bugs into `decide` and the change log, so that `.ci/break-it` can prove that the tests detect them.
 //!
 //! Only builds with `--cfg berth_break="core"` contain the bugs. `BERTH_BREAK` selects one at run time.
 
 /// Returns true if the bug `name` is selected.
 #[cfg(berth_break = "core")]
-pub(crate) fn is_broken(name: &str) -> bool {
+pub fn is_broken(name: &str) -> bool {
     std::env::var("BERTH_BREAK").is_ok_and(|broken| broken == name)
 }
 
@@ -21,6 +21,7 @@ pub(crate) const fn replica_diverges() -> bool {
 }
 
 #[cfg(not(berth_break = "core"))]
-pub(crate) const fn is_broken(_: &str) -> bool {
+#[inline]
+pub const fn is_broken(_: &str) -> bool {
     false
 }

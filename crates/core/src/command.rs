@@ -56,6 +56,8 @@ pub enum Precondition {
     Absent,
     /// The device must exist at this epoch.
     Epoch(Epoch),
+    /// The device must exist, and must not have changed after this revision. Requires feature level 5.
+    UnchangedSince(Revision),
 }
 
 /// Creates or updates a device. Fields that are `None` are not changed.

@@ -9,12 +9,14 @@
 pub mod allocation;
 mod backoff;
 pub mod balance;
-mod broken;
+#[doc(hidden)]
+pub mod broken;
 pub mod capacity;
 mod command;
 pub mod cost;
 mod decide;
 mod delta;
+pub mod history;
 pub mod id;
 mod label;
 pub mod limits;

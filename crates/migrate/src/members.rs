@@ -12,7 +12,7 @@ use berth_proto::error::ApiError;
 use berth_store::machine::{RowDamage, Snapshot};
 
 /// The actor recorded for automatic steps.
-pub const ACTOR: &str = "berth";
+pub const ACTOR: &str = berth_core::history::OWN_ACTOR;
 
 /// A migration whose members are moving. A new direction or wave makes it a different value, which restarts the passes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -53,6 +53,72 @@ pub struct CheckpointMeta {
     /// Hold on writes to Azure: 0 for none, 1 until a sweep completes, 2 for permanent.
     #[prost(uint32, tag = "17")]
     pub azure_hold: u32,
+    /// The change log. Unset below feature level 5.
+    #[prost(message, optional, tag = "18")]
+    pub changes: ::core::option::Option<ChangeLog>,
+}
+/// The extent of the change log.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeLog {
+    /// Number of the oldest row.
+    #[prost(uint64, tag = "1")]
+    pub first_row: u64,
+    /// Number of the next row.
+    #[prost(uint64, tag = "2")]
+    pub next_row: u64,
+    /// Total size of the rows.
+    #[prost(uint64, tag = "3")]
+    pub bytes: u64,
+    /// The log holds every change after this revision.
+    #[prost(uint64, tag = "4")]
+    pub start_revision: u64,
+    /// The time of that revision, in Unix milliseconds.
+    #[prost(uint64, tag = "5")]
+    pub start_ms: u64,
+}
+/// A part of one revision's record in the change log.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ChangeRow {
+    /// Set in the record's first row, without its time. Unset if the record has only deferred groups.
+    #[prost(message, optional, tag = "1")]
+    pub change: ::core::option::Option<super::v1::Change>,
+    /// Devices that changed.
+    #[prost(message, repeated, tag = "2")]
+    pub groups: ::prost::alloc::vec::Vec<ChangeGroup>,
+    /// Waves that flipped.
+    #[prost(message, repeated, tag = "3")]
+    pub waves: ::prost::alloc::vec::Vec<super::v1::WaveEvent>,
+    /// Topology objects that changed.
+    #[prost(message, repeated, tag = "4")]
+    pub objects: ::prost::alloc::vec::Vec<super::v1::ObjectEvent>,
+    /// Number of the migration that the waves belong to.
+    #[prost(uint32, tag = "5")]
+    pub migration: u32,
+}
+/// Devices that share their states before and after a change.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ChangeGroup {
+    /// Unset for new devices.
+    #[prost(message, optional, tag = "1")]
+    pub before: ::core::option::Option<super::v1::DeviceState>,
+    /// Unset for removed devices.
+    #[prost(message, optional, tag = "2")]
+    pub after: ::core::option::Option<super::v1::DeviceState>,
+    /// For each device: a length byte, the ID, and a zigzag varint. The varint is the epoch minus `base_epoch`.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub devices: ::prost::bytes::Bytes,
+    /// The epoch of the group's first device.
+    #[prost(uint64, tag = "4")]
+    pub base_epoch: u64,
+    /// In a deferred group, the migration whose earlier flip made the change.
+    #[prost(uint32, tag = "5")]
+    pub migration: u32,
+    /// In a deferred group, the wave of that flip.
+    #[prost(uint32, tag = "6")]
+    pub wave: u32,
+    /// In a deferred group, the number of that flip. Otherwise 0.
+    #[prost(uint32, tag = "7")]
+    pub flip: u32,
 }
 /// A node that the cluster admitted.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

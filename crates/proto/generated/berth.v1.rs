@@ -556,7 +556,7 @@ pub struct RegistrationRef {
 /// Precondition for a write.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Precondition {
-    #[prost(oneof = "precondition::Condition", tags = "1, 2")]
+    #[prost(oneof = "precondition::Condition", tags = "1, 2, 3")]
     pub condition: ::core::option::Option<precondition::Condition>,
 }
 /// Nested message and enum types in `Precondition`.
@@ -569,6 +569,10 @@ pub mod precondition {
         /// The mapping must have this epoch.
         #[prost(uint64, tag = "2")]
         Epoch(u64),
+        /// The device must exist and must not have changed after this revision. Unlike the epoch, this also covers its labels.
+        /// It needs feature level 5, and earlier versions ignore it.
+        #[prost(uint64, tag = "3")]
+        UnchangedSince(u64),
     }
 }
 /// Requires that the device has no mapping.
@@ -970,6 +974,1806 @@ impl DriftClass {
         }
     }
 }
+/// Desired mapping of a device.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DeviceAssignment {
+    /// Device ID, case-sensitive, 1 to 128 bytes.
+    #[prost(string, tag = "1")]
+    pub device_id: ::prost::alloc::string::String,
+    /// Host name of the hub. If empty, an existing device keeps its hub, and an import uses `default_hub`.
+    #[prost(string, tag = "2")]
+    pub hub: ::prost::alloc::string::String,
+    /// Status to set. If unset, a device with a hub becomes ASSIGNED unless it is disabled.
+    #[prost(enumeration = "MappingStatus", tag = "3")]
+    pub status: i32,
+    /// Replacement labels, at most 8. Unset keeps the current labels.
+    #[prost(message, optional, tag = "4")]
+    pub labels: ::core::option::Option<LabelSet>,
+    /// Scope to set. Empty keeps the current scope.
+    #[prost(string, tag = "5")]
+    pub scope: ::prost::alloc::string::String,
+    /// Registration ID to set. Empty keeps the current ID.
+    #[prost(string, tag = "6")]
+    pub registration_id: ::prost::alloc::string::String,
+    /// Precondition for this device.
+    #[prost(message, optional, tag = "7")]
+    pub precondition: ::core::option::Option<Precondition>,
+}
+/// Labels that replace all of a device's labels.
+///
+/// If every key of a device's set starts with `+`, the labels are added atomically instead. An addition is skipped if the
+/// device is in a migration or would have more than 8 labels, or if the cluster is still at feature level 1.
+///
+/// In an import, the key `@provenance` is not a label. It restores the origin and evidence of an exported device, as in
+/// `PLACED,OPERATOR,2026-01-31T09:00:00Z`. Such a device can be created on a closed or full hub. This needs feature level 3.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LabelSet {
+    /// At most 8; key and value at most 63 bytes each.
+    #[prost(btree_map = "string, string", tag = "1")]
+    pub labels: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+}
+/// Request for `Assign`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AssignRequest {
+    /// Idempotency key, a UUIDv7. A retry returns the original result. If empty, the server generates an ID and cannot
+    /// deduplicate retries.
+    #[prost(string, tag = "1")]
+    pub request_id: ::prost::alloc::string::String,
+    /// Reason for the change, at most 256 bytes.
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+    /// If true, the server validates the request and writes nothing.
+    #[prost(bool, tag = "3")]
+    pub validate_only: bool,
+    /// Desired mapping.
+    #[prost(message, optional, tag = "4")]
+    pub assignment: ::core::option::Option<DeviceAssignment>,
+}
+/// Response for `Assign`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AssignResponse {
+    /// Header with the revision of the write, or the revision read with `validate_only`.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// Epoch of the mapping after the write.
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    /// True if the device was created.
+    #[prost(bool, tag = "3")]
+    pub created: bool,
+    /// True if the hub or status changed. Always true for a new device.
+    #[prost(bool, tag = "4")]
+    pub moved: bool,
+    /// Soft capacity limits that are now exceeded.
+    #[prost(message, repeated, tag = "5")]
+    pub warnings: ::prost::alloc::vec::Vec<CapacityWarning>,
+    /// Migration that the device left because of this write, as `migrations/NUMBER`, or empty. That migration no longer
+    /// moves the device or rolls it back. A retry of an applied write does not repeat this field.
+    #[prost(string, tag = "6")]
+    pub left_migration: ::prost::alloc::string::String,
+    /// Set if the write changed the hub of a device that has a scope. A retry of an applied write does not repeat this field.
+    #[prost(message, optional, tag = "7")]
+    pub mapping_only: ::core::option::Option<MappingOnlyMove>,
+}
+/// A change of hub that DPS does not follow. The device stays where it is until a migration moves it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MappingOnlyMove {
+    /// Host name of the previous hub.
+    #[prost(string, tag = "1")]
+    pub from: ::prost::alloc::string::String,
+    /// Host name of the hub that lookups now return.
+    #[prost(string, tag = "2")]
+    pub to: ::prost::alloc::string::String,
+    /// True if the previous hub accepts no new devices, so the write cannot be reversed.
+    #[prost(bool, tag = "3")]
+    pub from_closed: bool,
+}
+/// Request for `BatchAssign`. `items` and `packed` together are limited to 10,000 devices and 3 MiB.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BatchAssignRequest {
+    /// Idempotency key, a UUIDv7. See `AssignRequest.request_id`.
+    #[prost(string, tag = "1")]
+    pub request_id: ::prost::alloc::string::String,
+    /// Reason for the change, at most 256 bytes.
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+    /// If true, the server validates the request and writes nothing.
+    #[prost(bool, tag = "3")]
+    pub validate_only: bool,
+    /// Individual assignments.
+    #[prost(message, repeated, tag = "4")]
+    pub items: ::prost::alloc::vec::Vec<DeviceAssignment>,
+    /// Assignments grouped by hub.
+    #[prost(message, repeated, tag = "5")]
+    pub packed: ::prost::alloc::vec::Vec<PackedAssignment>,
+}
+/// Assigns the same hub, status, labels and scope to a group of devices.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PackedAssignment {
+    /// Host name of the hub.
+    #[prost(string, tag = "1")]
+    pub hub: ::prost::alloc::string::String,
+    /// Packed device IDs. Each is a length byte (1 to 128) followed by the ID's bytes.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub packed_device_ids: ::prost::bytes::Bytes,
+    /// Status to set. If unset, each device becomes ASSIGNED unless it is disabled.
+    #[prost(enumeration = "MappingStatus", tag = "3")]
+    pub status: i32,
+    /// Replacement labels. Unset keeps the current labels.
+    #[prost(message, optional, tag = "4")]
+    pub labels: ::core::option::Option<LabelSet>,
+    /// Scope to set. Empty keeps the current scope.
+    #[prost(string, tag = "5")]
+    pub scope: ::prost::alloc::string::String,
+    /// Precondition for each device.
+    #[prost(message, optional, tag = "6")]
+    pub precondition: ::core::option::Option<Precondition>,
+}
+/// Response for `BatchAssign`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct BatchAssignResponse {
+    /// Header with the revision of the batch.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// Number of devices created. Their epoch equals the header's revision.
+    #[prost(uint64, tag = "2")]
+    pub created: u64,
+    /// Number of devices whose hub or status changed. Their epoch increased by 1.
+    #[prost(uint64, tag = "3")]
+    pub moved: u64,
+    /// Number of devices with changes only to labels, scope or registration ID.
+    #[prost(uint64, tag = "4")]
+    pub touched: u64,
+    /// Number of devices that already matched the request.
+    #[prost(uint64, tag = "5")]
+    pub unchanged: u64,
+    /// Soft capacity limits that are now exceeded.
+    #[prost(message, repeated, tag = "6")]
+    pub warnings: ::prost::alloc::vec::Vec<CapacityWarning>,
+    /// Number of devices that left each migration, by its name. See `AssignResponse.left_migration`.
+    #[prost(btree_map = "string, uint64", tag = "7")]
+    pub left_migrations: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        u64,
+    >,
+}
+/// Request for `Get`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetRequest {
+    /// Read consistency. The default is linearizable.
+    #[prost(message, optional, tag = "3")]
+    pub consistency: ::core::option::Option<Consistency>,
+    /// Device ID or registration ID.
+    #[prost(oneof = "get_request::Device", tags = "1, 2")]
+    pub device: ::core::option::Option<get_request::Device>,
+}
+/// Nested message and enum types in `GetRequest`.
+pub mod get_request {
+    /// Device ID or registration ID.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Device {
+        /// Device ID.
+        #[prost(string, tag = "1")]
+        DeviceId(::prost::alloc::string::String),
+        /// Registration ID.
+        #[prost(message, tag = "2")]
+        Registration(super::RegistrationRef),
+    }
+}
+/// Response for `Get`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetResponse {
+    /// Header with the revision of the read.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// The mapping.
+    #[prost(message, optional, tag = "2")]
+    pub mapping: ::core::option::Option<Mapping>,
+}
+/// Selects the devices that match every field that is set.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DeviceFilter {
+    /// Matches devices on this hub.
+    #[prost(string, tag = "1")]
+    pub hub: ::prost::alloc::string::String,
+    /// Matches devices on any hub of this stamp.
+    #[prost(string, tag = "2")]
+    pub stamp: ::prost::alloc::string::String,
+    /// Matches devices with any of these statuses.
+    #[prost(enumeration = "MappingStatus", repeated, tag = "3")]
+    pub statuses: ::prost::alloc::vec::Vec<i32>,
+    /// Matches devices with all of these labels.
+    #[prost(btree_map = "string, string", tag = "4")]
+    pub labels: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// Matches devices in this scope.
+    #[prost(string, tag = "5")]
+    pub scope: ::prost::alloc::string::String,
+}
+/// Request for `List`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListRequest {
+    /// Devices per page: 1 to 10,000; 0 means 1,000.
+    #[prost(uint32, tag = "1")]
+    pub page_size: u32,
+    /// The previous `next_page_token`, which identifies the node and revision. The filter and page size must not change.
+    #[prost(string, tag = "2")]
+    pub page_token: ::prost::alloc::string::String,
+    /// Devices to list.
+    #[prost(message, optional, tag = "3")]
+    pub filter: ::core::option::Option<DeviceFilter>,
+    /// Read consistency of the first page. Later pages use the same revision.
+    #[prost(message, optional, tag = "4")]
+    pub consistency: ::core::option::Option<Consistency>,
+}
+/// A page of devices, in a stable but unspecified order.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListResponse {
+    /// Header with the revision shared by all pages.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// The devices.
+    #[prost(message, repeated, tag = "2")]
+    pub devices: ::prost::alloc::vec::Vec<Mapping>,
+    /// Token for the next page, or empty on the last page. It is valid on the same node for at most 10 minutes. Later use
+    /// fails with SNAPSHOT_EXPIRED.
+    #[prost(string, tag = "3")]
+    pub next_page_token: ::prost::alloc::string::String,
+}
+/// Request for `Remove`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveRequest {
+    /// Idempotency key, a UUIDv7. See `AssignRequest.request_id`.
+    #[prost(string, tag = "1")]
+    pub request_id: ::prost::alloc::string::String,
+    /// Reason for the change, at most 256 bytes.
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+    /// If true, the server validates the request and writes nothing.
+    #[prost(bool, tag = "3")]
+    pub validate_only: bool,
+    /// Device ID.
+    #[prost(string, tag = "4")]
+    pub device_id: ::prost::alloc::string::String,
+    /// Precondition for the removal. `absent` is not meaningful.
+    #[prost(message, optional, tag = "5")]
+    pub precondition: ::core::option::Option<Precondition>,
+}
+/// Response for `Remove`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RemoveResponse {
+    /// Header with the revision of the write.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// Last epoch of the mapping. A device recreated with this ID starts at a higher epoch.
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    /// Migration that the device left, or empty. See `AssignResponse.left_migration`.
+    #[prost(string, tag = "3")]
+    pub left_migration: ::prost::alloc::string::String,
+}
+/// A message in an import stream: one `start`, followed by chunks.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ImportRequest {
+    /// Message payload.
+    #[prost(oneof = "import_request::Message", tags = "1, 2")]
+    pub message: ::core::option::Option<import_request::Message>,
+}
+/// Nested message and enum types in `ImportRequest`.
+pub mod import_request {
+    /// Message payload.
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Message {
+        /// The first message. Send it exactly once.
+        #[prost(message, tag = "1")]
+        Start(super::ImportStart),
+        /// A chunk of rows. The server buffers a few chunks, then applies backpressure. It writes chunks in order, so the
+        /// acknowledged chunks are a prefix of the import.
+        #[prost(message, tag = "2")]
+        Chunk(super::ImportChunk),
+    }
+}
+/// Import options.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImportStart {
+    /// UUIDv7 of the import. Reuse it to resume. Each chunk's request ID derives from it and has the same timestamp.
+    ///
+    /// Once that timestamp leaves the deduplication window, chunks fail with REQUEST_ID_EXPIRED and are not written. Send
+    /// the remaining chunks under a new ID. If a chunk was sent before, first check whether it was written.
+    #[prost(string, tag = "1")]
+    pub import_id: ::prost::alloc::string::String,
+    /// Reason for the change, at most 256 bytes.
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+    /// If true, the server validates each chunk against the current directory and writes nothing. It does not detect
+    /// conflicts between chunks.
+    #[prost(bool, tag = "3")]
+    pub validate_only: bool,
+    /// Policy for rejected rows.
+    #[prost(enumeration = "OnError", tag = "4")]
+    pub on_error: i32,
+    /// Policy for rows whose device already exists.
+    #[prost(enumeration = "IfExists", tag = "5")]
+    pub if_exists: i32,
+    /// Hub for rows that specify none.
+    #[prost(string, tag = "6")]
+    pub default_hub: ::prost::alloc::string::String,
+    /// Scope for rows that specify none. Empty means no scope.
+    #[prost(string, tag = "7")]
+    pub default_scope: ::prost::alloc::string::String,
+}
+/// Rows of an import.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ImportChunk {
+    /// Consecutive chunk number, starting at 1. A resumed import continues after the last acknowledged number. A chunk
+    /// sent twice with one `import_id` is written once. Use a new `import_id` to retry its rejected rows.
+    #[prost(uint64, tag = "1")]
+    pub chunk_no: u64,
+    /// At most 10,000 rows, 2 MiB.
+    #[prost(message, repeated, tag = "2")]
+    pub rows: ::prost::alloc::vec::Vec<DeviceAssignment>,
+    /// Packed IDs of devices to mark ASSIGNED on `default_hub`. Their row numbers continue after `rows`.
+    #[prost(bytes = "bytes", tag = "3")]
+    pub packed_device_ids: ::prost::bytes::Bytes,
+}
+/// Acknowledges that a chunk's accepted rows are durable. With STOP, a chunk with a rejected row is not written, and its
+/// response ends the stream.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ImportResponse {
+    /// Header with the revision of the chunk.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// Number of the chunk.
+    #[prost(uint64, tag = "2")]
+    pub chunk_no: u64,
+    /// Number of devices created.
+    #[prost(uint64, tag = "3")]
+    pub created: u64,
+    /// Number of devices whose hub or status changed.
+    #[prost(uint64, tag = "4")]
+    pub moved: u64,
+    /// Number of devices with changes only to labels, scope or registration ID.
+    #[prost(uint64, tag = "5")]
+    pub touched: u64,
+    /// Number of devices that already matched their row.
+    #[prost(uint64, tag = "6")]
+    pub unchanged: u64,
+    /// Number of existing devices that were skipped.
+    #[prost(uint64, tag = "7")]
+    pub skipped: u64,
+    /// Number of rejected rows.
+    #[prost(uint64, tag = "8")]
+    pub refused: u64,
+    /// Rejected rows in ascending order, limited to the first 2,000 and to 3 MiB.
+    #[prost(message, repeated, tag = "9")]
+    pub errors: ::prost::alloc::vec::Vec<RowError>,
+    /// Soft capacity limits that are now exceeded.
+    #[prost(message, repeated, tag = "10")]
+    pub warnings: ::prost::alloc::vec::Vec<CapacityWarning>,
+    /// Number of devices that left each migration, by its name. See `AssignResponse.left_migration`.
+    #[prost(btree_map = "string, uint64", tag = "11")]
+    pub left_migrations: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        u64,
+    >,
+}
+/// A rejected row.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RowError {
+    /// Position in the chunk, from 0.
+    #[prost(uint32, tag = "1")]
+    pub row: u32,
+    /// Device ID as sent, truncated to 128 bytes.
+    #[prost(string, tag = "2")]
+    pub device_id: ::prost::alloc::string::String,
+    /// Reason for the rejection.
+    #[prost(message, optional, tag = "3")]
+    pub error: ::core::option::Option<ItemError>,
+}
+/// Request for `Export`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ExportRequest {
+    /// Read consistency. Ignored if `snapshot_token` is set.
+    #[prost(message, optional, tag = "1")]
+    pub consistency: ::core::option::Option<Consistency>,
+    /// Zero-based index of the partition to export.
+    #[prost(uint32, tag = "2")]
+    pub partition: u32,
+    /// Number of partitions, 1 to 256; 0 means 1. Each device is in exactly one partition.
+    #[prost(uint32, tag = "3")]
+    pub partitions: u32,
+    /// Devices to export.
+    #[prost(message, optional, tag = "4")]
+    pub filter: ::core::option::Option<DeviceFilter>,
+    /// The `snapshot_token` from another partition's response. Send it to the same node to read at the same revision.
+    #[prost(string, tag = "5")]
+    pub snapshot_token: ::prost::alloc::string::String,
+}
+/// A part of an export.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ExportResponse {
+    /// Header with the revision of the whole export.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// At most 1,000 devices.
+    #[prost(message, repeated, tag = "2")]
+    pub devices: ::prost::alloc::vec::Vec<Mapping>,
+    /// Token for exporting other partitions from the same node and revision. Valid for at most 10 minutes. Set only in the
+    /// first message.
+    #[prost(string, tag = "3")]
+    pub snapshot_token: ::prost::alloc::string::String,
+    /// True on the last message: an export that ends without it is incomplete.
+    #[prost(bool, tag = "4")]
+    pub complete: bool,
+}
+/// Policy for rejected rows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum OnError {
+    /// Defaults to STOP.
+    Unspecified = 0,
+    /// Discards the whole chunk, returns its rejected rows and ends the import.
+    Stop = 1,
+    /// Reports the rejected row, writes the others and continues.
+    Continue = 2,
+}
+impl OnError {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "ON_ERROR_UNSPECIFIED",
+            Self::Stop => "ON_ERROR_STOP",
+            Self::Continue => "ON_ERROR_CONTINUE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "ON_ERROR_UNSPECIFIED" => Some(Self::Unspecified),
+            "ON_ERROR_STOP" => Some(Self::Stop),
+            "ON_ERROR_CONTINUE" => Some(Self::Continue),
+            _ => None,
+        }
+    }
+}
+/// Policy for rows whose device already exists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum IfExists {
+    /// Defaults to UPDATE.
+    Unspecified = 0,
+    /// Updates the device to match the row.
+    Update = 1,
+    /// Leaves the device unchanged and counts it as skipped.
+    Skip = 2,
+    /// Rejects the row.
+    Fail = 3,
+}
+impl IfExists {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "IF_EXISTS_UNSPECIFIED",
+            Self::Update => "IF_EXISTS_UPDATE",
+            Self::Skip => "IF_EXISTS_SKIP",
+            Self::Fail => "IF_EXISTS_FAIL",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "IF_EXISTS_UNSPECIFIED" => Some(Self::Unspecified),
+            "IF_EXISTS_UPDATE" => Some(Self::Update),
+            "IF_EXISTS_SKIP" => Some(Self::Skip),
+            "IF_EXISTS_FAIL" => Some(Self::Fail),
+            _ => None,
+        }
+    }
+}
+/// Generated client implementations.
+pub mod device_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Manages device mappings. Each write creates one revision, regardless of the number of devices.
+    #[derive(Debug, Clone)]
+    pub struct DeviceServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl DeviceServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> DeviceServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> DeviceServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            DeviceServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Creates or moves one device.
+        pub async fn assign(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AssignRequest>,
+        ) -> std::result::Result<tonic::Response<super::AssignResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/berth.v1.DeviceService/Assign",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("berth.v1.DeviceService", "Assign"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Creates or moves up to 10,000 devices atomically.
+        pub async fn batch_assign(
+            &mut self,
+            request: impl tonic::IntoRequest<super::BatchAssignRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::BatchAssignResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/berth.v1.DeviceService/BatchAssign",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("berth.v1.DeviceService", "BatchAssign"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the full mapping of a device in any status.
+        pub async fn get(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetRequest>,
+        ) -> std::result::Result<tonic::Response<super::GetResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/berth.v1.DeviceService/Get",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("berth.v1.DeviceService", "Get"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lists devices. All pages are read at the same revision.
+        pub async fn list(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/berth.v1.DeviceService/List",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("berth.v1.DeviceService", "List"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Removes one device from the directory.
+        pub async fn remove(
+            &mut self,
+            request: impl tonic::IntoRequest<super::RemoveRequest>,
+        ) -> std::result::Result<tonic::Response<super::RemoveResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/berth.v1.DeviceService/Remove",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("berth.v1.DeviceService", "Remove"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Imports devices in numbered chunks. The server acknowledges each chunk once it is durable. To resume an interrupted
+        /// import, send the same `import_id` and the chunks after the last acknowledged one.
+        pub async fn import(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::ImportRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::ImportResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/berth.v1.DeviceService/Import",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("berth.v1.DeviceService", "Import"));
+            self.inner.streaming(req, path, codec).await
+        }
+        /// Streams all devices, or one partition of them, at one revision.
+        pub async fn export(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ExportRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::ExportResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/berth.v1.DeviceService/Export",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("berth.v1.DeviceService", "Export"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod device_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with DeviceServiceServer.
+    #[async_trait]
+    pub trait DeviceService: std::marker::Send + std::marker::Sync + 'static {
+        /// Creates or moves one device.
+        async fn assign(
+            &self,
+            request: tonic::Request<super::AssignRequest>,
+        ) -> std::result::Result<tonic::Response<super::AssignResponse>, tonic::Status>;
+        /// Creates or moves up to 10,000 devices atomically.
+        async fn batch_assign(
+            &self,
+            request: tonic::Request<super::BatchAssignRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::BatchAssignResponse>,
+            tonic::Status,
+        >;
+        /// Returns the full mapping of a device in any status.
+        async fn get(
+            &self,
+            request: tonic::Request<super::GetRequest>,
+        ) -> std::result::Result<tonic::Response<super::GetResponse>, tonic::Status>;
+        /// Lists devices. All pages are read at the same revision.
+        async fn list(
+            &self,
+            request: tonic::Request<super::ListRequest>,
+        ) -> std::result::Result<tonic::Response<super::ListResponse>, tonic::Status>;
+        /// Removes one device from the directory.
+        async fn remove(
+            &self,
+            request: tonic::Request<super::RemoveRequest>,
+        ) -> std::result::Result<tonic::Response<super::RemoveResponse>, tonic::Status>;
+        /// Server streaming response type for the Import method.
+        type ImportStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::ImportResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Imports devices in numbered chunks. The server acknowledges each chunk once it is durable. To resume an interrupted
+        /// import, send the same `import_id` and the chunks after the last acknowledged one.
+        async fn import(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::ImportRequest>>,
+        ) -> std::result::Result<tonic::Response<Self::ImportStream>, tonic::Status>;
+        /// Server streaming response type for the Export method.
+        type ExportStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::ExportResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Streams all devices, or one partition of them, at one revision.
+        async fn export(
+            &self,
+            request: tonic::Request<super::ExportRequest>,
+        ) -> std::result::Result<tonic::Response<Self::ExportStream>, tonic::Status>;
+    }
+    /// Manages device mappings. Each write creates one revision, regardless of the number of devices.
+    #[derive(Debug)]
+    pub struct DeviceServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> DeviceServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for DeviceServiceServer<T>
+    where
+        T: DeviceService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/berth.v1.DeviceService/Assign" => {
+                    #[allow(non_camel_case_types)]
+                    struct AssignSvc<T: DeviceService>(pub Arc<T>);
+                    impl<
+                        T: DeviceService,
+                    > tonic::server::UnaryService<super::AssignRequest>
+                    for AssignSvc<T> {
+                        type Response = super::AssignResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AssignRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as DeviceService>::assign(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AssignSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/berth.v1.DeviceService/BatchAssign" => {
+                    #[allow(non_camel_case_types)]
+                    struct BatchAssignSvc<T: DeviceService>(pub Arc<T>);
+                    impl<
+                        T: DeviceService,
+                    > tonic::server::UnaryService<super::BatchAssignRequest>
+                    for BatchAssignSvc<T> {
+                        type Response = super::BatchAssignResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::BatchAssignRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as DeviceService>::batch_assign(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = BatchAssignSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/berth.v1.DeviceService/Get" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetSvc<T: DeviceService>(pub Arc<T>);
+                    impl<T: DeviceService> tonic::server::UnaryService<super::GetRequest>
+                    for GetSvc<T> {
+                        type Response = super::GetResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as DeviceService>::get(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/berth.v1.DeviceService/List" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListSvc<T: DeviceService>(pub Arc<T>);
+                    impl<
+                        T: DeviceService,
+                    > tonic::server::UnaryService<super::ListRequest> for ListSvc<T> {
+                        type Response = super::ListResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as DeviceService>::list(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/berth.v1.DeviceService/Remove" => {
+                    #[allow(non_camel_case_types)]
+                    struct RemoveSvc<T: DeviceService>(pub Arc<T>);
+                    impl<
+                        T: DeviceService,
+                    > tonic::server::UnaryService<super::RemoveRequest>
+                    for RemoveSvc<T> {
+                        type Response = super::RemoveResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::RemoveRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as DeviceService>::remove(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = RemoveSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/berth.v1.DeviceService/Import" => {
+                    #[allow(non_camel_case_types)]
+                    struct ImportSvc<T: DeviceService>(pub Arc<T>);
+                    impl<
+                        T: DeviceService,
+                    > tonic::server::StreamingService<super::ImportRequest>
+                    for ImportSvc<T> {
+                        type Response = super::ImportResponse;
+                        type ResponseStream = T::ImportStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                tonic::Streaming<super::ImportRequest>,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as DeviceService>::import(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ImportSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/berth.v1.DeviceService/Export" => {
+                    #[allow(non_camel_case_types)]
+                    struct ExportSvc<T: DeviceService>(pub Arc<T>);
+                    impl<
+                        T: DeviceService,
+                    > tonic::server::ServerStreamingService<super::ExportRequest>
+                    for ExportSvc<T> {
+                        type Response = super::ExportResponse;
+                        type ResponseStream = T::ExportStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ExportRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as DeviceService>::export(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ExportSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for DeviceServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "berth.v1.DeviceService";
+    impl<T> tonic::server::NamedService for DeviceServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Request for `Watch`.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WatchRequest {
+    /// Selects the changes whose state before or after matches.
+    #[prost(message, optional, tag = "1")]
+    pub filter: ::core::option::Option<DeviceFilter>,
+    /// Selects the changes of these devices, at most 10,000. The stream then has no object events.
+    #[prost(string, repeated, tag = "2")]
+    pub device_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Ends the stream at the revision that a linearizable read returns when the call starts.
+    #[prost(bool, tag = "8")]
+    pub stop_at_head: bool,
+    /// Sends one wave event for a cut-over or its rollback, instead of its devices.
+    #[prost(bool, tag = "9")]
+    pub compact: bool,
+    /// Sends one summary for each change, instead of its devices. It implies `compact`.
+    #[prost(bool, tag = "10")]
+    pub summarize: bool,
+    /// The position after which the stream starts. The default is the newest revision.
+    #[prost(oneof = "watch_request::Start", tags = "3, 4, 5, 6, 7")]
+    pub start: ::core::option::Option<watch_request::Start>,
+}
+/// Nested message and enum types in `WatchRequest`.
+pub mod watch_request {
+    /// The position after which the stream starts. The default is the newest revision.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Start {
+        /// The token of an earlier message, or any other read token.
+        #[prost(bytes, tag = "3")]
+        AfterToken(::prost::bytes::Bytes),
+        /// A revision within the history.
+        #[prost(uint64, tag = "4")]
+        AfterRevision(u64),
+        /// A time within the history.
+        #[prost(message, tag = "5")]
+        AfterTime(::prost_types::Timestamp),
+        /// Starts this many changes before the newest. A larger number than the history holds starts at its beginning.
+        #[prost(uint64, tag = "6")]
+        Last(u64),
+        /// Sends the matching devices first. Leave the value empty, or pass the `initial_token` of an interrupted stream.
+        /// The stream then starts with the changes since that stream, so that the consumer learns of removals.
+        #[prost(bytes, tag = "7")]
+        Initial(::prost::bytes::Bytes),
+    }
+}
+/// The events of one revision, or some of them. A message without events reports progress. The first message of a stream
+/// is one, and an idle stream gets one every 5 seconds.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WatchResponse {
+    /// `revision` is the revision of the events. `token` is set only if the stream has now delivered everything up to that
+    /// revision. A stream that resumes from the token repeats none of it.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// The cause of the events. Unset for progress and for initial devices.
+    #[prost(message, optional, tag = "2")]
+    pub change: ::core::option::Option<Change>,
+    /// Devices that changed, in no particular order.
+    #[prost(message, repeated, tag = "3")]
+    pub devices: ::prost::alloc::vec::Vec<DeviceEvent>,
+    /// Waves that were cut over or rolled back. Set only with `compact`. The filter does not apply to them.
+    #[prost(message, repeated, tag = "4")]
+    pub waves: ::prost::alloc::vec::Vec<WaveEvent>,
+    /// Stamps, hubs, scopes and routes that changed. The filter does not apply to them.
+    #[prost(message, repeated, tag = "5")]
+    pub objects: ::prost::alloc::vec::Vec<ObjectEvent>,
+    /// The devices that changed. Set only with `summarize`.
+    #[prost(message, optional, tag = "6")]
+    pub summary: ::core::option::Option<ChangeSummary>,
+    /// The extent of the history. Set only in the first message.
+    #[prost(message, optional, tag = "7")]
+    pub history: ::core::option::Option<HistoryExtent>,
+    /// Set if `devices` are the initial devices, which have no state before. See `WatchRequest.initial`.
+    #[prost(bytes = "bytes", tag = "8")]
+    pub initial_token: ::prost::bytes::Bytes,
+    /// True in the last message of a stream with `stop_at_head`. A stream that ends without it is incomplete.
+    #[prost(bool, tag = "9")]
+    pub complete: bool,
+}
+/// The time and cause of a change.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Change {
+    /// Time of the change on the leader's clock, in milliseconds.
+    #[prost(message, optional, tag = "1")]
+    pub time: ::core::option::Option<::prost_types::Timestamp>,
+    /// The caller. If Berth carried out a step of a migration, the operator who created it or rolled it back.
+    #[prost(string, tag = "2")]
+    pub actor: ::prost::alloc::string::String,
+    /// The actor's reason, or empty.
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+    /// The migration that made the change, as `migrations/NUMBER`, or empty.
+    #[prost(string, tag = "4")]
+    pub migration: ::prost::alloc::string::String,
+    /// True if the change is part of the migration's rollback.
+    #[prost(bool, tag = "5")]
+    pub rollback: bool,
+    /// Source of the new state. DPS means that Berth read it from Azure. Unset for removals and topology edits.
+    #[prost(enumeration = "EvidenceSource", tag = "6")]
+    pub source: i32,
+    /// If Berth carried out a step of a migration, its own reason for the step, such as "observed in Azure".
+    #[prost(string, tag = "7")]
+    pub detail: ::prost::alloc::string::String,
+    /// Set if the directory was restored from a backup. The history lacks any changes between this point and the restore.
+    #[prost(message, optional, tag = "8")]
+    pub restored_from: ::core::option::Option<HistoryPoint>,
+}
+/// A revision and its time.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistoryPoint {
+    /// The revision.
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+    /// The time.
+    #[prost(message, optional, tag = "2")]
+    pub time: ::core::option::Option<::prost_types::Timestamp>,
+}
+/// How far back the history reaches.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct HistoryExtent {
+    /// The history holds every change after this point.
+    #[prost(message, optional, tag = "1")]
+    pub start: ::core::option::Option<HistoryPoint>,
+    /// Size of the records, in bytes.
+    #[prost(uint64, tag = "2")]
+    pub bytes: u64,
+    /// The size above which this node, as the leader, deletes the oldest records.
+    #[prost(uint64, tag = "3")]
+    pub bytes_max: u64,
+}
+/// The parts of a mapping that the history records.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DeviceState {
+    /// Host name of the hub, or empty.
+    #[prost(string, tag = "1")]
+    pub hub: ::prost::alloc::string::String,
+    /// Stamp of the hub, or empty.
+    #[prost(string, tag = "2")]
+    pub stamp: ::prost::alloc::string::String,
+    /// Status of the mapping.
+    #[prost(enumeration = "MappingStatus", tag = "3")]
+    pub status: i32,
+    /// DPS ID scope, or empty.
+    #[prost(string, tag = "4")]
+    pub scope: ::prost::alloc::string::String,
+    /// Labels of the device.
+    #[prost(btree_map = "string, string", tag = "5")]
+    pub labels: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+}
+/// A change of one device.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DeviceEvent {
+    /// Device ID.
+    #[prost(string, tag = "1")]
+    pub device_id: ::prost::alloc::string::String,
+    /// Epoch of the mapping after the change. For a removal, its last epoch.
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    /// Unset if the device was created.
+    #[prost(message, optional, tag = "3")]
+    pub before: ::core::option::Option<DeviceState>,
+    /// Unset if the device was removed.
+    #[prost(message, optional, tag = "4")]
+    pub after: ::core::option::Option<DeviceState>,
+}
+/// A wave of `Change.migration` that moved in one step.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WaveEvent {
+    /// Number of the wave, from 0.
+    #[prost(uint32, tag = "1")]
+    pub wave: u32,
+    /// Number of times that the wave has moved: 1 for the cut-over, 2 for its rollback.
+    #[prost(uint32, tag = "2")]
+    pub flip: u32,
+    /// Number of devices that moved.
+    #[prost(uint64, tag = "3")]
+    pub devices: u64,
+    /// The hub that they left, or empty if there are several.
+    #[prost(string, tag = "4")]
+    pub from: ::prost::alloc::string::String,
+    /// The hub that they moved to, or empty if there are several.
+    #[prost(string, tag = "5")]
+    pub to: ::prost::alloc::string::String,
+}
+/// A change of a stamp, hub, scope or route. `TopologyService` returns its current state.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ObjectEvent {
+    /// Kind of the object.
+    #[prost(enumeration = "TopologyKind", tag = "1")]
+    pub kind: i32,
+    /// Name of the object.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// True if the object was deleted.
+    #[prost(bool, tag = "3")]
+    pub deleted: bool,
+}
+/// Counts the devices of one change.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChangeSummary {
+    /// Devices that were created.
+    #[prost(uint64, tag = "1")]
+    pub created: u64,
+    /// Devices whose hub changed.
+    #[prost(uint64, tag = "2")]
+    pub moved: u64,
+    /// Devices that changed and kept their hub.
+    #[prost(uint64, tag = "3")]
+    pub updated: u64,
+    /// Devices that were removed.
+    #[prost(uint64, tag = "4")]
+    pub removed: u64,
+    /// The device, if there is only one.
+    #[prost(string, tag = "5")]
+    pub device_id: ::prost::alloc::string::String,
+    /// The hub before the change, if all devices had the same.
+    #[prost(string, tag = "6")]
+    pub from: ::prost::alloc::string::String,
+    /// The hub after the change, if all devices have the same.
+    #[prost(string, tag = "7")]
+    pub to: ::prost::alloc::string::String,
+}
+/// Generated client implementations.
+pub mod watch_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Reads the directory's history. It needs feature level 5.
+    #[derive(Debug, Clone)]
+    pub struct WatchServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl WatchServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> WatchServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> WatchServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            WatchServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Streams changes in revision order, without gaps. Every node serves it.
+        ///
+        /// After UNAVAILABLE, RESOURCE_EXHAUSTED or SNAPSHOT_EXPIRED, resume from the last token on any node. After
+        /// HISTORY_TRIMMED or TOKEN_BEFORE_RESTORE, discard your state and start again with `initial`.
+        pub async fn watch(
+            &mut self,
+            request: impl tonic::IntoRequest<super::WatchRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::WatchResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/berth.v1.WatchService/Watch",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("berth.v1.WatchService", "Watch"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod watch_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with WatchServiceServer.
+    #[async_trait]
+    pub trait WatchService: std::marker::Send + std::marker::Sync + 'static {
+        /// Server streaming response type for the Watch method.
+        type WatchStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::WatchResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Streams changes in revision order, without gaps. Every node serves it.
+        ///
+        /// After UNAVAILABLE, RESOURCE_EXHAUSTED or SNAPSHOT_EXPIRED, resume from the last token on any node. After
+        /// HISTORY_TRIMMED or TOKEN_BEFORE_RESTORE, discard your state and start again with `initial`.
+        async fn watch(
+            &self,
+            request: tonic::Request<super::WatchRequest>,
+        ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
+    }
+    /// Reads the directory's history. It needs feature level 5.
+    #[derive(Debug)]
+    pub struct WatchServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> WatchServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for WatchServiceServer<T>
+    where
+        T: WatchService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/berth.v1.WatchService/Watch" => {
+                    #[allow(non_camel_case_types)]
+                    struct WatchSvc<T: WatchService>(pub Arc<T>);
+                    impl<
+                        T: WatchService,
+                    > tonic::server::ServerStreamingService<super::WatchRequest>
+                    for WatchSvc<T> {
+                        type Response = super::WatchResponse;
+                        type ResponseStream = T::WatchStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::WatchRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as WatchService>::watch(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = WatchSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for WatchServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "berth.v1.WatchService";
+    impl<T> tonic::server::NamedService for WatchServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
 /// Request for `Status`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StatusRequest {}
@@ -1165,6 +2969,9 @@ pub struct StatusResponse {
     /// Scheduled backups. Unset if this node has no backup target.
     #[prost(message, optional, tag = "40")]
     pub backup: ::core::option::Option<BackupStatus>,
+    /// How far back the history reaches. Unset below feature level 5.
+    #[prost(message, optional, tag = "41")]
+    pub history: ::core::option::Option<HistoryExtent>,
 }
 /// Request for `AddLearner`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2208,1269 +4015,6 @@ impl CostRowKind {
             "COST_ROW_KIND_TOTAL" => Some(Self::Total),
             _ => None,
         }
-    }
-}
-/// Desired mapping of a device.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct DeviceAssignment {
-    /// Device ID, case-sensitive, 1 to 128 bytes.
-    #[prost(string, tag = "1")]
-    pub device_id: ::prost::alloc::string::String,
-    /// Host name of the hub. If empty, an existing device keeps its hub, and an import uses `default_hub`.
-    #[prost(string, tag = "2")]
-    pub hub: ::prost::alloc::string::String,
-    /// Status to set. If unset, a device with a hub becomes ASSIGNED unless it is disabled.
-    #[prost(enumeration = "MappingStatus", tag = "3")]
-    pub status: i32,
-    /// Replacement labels, at most 8. Unset keeps the current labels.
-    #[prost(message, optional, tag = "4")]
-    pub labels: ::core::option::Option<LabelSet>,
-    /// Scope to set. Empty keeps the current scope.
-    #[prost(string, tag = "5")]
-    pub scope: ::prost::alloc::string::String,
-    /// Registration ID to set. Empty keeps the current ID.
-    #[prost(string, tag = "6")]
-    pub registration_id: ::prost::alloc::string::String,
-    /// Precondition for this device.
-    #[prost(message, optional, tag = "7")]
-    pub precondition: ::core::option::Option<Precondition>,
-}
-/// Labels that replace all of a device's labels.
-///
-/// If every key of a device's set starts with `+`, the labels are added atomically instead. An addition is skipped if the
-/// device is in a migration or would have more than 8 labels, or if the cluster is still at feature level 1.
-///
-/// In an import, the key `@provenance` is not a label. It restores the origin and evidence of an exported device, as in
-/// `PLACED,OPERATOR,2026-01-31T09:00:00Z`. Such a device can be created on a closed or full hub. This needs feature level 3.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LabelSet {
-    /// At most 8; key and value at most 63 bytes each.
-    #[prost(btree_map = "string, string", tag = "1")]
-    pub labels: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-}
-/// Request for `Assign`.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct AssignRequest {
-    /// Idempotency key, a UUIDv7. A retry returns the original result. If empty, the server generates an ID and cannot
-    /// deduplicate retries.
-    #[prost(string, tag = "1")]
-    pub request_id: ::prost::alloc::string::String,
-    /// Reason for the change, at most 256 bytes.
-    #[prost(string, tag = "2")]
-    pub reason: ::prost::alloc::string::String,
-    /// If true, the server validates the request and writes nothing.
-    #[prost(bool, tag = "3")]
-    pub validate_only: bool,
-    /// Desired mapping.
-    #[prost(message, optional, tag = "4")]
-    pub assignment: ::core::option::Option<DeviceAssignment>,
-}
-/// Response for `Assign`.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct AssignResponse {
-    /// Header with the revision of the write, or the revision read with `validate_only`.
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<ResponseHeader>,
-    /// Epoch of the mapping after the write.
-    #[prost(uint64, tag = "2")]
-    pub epoch: u64,
-    /// True if the device was created.
-    #[prost(bool, tag = "3")]
-    pub created: bool,
-    /// True if the hub or status changed. Always true for a new device.
-    #[prost(bool, tag = "4")]
-    pub moved: bool,
-    /// Soft capacity limits that are now exceeded.
-    #[prost(message, repeated, tag = "5")]
-    pub warnings: ::prost::alloc::vec::Vec<CapacityWarning>,
-    /// Migration that the device left because of this write, as `migrations/NUMBER`, or empty. That migration no longer
-    /// moves the device or rolls it back. A retry of an applied write does not repeat this field.
-    #[prost(string, tag = "6")]
-    pub left_migration: ::prost::alloc::string::String,
-    /// Set if the write changed the hub of a device that has a scope. A retry of an applied write does not repeat this field.
-    #[prost(message, optional, tag = "7")]
-    pub mapping_only: ::core::option::Option<MappingOnlyMove>,
-}
-/// A change of hub that DPS does not follow. The device stays where it is until a migration moves it.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct MappingOnlyMove {
-    /// Host name of the previous hub.
-    #[prost(string, tag = "1")]
-    pub from: ::prost::alloc::string::String,
-    /// Host name of the hub that lookups now return.
-    #[prost(string, tag = "2")]
-    pub to: ::prost::alloc::string::String,
-    /// True if the previous hub accepts no new devices, so the write cannot be reversed.
-    #[prost(bool, tag = "3")]
-    pub from_closed: bool,
-}
-/// Request for `BatchAssign`. `items` and `packed` together are limited to 10,000 devices and 3 MiB.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct BatchAssignRequest {
-    /// Idempotency key, a UUIDv7. See `AssignRequest.request_id`.
-    #[prost(string, tag = "1")]
-    pub request_id: ::prost::alloc::string::String,
-    /// Reason for the change, at most 256 bytes.
-    #[prost(string, tag = "2")]
-    pub reason: ::prost::alloc::string::String,
-    /// If true, the server validates the request and writes nothing.
-    #[prost(bool, tag = "3")]
-    pub validate_only: bool,
-    /// Individual assignments.
-    #[prost(message, repeated, tag = "4")]
-    pub items: ::prost::alloc::vec::Vec<DeviceAssignment>,
-    /// Assignments grouped by hub.
-    #[prost(message, repeated, tag = "5")]
-    pub packed: ::prost::alloc::vec::Vec<PackedAssignment>,
-}
-/// Assigns the same hub, status, labels and scope to a group of devices.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct PackedAssignment {
-    /// Host name of the hub.
-    #[prost(string, tag = "1")]
-    pub hub: ::prost::alloc::string::String,
-    /// Packed device IDs. Each is a length byte (1 to 128) followed by the ID's bytes.
-    #[prost(bytes = "bytes", tag = "2")]
-    pub packed_device_ids: ::prost::bytes::Bytes,
-    /// Status to set. If unset, each device becomes ASSIGNED unless it is disabled.
-    #[prost(enumeration = "MappingStatus", tag = "3")]
-    pub status: i32,
-    /// Replacement labels. Unset keeps the current labels.
-    #[prost(message, optional, tag = "4")]
-    pub labels: ::core::option::Option<LabelSet>,
-    /// Scope to set. Empty keeps the current scope.
-    #[prost(string, tag = "5")]
-    pub scope: ::prost::alloc::string::String,
-    /// Precondition for each device.
-    #[prost(message, optional, tag = "6")]
-    pub precondition: ::core::option::Option<Precondition>,
-}
-/// Response for `BatchAssign`.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct BatchAssignResponse {
-    /// Header with the revision of the batch.
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<ResponseHeader>,
-    /// Number of devices created. Their epoch equals the header's revision.
-    #[prost(uint64, tag = "2")]
-    pub created: u64,
-    /// Number of devices whose hub or status changed. Their epoch increased by 1.
-    #[prost(uint64, tag = "3")]
-    pub moved: u64,
-    /// Number of devices with changes only to labels, scope or registration ID.
-    #[prost(uint64, tag = "4")]
-    pub touched: u64,
-    /// Number of devices that already matched the request.
-    #[prost(uint64, tag = "5")]
-    pub unchanged: u64,
-    /// Soft capacity limits that are now exceeded.
-    #[prost(message, repeated, tag = "6")]
-    pub warnings: ::prost::alloc::vec::Vec<CapacityWarning>,
-    /// Number of devices that left each migration, by its name. See `AssignResponse.left_migration`.
-    #[prost(btree_map = "string, uint64", tag = "7")]
-    pub left_migrations: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        u64,
-    >,
-}
-/// Request for `Get`.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct GetRequest {
-    /// Read consistency. The default is linearizable.
-    #[prost(message, optional, tag = "3")]
-    pub consistency: ::core::option::Option<Consistency>,
-    /// Device ID or registration ID.
-    #[prost(oneof = "get_request::Device", tags = "1, 2")]
-    pub device: ::core::option::Option<get_request::Device>,
-}
-/// Nested message and enum types in `GetRequest`.
-pub mod get_request {
-    /// Device ID or registration ID.
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
-    pub enum Device {
-        /// Device ID.
-        #[prost(string, tag = "1")]
-        DeviceId(::prost::alloc::string::String),
-        /// Registration ID.
-        #[prost(message, tag = "2")]
-        Registration(super::RegistrationRef),
-    }
-}
-/// Response for `Get`.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct GetResponse {
-    /// Header with the revision of the read.
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<ResponseHeader>,
-    /// The mapping.
-    #[prost(message, optional, tag = "2")]
-    pub mapping: ::core::option::Option<Mapping>,
-}
-/// Selects the devices that match every field that is set.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct DeviceFilter {
-    /// Matches devices on this hub.
-    #[prost(string, tag = "1")]
-    pub hub: ::prost::alloc::string::String,
-    /// Matches devices on any hub of this stamp.
-    #[prost(string, tag = "2")]
-    pub stamp: ::prost::alloc::string::String,
-    /// Matches devices with any of these statuses.
-    #[prost(enumeration = "MappingStatus", repeated, tag = "3")]
-    pub statuses: ::prost::alloc::vec::Vec<i32>,
-    /// Matches devices with all of these labels.
-    #[prost(btree_map = "string, string", tag = "4")]
-    pub labels: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        ::prost::alloc::string::String,
-    >,
-    /// Matches devices in this scope.
-    #[prost(string, tag = "5")]
-    pub scope: ::prost::alloc::string::String,
-}
-/// Request for `List`.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListRequest {
-    /// Devices per page: 1 to 10,000; 0 means 1,000.
-    #[prost(uint32, tag = "1")]
-    pub page_size: u32,
-    /// The previous `next_page_token`, which identifies the node and revision. The filter and page size must not change.
-    #[prost(string, tag = "2")]
-    pub page_token: ::prost::alloc::string::String,
-    /// Devices to list.
-    #[prost(message, optional, tag = "3")]
-    pub filter: ::core::option::Option<DeviceFilter>,
-    /// Read consistency of the first page. Later pages use the same revision.
-    #[prost(message, optional, tag = "4")]
-    pub consistency: ::core::option::Option<Consistency>,
-}
-/// A page of devices, in a stable but unspecified order.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListResponse {
-    /// Header with the revision shared by all pages.
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<ResponseHeader>,
-    /// The devices.
-    #[prost(message, repeated, tag = "2")]
-    pub devices: ::prost::alloc::vec::Vec<Mapping>,
-    /// Token for the next page, or empty on the last page. It is valid on the same node for at most 10 minutes. Later use
-    /// fails with SNAPSHOT_EXPIRED.
-    #[prost(string, tag = "3")]
-    pub next_page_token: ::prost::alloc::string::String,
-}
-/// Request for `Remove`.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RemoveRequest {
-    /// Idempotency key, a UUIDv7. See `AssignRequest.request_id`.
-    #[prost(string, tag = "1")]
-    pub request_id: ::prost::alloc::string::String,
-    /// Reason for the change, at most 256 bytes.
-    #[prost(string, tag = "2")]
-    pub reason: ::prost::alloc::string::String,
-    /// If true, the server validates the request and writes nothing.
-    #[prost(bool, tag = "3")]
-    pub validate_only: bool,
-    /// Device ID.
-    #[prost(string, tag = "4")]
-    pub device_id: ::prost::alloc::string::String,
-    /// Precondition for the removal. Only `epoch` is meaningful.
-    #[prost(message, optional, tag = "5")]
-    pub precondition: ::core::option::Option<Precondition>,
-}
-/// Response for `Remove`.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RemoveResponse {
-    /// Header with the revision of the write.
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<ResponseHeader>,
-    /// Last epoch of the mapping. A device recreated with this ID starts at a higher epoch.
-    #[prost(uint64, tag = "2")]
-    pub epoch: u64,
-    /// Migration that the device left, or empty. See `AssignResponse.left_migration`.
-    #[prost(string, tag = "3")]
-    pub left_migration: ::prost::alloc::string::String,
-}
-/// A message in an import stream: one `start`, followed by chunks.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ImportRequest {
-    /// Message payload.
-    #[prost(oneof = "import_request::Message", tags = "1, 2")]
-    pub message: ::core::option::Option<import_request::Message>,
-}
-/// Nested message and enum types in `ImportRequest`.
-pub mod import_request {
-    /// Message payload.
-    #[derive(Clone, PartialEq, ::prost::Oneof)]
-    pub enum Message {
-        /// The first message. Send it exactly once.
-        #[prost(message, tag = "1")]
-        Start(super::ImportStart),
-        /// A chunk of rows. The server buffers a few chunks, then applies backpressure. It writes chunks in order, so the
-        /// acknowledged chunks are a prefix of the import.
-        #[prost(message, tag = "2")]
-        Chunk(super::ImportChunk),
-    }
-}
-/// Import options.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ImportStart {
-    /// UUIDv7 of the import. Reuse it to resume. Each chunk's request ID derives from it and has the same timestamp.
-    ///
-    /// Once that timestamp leaves the deduplication window, chunks fail with REQUEST_ID_EXPIRED and are not written. Send
-    /// the remaining chunks under a new ID. If a chunk was sent before, first check whether it was written.
-    #[prost(string, tag = "1")]
-    pub import_id: ::prost::alloc::string::String,
-    /// Reason for the change, at most 256 bytes.
-    #[prost(string, tag = "2")]
-    pub reason: ::prost::alloc::string::String,
-    /// If true, the server validates each chunk against the current directory and writes nothing. It does not detect
-    /// conflicts between chunks.
-    #[prost(bool, tag = "3")]
-    pub validate_only: bool,
-    /// Policy for rejected rows.
-    #[prost(enumeration = "OnError", tag = "4")]
-    pub on_error: i32,
-    /// Policy for rows whose device already exists.
-    #[prost(enumeration = "IfExists", tag = "5")]
-    pub if_exists: i32,
-    /// Hub for rows that specify none.
-    #[prost(string, tag = "6")]
-    pub default_hub: ::prost::alloc::string::String,
-    /// Scope for rows that specify none. Empty means no scope.
-    #[prost(string, tag = "7")]
-    pub default_scope: ::prost::alloc::string::String,
-}
-/// Rows of an import.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ImportChunk {
-    /// Consecutive chunk number, starting at 1. A resumed import continues after the last acknowledged number. A chunk
-    /// sent twice with one `import_id` is written once. Use a new `import_id` to retry its rejected rows.
-    #[prost(uint64, tag = "1")]
-    pub chunk_no: u64,
-    /// At most 10,000 rows, 2 MiB.
-    #[prost(message, repeated, tag = "2")]
-    pub rows: ::prost::alloc::vec::Vec<DeviceAssignment>,
-    /// Packed IDs of devices to mark ASSIGNED on `default_hub`. Their row numbers continue after `rows`.
-    #[prost(bytes = "bytes", tag = "3")]
-    pub packed_device_ids: ::prost::bytes::Bytes,
-}
-/// Acknowledges that a chunk's accepted rows are durable. With STOP, a chunk with a rejected row is not written, and its
-/// response ends the stream.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ImportResponse {
-    /// Header with the revision of the chunk.
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<ResponseHeader>,
-    /// Number of the chunk.
-    #[prost(uint64, tag = "2")]
-    pub chunk_no: u64,
-    /// Number of devices created.
-    #[prost(uint64, tag = "3")]
-    pub created: u64,
-    /// Number of devices whose hub or status changed.
-    #[prost(uint64, tag = "4")]
-    pub moved: u64,
-    /// Number of devices with changes only to labels, scope or registration ID.
-    #[prost(uint64, tag = "5")]
-    pub touched: u64,
-    /// Number of devices that already matched their row.
-    #[prost(uint64, tag = "6")]
-    pub unchanged: u64,
-    /// Number of existing devices that were skipped.
-    #[prost(uint64, tag = "7")]
-    pub skipped: u64,
-    /// Number of rejected rows.
-    #[prost(uint64, tag = "8")]
-    pub refused: u64,
-    /// Rejected rows in ascending order, limited to the first 2,000 and to 3 MiB.
-    #[prost(message, repeated, tag = "9")]
-    pub errors: ::prost::alloc::vec::Vec<RowError>,
-    /// Soft capacity limits that are now exceeded.
-    #[prost(message, repeated, tag = "10")]
-    pub warnings: ::prost::alloc::vec::Vec<CapacityWarning>,
-    /// Number of devices that left each migration, by its name. See `AssignResponse.left_migration`.
-    #[prost(btree_map = "string, uint64", tag = "11")]
-    pub left_migrations: ::prost::alloc::collections::BTreeMap<
-        ::prost::alloc::string::String,
-        u64,
-    >,
-}
-/// A rejected row.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RowError {
-    /// Position in the chunk, from 0.
-    #[prost(uint32, tag = "1")]
-    pub row: u32,
-    /// Device ID as sent, truncated to 128 bytes.
-    #[prost(string, tag = "2")]
-    pub device_id: ::prost::alloc::string::String,
-    /// Reason for the rejection.
-    #[prost(message, optional, tag = "3")]
-    pub error: ::core::option::Option<ItemError>,
-}
-/// Request for `Export`.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ExportRequest {
-    /// Read consistency. Ignored if `snapshot_token` is set.
-    #[prost(message, optional, tag = "1")]
-    pub consistency: ::core::option::Option<Consistency>,
-    /// Zero-based index of the partition to export.
-    #[prost(uint32, tag = "2")]
-    pub partition: u32,
-    /// Number of partitions, 1 to 256; 0 means 1. Each device is in exactly one partition.
-    #[prost(uint32, tag = "3")]
-    pub partitions: u32,
-    /// Devices to export.
-    #[prost(message, optional, tag = "4")]
-    pub filter: ::core::option::Option<DeviceFilter>,
-    /// The `snapshot_token` from another partition's response. Send it to the same node to read at the same revision.
-    #[prost(string, tag = "5")]
-    pub snapshot_token: ::prost::alloc::string::String,
-}
-/// A part of an export.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ExportResponse {
-    /// Header with the revision of the whole export.
-    #[prost(message, optional, tag = "1")]
-    pub header: ::core::option::Option<ResponseHeader>,
-    /// At most 1,000 devices.
-    #[prost(message, repeated, tag = "2")]
-    pub devices: ::prost::alloc::vec::Vec<Mapping>,
-    /// Token for exporting other partitions from the same node and revision. Valid for at most 10 minutes. Set only in the
-    /// first message.
-    #[prost(string, tag = "3")]
-    pub snapshot_token: ::prost::alloc::string::String,
-    /// True on the last message: an export that ends without it is incomplete.
-    #[prost(bool, tag = "4")]
-    pub complete: bool,
-}
-/// Policy for rejected rows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum OnError {
-    /// Defaults to STOP.
-    Unspecified = 0,
-    /// Discards the whole chunk, returns its rejected rows and ends the import.
-    Stop = 1,
-    /// Reports the rejected row, writes the others and continues.
-    Continue = 2,
-}
-impl OnError {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "ON_ERROR_UNSPECIFIED",
-            Self::Stop => "ON_ERROR_STOP",
-            Self::Continue => "ON_ERROR_CONTINUE",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "ON_ERROR_UNSPECIFIED" => Some(Self::Unspecified),
-            "ON_ERROR_STOP" => Some(Self::Stop),
-            "ON_ERROR_CONTINUE" => Some(Self::Continue),
-            _ => None,
-        }
-    }
-}
-/// Policy for rows whose device already exists.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum IfExists {
-    /// Defaults to UPDATE.
-    Unspecified = 0,
-    /// Updates the device to match the row.
-    Update = 1,
-    /// Leaves the device unchanged and counts it as skipped.
-    Skip = 2,
-    /// Rejects the row.
-    Fail = 3,
-}
-impl IfExists {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "IF_EXISTS_UNSPECIFIED",
-            Self::Update => "IF_EXISTS_UPDATE",
-            Self::Skip => "IF_EXISTS_SKIP",
-            Self::Fail => "IF_EXISTS_FAIL",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "IF_EXISTS_UNSPECIFIED" => Some(Self::Unspecified),
-            "IF_EXISTS_UPDATE" => Some(Self::Update),
-            "IF_EXISTS_SKIP" => Some(Self::Skip),
-            "IF_EXISTS_FAIL" => Some(Self::Fail),
-            _ => None,
-        }
-    }
-}
-/// Generated client implementations.
-pub mod device_service_client {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    use tonic::codegen::http::Uri;
-    /// Manages device mappings. Each write creates one revision, regardless of the number of devices.
-    #[derive(Debug, Clone)]
-    pub struct DeviceServiceClient<T> {
-        inner: tonic::client::Grpc<T>,
-    }
-    impl DeviceServiceClient<tonic::transport::Channel> {
-        /// Attempt to create a new client by connecting to a given endpoint.
-        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
-        where
-            D: TryInto<tonic::transport::Endpoint>,
-            D::Error: Into<StdError>,
-        {
-            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
-            Ok(Self::new(conn))
-        }
-    }
-    impl<T> DeviceServiceClient<T>
-    where
-        T: tonic::client::GrpcService<tonic::body::Body>,
-        T::Error: Into<StdError>,
-        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
-        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
-    {
-        pub fn new(inner: T) -> Self {
-            let inner = tonic::client::Grpc::new(inner);
-            Self { inner }
-        }
-        pub fn with_origin(inner: T, origin: Uri) -> Self {
-            let inner = tonic::client::Grpc::with_origin(inner, origin);
-            Self { inner }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> DeviceServiceClient<InterceptedService<T, F>>
-        where
-            F: tonic::service::Interceptor,
-            T::ResponseBody: Default,
-            T: tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-                Response = http::Response<
-                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
-                >,
-            >,
-            <T as tonic::codegen::Service<
-                http::Request<tonic::body::Body>,
-            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
-        {
-            DeviceServiceClient::new(InterceptedService::new(inner, interceptor))
-        }
-        /// Compress requests with the given encoding.
-        ///
-        /// This requires the server to support it otherwise it might respond with an
-        /// error.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.send_compressed(encoding);
-            self
-        }
-        /// Enable decompressing responses.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.inner = self.inner.accept_compressed(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_decoding_message_size(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.inner = self.inner.max_encoding_message_size(limit);
-            self
-        }
-        /// Creates or moves one device.
-        pub async fn assign(
-            &mut self,
-            request: impl tonic::IntoRequest<super::AssignRequest>,
-        ) -> std::result::Result<tonic::Response<super::AssignResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/berth.v1.DeviceService/Assign",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("berth.v1.DeviceService", "Assign"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Creates or moves up to 10,000 devices atomically.
-        pub async fn batch_assign(
-            &mut self,
-            request: impl tonic::IntoRequest<super::BatchAssignRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::BatchAssignResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/berth.v1.DeviceService/BatchAssign",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("berth.v1.DeviceService", "BatchAssign"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Returns the full mapping of a device in any status.
-        pub async fn get(
-            &mut self,
-            request: impl tonic::IntoRequest<super::GetRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/berth.v1.DeviceService/Get",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("berth.v1.DeviceService", "Get"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Lists devices. All pages are read at the same revision.
-        pub async fn list(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/berth.v1.DeviceService/List",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("berth.v1.DeviceService", "List"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Removes one device from the directory.
-        pub async fn remove(
-            &mut self,
-            request: impl tonic::IntoRequest<super::RemoveRequest>,
-        ) -> std::result::Result<tonic::Response<super::RemoveResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/berth.v1.DeviceService/Remove",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("berth.v1.DeviceService", "Remove"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Imports devices in numbered chunks. The server acknowledges each chunk once it is durable. To resume an interrupted
-        /// import, send the same `import_id` and the chunks after the last acknowledged one.
-        pub async fn import(
-            &mut self,
-            request: impl tonic::IntoStreamingRequest<Message = super::ImportRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::ImportResponse>>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/berth.v1.DeviceService/Import",
-            );
-            let mut req = request.into_streaming_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("berth.v1.DeviceService", "Import"));
-            self.inner.streaming(req, path, codec).await
-        }
-        /// Streams all devices, or one partition of them, at one revision.
-        pub async fn export(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ExportRequest>,
-        ) -> std::result::Result<
-            tonic::Response<tonic::codec::Streaming<super::ExportResponse>>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = tonic_prost::ProstCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/berth.v1.DeviceService/Export",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut()
-                .insert(GrpcMethod::new("berth.v1.DeviceService", "Export"));
-            self.inner.server_streaming(req, path, codec).await
-        }
-    }
-}
-/// Generated server implementations.
-pub mod device_service_server {
-    #![allow(
-        unused_variables,
-        dead_code,
-        missing_docs,
-        clippy::wildcard_imports,
-        clippy::let_unit_value,
-    )]
-    use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with DeviceServiceServer.
-    #[async_trait]
-    pub trait DeviceService: std::marker::Send + std::marker::Sync + 'static {
-        /// Creates or moves one device.
-        async fn assign(
-            &self,
-            request: tonic::Request<super::AssignRequest>,
-        ) -> std::result::Result<tonic::Response<super::AssignResponse>, tonic::Status>;
-        /// Creates or moves up to 10,000 devices atomically.
-        async fn batch_assign(
-            &self,
-            request: tonic::Request<super::BatchAssignRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::BatchAssignResponse>,
-            tonic::Status,
-        >;
-        /// Returns the full mapping of a device in any status.
-        async fn get(
-            &self,
-            request: tonic::Request<super::GetRequest>,
-        ) -> std::result::Result<tonic::Response<super::GetResponse>, tonic::Status>;
-        /// Lists devices. All pages are read at the same revision.
-        async fn list(
-            &self,
-            request: tonic::Request<super::ListRequest>,
-        ) -> std::result::Result<tonic::Response<super::ListResponse>, tonic::Status>;
-        /// Removes one device from the directory.
-        async fn remove(
-            &self,
-            request: tonic::Request<super::RemoveRequest>,
-        ) -> std::result::Result<tonic::Response<super::RemoveResponse>, tonic::Status>;
-        /// Server streaming response type for the Import method.
-        type ImportStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<super::ImportResponse, tonic::Status>,
-            >
-            + std::marker::Send
-            + 'static;
-        /// Imports devices in numbered chunks. The server acknowledges each chunk once it is durable. To resume an interrupted
-        /// import, send the same `import_id` and the chunks after the last acknowledged one.
-        async fn import(
-            &self,
-            request: tonic::Request<tonic::Streaming<super::ImportRequest>>,
-        ) -> std::result::Result<tonic::Response<Self::ImportStream>, tonic::Status>;
-        /// Server streaming response type for the Export method.
-        type ExportStream: tonic::codegen::tokio_stream::Stream<
-                Item = std::result::Result<super::ExportResponse, tonic::Status>,
-            >
-            + std::marker::Send
-            + 'static;
-        /// Streams all devices, or one partition of them, at one revision.
-        async fn export(
-            &self,
-            request: tonic::Request<super::ExportRequest>,
-        ) -> std::result::Result<tonic::Response<Self::ExportStream>, tonic::Status>;
-    }
-    /// Manages device mappings. Each write creates one revision, regardless of the number of devices.
-    #[derive(Debug)]
-    pub struct DeviceServiceServer<T> {
-        inner: Arc<T>,
-        accept_compression_encodings: EnabledCompressionEncodings,
-        send_compression_encodings: EnabledCompressionEncodings,
-        max_decoding_message_size: Option<usize>,
-        max_encoding_message_size: Option<usize>,
-    }
-    impl<T> DeviceServiceServer<T> {
-        pub fn new(inner: T) -> Self {
-            Self::from_arc(Arc::new(inner))
-        }
-        pub fn from_arc(inner: Arc<T>) -> Self {
-            Self {
-                inner,
-                accept_compression_encodings: Default::default(),
-                send_compression_encodings: Default::default(),
-                max_decoding_message_size: None,
-                max_encoding_message_size: None,
-            }
-        }
-        pub fn with_interceptor<F>(
-            inner: T,
-            interceptor: F,
-        ) -> InterceptedService<Self, F>
-        where
-            F: tonic::service::Interceptor,
-        {
-            InterceptedService::new(Self::new(inner), interceptor)
-        }
-        /// Enable decompressing requests with the given encoding.
-        #[must_use]
-        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.accept_compression_encodings.enable(encoding);
-            self
-        }
-        /// Compress responses with the given encoding, if the client supports it.
-        #[must_use]
-        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
-            self.send_compression_encodings.enable(encoding);
-            self
-        }
-        /// Limits the maximum size of a decoded message.
-        ///
-        /// Default: `4MB`
-        #[must_use]
-        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
-            self.max_decoding_message_size = Some(limit);
-            self
-        }
-        /// Limits the maximum size of an encoded message.
-        ///
-        /// Default: `usize::MAX`
-        #[must_use]
-        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
-            self.max_encoding_message_size = Some(limit);
-            self
-        }
-    }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for DeviceServiceServer<T>
-    where
-        T: DeviceService,
-        B: Body + std::marker::Send + 'static,
-        B::Error: Into<StdError> + std::marker::Send + 'static,
-    {
-        type Response = http::Response<tonic::body::Body>;
-        type Error = std::convert::Infallible;
-        type Future = BoxFuture<Self::Response, Self::Error>;
-        fn poll_ready(
-            &mut self,
-            _cx: &mut Context<'_>,
-        ) -> Poll<std::result::Result<(), Self::Error>> {
-            Poll::Ready(Ok(()))
-        }
-        fn call(&mut self, req: http::Request<B>) -> Self::Future {
-            match req.uri().path() {
-                "/berth.v1.DeviceService/Assign" => {
-                    #[allow(non_camel_case_types)]
-                    struct AssignSvc<T: DeviceService>(pub Arc<T>);
-                    impl<
-                        T: DeviceService,
-                    > tonic::server::UnaryService<super::AssignRequest>
-                    for AssignSvc<T> {
-                        type Response = super::AssignResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::AssignRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as DeviceService>::assign(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = AssignSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/berth.v1.DeviceService/BatchAssign" => {
-                    #[allow(non_camel_case_types)]
-                    struct BatchAssignSvc<T: DeviceService>(pub Arc<T>);
-                    impl<
-                        T: DeviceService,
-                    > tonic::server::UnaryService<super::BatchAssignRequest>
-                    for BatchAssignSvc<T> {
-                        type Response = super::BatchAssignResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::BatchAssignRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as DeviceService>::batch_assign(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = BatchAssignSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/berth.v1.DeviceService/Get" => {
-                    #[allow(non_camel_case_types)]
-                    struct GetSvc<T: DeviceService>(pub Arc<T>);
-                    impl<T: DeviceService> tonic::server::UnaryService<super::GetRequest>
-                    for GetSvc<T> {
-                        type Response = super::GetResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::GetRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as DeviceService>::get(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = GetSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/berth.v1.DeviceService/List" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListSvc<T: DeviceService>(pub Arc<T>);
-                    impl<
-                        T: DeviceService,
-                    > tonic::server::UnaryService<super::ListRequest> for ListSvc<T> {
-                        type Response = super::ListResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as DeviceService>::list(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/berth.v1.DeviceService/Remove" => {
-                    #[allow(non_camel_case_types)]
-                    struct RemoveSvc<T: DeviceService>(pub Arc<T>);
-                    impl<
-                        T: DeviceService,
-                    > tonic::server::UnaryService<super::RemoveRequest>
-                    for RemoveSvc<T> {
-                        type Response = super::RemoveResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::RemoveRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as DeviceService>::remove(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = RemoveSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/berth.v1.DeviceService/Import" => {
-                    #[allow(non_camel_case_types)]
-                    struct ImportSvc<T: DeviceService>(pub Arc<T>);
-                    impl<
-                        T: DeviceService,
-                    > tonic::server::StreamingService<super::ImportRequest>
-                    for ImportSvc<T> {
-                        type Response = super::ImportResponse;
-                        type ResponseStream = T::ImportStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<
-                                tonic::Streaming<super::ImportRequest>,
-                            >,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as DeviceService>::import(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ImportSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/berth.v1.DeviceService/Export" => {
-                    #[allow(non_camel_case_types)]
-                    struct ExportSvc<T: DeviceService>(pub Arc<T>);
-                    impl<
-                        T: DeviceService,
-                    > tonic::server::ServerStreamingService<super::ExportRequest>
-                    for ExportSvc<T> {
-                        type Response = super::ExportResponse;
-                        type ResponseStream = T::ExportStream;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::ResponseStream>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ExportRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as DeviceService>::export(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ExportSvc(inner);
-                        let codec = tonic_prost::ProstCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.server_streaming(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                _ => {
-                    Box::pin(async move {
-                        let mut response = http::Response::new(
-                            tonic::body::Body::default(),
-                        );
-                        let headers = response.headers_mut();
-                        headers
-                            .insert(
-                                tonic::Status::GRPC_STATUS,
-                                (tonic::Code::Unimplemented as i32).into(),
-                            );
-                        headers
-                            .insert(
-                                http::header::CONTENT_TYPE,
-                                tonic::metadata::GRPC_CONTENT_TYPE,
-                            );
-                        Ok(response)
-                    })
-                }
-            }
-        }
-    }
-    impl<T> Clone for DeviceServiceServer<T> {
-        fn clone(&self) -> Self {
-            let inner = self.inner.clone();
-            Self {
-                inner,
-                accept_compression_encodings: self.accept_compression_encodings,
-                send_compression_encodings: self.send_compression_encodings,
-                max_decoding_message_size: self.max_decoding_message_size,
-                max_encoding_message_size: self.max_encoding_message_size,
-            }
-        }
-    }
-    /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "berth.v1.DeviceService";
-    impl<T> tonic::server::NamedService for DeviceServiceServer<T> {
-        const NAME: &'static str = SERVICE_NAME;
     }
 }
 /// Request for `Diagnose`.
@@ -7001,6 +7545,12 @@ pub enum ErrorReason {
     /// The node cannot fetch the signing keys of the token's issuer, and did not run the call. Retry later or on another
     /// node.
     IssuerUnavailable = 204,
+    /// The history no longer holds all changes after the requested position. Retrying does not help. Start after the point
+    /// that the message names, or with `WatchRequest.initial`.
+    HistoryTrimmed = 205,
+    /// The cluster records no history, because its feature level is below 5. Retry ten minutes after the last node is
+    /// upgraded.
+    FeatureLevelTooLow = 206,
 }
 impl ErrorReason {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -7087,6 +7637,8 @@ impl ErrorReason {
             Self::PermissionDenied => "ERROR_REASON_PERMISSION_DENIED",
             Self::TlsRequired => "ERROR_REASON_TLS_REQUIRED",
             Self::IssuerUnavailable => "ERROR_REASON_ISSUER_UNAVAILABLE",
+            Self::HistoryTrimmed => "ERROR_REASON_HISTORY_TRIMMED",
+            Self::FeatureLevelTooLow => "ERROR_REASON_FEATURE_LEVEL_TOO_LOW",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -7170,6 +7722,8 @@ impl ErrorReason {
             "ERROR_REASON_PERMISSION_DENIED" => Some(Self::PermissionDenied),
             "ERROR_REASON_TLS_REQUIRED" => Some(Self::TlsRequired),
             "ERROR_REASON_ISSUER_UNAVAILABLE" => Some(Self::IssuerUnavailable),
+            "ERROR_REASON_HISTORY_TRIMMED" => Some(Self::HistoryTrimmed),
+            "ERROR_REASON_FEATURE_LEVEL_TOO_LOW" => Some(Self::FeatureLevelTooLow),
             _ => None,
         }
     }

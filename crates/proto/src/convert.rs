@@ -29,7 +29,7 @@ pub use enums::{
 };
 pub use migration::{
     evacuation_from, member_message, migration_message, migration_name, migration_no, migration_spec_from,
-    migration_spec_message, move_message, plan_message, ramp_message, step_from,
+    migration_spec_message, move_message, plan_message, ramp_message, step_from, time_message,
 };
 pub use packed::{PackedIds, PackedIdsError, pack_ids};
 pub use provenance::{attach_provenance, take_provenance};

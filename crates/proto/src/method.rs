@@ -228,6 +228,7 @@ pub const BATCH_LOOKUP_WITH_ROUTING: MethodInfo =
 // Paths of the streaming methods that are called without a generated client.
 pub const PLAN_MIGRATION: &str = "/berth.v1.MigrationService/PlanMigration";
 pub const STAGE_MIGRATION: &str = "/berth.v1.MigrationService/StageMigration";
+pub const WATCH: &str = "/berth.v1.WatchService/Watch";
 pub const WATCH_MIGRATION: &str = "/berth.v1.MigrationService/WatchMigration";
 
 impl Method for v1::ApplyWithRoutingRequest {

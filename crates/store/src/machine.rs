@@ -1,5 +1,6 @@
 //! The replicated state machine. It applies log entries and publishes each result as an immutable root.
 
+mod changes;
 mod checkpoint;
 mod clock;
 mod counts;
@@ -18,6 +19,7 @@ mod state;
 mod view;
 mod writer;
 
+pub use changes::{Delivery, Detail, HistoryError, Selection, Start, Watcher};
 pub use checkpoint::CheckpointError;
 pub use effects::Effects;
 pub use handle::{ApplyWork, MachineHandle, SnapshotDownload};

@@ -91,11 +91,13 @@ pub enum TableId {
     LabelSets = 5,
     /// Migrations, their members and member outcomes.
     Migrations = 6,
+    /// The change log. Requires feature level 5.
+    Changes = 7,
 }
 
 impl TableId {
     /// Every table, in the order of its number.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Devices,
         Self::Registrations,
         Self::Replies,
@@ -103,6 +105,7 @@ impl TableId {
         Self::Objects,
         Self::LabelSets,
         Self::Migrations,
+        Self::Changes,
     ];
 
     pub const COUNT: usize = Self::ALL.len();

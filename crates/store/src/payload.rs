@@ -29,6 +29,7 @@ const KIND_ADMIT: u8 = 3;
 const KIND_RAISE_LEVEL: u8 = 4;
 const KIND_RELEASE_HOLD: u8 = 5;
 const KIND_RESET_CLOCK: u8 = 6;
+const KIND_TRIM_HISTORY: u8 = 7;
 
 /// An encoded frame. Cheap to clone.
 ///
@@ -56,6 +57,11 @@ pub enum Frame<'a> {
     /// Sets the log's clock back to `stamp_ms`. Requires feature level 3.
     ResetClock {
         stamp_ms: u64,
+    },
+    /// Deletes up to 4 MiB of the oldest changes, while the change log exceeds `bytes_max`. Requires feature level 5.
+    TrimHistory {
+        stamp_ms: u64,
+        bytes_max: u64,
     },
 }
 
@@ -178,6 +184,12 @@ impl Payload {
         Self::header_only(KIND_RESET_CLOCK, stamp_ms)
     }
 
+    #[must_use]
+    pub fn trim_history(stamp_ms: u64, bytes_max: u64) -> Self {
+        let header = Self::header_only(KIND_TRIM_HISTORY, stamp_ms);
+        Self(header.0.iter().copied().chain(bytes_max.to_le_bytes()).collect())
+    }
+
     fn header_only(kind: u8, stamp_ms: u64) -> Self {
         Self([FRAME_FORMAT, kind].into_iter().chain(stamp_ms.to_le_bytes()).collect())
     }
@@ -229,6 +241,7 @@ impl fmt::Display for Payload {
             Some(&KIND_RAISE_LEVEL) => "rise",
             Some(&KIND_RELEASE_HOLD) => "release-hold",
             Some(&KIND_RESET_CLOCK) => "reset-clock",
+            Some(&KIND_TRIM_HISTORY) => "trim-history",
             _ => "unknown",
         };
         write!(f, "{kind}({} bytes)", self.0.len())
@@ -288,6 +301,9 @@ fn decode(bytes: &[u8]) -> Result<Frame<'_>, PayloadError> {
         }),
         KIND_RELEASE_HOLD => Frame::ReleaseHold { stamp_ms },
         KIND_RESET_CLOCK => Frame::ResetClock { stamp_ms },
+        KIND_TRIM_HISTORY => {
+            Frame::TrimHistory { stamp_ms, bytes_max: u64::from_le_bytes(cursor.array("size limit")?) }
+        }
         kind => return Err(PayloadError::UnknownKind { kind }),
     };
     match bytes.len() - cursor.offset {
@@ -341,7 +357,7 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_bytes_never_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..300), kind in 0u8..6) {
+        fn arbitrary_bytes_never_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..300), kind in 0u8..9) {
             let _ = Payload::from_slice(&bytes).unwrap().frame();
             if bytes.len() > 1 {
                 bytes[0] = FRAME_FORMAT;
@@ -373,6 +389,9 @@ mod tests {
     fn control_frames_round_trip() {
         let raise = RaiseLevel { stamp_ms: 5, feature_level: 2 };
         assert_eq!(Payload::raise_level(&raise).frame(), Ok(Frame::RaiseLevel(raise)));
+        let trim = Payload::trim_history(1, 2);
+        assert_eq!(trim.as_slice(), [1, 7, 1, 0, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(trim.frame(), Ok(Frame::TrimHistory { stamp_ms: 1, bytes_max: 2 }));
         let genesis = Genesis { stamp_ms: 3, cluster_id: Uuid::from_u128(9), hash_key: [5; 16] };
         assert_eq!(Payload::genesis(&genesis).frame(), Ok(Frame::Genesis(genesis)));
         for node_id in [None, Some(0), Some(u64::MAX)] {

@@ -3,7 +3,8 @@
 use std::borrow::Cow;
 
 use berth_core::{
-    Command, DeviceId, ItemRejection, MigrationAction, ObjectKind, ObjectPatch, Rejection, TopologyEdit,
+    Command, DeviceId, ItemRejection, MigrationAction, ObjectKind, ObjectPatch, Precondition, Rejection,
+    TopologyEdit,
 };
 use berth_store::machine::Snapshot;
 
@@ -18,6 +19,9 @@ pub(super) fn adapt(snapshot: &Snapshot, command: &mut Command) -> Result<(), Re
     {
         let problem = "a lost source needs feature level 5; upgrade all nodes and wait ten minutes";
         return Err(Rejection::BadMigration { name: spec.name.clone(), problem: problem.to_owned() });
+    }
+    if snapshot.cluster().is_none_or(|cluster| cluster.feature_level < 5) {
+        check_preconditions(command)?;
     }
     if let Command::Topology(edit) = command
         && snapshot.cluster().is_none_or(|cluster| cluster.feature_level < 4)
@@ -61,6 +65,28 @@ pub(super) fn adapt(snapshot: &Snapshot, command: &mut Command) -> Result<(), Re
             problem: "cannot store learned registration IDs below feature level 2".to_owned(),
         }),
         Command::Topology(_) | Command::CreateMigration(_) => Ok(()),
+    }
+}
+
+/// Rejects the precondition that nodes below level 5 cannot decode.
+fn check_preconditions(command: &Command) -> Result<(), Rejection> {
+    let check = |device: &DeviceId, precondition| match precondition {
+        Precondition::UnchangedSince(_) => Err(Rejection::Invalid {
+            kind: ObjectKind::Device,
+            name: device.to_string(),
+            problem:
+                "`unchanged_since` needs feature level 5; retry ten minutes after the last node is upgraded"
+                    .to_owned(),
+        }),
+        _ => Ok(()),
+    };
+    match command {
+        Command::Assign(assign) => check(&assign.device, assign.precondition),
+        Command::BatchAssign(batch) => {
+            batch.iter().try_for_each(|assign| check(&assign.device, assign.precondition))
+        }
+        Command::Remove(remove) => check(&remove.device, remove.precondition),
+        _ => Ok(()),
     }
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use berth_core::Revision;
 use berth_proto::error::ApiError;
 use berth_store::machine::Snapshot;
 use parking_lot::Mutex;
@@ -53,12 +54,23 @@ impl Pins {
     ///
     /// Returns [`ApiError::Overloaded`] if the table is full and no pin can be evicted.
     pub fn hold(&self, snapshot: Snapshot, readers: u32) -> Result<PinnedSnapshot, ApiError> {
-        let same = |other: &Snapshot| other.revision() == snapshot.revision();
+        let revision = snapshot.revision();
+        self.hold_since(snapshot, revision, readers)
+    }
+
+    /// Like [`Pins::hold`], but also shares an older pin that includes revision `oldest`.
+    pub fn hold_since(
+        &self,
+        snapshot: Snapshot,
+        oldest: Revision,
+        readers: u32,
+    ) -> Result<PinnedSnapshot, ApiError> {
+        let same = |other: &Snapshot| (oldest..=snapshot.revision()).contains(&other.revision());
         let pinned = self.table.lock().hold(Instant::now(), snapshot.clone(), same, readers);
         match pinned {
             Some((pin, snapshot)) => Ok(PinnedSnapshot { pin, snapshot }),
             None => Err(ApiError::Overloaded {
-                what: "snapshots pinned for listings and exports".to_owned(),
+                what: "snapshots pinned for listings, exports and watches".to_owned(),
                 limit: PINS_MAX as u64,
                 retry_after: FIRST_PAGE_GRACE,
             }),

@@ -444,11 +444,15 @@ fn check_precondition(
         (Precondition::Absent, Some(m)) => {
             Err(Rejection::DeviceExists { device: device.to_string(), actual: m.epoch })
         }
-        (Precondition::Epoch(_), None) => Err(Rejection::DeviceUnknown { device: device.to_string() }),
+        (_, None) => Err(Rejection::DeviceUnknown { device: device.to_string() }),
+        (Precondition::UnchangedSince(expected), Some(m)) if m.revision > expected => {
+            let (kind, name) = (ObjectKind::Device, device.to_string());
+            Err(Rejection::EtagMismatch { kind, name, expected, actual: m.revision })
+        }
         (Precondition::Epoch(expected), Some(m)) if m.epoch != expected && !is_broken("epoch_check") => {
             Err(Rejection::EpochMismatch { device: device.to_string(), expected, actual: m.epoch })
         }
-        (Precondition::Epoch(_), Some(_)) => Ok(()),
+        (Precondition::Epoch(_) | Precondition::UnchangedSince(_), Some(_)) => Ok(()),
     }
 }
 

@@ -152,7 +152,7 @@ pub fn pause_after_restore(
     let (phase, paused_in) = (Phase::Paused, Some(paused_in));
     let mut head = MigrationHead { phase, paused_in, is_frozen: true, revision, ..migration.head.clone() };
     let reason = "the directory was restored; repeat any later rollback or cancellation, or resume";
-    let entry = history_entry(&mut head, ("berth", reason), revision, now);
+    let entry = history_entry(&mut head, (crate::history::OWN_ACTOR, reason), revision, now);
     let evicted = entry_to_evict(&migration.history, crate::FEATURE_LEVEL);
     let evicted = evicted.map(|old| MigrationChange::History(head.no, old, None));
     [MigrationChange::Head(head), entry].into_iter().chain(evicted).collect()

@@ -224,6 +224,9 @@ pub fn precondition_from(message: Option<&v1::Precondition>) -> Precondition {
         None => Precondition::None,
         Some(Condition::Absent(_)) => Precondition::Absent,
         Some(Condition::Epoch(epoch)) => Precondition::Epoch(Epoch(*epoch)),
+        Some(Condition::UnchangedSince(revision)) => {
+            Precondition::UnchangedSince(berth_core::Revision(*revision))
+        }
     }
 }
 
@@ -233,6 +236,7 @@ fn precondition_message(precondition: Precondition) -> Option<v1::Precondition> 
         Precondition::None => return None,
         Precondition::Absent => Condition::Absent(v1::Absent {}),
         Precondition::Epoch(epoch) => Condition::Epoch(epoch.0),
+        Precondition::UnchangedSince(revision) => Condition::UnchangedSince(revision.0),
     };
     Some(v1::Precondition { condition: Some(condition) })
 }

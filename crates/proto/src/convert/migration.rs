@@ -454,7 +454,7 @@ fn phase_change_message(change: &PhaseChange) -> v1::MigrationPhaseChange {
     }
 }
 
-fn time_message(at: Timestamp) -> prost_types::Timestamp {
+pub fn time_message(at: Timestamp) -> prost_types::Timestamp {
     prost_types::Timestamp {
         seconds: i64::try_from(at.0 / 1_000).unwrap_or(i64::MAX),
         nanos: i32::try_from(at.0 % 1_000 * 1_000_000).unwrap_or_default(),

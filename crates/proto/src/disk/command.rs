@@ -19,8 +19,8 @@ use std::collections::BTreeMap;
 
 use berth_core::{
     Assign, BATCH_DEVICES_MAX, Command, DeviceId, Epoch, Evidence, EvidenceSource, HubName, LABELS_MAX,
-    Labels, Learn, Origin, Precondition, Proposal, Provenance, RegistrationId, Remove, RequestId, ScopeName,
-    Status, Timestamp,
+    Labels, Learn, Origin, Precondition, Proposal, Provenance, RegistrationId, Remove, RequestId, Revision,
+    ScopeName, Status, Timestamp,
 };
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
@@ -56,6 +56,8 @@ const CONDITION_SHIFT: u8 = 5;
 const CONDITION_NONE: u8 = 0;
 const CONDITION_ABSENT: u8 = 1;
 const CONDITION_EPOCH: u8 = 2;
+/// Requires feature level 5.
+const CONDITION_UNCHANGED: u8 = 3;
 
 /// Encodes a proposal without `payload_hash`, which the decoder computes.
 ///
@@ -177,6 +179,7 @@ impl<'a> Shape<'a> {
                 Precondition::None => CONDITION_NONE,
                 Precondition::Absent => CONDITION_ABSENT,
                 Precondition::Epoch(_) => CONDITION_EPOCH,
+                Precondition::UnchangedSince(_) => CONDITION_UNCHANGED,
             },
             origin: assign.origin,
             evidence: assign.evidence,
@@ -238,8 +241,10 @@ fn put_assigns(out: &mut Vec<u8>, assigns: &[Assign]) -> Result<(), CodecError> 
         if let Some(registration) = &assign.registration {
             put_short_text(&mut items, TYPE_NAME, registration.as_str())?;
         }
-        if let Precondition::Epoch(epoch) = assign.precondition {
-            put_varint(&mut items, epoch.0);
+        if let Precondition::Epoch(Epoch(number)) | Precondition::UnchangedSince(Revision(number)) =
+            assign.precondition
+        {
+            put_varint(&mut items, number);
         }
         if let Some(Provenance { origin, evidence, had_scope }) = assign.provenance {
             items.extend([origin as u8, evidence.source as u8, u8::from(had_scope)]);
@@ -273,9 +278,6 @@ fn take_shape(reader: &mut ByteReader<'_>) -> Result<OwnedShape, CodecError> {
     let unknown = |found: u8| CodecError::Unknown { type_name: TYPE_NAME, found: u64::from(found) };
     let [flags, origin, evidence] = reader.array()?;
     let condition = (flags & !MERGE_LABELS) >> CONDITION_SHIFT;
-    if condition > CONDITION_EPOCH {
-        return Err(unknown(flags));
-    }
     let hub = match flags & HAS_HUB {
         0 => None,
         _ => Some(or_invalid(TYPE_NAME, HubName::parse(reader.short_text()?))?),
@@ -333,7 +335,8 @@ fn take_assigns(reader: &mut ByteReader<'_>) -> Result<Vec<Assign>, CodecError> 
         let precondition = match shape.condition {
             CONDITION_NONE => Precondition::None,
             CONDITION_ABSENT => Precondition::Absent,
-            _ => Precondition::Epoch(Epoch(reader.varint()?)),
+            CONDITION_EPOCH => Precondition::Epoch(Epoch(reader.varint()?)),
+            _ => Precondition::UnchangedSince(Revision(reader.varint()?)),
         };
         assigns.push(Assign {
             device,
@@ -426,6 +429,10 @@ fn put_remove(out: &mut Vec<u8>, remove: &Remove) -> Result<(), CodecError> {
             out.push(CONDITION_EPOCH);
             put_varint(out, epoch.0);
         }
+        Precondition::UnchangedSince(revision) => {
+            out.push(CONDITION_UNCHANGED);
+            put_varint(out, revision.0);
+        }
     }
     Ok(())
 }
@@ -436,6 +443,7 @@ fn take_remove(reader: &mut ByteReader<'_>) -> Result<Remove, CodecError> {
         CONDITION_NONE => Precondition::None,
         CONDITION_ABSENT => Precondition::Absent,
         CONDITION_EPOCH => Precondition::Epoch(Epoch(reader.varint()?)),
+        CONDITION_UNCHANGED => Precondition::UnchangedSince(Revision(reader.varint()?)),
         found => return Err(CodecError::Unknown { type_name: TYPE_NAME, found: u64::from(found) }),
     };
     Ok(Remove { device, precondition })

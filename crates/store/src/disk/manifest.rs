@@ -58,12 +58,16 @@ impl Manifest {
 
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(64 + 12 * TableId::COUNT + self.meta.len());
-        bytes.extend_from_slice(&[FORMAT, TableId::COUNT as u8]);
+        // Releases before feature level 5 reject the change log's table, so it is omitted while it is empty.
+        let changes = TableId::Changes.index();
+        let is_empty = (self.page_counts[changes], self.row_counts[changes]) == (1, 0);
+        let tables = if is_empty { changes } else { TableId::COUNT };
+        bytes.extend_from_slice(&[FORMAT, tables as u8]);
         bytes.extend_from_slice(&self.generation.to_le_bytes());
         bytes.extend_from_slice(&self.live_bytes.to_le_bytes());
         bytes.extend_from_slice(&self.digest.to_le_bytes());
         bytes.extend_from_slice(&self.hash_key.0);
-        for (pages, rows) in self.page_counts.iter().zip(&self.row_counts) {
+        for (pages, rows) in self.page_counts.iter().zip(&self.row_counts).take(tables) {
             bytes.extend_from_slice(&pages.to_le_bytes());
             bytes.extend_from_slice(&rows.to_le_bytes());
         }
@@ -136,8 +140,8 @@ mod tests {
     fn sample(meta: Vec<u8>) -> Manifest {
         Manifest {
             generation: 7,
-            page_counts: [1, 2, 3, 4, 5, 6, 7],
-            row_counts: [10, 20, 30, 40, 50, 60, 70],
+            page_counts: [1, 2, 3, 4, 5, 6, 7, 1],
+            row_counts: [10, 20, 30, 40, 50, 60, 70, 0],
             live_bytes: 1_234,
             digest: 0x0102_0304_0506_0708_090A_0B0C_0D0E_0F10,
             hash_key: HashKey([9; 16]),
@@ -147,8 +151,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn manifest_round_trips(meta: Vec<u8>) {
-            let manifest = sample(meta);
+        fn manifest_round_trips(meta: Vec<u8>, pages in 1..3u32, rows in 0..2u64) {
+            let mut manifest = sample(meta);
+            (manifest.page_counts[7], manifest.row_counts[7]) = (pages, rows);
             prop_assert_eq!(Manifest::decode(&manifest.encode()), Ok(manifest));
         }
 

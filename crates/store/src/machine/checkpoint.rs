@@ -21,8 +21,8 @@ use super::view::{RowDamage, decode_device};
 use crate::pages::{Root, TableId};
 use crate::raft::{codec, log_id};
 
-/// Sanity limit for reply sequence numbers. At a million per second, it lasts about 290,000 years.
-const REPLY_SEQUENCE_MAX: u64 = u64::MAX / 2;
+/// Sanity limit for the sequence numbers of replies and changes. At a million per second, it lasts about 290,000 years.
+const SEQUENCE_MAX: u64 = u64::MAX / 2;
 
 /// A checkpoint is intact but does not contain a valid directory.
 #[derive(Debug, thiserror::Error)]
@@ -54,6 +54,7 @@ pub(crate) fn encode_meta(meta: &MachineMeta) -> Vec<u8> {
         replies_next: meta.replies.end,
         next_migration: meta.migrations.next_no().0,
         feature_level: meta.cluster.map_or(0, |cluster| cluster.feature_level),
+        changes: meta.changes,
     }
     .encode_to_vec()
 }
@@ -88,9 +89,16 @@ pub(crate) fn decode_meta<M>(
         u16::try_from(stored.next_scope).map_err(|e| invalid(format!("next scope number: {e}")))?;
     let reply_count = stored.replies_next.checked_sub(stored.replies_first);
     let reply_rows = rows.row_count(TableId::Replies);
-    if reply_count != Some(reply_rows) || stored.replies_next > REPLY_SEQUENCE_MAX {
+    if reply_count != Some(reply_rows) || stored.replies_next > SEQUENCE_MAX {
         let (first, next) = (stored.replies_first, stored.replies_next);
         return Err(invalid(format!("reply range {first} to {next} does not match {reply_rows} reply rows")));
+    }
+    let (log, change_rows) = (stored.changes.unwrap_or_default(), rows.row_count(TableId::Changes));
+    if log.first_row.checked_add(change_rows) != Some(log.next_row) || log.next_row > SEQUENCE_MAX {
+        let (first, next) = (log.first_row, log.next_row);
+        return Err(invalid(format!(
+            "change range {first} to {next} does not match {change_rows} change rows"
+        )));
     }
     let mut topology = Topology::default();
     let mut nodes = BTreeMap::new();
@@ -114,6 +122,7 @@ pub(crate) fn decode_meta<M>(
         migrations: Arc::new(migrations),
         nodes: Arc::new(nodes),
         forgotten_until: stored.forgotten_until_ms.map(Timestamp),
+        changes: stored.changes,
         label_sets: Arc::new(label_sets),
         counters,
         replies: stored.replies_first..stored.replies_next,

@@ -25,6 +25,7 @@ pub(super) fn reset(
         return Ok(());
     }
     cap_evidence(working, Timestamp::from_seconds(now.seconds()))?;
+    super::changes::cap_times(working, meta, now)?;
     let changes: Vec<_> = meta.migrations.iter().flat_map(|migration| cap_timers(migration, now)).collect();
     for change in &changes {
         write_migration(working, meta, change)?;

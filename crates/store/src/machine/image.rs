@@ -11,11 +11,13 @@ use super::checkpoint::{CheckpointError, decode_meta};
 use super::keys;
 use super::level::{FIRST_LEVEL, FeatureLevels};
 use super::meta::{ClusterIdentity, MachineMeta};
+use super::reader::Snapshot;
 use super::restore::RestoreError;
 use super::writer::EntryApplier;
 use crate::disk::{self, ChunkLoader, DataDir, Manifest, OpenOptions};
 use crate::log::{LogError, LogStore, PurgeGate};
 use crate::pages::{HashKey, LoadedTables, Pages, TableId};
+use crate::raft::Entry;
 
 /// Entries read and applied at a time.
 const REPLAY_BATCH: u64 = 32;
@@ -56,6 +58,18 @@ impl Image {
         Ok((Self::new(applier.pages)?, None))
     }
 
+    /// Applies `entries` to `image`, or to an empty directory. They must include the genesis entry then.
+    pub fn replay(image: Option<Self>, entries: &[Entry]) -> Result<Self, RestoreError> {
+        let mut applier =
+            EntryApplier::new(image.map_or_else(empty_pages, |image| image.pages), FEATURE_LEVEL);
+        applier.apply(entries)?;
+        Self::new(applier.pages)
+    }
+
+    pub fn snapshot(&self) -> Snapshot {
+        Snapshot { root: Arc::clone(self.pages.root()) }
+    }
+
     fn without_log(
         pages: Pages<MachineMeta>,
         damage: String,
@@ -93,8 +107,12 @@ fn load_checkpoint(dir: &Arc<DataDir>, log: Option<&LogStore>) -> Result<Pages<M
     match disk::open(dir, &OpenOptions { expected, ..OpenOptions::new(keys::row_hash) }) {
         Ok(opened) if opened.generation > 0 => decode_pages(opened.contents, &opened.meta),
         Err(error) if !error.is_damage() || log.is_none_or(|log| log.purged().is_some()) => Err(error.into()),
-        _ => Ok(Pages::new(HashKey([0; 16]), keys::row_hash, MachineMeta::new(REPLIES_MAX))),
+        _ => Ok(empty_pages()),
     }
+}
+
+fn empty_pages() -> Pages<MachineMeta> {
+    Pages::new(HashKey([0; 16]), keys::row_hash, MachineMeta::new(REPLIES_MAX))
 }
 
 fn decode_pages(contents: LoadedTables, meta: &[u8]) -> Result<Pages<MachineMeta>, RestoreError> {

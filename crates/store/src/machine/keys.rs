@@ -43,6 +43,7 @@ pub(crate) fn row_hash(key: &HashKey, table: TableId, row_key: &[u8]) -> u64 {
             Ok(seq) => page_hash(key, &(u64::from_be_bytes(seq) >> REPLY_GROUP_BITS).to_be_bytes()),
             Err(_) => page_hash(key, row_key),
         },
+        TableId::Changes => super::changes::row_hash(key, row_key),
         TableId::Replies | TableId::Objects | TableId::LabelSets | TableId::Migrations => {
             page_hash(key, row_key)
         }
@@ -205,6 +206,6 @@ mod tests {
         let plain = 10_067_422_116_802_573_071;
         let [device, registration, order] =
             [14_731_887_778_408_455_392, 2_712_606_852_635_746_281, 11_377_018_941_990_474_083];
-        assert_eq!(hashes, [device, registration, plain, order, plain, plain, plain]);
+        assert_eq!(hashes, [device, registration, plain, order, plain, plain, plain, 0]);
     }
 }

@@ -55,6 +55,8 @@ pub struct MachineMeta {
     pub nodes: Arc<BTreeMap<u64, NodeRecord>>,
     /// The latest timestamp in the request ID of any evicted reply.
     pub forgotten_until: Option<Timestamp>,
+    /// `None` below feature level 5.
+    pub(crate) changes: Option<berth_proto::internal::ChangeLog>,
     pub(crate) label_sets: Arc<LabelSets>,
     pub(crate) counters: Counters,
     /// Sequence numbers of the replies that are stored to deduplicate retries.

@@ -64,7 +64,7 @@ impl DirectoryReader {
 /// The directory at one revision. Its methods return [`RowDamage`] if a row fails to decode.
 #[derive(Clone)]
 pub struct Snapshot {
-    root: Arc<Root<MachineMeta>>,
+    pub(super) root: Arc<Root<MachineMeta>>,
 }
 
 /// A query on a [`View`]. This is a trait because a closure cannot be generic over the view type.
@@ -95,6 +95,10 @@ pub enum RecountError {
 }
 
 impl Snapshot {
+    pub(super) fn rows(&self) -> &Root<MachineMeta> {
+        &self.root
+    }
+
     pub fn meta(&self) -> &MachineMeta {
         self.root.meta()
     }

@@ -6,12 +6,12 @@ use std::sync::Arc;
 
 use berth_core::migration::pause_after_restore;
 use berth_core::{Epoch, FEATURE_LEVEL, Mapping, RequestId, Revision, Timestamp};
-use berth_proto::disk::encode_mapping;
+use berth_proto::disk::{decode_mapping, encode_mapping};
 use uuid::Uuid;
 
+use super::changes::{self, Record};
 use super::checkpoint::{CheckpointError, encode_meta, encode_node, for_each_row};
 use super::keys::{self, ObjectRow};
-use super::view::decode_device;
 use super::writer::write_migration;
 use super::{
     ApplyError, AzureHold, ClusterIdentity, Image, MachineMeta, NodeRecord, RowDamage, UnsupportedLevel,
@@ -76,8 +76,18 @@ pub struct Restored {
 impl Image {
     /// Writes the pages and the log to the new directory `path`. The caller adds the identity file. Blocking.
     pub fn restore(mut self, path: &Path, options: &RestoreOptions) -> Result<Restored, RestoreError> {
+        let position = self.detach(options)?;
+        let (root, dir) = (self.pages.root(), Arc::new(DataDir::lock(path)?));
+        let generation = disk::write_initial(&dir, root, &encode_meta(root.meta()))?;
+        let log = LogStore::open(&dir.path().join("log"), PurgeGate::closed())?;
+        log.start_after(position, generation, position.index)?;
+        Ok(Restored { cluster: self.cluster, node_id: position.index, revision: root.meta().revision })
+    }
+
+    /// Turns the image into the state of the restored cluster, in memory. Returns its log position.
+    pub fn detach(&mut self, options: &RestoreOptions) -> Result<LogId, RestoreError> {
         let mut meta = self.meta().clone();
-        let image_time = meta.log_time;
+        let (image_revision, image_time) = (meta.revision, meta.log_time);
         let previous_epoch = options.known_epoch.max(self.cluster.restore_epoch.into());
         let (restore_epoch, revision) = next_position(previous_epoch, meta.revision, options.now_ms)?;
         let id = options.new_cluster.unwrap_or(self.cluster.id);
@@ -87,7 +97,8 @@ impl Image {
         meta.azure_hold = meta.azure_hold.max(Some(hold));
         (meta.cluster, meta.revision, meta.log_time) = (Some(cluster), revision, Timestamp(options.now_ms));
 
-        raise_epochs(&mut self.pages, &meta)?;
+        let time = meta.log_time.max(image_time);
+        raise_epochs(&mut self.pages, &mut meta, Record::restore(image_revision, image_time), time)?;
         let mut working = self.pages.working();
         expire_request_ids(&mut working, &mut meta)?;
         for migration in Arc::clone(&meta.migrations).open() {
@@ -96,15 +107,12 @@ impl Image {
             }
         }
         // If the image is dated in the future, the first leader must notice that and reset the clock.
-        meta.log_time = meta.log_time.max(image_time);
+        meta.log_time = time;
+        changes::start_if_due(&mut meta);
         let position = replace_members(&mut working, &mut meta, &options.node)?;
-        let root = working.publish(meta);
-
-        let dir = Arc::new(DataDir::lock(path)?);
-        let generation = disk::write_initial(&dir, &root, &encode_meta(root.meta()))?;
-        let log = LogStore::open(&dir.path().join("log"), PurgeGate::closed())?;
-        log.start_after(position, generation, position.index)?;
-        Ok(Restored { cluster, node_id: position.index, revision })
+        working.publish(meta);
+        self.cluster = cluster;
+        Ok(position)
     }
 }
 
@@ -118,8 +126,13 @@ fn next_position(epoch: u64, revision: Revision, now_ms: u64) -> Result<(u32, Re
 }
 
 /// Sets every mapping's epoch to the new revision. An epoch never exceeds its cluster's revision, so this is
-/// higher than any epoch that a client has seen.
-fn raise_epochs(pages: &mut Pages<MachineMeta>, meta: &MachineMeta) -> Result<(), RestoreError> {
+/// higher than any epoch that a client has seen. The new rows have no pending flips, so `record` takes those over.
+fn raise_epochs(
+    pages: &mut Pages<MachineMeta>,
+    meta: &mut MachineMeta,
+    mut record: Record,
+    time: Timestamp,
+) -> Result<(), RestoreError> {
     let (table, revision, mut value) = (TableId::Devices, meta.revision, Vec::new());
     // Rows keep their length, so no page splits.
     let count = pages.root().page_count(table);
@@ -128,13 +141,15 @@ fn raise_epochs(pages: &mut Pages<MachineMeta>, meta: &MachineMeta) -> Result<()
         for number in first..count.min(first + REWRITE_BATCH) {
             let Some(page) = working.base().rows_in_page(table, number) else { continue };
             for (key, row) in page.rows() {
+                let stored = decode_mapping(row).map_err(|e| RowDamage::new(table, e))?;
                 let mapping =
-                    Mapping { epoch: Epoch(revision.0), revision, ..decode_device(&meta.migrations, row)? };
+                    Mapping { epoch: Epoch(revision.0), revision, ..record.defer_flips(meta, key, stored) };
                 value.clear();
                 encode_mapping(&mapping, &mut value).map_err(|e| RowDamage::new(table, e))?;
                 working.put(table, working.hash_of(table, key), key, &value)?;
             }
         }
+        std::mem::take(&mut record).append(&mut working, meta, (revision, time), &[])?;
         working.publish(meta.clone());
     }
     Ok(())

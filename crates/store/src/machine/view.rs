@@ -102,6 +102,12 @@ pub(crate) fn device(
     }
 }
 
+/// Returns a device's mapping as its row stores it, without pending flips.
+pub(crate) fn stored_device(rows: &impl RowSource, id: &[u8]) -> Result<Option<Mapping>, RowDamage> {
+    let row = rows.get(TableId::Devices, keys::lowercase_hash(&rows.key(), id), id);
+    row.map(|row| disk::decode_mapping(&row)).transpose().map_err(|e| RowDamage::new(TableId::Devices, e))
+}
+
 /// Decodes a device row. For a migration member, also applies the wave's flips that the row does not yet
 /// reflect.
 pub(crate) fn decode_device(migrations: &Migrations, value: &[u8]) -> Result<Mapping, RowDamage> {

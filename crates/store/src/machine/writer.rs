@@ -7,7 +7,6 @@ use berth_core::migration::MigrationChange;
 use berth_core::{ChunkNo, Decision, Delta, MigrationNo, Revision, Timestamp, TopologyChange, decide};
 use berth_proto::disk;
 
-use super::clock;
 use super::effects::{self, Effects};
 use super::hold::AzureHold;
 use super::keys::{self, MigrationRow, ObjectRow};
@@ -15,6 +14,7 @@ use super::level::{FIRST_LEVEL, FeatureLevels, UnsupportedLevel};
 use super::meta::{ClusterIdentity, MachineMeta, NodeRecord};
 use super::samples::{StateSample, StateSamples};
 use super::view::{RowDamage, RowSource, RowView, piece_count};
+use super::{changes, clock};
 use crate::pages::{HashKey, PageError, Pages, TableId, WorkingSet};
 use crate::payload::{Admit, Frame, Genesis, PayloadError, RaiseLevel};
 use crate::raft::{CommandResult, Entry, EntryPayload, EntryResults, StoredMembership};
@@ -168,6 +168,7 @@ fn apply_entry(
                     meta.azure_hold.take_if(|hold| *hold == AzureHold::UntilSweep);
                 }
                 Frame::ResetClock { stamp_ms } => clock::reset(working, meta, Timestamp(stamp_ms))?,
+                Frame::TrimHistory { bytes_max, .. } => changes::trim(working, meta, bytes_max)?,
                 Frame::Admit(admit) => admit_node(working, meta, index, &admit)?,
                 Frame::RaiseLevel(raise) => {
                     raise_level(meta, &raise, supported_level)
@@ -176,6 +177,7 @@ fn apply_entry(
             }
         }
     }
+    changes::start_if_due(meta);
     meta.applied = Some(entry.log_id);
     tracing::debug!(index, commands = applied.results.len(), revision = meta.revision.0, "applied");
     Ok(applied)
@@ -213,6 +215,7 @@ fn apply_proposal(
     }
     let result = match decision {
         Decision::Accepted { outcome, delta } => {
+            changes::record_command(working, meta, proposal, &outcome, &delta)?;
             write_delta(working, meta, &delta, revision)?;
             Ok(outcome)
         }

@@ -47,8 +47,10 @@ pub(super) fn begin_entry(log: &AuditLog, payload: &Payload) -> Option<PendingRe
         }
         Frame::ReleaseHold { .. } => ("cluster.resume_azure_writes", Value::Null),
         Frame::ResetClock { .. } => ("cluster.reset_clock", Value::Null),
-        // An admission only prepares `cluster.add`. The membership manager writes no other frames.
-        Frame::Admit(_) | Frame::Genesis(_) | Frame::Commands { .. } => return None,
+        // An admission only prepares `cluster.add`, and a trim is routine. The membership manager writes no other frames.
+        Frame::Admit(_) | Frame::TrimHistory { .. } | Frame::Genesis(_) | Frame::Commands { .. } => {
+            return None;
+        }
     };
     Some(log.begin(action, "cluster".to_owned(), details))
 }

@@ -112,7 +112,10 @@ impl RaftStateMachine<BerthConfig> for MemoryMachine {
                             let id = admit.node_id.unwrap_or(entry.log_id.index());
                             state.nodes.entry(id).or_insert(admit.incarnation);
                         }
-                        Frame::RaiseLevel(_) | Frame::ReleaseHold { .. } | Frame::ResetClock { .. } => {}
+                        Frame::RaiseLevel(_)
+                        | Frame::ReleaseHold { .. }
+                        | Frame::ResetClock { .. }
+                        | Frame::TrimHistory { .. } => {}
                     },
                 }
                 let (stamp_ms, digest) = (state.stamp_ms, state.commands.len() as u128);
