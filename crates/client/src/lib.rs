@@ -48,6 +48,7 @@ mod routing;
 mod session;
 mod topology;
 mod trace;
+mod watch;
 
 pub use berth_azure::{CredentialError, KeySource};
 pub use berth_proto::v1;
@@ -71,6 +72,7 @@ pub use resolver::{
     ResolverError, ResolverOptions, ResolverStats, Source, WithDevice, WithDeviceLayer,
 };
 pub use trace::in_trace;
+pub use watch::Watch;
 
 // A re-export, because a `#[deprecated]` type alias would break `use berth_client::Seen::*`.
 /// Deprecated name of [`HubFailureKind`].

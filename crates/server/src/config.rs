@@ -55,6 +55,8 @@ pub struct Config {
     pub ballast_bytes: u64,
     /// Interval between integrity checks of memory and disk. `None` disables them.
     pub scrub_interval: Option<Duration>,
+    /// Size above which the leader deletes the oldest changes.
+    pub history_bytes: u64,
     pub azure: AzureConfig,
     /// `None` disables scheduled backups.
     pub backup: Option<BackupConfig>,

@@ -30,6 +30,7 @@ mod scan;
 mod sweep;
 mod topology;
 mod walk;
+mod watch;
 
 use std::sync::Arc;
 
@@ -68,6 +69,7 @@ pub struct Api {
     balance_lock: Arc<tokio::sync::Mutex<()>>,
     finalized_counts: migration::FinalizedCounts,
     source_probes: migration::SourceProbes,
+    watches: Arc<watch::WatchShared>,
 }
 
 impl Api {
@@ -76,6 +78,7 @@ impl Api {
         reconciler: Reconciler,
         doctor: Doctor,
         azure: &berth_reconcile::AzureConfig,
+        history_bytes_max: u64,
     ) -> Self {
         Self {
             directory,
@@ -88,6 +91,7 @@ impl Api {
             balance_lock: Arc::default(),
             finalized_counts: Arc::default(),
             source_probes: Arc::default(),
+            watches: Arc::new(watch::WatchShared::new(history_bytes_max)),
         }
     }
 

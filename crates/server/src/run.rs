@@ -7,6 +7,7 @@
 
 mod checkpoints;
 mod descriptors;
+mod history;
 mod open;
 mod startup;
 mod tasks;
@@ -266,6 +267,8 @@ impl Node {
         );
         background.register_sampler(&metrics, &reconciler);
         background.spawn(&mut tasks);
+        tasks
+            .spawn(history::trim_history(Arc::clone(&raft), directory.clone(), config.history_bytes).boxed());
         tasks.spawn(reconciler.clone().watch_terms());
         tasks.spawn(reconciler.clone().share_back_offs());
         tasks.spawn(reconciler.clone().watch_hold());
@@ -282,7 +285,13 @@ impl Node {
         );
 
         let doctor = Doctor::new(reconciler.clone(), &config.azure)?;
-        let api = Arc::new(Api::new(directory.clone(), reconciler.clone(), doctor, &config.azure));
+        let api = Arc::new(Api::new(
+            directory.clone(),
+            reconciler.clone(),
+            doctor,
+            &config.azure,
+            config.history_bytes,
+        ));
         hook.serve(api.allocator());
         let cluster = ClusterApi::new(
             Api::clone(&api),

@@ -17,7 +17,9 @@ use crate::audit::{AuditLog, AuditResult, AuditedCall, CallInfo};
 /// New write and admin methods are audited by default.
 pub(super) fn is_audited(method: Method) -> bool {
     match method.name() {
-        "berth.v1.DeviceService/Export" | "berth.v1.ClusterService/Backup" => true,
+        "berth.v1.DeviceService/Export"
+        | "berth.v1.WatchService/Watch"
+        | "berth.v1.ClusterService/Backup" => true,
         // Front-ends call these as often as lookups. The repairs that follow a report have their own lines.
         "berth.v1.LookupService/Report" | "berth.v1.ReconcileService/GrantOperations" => false,
         _ => method.mutates || method.class == CallClass::Writes,

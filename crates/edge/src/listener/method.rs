@@ -229,7 +229,7 @@ fn classify(service: &str, method: &str) -> CallClass {
         // These may wait for Azure and must not hold a lookup permit while they do.
         ("LookupService", "Report") | ("ReconcileService", "ReconcileDevice") => CallClass::Writes,
         ("RoutingService", "ApplyWithRouting") => CallClass::Writes,
-        ("LookupService" | "RoutingService" | "DriftService", _) => CallClass::Lookups,
+        ("LookupService" | "RoutingService" | "DriftService" | "WatchService", _) => CallClass::Lookups,
         ("AccessService", "WhoAmI") => CallClass::Standard,
         ("DoctorService", _) => CallClass::Admin,
         ("DeviceService", "List" | "Import" | "Export") => CallClass::Bulk,
@@ -268,7 +268,7 @@ fn mutates(class: CallClass, method: &str) -> bool {
 
 fn idle_timeout(class: CallClass, method: &str) -> Option<Duration> {
     match (class, method) {
-        // Health may never change. HTTP/2 pings detect dead clients.
+        // Health may never change, and a stalled watch holds little. HTTP/2 pings detect dead clients.
         (_, "Watch") => None,
         // A gateway keeps its lookup stream open through quiet periods.
         (CallClass::Streams, _) => Some(Duration::from_secs(900)),

@@ -35,6 +35,9 @@ pub struct StoreMetrics {
     pub live_bytes: IntGauge,
     pub pages: IntGauge,
     pub pinned_roots: IntGauge,
+    pub history_bytes: IntGauge,
+    pub history_start_revision: IntGauge,
+    pub history_start_seconds: IntGauge,
     pub disk_bytes: IntGauge,
     pub log_bytes: IntGauge,
     pub checkpoint_generation: IntGauge,
@@ -108,8 +111,27 @@ impl StoreMetrics {
         registry.register("pages", "Number of pages in memory", store.pages.clone());
         registry.register(
             "pinned_roots",
-            "Snapshots pinned for lists and exports",
+            "Snapshots pinned for lists, exports and watches",
             store.pinned_roots.clone(),
+        );
+        registry.register_with_unit(
+            "history",
+            "Size of the history",
+            bytes.clone(),
+            store.history_bytes.clone(),
+        );
+        let revision = store.history_start_revision.clone();
+        registry.register(
+            "history_start_revision",
+            "The history holds every change after this revision",
+            revision,
+        );
+        let time = store.history_start_seconds.clone();
+        registry.register_with_unit(
+            "history_start_timestamp",
+            "Unix time at which the history starts",
+            seconds.clone(),
+            time,
         );
         registry.register_with_unit(
             "disk",

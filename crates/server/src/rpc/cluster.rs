@@ -115,6 +115,7 @@ impl ClusterApi {
             fullest: places.flat_map(|places| places.iter().take(FULLEST_MAX).cloned()).collect(),
             migrations: observed.migrations,
             backup: self.monitor.backups.get().map(|state| state.status()),
+            history: self.api.history_extent(&snapshot),
             restore_epoch: cluster.map_or(0, |cluster| cluster.restore_epoch.into()),
             uptime: Some(duration_message(self.started.elapsed())),
         }

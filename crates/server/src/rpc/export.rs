@@ -5,7 +5,7 @@ use berth_edge::audit;
 use berth_proto::SnapshotToken;
 use berth_proto::convert::Consistency;
 use berth_proto::error::ApiError;
-use berth_proto::v1::{ExportRequest, ExportResponse, ResponseHeader};
+use berth_proto::v1::{DeviceFilter, ExportRequest, ExportResponse, ResponseHeader};
 use berth_store::machine::Snapshot;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -83,18 +83,21 @@ impl Api {
 }
 
 fn audit_details(request: &ExportRequest, partitions: u32) -> serde_json::Value {
-    let filter = request.filter.as_ref().map(|filter| {
-        let statuses: std::collections::BTreeSet<_> =
-            filter.statuses().map(|status| status.as_str_name()).collect();
-        serde_json::json!({
-            "hub": filter.hub,
-            "stamp": filter.stamp,
-            "scope": filter.scope,
-            "labels": filter.labels,
-            "statuses": statuses,
-        })
-    });
+    let filter = request.filter.as_ref().map(filter_details);
     serde_json::json!({ "filter": filter, "partition": request.partition, "partitions": partitions })
+}
+
+/// Describes a validated filter for the audit log.
+pub(super) fn filter_details(filter: &DeviceFilter) -> serde_json::Value {
+    let statuses: std::collections::BTreeSet<_> =
+        filter.statuses().map(|status| status.as_str_name()).collect();
+    serde_json::json!({
+        "hub": filter.hub,
+        "stamp": filter.stamp,
+        "scope": filter.scope,
+        "labels": filter.labels,
+        "statuses": statuses,
+    })
 }
 
 /// Returns the storage pages of a partition. Every page is in exactly one partition.

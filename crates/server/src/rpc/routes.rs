@@ -13,6 +13,7 @@ use berth_proto::v1::migration_service_server::MigrationService;
 use berth_proto::v1::reconcile_service_server::ReconcileService;
 use berth_proto::v1::routing_service_server::RoutingService;
 use berth_proto::v1::topology_service_server::TopologyService;
+use berth_proto::v1::watch_service_server::WatchService;
 
 use super::dispatch::{MethodRouter, SizeLimits};
 use super::{Api, ClusterApi, LOOKUP_BYTES_MAX, RESPONSE_BYTES_MAX};
@@ -84,6 +85,9 @@ fn routers(api: &Arc<Api>, cluster: &Arc<ClusterApi>) -> Vec<MethodRouter> {
                 list_hubs, update_hub, delete_hub, create_scope, get_scope, list_scopes, update_scope,
                 delete_scope, create_route, get_route, list_routes, update_route, delete_route, apply,
                 set_state, get_capacity, suggest_placement;
+        }),
+        service!(api, WatchService, BULK {
+            server_streaming: watch;
         }),
     ]
 }

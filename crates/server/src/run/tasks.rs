@@ -137,6 +137,10 @@ fn sample_store(metrics: &Metrics, machine: &MachineHandle, log_bytes: u64, dire
     gauges.live_bytes.set(gauge_value(snapshot.live_bytes()));
     gauges.pages.set(gauge_value(snapshot.page_count()));
     gauges.pinned_roots.set(gauge_value(directory.pins().count() as u64));
+    let start = snapshot.history_start().unwrap_or_default();
+    gauges.history_bytes.set(gauge_value(snapshot.history_bytes()));
+    gauges.history_start_revision.set(gauge_value(start.revision));
+    gauges.history_start_seconds.set(start.time.map_or(0, |time| time.seconds));
     gauges.disk_bytes.set(gauge_value(disk.disk_bytes));
     gauges.log_bytes.set(gauge_value(log_bytes));
     gauges.checkpoint_generation.set(gauge_value(disk.generation));

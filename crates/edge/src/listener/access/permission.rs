@@ -60,6 +60,7 @@ const TABLE: &[(&str, Permission, &[&str])] = &[
     ("ReconcileService", Needs(Viewer), &["ListDrift", "GetSweep", "GetBudget"]),
     ("ReconcileService", Needs(Operator), &["ResolveDrift", "StartSweep", "CancelSweep", "ResumeAzureWrites"]),
 
+    ("WatchService", Needs(Viewer), &["Watch"]),
     ("DriftService", Needs(Viewer), &["GetDriftSummary"]),
     ("DoctorService", Needs(Viewer), &["Diagnose"]),
 

@@ -1,0 +1,197 @@
+//! Feeds one watch stream. It holds no snapshot while it sends, so a stalled consumer delays nothing.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use berth_consensus::directory::{FreshSnapshot, GateState};
+use berth_core::Revision;
+use berth_proto::ReadToken;
+use berth_proto::convert::Consistency;
+use berth_proto::error::ApiError;
+use berth_proto::v1::{ResponseHeader, WatchResponse};
+use berth_store::machine::{Delivery, Snapshot, Watcher};
+use futures_util::FutureExt;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::{Instant, sleep};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use super::history_error;
+use crate::rpc::Api;
+use crate::rpc::common::task_failed;
+
+/// An isolated node ends its streams after this time.
+const STALENESS_MAX: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which an idle stream checks the two times above.
+const IDLE_TICK: Duration = Duration::from_millis(500);
+/// Streams that can read old records at the same time.
+const SCANS_MAX: usize = 2;
+/// A stream that has caught up pauses this long for each open stream. Under load, it then sends many changes at once,
+/// and the streams leave the CPU to lookups.
+const PAUSE_PER_STREAM: Duration = Duration::from_micros(500);
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+
+pub type Responses = ReceiverStream<Result<WatchResponse, Status>>;
+
+/// The state that a node's streams share.
+pub(in crate::rpc) struct WatchShared {
+    pub(super) history_bytes_max: u64,
+    scans: Semaphore,
+    streams: AtomicU32,
+}
+
+impl WatchShared {
+    pub(in crate::rpc) fn new(history_bytes_max: u64) -> Self {
+        Self { history_bytes_max, scans: Semaphore::new(SCANS_MAX), streams: AtomicU32::new(0) }
+    }
+}
+
+struct Feed {
+    api: Api,
+    sender: mpsc::Sender<Result<WatchResponse, Status>>,
+    /// The header of the latest read.
+    header: ResponseHeader,
+    token: Option<ReadToken>,
+    /// The ID and revision of the pinned snapshot that the watcher reads.
+    pin: Option<(u64, Revision)>,
+    sent_at: Instant,
+}
+
+impl Api {
+    pub(super) fn spawn_stream(
+        &self,
+        fresh: &FreshSnapshot,
+        watcher: Watcher,
+        until: Option<Revision>,
+    ) -> Result<Responses, ApiError> {
+        let (sender, receiver) = mpsc::channel(1);
+        let snapshot = &fresh.snapshot;
+        let token = self.directory.token(snapshot, snapshot.revision());
+        self.watches.streams.fetch_add(1, Ordering::Relaxed);
+        let (api, header, sent_at) = (self.clone(), self.header(fresh), Instant::now());
+        let mut feed = Feed { api, sender, header, token, pin: None, sent_at };
+        if watcher.fixed_snapshot().is_some() {
+            feed.pin(snapshot.clone(), snapshot.revision())?;
+        }
+        let mut first = watcher.progress();
+        first.message.history = self.history_extent(snapshot);
+        let task = async move {
+            feed.send(first).await;
+            if let Err(error) = feed.run(watcher, until).await {
+                let sender = feed.sender.clone();
+                drop(feed);
+                let _ = sender.send(Err(error.into())).await;
+            }
+        };
+        tokio::spawn(task.boxed());
+        Ok(ReceiverStream::new(receiver))
+    }
+}
+
+impl Feed {
+    /// Runs until the watcher has passed `until`, or the client disconnects.
+    async fn run(&mut self, mut watcher: Watcher, until: Option<Revision>) -> Result<(), ApiError> {
+        let directory = self.api.directory.clone();
+        let (mut positions, mut serving) = (directory.positions(), directory.serving().watch());
+        while !self.sender.is_closed() {
+            let fresh = directory.read(Consistency::Bounded(STALENESS_MAX)).await?;
+            let head = fresh.snapshot.revision();
+            self.header = self.api.header(&fresh);
+            let snapshot = self.snapshot_for(&watcher, fresh.snapshot)?;
+            let deliveries;
+            (watcher, deliveries) = self.step(watcher, snapshot).await?;
+            for delivery in deliveries {
+                self.send(delivery).await;
+            }
+            if watcher.fixed_snapshot().is_none() {
+                self.unpin();
+            }
+            if until.is_some_and(|until| watcher.has_passed(until)) {
+                let message = WatchResponse { complete: true, ..WatchResponse::default() };
+                self.send(Delivery { message, ..watcher.progress() }).await;
+                break;
+            }
+            if self.sent_at.elapsed() >= PROGRESS_INTERVAL {
+                self.send(watcher.progress()).await;
+            }
+            if !watcher.has_passed(head) {
+                tokio::task::yield_now().await;
+                continue;
+            }
+            let others = self.api.watches.streams.load(Ordering::Relaxed).saturating_sub(1);
+            if others > 2 {
+                sleep((PAUSE_PER_STREAM * others).min(PAUSE_MAX)).await;
+            }
+            tokio::select! {
+                Ok(_) = positions.wait_for(|position| position.revision > head) => {}
+                // The next read fails, and the client receives that error.
+                _ = serving.wait_for(|state| *state == GateState::Stopping) => {}
+                () = sleep(IDLE_TICK) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `newest`, or the pinned snapshot if the watcher needs one.
+    fn snapshot_for(&mut self, watcher: &Watcher, newest: Snapshot) -> Result<Snapshot, ApiError> {
+        match (self.pin, watcher.fixed_snapshot()) {
+            (Some((pin, revision)), _) => {
+                let pinned = self.api.directory.pins().find(pin);
+                Ok(pinned.ok_or(ApiError::SnapshotExpired { revision: revision.0 })?.snapshot)
+            }
+            (None, Some(revision)) => self.pin(newest, revision),
+            (None, None) => Ok(newest),
+        }
+    }
+
+    fn pin(&mut self, newest: Snapshot, at_least: Revision) -> Result<Snapshot, ApiError> {
+        let pinned = self.api.directory.pins().hold_since(newest, at_least, 1)?;
+        self.pin = Some((pinned.pin, pinned.snapshot.revision()));
+        Ok(pinned.snapshot)
+    }
+
+    fn unpin(&mut self) {
+        if let Some((pin, _)) = self.pin.take() {
+            self.api.directory.pins().release(pin);
+        }
+    }
+
+    async fn step(
+        &self,
+        mut watcher: Watcher,
+        snapshot: Snapshot,
+    ) -> Result<(Watcher, Vec<Delivery>), ApiError> {
+        let is_live = watcher.is_live(&snapshot);
+        let step = move || {
+            let deliveries = watcher.step(&snapshot).map_err(history_error)?;
+            Ok((watcher, deliveries))
+        };
+        if is_live {
+            return step();
+        }
+        let _permit = self.api.watches.scans.acquire().await;
+        tokio::task::spawn_blocking(step).await.map_err(|error| task_failed(&error))?
+    }
+
+    async fn send(&mut self, delivery: Delivery) {
+        let Delivery { revision, is_resumable, is_initial, mut message } = delivery;
+        let token = |is_set: bool| {
+            let token = self.token.filter(|_| is_set);
+            token.map(|token| ReadToken { revision, ..token }.encode()).unwrap_or_default()
+        };
+        message.initial_token = token(is_initial);
+        message.header =
+            Some(ResponseHeader { token: token(is_resumable), revision: revision.0, ..self.header.clone() });
+        // `run` notices a closed channel.
+        let _ = self.sender.send(Ok(message)).await;
+        self.sent_at = Instant::now();
+    }
+}
+
+impl Drop for Feed {
+    fn drop(&mut self) {
+        self.unpin();
+        self.api.watches.streams.fetch_sub(1, Ordering::Relaxed);
+    }
+}
