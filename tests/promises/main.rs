@@ -3,6 +3,7 @@
 
 mod allocation;
 mod balance;
+mod changes;
 mod checker;
 mod histories;
 mod identity;

@@ -2,7 +2,7 @@
 //!
 //! A [`ShadowModel`] tracks each member individually, without flip counters. Every step is compared with it.
 
-mod run;
+pub(crate) mod run;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -91,7 +91,7 @@ impl MigrationRun {
 }
 
 /// A single-wave cut-over of listed devices.
-pub(super) fn cut_over(target: Target) -> MigrationSpec {
+pub(crate) fn cut_over(target: Target) -> MigrationSpec {
     MigrationSpec {
         name: String::new(),
         mode: Mode::CutOver,
