@@ -112,8 +112,8 @@ fn page_layout_and_hashes() {
 fn manifests() {
     let manifest = Manifest {
         generation: 5,
-        page_counts: [1, 2, 3, 4, 5, 6, 7],
-        row_counts: [8, 9, 10, 11, 12, 13, 14],
+        page_counts: [1, 2, 3, 4, 5, 6, 7, 1],
+        row_counts: [8, 9, 10, 11, 12, 13, 14, 0],
         live_bytes: 4_096,
         digest: 15,
         hash_key: KEY,

@@ -125,6 +125,7 @@ goldens! {
     )) => "1a070a05080410ac02";
     read_index_response: internal::ReadIndexResponse { at: position(4, 300), sample: None } => "0a05080410ac02";
     checkpoint_meta: internal::CheckpointMeta {
+        changes: None,
         azure_hold: 0,
         applied_term: 4,
         applied_index: 300,
