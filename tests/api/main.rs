@@ -9,6 +9,7 @@ mod migrations;
 mod reports;
 mod stall;
 mod topology;
+mod watch;
 
 use std::collections::BTreeMap;
 

@@ -85,3 +85,4 @@ mod tls;
 mod tokens;
 mod topology;
 mod upgrade;
+mod watch;

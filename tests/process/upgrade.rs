@@ -18,7 +18,7 @@ const LEVEL_TIMEOUT: Duration = Duration::from_secs(1_800);
 async fn rolling_upgrade_under_load_loses_nothing() {
     let seed = seed();
     let old_binary = std::env::var("BERTH_OLD_BINARY").expect("BERTH_OLD_BINARY names an earlier release");
-    let mut cluster = Cluster::start(old_binary, 3, ClusterOptions::default());
+    let mut cluster = Cluster::start(&old_binary, 3, ClusterOptions::default());
     cluster.wait_all_ready().await;
     let old_cli = cluster.cli(0);
     let old_level = cluster.status(0).await.unwrap().feature_level;
@@ -42,9 +42,14 @@ async fn rolling_upgrade_under_load_loses_nothing() {
             assert_lost_source_is_refused(&cluster);
             assert_eq!(member_hubs(&old_cli), ["a.example", "b.example"]);
         }
+        if node == 0 {
+            catch_up_old_node_by_snapshot(&mut cluster, &old_binary, &old_cli).await;
+        }
         println!("upgraded n{} after {} writes and {} cut-overs", node + 1, load.accepted(), load.moves());
     }
     finish_and_verify(&cluster, load, "rolling upgrade", seed).await;
+
+    assert!(cluster.cli(0).fail("history m1").contains("feature level 5"));
 
     tokio::time::timeout(LEVEL_TIMEOUT, wait_for_level(&cluster))
         .await
@@ -59,9 +64,27 @@ async fn rolling_upgrade_under_load_loses_nothing() {
     wait_for_members(&old_cli, ["a.example", "a.example"]).await;
     for node in 0..3 {
         assert_eq!(cluster.cli(node).json("lookup m1 --routing")["routing"]["telemetry"], URL);
+        let changes =
+            ["m1", "m2"].map(|id| cluster.cli(node).json(&format!("history {id}"))["changes"].clone());
+        // Two changes of labels, and the second wave.
+        assert_eq!(changes.iter().map(|list| list.as_array().unwrap().len()).sum::<usize>(), 3);
         cluster.recount(node).await;
     }
     cluster.assert_equal_digests().await;
+}
+
+/// Stops the old node n3 until the upgraded leader n1 has purged the entries that it lacks.
+async fn catch_up_old_node_by_snapshot(cluster: &mut Cluster, old_binary: &str, cli: &Cli) {
+    transfer_leadership(cluster, cli, 0).await;
+    cluster.kill(2);
+    let missed = cluster.status(0).await.unwrap().last_log_index + 1;
+    while cluster.metric(0, "berth_raft_purged_index").unwrap() <= missed {
+        tokio::time::sleep(Duration::from_millis(200)).await;
+    }
+    cluster.set_binary(old_binary);
+    cluster.spawn(2);
+    cluster.wait_all_ready().await;
+    cluster.set_binary(binary());
 }
 
 /// Starts a cut-over of two devices and leaves its second wave unreleased.

@@ -6,6 +6,7 @@
 mod caller;
 mod cut_over;
 mod handover;
+mod watcher;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -145,6 +146,7 @@ impl Load {
         (0..LOCAL_READERS).for_each(|_| spawn(&mut workers, WorkerRole::Read { linearizable: false }));
         (0..cut_over_workers).for_each(|_| spawn(&mut workers, WorkerRole::CutOver));
         (0..BATCH_READERS).for_each(|_| spawn(&mut workers, WorkerRole::BatchRead));
+        spawn(&mut workers, WorkerRole::Watch);
         if shared.handover.is_some() {
             for worker in 0..HANDOVER_WORKERS {
                 let first = DEVICES + worker * HANDOVER_DEVICES;
@@ -203,6 +205,7 @@ enum WorkerRole {
     BatchWrite(Vec<Device>),
     Read { linearizable: bool },
     BatchRead,
+    Watch,
     CutOver,
     HandOver(Vec<Device>),
     Report,
@@ -241,6 +244,10 @@ impl LoadWorker {
                     let device = self.random.random_range(0..DEVICES);
                     let node = self.random.random_range(0..self.shared.endpoints.len());
                     self.look_up(node, vec![device], *linearizable).await;
+                }
+                WorkerRole::Watch => {
+                    self.watch().await;
+                    break;
                 }
                 WorkerRole::CutOver => self.run_cut_over().await,
                 WorkerRole::HandOver(devices) => self.run_handover(devices).await,

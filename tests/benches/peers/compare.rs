@@ -94,3 +94,12 @@ async fn with_build(binaries: [&str; 2], options: &Options) {
         load::interleave(title, names, options.rounds, rate).await;
     }
 }
+
+/// Each round imports the devices into a new cluster.
+pub async fn imports(binaries: [&str; 2], options: &Options) {
+    load::interleave("imported devices", ["Berth", "baseline"], options.rounds, async |build| {
+        let directory = Directory::start(binaries[build], 3, None).await;
+        options.devices as f64 / directory.import(0..options.devices).await.as_secs_f64()
+    })
+    .await;
+}

@@ -25,8 +25,11 @@ pub struct Directory {
 impl Directory {
     /// Starts a cluster with hubs but no devices.
     pub async fn start(binary: &str, nodes: usize, network: Option<Network>) -> Self {
-        let cluster =
-            Cluster::start(binary, nodes, ClusterOptions { network, ..ClusterOptions::production() });
+        Self::with_options(binary, nodes, ClusterOptions { network, ..ClusterOptions::production() }).await
+    }
+
+    pub async fn with_options(binary: &str, nodes: usize, options: ClusterOptions) -> Self {
+        let cluster = Cluster::start(binary, nodes, options);
         cluster.wait_all_ready().await;
         Caller::new(&cluster.endpoints()).create_hubs(fleet::HUBS as u32).await;
         Self { cluster }

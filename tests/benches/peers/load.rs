@@ -75,6 +75,17 @@ pub async fn compare(title: &str, shape: Shape, rounds: u32, targets: [&Target; 
 
 /// Measures two systems in turn. Prints their median rates, and the median and range of the rounds' ratios.
 pub async fn interleave(title: &str, names: [&str; 2], rounds: u32, rate: impl AsyncFn(usize) -> f64) {
+    interleave_in("/s", title, names, rounds, rate).await;
+}
+
+/// Like [`interleave`], for figures in another unit.
+pub async fn interleave_in(
+    unit: &str,
+    title: &str,
+    names: [&str; 2],
+    rounds: u32,
+    rate: impl AsyncFn(usize) -> f64,
+) {
     let mut rates = [Vec::new(), Vec::new()];
     for round in 0..rounds as usize {
         // Alternate the order, so that a drift in the machine's speed favours neither system.
@@ -84,7 +95,7 @@ pub async fn interleave(title: &str, names: [&str; 2], rounds: u32, rate: impl A
     }
     println!("{title}");
     for (name, rates) in names.iter().zip(&rates) {
-        println!("  {name:<10} {:>10.0}/s", median(rates));
+        println!("  {name:<10} {:>10.0}{unit}", median(rates));
     }
     let mut ratios: Vec<f64> = rates[0].iter().zip(&rates[1]).map(|(a, b)| a / b).collect();
     ratios.sort_by(f64::total_cmp);

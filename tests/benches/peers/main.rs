@@ -20,6 +20,7 @@ mod compare;
 mod directory;
 mod etcd;
 mod fleet;
+mod history;
 mod links;
 mod load;
 mod redis;
@@ -65,10 +66,14 @@ enum Measurement {
     Resolver,
     /// Concurrent writes, against etcd
     Writes,
+    /// Imports into new clusters, against the baseline
+    Import,
     /// Lookup latency when the nodes are 20 ms apart
     Links,
     /// The leader's CPU time for each learner that serves lookups
     Learners,
+    /// Watch streams and the history, against lookups and exports
+    History,
     /// Import, restart and catch-up with 10 times the devices
     Large,
     /// One node with 100 times the devices
@@ -93,11 +98,17 @@ async fn main() {
         option_env!("CARGO_BIN_EXE_berth_under_test").unwrap_or_default(),
     );
     compare::run(&binary, &options).await;
+    if let Some(baseline) = options.baseline.as_ref().filter(|_| options.includes(Measurement::Import)) {
+        compare::imports([&binary, baseline], &options).await;
+    }
     if options.includes(Measurement::Links) {
         links::latency(&binary).await;
     }
     if options.includes(Measurement::Learners) {
         scale::learners(&binary).await;
+    }
+    if options.includes(Measurement::History) {
+        history::run(&binary, &options).await;
     }
     if options.includes(Measurement::Large) {
         scale::large(&binary, options.devices).await;

@@ -1,0 +1,157 @@
+//! `WatchService`: positions, tokens, trimming and errors.
+
+use std::time::SystemTime;
+
+use berth_client::{Watch, at_least};
+use berth_proto::error::ApiError;
+use berth_proto::v1;
+use berth_proto::v1::watch_request::Start;
+use berth_proto::v1::watch_service_client::WatchServiceClient;
+use berth_server::config::{Settings, StoreSettings};
+use berth_server::run::Dependencies;
+use berth_tests::process::eventually;
+
+use crate::{HUB_1, HUB_2, TestNode, assignment, labels};
+
+fn from(start: Start) -> v1::WatchRequest {
+    v1::WatchRequest { start: Some(start), stop_at_head: true, ..v1::WatchRequest::default() }
+}
+
+async fn next_change(watch: &mut Watch) -> v1::WatchResponse {
+    loop {
+        let message = watch.next().await.unwrap().unwrap();
+        if message.change.is_some() {
+            return message;
+        }
+    }
+}
+
+impl TestNode {
+    /// Returns each event's device and its hub afterwards.
+    async fn events(&self, request: v1::WatchRequest) -> Result<Vec<(String, String)>, String> {
+        let client = self.node.client();
+        let (mut watch, mut events) = (client.watch(request).await.map_err(|e| e.to_string())?, Vec::new());
+        while let Some(message) = watch.next().await.unwrap() {
+            events
+                .extend(message.devices.into_iter().map(|e| (e.device_id, e.after.unwrap_or_default().hub)));
+        }
+        Ok(events)
+    }
+}
+
+#[tokio::test]
+async fn stream_follows_a_device_out_of_its_filter_and_resumes_after_a_restart() {
+    let mut test = TestNode::start().await;
+    test.assign("old", HUB_1).await;
+    let client = test.node.client();
+    let filter = Some(v1::DeviceFilter { stamp: "test-1".to_owned(), ..Default::default() });
+    let mut watch = client.watch(v1::WatchRequest { filter, ..Default::default() }).await.unwrap();
+    test.assign("elsewhere", HUB_2).await;
+    let written = test.assign("old", HUB_2).await;
+
+    let message = next_change(&mut watch).await;
+    let (header, event) = (message.header.unwrap(), &message.devices[0]);
+    assert_eq!((header.revision, event.epoch), (written.header.unwrap().revision, written.epoch));
+    assert_eq!([&event.before, &event.after].map(|state| &*state.as_ref().unwrap().hub), [HUB_1, HUB_2]);
+    client.lookup("old", at_least(header.token.to_vec())).await.unwrap();
+
+    test.assign("new", HUB_1).await;
+    let test = test.restart(Dependencies::default()).await;
+    assert_eq!(
+        test.events(from(Start::AfterToken(header.token))).await.unwrap(),
+        [("new".into(), HUB_1.into())]
+    );
+    let initial =
+        v1::WatchRequest { device_ids: vec!["old".into(), "none".into()], ..from(Start::Initial("".into())) };
+    assert_eq!(test.events(initial).await.unwrap(), [("old".into(), HUB_2.into())]);
+    test.stop().await;
+}
+
+#[tokio::test]
+async fn invalid_position_names_the_value_and_the_valid_range() {
+    let test = TestNode::start().await;
+    let tomorrow = SystemTime::now() + std::time::Duration::from_secs(86_400);
+    let typo = Some(v1::DeviceFilter { hub: "hub-9.example".to_owned(), ..Default::default() });
+    for (request, words) in [
+        (from(Start::AfterToken("abc".into())), ["`616263` is not a read token", "revision 0 (20"]),
+        (from(Start::AfterRevision(2)), ["revision 2 does not exist", "to revision 1"]),
+        (from(Start::AfterTime(tomorrow.into())), ["Z is in the future", "to revision 1"]),
+        (
+            from(Start::AfterTime(SystemTime::UNIX_EPOCH.into())),
+            ["HISTORY_TRIMMED: 1970-01-01", "revision 0 (20"],
+        ),
+        (v1::WatchRequest { filter: typo, ..from(Start::Last(1)) }, ["hub-9.example", "not known"]),
+        (
+            v1::WatchRequest { device_ids: vec!["d".into(); 10_001], ..from(Start::Last(1)) },
+            ["10001", "10000"],
+        ),
+    ] {
+        let error = test.events(request).await.unwrap_err();
+        assert!(words.iter().all(|words| error.contains(words)), "{error}");
+    }
+    test.stop().await;
+}
+
+#[tokio::test]
+async fn stalled_consumer_learns_that_its_position_was_trimmed() {
+    let store = StoreSettings { history_mib: Some(1), ..StoreSettings::default() };
+    let mut test =
+        TestNode::with_settings(Settings { store, ..Settings::default() }, Dependencies::default()).await;
+    let mut service = WatchServiceClient::new(test.node.channel());
+    let mut stalled = service.watch(v1::WatchRequest::default()).await.unwrap().into_inner();
+    // The labels make the events far larger than the transport's buffers.
+    let labels = (0..8).map(|key| (format!("{key:063}"), "v".repeat(63))).collect();
+    let labels = Some(v1::LabelSet { labels });
+    for batch in 0..4 {
+        let ids: Vec<_> = (0..5_000).map(|no| format!("{batch}-{no:0100}")).collect();
+        let packed_device_ids = berth_client::pack_ids(&ids).unwrap().into();
+        let (hub, labels) = (HUB_1.to_owned(), labels.clone());
+        let packed = vec![v1::PackedAssignment { hub, packed_device_ids, labels, ..Default::default() }];
+        test.devices.batch_assign(v1::BatchAssignRequest { packed, ..Default::default() }).await.unwrap();
+    }
+    let client = test.node.client();
+    let trimmed = eventually(|| async {
+        client.status(v1::StatusRequest {}).await.unwrap().history.filter(|h| h.bytes <= 1 << 20)
+    });
+    let oldest = trimmed.await.unwrap().start.unwrap().revision;
+
+    let (mut revision, mut devices) = (1, 0);
+    let error = loop {
+        match stalled.message().await {
+            Err(status) => break ApiError::from(status),
+            Ok(message) => {
+                let message = message.unwrap();
+                let header = message.header.unwrap();
+                devices += message.devices.len() as u64;
+                if !header.token.is_empty() {
+                    revision = header.revision;
+                    assert_eq!(devices, (revision - 1) * 5_000, "the stream has a gap");
+                }
+            }
+        }
+    };
+    assert!(revision < oldest && error.to_string().contains(&format!("is revision {oldest} (")), "{error}");
+    assert_eq!(error.reason(), "HISTORY_TRIMMED");
+    assert_eq!(
+        test.events(from(Start::AfterRevision(oldest))).await.unwrap().len() as u64,
+        (5 - oldest) * 5_000
+    );
+    test.stop().await;
+}
+
+#[tokio::test]
+async fn unchanged_since_notices_a_change_of_labels() {
+    let mut test = TestNode::start().await;
+    let created = test.assign("d", HUB_1).await.header.unwrap().revision;
+    let write = |ring: &str| v1::DeviceAssignment {
+        labels: Some(v1::LabelSet { labels: labels([("ring", ring)]) }),
+        precondition: Some(v1::Precondition {
+            condition: Some(v1::precondition::Condition::UnchangedSince(created)),
+        }),
+        ..assignment("d", HUB_1)
+    };
+    test.try_assign(write("1")).await.unwrap();
+    assert_eq!(test.try_assign(write("2")).await.unwrap_err().reason(), "ETAG_MISMATCH");
+    assert_eq!(test.get("d").await.unwrap().labels["ring"], "1");
+    test.stop().await;
+}
