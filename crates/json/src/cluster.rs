@@ -6,6 +6,7 @@ use berth_proto::v1;
 
 use crate::common::Header;
 use crate::format::{each, millis, text, time};
+use crate::history::HistoryExtent;
 use crate::names::Name;
 
 documents! {
@@ -32,6 +33,8 @@ documents! {
         header: Option<Header> = Header::of(&status.header),
         conditions: Vec<Condition> = each(&status.conditions, Condition::new),
         backup: Option<BackupStatus> = status.backup.as_ref().map(BackupStatus::new),
+        /// `null` below feature level 5.
+        history: Option<HistoryExtent> = status.history.map(HistoryExtent::new),
         leader_changes: u64 = status.leader_changes,
         since_leader_change_ms: Option<u64> = status.since_leader_change.as_ref().map(millis),
         fullest: Vec<PlaceFill> = each(&status.fullest, PlaceFill::new),

@@ -30,6 +30,7 @@ pub mod common;
 pub mod cost;
 pub mod device;
 pub mod format;
+pub mod history;
 pub mod lookup;
 pub mod migration;
 pub mod names;

@@ -3,5 +3,6 @@
 //! They make their calls through a [`Caller`](berth_proto::method::Caller). This Rust API is internal.
 
 pub mod action;
+pub mod position;
 pub mod read;
 pub mod spec;
