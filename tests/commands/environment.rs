@@ -13,14 +13,14 @@ use super::{CANARY, TIMEOUT, TestBed};
 const LISTEN: &str = "--listen 127.0.0.1:0 --http-listen 127.0.0.1:0";
 const POLICY: &str = "permissions = [\"ServiceConnect\"]\nprimary_key = \"env:KEY\"\n";
 
-fn berth(bed: &TestBed, line: &str) -> Command {
+pub(super) fn berth(bed: &TestBed, line: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_berth_under_test"));
     command.args(line.split(' ')).current_dir(bed.node.dir());
     command.env_clear().env("BERTH_ENDPOINTS", &bed.endpoint).env("KEY", CANARY);
     command
 }
 
-struct KillOnDrop(Child);
+pub(super) struct KillOnDrop(pub(super) Child);
 
 impl Drop for KillOnDrop {
     fn drop(&mut self) {

@@ -8,6 +8,7 @@ mod entra;
 mod environment;
 mod files;
 mod first_steps;
+mod history;
 mod http;
 mod migrate;
 mod operators;

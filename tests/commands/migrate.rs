@@ -46,7 +46,7 @@ fn until(bed: &TestBed, number: &str, condition: impl Fn(&Value) -> bool) -> Val
     }
 }
 
-fn until_phase(bed: &TestBed, number: &str, phase: &str) -> Value {
+pub(super) fn until_phase(bed: &TestBed, number: &str, phase: &str) -> Value {
     until(bed, number, |status_json| status_json["phase"] == phase)
 }
 

@@ -72,11 +72,9 @@ fn hint(parent: &str, typed: &str) -> Option<&'static str> {
         ("berth" | "cluster", "restore" | "load") => {
             "`berth restore` loads a backup, `berth apply -f` a topology, and `berth import` devices"
         }
-        ("berth", "watch") => {
-            "`berth migrate watch` follows a migration; `berth reconcile sweep --watch` runs a sweep"
-        }
+        ("berth" | "device", "watch" | "events" | "tail") => "`berth watch` prints changes as they happen",
         ("berth" | "device" | "migrate", "history" | "audit" | "log") => {
-            "`berth migrate status` shows a migration's history; devices have no history"
+            "`berth history ID` shows a device's changes; `berth migrate status` shows a migration's history"
         }
         ("berth" | "hub" | "stamp", "move" | "mv") => {
             "`berth device move ID --to HUB` moves one device; `berth migrate` moves many"

@@ -9,8 +9,8 @@ use crate::options::GlobalArgs;
 use crate::screen::Screen;
 use crate::topology::{self, ObjectArgs};
 use crate::{
-    apply, cluster, cost, device, doctor, drill, export, import, lookup, migrate, placement, reconcile,
-    report, whoami,
+    apply, cluster, cost, device, doctor, drill, export, history, import, lookup, migrate, placement,
+    reconcile, report, watch, whoami,
 };
 
 #[derive(Debug, Subcommand)]
@@ -18,6 +18,10 @@ pub enum ClientCommand {
     /// Look up the current hub of devices
     #[command(visible_alias = "get")]
     Lookup(lookup::LookupArgs),
+    /// Show who changed a device, when and why
+    History(history::HistoryArgs),
+    /// Print the changes of devices and the topology as they happen
+    Watch(watch::WatchArgs),
     /// Report a hub's response for a device, and verify the mapping if they conflict
     Report(report::ReportArgs),
     /// Compare the directory with Azure and resolve drift
@@ -80,6 +84,8 @@ impl ClientCommand {
         Box::pin(async move {
             match self {
                 Self::Lookup(args) => lookup::run(common, args, screen).await,
+                Self::History(args) => history::run(common, args, screen).await,
+                Self::Watch(args) => watch::run(common, args, screen).await,
                 Self::Report(args) => report::run(common, args, screen).await,
                 Self::Reconcile(args) => reconcile::run(common, args, screen).await,
                 Self::Migrate(args) => migrate::run(common, *args, screen).await,

@@ -1,5 +1,6 @@
 //! `berth lookup`: shows the current hub of devices.
 
+mod past;
 pub(crate) mod row;
 
 use std::collections::BTreeMap;
@@ -16,6 +17,7 @@ use crate::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_REFUSED, Failure};
 use crate::listing::Listing;
 use crate::options::{GlobalArgs, ReadArgs};
 use crate::screen::{Format, Screen};
+use crate::table::Column;
 use row::{Row, columns};
 
 /// The server's limit of IDs per batch.
@@ -41,6 +43,9 @@ pub struct LookupArgs {
     /// Also show the routing endpoints of each device's hub
     #[arg(long)]
     routing: bool,
+    /// Show the hub in the past: at a revision, a local time such as `2026-12-01 08:00`, RFC 3339, or an age such as 2h
+    #[arg(long, value_name = "POSITION", allow_hyphen_values = true, conflicts_with_all = ["registration_id", "scope", "routing", "consistency"])]
+    at: Option<String>,
     #[command(flatten)]
     read: ReadArgs,
     /// Also read IDs from stdin: one per line, CSV, a hub export or JSON from `az`
@@ -52,32 +57,44 @@ pub struct LookupArgs {
 
 pub async fn run(common: &GlobalArgs, args: LookupArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
+    if let Some(at) = &args.at {
+        return past::run(&client, &args, at, screen).await;
+    }
+    let columns = columns(args.routing);
     if let ([id], false) = (args.ids.as_slice(), args.stdin) {
         let row = lookup_one(&client, &args, id, screen.format).await?;
-        screen.print_row(&columns(args.routing), &row)?;
-        let summary = row.summary();
-        // A pipeline hides the exit code, and `jq -r .hub` would silently print `null`.
-        if summary.hub.is_none() && screen.format != Format::Table {
-            screen.print_diagnostic(&format!("no hub for device `{id}`: its status is {}", summary.status));
-        }
-        return Ok(summary.exit_code());
+        return print_one(&columns, &row, screen);
     }
     if args.registration_id {
-        return lookup_all(&args, screen, async |ids| lookup_registrations(&client, &args, &ids).await).await;
+        return lookup_all(&args, &columns, screen, async |ids| {
+            lookup_registrations(&client, &args, &ids).await
+        })
+        .await;
     }
-    lookup_all(&args, screen, async |ids| lookup_batch(&client, &args, ids).await).await
+    lookup_all(&args, &columns, screen, async |ids| lookup_batch(&client, &args, ids).await).await
+}
+
+fn print_one(columns: &[Column<Row>], row: &Row, screen: &mut Screen) -> Result<u8, Failure> {
+    screen.print_row(columns, row)?;
+    let summary = row.summary();
+    // A pipeline hides the exit code, and `jq -r .hub` would silently print `null`.
+    if summary.hub.is_none() && screen.format != Format::Table {
+        let (id, status) = (summary.device_id, summary.status);
+        screen.print_diagnostic(&format!("no hub for device `{id}`: its status is {status}"));
+    }
+    Ok(summary.exit_code())
 }
 
 /// Looks up the arguments and then stdin in batches, and prints the results incrementally.
 async fn lookup_all(
     args: &LookupArgs,
+    columns: &[Column<Row>],
     screen: &mut Screen,
     look_up: impl AsyncFn(Vec<String>) -> Result<Vec<Row>, Failure>,
 ) -> Result<u8, Failure> {
     let mut code = EXIT_DONE;
     let stderr = screen.stderr();
-    let columns = columns(args.routing);
-    let mut listing = Listing::new(&columns, 0, screen);
+    let mut listing = Listing::new(columns, 0, screen);
     for ids in args.ids.chunks(BATCH_MAX) {
         let rows = look_up(ids.to_vec()).await?;
         code = worse_code(code, exit_code(&rows));

@@ -4,12 +4,13 @@ use std::io;
 
 use berth_client::{Client, v1};
 use berth_json::cluster::{ClusterStatus, MigrationSummary, Node, PlaceFill};
+use berth_json::history::HistoryExtent;
 
 use super::security;
 use crate::failure::{EXIT_DONE, Failure};
-use crate::present;
 use crate::screen::{Format, Screen};
 use crate::table::{Column, cell};
+use crate::{position, present};
 
 const NODE_COLUMNS: [Column<Node>; 9] = [
     Column::new("NODE", |node| cell(&node.id)),
@@ -101,6 +102,11 @@ fn print_summary(status: &v1::StatusResponse, screen: &mut Screen) -> io::Result
         let newest =
             age_seconds.map_or("none is known".to_owned(), |age| format!("the newest is {age} s old"));
         screen.print_text(&format!("Backups: every {interval_seconds} s to {target}; {newest}."))?;
+    }
+    if let Some(HistoryExtent { start, bytes, bytes_max }) = status.history.map(HistoryExtent::new) {
+        let (start, used, limit) =
+            (position::describe(&start), bytes as f64 / f64::from(1 << 20), bytes_max >> 20);
+        screen.print_text(&format!("History: back to {start}; {used:.1} of {limit} MiB used."))?;
     }
     if let Some(age) = &status.since_leader_change {
         let (seconds, changes) = (age.seconds, status.leader_changes);

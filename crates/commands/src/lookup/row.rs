@@ -6,6 +6,7 @@ use berth_json::lookup::{BatchRow, Lookup, Negative, Resolution};
 use berth_json::topology::Endpoints;
 use serde::Serialize;
 
+use super::past::Past;
 use crate::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_REFUSED};
 use crate::table::{Column, cell};
 
@@ -14,6 +15,7 @@ use crate::table::{Column, cell};
 pub(super) enum Row {
     Single(Box<Lookup>),
     Batch(BatchRow),
+    Past(Past),
     Ambiguous { device_id: String, hub: (), status: &'static str, problem: String },
 }
 
@@ -49,6 +51,10 @@ impl Row {
                 active_move: found.r#move.as_ref(),
             },
             Self::Batch(BatchRow::Negative(negative)) => Summary::negative(negative),
+            Self::Past(Past { device_id, hub, stamp, status, .. }) => {
+                let (hub, stamp) = (hub.as_deref(), stamp.as_deref().unwrap_or_default());
+                Summary { device_id, hub, stamp, status, ..Summary::default() }
+            }
             Self::Ambiguous { device_id, status, .. } => Summary { device_id, status, ..Summary::default() },
         }
     }
@@ -59,7 +65,7 @@ impl Row {
 pub(crate) struct Summary<'a> {
     pub(crate) device_id: &'a str,
     pub(crate) hub: Option<&'a str>,
-    stamp: &'a str,
+    pub(super) stamp: &'a str,
     pub(crate) status: &'a str,
     pub(crate) epoch: Option<u64>,
     revision: Option<u64>,
