@@ -44,6 +44,9 @@ pub(crate) fn failure(error: Error) -> Failure {
         Some(ApiError::Foreign { code: Code::OutOfRange | Code::FailedPrecondition, message }) => {
             Failure::refused(message)
         }
+        Some(ApiError::TokenBeforeRestore { .. }) => Failure::refused(
+            "TOKEN_BEFORE_RESTORE: the cluster was restored from a backup after the token was issued",
+        ),
         // The problem names the position, and the field is not a flag.
         Some(ApiError::Invalid(all))
             if all.first().is_some_and(|first| first.field.starts_with("after_")) =>

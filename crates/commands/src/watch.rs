@@ -15,7 +15,7 @@ use tonic::Code;
 
 use crate::device::FilterArgs;
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
-use crate::options::{GlobalArgs, ReadArgs};
+use crate::options::GlobalArgs;
 use crate::screen::{Format, Screen};
 use crate::signals::Signals;
 use crate::{position, present};
@@ -119,11 +119,7 @@ async fn follow(
     let mut watch = match (client.watch(request).await, &after) {
         (Ok(watch), _) => watch,
         (Err(error), Some((text, position))) => {
-            let (advice, level) = (advice(&error), token_level(&position.start));
-            let failure = match error.is_unavailable() {
-                true => ReadArgs { consistency: v1::Consistency { level } }.explain(&client, error).await,
-                false => position::failure_at(error, text, position),
-            };
+            let (advice, failure) = (advice(&error), position::failure_at(error, text, position));
             return Err(Failure { message: failure.message + advice, ..failure });
         }
         (Err(error), None) => return Err(position::failure(error)),
@@ -131,7 +127,8 @@ async fn follow(
     if let Some(time) = after.and_then(|(_, position)| position.time_text()) {
         screen.print_note(&format!("Starting after {time}."));
     }
-    let (mut is_in_outage, mut awaits_initial) = (false, args.initial);
+    // Text output has no progress events, so the command prints a note once it follows changes.
+    let (mut announces, mut is_in_outage) = (screen.format == Format::Table && !args.stop_at_head, false);
     loop {
         let message = match watch.next().await {
             Ok(Some(message)) => message,
@@ -157,7 +154,7 @@ async fn follow(
         if std::mem::take(&mut is_in_outage) {
             screen.print_note("The watch has resumed without a gap.");
         }
-        let (revision, is_first) = (present::revision(message.header.as_ref()), message.history.is_some());
+        let revision = present::revision(message.header.as_ref());
         let token =
             message.header.as_ref().map(|header| hex(&header.token)).filter(|token| !token.is_empty());
         let start = match &token {
@@ -169,19 +166,10 @@ async fn follow(
         if let Some(start) = start {
             *resume.lock() = Some(format!("berth watch {start}{flags} {ids}").trim_end().to_owned());
         }
-        // Text output has no progress events.
-        if token.is_some()
-            && (std::mem::take(&mut awaits_initial) || is_first)
-            && screen.format == Format::Table
-        {
+        if token.is_some() && std::mem::take(&mut announces) {
             screen.print_note(&format!("Watching changes after revision {revision}."));
         }
     }
-}
-
-fn token_level(start: &Start) -> Option<v1::consistency::Level> {
-    let Start::AfterToken(token) = start else { return None };
-    Some(v1::consistency::Level::AtLeast(token.clone()))
 }
 
 /// Returns the next step if the watch cannot continue without a gap, or else an empty string.

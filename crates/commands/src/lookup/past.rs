@@ -16,7 +16,7 @@ use crate::{position, present};
 /// Device, hub, stamp and status.
 const COLUMN_COUNT: usize = 4;
 
-/// A result in the past. It has no epoch, so that nobody routes a call with it.
+/// A result in the past. It has no epoch, because callers must not route with it.
 #[derive(Serialize)]
 pub(super) struct Past {
     pub(super) device_id: String,

@@ -33,7 +33,7 @@ pub(super) fn message(message: v1::WatchResponse, screen: &mut Screen) -> io::Re
 fn frame(WatchEvent { revision, cause, .. }: &WatchEvent) -> [String; 2] {
     let time = Zone::Local.format(cause.time.as_deref()).unwrap_or_else(|| "initial".to_owned());
     let parts =
-        [("  by ", cause.actor.clone()), (" in ", cause.migration_text()), (": ", cause.reason_text())];
+        [("  by ", cause.actor.clone()), (" in ", cause.migration_text()), ("; ", cause.reason_text())];
     let end = parts.into_iter().filter_map(|(lead, value)| Some(format!("{lead}{}", value?)));
     [format!("{time}  revision {revision}  "), end.collect()]
 }
