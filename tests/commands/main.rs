@@ -14,6 +14,7 @@ mod migrate;
 mod operators;
 mod plan;
 mod reference;
+mod undo;
 mod warnings;
 
 use std::io::Write;

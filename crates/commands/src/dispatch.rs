@@ -10,7 +10,7 @@ use crate::screen::Screen;
 use crate::topology::{self, ObjectArgs};
 use crate::{
     apply, cluster, cost, device, doctor, drill, export, history, import, lookup, migrate, placement,
-    reconcile, report, watch, whoami,
+    reconcile, report, undo, watch, whoami,
 };
 
 #[derive(Debug, Subcommand)]
@@ -38,6 +38,8 @@ pub enum ClientCommand {
     Device(device::DeviceArgs),
     /// Import devices from a file
     Import(import::ImportArgs),
+    /// Return the devices that one actor changed to their earlier states
+    Undo(Box<undo::UndoArgs>),
     /// Export a consistent snapshot of the devices
     Export(export::ExportArgs),
     /// Apply a topology file, atomically up to 10,000 objects
@@ -93,6 +95,7 @@ impl ClientCommand {
                 Self::Balance(args) => migrate::balance::run(common, *args, screen).await,
                 Self::Device(args) => device::run(common, args, screen).await,
                 Self::Import(args) => import::run(common, args, screen).await,
+                Self::Undo(args) => undo::run(common, *args, screen).await,
                 Self::Export(args) => export::run(common, args, screen).await,
                 Self::Apply(args) => apply::run(common, args, screen).await,
                 Self::Stamp(args) => topology::run(common, args, screen).await,

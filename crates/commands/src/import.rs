@@ -15,14 +15,14 @@ mod tag_scan;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use berth_client::{ApiError, Client, Error, v1};
 use berth_core::Rejection;
 use clap::{Args, ValueEnum};
 use futures_util::future::LocalBoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 
 use crate::device_list::{FileFormat, ListArgs, Skip, Warnings};
 use crate::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_REFUSED, Failure};
@@ -31,6 +31,7 @@ use crate::present;
 use crate::progress::{Progress, rate, round_rate};
 use crate::screen::{Format, Screen};
 use crate::signals::Signals;
+use crate::undo::OwnWrites;
 
 use chunks::{BadLine, ChunkReader, LineTracker, ReadOutcome};
 use compare::Comparison;
@@ -43,6 +44,8 @@ const CHUNKS_AHEAD: usize = 4;
 const BAD_LINES_AHEAD: usize = 1_000;
 /// Maximum number of bad lines in the JSON result. All of them are printed on stderr.
 const BAD_LINES_LISTED_MAX: usize = 1_000;
+/// After a signal, the import waits this long for the outcome of the chunks that it has sent.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Flags of `berth import`.
 #[derive(Debug, Clone, Args)]
@@ -53,6 +56,7 @@ JSON may come from `berth export` or `az`. Hub devices and ID lists need --hub. 
 and registrations need --scope. Keys in these files are never stored or printed.
 IoT Edge devices get the label iot-edge=true. Devices with a parent get iot-edge-child=true.
 Devices from `berth export` keep their origin and evidence, and can be created on closed or full hubs.
+The result includes the `berth undo` command that reverses the import.
 The exit code is 1 if any line was refused.")]
 pub struct ImportArgs {
     /// Input file; - reads stdin
@@ -230,7 +234,13 @@ impl AckIntervals {
 }
 
 pub(crate) async fn run(common: &GlobalArgs, args: ImportArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let summary = import_interruptibly(true, common, &args, &AckIntervals::default(), screen).await?;
+    let writes = Mutex::default();
+    let result = import_interruptibly(Some(&writes), common, &args, &AckIntervals::default(), screen).await;
+    let undo_command = writes.into_inner().undo_command(screen).await;
+    if let (Err(_), Some(command)) = (&result, &undo_command) {
+        screen.print_note(&format!("To undo the acknowledged chunks: {command}"));
+    }
+    let summary = ImportSummary { undo_command, ..result? };
     screen.print_result(&summary.text(), &summary)?;
     if summary.stopped {
         let (line, problem) = summary.stopped_at.map(|bad| (bad.line, bad.problem)).unwrap_or_default();
@@ -256,12 +266,12 @@ pub fn import_file<'a>(
     acks: &'a AckIntervals,
     screen: &'a mut Screen,
 ) -> LocalBoxFuture<'a, Result<ImportSummary, Failure>> {
-    Box::pin(import_interruptibly(false, common, args, acks, screen))
+    Box::pin(import_interruptibly(None, common, args, acks, screen))
 }
 
-/// Runs an import. If a signal interrupts it, the error names the flags that resume it.
+/// Runs an import. With `writes`, it also handles signals: the error then names the flags that resume it.
 async fn import_interruptibly(
-    handles_signals: bool,
+    writes: Option<&Mutex<OwnWrites>>,
     common: &GlobalArgs,
     args: &ImportArgs,
     acks: &AckIntervals,
@@ -273,16 +283,20 @@ async fn import_interruptibly(
     let warnings = Warnings::default();
     let mut source = ImportSource::open(args, &warnings)?;
     // Opening can read the whole file. Nothing is written yet, so a signal may simply end the process.
-    let signals = handles_signals.then(Signals::new).transpose()?;
+    let signals = writes.map(|_| Signals::new()).transpose()?;
+    let stop = &watch::Sender::new(false);
     let start = start_message(args, &import_id, source.default_hub());
     let position = source.position.clone();
     check_hub(&client, args.hub.as_deref()).await?;
     let comparison = &Comparison::begin(&client, warnings.clone()).await?;
-    source.set_feature_level(client.status(v1::StatusRequest {}).await?.feature_level);
+    let status = client.status(v1::StatusRequest {}).await?;
+    source.set_feature_level(status.feature_level);
+    let writes = writes.filter(|_| status.history.is_some() && !args.dry_run);
     let reader = ChunkReader::new(source, args, Arc::clone(&tracker));
     let (sender, parsed) = mpsc::channel(CHUNKS_AHEAD);
     let (completed, chunks) = mpsc::channel(1);
-    let comparing = Box::pin(comparison.run(&client, &start, parsed, completed));
+    let comparing =
+        Box::pin(unless_stopped(stop, comparison.run(&client, &start, parsed, completed), Ok(())));
     let (bad_line_sender, mut bad_lines) = mpsc::channel(BAD_LINES_AHEAD);
     let reading = tokio::task::spawn_blocking(move || {
         // The receiver is dropped only when the command ends.
@@ -293,7 +307,11 @@ async fn import_interruptibly(
     let on_ack = {
         let (tracker, state, ack_received) =
             (Arc::clone(&tracker), Arc::clone(&state), Arc::clone(&ack_received));
+        let client = &client;
         move |ack: &v1::ImportResponse| {
+            if let Some(writes) = writes.filter(|_| ack.created + ack.moved + ack.touched > 0) {
+                writes.lock().record(client, present::revision(ack.header.as_ref()));
+            }
             acks.record();
             comparison.acknowledge(ack);
             state.lock().acknowledge(ack, &tracker, args.continues_on_error());
@@ -308,14 +326,25 @@ async fn import_interruptibly(
     });
     let both = async {
         let (imported, compared) = tokio::join!(importing, comparing);
-        (imported.and_then(|totals| compared.map(|()| totals)), reading.await)
+        // The reader may be waiting for input.
+        let end = unless_stopped(stop, reading, Ok(Ok(ReadOutcome::ReceiverClosed))).await;
+        (imported.and_then(|totals| compared.map(|()| totals)), end)
     };
     let show_progress = |screen: &mut Screen| {
         let (done, unread) = (tracker.acked_lines(), position.lines_left(tracker.lines_read()));
         progress.estimate_total(unread.map(|unread| done + tracker.unacked_lines() + unread));
         progress.update(done, screen);
     };
-    let result = drive(both, &mut bad_lines, &ack_received, &state, signals, show_progress, screen).await;
+    let result = drive(
+        both,
+        &mut bad_lines,
+        &ack_received,
+        &state,
+        signals.map(|signals| (signals, stop)),
+        show_progress,
+        screen,
+    )
+    .await;
     progress.finish();
     if matches!(result, Ok((Ok(_), _))) {
         Box::pin(comparison.finish(&client, &start)).await;
@@ -387,6 +416,7 @@ async fn import_interruptibly(
         stopped_at: state.stopped_at.filter(|_| stopped),
         go_on: resume_flags,
         revision: state.revision,
+        undo_command: None,
         seconds: (seconds * 1_000.0).round() / 1_000.0,
         lines_per_second: round_rate(rate(lines - resume_skipped, seconds)),
         bad_lines: state.bad,
@@ -450,13 +480,17 @@ async fn drive<T>(
     bad_lines: &mut mpsc::Receiver<BadLine>,
     ack_received: &Notify,
     state: &Mutex<ImportState>,
-    mut signals: Option<Signals>,
+    mut signals: Option<(Signals, &watch::Sender<bool>)>,
     mut show_progress: impl FnMut(&mut Screen),
     screen: &mut Screen,
 ) -> Result<T, &'static str> {
     let signal = async {
         match &mut signals {
-            Some(signals) => signals.next().await,
+            Some((signals, stop)) => {
+                let signal = signals.next().await;
+                stop.send_replace(true);
+                signal
+            }
             None => std::future::pending().await,
         }
     };
@@ -465,7 +499,12 @@ async fn drive<T>(
     loop {
         let outcome = tokio::select! {
             outcome = &mut importing => Some(outcome),
-            signal = &mut signal => return Err(signal),
+            signal = &mut signal => {
+                // The resume flags and the undo command cover only acknowledged chunks.
+                let _ = tokio::time::timeout(DRAIN_TIMEOUT, importing).await;
+                std::mem::take(&mut state.lock().messages).iter().for_each(|message| screen.print_note(message));
+                return Err(signal);
+            }
             Some(line) = bad_lines.recv() => {
                 state.lock().record_invalid(line);
                 None
@@ -484,6 +523,15 @@ async fn drive<T>(
             return Ok(outcome);
         }
         show_progress(screen);
+    }
+}
+
+/// Returns `default` as soon as `stop` is true.
+async fn unless_stopped<T>(stop: &watch::Sender<bool>, future: impl Future<Output = T>, default: T) -> T {
+    let mut stop = stop.subscribe();
+    tokio::select! {
+        output = future => output,
+        _ = stop.wait_for(|is_stopped| *is_stopped) => default,
     }
 }
 

@@ -35,6 +35,7 @@ pub mod table;
 pub mod text;
 mod topology;
 pub mod topology_file;
+mod undo;
 mod watch;
 mod whoami;
 

@@ -34,6 +34,8 @@ pub struct ImportSummary {
     /// The flags that resume the import.
     pub(super) go_on: String,
     pub(super) revision: u64,
+    /// The command that undoes what this run wrote, if the history holds any of it.
+    pub(super) undo_command: Option<String>,
     pub seconds: f64,
     pub lines_per_second: u64,
     pub(super) bad_lines: Vec<BadLine>,
@@ -60,6 +62,9 @@ impl ImportSummary {
         }
         for (kind, count) in self.not_devices.iter().filter(|(_, count)| **count > 0) {
             text += &format!("\nNot imported: {count} lines are {}.", kind.description());
+        }
+        if let Some(command) = &self.undo_command {
+            text += &format!("\nTo undo this import: {command}");
         }
         text
     }

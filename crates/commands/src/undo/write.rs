@@ -1,0 +1,232 @@
+//! Writes the steps of a plan. Each write fails if its device has changed since the history was read.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use berth_client::{ApiError, Client, Error, v1};
+use berth_core::{ObjectKind, Rejection};
+use futures_util::{FutureExt, StreamExt, stream};
+use v1::precondition::Condition;
+
+use super::OwnWrites;
+use super::plan::{Cause, Plan, Step};
+use crate::failure::Failure;
+use crate::present;
+use crate::progress::Progress;
+use crate::screen::Screen;
+use crate::signals::Signals;
+
+/// A batch of this size is below 3 MiB, even with the longest IDs and labels.
+pub(super) const CHUNK_STEPS: usize = 1_000;
+/// Maximum number of concurrent calls.
+const IN_FLIGHT: usize = 128;
+/// Later chunks can make room on a full hub, so its devices get this many attempts.
+const PASSES: u32 = 3;
+
+/// Adds the steps to `plan`, and skips the members of migrations.
+///
+/// Staging does not change a mapping's revision, so the precondition does not protect members.
+pub(super) async fn add_unless_migrating(
+    client: &Client,
+    steps: &[Step],
+    plan: &mut Plan,
+) -> Result<(), Error> {
+    let device_ids = steps.iter().map(|step| step.device.clone()).collect();
+    let lookup = &client.batch_lookup(v1::BatchLookupRequest { device_ids, ..Default::default() }).await?;
+    let reads = steps.iter().enumerate().map(|(at, step)| async move {
+        // A lookup omits the move of a device that cannot be called, such as a disabled one.
+        let active = if lookup.hub_numbers.get(at) == Some(&0) && !step.hubs()[0].is_empty() {
+            match crate::device::read(client, &step.device).await {
+                Err(error) if error.is_not_found() => None,
+                mapping => mapping?.r#move,
+            }
+        } else {
+            lookup.move_numbers.get(at).and_then(|no| lookup.moves.get(no.checked_sub(1)? as usize)).cloned()
+        };
+        Ok::<_, Error>((step, active))
+    });
+    let mut reads = stream::iter(reads).buffered(IN_FLIGHT);
+    while let Some(read) = reads.next().await {
+        match read? {
+            (step, Some(active)) => plan.skipped.push(step.skip(Cause::InMigration, active.migration)),
+            (step, None) => plan.steps.push(step.clone()),
+        }
+    }
+    Ok(())
+}
+
+pub(super) struct Writer<'a> {
+    pub(super) client: &'a Client,
+    pub(super) reason: String,
+    /// The revision up to which the plan has seen the history.
+    pub(super) head: u64,
+    /// The stamp of each hub.
+    pub(super) stamps: BTreeMap<String, String>,
+    /// The steps that were written, and those that were not.
+    pub(super) outcome: Plan,
+    pub(super) writes: OwnWrites,
+    pub(super) warnings: Vec<v1::CapacityWarning>,
+    /// Devices that were staged between their last check and their write.
+    pub(super) left_migrations: BTreeMap<String, u64>,
+}
+
+impl Writer<'_> {
+    pub(super) async fn run(&mut self, mut steps: Vec<Step>, screen: &mut Screen) -> Result<(), Failure> {
+        let mut signals = Signals::new()?;
+        let mut progress = Progress::new("devices undone", Some(steps.len() as u64));
+        // Removals come first, because they free capacity and registration IDs.
+        steps.sort_by_key(|step| step.earlier.is_some());
+        for pass in 1..=PASSES {
+            let mut crowded = Vec::new();
+            for chunk in steps.chunks(CHUNK_STEPS) {
+                let written = match signals.next().now_or_never() {
+                    Some(signal) => Err(Failure::refused(format!("it was interrupted by {signal}"))),
+                    None => self.write_chunk(chunk, &mut crowded).await.map_err(describe_error),
+                };
+                written.inspect_err(|_| progress.finish())?;
+                progress.update(self.outcome.steps.len() as u64, screen);
+            }
+            if pass == PASSES {
+                self.outcome
+                    .skipped
+                    .extend(crowded.iter().map(|step| step.skip(Cause::HubFull, step.hubs()[1])));
+            }
+            steps = crowded;
+        }
+        progress.finish();
+        Ok(())
+    }
+
+    async fn write_chunk(&mut self, chunk: &[Step], crowded: &mut Vec<Step>) -> Result<(), Error> {
+        let mut checked = Plan::default();
+        add_unless_migrating(self.client, chunk, &mut checked).await?;
+        self.outcome.skipped.append(&mut checked.skipped);
+        let (assignments, removals) = checked.steps.into_iter().partition(|step| step.earlier.is_some());
+        self.remove(removals).await?;
+        self.assign(assignments, crowded).await
+    }
+
+    async fn remove(&mut self, steps: Vec<Step>) -> Result<(), Error> {
+        let (client, reason, head) = (self.client, self.reason.clone(), self.head);
+        let calls = steps.into_iter().map(|step| {
+            let (reason, device_id, precondition) =
+                (reason.clone(), step.device.clone(), precondition(&step, head));
+            let request = v1::RemoveRequest { reason, device_id, precondition, ..Default::default() };
+            async move { (step, client.remove(request).await) }
+        });
+        let mut results = stream::iter(calls).buffer_unordered(IN_FLIGHT);
+        while let Some((step, result)) = results.next().await {
+            match result {
+                Ok(response) => {
+                    self.writes.record(client, present::revision(response.header.as_ref()));
+                    self.outcome.steps.push(step);
+                    if !response.left_migration.is_empty() {
+                        *self.left_migrations.entry(response.left_migration).or_default() += 1;
+                    }
+                }
+                Err(error) => match error.api_error() {
+                    Some(ApiError::Rejected(rejection)) if is_conflict(rejection) => {
+                        self.reject(&step, rejection)
+                    }
+                    _ => return Err(error),
+                },
+            }
+        }
+        Ok(())
+    }
+
+    /// A rejected batch writes nothing, so the rest of it is a new request. Each round skips or defers a step.
+    async fn assign(&mut self, steps: Vec<Step>, crowded: &mut Vec<Step>) -> Result<(), Error> {
+        let mut batches = VecDeque::from([steps]);
+        while let Some(mut steps) = batches.pop_front().filter(|steps| !steps.is_empty()) {
+            let items = steps.iter().map(|step| assignment(step, self.head)).collect();
+            let request = v1::BatchAssignRequest { reason: self.reason.clone(), items, ..Default::default() };
+            let error = match self.client.batch_assign(request).await {
+                Ok(response) => {
+                    self.writes.record(self.client, present::revision(response.header.as_ref()));
+                    self.outcome.steps.append(&mut steps);
+                    self.warnings = response.warnings;
+                    for (migration, devices) in response.left_migrations {
+                        *self.left_migrations.entry(migration).or_default() += devices;
+                    }
+                    continue;
+                }
+                Err(error) => error,
+            };
+            let (count, mut second_half) = (steps.len(), Vec::new());
+            match error.api_error() {
+                Some(ApiError::BatchRefused { refused, items }) => {
+                    for item in items.iter().rev() {
+                        if (item.index as usize) < steps.len() {
+                            self.reject(&steps.remove(item.index as usize), &item.rejection);
+                        }
+                    }
+                    // The error lists only a few items. Halving keeps the repeated requests small.
+                    if *refused > items.len() as u64 {
+                        second_half = steps.split_off(steps.len() / 2);
+                    }
+                }
+                Some(ApiError::Rejected(Rejection::Full { kind, name, asked, used, reserved, hard })) => {
+                    let excess = (used + reserved + asked).saturating_sub(*hard).min(*asked);
+                    let is_full = |hub: &str| match kind {
+                        ObjectKind::Stamp => self.stamps.get(hub) == Some(name),
+                        _ => hub == name,
+                    };
+                    let arrives = |step: &mut Step| step.hubs().map(is_full) == [false, true];
+                    crowded.extend(steps.extract_if(.., arrives).take(excess as usize));
+                }
+                _ => {}
+            }
+            if steps.len() + second_half.len() == count {
+                return Err(error);
+            }
+            batches.extend([steps, second_half].into_iter().filter(|steps| !steps.is_empty()));
+        }
+        Ok(())
+    }
+
+    fn reject(&mut self, step: &Step, rejection: &Rejection) {
+        self.outcome.skipped.push(match rejection {
+            _ if is_conflict(rejection) => step.skip(Cause::ChangedDuringUndo, ""),
+            Rejection::Closed { hub, .. } => step.skip(Cause::HubClosed, hub.as_str()),
+            Rejection::Unknown { kind: ObjectKind::Hub, name } => step.skip(Cause::HubDeleted, name),
+            _ => step.skip(Cause::Rejected, rejection.to_string()),
+        });
+    }
+}
+
+fn is_conflict(rejection: &Rejection) -> bool {
+    use Rejection::{DeviceExists, DeviceUnknown, EtagMismatch};
+    matches!(rejection, EtagMismatch { .. } | DeviceExists { .. } | DeviceUnknown { .. })
+}
+
+/// The client has already retried under the same request ID. A new run reads the outcome from the history.
+fn describe_error(error: Error) -> Failure {
+    match &error {
+        Error::OutcomeUnknown { last, .. } => {
+            Failure { message: format!("the outcome of the last writes is unknown ({last})"), ..error.into() }
+        }
+        _ => error.into(),
+    }
+}
+
+fn precondition(step: &Step, head: u64) -> Option<v1::Precondition> {
+    let condition = if step.current.is_some() {
+        Condition::UnchangedSince(head)
+    } else {
+        Condition::Absent(Default::default())
+    };
+    Some(v1::Precondition { condition: Some(condition) })
+}
+
+fn assignment(step: &Step, head: u64) -> v1::DeviceAssignment {
+    let earlier = step.earlier.as_deref().cloned().unwrap_or_default();
+    v1::DeviceAssignment {
+        device_id: step.device.clone(),
+        hub: earlier.hub,
+        status: earlier.status,
+        labels: Some(v1::LabelSet { labels: earlier.labels }),
+        scope: earlier.scope,
+        registration_id: String::new(),
+        precondition: precondition(step, head),
+    }
+}
