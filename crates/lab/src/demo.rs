@@ -172,6 +172,7 @@ async fn keep_running(dir: &Path, nodes: &LocalCluster, steps: &mut Steps<'_>) -
         format!("  berth lookup {}", export_file::device_id(1, PREFIX)),
         "  berth capacity".to_owned(),
         format!("  berth device list --hub {TARGET_HUB} --limit 5"),
+        format!("  berth history {}", azure::fleet_id(1)),
         "  berth migrate list".to_owned(),
         "  berth migrate members 1 --outcome changed-elsewhere".to_owned(),
         format!("  berth hub uncordon {SOURCE_HUB} --reason \"recovered\""),

@@ -4,6 +4,7 @@ mod evacuation;
 mod handover;
 mod rollback;
 mod support;
+mod watch;
 
 use std::path::Path;
 

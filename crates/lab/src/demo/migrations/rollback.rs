@@ -15,6 +15,7 @@ use v1::wave_size::Size;
 use v1::{MemberOutcome, MigrationPhase as Phase};
 
 use super::support::{CALLERS, CANARY, LOAD_MARGIN, hub, reason, wait_for_azure, wait_for_migration};
+use super::watch::Watcher;
 use crate::demo::gateway_load::GatewayLoad;
 use crate::demo::history::LookupRecorder;
 use crate::demo::leader::Leader;
@@ -57,6 +58,7 @@ pub(super) async fn run(
     steps.begin(format!("Move a canary of {CANARY} devices from test to production"));
     let before = get_mappings(cluster, &untouched).await?;
     let recorder = LookupRecorder::start(cluster, nodes, CALLERS, untouched.clone()).await?;
+    let watcher = Watcher::start(cluster, untouched.clone()).await?;
     gateway_load.set_devices(&untouched).await?;
     tokio::time::sleep(LOAD_MARGIN).await;
 
@@ -107,10 +109,8 @@ pub(super) async fn run(
     nodes.wait_ready(cluster).await?;
     let done = wait_for_migration(cluster, &name, |migration| migration.phase() == Phase::RolledBack).await?;
     tokio::time::sleep(LOAD_MARGIN).await;
-    recorder.stop().await?.verify(|id| {
-        let flip_at = if waves.get(id) == Some(&0) { canary_at } else { rest_at };
-        vec![(flip_at, PROD_HUB), (rollback_at, TEST_HUB)]
-    })?;
+    let flip_at = |id: &str| if waves.get(id) == Some(&0) { canary_at } else { rest_at };
+    recorder.stop().await?.verify(|id| vec![(flip_at(id), PROD_HUB), (rollback_at, TEST_HUB)])?;
 
     let route = get_route(cluster).await?;
     check(route == (TEST_STAMP.to_owned(), rollback_at), || {
@@ -131,6 +131,9 @@ pub(super) async fn run(
     let is_elsewhere = last.values().all(|mapping| mapping.hub == SPARE_HUB);
     check(is_elsewhere, || format!("expected {moved} to stay on {SPARE_HUB}; got {last:?}"))?;
     steps.pass(untouched.len() as u64, "restored")?;
+
+    let flips = untouched.iter().map(|id| (id, flip_at(id))).collect();
+    watcher.verify(flips, rollback_at, cluster, steps).await?;
     Ok(u64::from(FLEET_SIZE) - 1)
 }
 
