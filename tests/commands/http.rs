@@ -113,6 +113,7 @@ fn responses_equal_the_command_line() {
         ("/v1/lookup/d3?routing=true&consistency=local", "lookup d3 --routing --consistency local"),
         (&format!("/v1/devices/{ODD_PATH}"), &format!("device get {ODD_ID}")),
         ("/v1/devices?hub=a.example&label=ring:1&status=assigned", "device list --hub a.example"),
+        (&format!("/v1/devices/{ODD_PATH}/history"), &format!("history {ODD_ID}")),
         ("/v1/stamps", "stamp list"),
         ("/v1/hubs", "hub list"),
         ("/v1/scopes", "scope list"),
@@ -266,4 +267,93 @@ fn listed_cut_over_moves_and_returns_devices() {
     assert_eq!(get(&bed, "/v1/lookup/d2").ok()["hub"], "b.example");
     act("rollback", "");
     assert_eq!(get(&bed, "/v1/lookup/d2").ok()["hub"], "a.example");
+}
+
+/// Reads a watch to its end, and returns each server-sent event's ID and document.
+fn watch(bed: &TestBed, query: &str, last_id: &str) -> Vec<(Option<String>, Value)> {
+    let mut stream = TcpStream::connect(&bed.endpoint).unwrap();
+    // HTTP/1.0 has no chunks to decode.
+    let headers = format!("accept: text/event-stream\r\nlast-event-id: {last_id}");
+    write!(stream, "GET /v1/watch?stop_at_head=true&{query} HTTP/1.0\r\n{headers}\r\n\r\n").unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
+    assert!(head.contains("content-type: text/event-stream"), "{response}");
+    let parse = |event: &str| {
+        let field = |name| event.lines().find_map(|line| line.strip_prefix(name));
+        (field("id: ").map(str::to_owned), serde_json::from_str(field("data: ").unwrap()).unwrap())
+    };
+    body.split_terminator("\n\n").map(parse).collect()
+}
+
+#[test]
+fn last_event_id_resumes_without_a_gap() {
+    let bed = start();
+    bed.json(&["migrate", "create", "d1", "d2", "--to", "b", "--cut-over"]);
+    bed.json(&["migrate", "start", "1"]);
+    bed.json(&["device", "remove", "d3", "--reason", "data: \"scrapped\""]);
+    let changes = |events: &[(Option<String>, Value)]| {
+        let changes = events.iter().map(|(_, event)| event).filter(|event| event["type"] != "progress");
+        let name = |event: &Value| format!("{} {} {}", event["revision"], event["device_id"], event["name"]);
+        let mut changes = Vec::from_iter(changes.map(name));
+        changes.sort();
+        changes
+    };
+    let all = watch(&bed, "oldest=true", "");
+    assert_eq!(all.iter().filter(|(_, event)| event["type"] == "device").count(), 7);
+    for (index, (id, event)) in all.iter().enumerate() {
+        assert_eq!(id.as_deref(), event["token"].as_str());
+        if let Some(id) = id {
+            assert_eq!(changes(&watch(&bed, "oldest=true", id)), changes(&all[index + 1..]), "after {event}");
+        }
+    }
+}
+
+#[test]
+fn interrupted_initial_watch_reports_removals() {
+    let bed = start();
+    let events = watch(&bed, "initial=true", "");
+    let (id, first) = events.iter().find(|(_, event)| event["type"] == "device").unwrap();
+    bed.json(&["device", "remove", first["device_id"].as_str().unwrap()]);
+    let id = id.as_deref().unwrap();
+    for (query, header) in
+        [("initial=true", id), (&format!("after={}", first["initial_token"].as_str().unwrap()), "")]
+    {
+        let mut resumed = watch(&bed, query, header);
+        resumed.retain(|(_, event)| event["type"] == "device");
+        assert_eq!((&resumed[0].1["device_id"], &resumed[0].1["after"]), (&first["device_id"], &Value::Null));
+        assert_eq!(resumed.len(), 4, "the other devices follow");
+    }
+}
+
+#[test]
+fn history_has_pages_and_refuses_invalid_positions() {
+    let bed = start();
+    for ring in 2..5 {
+        bed.json(&["device", "assign", "d1", "--label", &format!("ring={ring}")]);
+    }
+    let first = get(&bed, "/v1/devices/d1/history?page_size=2");
+    let query = first.header("link").unwrap().split(['<', '>']).nth(1).unwrap();
+    let second = get(&bed, &format!("/v1/devices/d1/history{query}"));
+    assert_eq!(second.header("link"), None);
+    let pages = [first.ok(), second.ok()];
+    let changes = pages.iter().flat_map(|page| page["changes"].as_array().unwrap());
+    assert_eq!(
+        Vec::from_iter(changes.map(|change| &change["after"]["labels"]["ring"])),
+        ["1", "2", "3", "4"]
+    );
+
+    get(&bed, "/v1/watch?after=2001-01-01").assert_problem(410, "HISTORY_TRIMMED");
+    for (query, header, field) in [
+        ("after=999999", "", "after"),
+        ("after=soon", "", "after"),
+        ("after=1&initial=true", "", "query"),
+        ("device=a%20b", "", "device"),
+        ("", "7", "Last-Event-ID"),
+    ] {
+        let response =
+            send(&bed, &format!("GET /v1/watch?{query}"), &[&format!("last-event-id: {header}")], "");
+        response.assert_problem(400, "INVALID_ARGUMENT");
+        assert_eq!(response.body["fields"][0]["field"], field);
+    }
 }

@@ -111,6 +111,23 @@ test('a watch sends one document on each line until the migration ends', async (
   assert.deepEqual([phases[0], phases.at(-1)], ['STAGED', 'CANCELLED']);
 });
 
+test('a watch needs the role viewer, sends each change at once, and resumes on another node', async () => {
+  for (const path of ['/v1/watch', `/v1/devices/${meter(1)}/history`]) {
+    assert.deepEqual([(await curl(0, path)).status, (await curl(0, path, ...as('lookup'))).status], [401, 403]);
+  }
+  const path = `/v1/watch?device=${meter(1)}&device=${meter(2)}`;
+  const events = ['--no-buffer', '--compressed', '-H', 'Accept: text/event-stream', '-o', 'events.txt'];
+  const watch = curl(2, path, ...events, ...as('operator')).catch(() => {});
+  await eventually('the stream starts', () => cluster.read('events.txt').includes('"progress"'));
+  await cluster.berth(`device assign ${meter(1)} --label ring=1 --reason first`);
+  const [, id] = await eventually('the change arrives', () => cluster.read('events.txt').match(/id: (\w+)\n.*"first"/));
+  await cluster.kill('n3');
+  await watch;
+  await cluster.berth(`device assign ${meter(2)} --label ring=1 --reason second`);
+  const { text } = await curl(0, `${path}&stop_at_head=true`, '-H', `Last-Event-ID: ${id}`, ...as('operator'));
+  assert.deepEqual(text.trim().split('\n').map((line) => JSON.parse(line).reason).filter(Boolean), ['second']);
+});
+
 test('berth console serves pages with the credentials of the command line', async () => {
   cluster.spawn('console', ['console']);
   const [url] = await eventually('it prints its address', () => cluster.read('console.log').match(/http:\S+/));

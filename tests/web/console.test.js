@@ -159,7 +159,7 @@ async function find(page, id) {
 }
 
 before(async () => {
-  for (const [name, role] of [['anna', 'operator'], ['ben', 'operator'], ['vera', 'viewer']]) {
+  for (const [name, role] of [['anna', 'operator'], ['ben', 'operator'], ['vera', 'viewer'], ['rita', 'report']]) {
     tokens[name] = await cluster.addCaller(name, role);
   }
   await cluster.berth('certs create certs');
@@ -286,6 +286,28 @@ test('a migration runs by keyboard', async (t) => {
   await confirm(page, 'Roll back', press);
   await sees(page, 'Azure does not confirm that the devices returned');
   assert.match((await cluster.json('migrate status 2')).phase, /^ROLL/);
+});
+
+test('the timelines show each change once, and an update of the page does not read them again', async (t) => {
+  const page = await open(t, 'vera', base);
+  await sees(page, 'Wave 0 cut over: 3 devices');
+  await sees(page, 'Wave 0 rolled back: 3 devices');
+  await find(page, meter(21));
+  const titles = page.locator('.history strong');
+  assert.deepEqual(await titles.allTextContents(), ['Moved', 'Moved', 'Labels changed', 'Created']);
+  await sees(page, /by ben · rollback of migration 2/);
+  await page.waitForResponse(async (reload) => (await reload.text()).includes('data-unchanged'));
+  await page.waitForResponse(/device/);
+  assert.equal(await titles.count(), 4, 'an update keeps the timeline');
+
+  await find(page, meter(30));
+  await cluster.berth(`device remove ${meter(30)} --reason`, MARKUP);
+  await sees(page, MARKUP);
+  assert.deepEqual(await titles.allTextContents(), ['Removed', 'Created']);
+  await audit(page, 'removed');
+  const reporter = await open(t, 'rita', `${base}device?id=${meter(21)}`);
+  await sees(reporter, 'Epoch');
+  await sees(reporter, /The history is unavailable.*viewer/);
 });
 
 test('links and forms work without scripts, behind a proxy that strips a path', async (t) => {

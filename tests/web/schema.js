@@ -32,9 +32,9 @@ positive_data_acceptance.enabled = false
 # The deadline header can make any call time out.
 not_a_server_error.expected-statuses = ["2xx", "4xx", "504"]
 
-# The stream of an open migration does not end. api.test.js covers it.
+# These streams do not end. api.test.js covers them.
 [[operations]]
-include-operation-id = "watchMigration"
+include-operation-id = ["watch", "watchMigration"]
 enabled = false
 `;
 

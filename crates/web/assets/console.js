@@ -12,6 +12,16 @@ const banner = /** @type {HTMLElement} */ (document.getElementById('connection')
  */
 const received = new Map([...document.querySelectorAll('[data-refresh]')].map((part) => [part.id, part.innerHTML]));
 let lastResponse = Date.now();
+/** The history that the server last sent. It is costly to read, so the server omits it while its version stays the same. */
+let timeline = copyTimeline(document);
+
+/**
+ * @param {Document} page
+ * @returns {HTMLElement | undefined}
+ */
+function copyTimeline(page) {
+  return /** @type {HTMLElement | undefined} */ (page.querySelector('[data-version]')?.cloneNode(true));
+}
 
 /**
  * Identifies a control across reloads. A link's `seen` parameter changes with the object.
@@ -56,8 +66,11 @@ function isInUse(part) {
 
 /** @returns {Promise<void>} */
 async function refresh() {
-  const response = await fetch(location.href, { signal: AbortSignal.timeout(TIMEOUT_MS) });
+  const headers = { 'berth-shown': timeline?.dataset.version ?? '' };
+  const response = await fetch(location.href, { headers, signal: AbortSignal.timeout(TIMEOUT_MS) });
   const page = new DOMParser().parseFromString(await response.text(), 'text/html');
+  if (timeline) page.querySelector('[data-unchanged]')?.replaceWith(timeline);
+  timeline = copyTimeline(page) ?? timeline;
   // During an outage, the last figures are more useful than an error page. The navigation still shows the health.
   const hasFailed = response.status >= 500 || response.status === 429 || !page.getElementById('content');
   for (const fresh of page.querySelectorAll(hasFailed ? '#sections' : '[data-refresh]')) {

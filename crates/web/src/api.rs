@@ -3,6 +3,7 @@
 mod call;
 mod devices;
 mod fleet;
+mod history;
 mod lookups;
 mod migration_actions;
 mod migrations;
@@ -30,6 +31,7 @@ fn routes() -> Vec<Route> {
     let topics = [
         lookups::routes(),
         devices::routes(),
+        history::routes(),
         migrations::routes(),
         migration_actions::routes(),
         fleet::routes(),

@@ -14,7 +14,9 @@ mod migration_action;
 mod migrations;
 mod new_migration;
 mod plan;
+mod recent;
 mod text;
+mod timeline;
 mod widgets;
 
 use berth_proto::method::PLAN_MIGRATION;
@@ -44,6 +46,8 @@ struct Visit {
     /// The body of a POST request.
     form: Option<input::Buffered>,
     overview: Overview,
+    /// The version of the history that the browser already shows.
+    shown: Option<HeaderValue>,
 }
 
 impl Visit {
@@ -124,7 +128,8 @@ pub(crate) async fn serve(request: Request<Body>, rpc: Rpc) -> Response<Content>
         Ok(overview) => overview,
         Err(problem) => return refuse(&problem),
     };
-    let visit = Visit { rpc, uri: parts.uri.clone(), form: is_post.then_some(form), overview };
+    let shown = parts.headers.get("berth-shown").cloned();
+    let visit = Visit { rpc, uri: parts.uri.clone(), form: is_post.then_some(form), overview, shown };
     let (section, view) = render(name, &visit).await;
     match view {
         Ok(View::Page(page)) => html(page, section, Some(&visit.overview)),

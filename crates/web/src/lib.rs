@@ -85,6 +85,8 @@ pub fn serve(
     hosts: &AllowedHosts,
 ) -> BoxFuture<'static, Response<Body>> {
     let checked = guard::check(&request, transport.is_tls(), hosts);
+    // hyper omits the body of a response to HEAD only in HTTP/1.
+    let omits_body = request.method() == http::Method::HEAD && request.version() == http::Version::HTTP_2;
     Box::pin(async move {
         let is_console = console::serves(request.uri().path());
         let intended =
@@ -108,6 +110,7 @@ pub fn serve(
         headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
         headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         response.map(|content| match content {
+            _ if omits_body => Body::empty(),
             Content::Full(data) => Body::new(Full::new(transport.meter(data))),
             Content::Stream(chunks) => Body::new(StreamBody::new(
                 chunks.map(move |data| Ok::<_, Status>(Frame::data(transport.meter(data)))),

@@ -124,6 +124,7 @@ fn http_status(code: Code, reason: &str) -> StatusCode {
     match (code, reason) {
         (_, "EPOCH_MISMATCH" | "REVISION_MISMATCH" | "DEVICE_EXISTS") => StatusCode::PRECONDITION_FAILED,
         (_, "OVERLOADED" | "BUDGET_SPENT") => StatusCode::TOO_MANY_REQUESTS,
+        (_, "HISTORY_TRIMMED") => StatusCode::GONE,
         (_, "DISK_FULL") => StatusCode::INSUFFICIENT_STORAGE,
         (_, "WRITE_OUTCOME_UNKNOWN") | (Code::DeadlineExceeded, _) => StatusCode::GATEWAY_TIMEOUT,
         (Code::InvalidArgument, _) => StatusCode::BAD_REQUEST,
@@ -157,6 +158,7 @@ fn http_field(field: &str) -> String {
     match field {
         "request_id" => "Idempotency-Key",
         "precondition" | "precondition.epoch" | "expected_revision" => "If-Match",
+        "after_token" | "after_revision" | "after_time" | "initial" => "after",
         "labels.labels" => "labels",
         _ if field.starts_with("consistency") => "consistency",
         _ => field,

@@ -14,6 +14,7 @@ use crate::rpc::Rpc;
 
 pub(super) const IF_MATCH: &str = "If-Match";
 pub(super) const IF_NONE_MATCH: &str = "If-None-Match";
+pub(super) const LAST_EVENT_ID: &str = "Last-Event-ID";
 pub(super) const IDEMPOTENCY_KEY: &str = "Idempotency-Key";
 
 pub(super) struct Call {
@@ -26,7 +27,7 @@ pub(super) struct Call {
 
 impl Call {
     /// Returns the header's value without quotes.
-    fn header(&self, name: &str) -> Option<String> {
+    pub(super) fn header(&self, name: &str) -> Option<String> {
         let value = String::from_utf8_lossy(self.headers.get(name)?.as_bytes());
         Some(value.trim_matches('"').to_owned())
     }

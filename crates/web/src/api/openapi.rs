@@ -4,7 +4,7 @@ use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
 use serde_json::{Value, json};
 
-use super::call::{IDEMPOTENCY_KEY, IF_MATCH};
+use super::call::{IDEMPOTENCY_KEY, IF_MATCH, LAST_EVENT_ID};
 use super::router::Route;
 use crate::problem::{self, Problem};
 use crate::rpc::{TIMEOUT_HEADER, TIMEOUT_MS_MAX};
@@ -64,6 +64,11 @@ fn operation(route: &Route, inputs: &mut SchemaGenerator, outputs: &mut SchemaGe
         IF_MATCH => {
             header(name, "Fails with 412 unless the ETag is still this one.", json!({ "type": "string" }))
         }
+        LAST_EVENT_ID => header(
+            name,
+            "Resumes after this event. It overrides the query's start.",
+            json!({ "type": "string" }),
+        ),
         _ => header(name, "Fails with 412 if the device exists.", json!({ "type": "string", "enum": ["*"] })),
     }));
     parameters.push(json!({ "$ref": "#/components/parameters/Timeout" }));

@@ -1,9 +1,10 @@
 //! The kinds of successful response.
 
+use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
-use http::header::{ETAG, LINK};
-use http::{Response, StatusCode, Uri};
+use http::header::{CACHE_CONTROL, ETAG, LINK};
+use http::{HeaderValue, Response, StatusCode, Uri};
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use schemars::{JsonSchema, SchemaGenerator};
 use serde::Serialize;
@@ -14,6 +15,7 @@ use crate::{Content, respond, set_header};
 
 const JSON: &str = "application/json";
 const JSON_LINES: &str = "application/x-ndjson";
+pub(super) const EVENT_STREAM: &str = "text/event-stream";
 
 pub(super) trait Reply {
     /// Returns the OpenAPI response object.
@@ -32,6 +34,18 @@ pub(super) struct Page<T>(pub(super) T, pub(super) String);
 
 /// One document on each line. An error is the last line.
 pub(super) struct Lines<T>(pub(super) BoxStream<'static, Result<T, Problem>>);
+
+/// Server-sent events, or the same documents as [`Lines`].
+pub(super) struct Events<T> {
+    /// Each batch is one write. The next one is read only when the client has room for it.
+    pub(super) batches: BoxStream<'static, Result<Vec<T>, Problem>>,
+    pub(super) is_server_sent: bool,
+}
+
+pub(super) trait Event: Serialize + JsonSchema + 'static {
+    /// Returns the value that resumes the stream after this event.
+    fn id(&self) -> Option<&str>;
+}
 
 impl<T: Serialize + JsonSchema> Reply for Json<T> {
     fn describe(generator: &mut SchemaGenerator) -> Value {
@@ -83,8 +97,43 @@ impl<T: Serialize + JsonSchema + 'static> Reply for Lines<T> {
     fn into_response(self, _: &Uri) -> Response<Content> {
         let lines =
             self.0.map(|line| line.map_or_else(|problem| to_json(&problem), |item| to_json(&item)).into());
-        respond(StatusCode::OK, JSON_LINES, "").map(|_| Content::Stream(lines.boxed()))
+        stream(JSON_LINES, lines.boxed())
     }
+}
+
+impl<T: Event> Reply for Events<T> {
+    fn describe(generator: &mut SchemaGenerator) -> Value {
+        let mut response = Lines::<T>::describe(generator);
+        let description = "Server-sent events. The `data` of each event is one of those documents.";
+        response["content"][EVENT_STREAM] =
+            json!({ "schema": { "type": "string", "description": description } });
+        response
+    }
+
+    fn into_response(self, _: &Uri) -> Response<Content> {
+        let Self { batches, is_server_sent } = self;
+        // Events have no name, so that a browser passes all of them to `onmessage`.
+        let frame = move |id: Option<&str>, line: Vec<u8>| match (is_server_sent, id) {
+            (true, Some(id)) => [b"id: ", id.as_bytes(), b"\ndata: ", &line, b"\n"].concat(),
+            (true, None) => [b"data: ", &*line, b"\n"].concat(),
+            (false, _) => line,
+        };
+        let chunks = batches.map(move |batch| match batch {
+            Ok(events) => {
+                Vec::from_iter(events.iter().map(|event| frame(event.id(), to_json(event)))).concat().into()
+            }
+            Err(problem) => frame(None, to_json(&problem)).into(),
+        });
+        stream(if is_server_sent { EVENT_STREAM } else { JSON_LINES }, chunks.boxed())
+    }
+}
+
+/// The headers ask proxies not to compress or buffer the response, which would hold back its chunks.
+fn stream(content_type: &'static str, chunks: BoxStream<'static, Bytes>) -> Response<Content> {
+    let mut response = respond(StatusCode::OK, content_type, "").map(|_| Content::Stream(chunks));
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store, no-transform"));
+    response.headers_mut().insert("x-accel-buffering", HeaderValue::from_static("no"));
+    response
 }
 
 fn with_header(mut response: Value, name: &str, description: &str) -> Value {

@@ -1,5 +1,6 @@
 //! The device list, the search and the page of one device.
 
+use berth_core::DeviceId;
 use berth_json::names;
 use berth_proto::v1;
 use maud::{Markup, html};
@@ -8,7 +9,7 @@ use v1::get_request::Device;
 
 use super::text::{link, words};
 use super::widgets::{self, Tone, action, badge, card, empty, fact, heading, object, or_none, table};
-use super::{PAGE_SIZE, View, Visit, drift};
+use super::{PAGE_SIZE, View, Visit, drift, timeline};
 use crate::problem::Problem;
 use crate::{input, queries};
 
@@ -105,7 +106,11 @@ async fn find(visit: &Visit, id: &str) -> Result<Option<v1::Mapping>, Problem> {
 
 pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
     let query: Query = visit.query()?;
-    let Some(mapping) = find(visit, query.id.trim()).await? else { return Ok(not_found(query.id.trim())) };
+    let Some(mapping) = find(visit, query.id.trim()).await? else {
+        let content = timeline::unless_shown(visit, 0, Box::pin(absent(visit, query.id.trim()))).await;
+        let problem = Problem::new(http::StatusCode::NOT_FOUND, "DEVICE_UNKNOWN", "");
+        return Ok(View::still("Device not known", content, Some(&problem)));
+    };
     let id = mapping.device_id.as_str();
     let summary = visit.rpc.call(v1::GetDriftSummaryRequest { device_id: id.to_owned() }).await;
     let drifts = summary.map(|summary| summary.drifts).unwrap_or_default();
@@ -113,6 +118,8 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
         (action("Compare with Azure", "", &[("do", "compare"), ("id", id)]))
         (action("Assign", "", &[("do", "assign"), ("id", id), ("seen", &mapping.epoch.to_string())]))
     } };
+    let history = Box::pin(async { timeline::of_device(visit, id).await.card });
+    let history = timeline::unless_shown(visit, mapping.revision, history).await;
     let evidence = mapping.evidence.unwrap_or_default();
     let content = html! {
         (heading(Some(("Devices", "devices")), id, status_badge(&mapping), actions))
@@ -133,6 +140,7 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
             } }))
         }
         @if !drifts.is_empty() { (card("Drift", drift::table_of(visit, &drifts))) }
+        (history)
     };
     Ok(View::live(id, content))
 }
@@ -149,18 +157,21 @@ fn move_notice(active: &v1::Move) -> Markup {
     )
 }
 
-fn not_found(id: &str) -> View {
-    let content = html! {
-        (heading(Some(("Devices", "devices")), "Device not known", html! {}, html! {}))
-        div.card { (empty("No match in the directory", html! {
-            p { "Berth looked for " code { (id) } " among the device IDs and among the registration IDs of all scopes." }
-            p { "Enter the whole ID. Device IDs are case-sensitive. This search does not query Azure." }
-            p { a.button href=(link("devices", &[])) { "Browse devices" } }
-        })) }
-    };
-    View::still(
-        "Device not known",
-        content,
-        Some(&Problem::new(http::StatusCode::NOT_FOUND, "DEVICE_UNKNOWN", "")),
-    )
+/// The page of an ID that is not in the directory. It may belong to a removed device.
+async fn absent(visit: &Visit, id: &str) -> Markup {
+    let parent = Some(("Devices", "devices"));
+    let history = if DeviceId::parse(id).is_ok() { Some(timeline::of_device(visit, id).await) } else { None };
+    html! {
+        @if history.as_ref().is_some_and(|history| history.ends_with_removal) {
+            (heading(parent, id, badge(Tone::Neutral, "Removed"), html! {}))
+        } @else {
+            (heading(parent, "Device not known", html! {}, html! {}))
+            div.card { (empty("No match in the directory", html! {
+                p { "Berth looked for " code { (id) } " among the device IDs and among the registration IDs of all scopes." }
+                p { "Enter the whole ID. Device IDs are case-sensitive. This search does not query Azure." }
+                p { a.button href=(link("devices", &[])) { "Browse devices" } }
+            })) }
+        }
+        @if let Some(history) = history { (history.card) }
+    }
 }

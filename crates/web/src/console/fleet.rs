@@ -11,7 +11,7 @@ use serde::Deserialize;
 
 use super::text::{count, counted, link, percent};
 use super::widgets::{self, Tone, action, bar, card, empty, fact, heading, object, stat, state_badge, table};
-use super::{PAGE_SIZE, View, Visit, cluster, migrations};
+use super::{PAGE_SIZE, View, Visit, cluster, migrations, recent, timeline};
 use crate::problem::Problem;
 use crate::queries;
 
@@ -38,6 +38,8 @@ pub(super) async fn overview(visit: &Visit) -> Result<View, Problem> {
     let request =
         v1::ListMigrationsRequest { open: true, page_size: HIGHLIGHTS_MAX as u32, ..Default::default() };
     let active = visit.rpc.call(request).await?.migrations;
+    let revision = places.header.as_ref().map_or(0, |header| header.revision);
+    let changes = timeline::unless_shown(visit, revision, Box::pin(recent::card(visit))).await;
     let (tone, health) = cluster::health(status);
     let reachable = status.nodes.iter().filter(|node| !node.unreachable).count();
     let size = format!(
@@ -69,6 +71,7 @@ pub(super) async fn overview(visit: &Visit) -> Result<View, Problem> {
             }
             (places_table(visit, &places, &query))
         }
+        (changes)
     };
     Ok(View::live("Fleet", content))
 }

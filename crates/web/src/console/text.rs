@@ -55,6 +55,10 @@ pub(super) fn seconds_since(time: Timestamp) -> u64 {
     SystemTime::try_from(time).ok().and_then(|time| time.elapsed().ok()).map_or(0, |age| age.as_secs())
 }
 
+pub(super) fn seconds_between(first: Option<Timestamp>, second: Option<Timestamp>) -> u64 {
+    first.unwrap_or_default().seconds.abs_diff(second.unwrap_or_default().seconds)
+}
+
 /// Formats a time as `2026-01-31 09:00:00 UTC`.
 pub(super) fn utc(time: Timestamp) -> String {
     Timestamp { nanos: 0, ..time }.to_string().replace('T', " ").replace('Z', " UTC")

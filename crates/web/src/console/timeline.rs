@@ -1,0 +1,142 @@
+//! The history of a device, and the parts that it shares with the fleet's recent changes.
+
+use std::collections::VecDeque;
+
+use berth_json::history::{Cause, DeviceHistory, Transition};
+use berth_json::migration::number;
+use berth_proto::method::WATCH;
+use berth_proto::v1;
+use futures_util::future::BoxFuture;
+use maud::{Markup, html};
+
+use super::Visit;
+use super::text::{counted, sentence_case};
+use super::widgets::{self, card, message};
+use crate::problem::Problem;
+
+const ENTRIES_MAX: usize = 100;
+/// The rest of a page does not wait longer for the history.
+const TIMEOUT_MS: u32 = 5_000;
+
+/// Renders `content`, unless the page reloads itself and already shows this `version`. Reading the history scans the log.
+pub(super) async fn unless_shown(visit: &Visit, version: u64, content: BoxFuture<'_, Markup>) -> Markup {
+    if visit.shown.as_ref().is_some_and(|shown| *shown == version.to_string()) {
+        return html! { div data-unchanged {} };
+    }
+    let content = content.await;
+    html! { div data-version=(version) { (content) } }
+}
+
+/// Passes on the messages up to the newest revision. Returns the start of the history, or why it is unavailable.
+pub(super) async fn read(
+    visit: &Visit,
+    request: v1::WatchRequest,
+    add: &mut (dyn FnMut(v1::WatchResponse) + Send),
+) -> Result<v1::HistoryPoint, Markup> {
+    if visit.overview.status.history.is_none() {
+        return Err(html! { "The history starts once all nodes run at feature level 5." });
+    }
+    let read = async {
+        let (rpc, mut start) = (visit.rpc.clone().with_timeout(TIMEOUT_MS), None);
+        let mut messages = rpc.stream(WATCH, &[v1::WatchRequest { stop_at_head: true, ..request }]).await?;
+        while let Some(message) = messages.next::<v1::WatchResponse>().await? {
+            start = start.or(message.history.and_then(|history| history.start));
+            add(message);
+        }
+        start.ok_or_else(Problem::incomplete)
+    };
+    read.await.map_err(|problem| html! { "The history is unavailable. " (message(&problem.detail)) })
+}
+
+pub(super) struct DeviceTimeline {
+    pub(super) card: Markup,
+    pub(super) ends_with_removal: bool,
+}
+
+pub(super) async fn of_device(visit: &Visit, id: &str) -> DeviceTimeline {
+    let (mut newest, mut omitted, mut ends_with_removal) = (VecDeque::new(), 0, false);
+    let mut add = |mut message: v1::WatchResponse| {
+        let (Some(header), Some(change)) = (message.header, message.change) else { return };
+        let event = message.devices.pop();
+        ends_with_removal = event.as_ref().map_or(ends_with_removal, |event| event.after.is_none());
+        newest.push_front((header.revision, change, event));
+        if newest.len() > ENTRIES_MAX {
+            newest.pop_back();
+            omitted += 1;
+        }
+    };
+    let content = match read(visit, DeviceHistory::new(id).request(), &mut add).await {
+        Err(line) => note(line),
+        Ok(start) if newest.is_empty() => note(
+            html! { "No changes since " (widgets::time(start.time)) ", when the retained history begins." },
+        ),
+        Ok(start) => html! { ol.history {
+            @for (revision, change, event) in newest {
+                (entry(html! { @if let Some(event) = event { (describe(event)) } }, &change, (revision, revision)))
+            }
+            @if omitted > 0 {
+                li.muted { "This page omits " (counted(omitted, "earlier change")) ". " code { "berth history" } " lists all." }
+            }
+            li.muted {
+                "The retained history begins"
+                small { (widgets::time(start.time)) " · revision\u{a0}" (start.revision) }
+            }
+        } },
+    };
+    DeviceTimeline { card: card("History", content), ends_with_removal }
+}
+
+fn describe(event: v1::DeviceEvent) -> Markup {
+    let (before, after) = (event.before.clone().unwrap_or_default(), event.after.clone().unwrap_or_default());
+    // The scope and the labels that `state` has and `other` lacks.
+    let own = |state: &v1::DeviceState, other: &v1::DeviceState| {
+        let scope =
+            (!state.scope.is_empty() && state.scope != other.scope).then(|| format!("scope {}", state.scope));
+        let labels = state.labels.iter().filter(|(key, value)| other.labels.get(*key) != Some(value));
+        Vec::from_iter(scope.into_iter().chain(labels.map(|(key, value)| format!("{key}={value}"))))
+    };
+    let (lost, gained) = (own(&before, &after), own(&after, &before));
+    let from = if event.before.is_some() { &before.hub } else { &after.hub };
+    html! {
+        p { strong { (sentence_case(&Transition::new(event).summary())) } (route(from, &after.hub)) }
+        @if !lost.is_empty() || !gained.is_empty() { p {
+            @for text in lost { del.label { (text) } " " }
+            @for text in gained { ins.label { (text) } " " }
+        } }
+    }
+}
+
+/// Names the hubs before and after a change. They are not links, because a hub may have been deleted since.
+pub(super) fn route(from: &str, to: &str) -> Markup {
+    let hops = if from == to { [("on", to), ("", "")] } else { [("from", from), ("to", to)] };
+    html! { @for (word, hub) in hops {
+        @if !hub.is_empty() { " " span.hop { span.muted { (word) } " " (hub) } }
+    } }
+}
+
+/// One item of a timeline. `revisions` are the first and the last one that it covers.
+pub(super) fn entry(title: Markup, change: &v1::Change, (first, last): (u64, u64)) -> Markup {
+    html! { li {
+        (title)
+        @if let Some(backup) = change.restored_from {
+            p { strong { "Directory restored" } " from a backup of " (widgets::time(backup.time)) }
+            p { "Any changes between the backup and the restore are lost." }
+        } @else if let Some(reason) = Cause::new(change).reason_text() {
+            p.reason { @if change.reason.is_empty() { (sentence_case(&reason)) } @else { (reason) } }
+        }
+        small {
+            (widgets::time(change.time))
+            @if !change.actor.is_empty() { " · by " (change.actor) }
+            @if !change.migration.is_empty() {
+                @if change.rollback { " · rollback of " } @else { " · " }
+                a href=(widgets::migration_link(&change.migration)) { "migration " (number(&change.migration)) }
+            }
+            @if first == last { " · revision\u{a0}" (last) } @else { " · revisions\u{a0}" (first) "–" (last) }
+        }
+    } }
+}
+
+/// The line that replaces a timeline.
+pub(super) fn note(line: Markup) -> Markup {
+    html! { div.body { p.muted { (line) } } }
+}
