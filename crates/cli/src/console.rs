@@ -12,6 +12,7 @@ use berth_commands::options::GlobalArgs;
 use berth_commands::screen::Screen;
 use berth_commands::signals::Signals;
 use berth_edge::accept_loop;
+use berth_proto::method::WATCH;
 use berth_web::{AllowedHosts, Transport};
 use bytes::Bytes;
 use clap::Args;
@@ -110,23 +111,30 @@ struct Connection {
 }
 
 impl Connection {
-    async fn channel(&self) -> Result<Channel, String> {
-        let (mut channel, mut problem) = (self.channel.lock().await, String::new());
+    async fn connect(&self) -> Result<Channel, String> {
+        let mut problem = String::new();
         for _ in &self.endpoints {
-            if channel.is_some() {
-                break;
-            }
             let endpoint = &self.endpoints[self.next.fetch_add(1, Ordering::Relaxed) % self.endpoints.len()];
             match Channel::connect(endpoint, self.credentials.clone(), CONNECT_TIMEOUT).await {
-                Ok(connected) => *channel = Some(connected),
+                Ok(connected) => return Ok(connected),
                 Err(error) => problem = error.to_string(),
             }
         }
-        channel.clone().ok_or(problem)
+        Err(problem)
+    }
+
+    async fn channel(&self) -> Result<Channel, String> {
+        match &mut *self.channel.lock().await {
+            Some(channel) => Ok(channel.clone()),
+            none => Ok(none.insert(self.connect().await?).clone()),
+        }
     }
 
     async fn call(&self, request: Request<Bytes>) -> Result<Response<Body>, Status> {
-        let channel = self.channel().await.map_err(Status::unavailable)?;
+        // A few stalled streams would fill the flow-control window of the shared connection, and block every page.
+        let is_endless = request.uri().path() == WATCH && !request.headers().contains_key("grpc-timeout");
+        let channel = if is_endless { self.connect().await } else { self.channel().await };
+        let channel = channel.map_err(Status::unavailable)?;
         let response = channel.oneshot(request.map(|messages| Body::new(Full::new(messages)))).await;
         if response.is_err() {
             *self.channel.lock().await = None;
