@@ -151,7 +151,7 @@ async fn unchanged_since_notices_a_change_of_labels() {
         ..assignment("d", HUB_1)
     };
     test.try_assign(write("1")).await.unwrap();
-    assert_eq!(test.try_assign(write("2")).await.unwrap_err().reason(), "ETAG_MISMATCH");
+    assert_eq!(test.try_assign(write("2")).await.unwrap_err().reason(), "REVISION_MISMATCH");
     assert_eq!(test.get("d").await.unwrap().labels["ring"], "1");
     test.stop().await;
 }

@@ -42,7 +42,8 @@ async fn call(channel: &Channel, path: &str, body: Body) -> Code {
     let request = http::Request::post(path).header("content-type", "application/grpc").body(body).unwrap();
     let response = channel.clone().oneshot(request).await.unwrap();
     let code = Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code());
-    let _ = response.into_body().collect().await;
+    // A watch never ends.
+    let _ = response.into_body().frame().await;
     code
 }
 

@@ -206,6 +206,9 @@ mod tests {
         let plain = 10_067_422_116_802_573_071;
         let [device, registration, order] =
             [14_731_887_778_408_455_392, 2_712_606_852_635_746_281, 11_377_018_941_990_474_083];
-        assert_eq!(hashes, [device, registration, plain, order, plain, plain, plain, 0]);
+        assert_eq!(
+            hashes,
+            [device, registration, plain, order, plain, plain, plain, 1_686_946_861_227_044_673]
+        );
     }
 }

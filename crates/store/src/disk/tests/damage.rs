@@ -296,7 +296,7 @@ fn data_from_another_release_is_rejected_unmodified() {
     let value = tree.raw().get(newest.encode()).unwrap().unwrap();
     let mut manifest = seal::join(newest, &[value]).unwrap();
     // Declare one more table than this release has, and fix the checksum.
-    manifest[1] += 1;
+    manifest[1] = TableId::COUNT as u8 + 1;
     let body_len = manifest.len() - 4;
     let crc = crc32c::crc32c(&manifest[..body_len]);
     manifest[body_len..].copy_from_slice(&crc.to_le_bytes());
