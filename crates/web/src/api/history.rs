@@ -16,6 +16,7 @@ use super::call::{Call, Empty, LAST_EVENT_ID, inputs};
 use super::reply::{EVENT_STREAM, Event, Events, Page};
 use super::{Route, get};
 use crate::problem::Problem;
+use crate::rpc::Responses;
 
 /// Marks a position within the initial devices.
 const INITIAL_PREFIX: &str = "initial-";
@@ -118,6 +119,16 @@ fn start(call: &Call, query: &WatchQuery) -> Result<Option<Start>, Problem> {
     }))
 }
 
+/// `berth console` can be newer than its node.
+async fn open(call: &Call, request: v1::WatchRequest) -> Result<Responses, Problem> {
+    call.rpc.stream(WATCH, &[request]).await.map_err(|mut problem| {
+        if problem.reason == "UNIMPLEMENTED" {
+            problem.detail = "this node's version has no history; upgrade all nodes".to_owned();
+        }
+        problem
+    })
+}
+
 async fn watch(call: Call, query: WatchQuery, _: Empty) -> Result<Events<StreamedEvent>, Problem> {
     let start = start(&call, &query)?;
     let WatchQuery { hub, stamp, scope, status, label, device, compact, stop_at_head, .. } = query;
@@ -129,7 +140,7 @@ async fn watch(call: Call, query: WatchQuery, _: Empty) -> Result<Events<Streame
     let filter = Some(v1::DeviceFilter { hub, stamp, statuses, labels, scope });
     let request =
         v1::WatchRequest { filter, device_ids: device, start, stop_at_head, compact, summarize: false };
-    let mut messages = call.rpc.stream(WATCH, &[request]).await?;
+    let mut messages = open(&call, request).await?;
     let batches = Box::pin(async_stream::try_stream! {
         while let Some(message) = messages.next::<v1::WatchResponse>().await? {
             // The first device carries the token, because a client that has stored it must learn of its removal.
@@ -160,7 +171,7 @@ async fn history(call: Call, query: HistoryQuery, _: Empty) -> Result<Page<Devic
         let start = ReadToken::from_text(&token).map_err(|_| Problem::invalid("page_token", problem))?;
         request.start = Some(Start::AfterToken(start.encode()));
     }
-    let mut messages = call.rpc.stream(WATCH, &[request]).await?;
+    let mut messages = open(&call, request).await?;
     while let Some(message) = messages.next::<v1::WatchResponse>().await? {
         if history.changes.len() == page_size && !message.devices.is_empty() {
             return Ok(Page(history, token));
