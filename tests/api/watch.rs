@@ -53,7 +53,7 @@ async fn stream_follows_a_device_out_of_its_filter_and_resumes_after_a_restart()
     let (header, event) = (message.header.unwrap(), &message.devices[0]);
     assert_eq!((header.revision, event.epoch), (written.header.unwrap().revision, written.epoch));
     assert_eq!([&event.before, &event.after].map(|state| &*state.as_ref().unwrap().hub), [HUB_1, HUB_2]);
-    client.lookup("old", at_least(header.token.to_vec())).await.unwrap();
+    client.lookup("old", at_least(&header.token)).await.unwrap();
 
     test.assign("new", HUB_1).await;
     let test = test.restart(Dependencies::default()).await;
@@ -99,6 +99,11 @@ async fn stalled_consumer_learns_that_its_position_was_trimmed() {
         TestNode::with_settings(Settings { store, ..Settings::default() }, Dependencies::default()).await;
     let mut service = WatchServiceClient::new(test.node.channel());
     let mut stalled = service.watch(v1::WatchRequest::default()).await.unwrap().into_inner();
+    let client = test.node.client();
+    let unread =
+        futures_util::future::try_join_all((0..8).map(|_| client.watch(v1::WatchRequest::default())))
+            .await
+            .unwrap();
     // The labels make the events far larger than the transport's buffers.
     let labels = (0..8).map(|key| (format!("{key:063}"), "v".repeat(63))).collect();
     let labels = Some(v1::LabelSet { labels });
@@ -109,12 +114,13 @@ async fn stalled_consumer_learns_that_its_position_was_trimmed() {
         let packed = vec![v1::PackedAssignment { hub, packed_device_ids, labels, ..Default::default() }];
         test.devices.batch_assign(v1::BatchAssignRequest { packed, ..Default::default() }).await.unwrap();
     }
-    let client = test.node.client();
+    // Unread streams must not block the client's other calls.
     let trimmed = eventually(|| async {
         client.status(v1::StatusRequest {}).await.unwrap().history.filter(|h| h.bytes <= 1 << 20)
     });
     let oldest = trimmed.await.unwrap().start.unwrap().revision;
 
+    drop(unread);
     let (mut revision, mut devices) = (1, 0);
     let error = loop {
         match stalled.message().await {

@@ -169,7 +169,8 @@ impl Client {
         metadata.set_timeout(time_limit);
         trace::inject(metadata.metadata_mut());
         let connection = node.connection();
-        let response = request.send(connection.channel.clone(), metadata).await?;
+        let channel = if request.may_stall { node.own_channel() } else { connection.channel.clone() };
+        let response = request.send(channel, metadata).await?;
         self.check_superseded(response.get_ref(), request.if_superseded)?;
         Ok(response)
     }

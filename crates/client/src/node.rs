@@ -28,6 +28,7 @@ pub(crate) struct Node {
     /// The node's client address.
     pub(crate) address: String,
     channels: Vec<Channel>,
+    dialer: Dialer,
     cursor: AtomicUsize,
     in_flight: AtomicUsize,
     /// Opens when the node is unreachable, slow or not serving.
@@ -79,6 +80,7 @@ impl Node {
         Ok(Self {
             address: address.to_owned(),
             channels,
+            dialer: dialer.clone(),
             cursor: AtomicUsize::new(0),
             in_flight: AtomicUsize::new(0),
             breaker: Breaker::default(),
@@ -99,6 +101,12 @@ impl Node {
         let cursor = self.cursor.fetch_add(1, Ordering::Relaxed);
         // `new` creates at least one channel.
         self.channels[cursor % self.channels.len()].clone()
+    }
+
+    /// Returns a connection that no other call uses.
+    pub(crate) fn own_channel(&self) -> Channel {
+        // `new` has accepted the address.
+        self.dialer.channel(&self.address).unwrap_or_else(|_| self.channel())
     }
 
     /// Picks a connection for one call. An idle node always uses the first, because a warm connection is

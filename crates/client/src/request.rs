@@ -23,6 +23,9 @@ pub(crate) struct Request {
     /// Identifies the call in traces.
     pub(crate) name: &'static str,
     pub(crate) if_superseded: IfSuperseded,
+    /// The caller may stop reading the stream. It then needs its own connection, or it would fill the flow-control
+    /// window that lookups share.
+    pub(crate) may_stall: bool,
     payload: Payload,
 }
 
@@ -59,7 +62,7 @@ impl Request {
             Kind::Write | Kind::Admin => IfSuperseded::Unknown,
         };
         let payload = Payload::Unary(method, AnyMessage(Arc::new(message)), codec);
-        Self { name: method.request_type, if_superseded, payload }
+        Self { name: method.request_type, if_superseded, may_stall: false, payload }
     }
 
     /// Creates a request for a streaming method. Each attempt calls `open` with its metadata.
@@ -74,7 +77,7 @@ impl Request {
             let opening = open(channel, metadata);
             Box::pin(async move { Ok(opening.await?.map(|response| AnyResponse(Box::new(response)))) })
         });
-        Self { name, if_superseded: IfSuperseded::Return, payload: Payload::Stream(open) }
+        Self { name, if_superseded: IfSuperseded::Return, may_stall: false, payload: Payload::Stream(open) }
     }
 
     /// Like [`Request::stream`], for a call that consumes its input and makes only one attempt.

@@ -21,7 +21,7 @@ use crate::request::{Request, stream_request};
 const SILENCE_MAX: Duration = Duration::from_secs(8);
 
 impl Client {
-    /// Streams changes in revision order. The start position is fixed when this call returns.
+    /// Streams changes in revision order, on a connection of its own. The start position is fixed when this call returns.
     ///
     /// ```no_run
     /// # async fn example(client: berth_client::Client) -> Result<(), berth_client::Error> {
@@ -67,7 +67,12 @@ impl Watch {
     /// After a failure, the stream resumes from its last token. It never skips a change, but it repeats the events
     /// that followed that token. If [`Error::is_unavailable`] is true, call this again to keep trying. After
     /// `HISTORY_TRIMMED` or `TOKEN_BEFORE_RESTORE`, start a new watch with `initial`.
-    pub fn next(&mut self) -> BoxFuture<'_, Result<Option<v1::WatchResponse>, Error>> {
+    pub async fn next(&mut self) -> Result<Option<v1::WatchResponse>, Error> {
+        self.start_next().await
+    }
+
+    #[inline(never)]
+    fn start_next(&mut self) -> BoxFuture<'_, Result<Option<v1::WatchResponse>, Error>> {
         Box::pin(async move {
             match self.first.take() {
                 None if !self.is_complete => self.receive(false).await.map(Some),
@@ -133,8 +138,10 @@ impl Watch {
 }
 
 fn open(request: v1::WatchRequest) -> Request {
-    Request::stream("WatchRequest", move |channel, metadata| {
+    let mut open = Request::stream("WatchRequest", move |channel, metadata| {
         let request = stream_request(metadata, request.clone());
         async move { WatchServiceClient::new(channel).watch(request).await }
-    })
+    });
+    open.may_stall = true;
+    open
 }
