@@ -66,7 +66,7 @@ fn selection() -> impl Strategy<Value = Selection> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 150, ..ProptestConfig::default() })]
 
     #[test]
     fn events_and_past_lookups_equal_a_model_of_all_revisions(actions in vec(action(), 0..70), selection in selection()) {

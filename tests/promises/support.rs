@@ -217,13 +217,7 @@ fn check_rows(before: &Model, after: &Model, proposal: &Proposal, now: Timestamp
             assert_eq!(named.len(), batch.len(), "a batch that names a device twice was accepted");
             named
         }
-        Command::Remove(remove) => {
-            assert!(
-                before.devices.contains_key(&remove.device) && !after.devices.contains_key(&remove.device)
-            );
-            check_precondition(before, &remove.device, remove.precondition);
-            BTreeMap::new()
-        }
+        Command::Remove(_) | Command::BatchRemove(_) => BTreeMap::new(),
         Command::Topology(_) => {
             assert_eq!(before.devices, after.devices, "a topology edit touches no device");
             BTreeMap::new()
@@ -253,11 +247,16 @@ fn check_rows(before: &Model, after: &Model, proposal: &Proposal, now: Timestamp
         check_assigned(before, after, assign, row, now);
     }
     let removed = match &proposal.command {
-        Command::Remove(remove) => Some(&remove.device),
-        _ => None,
+        Command::Remove(remove) => std::slice::from_ref(remove),
+        Command::BatchRemove(batch) => batch,
+        _ => &[],
     };
+    for remove in removed {
+        assert!(before.devices.contains_key(&remove.device) && !after.devices.contains_key(&remove.device));
+        check_precondition(before, &remove.device, remove.precondition);
+    }
     for device in before.devices.keys().chain(after.devices.keys()) {
-        if Some(device) != removed && !assigns.contains_key(device) {
+        if removed.iter().all(|remove| remove.device != *device) && !assigns.contains_key(device) {
             assert_eq!(old.get(device), new.get(device), "{device} changed, but is not in the command");
         }
     }
@@ -501,8 +500,9 @@ fn check_rejection(before: &Model, proposal: &Proposal, rejection: &Rejection, n
             assert!(row(holder).is_some() || in_command, "`{registration}` is taken by an unknown device");
         }
         Rejection::Batch { items } => {
-            let batch = match &proposal.command {
-                Command::BatchAssign(batch) => batch,
+            let batch: Vec<_> = match &proposal.command {
+                Command::BatchAssign(batch) => batch.iter().map(|assign| &assign.device).collect(),
+                Command::BatchRemove(batch) => batch.iter().map(|remove| &remove.device).collect(),
                 Command::Migration(_) => return assert!(!items.is_empty()),
                 _ => panic!("not a batch"),
             };
@@ -511,10 +511,10 @@ fn check_rejection(before: &Model, proposal: &Proposal, rejection: &Rejection, n
                 "items are ordered and unique"
             );
             for item in items {
-                let assign = batch.get(item.index as usize).unwrap();
+                let named = batch[item.index as usize];
                 if let Rejection::DuplicateInBatch { device, first } = &item.rejection {
-                    assert_eq!(assign.device.as_str(), device);
-                    assert!(*first < item.index && batch[*first as usize].device == assign.device);
+                    assert_eq!(named.as_str(), device);
+                    assert!(*first < item.index && batch[*first as usize] == named);
                 } else {
                     check_rejection(before, proposal, &item.rejection, now);
                 }

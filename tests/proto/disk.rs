@@ -207,6 +207,11 @@ fn command() -> impl Strategy<Value = Command> {
             Command::Learn(berth_core::Learn { scope: "0ne00000001".parse().unwrap(), devices })
         }),
         remove,
+        vec(
+            (device(), precondition()).prop_map(|(device, precondition)| Remove { device, precondition }),
+            0..30
+        )
+        .prop_map(Command::BatchRemove),
         edit,
         migration::spec().prop_map(|spec| Command::CreateMigration(Box::new(spec))),
         migration::step().prop_map(Command::Migration),

@@ -273,7 +273,7 @@ fn assign(device: &str) -> Assign {
     }
 }
 
-fn proposals() -> [(&'static str, Proposal, &'static str); 4] {
+fn proposals() -> [(&'static str, Proposal, &'static str); 5] {
     let request_id =
         RequestId::from_bytes([1, 2, 3, 4, 5, 6, 0x77, 8, 0x89, 10, 11, 12, 13, 14, 15, 16]).unwrap();
     let proposal = |request_id, command| Proposal {
@@ -356,6 +356,17 @@ fn proposals() -> [(&'static str, Proposal, &'static str); 4] {
             "remove",
             proposal(None, Command::Remove(remove)),
             "010300093132372e302e302e310700776879206e6f74086465766963652d310205",
+        ),
+        (
+            "batch remove",
+            proposal(
+                None,
+                Command::BatchRemove(vec![Remove {
+                    device: DeviceId::parse("d").unwrap(),
+                    precondition: Precondition::UnchangedSince(Revision(7)),
+                }]),
+            ),
+            "010800093132372e302e302e310700776879206e6f740101640307",
         ),
         (
             "topology",

@@ -25,6 +25,8 @@ calls! {
     pub get(GetRequest) -> GetResponse;
     /// Removes one device. Retries work as for [`Client::assign`].
     pub remove(RemoveRequest) -> RemoveResponse;
+    /// Removes up to 10,000 devices atomically. Retries work as for [`Client::assign`].
+    pub batch_remove(BatchRemoveRequest) -> BatchRemoveResponse;
 }
 
 impl Client {

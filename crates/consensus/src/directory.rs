@@ -98,7 +98,7 @@ impl SpaceGate {
     fn check(&self, command: &Command) -> Result<(), ApiError> {
         let free_bytes = self.free_and_needed.0.load(Ordering::Relaxed);
         let needed_bytes = self.free_and_needed.1.load(Ordering::Relaxed);
-        if free_bytes < needed_bytes && !matches!(command, Command::Remove(_)) {
+        if free_bytes < needed_bytes && !matches!(command, Command::Remove(_) | Command::BatchRemove(_)) {
             return Err(ApiError::DiskFull { free_bytes, needed_bytes });
         }
         Ok(())
@@ -416,6 +416,7 @@ fn device_count(command: &Command) -> u64 {
     match command {
         Command::Assign(_) | Command::Remove(_) => 1,
         Command::BatchAssign(assigns) => assigns.len() as u64,
+        Command::BatchRemove(removes) => removes.len() as u64,
         Command::Learn(learn) => learn.devices.len() as u64,
         Command::Migration(step) => match &step.action {
             MigrationAction::Stage(chunk) => chunk.members.len() as u64,

@@ -30,6 +30,8 @@ pub enum Command {
     /// Creates or updates up to [`BATCH_DEVICES_MAX`] devices atomically.
     BatchAssign(Vec<Assign>),
     Remove(Remove),
+    /// Removes up to [`BATCH_DEVICES_MAX`] devices atomically. Requires feature level 5.
+    BatchRemove(Vec<Remove>),
     Topology(TopologyEdit),
     CreateMigration(Box<MigrationSpec>),
     Migration(MigrationStep),

@@ -5,6 +5,7 @@ mod dedup;
 mod learn;
 mod ledger;
 mod migration;
+mod remove;
 mod topology;
 
 pub(crate) use migration::check_target;
@@ -25,7 +26,8 @@ pub fn decide(view: &impl View, proposal: &Proposal, revision: Revision, now: Ti
     let result = match canonical.as_deref().unwrap_or(&proposal.command) {
         Command::Assign(assign) => assign::one(view, assign, revision, now),
         Command::BatchAssign(batch) => assign::batch(view, batch, revision, now),
-        Command::Remove(remove) => assign::remove(view, remove, revision),
+        Command::Remove(remove) => remove::one(view, remove, revision),
+        Command::BatchRemove(batch) => remove::batch(view, batch, revision),
         Command::Learn(learn) => learn::registrations(view, learn, revision),
         Command::Topology(edit) => topology::edit(view, edit, revision),
         Command::CreateMigration(spec) => migration::create(view, spec, proposal, revision, now),

@@ -21,8 +21,8 @@ pub const REPLIES_MAX: u64 = 262_144;
 /// - Level 3: [`crate::Provenance`] in imports, the Azure hold after a restore, and resets of the log's clock.
 /// - Level 4: the [`crate::Routing`] endpoints of hubs.
 /// - Level 5: a member leaves its migration only if its hub changes. Members of unreleased waves can be instructed
-///   and can arrive. Evacuations from a lost source, [`crate::MemberEvent::Unsettled`], the [`crate::history`], and
-///   [`crate::Precondition::UnchangedSince`].
+///   and can arrive. Evacuations from a lost source, [`crate::MemberEvent::Unsettled`], the [`crate::history`],
+///   [`crate::Precondition::UnchangedSince`] and [`crate::Command::BatchRemove`].
 pub const FEATURE_LEVEL: u32 = 5;
 
 /// Maximum time by which a request ID may be ahead of the leader's clock. Evicting an ID from the far future

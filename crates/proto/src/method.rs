@@ -191,6 +191,9 @@ methods! {
         Leader GetBudget(GetBudgetRequest) -> GetBudgetResponse;
         Leader GrantOperations(GrantOperationsRequest) -> GrantOperationsResponse;
     }
+    RemovalService {
+        Write BatchRemove(BatchRemoveRequest) -> BatchRemoveResponse;
+    }
     TopologyService {
         Write CreateStamp(CreateStampRequest) -> CreateStampResponse;
         Read GetStamp(GetStampRequest) -> GetStampResponse;

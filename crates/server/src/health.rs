@@ -19,7 +19,7 @@ use tonic_reflection::server::{v1, v1alpha};
 pub const READ: &str = "berth.read";
 pub const WRITE: &str = "berth.write";
 /// The services that reflection lists.
-const PUBLIC_SERVICES: [&str; 12] = [
+const PUBLIC_SERVICES: [&str; 13] = [
     "berth.v1.LookupService",
     "berth.v1.DeviceService",
     "berth.v1.TopologyService",
@@ -31,6 +31,7 @@ const PUBLIC_SERVICES: [&str; 12] = [
     "berth.v1.AccessService",
     "berth.v1.DriftService",
     "berth.v1.WatchService",
+    "berth.v1.RemovalService",
     "berth.v1.FleetService",
 ];
 /// Maximum length of the service name in a health check.

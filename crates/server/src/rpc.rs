@@ -22,6 +22,7 @@ mod migration;
 mod moves;
 mod names;
 mod reconcile;
+mod removal;
 mod replies;
 mod report;
 mod routes;

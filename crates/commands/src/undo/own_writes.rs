@@ -19,11 +19,12 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct OwnWrites {
     revisions: BTreeSet<u64>,
     /// Reads the stored actor right after the first write, because an outage may end the command.
-    first: Option<(Client, JoinHandle<Result<Option<Authorship>, Error>>)>,
+    first: Option<(Client, PendingAuthorship)>,
 }
 
 /// The actor of some revisions, as the server stored it, and the actor's other changes between them.
 type Authorship = (String, BTreeSet<u64>);
+type PendingAuthorship = JoinHandle<Result<Option<Authorship>, Error>>;
 
 impl OwnWrites {
     pub(crate) fn record(&mut self, client: &Client, revision: u64) {

@@ -101,56 +101,45 @@ impl Writer<'_> {
         add_unless_migrating(self.client, chunk, &mut checked).await?;
         self.outcome.skipped.append(&mut checked.skipped);
         let (assignments, removals) = checked.steps.into_iter().partition(|step| step.earlier.is_some());
-        self.remove(removals).await?;
-        self.assign(assignments, crowded).await
+        self.write(removals, crowded).await?;
+        self.write(assignments, crowded).await
     }
 
-    async fn remove(&mut self, steps: Vec<Step>) -> Result<(), Error> {
-        let (client, reason, head) = (self.client, self.reason.clone(), self.head);
-        let calls = steps.into_iter().map(|step| {
-            let (reason, device_id, precondition) =
-                (reason.clone(), step.device.clone(), precondition(&step, head));
-            let request = v1::RemoveRequest { reason, device_id, precondition, ..Default::default() };
-            async move { (step, client.remove(request).await) }
-        });
-        let mut results = stream::iter(calls).buffer_unordered(IN_FLIGHT);
-        while let Some((step, result)) = results.next().await {
-            match result {
-                Ok(response) => {
-                    self.writes.record(client, present::revision(response.header.as_ref()));
-                    self.outcome.steps.push(step);
-                    if !response.left_migration.is_empty() {
-                        *self.left_migrations.entry(response.left_migration).or_default() += 1;
-                    }
-                }
-                Err(error) => match error.api_error() {
-                    Some(ApiError::Rejected(rejection)) if is_conflict(rejection) => {
-                        self.reject(&step, rejection)
-                    }
-                    _ => return Err(error),
-                },
+    /// Sends one batch. Its steps are all removals, or none is.
+    async fn send(&mut self, steps: &[Step]) -> Result<(), Error> {
+        let (client, reason) = (self.client, self.reason.clone());
+        let (header, left_migrations) = match steps.first().filter(|step| step.earlier.is_none()) {
+            Some(step) => {
+                let device_ids = steps.iter().map(|step| step.device.clone()).collect();
+                let precondition = precondition(step, self.head);
+                let request =
+                    v1::BatchRemoveRequest { reason, device_ids, precondition, ..Default::default() };
+                let response = client.batch_remove(request).await?;
+                (response.header, response.left_migrations)
             }
+            None => {
+                let items = steps.iter().map(|step| assignment(step, self.head)).collect();
+                let response = client
+                    .batch_assign(v1::BatchAssignRequest { reason, items, ..Default::default() })
+                    .await?;
+                self.warnings = response.warnings;
+                (response.header, response.left_migrations)
+            }
+        };
+        self.writes.record(client, present::revision(header.as_ref()));
+        for (migration, devices) in left_migrations {
+            *self.left_migrations.entry(migration).or_default() += devices;
         }
         Ok(())
     }
 
     /// A rejected batch writes nothing, so the rest of it is a new request. Each round skips or defers a step.
-    async fn assign(&mut self, steps: Vec<Step>, crowded: &mut Vec<Step>) -> Result<(), Error> {
+    async fn write(&mut self, steps: Vec<Step>, crowded: &mut Vec<Step>) -> Result<(), Error> {
         let mut batches = VecDeque::from([steps]);
         while let Some(mut steps) = batches.pop_front().filter(|steps| !steps.is_empty()) {
-            let items = steps.iter().map(|step| assignment(step, self.head)).collect();
-            let request = v1::BatchAssignRequest { reason: self.reason.clone(), items, ..Default::default() };
-            let error = match self.client.batch_assign(request).await {
-                Ok(response) => {
-                    self.writes.record(self.client, present::revision(response.header.as_ref()));
-                    self.outcome.steps.append(&mut steps);
-                    self.warnings = response.warnings;
-                    for (migration, devices) in response.left_migrations {
-                        *self.left_migrations.entry(migration).or_default() += devices;
-                    }
-                    continue;
-                }
-                Err(error) => error,
+            let Err(error) = self.send(&steps).await else {
+                self.outcome.steps.append(&mut steps);
+                continue;
             };
             let (count, mut second_half) = (steps.len(), Vec::new());
             match error.api_error() {

@@ -21,7 +21,7 @@ pub(super) fn adapt(snapshot: &Snapshot, command: &mut Command) -> Result<(), Re
         return Err(Rejection::BadMigration { name: spec.name.clone(), problem: problem.to_owned() });
     }
     if snapshot.cluster().is_none_or(|cluster| cluster.feature_level < 5) {
-        check_preconditions(command)?;
+        check_level_4(command)?;
     }
     if let Command::Topology(edit) = command
         && snapshot.cluster().is_none_or(|cluster| cluster.feature_level < 4)
@@ -64,20 +64,19 @@ pub(super) fn adapt(snapshot: &Snapshot, command: &mut Command) -> Result<(), Re
             name: learn.scope.to_string(),
             problem: "cannot store learned registration IDs below feature level 2".to_owned(),
         }),
-        Command::Topology(_) | Command::CreateMigration(_) => Ok(()),
+        Command::Topology(_) | Command::CreateMigration(_) | Command::BatchRemove(_) => Ok(()),
     }
 }
 
-/// Rejects the precondition that nodes below level 5 cannot decode.
-fn check_preconditions(command: &Command) -> Result<(), Rejection> {
+/// Rejects the writes that nodes below level 5 cannot decode.
+fn check_level_4(command: &Command) -> Result<(), Rejection> {
+    let refuse = |device: &DeviceId, feature: &str| {
+        let problem =
+            format!("{feature} needs feature level 5; retry ten minutes after the last node is upgraded");
+        Err(Rejection::Invalid { kind: ObjectKind::Device, name: device.to_string(), problem })
+    };
     let check = |device: &DeviceId, precondition| match precondition {
-        Precondition::UnchangedSince(_) => Err(Rejection::Invalid {
-            kind: ObjectKind::Device,
-            name: device.to_string(),
-            problem:
-                "`unchanged_since` needs feature level 5; retry ten minutes after the last node is upgraded"
-                    .to_owned(),
-        }),
+        Precondition::UnchangedSince(_) => refuse(device, "`unchanged_since`"),
         _ => Ok(()),
     };
     match command {
@@ -86,6 +85,9 @@ fn check_preconditions(command: &Command) -> Result<(), Rejection> {
             batch.iter().try_for_each(|assign| check(&assign.device, assign.precondition))
         }
         Command::Remove(remove) => check(&remove.device, remove.precondition),
+        Command::BatchRemove(batch) => {
+            batch.iter().try_for_each(|remove| refuse(&remove.device, "a batch removal"))
+        }
         _ => Ok(()),
     }
 }

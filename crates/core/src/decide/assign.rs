@@ -1,4 +1,4 @@
-//! Assign, batch-assign and remove.
+//! Assigns one device or a batch.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::migration::{Member, MemberOutcome};
 use crate::{
     Assign, BATCH_DEVICES_MAX, CASE_VARIANTS_MAX, Delta, DeviceId, Epoch, Evidence, EvidenceSource, HubName,
     HubNo, ItemRejection, LabelSetNo, Labels, Mapping, ObjectKind, Origin, Outcome, PlaceState, Precondition,
-    Registration, RegistrationId, Rejection, Remove, Revision, ScopeNo, SoftLimit, Status, Timestamp, View,
+    Registration, RegistrationId, Rejection, Revision, ScopeNo, SoftLimit, Status, Timestamp, View,
 };
 
 /// Label set numbers have 16 bits. Number 0 is the empty set.
@@ -47,36 +47,6 @@ pub(super) fn batch(view: &impl View, batch: &[Assign], revision: Revision, now:
     let (delta, over_soft) = pending.finish()?;
     let [created, moved, touched, unchanged] = counts;
     Ok((Outcome::BatchAssigned { revision, created, moved, touched, unchanged, over_soft }, delta))
-}
-
-pub(super) fn remove(view: &impl View, remove: &Remove, revision: Revision) -> DecideResult {
-    let current = view.device(&remove.device);
-    check_precondition(&remove.device, remove.precondition, current.as_ref())?;
-    let Some(current) = current else {
-        return Err(Rejection::DeviceUnknown { device: remove.device.to_string() });
-    };
-    let mut delta = Delta { devices: vec![(remove.device.clone(), None)], ..Delta::default() };
-    let mut ledger = Ledger::new(view, revision);
-    if let Some(hub) = current.hub {
-        ledger.add_devices(hub, -1);
-        if let Some(member) = &current.member {
-            ledger.leave(&remove.device, member, hub, MemberOutcome::Removed);
-        }
-    }
-    ledger.write_to(&mut delta);
-    if let Some(scope) = current.scope {
-        delta.scope_devices.push((scope, -1));
-        if let Registration::Explicit(id) = current.registration {
-            delta.registrations.push((scope, id, None));
-        }
-    }
-    if current.labels != LabelSetNo::EMPTY {
-        delta.label_set_devices.push((current.labels, -1));
-        if view.label_set_devices(current.labels) <= 1 {
-            delta.label_sets.push((current.labels, None));
-        }
-    }
-    Ok((Outcome::Removed { revision, epoch: current.epoch }, delta))
 }
 
 /// Ordered from the largest change to the smallest.
@@ -434,7 +404,7 @@ pub(super) fn check_open(view: &impl View, hub: HubNo) -> Result<(), Rejection> 
     }
 }
 
-fn check_precondition(
+pub(super) fn check_precondition(
     device: &DeviceId,
     precondition: Precondition,
     current: Option<&Mapping>,

@@ -111,6 +111,10 @@ fn describe_command(command: &Command) -> Subject<'_> {
             Subject::new("device.remove", format!("devices/{}", remove.device), json!({}))
                 .with_devices([(Destination::default(), &remove.device)])
         }
+        Command::BatchRemove(batch) => {
+            Subject::new("device.remove", "devices".to_owned(), json!({ "count": batch.len() }))
+                .with_devices(batch.iter().map(|remove| (Destination::default(), &remove.device)))
+        }
         Command::Learn(learn) => Subject::new(
             "device.learn",
             format!("scopes/{}", learn.scope),
@@ -216,7 +220,8 @@ fn describe_outcome(outcome: &Outcome, status_changes: Option<u32>) -> Value {
                 "unchanged": unchanged,
             })
         }
-        Outcome::Removed { epoch, .. } => json!({ "epoch": epoch.0 }),
+        // A batch has no epoch.
+        Outcome::Removed { epoch, .. } => json!({ "epoch": (epoch.0 > 0).then_some(epoch.0) }),
         Outcome::TopologyEdited { diff, .. } => {
             json!({ "diff": diff.iter().map(describe_diff).collect::<Value>() })
         }

@@ -228,7 +228,7 @@ fn classify(service: &str, method: &str) -> CallClass {
     match (service, method) {
         // These may wait for Azure and must not hold a lookup permit while they do.
         ("LookupService", "Report") | ("ReconcileService", "ReconcileDevice") => CallClass::Writes,
-        ("RoutingService", "ApplyWithRouting") => CallClass::Writes,
+        ("RoutingService", "ApplyWithRouting") | ("RemovalService", _) => CallClass::Writes,
         ("LookupService" | "RoutingService" | "DriftService" | "WatchService", _) => CallClass::Lookups,
         ("AccessService", "WhoAmI") => CallClass::Standard,
         ("DoctorService", _) => CallClass::Admin,

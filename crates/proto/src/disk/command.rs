@@ -42,6 +42,7 @@ const KIND_TOPOLOGY: u8 = 4;
 const KIND_CREATE_MIGRATION: u8 = 5;
 const KIND_MIGRATION: u8 = 6;
 const KIND_LEARN: u8 = 7;
+const KIND_BATCH_REMOVE: u8 = 8;
 
 const HAS_HUB: u8 = 1;
 const HAS_STATUS: u8 = 1 << 1;
@@ -69,6 +70,7 @@ pub fn encode_proposal(proposal: &Proposal) -> Result<Bytes, CodecError> {
         Command::Assign(_) => KIND_ASSIGN,
         Command::BatchAssign(_) => KIND_BATCH,
         Command::Remove(_) => KIND_REMOVE,
+        Command::BatchRemove(_) => KIND_BATCH_REMOVE,
         Command::Topology(_) => KIND_TOPOLOGY,
         Command::CreateMigration(_) => KIND_CREATE_MIGRATION,
         Command::Migration(_) => KIND_MIGRATION,
@@ -87,6 +89,11 @@ pub fn encode_proposal(proposal: &Proposal) -> Result<Bytes, CodecError> {
         Command::Assign(assign) => put_assigns(&mut out, std::slice::from_ref(assign))?,
         Command::BatchAssign(assigns) => put_assigns(&mut out, assigns)?,
         Command::Remove(remove) => put_remove(&mut out, remove)?,
+        Command::BatchRemove(batch) => {
+            check_count(batch.len())?;
+            put_varint(&mut out, batch.len() as u64);
+            batch.iter().try_for_each(|remove| put_remove(&mut out, remove))?;
+        }
         Command::Topology(edit) => encode_topology_edit(edit, &mut out),
         Command::CreateMigration(spec) => out.extend_from_slice(&encode_migration_spec(spec)),
         Command::Migration(step) => put_step(&mut out, step)?,
@@ -119,6 +126,10 @@ pub fn decode_proposal(bytes: &[u8]) -> Result<Proposal, CodecError> {
         KIND_ASSIGN => Command::Assign(take_one_assign(&mut reader)?),
         KIND_BATCH => Command::BatchAssign(take_assigns(&mut reader)?),
         KIND_REMOVE => Command::Remove(take_remove(&mut reader)?),
+        KIND_BATCH_REMOVE => {
+            let count = reader.count(BATCH_DEVICES_MAX)?;
+            Command::BatchRemove((0..count).map(|_| take_remove(&mut reader)).collect::<Result<_, _>>()?)
+        }
         KIND_TOPOLOGY => {
             let edit = decode_topology_edit(reader.rest())?;
             reader = ByteReader::new(TYPE_NAME, &[]);
@@ -215,12 +226,16 @@ impl<'a> Shape<'a> {
     }
 }
 
-fn put_assigns(out: &mut Vec<u8>, assigns: &[Assign]) -> Result<(), CodecError> {
-    if assigns.len() > BATCH_DEVICES_MAX {
-        let problem =
-            format!("a batch of {} devices; at most {BATCH_DEVICES_MAX} are allowed", assigns.len());
+fn check_count(count: usize) -> Result<(), CodecError> {
+    if count > BATCH_DEVICES_MAX {
+        let problem = format!("a batch of {count} devices; at most {BATCH_DEVICES_MAX} are allowed");
         return Err(CodecError::Invalid { type_name: TYPE_NAME, problem });
     }
+    Ok(())
+}
+
+fn put_assigns(out: &mut Vec<u8>, assigns: &[Assign]) -> Result<(), CodecError> {
+    check_count(assigns.len())?;
     let mut shapes: Vec<Shape<'_>> = Vec::new();
     let mut numbers: BTreeMap<Shape<'_>, u64> = BTreeMap::new();
     let mut items = Vec::with_capacity(assigns.len() * 24);

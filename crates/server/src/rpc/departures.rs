@@ -27,6 +27,7 @@ impl Departures {
                 Command::Assign(assign) => is_member(&assign.device),
                 Command::BatchAssign(batch) => batch.iter().any(|assign| is_member(&assign.device)),
                 Command::Remove(remove) => is_member(&remove.device),
+                Command::BatchRemove(batch) => batch.iter().any(|remove| is_member(&remove.device)),
                 _ => false,
             };
         if !names_member {

@@ -134,7 +134,7 @@ impl DeviceService for Api {
 
 impl Api {
     /// Returns the state that a write starts from. A dry run may be served by a follower that lags.
-    async fn state_before(&self, is_dry_run: bool) -> Result<Snapshot, ApiError> {
+    pub(super) async fn state_before(&self, is_dry_run: bool) -> Result<Snapshot, ApiError> {
         Ok(if is_dry_run { self.directory.barrier().await?.snapshot } else { self.directory.newest() })
     }
 }

@@ -11,6 +11,7 @@ use berth_proto::v1::drift_service_server::DriftService;
 use berth_proto::v1::fleet_service_server::FleetService;
 use berth_proto::v1::migration_service_server::MigrationService;
 use berth_proto::v1::reconcile_service_server::ReconcileService;
+use berth_proto::v1::removal_service_server::RemovalService;
 use berth_proto::v1::routing_service_server::RoutingService;
 use berth_proto::v1::topology_service_server::TopologyService;
 use berth_proto::v1::watch_service_server::WatchService;
@@ -76,6 +77,9 @@ fn routers(api: &Arc<Api>, cluster: &Arc<ClusterApi>) -> Vec<MethodRouter> {
         service!(api, ReconcileService, RECONCILE {
             unary: reconcile_device, list_drift, resolve_drift, start_sweep, get_sweep, cancel_sweep,
                 resume_azure_writes, get_budget, grant_operations;
+        }),
+        service!(api, RemovalService, BULK {
+            unary: batch_remove;
         }),
         service!(api, RoutingService, TOPOLOGY {
             unary: lookup_with_routing, batch_lookup_with_routing, apply_with_routing;

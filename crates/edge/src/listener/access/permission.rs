@@ -32,6 +32,7 @@ const TABLE: &[(&str, Permission, &[&str])] = &[
     ("DeviceService", NeedsEither(Report, Viewer), &["Get"]),
     ("DeviceService", Needs(Viewer), &["List", "Export"]),
     ("DeviceService", Needs(Operator), &["Assign", "BatchAssign", "Remove", "Import"]),
+    ("RemovalService", Needs(Operator), &["BatchRemove"]),
 
     ("TopologyService", NeedsEither(Report, Viewer), &["GetCapacity"]),
     ("TopologyService", Needs(Viewer), &[

@@ -20,9 +20,12 @@ pub(super) type FlipRef = (u32, u32, u32);
 
 type State = (Option<HubNo>, Status, Option<ScopeNo>, LabelSetNo);
 
+/// A flip, and the states before and after.
+type Key = (FlipRef, Option<State>, Option<State>);
+
 /// The base epoch and the packed devices of each group. The order is the same on all replicas.
 #[derive(Default)]
-pub(super) struct Groups(BTreeMap<(FlipRef, Option<State>, Option<State>), (u64, Vec<u8>)>);
+pub(super) struct Groups(BTreeMap<Key, (u64, Vec<u8>)>);
 
 impl Groups {
     /// Ignores a device whose recorded state is unchanged.

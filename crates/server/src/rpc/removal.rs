@@ -1,0 +1,37 @@
+//! `RemovalService`: removes a batch of devices.
+
+use berth_core::{Command, DeviceId, Remove};
+use berth_proto::convert::precondition_from;
+use berth_proto::error::ApiError;
+use berth_proto::v1::removal_service_server::RemovalService;
+use berth_proto::v1::{BatchRemoveRequest, BatchRemoveResponse};
+use tonic::{Request, Response, Status};
+
+use super::Api;
+use super::common::{WriteContext, request_actor};
+use super::departures::Departures;
+use super::device::check_batch_size;
+
+#[tonic::async_trait]
+impl RemovalService for Api {
+    async fn batch_remove(
+        &self,
+        request: Request<BatchRemoveRequest>,
+    ) -> Result<Response<BatchRemoveResponse>, Status> {
+        let actor = request_actor(&request);
+        let request = request.into_inner();
+        let write = WriteContext::parse(actor, &request.request_id, &request.reason, request.validate_only)?;
+        check_batch_size(request.device_ids.len())?;
+        let (precondition, mut removes) = (precondition_from(request.precondition.as_ref()), Vec::new());
+        for (n, id) in request.device_ids.iter().enumerate() {
+            let device =
+                DeviceId::parse(id).map_err(|error| ApiError::invalid(format!("device_ids[{n}]"), error))?;
+            removes.push(Remove { device, precondition });
+        }
+        let command = Command::BatchRemove(removes);
+        let departures = Departures::predict(&self.state_before(write.validate_only()).await?, &command);
+        let (header, outcome) = self.execute(&write, command).await?;
+        let left_migrations = departures.at(outcome.revision());
+        Ok(Response::new(BatchRemoveResponse { header: Some(header), left_migrations }))
+    }
+}
