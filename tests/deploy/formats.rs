@@ -67,7 +67,11 @@ async fn open_and_compare(format: &str) -> tempfile::TempDir {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn format_5_opens_with_all_its_data() {
-    open_and_compare("5").await;
+    let dir = open_and_compare("5").await;
+    let node = start(dir.path()).await;
+    let old = rows(include_str!("../formats/5/history.jsonl"));
+    assert_preserved(&old, &rows(&berth(&node, "watch --from-oldest --stop-at-head").unwrap()), "history");
+    node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
