@@ -81,7 +81,7 @@ fn histories_cover_outcomes_and_rejections() {
     use proptest::strategy::ValueTree;
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let mut counts = std::collections::BTreeMap::<String, u32>::new();
-    for _ in 0..450 {
+    for _ in 0..300 {
         let history = histories(80).new_tree(&mut runner).unwrap().current();
         let mut checked = CheckedModel::new(3);
         for (proposal, now) in &history {

@@ -38,7 +38,12 @@ pub type TimedProposal = (Proposal, Timestamp);
 pub fn histories(steps_max: usize) -> impl Strategy<Value = Vec<TimedProposal>> {
     let step = (command(), option::weighted(0.6, request()), option::weighted(0.12, any::<Index>()));
     vec(step, 0..=steps_max).prop_map(|steps| {
-        let mut history = vec![(anonymous(Command::Topology(small_world())), START_TIME)];
+        let mut world = small_world();
+        // Random writes rarely fill a hub of five devices.
+        if let (_, ObjectPatch::Hub(hub)) = &mut world.patches[2] {
+            hub.capacity_hard = Some(Some(2));
+        }
+        let mut history = vec![(anonymous(Command::Topology(world)), START_TIME)];
         for (step_no, (command, request, repeat)) in (1u64..).zip(steps) {
             let now = Timestamp(START_TIME.0 + step_no * STEP_MS);
             let proposal = match repeat {
