@@ -209,6 +209,7 @@ async fn flip(
         .as_str()
         .unwrap()
         .to_owned();
+    cli.ok(&format!("migrate stage {name}"));
     tokio::time::sleep(Duration::from_secs(2)).await;
     let streams = streams.await;
     let (request, started) =
