@@ -210,7 +210,7 @@ async fn flip(
         .unwrap()
         .to_owned();
     cli.ok(&format!("migrate stage {name}"));
-    tokio::time::sleep(Duration::from_secs(2)).await;
+    wait_for_phase(cli, &name, "STAGED").await;
     let streams = streams.await;
     let (request, started) =
         (v1::StartMigrationRequest { name: name.clone(), ..Default::default() }, Instant::now());
@@ -220,10 +220,16 @@ async fn flip(
     while cli.run(&format!("migrate complete {name} --stragglers 100000000")).code != Some(0) {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    while cli.json(&format!("migrate status {name}"))["phase"] != "COMPLETED" {
+    wait_for_phase(cli, &name, "COMPLETED").await;
+    (took, revision)
+}
+
+async fn wait_for_phase(cli: &berth_tests::process::Cli, name: &str, phase: &str) {
+    while cli.json(&format!("migrate status {name}"))["phase"] != phase {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    (took, revision)
+    // Lets a checkpoint finish.
+    tokio::time::sleep(Duration::from_secs(2)).await;
 }
 
 async fn count_events(client: &Client, start: Start, device_ids: Vec<String>, until: u64) -> usize {

@@ -10,7 +10,8 @@ use berth_proto::convert::Consistency;
 use berth_proto::error::ApiError;
 use berth_proto::v1::{ResponseHeader, WatchResponse};
 use berth_store::machine::{Delivery, Snapshot, Watcher};
-use futures_util::FutureExt;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{FutureExt, StreamExt};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
@@ -27,12 +28,14 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const IDLE_TICK: Duration = Duration::from_millis(500);
 /// Streams that can read old records at the same time.
 const SCANS_MAX: usize = 2;
-/// A stream that has caught up pauses this long for each open stream. Under load, it then sends many changes at once,
+/// A stream that has caught up pauses about this long for each open stream. Under load, it then sends many changes at once,
 /// and the streams leave the CPU to lookups.
 const PAUSE_PER_STREAM: Duration = Duration::from_micros(500);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
-pub type Responses = ReceiverStream<Result<WatchResponse, Status>>;
+pub type Responses = BoxStream<'static, Result<WatchResponse, Status>>;
+/// The messages of one step. The transport writes them together.
+type Batch = Vec<Result<WatchResponse, Status>>;
 
 /// The state that a node's streams share.
 pub(in crate::rpc) struct WatchShared {
@@ -49,13 +52,11 @@ impl WatchShared {
 
 struct Feed {
     api: Api,
-    sender: mpsc::Sender<Result<WatchResponse, Status>>,
     /// The header of the latest read.
     header: ResponseHeader,
     token: Option<ReadToken>,
     /// The ID and revision of the pinned snapshot that the watcher reads.
     pin: Option<(u64, Revision)>,
-    sent_at: Instant,
 }
 
 impl Api {
@@ -69,51 +70,59 @@ impl Api {
         let snapshot = &fresh.snapshot;
         let token = self.directory.token(snapshot, snapshot.revision());
         self.watches.streams.fetch_add(1, Ordering::Relaxed);
-        let (api, header, sent_at) = (self.clone(), self.header(fresh), Instant::now());
-        let mut feed = Feed { api, sender, header, token, pin: None, sent_at };
+        let mut feed = Feed { api: self.clone(), header: self.header(fresh), token, pin: None };
         if watcher.fixed_snapshot().is_some() {
             feed.pin(snapshot.clone(), snapshot.revision())?;
         }
         let mut first = watcher.progress();
         first.message.history = self.history_extent(snapshot);
+        let first = feed.message(first);
         let task = async move {
-            feed.send(first).await;
-            if let Err(error) = feed.run(watcher, until).await {
-                let sender = feed.sender.clone();
-                drop(feed);
-                let _ = sender.send(Err(error.into())).await;
+            let result = feed.run(watcher, until, &sender).await;
+            drop(feed);
+            if let Err(error) = result {
+                let _ = sender.send(vec![Err(error.into())]).await;
             }
         };
         tokio::spawn(task.boxed());
-        Ok(ReceiverStream::new(receiver))
+        Ok(stream::iter([Ok(first)]).chain(ReceiverStream::new(receiver).flat_map(stream::iter)).boxed())
     }
 }
 
 impl Feed {
     /// Runs until the watcher has passed `until`, or the client disconnects.
-    async fn run(&mut self, mut watcher: Watcher, until: Option<Revision>) -> Result<(), ApiError> {
+    async fn run(
+        &mut self,
+        mut watcher: Watcher,
+        until: Option<Revision>,
+        sender: &mpsc::Sender<Batch>,
+    ) -> Result<(), ApiError> {
         let directory = self.api.directory.clone();
         let (mut positions, mut serving) = (directory.positions(), directory.serving().watch());
-        while !self.sender.is_closed() {
+        let mut sent_at = Instant::now();
+        while let Ok(permit) = sender.reserve().await {
             let fresh = directory.read(Consistency::Bounded(STALENESS_MAX)).await?;
             let head = fresh.snapshot.revision();
             self.header = self.api.header(&fresh);
             let snapshot = self.snapshot_for(&watcher, fresh.snapshot)?;
-            let deliveries;
+            let mut deliveries;
             (watcher, deliveries) = self.step(watcher, snapshot).await?;
-            for delivery in deliveries {
-                self.send(delivery).await;
-            }
             if watcher.fixed_snapshot().is_none() {
                 self.unpin();
             }
-            if until.is_some_and(|until| watcher.has_passed(until)) {
-                let message = WatchResponse { complete: true, ..WatchResponse::default() };
-                self.send(Delivery { message, ..watcher.progress() }).await;
-                break;
+            let complete = until.is_some_and(|until| watcher.has_passed(until));
+            if complete || deliveries.is_empty() && sent_at.elapsed() >= PROGRESS_INTERVAL {
+                deliveries.push(Delivery {
+                    message: WatchResponse { complete, ..WatchResponse::default() },
+                    ..watcher.progress()
+                });
             }
-            if self.sent_at.elapsed() >= PROGRESS_INTERVAL {
-                self.send(watcher.progress()).await;
+            if !deliveries.is_empty() {
+                permit.send(deliveries.into_iter().map(|delivery| Ok(self.message(delivery))).collect());
+                sent_at = Instant::now();
+            }
+            if complete {
+                break;
             }
             if !watcher.has_passed(head) {
                 tokio::task::yield_now().await;
@@ -121,7 +130,8 @@ impl Feed {
             }
             let others = self.api.watches.streams.load(Ordering::Relaxed).saturating_sub(1);
             if others > 2 {
-                sleep((PAUSE_PER_STREAM * others).min(PAUSE_MAX)).await;
+                // The jitter keeps the streams from waking together.
+                sleep((PAUSE_PER_STREAM * others).min(PAUSE_MAX).mul_f64(0.5 + rand::random::<f64>())).await;
             }
             tokio::select! {
                 Ok(_) = positions.wait_for(|position| position.revision > head) => {}
@@ -174,7 +184,7 @@ impl Feed {
         tokio::task::spawn_blocking(step).await.map_err(|error| task_failed(&error))?
     }
 
-    async fn send(&mut self, delivery: Delivery) {
+    fn message(&self, delivery: Delivery) -> WatchResponse {
         let Delivery { revision, is_resumable, is_initial, mut message } = delivery;
         let token = |is_set: bool| {
             let token = self.token.filter(|_| is_set);
@@ -183,9 +193,7 @@ impl Feed {
         message.initial_token = token(is_initial);
         message.header =
             Some(ResponseHeader { token: token(is_resumable), revision: revision.0, ..self.header.clone() });
-        // `run` notices a closed channel.
-        let _ = self.sender.send(Ok(message)).await;
-        self.sent_at = Instant::now();
+        message
     }
 }
 

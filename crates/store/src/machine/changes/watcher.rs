@@ -64,6 +64,8 @@ pub struct Watcher {
     revision: Revision,
     /// The row with the cause of `revision`. Set until its record ends.
     cause_row: Option<u64>,
+    /// That cause, if it is already decoded.
+    cause: Option<Change>,
     expansion: Option<Expansion>,
     /// The next page of initial devices. They follow the changes up to their snapshot.
     initial_page: Option<u32>,
@@ -91,6 +93,7 @@ impl Watcher {
             next_row,
             revision,
             cause_row: None,
+            cause: None,
             expansion: None,
             initial_page: initial.then_some(0),
             groups: VecDeque::new(),
@@ -155,7 +158,7 @@ impl Watcher {
         let row = row.filter(|row| row.revision <= last);
         if row.as_ref().is_none_or(|row| row.revision != self.revision) && self.cause_row.is_some() {
             self.finish_message(self.initial_page.is_none());
-            self.cause_row = None;
+            (self.cause_row, self.cause) = (None, None);
         }
         let Some(row) = row else {
             self.revision = self.revision.max(last);
@@ -169,9 +172,10 @@ impl Watcher {
         if self.cause_row.is_none() || !is_relevant {
             return Ok(true);
         }
-        let row = row.decode()?;
+        let (time, row) = (row.time, row.decode()?);
         self.select(row.groups.into_iter().filter(|group| group.flip == 0));
-        if row.change.is_some_and(|change| change.restored_from.is_some()) {
+        self.cause = row.change.map(|change| Change { time: Some(time_message(time)), ..change });
+        if self.cause.as_ref().is_some_and(|change| change.restored_from.is_some()) {
             self.message_with_room(snapshot, 0)?;
         }
         if self.selection.devices.is_empty() {
@@ -232,7 +236,7 @@ impl Watcher {
     }
 
     /// Adds the group's devices to messages, and keeps those that exceed the step's budget.
-    fn report_devices(&mut self, snapshot: &Snapshot, group: ChangeGroup) -> Result<(), HistoryError> {
+    fn report_devices(&mut self, snapshot: &Snapshot, mut group: ChangeGroup) -> Result<(), HistoryError> {
         let states: usize = group.before.iter().chain(&group.after).map(Message::encoded_len).sum();
         let mut packed = &group.devices[..];
         while !packed.is_empty() && self.ready_bytes < BYTES_PER_STEP {
@@ -245,8 +249,11 @@ impl Watcher {
                 continue;
             }
             let device_id = String::from_utf8_lossy(id).into_owned();
-            let event =
-                DeviceEvent { device_id, epoch, before: group.before.clone(), after: group.after.clone() };
+            let (before, after) = match packed {
+                [] => (group.before.take(), group.after.take()),
+                _ => (group.before.clone(), group.after.clone()),
+            };
+            let event = DeviceEvent { device_id, epoch, before, after };
             self.message_with_room(snapshot, states + id.len() + 16)?.devices.push(event);
         }
         if !packed.is_empty() {
@@ -273,8 +280,10 @@ impl Watcher {
         Ok(message)
     }
 
-    fn cause(&self, snapshot: &Snapshot) -> Result<Option<Change>, HistoryError> {
-        let Some(number) = self.cause_row else { return Ok(None) };
+    fn cause(&mut self, snapshot: &Snapshot) -> Result<Option<Change>, HistoryError> {
+        let Some(number) = self.cause_row.filter(|_| self.cause.is_none()) else {
+            return Ok(self.cause.take());
+        };
         log_from(snapshot, number)?;
         let row = StoredRow::read(snapshot.rows(), number)?;
         Ok(row.decode()?.change.map(|change| Change { time: Some(time_message(row.time)), ..change }))
