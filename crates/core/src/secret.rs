@@ -10,7 +10,7 @@ pub const HIDDEN: &str = "(hidden)";
 const EXAMINED_BYTES_MAX: usize = 2_048;
 /// The length of Azure's shortest key in base64, without its padding.
 const PADDED_CHARS_MIN: usize = 22;
-/// Shorter texts without padding cannot be told from names.
+/// Shorter texts without padding look like names.
 const RANDOM_CHARS_MIN: usize = 32;
 /// A key inside a longer text, such as a path, is judged by this many characters.
 const WINDOW_CHARS: usize = 40;

@@ -34,7 +34,7 @@ fn leading(groups: &Groups, group: usize) -> impl Iterator<Item = Candidate> {
 }
 
 impl Shortlist {
-    /// Replaces a hub's entry. `is_open` tells whether the stamp now accepts devices from other stamps.
+    /// Replaces a hub's entry. `is_open` is true if the stamp now accepts devices from other stamps.
     pub(super) fn replace(
         &mut self,
         (pool, stamp): (usize, usize),

@@ -68,7 +68,7 @@ impl AllowedCredentials {
         self.0.is_some()
     }
 
-    /// Checks the text of a reference. It reads no file, so the result does not tell which files exist.
+    /// Checks the text of a reference. It reads no file, so the result does not reveal which files exist.
     pub fn check(&self, reference: &CredentialRef) -> Result<(), &'static str> {
         self.folder(reference).map(drop)
     }

@@ -560,9 +560,5 @@ fn base_record(device: &DeviceId, has_mapping: bool, drift: &Drift) -> v1::Drift
 }
 
 pub(super) fn timestamp(ms: u64) -> prost_types::Timestamp {
-    let since = Duration::from_millis(ms);
-    prost_types::Timestamp {
-        seconds: i64::try_from(since.as_secs()).unwrap_or(i64::MAX),
-        nanos: i32::try_from(since.subsec_nanos()).unwrap_or_default(),
-    }
+    berth_proto::convert::time_message(berth_core::Timestamp(ms))
 }
