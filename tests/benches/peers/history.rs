@@ -4,9 +4,9 @@ use std::time::{Duration, Instant};
 
 use berth_client::{Client, Options, linearizable};
 use berth_lab::bench::round::median;
-use berth_proto::v1;
+use berth_proto::method::WATCH;
 use berth_proto::v1::watch_request::Start;
-use berth_proto::v1::watch_service_client::WatchServiceClient;
+use berth_proto::{RawCodec, v1};
 use berth_tests::process::ClusterOptions;
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
@@ -66,7 +66,7 @@ pub async fn run(binary: &str, options: &crate::Options) {
 async fn full_table(binary: &str, options: &crate::Options) {
     let mut memory = Vec::new();
     for mib in [1, 128] {
-        let extra_config = format!("[store]\nhistory_mib = {mib}\n");
+        let extra_config = format!("history_mib = {mib}\n");
         let directory = Directory::with_options(
             binary,
             1,
@@ -132,8 +132,11 @@ impl Streams {
             let window = (index < stalled).then_some(1_024);
             let endpoint =
                 Channel::from_shared(format!("http://{address}")).unwrap().initial_stream_window_size(window);
-            let mut service = WatchServiceClient::new(endpoint.connect().await.unwrap());
-            let mut stream = service.watch(v1::WatchRequest::default()).await.unwrap().into_inner();
+            let mut grpc = tonic::client::Grpc::new(endpoint.connect().await.unwrap());
+            grpc.ready().await.unwrap();
+            // The consumers share the CPUs with the nodes, so they do not decode the messages.
+            let (request, path) = (tonic::Request::new(Default::default()), WATCH.parse().unwrap());
+            let mut stream = grpc.server_streaming(request, path, RawCodec).await.unwrap().into_inner();
             tasks.spawn(async move {
                 while index >= stalled && stream.message().await.is_ok_and(|message| message.is_some()) {}
                 std::future::pending().await

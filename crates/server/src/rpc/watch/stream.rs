@@ -28,8 +28,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const IDLE_TICK: Duration = Duration::from_millis(500);
 /// Streams that can read old records at the same time.
 const SCANS_MAX: usize = 2;
-/// A stream that has caught up pauses about this long for each open stream. Under load, it then sends many changes at once,
-/// and the streams leave the CPU to lookups.
+/// After a change, a stream waits about this long for each other stream. It then sends many changes at once, and leaves
+/// the CPU to lookups and to the write's response.
 const PAUSE_PER_STREAM: Duration = Duration::from_micros(500);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
@@ -128,16 +128,16 @@ impl Feed {
                 tokio::task::yield_now().await;
                 continue;
             }
-            let others = self.api.watches.streams.load(Ordering::Relaxed).saturating_sub(1);
-            if others > 2 {
-                // The jitter keeps the streams from waking together.
-                sleep((PAUSE_PER_STREAM * others).min(PAUSE_MAX).mul_f64(0.5 + rand::random::<f64>())).await;
-            }
             tokio::select! {
                 Ok(_) = positions.wait_for(|position| position.revision > head) => {}
                 // The next read fails, and the client receives that error.
                 _ = serving.wait_for(|state| *state == GateState::Stopping) => {}
                 () = sleep(IDLE_TICK) => {}
+            }
+            let others = self.api.watches.streams.load(Ordering::Relaxed).saturating_sub(1);
+            if others > 2 {
+                // The jitter keeps the streams from waking together.
+                sleep((PAUSE_PER_STREAM * others).min(PAUSE_MAX).mul_f64(0.5 + rand::random::<f64>())).await;
             }
         }
         Ok(())

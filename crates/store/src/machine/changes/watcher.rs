@@ -16,8 +16,10 @@ use crate::machine::{RowDamage, Snapshot};
 
 /// A message ends after this many bytes of events, and so does a step.
 const BYTES_PER_STEP: usize = 64 * 1024;
-/// A step also ends after this many rows, which take a few milliseconds.
-const ROWS_PER_STEP: u32 = 2_048;
+/// A step also ends after this many rows and groups, which take a few milliseconds.
+const WORK_PER_STEP: u32 = 2_048;
+/// The work of reading some devices of a flip, or some initial devices.
+const WORK_PER_SCAN: u32 = 256;
 /// Pages of initial devices that are read at a time.
 const INITIAL_PAGES: u32 = 32;
 /// A watcher that is at most this many rows behind is live.
@@ -127,23 +129,25 @@ impl Watcher {
 
     /// Returns the next messages, if it finds any within its budget.
     pub fn step(&mut self, snapshot: &Snapshot) -> Result<Vec<Delivery>, HistoryError> {
-        let was_fixed = self.fixed_snapshot().is_some();
-        for _ in 0..ROWS_PER_STEP {
-            if self.ready_bytes >= BYTES_PER_STEP || was_fixed != self.fixed_snapshot().is_some() {
-                break;
-            }
+        let (was_fixed, mut work) = (self.fixed_snapshot().is_some(), 0);
+        while work < WORK_PER_STEP
+            && self.ready_bytes < BYTES_PER_STEP
+            && was_fixed == self.fixed_snapshot().is_some()
+        {
+            work += 1;
             if let Some(group) = self.groups.pop_front() {
                 self.report_devices(snapshot, group)?;
             } else if let Some(expansion) = &mut self.expansion {
                 let groups = expansion.step(snapshot)?;
                 self.expansion.take_if(|expansion| expansion.is_done());
                 self.select(groups);
-                break;
+                work += WORK_PER_SCAN;
             } else if !self.read_row(snapshot)? {
-                self.read_initial(snapshot)?;
-                if self.groups.is_empty() {
+                if self.initial_page.is_none() {
                     break;
                 }
+                self.read_initial(snapshot)?;
+                work += WORK_PER_SCAN;
             }
         }
         self.ready_bytes = 0;
