@@ -1,8 +1,6 @@
 //! `ReconcileService`. Only the leader serves it, because only the leader queries Azure and stores the
 //! findings.
 
-use std::time::Duration;
-
 use berth_consensus::directory::FreshSnapshot;
 use berth_consensus::raft::Role;
 use berth_core::reconcile::{Drift, DriftSide, NoHubReason, adopt};
