@@ -136,7 +136,9 @@ async fn stalled_consumer_learns_that_its_position_was_trimmed() {
             }
         }
     };
-    assert!(revision < oldest && error.to_string().contains(&format!("is revision {oldest} (")), "{error}");
+    // The stream can fail before the last trim.
+    let names = |oldest| error.to_string().contains(&format!("is revision {oldest} ("));
+    assert!((revision + 1..=oldest).any(names), "{error}");
     assert_eq!(error.reason(), "HISTORY_TRIMMED");
     assert_eq!(
         test.events(from(Start::AfterRevision(oldest))).await.unwrap().len() as u64,
