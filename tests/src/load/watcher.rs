@@ -62,7 +62,10 @@ impl LoadWorker {
                 }
                 // The upgrade test starts with a release that has no history.
                 Err(Error::Refused { code: Code::Unimplemented, .. }) if mirror.token.is_none() => return,
-                Err(error) if error.is_unavailable() => tokio::time::sleep(RETRY_DELAY).await,
+                // The watcher has no credentials, so it waits while a test enforces TLS.
+                Err(error) if error.is_unavailable() || error.is_access_denied() => {
+                    tokio::time::sleep(RETRY_DELAY).await
+                }
                 Err(error) => panic!("the watcher failed after revision {}: {error}", mirror.revision),
             }
         }
