@@ -215,6 +215,8 @@ async fn flip(
     cli.ok(&format!("migrate stage {name}"));
     wait_for_phase(cli, &name, "STAGED").await;
     let streams = streams.await;
+    // Opening the streams is not part of the commit.
+    tokio::time::sleep(Duration::from_secs(1)).await;
     let (request, started) =
         (v1::StartMigrationRequest { name: name.clone(), ..Default::default() }, Instant::now());
     let revision = client.start_migration(request).await.unwrap().header.unwrap().revision;
