@@ -1,4 +1,4 @@
-# Prometheus alert rules. docs/operations.md has a runbook under the name of each alert.
+# Prometheus alert rules. docs/reference/runbooks.md has a runbook under the name of each alert.
 # Test changes with `promtool test rules alerts.test.yaml`.
 groups:
   - name: berth

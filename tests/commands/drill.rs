@@ -91,7 +91,8 @@ fn confirms_assumptions_and_names_no_other_device(site: &Site) {
     assert!(!requests.contains("fleet-"), "{requests}");
 
     // The manual's table has the same lines as the report.
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/azure.md")).unwrap();
+    let page =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/azure.md")).unwrap();
     let rows =
         page.split_once("## Unverified assumptions").unwrap().1.lines().filter(|row| row.starts_with("| `"));
     let mut lines = output.out.lines();

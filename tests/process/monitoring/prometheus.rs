@@ -123,7 +123,10 @@ async fn dashboard_and_rules_work_in_prometheus() {
 #[test]
 fn every_alert_has_a_runbook_and_a_test() {
     for name in ALERTS.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")) {
-        assert!(include_str!("../../../docs/operations.md").contains(&format!("### {name}\n")), "{name}");
+        assert!(
+            include_str!("../../../docs/reference/runbooks.md").contains(&format!("### {name}\n")),
+            "{name}"
+        );
         assert!(include_str!("../../../deploy/monitoring/alerts.test.yaml").contains(name), "{name}");
     }
 }

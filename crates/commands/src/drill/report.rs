@@ -8,7 +8,7 @@ use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
 use crate::screen::{Format, Screen};
 
 pub(super) struct Assumption {
-    /// Part of the JSON output. `docs/azure.md` lists the same names and texts.
+    /// Part of the JSON output. `docs/reference/azure.md` lists the same names and texts.
     name: &'static str,
     text: &'static str,
     /// The consequence for the user if Azure differs.
