@@ -1,0 +1,283 @@
+#nullable enable
+
+using System;
+using System.Collections.Generic;
+using System.IO;
+using System.Linq;
+using System.Net.Http;
+using System.Net.Sockets;
+using System.Runtime.CompilerServices;
+using System.Runtime.ExceptionServices;
+using System.Text;
+using System.Text.Json;
+using System.Text.Json.Serialization;
+using System.Text.RegularExpressions;
+using System.Threading;
+using System.Threading.Tasks;
+
+namespace Berth.Client;
+
+/// <summary>An error from Berth.</summary>
+public sealed class BerthException(int status, string reason, string detail, long? retryAfterMs = null)
+    : Exception($"{reason}: {detail}")
+{
+    /// <summary>An HTTP status.</summary>
+    public int Status => status;
+    /// <summary>A stable identifier, such as DEVICE_UNKNOWN.</summary>
+    public string Reason { get; } = reason;
+    /// <summary>True if the same call may succeed later.</summary>
+    public bool Retryable => status is 429 or 503;
+    /// <summary>The suggested delay before a retry.</summary>
+    public long? RetryAfterMs => retryAfterMs;
+}
+
+/// <summary>A result of a batch: a <see cref="Location"/> or a <see cref="NoHub"/>.</summary>
+public abstract record Row(string DeviceId, string Status);
+
+/// <summary>A device's hub. Any source other than LINEARIZABLE is a fallback, and may be out of date.</summary>
+public sealed record Location(string DeviceId, string Status, string Hub, string Stamp, long Epoch, long Revision,
+    string HubState, Move? Move, string Source, long? AgeMs) : Row(DeviceId, Status);
+
+/// <summary>A device without a hub. Unless the result is confirmed, it may have one by now.</summary>
+public sealed record NoHub(string DeviceId, string Status, bool Confirmed) : Row(DeviceId, Status);
+
+/// <summary>A device's move within a migration.</summary>
+public sealed record Move(string Migration, string From, string To, string Phase);
+
+/// <summary>A device before or after a change.</summary>
+public sealed record DeviceState(string? Hub, string? Stamp, string Status, string? Scope, IReadOnlyDictionary<string, string> Labels);
+
+/// <summary>An event of a watch. Only the type "device" has a device. Resume after the last token or initial token.</summary>
+public sealed record Change(string Type, long Revision, string? Time, string? Actor, string? Reason, string? Migration,
+    string? DeviceId, long? Epoch, DeviceState? Before, DeviceState? After, bool Initial, string? Token, string? InitialToken);
+
+/// <summary>Filters a watch. It starts <c>After</c> a position, with the <c>Initial</c> devices, or at the first iteration.</summary>
+public sealed record WatchOptions(string? Hub = null, string? Stamp = null, string? Scope = null,
+    IEnumerable<string>? Statuses = null, IReadOnlyDictionary<string, string>? Labels = null,
+    IEnumerable<string>? Devices = null, string? After = null, bool Initial = false);
+
+/// <summary>How a hub call failed.</summary>
+public sealed class HubFailure
+{
+    private HubFailure(object document) => Document = document;
+
+    internal object Document { get; }
+
+    /// <summary>No connection was made, so nothing was sent.</summary>
+    public static HubFailure Unreached { get; } = new(new { unreached = true });
+
+    /// <summary>An IoT Hub error code, such as 404001.</summary>
+    public static HubFailure Code(int code, TimeSpan? retryAfter = null) =>
+        new(new { code, retry_after_ms = (long?)retryAfter?.TotalMilliseconds });
+
+    /// <summary>The hub's HTTP response.</summary>
+    public static HubFailure Response(int status, string body, TimeSpan? retryAfter = null) =>
+        new(new { status, body = body[..Math.Min(body.Length, 16_384)], retry_after_ms = (long?)retryAfter?.TotalMilliseconds });
+}
+
+/// <summary>Finds the IoT hub of a device through a local <c>berth agent</c>. Share one client in a process.</summary>
+public sealed class BerthClient : IDisposable
+{
+    private const int BatchMax = 10_000;
+    private static readonly JsonSerializerOptions Json = new()
+    {
+        PropertyNamingPolicy = JsonNamingPolicy.SnakeCaseLower,
+        DefaultIgnoreCondition = JsonIgnoreCondition.WhenWritingNull,
+    };
+    // Canonicalization would drop the IDs "." and "..".
+    private static readonly UriCreationOptions Verbatim = new() { DangerousDisablePathAndQueryCanonicalization = true };
+    private readonly HttpClient http = new(new SocketsHttpHandler { UseProxy = false, AllowAutoRedirect = false, MaxResponseDrainSize = 0 })
+    {
+        Timeout = Timeout.InfiniteTimeSpan,
+    };
+    private readonly string agent;
+    private readonly TimeSpan timeout;
+    private readonly Func<Exception, HubFailure?>? classify;
+
+    /// <summary>Creates a client. It connects at the first call.</summary>
+    /// <param name="agent">The default is BERTH_AGENT, then 127.0.0.1:7450.</param>
+    /// <param name="timeout">The limit of each call. The default is 30 seconds.</param>
+    /// <param name="classify">Describes an operation's error. Null means that its outcome is unknown.</param>
+    public BerthClient(string? agent = null, TimeSpan? timeout = null, Func<Exception, HubFailure?>? classify = null)
+    {
+        agent ??= Environment.GetEnvironmentVariable("BERTH_AGENT");
+        var address = Regex.Match(string.IsNullOrEmpty(agent) ? "127.0.0.1:7450" : agent, @"^(?:http://)?([^/\s]+:\d+)/?$");
+        this.agent = address.Success ? address.Groups[1].Value
+            : throw new ArgumentException($"the agent's address `{agent}` is not HOST:PORT; check BERTH_AGENT", nameof(agent));
+        this.timeout = timeout ?? TimeSpan.FromSeconds(30);
+        this.classify = classify;
+    }
+
+    /// <summary>Closes the connections.</summary>
+    public void Dispose() => http.Dispose();
+
+    /// <summary>Returns the device's hub. Throws <see cref="BerthException"/> if it has none.</summary>
+    public Task<Location> LookupAsync(string deviceId, TimeSpan? timeout = null, CancellationToken cancellationToken = default) =>
+        CallAsync(_ => (LookupPath(deviceId), null), Deadline(timeout), ReadAsync<Location>, false, cancellationToken);
+
+    /// <summary>Returns one row for each ID, in order.</summary>
+    public async Task<IReadOnlyList<Row>> LookupManyAsync(
+        IEnumerable<string> deviceIds, TimeSpan? timeout = null, CancellationToken cancellationToken = default)
+    {
+        var (deadline, rows) = (Deadline(timeout), new List<Row>());
+        foreach (var batch in deviceIds.Chunk(BatchMax))
+        {
+            var found = await CallAsync(_ => ("/v1/lookup", new { device_ids = batch }), deadline, ReadAsync<JsonElement[]>, false,
+                cancellationToken).ConfigureAwait(false);
+            rows.AddRange(found.Select(row =>
+                row.GetProperty("hub").GetString() is null ? (Row)row.Deserialize<NoHub>(Json)! : row.Deserialize<Location>(Json)!));
+        }
+        return rows;
+    }
+
+    /// <summary>Runs one hub call at the device's hub, and again if that is safe. Throws its last error when retries end.</summary>
+    /// <param name="deviceId">The device.</param>
+    /// <param name="operation">The hub call.</param>
+    /// <param name="repeatable">Allows a retry after an unknown outcome.</param>
+    /// <param name="onlyReads">Allows a read at the device's previous hub.</param>
+    /// <param name="timeout">The limit of all attempts together.</param>
+    /// <param name="cancellationToken">Ends the call. The operation may have run.</param>
+    public async Task<T> WithDeviceAsync<T>(string deviceId, Func<Location, CancellationToken, Task<T>> operation,
+        bool repeatable = false, bool onlyReads = false, TimeSpan? timeout = null, CancellationToken cancellationToken = default)
+    {
+        var deadline = Deadline(timeout);
+        var next = await CallAsync(ms => ($"{LookupPath(deviceId)}?timeout_ms={ms}", null), deadline, ReadAsync<JsonElement>, false,
+            cancellationToken).ConfigureAwait(false);
+        for (Exception? last = null; ;)
+        {
+            var (at, step) = (next.Deserialize<Location>(Json)!, next.Deserialize<Step>(Json)!);
+            using var limit = CancellationTokenSource.CreateLinkedTokenSource(cancellationToken);
+            limit.CancelAfter(step.TimeoutMs ?? MsUntil(deadline));
+            try
+            {
+                return await operation(at, limit.Token).WaitAsync(limit.Token).ConfigureAwait(false);
+            }
+            catch (Exception error) when (!cancellationToken.IsCancellationRequested)
+            {
+                var isLate = error is OperationCanceledException && limit.IsCancellationRequested;
+                var detail = $"device `{deviceId}` at `{at.Hub}`: no response in time; the operation may have run";
+                last = step.PreviousHub ? last : isLate ? new BerthException(504, "DEADLINE_EXCEEDED", detail) : error;
+                var failure = (isLate ? null : classify?.Invoke(error))?.Document ?? new { };
+                try
+                {
+                    next = await CallAsync(ms => ("/v1/retry", new { step.Attempt, failure, repeatable, onlyReads, timeout_ms = ms }),
+                        deadline, ReadAsync<JsonElement>, true, cancellationToken).ConfigureAwait(false);
+                }
+                catch (BerthException)
+                {
+                    ExceptionDispatchInfo.Throw(last ?? error);
+                }
+            }
+        }
+    }
+
+    /// <summary>Runs a hub call that has no result.</summary>
+    public Task WithDeviceAsync(string deviceId, Func<Location, CancellationToken, Task> operation,
+        bool repeatable = false, bool onlyReads = false, TimeSpan? timeout = null, CancellationToken cancellationToken = default) =>
+        WithDeviceAsync(deviceId, async (at, limit) =>
+        {
+            await operation(at, limit).ConfigureAwait(false);
+            return true;
+        }, repeatable, onlyReads, timeout, cancellationToken);
+
+    /// <summary>Yields matching changes. It resumes without a gap, but can repeat events since the last token.</summary>
+    public async IAsyncEnumerable<Change> WatchAsync(
+        WatchOptions? options = null, [EnumeratorCancellation] CancellationToken cancellationToken = default)
+    {
+        options ??= new();
+        var filter = Query("hub", [options.Hub]) + Query("stamp", [options.Stamp]) + Query("scope", [options.Scope])
+            + Query("status", options.Statuses) + Query("device", options.Devices)
+            + Query("label", options.Labels?.Select(label => $"{label.Key}={label.Value}"));
+        var start = Query("after", [options.After]) + (options.Initial ? "&initial=true" : "");
+        while (true)
+        {
+            using var response = await CallAsync(_ => ($"/v1/watch?{(filter + start).TrimStart('&')}", null), Deadline(null),
+                (open, _) => Task.FromResult(open), true, cancellationToken).ConfigureAwait(false);
+            using var reader = new StreamReader(await response.Content.ReadAsStreamAsync(cancellationToken).ConfigureAwait(false));
+            while (await ReadLineAsync(reader, cancellationToken).ConfigureAwait(false) is { } line)
+            {
+                var change = JsonSerializer.Deserialize<Change>(line, Json)!;
+                if (change.Type is null)
+                {
+                    var error = JsonSerializer.Deserialize<Problem>(line, Json)!.ToException();
+                    if (error.Retryable) break;
+                    throw error;
+                }
+                if ((change.Token ?? change.InitialToken) is { } position) start = Query("after", [position]);
+                yield return change;
+            }
+            await Task.Delay(100, cancellationToken).ConfigureAwait(false);
+        }
+    }
+
+    private static string LookupPath(string deviceId) => $"/v1/lookup/{Uri.EscapeDataString(deviceId)}";
+
+    private static string Query(string key, IEnumerable<string?>? values) =>
+        string.Concat((values ?? []).OfType<string>().Select(value => $"&{key}={Uri.EscapeDataString(value)}"));
+
+    private long Deadline(TimeSpan? limit) =>
+        Environment.TickCount64 + ((limit ??= timeout) == Timeout.InfiniteTimeSpan ? int.MaxValue : (long)limit.Value.TotalMilliseconds);
+
+    private static int MsUntil(long deadline) => (int)Math.Clamp(deadline - Environment.TickCount64, 1, int.MaxValue);
+
+    private static async Task<string?> ReadLineAsync(StreamReader reader, CancellationToken cancellationToken)
+    {
+        try
+        {
+            return await reader.ReadLineAsync(cancellationToken).ConfigureAwait(false);
+        }
+        catch (IOException)
+        {
+            return null;
+        }
+    }
+
+    private static async Task<T> ReadAsync<T>(HttpResponseMessage response, CancellationToken limit)
+    {
+        using (response)
+        {
+            return JsonSerializer.Deserialize<T>(await response.Content.ReadAsByteArrayAsync(limit).ConfigureAwait(false), Json)
+                ?? throw new JsonException();
+        }
+    }
+
+    // Repeats a request until the agent answers. All routes are safe to repeat. `patient` also waits out a 503.
+    private async Task<T> CallAsync<T>(Func<int, (string Path, object? Body)> build, long deadline,
+        Func<HttpResponseMessage, CancellationToken, Task<T>> read, bool patient, CancellationToken cancellationToken)
+    {
+        for (var pause = 0; ; pause = Math.Min(2 * pause + 10, 500))
+        {
+            var (path, body) = build(MsUntil(deadline));
+            using var request = new HttpRequestMessage(body is null ? HttpMethod.Get : HttpMethod.Post, new Uri($"http://{agent}{path}", Verbatim));
+            request.Content = body is null ? null : new StringContent(JsonSerializer.Serialize(body, Json), Encoding.UTF8, "application/json");
+            using var limit = CancellationTokenSource.CreateLinkedTokenSource(cancellationToken);
+            limit.CancelAfter(MsUntil(deadline));
+            BerthException error;
+            try
+            {
+                var response = await http.SendAsync(request, HttpCompletionOption.ResponseHeadersRead, limit.Token).ConfigureAwait(false);
+                if (response.IsSuccessStatusCode) return await read(response, limit.Token).ConfigureAwait(false);
+                error = (await ReadAsync<Problem>(response, limit.Token).ConfigureAwait(false)).ToException();
+                if (!patient || !error.Retryable) throw error;
+            }
+            catch (JsonException)
+            {
+                throw new BerthException(502, "INVALID_RESPONSE", $"{agent} is no Berth agent; check BERTH_AGENT");
+            }
+            catch (Exception cause) when (cause is HttpRequestException or IOException or SocketException or OperationCanceledException)
+            {
+                cancellationToken.ThrowIfCancellationRequested();
+                error = new(503, "AGENT_UNAVAILABLE", $"no response from {agent} in time ({cause.Message}); check that `berth agent` runs there");
+            }
+            if (Environment.TickCount64 + pause >= deadline) throw error;
+            await Task.Delay(pause, cancellationToken).ConfigureAwait(false);
+        }
+    }
+
+    private sealed record Step(string Attempt, bool PreviousHub, int? TimeoutMs);
+
+    private sealed record Problem(int Status, string? Reason, string Detail, long? RetryAfterMs)
+    {
+        public BerthException ToException() => new(Status, Reason ?? throw new JsonException(), Detail, RetryAfterMs);
+    }
+}

@@ -1,0 +1,388 @@
+package berth.client;
+
+import com.google.gson.FieldNamingPolicy;
+import com.google.gson.Gson;
+import com.google.gson.GsonBuilder;
+import com.google.gson.JsonArray;
+import com.google.gson.JsonObject;
+import com.google.gson.JsonParseException;
+import java.io.BufferedReader;
+import java.io.IOException;
+import java.io.InputStream;
+import java.io.InputStreamReader;
+import java.net.URI;
+import java.net.URLEncoder;
+import java.net.http.HttpClient;
+import java.net.http.HttpRequest;
+import java.net.http.HttpResponse;
+import java.nio.charset.StandardCharsets;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Map;
+import java.util.Objects;
+import java.util.concurrent.CancellationException;
+import java.util.function.Function;
+import java.util.function.LongFunction;
+import java.util.regex.Pattern;
+import java.util.stream.Stream;
+
+/**
+ * Finds the IoT hub of a device through a local {@code berth agent}. Share one client in a process.
+ * An interrupt ends a call with a {@link CancellationException}, and stays set.
+ */
+public final class Berth {
+    private static final int BATCH_MAX = 10_000;
+    private static final int BODY_MAX = 16_384;
+    private static final Gson GSON = new GsonBuilder().setFieldNamingPolicy(FieldNamingPolicy.LOWER_CASE_WITH_UNDERSCORES).create();
+
+    private final HttpClient http;
+    private final String agent;
+    private final Duration timeout;
+    private final Function<Exception, HubFailure> classify;
+
+    /** An error from Berth. */
+    public static final class BerthException extends RuntimeException {
+        private static final long serialVersionUID = 1;
+        private final int status;
+        private final String reason;
+        private final Long retryAfterMs;
+
+        private BerthException(Problem problem) {
+            super(problem.reason() + ": " + problem.detail());
+            status = problem.status();
+            reason = problem.reason();
+            retryAfterMs = problem.retryAfterMs();
+        }
+
+        /** Returns an HTTP status. */
+        public int status() { return status; }
+
+        /** Returns a stable identifier, such as DEVICE_UNKNOWN. */
+        public String reason() { return reason; }
+
+        /** Returns true if the same call may succeed later. */
+        public boolean retryable() { return status == 429 || status == 503; }
+
+        /** Returns the suggested delay before a retry, or null. */
+        public Long retryAfterMs() { return retryAfterMs; }
+    }
+
+    /** A result of a batch: a {@link Location} or a {@link NoHub}. */
+    public interface Row {
+        String deviceId();
+
+        String status();
+    }
+
+    /**
+     * A device's hub. Any source other than LINEARIZABLE is a fallback, and may be out of date. {@code move} and
+     * {@code ageMs} can be null. In {@code withDevice}, {@code timeoutMs} is the time that the attempt may take.
+     */
+    public record Location(String deviceId, String hub, String stamp, String status, long epoch, long revision,
+            String hubState, Move move, String source, Long ageMs, Long timeoutMs) implements Row { }
+
+    /** A device without a hub. Unless the result is confirmed, it may have one by now. */
+    public record NoHub(String deviceId, String status, boolean confirmed) implements Row { }
+
+    /** A device's move within a migration. */
+    public record Move(String migration, String from, String to, String phase) { }
+
+    /** A device before or after a change. */
+    public record DeviceState(String hub, String stamp, String status, String scope, Map<String, String> labels) { }
+
+    /** An event of a watch. Only the type "device" has a device. Resume after the last token or initial token. */
+    public record Change(String type, long revision, String time, String actor, String reason, String migration, String deviceId,
+            Long epoch, DeviceState before, DeviceState after, boolean initial, String token, String initialToken) { }
+
+    /** How a hub call failed. */
+    public record HubFailure(Integer code, Integer status, String body, Long retryAfterMs, Boolean unreached) {
+        /** No connection was made, so nothing was sent. */
+        public static final HubFailure UNREACHED = new HubFailure(null, null, null, null, true);
+
+        /** Describes an IoT Hub error code, such as 404001. */
+        public static HubFailure code(int code) { return new HubFailure(code, null, null, null, null); }
+
+        /** Describes the hub's HTTP response. */
+        public static HubFailure response(int status, String body) {
+            return new HubFailure(null, status, body.substring(0, Math.min(body.length(), BODY_MAX)), null, null);
+        }
+
+        /** Adds the delay that the hub requested. */
+        public HubFailure retryAfter(Duration delay) { return new HubFailure(code, status, body, delay.toMillis(), unreached); }
+    }
+
+    /** One hub call. It cannot be interrupted at the timeout, so pass {@link Location#timeoutMs} to the call. */
+    @FunctionalInterface
+    public interface Operation<T, E extends Exception> {
+        T run(Location at) throws E;
+    }
+
+    /** What {@code withDevice} may do with an operation. */
+    public enum Option {
+        /** Allows a retry after an unknown outcome. */
+        REPEATABLE,
+        /** Allows a read at the device's previous hub. */
+        ONLY_READS
+    }
+
+    /** Filters a watch and sets its start. The default start is the first read of the stream. */
+    public static final class WatchOptions {
+        private String filter = "";
+        private String start = "";
+
+        public WatchOptions hub(String hub) { return add("hub", hub); }
+
+        public WatchOptions stamp(String stamp) { return add("stamp", stamp); }
+
+        public WatchOptions scope(String scope) { return add("scope", scope); }
+
+        /** Adds a status. A change must match one of them. */
+        public WatchOptions status(String status) { return add("status", status); }
+
+        /** Adds a label. A change must match all of them. */
+        public WatchOptions label(String key, String value) { return add("label", key + "=" + value); }
+
+        /** Adds a device. A change must match one of them. */
+        public WatchOptions device(String deviceId) { return add("device", deviceId); }
+
+        /** Starts after a token, a revision, a time or an age. */
+        public WatchOptions after(String position) {
+            start += "&after=" + encode(position);
+            return this;
+        }
+
+        /** Lists the matching devices first. */
+        public WatchOptions initial() {
+            start += "&initial=true";
+            return this;
+        }
+
+        private WatchOptions add(String key, String value) {
+            filter += "&" + key + "=" + encode(value);
+            return this;
+        }
+    }
+
+    private record Problem(int status, String reason, String detail, Long retryAfterMs) { }
+
+    private record Step(String attempt, boolean previousHub) { }
+
+    private record Retry(String attempt, Object failure, boolean repeatable, boolean onlyReads, long timeoutMs) { }
+
+    private record Request(String path, Object body) { }
+
+    /** Uses the agent at BERTH_AGENT or 127.0.0.1:7450, and a timeout of 30 seconds. */
+    public Berth() {
+        this(System.getenv("BERTH_AGENT"));
+    }
+
+    /** Uses the agent at HOST:PORT. */
+    public Berth(String agent) {
+        this(HttpClient.newBuilder().version(HttpClient.Version.HTTP_1_1).proxy(HttpClient.Builder.NO_PROXY).build(),
+                agent == null || agent.isEmpty() ? "127.0.0.1:7450" : agent, Duration.ofSeconds(30), error -> null);
+    }
+
+    private Berth(HttpClient http, String agent, Duration timeout, Function<Exception, HubFailure> classify) {
+        var address = Pattern.compile("(?:http://)?([^/\\s]+:\\d+)/?").matcher(agent);
+        if (!address.matches()) {
+            throw new IllegalArgumentException("the agent's address `" + agent + "` is not HOST:PORT; check BERTH_AGENT");
+        }
+        this.http = http;
+        this.agent = address.group(1);
+        this.timeout = timeout;
+        this.classify = classify;
+    }
+
+    /** Returns a client with another timeout and the same connections. */
+    public Berth withTimeout(Duration limit) { return new Berth(http, agent, limit, classify); }
+
+    /** Returns a client that describes an operation's errors with this function. Null means an unknown outcome. */
+    public Berth withClassify(Function<Exception, HubFailure> function) { return new Berth(http, agent, timeout, function); }
+
+    /** Returns the device's hub. Throws {@link BerthException} if it has none. */
+    public Location lookup(String deviceId) {
+        return call(ms -> new Request("/v1/lookup/" + encode(deviceId), null), deadline(), Location.class, false);
+    }
+
+    /** Returns one row for each ID, in order. */
+    public List<Row> lookupMany(List<String> deviceIds) {
+        long deadline = deadline();
+        var rows = new ArrayList<Row>();
+        for (int start = 0; start < deviceIds.size(); start += BATCH_MAX) {
+            var body = Map.of("device_ids", new ArrayList<>(deviceIds.subList(start, Math.min(start + BATCH_MAX, deviceIds.size()))));
+            for (var row : call(ms -> new Request("/v1/lookup", body), deadline, JsonArray.class, false)) {
+                Class<? extends Row> type = row.getAsJsonObject().get("hub").isJsonNull() ? NoHub.class : Location.class;
+                rows.add(GSON.fromJson(row, type));
+            }
+        }
+        return rows;
+    }
+
+    /** Runs one hub call at the device's hub, and again if that is safe. Throws its last error when retries end. */
+    @SuppressWarnings("unchecked") // The operation throws only E and unchecked exceptions.
+    public <T, E extends Exception> T withDevice(String deviceId, Operation<T, E> operation, Option... options) throws E {
+        long deadline = deadline();
+        boolean repeatable = List.of(options).contains(Option.REPEATABLE);
+        boolean onlyReads = List.of(options).contains(Option.ONLY_READS);
+        var next = call(ms -> new Request("/v1/lookup/" + encode(deviceId) + "?timeout_ms=" + ms, null), deadline, JsonObject.class, false);
+        Exception last = null;
+        while (true) {
+            var step = GSON.fromJson(next, Step.class);
+            if (!step.previousHub()) {
+                next.addProperty("timeout_ms", msUntil(deadline));
+            }
+            try {
+                return operation.run(GSON.fromJson(next, Location.class));
+            } catch (Exception error) {
+                if (error instanceof InterruptedException || Thread.currentThread().isInterrupted()) {
+                    throw error;
+                }
+                last = step.previousHub() ? last : error;
+                Object failure = Objects.requireNonNullElse(classify.apply(error), new JsonObject());
+                try {
+                    next = call(ms -> new Request("/v1/retry", new Retry(step.attempt(), failure, repeatable, onlyReads, ms)),
+                            deadline, JsonObject.class, true);
+                } catch (BerthException refusal) {
+                    if (!"RETRIES_ENDED".equals(refusal.reason())) {
+                        last.addSuppressed(refusal);
+                    }
+                    throw (E) last;
+                }
+            }
+        }
+    }
+
+    /** Streams matching changes until it is closed. It resumes without a gap, but can repeat events since the last token. */
+    public Stream<Change> watch(WatchOptions options) {
+        var watch = new Watch(options);
+        return Stream.generate(watch::next).takeWhile(Objects::nonNull).onClose(watch::close);
+    }
+
+    private final class Watch {
+        private final String filter;
+        private String start;
+        private BufferedReader lines;
+        // Another thread may close the stream.
+        private volatile InputStream body = InputStream.nullInputStream();
+        private volatile boolean closed;
+
+        Watch(WatchOptions options) {
+            filter = options.filter;
+            start = options.start;
+        }
+
+        Change next() {
+            while (!closed) {
+                if (lines == null) {
+                    var request = new Request("/v1/watch?" + (filter + start).replaceFirst("^&", ""), null);
+                    body = call(ms -> request, deadline(), InputStream.class, true);
+                    lines = new BufferedReader(new InputStreamReader(body, StandardCharsets.UTF_8));
+                    continue;
+                }
+                String line = readLine();
+                var change = GSON.fromJson(line, Change.class);
+                if (change != null && change.type() != null) {
+                    String position = change.token() == null ? change.initialToken() : change.token();
+                    start = position == null ? start : "&after=" + encode(position);
+                    return change;
+                }
+                disconnect();
+                lines = null;
+                var error = change == null ? null : new BerthException(GSON.fromJson(line, Problem.class));
+                if (error != null && !error.retryable()) {
+                    throw error;
+                }
+                sleep(100);
+            }
+            disconnect();
+            return null;
+        }
+
+        void close() {
+            closed = true;
+            disconnect();
+        }
+
+        private String readLine() {
+            try {
+                return lines.readLine();
+            } catch (IOException broken) {
+                return null;
+            }
+        }
+
+        private void disconnect() {
+            try {
+                body.close();
+            } catch (IOException ignored) {
+                // The connection is no longer needed.
+            }
+        }
+    }
+
+    /** Repeats a request until the agent answers. All routes are safe to repeat. {@code patient} also waits out a 503. */
+    private <T> T call(LongFunction<Request> build, long deadline, Class<T> type, boolean patient) {
+        for (long pause = 0; ; pause = Math.min(2 * pause + 10, 500)) {
+            BerthException error;
+            try {
+                return send(build.apply(msUntil(deadline)), msUntil(deadline), type);
+            } catch (BerthException problem) {
+                if (!patient || !problem.retryable()) {
+                    throw problem;
+                }
+                error = problem;
+            } catch (JsonParseException invalid) {
+                throw new BerthException(new Problem(502, "INVALID_RESPONSE", agent + " is no Berth agent; check BERTH_AGENT", null));
+            } catch (IOException cause) {
+                String detail = "no response from " + agent + " in time (" + cause + "); check that `berth agent` runs there";
+                error = new BerthException(new Problem(503, "AGENT_UNAVAILABLE", detail, null));
+            } catch (InterruptedException interrupt) {
+                throw cancelled();
+            }
+            if (msUntil(deadline) <= pause + 1) {
+                throw error;
+            }
+            sleep(pause);
+        }
+    }
+
+    private <T> T send(Request request, long ms, Class<T> type) throws IOException, InterruptedException {
+        var builder = HttpRequest.newBuilder(URI.create("http://" + agent + request.path())).timeout(Duration.ofMillis(ms));
+        if (request.body() != null) {
+            builder.header("Content-Type", "application/json").POST(HttpRequest.BodyPublishers.ofString(GSON.toJson(request.body())));
+        }
+        var response = http.send(builder.build(), HttpResponse.BodyHandlers.ofInputStream());
+        if (response.statusCode() == 200 && type == InputStream.class) {
+            return type.cast(response.body());
+        }
+        try (var body = response.body()) {
+            var text = new String(body.readAllBytes(), StandardCharsets.UTF_8);
+            if (response.statusCode() == 200 && !text.isBlank()) {
+                return GSON.fromJson(text, type);
+            }
+            var problem = GSON.fromJson(text, Problem.class);
+            throw problem == null || problem.reason() == null ? new JsonParseException("no reason") : new BerthException(problem);
+        }
+    }
+
+    private long deadline() { return System.nanoTime() + timeout.toNanos(); }
+
+    private static long msUntil(long deadline) { return Math.max(1, (deadline - System.nanoTime()) / 1_000_000); }
+
+    /** In a path, a plus is part of a valid ID, so a space must not become one. */
+    private static String encode(String text) { return URLEncoder.encode(text, StandardCharsets.UTF_8).replace("+", "%20"); }
+
+    private static void sleep(long ms) {
+        try {
+            Thread.sleep(ms);
+        } catch (InterruptedException interrupt) {
+            throw cancelled();
+        }
+    }
+
+    private static CancellationException cancelled() {
+        Thread.currentThread().interrupt();
+        return new CancellationException("the thread was interrupted");
+    }
+}

@@ -1,0 +1,307 @@
+// Finds the IoT hub of a device through a local `berth agent`.
+
+import { Agent, type IncomingMessage, request } from 'node:http';
+import { text } from 'node:stream/consumers';
+import { setTimeout as sleep } from 'node:timers/promises';
+
+const BATCH_MAX = 10_000;
+const BODY_MAX = 16_384;
+/** A longer delay makes a timer fire at once. */
+const TIMEOUT_MAX = 2 ** 31 - 1;
+
+/** An error from Berth. `reason` is stable, such as DEVICE_UNKNOWN. `status` is an HTTP status. */
+export class BerthError extends Error {
+  override readonly name = 'BerthError';
+  readonly status: number;
+  readonly reason: string;
+  readonly retryable: boolean;
+  readonly retryAfterMs?: number;
+
+  constructor(problem: { status: number; reason: string; detail: string; retry_after_ms?: number }) {
+    super(`${problem.reason}: ${problem.detail}`);
+    this.status = problem.status;
+    this.reason = problem.reason;
+    this.retryable = problem.status === 429 || problem.status === 503;
+    this.retryAfterMs = problem.retry_after_ms;
+  }
+}
+
+/** A device's hub. Any source other than LINEARIZABLE is a fallback, and may be out of date. */
+export interface Location {
+  deviceId: string;
+  hub: string;
+  stamp: string;
+  status: string;
+  epoch: number;
+  revision: number;
+  hubState: string;
+  move: { migration: string; from: string; to: string; phase: string } | null;
+  source: 'LINEARIZABLE' | 'BOUNDED' | 'LAST_KNOWN' | 'DPS';
+  ageMs: number | null;
+}
+
+/** A device without a hub. Unless `confirmed` is set, it may have one by now. */
+export interface NoHub {
+  deviceId: string;
+  hub: null;
+  status: string;
+  confirmed: boolean;
+}
+
+export interface DeviceState {
+  hub: string | null;
+  stamp: string | null;
+  status: string;
+  scope: string | null;
+  labels: Record<string, string>;
+}
+
+/** An event of a watch. Resume after the last `token` or `initialToken`. */
+export type Change = {
+  revision: number;
+  time: string | null;
+  actor: string | null;
+  reason: string | null;
+  migration: string | null;
+  token?: string;
+  initialToken?: string;
+} & (
+  | { type: 'device'; deviceId: string; epoch: number; before: DeviceState | null; after: DeviceState | null; initial: boolean }
+  | { type: 'object' | 'restore' | 'progress' }
+);
+
+/** How a hub call failed: an IoT Hub error code, a status with its body, or `unreached` if nothing was sent. */
+export type HubFailure = (({ code: number } | { status: number; body: string }) & { retryAfterMs?: number }) | { unreached: true };
+
+export interface ClientOptions {
+  /** The default is BERTH_AGENT, then 127.0.0.1:7450. */
+  agent?: string;
+  /** The default is 30 seconds. */
+  timeoutMs?: number;
+  /** Describes an operation's error. Errors of Azure's SDK need no `classify`. */
+  classify?: (error: unknown) => HubFailure | undefined;
+}
+
+export interface CallOptions {
+  timeoutMs?: number;
+  signal?: AbortSignal;
+}
+
+export interface DeviceOptions extends CallOptions {
+  /** Allows a retry after an unknown outcome. */
+  repeatable?: boolean;
+  /** Allows a read at the device's previous hub. */
+  onlyReads?: boolean;
+}
+
+/** `timeoutMs` limits each reconnection. */
+export interface WatchOptions extends CallOptions {
+  hub?: string;
+  stamp?: string;
+  scope?: string;
+  statuses?: string[];
+  labels?: Record<string, string>;
+  devices?: string[];
+  /** A token, a revision, a time or an age. The default is the time of the first iteration. */
+  after?: string;
+  /** Lists the matching devices first. */
+  initial?: boolean;
+}
+
+type Attempt = Location & { attempt: string; previousHub?: boolean; timeoutMs?: number };
+type Limit = { deadline: number; signal?: AbortSignal };
+
+/** Share one client in a process. Its idle connections do not keep the process alive. */
+export class Berth {
+  readonly #pool = new Agent({ keepAlive: true });
+  readonly #agent: URL;
+  readonly #options: ClientOptions;
+
+  constructor(options: ClientOptions = {}) {
+    const agent = options.agent || process.env.BERTH_AGENT || '127.0.0.1:7450';
+    const address = /^(?:http:\/\/)?([^/\s]+:\d+)\/?$/.exec(agent);
+    if (!address) throw new TypeError(`the agent's address \`${agent}\` is not HOST:PORT; check BERTH_AGENT`);
+    this.#agent = new URL(`http://${address[1]}`);
+    this.#options = options;
+  }
+
+  /** Returns the device's hub. Rejects with a BerthError if it has none. */
+  async lookup(deviceId: string, options: CallOptions = {}): Promise<Location> {
+    const path = `/v1/lookup/${encodeURIComponent(deviceId)}`;
+    return camelCase(await this.#call(() => [path], this.#limit(options), parse));
+  }
+
+  /** Returns one row for each ID, in order. */
+  async lookupMany(deviceIds: readonly string[], options: CallOptions = {}): Promise<(Location | NoHub)[]> {
+    const limit = this.#limit(options);
+    const rows: (Location | NoHub)[] = [];
+    for (let start = 0; start < deviceIds.length; start += BATCH_MAX) {
+      const body = { device_ids: deviceIds.slice(start, start + BATCH_MAX) };
+      rows.push(...(await this.#call(() => ['/v1/lookup', body], limit, parse<object[]>)).map(camelCase<Location | NoHub>));
+    }
+    return rows;
+  }
+
+  /** Runs one hub call at the device's hub, and again if that is safe. Rejects with its last error when retries end. */
+  async withDevice<T>(
+    deviceId: string,
+    operation: (at: Location, signal: AbortSignal) => T | PromiseLike<T>,
+    options: DeviceOptions = {},
+  ): Promise<T> {
+    const limit = this.#limit(options);
+    const path = `/v1/lookup/${encodeURIComponent(deviceId)}`;
+    let at = camelCase<Attempt>(await this.#call((ms) => [`${path}?timeout_ms=${ms}`], limit, parse));
+    for (let last: unknown; ; ) {
+      try {
+        const detail = `device \`${deviceId}\` at \`${at.hub}\`: no response in time; the operation may have run`;
+        const late = () => new BerthError({ status: 504, reason: 'DEADLINE_EXCEEDED', detail });
+        return await within(at.timeoutMs ?? msUntil(limit), limit.signal, late, async (signal) => operation(at, signal));
+      } catch (error) {
+        if (!at.previousHub) last = error;
+        const described = this.#options.classify?.(error) ?? classifyAzure(error);
+        const { retryAfterMs, ...failure } = { retryAfterMs: undefined, ...described };
+        const body = {
+          attempt: at.attempt,
+          failure: { ...failure, retry_after_ms: retryAfterMs },
+          repeatable: options.repeatable ?? false,
+          only_reads: options.onlyReads ?? false,
+        };
+        try {
+          at = camelCase(await this.#call((ms) => ['/v1/retry', { ...body, timeout_ms: ms }], limit, parse, true));
+        } catch {
+          limit.signal?.throwIfAborted();
+          throw last;
+        }
+      }
+    }
+  }
+
+  /** Yields matching changes. It resumes without a gap, but can repeat events since the last token. */
+  async *watch(options: WatchOptions = {}): AsyncGenerator<Change, void> {
+    const { hub, stamp, scope, statuses, devices, after, initial, signal } = options;
+    const label = Object.entries(options.labels ?? {}).map((pair) => pair.join('='));
+    const query = new URLSearchParams();
+    for (const [key, values] of Object.entries({ hub, stamp, scope, status: statuses, device: devices, label, after, initial })) {
+      for (const value of values ? [values].flat() : []) query.append(key, String(value));
+    }
+    for (;;) {
+      const response = await this.#call(() => [`/v1/watch?${query}`], this.#limit(options), async (open) => open, true);
+      for await (const line of lines(response, signal)) {
+        const event = JSON.parse(line);
+        if (!event.type) {
+          const error = new BerthError(event);
+          if (error.retryable) break;
+          throw error;
+        }
+        if (event.token ?? event.initial_token) {
+          query.set('after', event.token ?? event.initial_token);
+          query.delete('initial');
+        }
+        yield camelCase<Change>(event);
+      }
+      signal?.throwIfAborted();
+      await sleep(100);
+    }
+  }
+
+  #limit({ timeoutMs, signal }: CallOptions): Limit {
+    return { deadline: performance.now() + Math.min(timeoutMs ?? this.#options.timeoutMs ?? 30_000, TIMEOUT_MAX), signal };
+  }
+
+  /** Repeats a request until the agent answers. All routes are safe to repeat. `patient` also waits out a 503. */
+  async #call<T>(
+    build: (ms: number) => [path: string, body?: object],
+    limit: Limit,
+    read: (response: IncomingMessage) => Promise<T>,
+    patient = false,
+  ): Promise<T> {
+    const send = async (signal: AbortSignal) => {
+      const [path, body] = build(msUntil(limit));
+      // A URL would drop the IDs `.` and `..`, so the path is separate.
+      const options = { path, method: body ? 'POST' : 'GET', headers: { 'content-type': 'application/json' }, agent: this.#pool, signal };
+      const response = await new Promise<IncomingMessage>((resolve, reject) => {
+        request(this.#agent, options, resolve).on('error', reject).end(body && JSON.stringify(body));
+      });
+      if (response.statusCode === 200) return read(response);
+      const problem = await parse<ConstructorParameters<typeof BerthError>[0]>(response);
+      throw problem?.reason ? new BerthError(problem) : new SyntaxError();
+    };
+    for (let pause = 0; ; pause = Math.min(2 * pause + 10, 500)) {
+      try {
+        return await within(msUntil(limit), limit.signal, () => new Error('timed out'), send);
+      } catch (cause) {
+        limit.signal?.throwIfAborted();
+        const { host } = this.#agent;
+        if (cause instanceof SyntaxError) {
+          throw new BerthError({ status: 502, reason: 'INVALID_RESPONSE', detail: `${host} is no Berth agent; check BERTH_AGENT` });
+        }
+        const isLate = performance.now() + pause + 1 >= limit.deadline;
+        if (cause instanceof BerthError && (isLate || !patient || !cause.retryable)) throw cause;
+        const detail = `no response from ${host} in time (${cause}); check that \`berth agent\` runs there`;
+        if (isLate) throw new BerthError({ status: 503, reason: 'AGENT_UNAVAILABLE', detail });
+      }
+      await sleep(pause);
+    }
+  }
+}
+
+function msUntil(limit: Limit): number {
+  return Math.max(1, Math.floor(limit.deadline - performance.now()));
+}
+
+/** Rejects after `ms` or an abort, even if `run` ignores its signal. */
+async function within<T>(ms: number, outer: AbortSignal | undefined, late: () => Error, run: (signal: AbortSignal) => Promise<T>) {
+  outer?.throwIfAborted();
+  const control = new AbortController();
+  const aborted = new Promise<never>((_, reject) => control.signal.addEventListener('abort', () => reject(control.signal.reason)));
+  const timer = setTimeout(() => control.abort(late()), ms);
+  const forward = () => control.abort(outer?.reason);
+  outer?.addEventListener('abort', forward);
+  try {
+    return await Promise.race([aborted, run(control.signal)]);
+  } finally {
+    clearTimeout(timer);
+    outer?.removeEventListener('abort', forward);
+  }
+}
+
+async function parse<T = object>(response: IncomingMessage): Promise<T> {
+  return JSON.parse(await text(response));
+}
+
+/** Yields complete lines until the stream ends, breaks or is aborted. */
+async function* lines(response: IncomingMessage, signal?: AbortSignal): AsyncGenerator<string> {
+  const close = () => response.destroy();
+  signal?.addEventListener('abort', close);
+  try {
+    let rest = '';
+    for await (const chunk of response.setEncoding('utf8')) {
+      const parts = (rest + chunk).split('\n');
+      rest = parts.pop() ?? '';
+      yield* parts;
+    }
+  } catch {
+    // The caller resumes from its last token.
+  } finally {
+    signal?.removeEventListener('abort', close);
+  }
+}
+
+/** Renames only the top level, because the keys of labels must stay unchanged. */
+function camelCase<T>(document: object): T {
+  const rename = (key: string) => key.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
+  return Object.fromEntries(Object.entries(document).map(([key, value]) => [rename(key), value])) as T;
+}
+
+/** Recognizes the errors of azure-iothub without importing it. */
+function classifyAzure(error: unknown): HubFailure | undefined {
+  const { response, responseBody, syscall, errors } = Object(error);
+  if (typeof response?.statusCode === 'number' && typeof responseBody === 'string') {
+    const wait = response.headers?.['retry-after'];
+    const retryAfterMs = /^\d+$/.test(wait) ? wait * 1000 : undefined;
+    return { status: response.statusCode, body: responseBody.slice(0, BODY_MAX), retryAfterMs };
+  }
+  // A host with several addresses gives one error for each.
+  const call = syscall ?? errors?.[0]?.syscall;
+  return call === 'connect' || call === 'getaddrinfo' ? { unreached: true } : undefined;
+}
