@@ -1,10 +1,13 @@
-# A minimal image with Berth and its shared libraries. It has no base image, shell or package manager.
+# Builds Berth from source. The image holds the binary and its shared libraries, and no shell or package manager.
 #
-#   cargo build --release
-#   deploy/image-root target/release/berth target/image-root
-#   docker build -t berth -f deploy/Dockerfile target/image-root
+#   docker build -t berth -f deploy/Dockerfile .
+FROM rust:1-bookworm AS build
+WORKDIR /src
+COPY . .
+RUN cargo build --release --locked && deploy/image-root target/release/berth /image
+
 FROM scratch
-COPY . /
+COPY --from=build /image /
 USER 65532:65532
 VOLUME /var/lib/berth
 ENV BERTH_DATA_DIR=/var/lib/berth
