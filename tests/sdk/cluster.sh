@@ -1,3 +1,4 @@
+# shellcheck shell=bash disable=SC2034,SC2154 # shares its variables with the script that sources it
 # Sourced after common.sh, with the emulator's listen flags as arguments. Starts the emulator and a node, imports the
 # simulated devices, and writes a gateway's settings and certificate to `work`. The processes stop on exit.
 work=$(mktemp -d)
@@ -7,7 +8,7 @@ trap 'for one in "${started[@]}"; do kill "$one" 2>/dev/null; done; rm -rf "$wor
 key=AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=
 hubs="hub-a hub-b hub-c"
 scope=0ne00000001
-dps=dps-a.azure-devices-provisioning.net
+dps="dps-a.azure-devices-provisioning.net"
 devices=12
 # Timeout for every wait, in seconds.
 wait_seconds=60
@@ -44,7 +45,8 @@ start() {
 start emulator emulator --config "$here/gateway.toml" "$@" --listen-http 127.0.0.1:0 \
     --ca-file "$work/azure.pem" --output jsonl
 until_done "the emulator starts" listens emulator https
-export BERTH_EMULATOR_CONTROL=$(address emulator http)
+BERTH_EMULATOR_CONTROL=$(address emulator http)
+export BERTH_EMULATOR_CONTROL
 
 credentials=
 for hub in $hubs; do
@@ -61,7 +63,8 @@ start server server --config "$work/server.toml" --data-dir "$work/data" --liste
     --peer-listen 127.0.0.1:0 --http-listen 127.0.0.1:0
 server_pid=$!
 until_done "a node starts" grep -q "the node serves" "$work/server.log"
-export BERTH_ENDPOINTS=$(address server clients) BERTH_OUTPUT=json
+BERTH_ENDPOINTS=$(address server clients)
+export BERTH_ENDPOINTS BERTH_OUTPUT=json
 
 {
     echo '[[stamps]]

@@ -17,6 +17,13 @@ install_node() { # MANIFEST_FOLDER TARGET
         (cd "$2" && npm install --no-audit --no-fund --silent) && cp "$1/package.json" "$2/installed"
 }
 
+need_tool() { # PROGRAM CONDA_PACKAGE
+    command -v "$1" >/dev/null && return
+    [ -x "$sdks/$1/bin/$1" ] || micromamba create -y -q -p "$sdks/$1" -c conda-forge "$2" ||
+        { echo "cannot install $1; put it or micromamba on PATH" >&2 && exit 2; }
+    PATH=$PATH:$sdks/$1/bin
+}
+
 need_python() { install_python "$here/python" "$sdks/python" || { echo "the Python SDKs were not installed" && exit 2; }; }
 need_node() { install_node "$here/node" "$sdks/node" || { echo "the Node SDKs were not installed" && exit 2; }; }
 
