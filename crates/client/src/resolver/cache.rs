@@ -133,7 +133,7 @@ pub(super) struct LastKnownCache {
 }
 
 impl LastKnownCache {
-    /// Creates the cache and loads its file, if any. An unusable file is logged and later overwritten.
+    /// Creates the cache and loads its file, if any. An unusable file is logged and soon overwritten.
     pub(super) fn open(options: &LastKnownOptions) -> Result<Self, ResolverError> {
         if options.devices_max > KNOWN_DEVICES_MAX {
             let problem = format!("is {}; at most {KNOWN_DEVICES_MAX} are allowed", options.devices_max);
@@ -144,18 +144,21 @@ impl LastKnownCache {
         let file = options.file.as_ref().map(CacheFile::open).transpose()?;
         // Take the reference time before reading, so that ages are never underestimated.
         let opened_at = Instant::now();
-        let mut snapshot = CacheSnapshot::default();
+        let (mut snapshot, mut has_changes) = (CacheSnapshot::default(), false);
         if let Some(file) = &file {
             match file.read(options.devices_max) {
                 Ok(Some(read)) => snapshot = read,
                 Ok(None) => {}
                 Err(problem) => {
                     tracing::warn!(path = %file.path().display(), %problem, "cannot load the last-known cache; starting empty");
+                    // Otherwise a file from before the clock went back would load later, with ages that are too low.
+                    has_changes = true;
                 }
             }
         }
         let CacheSnapshot { incarnation, revision, devices } = snapshot;
-        let shard = |_| Mutex::new(CacheShard { incarnation, revision, ..CacheShard::default() });
+        let shard =
+            |_| Mutex::new(CacheShard { incarnation, revision, has_changes, ..CacheShard::default() });
         let shards = (0..shards).map(shard).collect();
         let (fingerprint, age_max) = (AtomicU64::new(0), options.age_max);
         let cache = Self { shards, fingerprint, opened_at, devices_max, age_max, file };

@@ -195,3 +195,13 @@ fn delayed_negative_does_not_hide_device() {
     cache.record_found(5, 6);
     assert_eq!(cache.epoch(), Some(5));
 }
+
+#[test]
+fn rejected_file_is_replaced() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("known");
+    std::fs::write(&path, "not a cache file").unwrap();
+    let options = Some(LastKnownFile { path: path.clone(), key: None });
+    LastKnownCache::open(&LastKnownOptions { file: options, ..Default::default() }).unwrap().save().unwrap();
+    assert!(file(None, path).read(10).unwrap().unwrap().devices.is_empty());
+}
