@@ -116,6 +116,13 @@ async fn leader_reports_and_repairs_shorter_log() {
         cluster.spawn(follower);
         add_device(&cluster, device).await;
         cluster.assert_equal_digests().await;
+        // A follower can apply an entry before the leader has its acknowledgement.
+        let acknowledged = eventually(|| async {
+            let status = cluster.status(leader).await?;
+            let lag = status.nodes.iter().find(|node| node.id == follower as u64 + 1)?.lag;
+            (status.term != term || lag == Some(0)).then_some(())
+        });
+        acknowledged.await.expect("the follower's acknowledgement");
         assert!(!cluster.log(leader).contains("became shorter"), "a normal restart was reported");
         cluster.kill(follower);
         copy_dir(snapshot.path(), &cluster.nodes()[follower].data_dir);
