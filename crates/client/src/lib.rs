@@ -71,6 +71,9 @@ pub use resolver::{
     LastKnownFile, LastKnownOptions, Moving, NoHub, RESOLVE_MANY_MAX, ResolveError, Resolved, Resolver,
     ResolverError, ResolverOptions, ResolverStats, Source, WithDevice, WithDeviceLayer,
 };
+// For `berth agent`. They are not part of the stable API.
+#[doc(hidden)]
+pub use resolver::{Attempt, RetriesEnded};
 pub use trace::in_trace;
 pub use watch::Watch;
 

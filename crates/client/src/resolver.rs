@@ -3,6 +3,7 @@
 //! A resolution goes through `fallback` (choice of source), `lookup` (monotonic reads) and `batcher`.
 //! `device` builds hub operations with retries on top of it.
 
+mod attempt;
 mod background;
 mod batcher;
 mod breakers;
@@ -14,6 +15,7 @@ mod hub;
 mod layer;
 mod lookup;
 mod options;
+mod report;
 mod response;
 mod rules;
 mod stats;
@@ -31,6 +33,7 @@ use crate::call::{Client, DEADLINE_MAX};
 use crate::dispatch::Pending;
 use crate::error::Error;
 
+pub use attempt::{Attempt, RetriesEnded};
 pub use cache::{KNOWN_DEVICES_MAX, LastKnownFile, LastKnownOptions};
 pub use dps::DpsAccess;
 pub use hub::{Call, DeviceError, HubFailure, HubFailureKind};

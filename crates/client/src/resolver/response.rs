@@ -110,6 +110,19 @@ impl Moving {
     }
 }
 
+impl From<&Moving> for v1::Move {
+    fn from(moving: &Moving) -> Self {
+        Self {
+            migration: moving.migration.clone(),
+            from: moving.from.clone(),
+            to: moving.to.clone(),
+            phase: moving.phase.into(),
+            retry_after: moving.retry_after.and_then(|delay| delay.try_into().ok()),
+            returning: moving.returning,
+        }
+    }
+}
+
 impl NoHub {
     pub(super) fn from_proto(device_id: &str, proto: &v1::Negative) -> Self {
         Self {

@@ -1,0 +1,225 @@
+//! The step between two attempts of a hub operation. `with_device` and the agent share it. The retry decisions are
+//! in `rules`.
+
+mod token;
+
+use std::time::Duration;
+
+use berth_core::Backoff;
+use berth_proto::v1;
+use futures_util::future::BoxFuture;
+use tokio::time::Instant;
+
+use super::Resolver;
+use super::hub::{Call, HubFailureKind};
+use super::response::{ResolveError, Resolved};
+use super::rules::{self, RUNS_MAX, ReportOutcome, RetryAction, RetryHistory};
+use crate::call::DEADLINE_MAX;
+
+/// Timeout for a read at the device's previous hub.
+const PREVIOUS_HUB_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// One attempt of a hub operation, with the history of its call.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Attempt {
+    at: Resolved,
+    /// Replaces `at.hub` for this attempt only.
+    previous_hub: Option<String>,
+    has_tried_previous_hub: bool,
+    /// Failed attempts, other than the one at the previous hub.
+    runs: u32,
+    backoffs: u32,
+    retried_immediately: bool,
+    started: Instant,
+    /// Start of the current series of "offline" failures at this hub.
+    offline_since: Option<Instant>,
+    /// Start of the first attempt that led to a wait for the device.
+    awaited_since: Option<Instant>,
+}
+
+/// The operation must not run again. The fields are those of [`DeviceError::Failed`](crate::DeviceError::Failed).
+#[derive(Debug)]
+pub struct RetriesEnded {
+    /// The mapping of the last attempt.
+    pub at: Box<Resolved>,
+    /// Set if the failure may be transient.
+    pub again_after: Option<Duration>,
+}
+
+impl Attempt {
+    /// Returns a first attempt that starts now.
+    pub fn new(at: Resolved) -> Self {
+        Self {
+            at,
+            previous_hub: None,
+            has_tried_previous_hub: false,
+            runs: 0,
+            backoffs: 0,
+            retried_immediately: false,
+            started: Instant::now(),
+            offline_since: None,
+            awaited_since: None,
+        }
+    }
+
+    /// Returns where the operation must run.
+    pub fn target(&self) -> Resolved {
+        let at = self.at.clone();
+        match self.previous_hub.clone() {
+            Some(hub) => {
+                Resolved { hub, stamp: String::new(), hub_state: v1::AcceptState::Unspecified, ..at }
+            }
+            None => at,
+        }
+    }
+
+    /// Returns the time limit of this attempt, if it is a read at the device's previous hub.
+    pub fn previous_hub_timeout(&self, remaining: Duration) -> Option<Duration> {
+        // The previous hub may be down. Save half the time for the device to reach the new hub.
+        self.previous_hub.as_ref().map(|_| PREVIOUS_HUB_TIMEOUT.min(remaining / 2))
+    }
+}
+
+// The futures are boxed, so that other crates do not compile them again.
+impl Resolver {
+    /// Starts a call. Waits up to `timeout` while DPS is assigning the device.
+    #[doc(hidden)]
+    #[inline(never)]
+    pub fn first_attempt<'a>(
+        &'a self,
+        device_id: &'a str,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Attempt, ResolveError>> {
+        Box::pin(async move {
+            let now = Instant::now();
+            self.shared.hub_retries.record_call(now);
+            self.resolve_when_assigned(device_id, now + timeout.min(DEADLINE_MAX)).await.map(Attempt::new)
+        })
+    }
+
+    /// Reports a failure, waits if necessary, and returns the next attempt. `call.deadline` is the remaining time.
+    #[doc(hidden)]
+    #[inline(never)]
+    pub fn next_attempt(
+        &self,
+        failed: Attempt,
+        kind: HubFailureKind,
+        call: Call,
+    ) -> BoxFuture<'_, Result<Attempt, RetriesEnded>> {
+        Box::pin(self.advance(failed, kind, call))
+    }
+
+    async fn advance(
+        &self,
+        mut attempt: Attempt,
+        kind: HubFailureKind,
+        call: Call,
+    ) -> Result<Attempt, RetriesEnded> {
+        let deadline = Instant::now() + call.deadline.min(DEADLINE_MAX);
+        // The previous hub is tried only because the current one did not find the device. That failure still stands.
+        let kind = if attempt.previous_hub.take().is_some() {
+            HubFailureKind::NotFound
+        } else {
+            attempt.runs = attempt.runs.saturating_add(1);
+            kind
+        };
+        let at = attempt.at.clone();
+        tracing::debug!(device = at.device_id, hub = at.hub, seen = ?kind, runs = attempt.runs, "hub operation failed");
+        attempt.offline_since =
+            (kind == HubFailureKind::Offline).then(|| attempt.offline_since.unwrap_or(attempt.started));
+        let history = RetryHistory {
+            retried_immediately: attempt.retried_immediately,
+            offline_for: attempt.offline_since.map(|since| since.elapsed()).unwrap_or_default(),
+        };
+        let (action, outcome) = match rules::action_for_error(kind, call.repeatable) {
+            Some(action) => (action, ReportOutcome::default()),
+            None => {
+                let outcome = self.report_failure(&at, kind, deadline).await;
+                (rules::action_after_report(kind, &at, &outcome, history), outcome)
+            }
+        };
+        let again_after = rules::retry_hint(kind, &at, &outcome, action);
+        let may_read_previous =
+            call.only_reads && !attempt.has_tried_previous_hub && kind == HubFailureKind::NotFound;
+        if may_read_previous && outcome.previous_hub.is_some() {
+            return Ok(Attempt {
+                previous_hub: outcome.previous_hub,
+                has_tried_previous_hub: true,
+                ..attempt
+            });
+        }
+        // Give up if the next attempt would start after the deadline.
+        let Some(wait) = self.delay(&mut attempt, action, deadline).filter(|wait| {
+            attempt.runs < RUNS_MAX && *wait < deadline.saturating_duration_since(Instant::now())
+        }) else {
+            return Err(RetriesEnded { at: Box::new(at), again_after });
+        };
+        let mut next = outcome.next.and_then(Result::ok);
+        attempt.retried_immediately |=
+            action == RetryAction::RetryNow && next.as_ref().is_none_or(|next| next.hub == at.hub);
+        if !wait.is_zero() {
+            tokio::time::sleep(wait).await;
+            next = None;
+        }
+        let next = match next {
+            Some(next) => next,
+            None => match self.resolve_when_assigned(&at.device_id, deadline).await {
+                Ok(next) => next,
+                // The hub's error is more useful than the lookup error.
+                Err(error) => {
+                    let again_after = again_after.filter(|_| !rules::is_final(&error));
+                    return Err(RetriesEnded { at: Box::new(at), again_after });
+                }
+            },
+        };
+        let offline_since = attempt.offline_since.filter(|_| next.hub == at.hub);
+        Ok(Attempt { at: next, started: Instant::now(), offline_since, ..attempt })
+    }
+
+    /// Returns the wait before the next attempt, or `None` if there must be none.
+    fn delay(&self, attempt: &mut Attempt, action: RetryAction, deadline: Instant) -> Option<Duration> {
+        let now = Instant::now();
+        let remaining = deadline.saturating_duration_since(now);
+        match action {
+            RetryAction::Stop => None,
+            RetryAction::RetryNow => Some(Duration::ZERO),
+            RetryAction::RetryAfter(wait) => {
+                let waited = attempt.awaited_since.get_or_insert(attempt.started).elapsed();
+                let scaled = rules::scale_delay(wait, waited);
+                Some(if scaled < remaining { scaled } else { wait })
+            }
+            // Spend a token only if the retry fits within the deadline.
+            RetryAction::BackOff(retry_after) if retry_after >= remaining => None,
+            // The retry budget prevents a retry storm at an overloaded hub.
+            RetryAction::BackOff(retry_after) => {
+                let budget_wait = self.shared.hub_retries.take(now, remaining)?;
+                let options = self.shared.client.options();
+                let backoff = Backoff::new(options.backoff_first, options.backoff_max);
+                let wait = backoff.jittered(attempt.backoffs, rand::random());
+                attempt.backoffs = attempt.backoffs.saturating_add(1);
+                Some((wait + retry_after).max(budget_wait))
+            }
+        }
+    }
+
+    /// Resolves a device, waiting while DPS is still assigning it.
+    async fn resolve_when_assigned(
+        &self,
+        device_id: &str,
+        deadline: Instant,
+    ) -> Result<Resolved, ResolveError> {
+        let consistency = self.shared.options.consistency.as_ref();
+        for _ in 1..RUNS_MAX {
+            let result = self.resolve_until(device_id, consistency, deadline).await;
+            let wait = match &result {
+                Err(ResolveError::NoHub(no_hub)) => rules::assignment_delay(no_hub),
+                _ => None,
+            };
+            match wait.filter(|wait| *wait < deadline.saturating_duration_since(Instant::now())) {
+                Some(wait) => tokio::time::sleep(wait).await,
+                None => return result,
+            }
+        }
+        self.resolve_until(device_id, consistency, deadline).await
+    }
+}

@@ -1,0 +1,100 @@
+//! Reports a hub's failure to the cluster.
+
+use std::time::{Duration, SystemTime};
+
+use berth_proto::v1::report_response::Result as ReportResult;
+use berth_proto::v1::{self, DriftClass, HubObservation, ReportFinding};
+use tokio::time::Instant;
+
+use super::Resolver;
+use super::hub::HubFailureKind;
+use super::response::{self, NoHub, ResolveError, Resolved, Source};
+use super::rules::ReportOutcome;
+use crate::session::ReadPosition;
+
+impl Resolver {
+    /// Reports a hub failure to the cluster, which returns the mapping to use next.
+    pub(super) async fn report_failure(
+        &self,
+        at: &Resolved,
+        kind: HubFailureKind,
+        deadline: Instant,
+    ) -> ReportOutcome {
+        let observation =
+            if kind == HubFailureKind::NotFound { HubObservation::NotFound } else { HubObservation::Offline };
+        let request = v1::ReportRequest {
+            device_id: at.device_id.clone(),
+            hub: at.hub.clone(),
+            epoch: at.epoch,
+            observation: observation as i32,
+        };
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let client = self.shared.client.with_deadline(remaining.min(self.shared.client.deadline()));
+        // The cluster is unavailable, so skip the report.
+        if at.source == Source::Dps || self.shared.breakers.linearizable().is_open() {
+            return self.invalidate_caches(at, kind);
+        }
+        let (mut read_at, sent_at) = (client.session.position(), Instant::now());
+        let outcome = match client.report(request).await {
+            Ok(report) => {
+                read_at = report.header.as_ref().map(ReadPosition::from_header);
+                decode_report(at, report)
+            }
+            Err(error) if error.is_outage() => return self.invalidate_caches(at, kind),
+            Err(error) => {
+                if error.is_access_denied() {
+                    tracing::warn!(%error, "cannot report a hub failure");
+                }
+                let next = match response::decode_error(&at.device_id, error) {
+                    ResolveError::NoHub(no_hub) => Some(Err(no_hub)),
+                    ResolveError::Failed(_) => None,
+                };
+                ReportOutcome { next, ..ReportOutcome::default() }
+            }
+        };
+        self.shared.record_results(sent_at, read_at, outcome.next.as_ref().map(Result::as_ref));
+        outcome
+    }
+
+    /// Handles a failure that cannot be reported. If the hub did not find the device, drops the cached
+    /// mapping.
+    fn invalidate_caches(&self, at: &Resolved, kind: HubFailureKind) -> ReportOutcome {
+        if kind == HubFailureKind::NotFound && at.source != Source::Linearizable {
+            self.shared.cache.invalidate(at);
+            self.shared.dps.invalidate(at);
+        }
+        ReportOutcome::default()
+    }
+}
+
+fn decode_report(at: &Resolved, report: v1::ReportResponse) -> ReportOutcome {
+    let confirmed = report.finding() == ReportFinding::Confirmed;
+    let is_pending = report.drift() == DriftClass::Pending && !report.other_hub.is_empty();
+    // `retry_after` is absent if the cluster has no way to verify the device.
+    let is_unverified = match report.finding() {
+        ReportFinding::NotVerified => report.retry_after.is_some(),
+        // The cluster does not check a stale report against Azure.
+        ReportFinding::Stale => true,
+        _ => false,
+    };
+    let previous_hub = is_pending.then(|| report.other_hub.clone());
+    let is_disputed = !report.other_hub.is_empty() && report.drift() != DriftClass::Duplicate;
+    let age = response::age_bound(report.header.as_ref());
+    let (next, mapping_age) = match report.result {
+        Some(ReportResult::Found(found)) => {
+            let mapping_age = found.evidence.as_ref().and_then(|evidence| elapsed_since(evidence.time?));
+            (Some(Ok(response::decode_found(&at.device_id, found, Source::Linearizable, age))), mapping_age)
+        }
+        Some(ReportResult::Negative(negative)) => {
+            (Some(Err(NoHub::from_proto(&at.device_id, &negative))), None)
+        }
+        None => (None, None),
+    };
+    ReportOutcome { next, mapping_age, confirmed, is_pending, previous_hub, is_disputed, is_unverified }
+}
+
+/// Returns the time since `time`, or zero if clock skew puts it in the future.
+fn elapsed_since(time: prost_types::Timestamp) -> Option<Duration> {
+    let time = SystemTime::try_from(time).ok()?;
+    Some(SystemTime::now().duration_since(time).unwrap_or_default())
+}
