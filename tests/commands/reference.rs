@@ -218,15 +218,16 @@ fn metrics_table(exposition: &str) -> String {
 #[cfg_attr(not(target_os = "linux"), ignore = "process metrics require /proc")]
 fn metrics_page_is_current() {
     let intro = "\
-Nodes and gateways serve OpenMetrics text at `/metrics` on their `http_listen` address.
+Nodes and gateways serve OpenMetrics text at `/metrics` on their `http_listen` address, and agents on their only address.
 A metric with labels may be absent until its first sample. No label contains a device ID.";
     let config = Config::from_settings([Settings::default()]).unwrap();
     let node = metrics_table(&Metrics::example(&config.limits).text().unwrap());
     let gateway = metrics_table(&berth_gateway::example_metrics().unwrap());
+    let agent = metrics_table(&berth_agent::example_metrics());
     check_page(
         "metrics.md",
         "Metrics reference",
-        &format!("{intro}\n\n## Node\n\n{node}## Gateway\n\n{gateway}"),
+        &format!("{intro}\n\n## Node\n\n{node}## Gateway\n\n{gateway}## Agent\n\n{agent}"),
     );
 }
 

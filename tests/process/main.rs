@@ -33,6 +33,7 @@
 //! | `doctor` | `berth doctor` against a misconfigured Azure emulator |
 //! | `scheduled_backups` | Backups to a folder under leader kills, and to Azurite |
 //! | `secure_clients` | The CLI, the client library and the gateway with TLS and tokens |
+//! | `agent` | The agent's routes and guards, and the fallbacks of the agent and the gateway |
 //! | `certs` | `berth certs`, and certificates from OpenSSL |
 //! | `routing`, `cost` | Routing endpoints and the cost report |
 //! | `upgrade` | A rolling upgrade from the first release |
@@ -44,6 +45,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "tests print their seed and measurements")]
 
+mod agent;
 mod amqp_frames;
 mod audit;
 mod backup;

@@ -233,16 +233,20 @@ impl Drop for KillOnDrop {
 }
 
 pub fn gateway_config(cluster: &Cluster, azure: &Azure) -> String {
+    let directory = format!("[directory]\ntls = {:?}\n[policies", cluster.certs().ca_only());
+    plain_gateway_config(cluster, azure).replacen("[policies", &directory, 1)
+}
+
+pub fn plain_gateway_config(cluster: &Cluster, azure: &Azure) -> String {
     let key = cluster.path("gateway.key");
     fs::write(&key, "A".repeat(32)).unwrap();
     let node_config = azure.node_config();
     let is_shared =
         |line: &&str| ["plain_http", "addresses", "hub_credentials"].iter().any(|key| line.starts_with(key));
     format!(
-        "listen = \"127.0.0.1:0\"\nhttp_listen = \"127.0.0.1:0\"\nendpoints = [\"{}\"]\n[directory]\ntls = {:?}\n\
+        "listen = \"127.0.0.1:0\"\nhttp_listen = \"127.0.0.1:0\"\nendpoints = [\"{}\"]\n\
          [policies.service]\npermissions = [\"ServiceConnect\"]\nprimary_key = \"file:{}\"\n[azure]\n{}",
         cluster.endpoints()[0],
-        cluster.certs().ca_only(),
         key.display(),
         node_config.lines().filter(is_shared).collect::<Vec<_>>().join("\n")
     )

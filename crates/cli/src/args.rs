@@ -135,6 +135,8 @@ pub(crate) enum Command {
     Emulator(emulator::EmulatorArgs),
     /// Run a gateway that routes IoT Hub service API calls to each device's hub
     Gateway(Box<gateway::GatewayArgs>),
+    /// Run an agent that serves lookups to apps on this machine
+    Agent(Box<crate::agent::AgentArgs>),
     /// Serve the web console on this machine, with this command's credentials
     Console(crate::console::ConsoleArgs),
     /// Run a self-checking demo on an in-process cluster

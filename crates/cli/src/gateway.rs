@@ -46,6 +46,8 @@ pub(crate) struct GatewayArgs {
     /// Allow non-loopback addresses for plain HTTP and AMQP, including metrics and probes
     #[arg(long)]
     insecure: bool,
+    #[command(flatten)]
+    fallback: crate::agent::FallbackArgs,
     #[command(subcommand)]
     command: Option<GatewayCommand>,
 }
@@ -77,6 +79,7 @@ impl GatewayArgs {
                     KeySource::Environment(name) => format!("env:{name}"),
                 }),
             },
+            fallback: self.fallback.settings(),
             hosts: self.hosts.clone(),
             insecure: self.insecure.then_some(true),
             tls: TlsSettings {

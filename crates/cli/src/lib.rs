@@ -4,6 +4,7 @@
 //! defined in [`berth_commands::failure`].
 
 mod access;
+mod agent;
 mod args;
 mod backup;
 mod certs;
@@ -87,7 +88,7 @@ fn execute(
     let shutdown_timeout =
         if matches!(cli.command, Command::Server(_)) { SERVER_SHUTDOWN_TIMEOUT } else { Duration::ZERO };
     let is_service = match &cli.command {
-        Command::Server(_) => true,
+        Command::Server(_) | Command::Agent(_) => true,
         Command::Gateway(args) => args.is_service(),
         _ => false,
     };
@@ -121,6 +122,7 @@ async fn dispatch(cli: Cli, screen: &mut Screen) -> Result<u8, Failure> {
         #[cfg(feature = "lab")]
         Command::Emulator(args) => emulator::run(args, screen).await,
         Command::Gateway(args) => gateway::run(&common, args, screen).await,
+        Command::Agent(args) => agent::run(&common, args).await,
         Command::Console(args) => console::run(&common, args, screen).await,
         #[cfg(feature = "lab")]
         Command::Demo(args) => demo::run(&common, args, screen).await,

@@ -3,12 +3,14 @@
 
 mod directory;
 mod entra;
+mod fallback;
 mod settings;
 mod validated;
 
 pub use berth_auth::tls::TlsError;
 pub use directory::DirectorySettings;
 pub use entra::EntraSettings;
+pub use fallback::{FallbackConfig, FallbackSettings};
 pub use settings::{AzureSettings, LimitSettings, PolicySettings, Settings, TlsSettings};
 pub use validated::{
     AmqpListen, AzureConfig, Caller, Config, ConfigError, EntraConfig, GatewayLimits, JwksLocation,

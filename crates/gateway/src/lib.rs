@@ -28,6 +28,7 @@ mod policy;
 mod probes;
 mod proxy;
 mod refusals;
+pub mod resolution;
 mod route;
 mod run;
 mod start_error;

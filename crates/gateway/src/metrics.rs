@@ -5,14 +5,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use berth_auth::tls::{Tls, Validity};
-use berth_client::{Resolver, ResolverStats};
+use berth_client::Resolver;
 use http::StatusCode;
 use parking_lot::Mutex;
-use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode;
-use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
-use prometheus_client::metrics::MetricType;
-use prometheus_client::metrics::counter::{ConstCounter, Counter};
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
@@ -21,6 +18,7 @@ use prometheus_client::registry::{Registry, Unit};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::messages::MessageMetrics;
+use crate::resolution::ResolverCollector;
 use crate::route::Operation;
 
 /// Histogram buckets in seconds. They reach 100 s because direct methods can be slow.
@@ -111,7 +109,7 @@ impl Metrics {
         metrics.record_shed("example");
         metrics.expiry.get_or_create(&[("of", "example")]).set(0);
         metrics.record_key_refresh(true);
-        metrics.registry.lock().register_collector(Box::new(ResolverCollector(None)));
+        metrics.registry.lock().register_collector(Box::new(ResolverCollector::new("gateway", None)));
         metrics
     }
 
@@ -139,7 +137,7 @@ impl Metrics {
 
     /// Exports the counters of a resolver and its clones.
     pub(crate) fn register_resolver(&self, resolver: Resolver) {
-        self.registry.lock().register_collector(Box::new(ResolverCollector(Some(resolver))));
+        self.registry.lock().register_collector(Box::new(ResolverCollector::new("gateway", Some(resolver))));
     }
 
     /// Exports the expiry of the certificate and of its renewals.
@@ -190,48 +188,6 @@ impl Drop for CallGuard {
         let labels = [("operation", self.operation), ("status", status_label(self.status))];
         self.metrics.calls.get_or_create(&labels).observe(self.started.elapsed().as_secs_f64());
     }
-}
-
-/// Reads the resolver's counters at scrape time. Without a resolver, all counters are zero.
-#[derive(Debug)]
-struct ResolverCollector(Option<Resolver>);
-
-impl Collector for ResolverCollector {
-    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let stats = self.0.as_ref().map(Resolver::stats).unwrap_or_default();
-        let help =
-            "Device resolutions; the sources last_known and dps are fallbacks when no node is reachable";
-        let name = "berth_gateway_resolutions";
-        let mut resolutions = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
-        for (source, count) in by_source(&stats) {
-            let labels = [("source", source)];
-            ConstCounter::new(count).encode(resolutions.encode_family(&labels)?)?;
-        }
-        let client_counters = [
-            ("berth_gateway_directory_repeats", "Retries of directory calls", stats.repeats),
-            (
-                "berth_gateway_directory_hedges",
-                "Lookups also sent to a second node because the first was slow",
-                stats.hedges,
-            ),
-        ];
-        for (name, help, count) in client_counters {
-            let metric = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
-            ConstCounter::new(count).encode(metric)?;
-        }
-        Ok(())
-    }
-}
-
-fn by_source(stats: &ResolverStats) -> [(&'static str, u64); 6] {
-    [
-        ("linearizable", stats.linearizable),
-        ("bounded", stats.bounded),
-        ("last_known", stats.last_known),
-        ("dps", stats.dps),
-        ("no_hub", stats.no_hub),
-        ("failed", stats.failed),
-    ]
 }
 
 /// Maps uncommon statuses to `other`, to bound label cardinality.

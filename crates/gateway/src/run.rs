@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use berth_auth::tls::Tls;
-use berth_client::{Client, Options, Resolver, ResolverOptions, Source, v1};
+use berth_client::{Client, Options, Resolver, Source};
 use futures_util::future::{BoxFuture, OptionFuture};
 use http_body_util::{Either, Full};
 use prometheus_client::metrics::gauge::Gauge;
@@ -23,14 +23,11 @@ use crate::metrics::Metrics;
 use crate::policy::Authorizer;
 use crate::probes::{ProbeHandler, Readiness};
 use crate::proxy::Proxy;
+use crate::resolution;
 use crate::start_error::StartError;
 
 /// Connection limit of the metrics and probe listener.
 const PROBE_CONNECTIONS_MAX: usize = 64;
-/// Delay between attempts to reach the directory at startup.
-const DIRECTORY_RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// The same delay after a refusal. It is longer, because each refusal adds a line to the audit log.
-const REFUSAL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between checks for hubs that have no credential.
 const CREDENTIAL_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -49,6 +46,7 @@ pub struct GatewayAddresses {
 #[derive(Debug)]
 pub struct Gateway {
     addresses: GatewayAddresses,
+    resolver: Resolver,
     metrics: Arc<Metrics>,
     readiness: watch::Sender<Readiness>,
     stop: watch::Sender<bool>,
@@ -104,7 +102,12 @@ impl Gateway {
         let client =
             Client::connect_with(&config.endpoints, Options::default(), config.directory.load_credentials()?)
                 .map_err(Box::new)?;
-        let resolver = Resolver::new(client.clone(), ResolverOptions::default())?;
+        let azure = &config.azure;
+        let (authority, all_at) = (azure.authority_file.as_deref(), azure.all_at.as_ref());
+        let endpoints =
+            berth_azure::Endpoints::configured(authority, all_at, &azure.addresses, azure.plain_http)?;
+        let resolver =
+            Resolver::new(client, config.fallback.resolver_options(azure.cloud, endpoints).await?)?;
         let strict_resolver = resolver.with_last_resort(Source::Linearizable);
         metrics.register_resolver(resolver.clone());
         let (calls, http) = (bind(config.listen).await?, bind(config.http_listen).await?);
@@ -115,7 +118,8 @@ impl Gateway {
         let (stop, stopped) = watch::channel(false);
         let (stop_probes, probes_stopped) = watch::channel(false);
         let limiter = CallLimiter::new(&config.limits);
-        let proxy = Proxy { resolver, strict_resolver, hubs, metrics: Arc::clone(&metrics) };
+        let proxy =
+            Proxy { resolver: resolver.clone(), strict_resolver, hubs, metrics: Arc::clone(&metrics) };
         let handler = Arc::new(RequestHandler { policies, limiter, proxy, timeout: config.timeout });
         let credentials = AbortOnDrop::spawn(check_credentials(Arc::clone(&handler), readiness.subscribe()));
         let reloading = Arc::clone(&handler);
@@ -151,13 +155,24 @@ impl Gateway {
             }
         });
         let _background = [
-            AbortOnDrop::spawn(wait_for_directory(client, readiness.clone())),
+            AbortOnDrop::spawn(become_ready(resolver.clone(), readiness.clone())),
             renewal,
             keys,
             policy_keys,
             credentials,
         ];
-        Ok(Self { addresses, metrics, readiness, stop, stop_probes, messages, calls, probes, _background })
+        Ok(Self {
+            addresses,
+            resolver,
+            metrics,
+            readiness,
+            stop,
+            stop_probes,
+            messages,
+            calls,
+            probes,
+            _background,
+        })
     }
 
     pub fn addresses(&self) -> GatewayAddresses {
@@ -169,7 +184,7 @@ impl Gateway {
         self.metrics.text()
     }
 
-    /// Waits for the directory's first response.
+    /// Waits until the gateway can resolve devices.
     pub async fn ready(&self) {
         // Cannot fail, because `self` owns the sender.
         let _ = self.readiness.subscribe().wait_for(|readiness| *readiness == Readiness::Ready).await;
@@ -183,6 +198,7 @@ impl Gateway {
             self.stop.send_replace(true);
             self.messages.stop();
             self.calls.join().await;
+            resolution::save_cache(&self.resolver).await;
             self.stop_probes.send_replace(true);
             self.probes.join().await;
             // The other tasks run until here.
@@ -232,14 +248,8 @@ async fn bind(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartErr
     Ok((listener, bound))
 }
 
-/// Marks the gateway ready after the directory's first response. A later outage does not clear readiness,
-/// because it would affect all other gateways too.
-async fn wait_for_directory(client: Client, readiness: watch::Sender<Readiness>) {
-    while let Err(error) = client.status(v1::StatusRequest {}).await {
-        tracing::warn!(%error, "waiting for the directory");
-        let delay = if error.is_access_denied() { REFUSAL_RETRY_INTERVAL } else { DIRECTORY_RETRY_INTERVAL };
-        tokio::time::sleep(delay).await;
-    }
+async fn become_ready(resolver: Resolver, readiness: watch::Sender<Readiness>) {
+    resolution::wait_until_ready(&resolver).await;
     readiness.send_if_modified(|readiness| {
         let is_first = *readiness == Readiness::Starting;
         if is_first {

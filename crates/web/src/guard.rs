@@ -34,7 +34,7 @@ impl AllowedHosts {
     }
 }
 
-pub(crate) fn check<B>(request: &Request<B>, is_tls: bool, hosts: &AllowedHosts) -> Result<(), Problem> {
+pub fn check<B>(request: &Request<B>, is_tls: bool, hosts: &AllowedHosts) -> Result<(), Problem> {
     let headers = request.headers();
     let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let host = request.uri().authority().map(Authority::as_str).or_else(|| header(HOST.as_str()));

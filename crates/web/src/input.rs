@@ -19,7 +19,7 @@ use crate::problem::Problem;
 use crate::rpc::Rpc;
 
 /// Equals the limit of a gRPC message.
-const BODY_BYTES_MAX: usize = 4 << 20;
+pub const BODY_BYTES_MAX: usize = 4 << 20;
 /// Only a caller with a role may send a larger body.
 const ANONYMOUS_BYTES_MAX: usize = 16 << 10;
 /// A refused body is read up to this length, because a client that is still sending would miss the response.
@@ -104,7 +104,7 @@ async fn collect(mut body: Body, rpc: &Rpc) -> Result<Buffered, Problem> {
 
 /// Decodes a JSON object. An empty body counts as `{}`.
 #[inline(never)]
-pub(crate) fn json<T: DeserializeOwned>(data: &[u8]) -> Result<T, Problem> {
+pub fn json<T: DeserializeOwned>(data: &[u8]) -> Result<T, Problem> {
     let mut deserializer = serde_json::Deserializer::from_slice(json_object(data)?);
     let value = serde_path_to_error::deserialize(&mut deserializer).map_err(json_problem)?;
     deserializer.end().map_err(invalid_json)?;
@@ -135,7 +135,7 @@ fn json_object(data: &[u8]) -> Result<&[u8], Problem> {
 
 /// Decodes a query string or a form.
 #[inline(never)]
-pub(crate) fn form<T: DeserializeOwned>(data: &[u8]) -> Result<T, Problem> {
+pub fn form<T: DeserializeOwned>(data: &[u8]) -> Result<T, Problem> {
     serde_path_to_error::deserialize(serde_html_form::Deserializer::from_bytes(data))
         .map_err(|error| field_problem(error.path(), error.inner(), "query"))
 }
@@ -163,7 +163,7 @@ pub(crate) fn pack_ids(ids: &[String]) -> Result<Bytes, Problem> {
     Ok(packed.into())
 }
 
-pub(crate) fn check_count(ids: &[String]) -> Result<(), Problem> {
+pub fn check_count(ids: &[String]) -> Result<(), Problem> {
     match ids.len() {
         1..=IDS_MAX => Ok(()),
         count => Err(Problem::invalid("device_ids", format_args!("{count} IDs; 1 to {IDS_MAX} are allowed"))),

@@ -29,6 +29,13 @@ pub use api::openapi;
 pub use guard::AllowedHosts;
 use rpc::Rpc;
 
+/// The parts of the API that `berth agent` uses for its own routes.
+pub mod parts {
+    pub use crate::guard::check as check_origin;
+    pub use crate::input::{BODY_BYTES_MAX, check_count, form, json};
+    pub use crate::problem::Problem;
+}
+
 /// Holds buffer space until it is dropped.
 pub type Reservation = Box<dyn Send + Sync>;
 
@@ -101,28 +108,41 @@ pub fn serve(
             Ok(rpc) => api::serve(request, rpc).await,
             Err(problem) => Err(problem),
         };
-        let mut response = match result {
+        let response = match result {
             Ok(response) => response,
             Err(problem) if is_console => console::refuse(&rpc.fail(problem).await),
             Err(problem) => rpc.fail(problem).await.into_response(),
         };
-        let headers = response.headers_mut();
-        headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
-        headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-        response.map(|content| match content {
+        finish(response).map(|content| match content {
             _ if omits_body => Body::empty(),
-            Content::Full(data) => Body::new(Full::new(transport.meter(data))),
-            Content::Stream(chunks) => Body::new(StreamBody::new(
-                chunks.map(move |data| Ok::<_, Status>(Frame::data(transport.meter(data)))),
-            )),
+            content => content.into_body(move |data| transport.meter(data)),
         })
     })
+}
+
+/// Adds the headers of every response.
+fn finish(mut response: Response<Content>) -> Response<Content> {
+    let headers = response.headers_mut();
+    headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
+    headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    response
 }
 
 /// The body of a response.
 enum Content {
     Full(Bytes),
     Stream(BoxStream<'static, Bytes>),
+}
+
+impl Content {
+    fn into_body(self, meter: impl Fn(Bytes) -> Bytes + Send + 'static) -> Body {
+        match self {
+            Self::Full(data) => Body::new(Full::new(meter(data))),
+            Self::Stream(chunks) => {
+                Body::new(StreamBody::new(chunks.map(move |data| Ok::<_, Status>(Frame::data(meter(data))))))
+            }
+        }
+    }
 }
 
 fn respond(status: StatusCode, content_type: &'static str, data: impl Into<Bytes>) -> Response<Content> {

@@ -2,15 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
+use std::time::Duration;
 
 use http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{Response, StatusCode};
 use schemars::JsonSchema;
 use serde::Serialize;
+use tonic::body::Body;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-use crate::{Content, respond, set_header};
+use crate::{Content, finish, respond, set_header};
 
 pub(crate) const CONTENT_TYPE: &str = "application/problem+json";
 /// Error messages quote the input, so they need a limit.
@@ -18,7 +20,7 @@ const TEXT_BYTES_MAX: usize = 2_000;
 
 /// RFC 9457 problem details.
 #[derive(Debug, Clone, Serialize, JsonSchema)]
-pub(crate) struct Problem {
+pub struct Problem {
     /// The standard phrase of the HTTP status.
     title: &'static str,
     status: u16,
@@ -50,7 +52,7 @@ pub(crate) struct FieldProblem {
 }
 
 impl Problem {
-    pub(crate) fn new(status: StatusCode, reason: &str, detail: impl Display) -> Self {
+    pub fn new(status: StatusCode, reason: &str, detail: impl Display) -> Self {
         Self {
             title: status.canonical_reason().unwrap_or_default(),
             status: status.as_u16(),
@@ -60,7 +62,7 @@ impl Problem {
         }
     }
 
-    pub(crate) fn invalid(field: impl Display, problem: impl Display) -> Self {
+    pub fn invalid(field: impl Display, problem: impl Display) -> Self {
         Self::from_fields(vec![FieldProblem { field: shorten(field), problem: shorten(problem) }])
     }
 
@@ -77,8 +79,23 @@ impl Problem {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, "INTERNAL", "the node's response is incomplete")
     }
 
+    pub fn reason(&self) -> &str {
+        &self.reason
+    }
+
     pub(crate) fn status(&self) -> StatusCode {
         StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
+    }
+
+    #[must_use]
+    pub fn with_retry_after(mut self, delay: Option<Duration>) -> Self {
+        self.extra.retry_after_ms = delay.and_then(|delay| delay.as_millis().try_into().ok());
+        self
+    }
+
+    /// Returns the response for a server that does not use [`serve`](crate::serve).
+    pub fn into_http(self) -> Response<Body> {
+        finish(self.into_response()).map(|content| content.into_body(|data| data))
     }
 
     pub(crate) fn into_response(self) -> Response<Content> {
@@ -109,13 +126,13 @@ impl From<Status> for Problem {
         // Newer reasons also prefix the message, for clients that do not know them.
         let message = status.message();
         let detail = message.strip_prefix(reason).and_then(|rest| rest.strip_prefix(": ")).unwrap_or(message);
-        let retry_after = details.retry_info().and_then(|retry| retry.retry_delay);
         let extra = Box::new(ProblemExtra {
             fields,
-            retry_after_ms: retry_after.and_then(|delay| delay.as_millis().try_into().ok()),
+            retry_after_ms: None,
             metadata: info.map(|info| info.metadata.clone().into_iter().collect()).unwrap_or_default(),
         });
         Self { extra, ..Self::new(http_status(status.code(), reason), reason, detail) }
+            .with_retry_after(details.retry_info().and_then(|retry| retry.retry_delay))
     }
 }
 

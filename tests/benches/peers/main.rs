@@ -16,6 +16,7 @@
     reason = "a benchmark prints its results and panics on failure"
 )]
 
+mod agent;
 mod compare;
 mod directory;
 mod etcd;
@@ -64,6 +65,8 @@ enum Measurement {
     Batch,
     /// `Resolver`, against Redis GET
     Resolver,
+    /// Lookups through the agent, against a node's HTTP API
+    Agent,
     /// Concurrent writes, against etcd
     Writes,
     /// Imports into new clusters, against the baseline
@@ -100,6 +103,9 @@ async fn main() {
     compare::run(&binary, &options).await;
     if let Some(baseline) = options.baseline.as_ref().filter(|_| options.includes(Measurement::Import)) {
         compare::imports([&binary, baseline], &options).await;
+    }
+    if options.includes(Measurement::Agent) {
+        agent::run(&binary, &options).await;
     }
     if options.includes(Measurement::Links) {
         links::latency(&binary).await;

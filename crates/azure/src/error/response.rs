@@ -8,6 +8,7 @@ use super::{
     AzureError, CallTarget, ErrorDetails, MESSAGE_CHARS_MAX, NAME_CHARS_MAX, RETRY_AFTER_TOLD_MAX,
     ResourceKind, code, envelope, masked_prefix, redact,
 };
+use crate::id::HostName;
 
 pub(crate) struct ErrorResponse<'a> {
     pub(crate) status: StatusCode,
@@ -19,6 +20,13 @@ pub(crate) struct ErrorResponse<'a> {
 }
 
 impl AzureError {
+    /// Classifies a hub's error response that another program received.
+    #[doc(hidden)]
+    pub fn from_hub_response(hub: HostName, status: StatusCode, headers: &HeaderMap, body: &[u8]) -> Self {
+        let response = ErrorResponse { status, headers, body, now: Duration::ZERO, attempts: 1 };
+        Self::from_response(CallTarget { operation: "call", host: hub }, ResourceKind::Device, response)
+    }
+
     pub(crate) fn from_response(
         place: CallTarget,
         resource_kind: ResourceKind,

@@ -12,6 +12,7 @@ use serde::Deserialize;
 
 use super::directory::DirectorySettings;
 use super::entra::{EntraSettings, parse_callers};
+use super::fallback::FallbackSettings;
 use super::validated::{
     AmqpListen, AzureConfig, Config, ConfigError, GatewayLimits, Permission, PolicyConfig, TlsConfig,
 };
@@ -34,6 +35,8 @@ pub struct Settings {
     pub endpoints: Option<Vec<String>>,
     #[serde(default)]
     pub directory: DirectorySettings,
+    #[serde(default)]
+    pub fallback: FallbackSettings,
     pub hosts: Option<Vec<String>>,
     pub insecure: Option<bool>,
     pub timeout_seconds: Option<u64>,
@@ -102,6 +105,7 @@ impl Settings {
             http_listen: self.http_listen.or(fallback.http_listen),
             endpoints: self.endpoints.or(fallback.endpoints),
             directory: self.directory.or(fallback.directory),
+            fallback: self.fallback.or(fallback.fallback),
             hosts: self.hosts.or(fallback.hosts),
             insecure: self.insecure.or(fallback.insecure),
             timeout_seconds: self.timeout_seconds.or(fallback.timeout_seconds),
@@ -168,6 +172,7 @@ impl Settings {
             http_listen,
             endpoints,
             directory: self.directory,
+            fallback: self.fallback.resolve()?,
             hosts,
             tls,
             policies,

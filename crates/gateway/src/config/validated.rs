@@ -38,6 +38,7 @@ pub struct Config {
     /// Client addresses of directory nodes.
     pub endpoints: Vec<String>,
     pub directory: super::DirectorySettings,
+    pub fallback: super::FallbackConfig,
     /// Host names of the gateway. A caller's signature must be for one of them.
     pub hosts: Vec<HostName>,
     /// `None` serves plain HTTP.

@@ -1,0 +1,96 @@
+//! Serves a [`Resolver`] over HTTP on loopback, so that apps in any language share its failover, batching, fallbacks
+//! and retry rules.
+//!
+//! The agent keeps no state for a call. Each response carries the call's history as an opaque `attempt`.
+
+mod documents;
+mod errors;
+mod failure;
+mod routes;
+mod watch;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use berth_client::Resolver;
+use berth_edge::accept_loop;
+use berth_gateway::resolution::{self, ResolverCollector};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use hyper::server::conn::http1;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use prometheus_client::metrics::info::Info;
+use prometheus_client::registry::Registry;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+
+/// Each connection runs one request at a time, so this also limits the calls in progress.
+const CONNECTIONS_MAX: usize = 4_096;
+/// Timeout for request headers, which is also the idle timeout.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(240);
+
+struct Agent {
+    resolver: Resolver,
+    is_ready: AtomicBool,
+    metrics: Registry,
+}
+
+/// Serves until `stop` completes, and then saves the cache file. Every route is safe to repeat, so open connections
+/// are closed at once.
+pub fn serve(listener: TcpListener, resolver: Resolver, stop: BoxFuture<'_, ()>) -> BoxFuture<'_, ()> {
+    Box::pin(async move {
+        let metrics = registry(Some(resolver.clone()));
+        let agent = Arc::new(Agent { resolver, is_ready: AtomicBool::new(false), metrics });
+        let mut admit = |stream: TcpStream, _, tasks: &mut JoinSet<()>| {
+            if tasks.len() >= CONNECTIONS_MAX {
+                return tracing::warn!("refused a connection, because {CONNECTIONS_MAX} are open");
+            }
+            // Without this option, only the latency is worse.
+            let _ = stream.set_nodelay(true);
+            let agent = Arc::clone(&agent);
+            let service = hyper::service::service_fn(move |request| {
+                routes::serve(Arc::clone(&agent), request).map(Ok::<_, Infallible>)
+            });
+            let mut http = http1::Builder::new();
+            http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
+            tasks.spawn(http.serve_connection(TokioIo::new(stream), service).map(drop));
+        };
+        let become_ready = async {
+            resolution::wait_until_ready(&agent.resolver).await;
+            agent.is_ready.store(true, Ordering::Relaxed);
+            tracing::info!("the agent serves");
+            std::future::pending().await
+        };
+        tokio::select! {
+            _ = accept_loop::run(listener, stop, &mut admit) => {}
+            () = become_ready => {}
+        }
+        resolution::save_cache(&agent.resolver).await;
+    })
+}
+
+fn registry(resolver: Option<Resolver>) -> Registry {
+    let mut registry = Registry::default();
+    registry.register(
+        "berth_build",
+        "Build information",
+        Info::new([("version", env!("CARGO_PKG_VERSION"))]),
+    );
+    registry.register_collector(Box::new(ResolverCollector::new("agent", resolver)));
+    registry
+}
+
+fn metrics_text(registry: &Registry) -> String {
+    let mut text = String::new();
+    // Writing to a string cannot fail.
+    let _ = prometheus_client::encoding::text::encode(&mut text, registry);
+    text
+}
+
+/// Returns OpenMetrics text with a sample of every agent metric, for the reference page.
+#[doc(hidden)]
+pub fn example_metrics() -> String {
+    metrics_text(&registry(None))
+}

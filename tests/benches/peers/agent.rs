@@ -1,0 +1,83 @@
+//! Compares lookups through the agent with those through a node's HTTP API.
+
+use std::net::SocketAddr;
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use berth_lab::bench::round::median;
+use berth_tests::process::eventually;
+use http_body_util::BodyExt;
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpStream;
+use tokio::sync::Mutex;
+
+use crate::directory::Directory;
+use crate::server::{Server, free_addresses};
+use crate::{fleet, load};
+
+const ROUND: Duration = Duration::from_secs(2);
+
+pub async fn run(binary: &str, options: &crate::Options) {
+    let directory = Directory::start(binary, 3, None).await;
+    directory.import(0..options.devices).await;
+    tokio::time::sleep(load::SETTLE).await;
+    let (nodes, address) = (directory.cluster.endpoints(), free_addresses(1)[0]);
+    let endpoints = Vec::from_iter(nodes.iter().map(ToString::to_string)).join(",");
+    let mut command = Command::new(binary);
+    command.args(["agent", "--listen", &address.to_string(), "--endpoints", &endpoints]);
+    let _agent = Server::spawn(command.stderr(Stdio::null()));
+    eventually(|| async { TcpStream::connect(address).await.ok() }).await.unwrap();
+    // The agent uses all nodes, and so does an app behind a load balancer.
+    let calls = [lookup(&[address]).await, lookup(&nodes).await];
+    let names = ["agent", "node"];
+
+    load::interleave_in(
+        " µs",
+        "one caller's median latency over HTTP",
+        names,
+        options.rounds,
+        async |index| {
+            let mut times = Vec::new();
+            for device in 0..3_000 {
+                let (connection, started) =
+                    (if index == 0 { 0 } else { device % nodes.len() }, Instant::now());
+                calls[index](connection, vec![device as u64 % options.devices]).await;
+                times.push(started.elapsed().as_secs_f64() * 1e6);
+            }
+            median(&times)
+        },
+    )
+    .await;
+    let cpu_time = || (0..nodes.len()).map(|node| directory.cluster.cpu_time(node)).sum::<Duration>();
+    let title = "the nodes' CPU time per lookup over HTTP, 256 callers";
+    load::interleave_in(" ns", title, names, options.rounds, async |index| {
+        let target =
+            load::Target { name: names[index], devices: options.devices, call: calls[index].clone() };
+        let before = cpu_time();
+        let rate = load::rate(&target, load::UNARY, ROUND).await;
+        (cpu_time() - before).as_secs_f64() * 1e9 / (rate * ROUND.as_secs_f64())
+    })
+    .await;
+}
+
+/// Gives each caller an HTTP/1.1 connection to one of the servers.
+async fn lookup(servers: &[SocketAddr]) -> load::Call {
+    let mut connections = Vec::new();
+    for server in servers.iter().cycle().take(load::UNARY.callers) {
+        let stream = TcpStream::connect(server).await.unwrap();
+        stream.set_nodelay(true).unwrap();
+        let (sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
+        tokio::spawn(connection);
+        connections.push(Arc::new(Mutex::new(sender)));
+    }
+    load::call_on(connections, async |connection, devices| {
+        let request = http::Request::get(format!("/v1/lookup/{}", fleet::device_id(devices[0])));
+        let request = request.header("host", "localhost").body(String::new()).unwrap();
+        let mut connection = connection.lock().await;
+        connection.ready().await.unwrap();
+        let body = connection.send_request(request).await.unwrap().collect().await.unwrap().to_bytes();
+        let found: serde_json::Value = serde_json::from_slice(&body).unwrap();
+        fleet::assert_hub(devices[0], found["hub"].as_str().unwrap().as_bytes());
+    })
+}
