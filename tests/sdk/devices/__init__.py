@@ -1,0 +1,1 @@
+"""Runs the example device against the emulator."""
