@@ -38,7 +38,7 @@
 //! | `routing`, `cost` | Routing endpoints and the cost report |
 //! | `upgrade` | A rolling upgrade from the first release |
 //! | `rebuild` | Rebuilding a cluster from its exports |
-//! | `getting_started` | The commands in docs/getting-started.md |
+//! | `walkthroughs` | The commands in docs/getting-started.md and docs/fleet.md |
 //!
 //! `BERTH_KILLS` sets the number of kills, `BERTH_SEED` repeats the random choices of an earlier run, and
 //! `BERTH_BINARY` selects another binary.
@@ -62,7 +62,6 @@ mod environment;
 mod faults;
 mod forks;
 mod forwarding;
-mod getting_started;
 mod handover;
 mod hold;
 mod limits;
@@ -87,4 +86,5 @@ mod tls;
 mod tokens;
 mod topology;
 mod upgrade;
+mod walkthroughs;
 mod watch;

@@ -1,4 +1,4 @@
-//! Runs the `sh` blocks of docs/getting-started.md and checks the output against its `text` blocks. Needs curl and jq.
+//! Runs the `sh` blocks of a page in the manual and checks the output against its `text` blocks. Needs curl and jq.
 
 use std::fs::{self, File};
 use std::net::TcpListener;
@@ -16,7 +16,7 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 const TIMEOUT: Duration = Duration::from_secs(240);
 /// Printed after each `sh` block.
 const SEPARATOR: &str = "=== end of block ===";
-/// Each port that the page uses, and the variables that override it.
+/// Each port that the pages use, and the variables that override it.
 const PORTS: [(u16, &[&str]); 8] = [
     (5671, &["BERTH_GATEWAY_AMQP_LISTEN"]),
     (7400, &["BERTH_LISTEN", "BERTH_ENDPOINTS"]),
@@ -29,8 +29,17 @@ const PORTS: [(u16, &[&str]); 8] = [
 ];
 
 #[test]
-fn walkthrough_prints_documented_output() {
-    let page = fs::read_to_string(format!("{ROOT}/docs/getting-started.md")).unwrap();
+fn getting_started_prints_documented_output() {
+    check_page("getting-started.md");
+}
+
+#[test]
+fn fleet_page_prints_documented_output() {
+    check_page("fleet.md");
+}
+
+fn check_page(name: &str) {
+    let page = fs::read_to_string(format!("{ROOT}/docs/{name}")).unwrap();
     let (mut script, mut expected) = (String::new(), Vec::new());
     for block in page.split("```").skip(1).step_by(2) {
         match block.split_once('\n').unwrap() {
@@ -74,6 +83,7 @@ fn run(script: &str) -> String {
         "export.txt",
         "emulated/berth.toml",
         "emulated/emulator.toml",
+        "emulated/fleet.toml",
         "emulated/gateway.toml",
     ] {
         let text = fs::read_to_string(format!("{ROOT}/deploy/{file}")).unwrap();
@@ -99,8 +109,11 @@ fn run(script: &str) -> String {
     let _ = kill_process_group(Pid::from_raw(shell.id().try_into().unwrap()).unwrap(), Signal::KILL);
     let status = shell.wait().unwrap();
     let output = fs::read_to_string(dir.join("output")).unwrap();
-    let logs = ["emulator.log", "server.log", "gateway.log"]
-        .map(|log| fs::read_to_string(emulated.join(log)).unwrap_or_default());
+    let logs = [emulated, dir.join("rehearsal")].map(|folder| {
+        ["emulator.log", "server.log", "gateway.log"]
+            .map(|log| fs::read_to_string(folder.join(log)).unwrap_or_default())
+            .concat()
+    });
     assert!(status.success(), "{status}\n{output}\n{}", logs.concat());
     output
 }
