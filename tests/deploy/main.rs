@@ -1,7 +1,8 @@
-//! Checks that the examples in `deploy/` parse, show the real defaults and list every setting.
+//! Checks that the examples in `deploy/` parse, show the real defaults and list every setting. Also checks the manual.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
 mod formats;
+mod manual;
 
 use berth_edge::config_file::from_toml;
 use berth_server::config::{Config, Settings};
