@@ -34,9 +34,9 @@ class Message:
 class Driver:
     """Exchanges JSON lines with a child process. Node runs requests concurrently, and Python runs them in order."""
 
-    def __init__(self, sdk: str) -> None:
+    def __init__(self, command: list[str]) -> None:
         self.pending: dict[int, Future[Any]] = {}
-        self.process = subprocess.Popen(SDKS[sdk], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
+        self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         threading.Thread(target=self.read_responses, daemon=True).start()
         atexit.register(self.stop)
 
@@ -49,6 +49,7 @@ class Driver:
         number = next(_ids)
         future = self.pending[number] = Future()
         self.process.stdin.write(json.dumps({"id": number, **request}).encode() + b"\n")
+        self.process.stdin.flush()
         return future
 
     def read_responses(self) -> None:
@@ -80,7 +81,7 @@ class App:
         manual: bool = False,
     ) -> None:
         if sdk not in _drivers or _drivers[sdk].process.poll() is not None:
-            _drivers[sdk] = Driver(sdk)
+            _drivers[sdk] = Driver(SDKS[sdk])
         self.sdk, self.driver, self.number = sdk, _drivers[sdk], next(_ids)
         connection = connection_string(host, key)
         self.options = {
