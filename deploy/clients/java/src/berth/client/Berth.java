@@ -29,7 +29,7 @@ import java.util.stream.Stream;
 
 /**
  * Finds the IoT hub of a device through a local {@code berth agent}. Share one client in a process.
- * An interrupt ends a call with a {@link CancellationException}, and stays set.
+ * An interrupt ends a call with a {@link CancellationException}, and stays set. To end a watch, close its stream.
  */
 public final class Berth {
     private static final int BATCH_MAX = 10_000;
