@@ -24,6 +24,15 @@ need_tool() { # PROGRAM CONDA_PACKAGE
     PATH=$PATH:$sdks/$1/bin
 }
 
+need_dotnet() {
+    export DOTNET_CLI_TELEMETRY_OPTOUT=1 DOTNET_NOLOGO=1 DOTNET_CLI_WORKLOAD_UPDATE_NOTIFY_DISABLE=1 DOTNET_GENERATE_ASPNET_CERTIFICATE=false
+    dotnet --list-sdks 2>/dev/null | grep '^10\.' >/dev/null && return
+    [ -x "$sdks/dotnet/lib/dotnet/dotnet" ] ||
+        micromamba create -y -q -p "$sdks/dotnet" --override-channels -c conda-forge dotnet-sdk=10 ||
+        { echo "cannot install the .NET 10 SDK; put dotnet or micromamba on PATH" >&2 && exit 2; }
+    PATH=$sdks/dotnet/lib/dotnet:$PATH
+}
+
 need_python() { install_python "$here/python" "$sdks/python" || { echo "the Python SDKs were not installed" && exit 2; }; }
 need_node() { install_node "$here/node" "$sdks/node" || { echo "the Node SDKs were not installed" && exit 2; }; }
 
