@@ -241,11 +241,11 @@ impl Client {
             match (retry, kind) {
                 // This rejection does not show whether an earlier attempt was applied.
                 (RetryClass::Final, CallKind::Write(id)) if is_unknown && !is_conclusive(&attempt.reason) => {
-                    return Err(CallError::outcome_unknown(id, attempt.reason.to_string()));
+                    return Err(CallError::outcome_unknown(id, attempt.cause()));
                 }
                 (RetryClass::Final, _) => return Err(CallError::Final(attempt)),
                 (RetryClass::RequestId, CallKind::Write(id)) if is_unknown => {
-                    return Err(CallError::outcome_unknown(id, attempt.reason.to_string()));
+                    return Err(CallError::outcome_unknown(id, attempt.cause()));
                 }
                 (RetryClass::RequestId, _) => return Err(CallError::RequestId(attempt)),
                 (RetryClass::Unknown, CallKind::Admin) => {
@@ -318,8 +318,7 @@ impl Client {
         is_unknown: bool,
         last: Option<AttemptError>,
     ) -> CallError {
-        let cause =
-            last.as_ref().map_or_else(|| "no time left".to_owned(), |attempt| attempt.reason.to_string());
+        let cause = last.as_ref().map_or_else(|| "no time left".to_owned(), AttemptError::cause);
         match (kind, last) {
             (CallKind::Write(id), _) if is_unknown => CallError::outcome_unknown(id, cause),
             (_, Some(attempt))

@@ -230,6 +230,16 @@ impl AttemptError {
             .unwrap_or(self)
     }
 
+    /// Describes the failure for an error that gives its own summary and advice.
+    pub(crate) fn cause(&self) -> String {
+        match &self.reason {
+            ApiError::OutcomeUnknown { cause, .. } => cause.clone(),
+            ApiError::NoQuorum { cause } => format!("no quorum: {cause}"),
+            ApiError::Foreign { message, .. } if self.unreachable => message.clone(),
+            reason => reason.to_string(),
+        }
+    }
+
     pub(crate) fn is_tls_failure(&self) -> bool {
         is_tls_failure(&self.reason)
     }
@@ -301,6 +311,20 @@ fn describe_transport_error(status: &Status, address: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn wrapped_error_states_its_cause_once() {
+        let unknown = ApiError::OutcomeUnknown {
+            request_id: None,
+            cause: "the leader changed".to_owned(),
+            timed_out: false,
+        };
+        let last = AttemptError::from_status(&unknown.into(), "n1:7400").cause();
+        assert_eq!(
+            Error::OutcomeUnknown { request_id: "7".to_owned(), last }.to_string(),
+            "it is not known whether the write happened (the leader changed); repeat it only with the same request ID 7"
+        );
+    }
 
     #[test]
     fn unknown_method_suggests_upgrade() {

@@ -180,12 +180,13 @@ impl Client {
                     if attempt.explains_outage() || attempt.is_tls_failure() {
                         return Err(attempt.into_error());
                     }
-                    let (tried, last) = (self.addresses(), attempt.reason.to_string());
+                    let (tried, last) = (self.addresses(), attempt.cause());
                     return Err(Error::Unavailable { attempts, tried, last });
                 }
                 let last = format!(
                     "{}; {} chunks are acknowledged and durable",
-                    attempt.reason, state.totals.chunks
+                    attempt.cause(),
+                    state.totals.chunks
                 );
                 return Err(Error::OutcomeUnknown { request_id: start.import_id, last });
             }

@@ -56,6 +56,8 @@ impl From<berth_client::CredentialError> for Failure {
     }
 }
 
+const QUORUM_ADVICE: &str = "try again, or run `berth cluster status` to see the unreachable nodes";
+
 /// Prefix of request fields that come from a topology file.
 const TOPOLOGY_FILE_PREFIX: &str = "desired.";
 
@@ -81,14 +83,16 @@ impl From<berth_client::Error> for Failure {
                 "no node is available at {tried} ({last}); start one with `berth server`, or set \
                  --endpoints or BERTH_ENDPOINTS"
             ),
-            (error, None) if matches!(error.api_error(), Some(ApiError::NoQuorum { .. })) => {
-                format!("{error}; `berth cluster status` shows the unreachable nodes")
-            }
-            // The client follows redirects, so this error means that it could not reach the leader.
-            (error, None) if matches!(error.api_error(), Some(ApiError::NotLeader { .. })) => format!(
-                "no leader is reachable, so the cluster may have no quorum ({error}); run `berth cluster status`"
-            ),
             (error, None) => match error.api_error() {
+                Some(ApiError::NoQuorum { cause }) => format!("no quorum: {cause}; {QUORUM_ADVICE}"),
+                // The client follows redirects, so this error means that it could not reach the leader.
+                Some(ApiError::NotLeader { leader: Some(leader) }) => format!(
+                    "cannot reach the leader `{}` at {}, so the cluster may have no quorum; {QUORUM_ADVICE}",
+                    leader.name, leader.address
+                ),
+                Some(ApiError::NotLeader { leader: None }) => {
+                    format!("no leader is known, so the cluster may have no quorum; {QUORUM_ADVICE}")
+                }
                 // The status code would only repeat the message's prefix.
                 Some(ApiError::Foreign { message, .. }) if error.is_access_denied() => message.clone(),
                 _ => error.to_string(),

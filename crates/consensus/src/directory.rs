@@ -319,7 +319,7 @@ impl Directory {
             // A follower keeps reporting a dead leader until a new one is elected.
             Some(_) if !self.inner.raft.is_leader() && self.read_local().age_bound > UNCONFIRMED_MAX => {
                 Err(ApiError::NoQuorum {
-                    cause: "no quorum has confirmed this node's state recently".to_owned(),
+                    cause: "the leader has not confirmed this node's state recently".to_owned(),
                 })
             }
             Some(_) => Ok(()),
@@ -375,7 +375,7 @@ impl Directory {
             ReadError::NoLeader => ApiError::NoQuorum { cause: "no leader is known".to_owned() },
             ReadError::NoQuorum(cause) => ApiError::NoQuorum { cause },
             ReadError::LeaderUnreachable { leader, cause } => {
-                ApiError::NoQuorum { cause: format!("the leader `{}` is unreachable: {cause}", leader.name) }
+                ApiError::NoQuorum { cause: format!("cannot query the leader `{}`: {cause}", leader.name) }
             }
             ReadError::Behind { index } => ApiError::ReplicaBehind {
                 asked: format!("log index {index}"),
@@ -469,7 +469,7 @@ pub fn data_loss(damage: &dyn std::error::Error) -> ApiError {
 }
 
 fn quorum_lost() -> ApiError {
-    ApiError::NoQuorum { cause: "the leader cannot reach a quorum".to_owned() }
+    ApiError::NoQuorum { cause: "the leader cannot reach a majority".to_owned() }
 }
 
 fn stopping() -> ApiError {

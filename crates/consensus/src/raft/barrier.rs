@@ -152,7 +152,7 @@ impl RaftBarrier {
                 waiting.await
             }
         };
-        let cause = "no quorum has acknowledged a heartbeat since the read arrived";
+        let cause = "too few voters have acknowledged the leader's heartbeat";
         *self.preferred.lock() = quorum.ok_or_else(|| ReadError::NoQuorum(cause.to_owned()))?;
         Ok((read_at, Role::Leader))
     }
@@ -171,6 +171,9 @@ impl RaftBarrier {
                 Role::Learner => Ok((log_id, Role::Learner)),
                 Role::Leader | Role::Follower => Ok((log_id, Role::Follower)),
             },
+            Err(status) if status.code() == tonic::Code::Aborted => {
+                Err(ReadError::NoQuorum(status.message().to_owned()))
+            }
             Err(status) => Err(ReadError::LeaderUnreachable { leader, cause: status.message().to_owned() }),
         }
     }

@@ -395,13 +395,15 @@ impl PeerService for PeerPort {
         request: Request<pb::ReadIndexRequest>,
     ) -> Result<Response<pb::ReadIndexResponse>, Status> {
         let (handles, caller) = self.identify_peer(&request)?;
-        let no_leader = || Status::failed_precondition("this node is not the leader");
+        let no_leader = || Status::failed_precondition("it is no longer the leader");
         // A follower must not relay the request, because that could form a loop.
         if current_role(&handles.raft) != Role::Leader {
             return Err(no_leader());
         }
         let to_status = |error| match error {
             ReadError::NoLeader => no_leader(),
+            // The code tells the follower that the leader was reached.
+            ReadError::NoQuorum(cause) => Status::aborted(cause),
             error => Status::unavailable(error.to_string()),
         };
         let confirmed = handles.barrier.confirm_with(caller.id, request.get_ref().term).await;

@@ -50,7 +50,7 @@ pub enum Role {
 pub enum ReadError {
     #[error("no leader is known: an election is in progress or the cluster has no quorum; try again shortly")]
     NoLeader,
-    #[error("the leader could not reach a quorum: {0}; try again shortly")]
+    #[error("no quorum: {0}; try again shortly")]
     NoQuorum(String),
     #[error("cannot query the leader {leader}: {}; try again shortly", .cause)]
     LeaderUnreachable { leader: BerthNode, cause: String },
