@@ -33,6 +33,9 @@ fn describe_error(text: &str, error: &Error) -> String {
     if message.starts_with("unknown field") || message.starts_with("missing field") {
         return format!("line {line_no}: {message}");
     }
+    if message.starts_with("duplicate key") {
+        return format!("line {line_no}: this table or setting is already defined; keep one definition");
+    }
     // serde writes "invalid ...: VALUE, expected TYPE". Split at the last match, because the value can
     // contain it too.
     let expected = match message.rsplit_once(", expected ") {

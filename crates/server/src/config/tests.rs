@@ -98,6 +98,8 @@ fn parse_error_names_line_and_setting_but_no_value() {
             "[azure]\ncloud = 'topsecret'",
             "line 2: `cloud` has an invalid value; expected one of `public`, `gov",
         ),
+        ("[azure]\n[limits]\n[azure]", "line 3: this table or setting is already defined"),
+        ("node_name = 'a'\nnode_name = 'topsecret'", "line 2: this table or setting is already defined"),
         ("[azure]\ntopsecret Text", "line 2: expected TOML"),
         ("[azure]\nhook_secrets = 'topsecret'", "line 2: unknown field `hook_secrets`, expected one of"),
     ] {
