@@ -235,7 +235,8 @@ impl AckIntervals {
 
 pub(crate) async fn run(common: &GlobalArgs, args: ImportArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let writes = Mutex::default();
-    let result = import_interruptibly(Some(&writes), common, &args, &AckIntervals::default(), screen).await;
+    let result =
+        run_import(OnSignal::Drain, Some(&writes), common, &args, &AckIntervals::default(), screen).await;
     let undo_command = writes.into_inner().undo_command(screen).await;
     if let (Err(_), Some(command)) = (&result, &undo_command) {
         screen.print_note(&format!("To undo the acknowledged chunks: {command}"));
@@ -266,11 +267,21 @@ pub fn import_file<'a>(
     acks: &'a AckIntervals,
     screen: &'a mut Screen,
 ) -> LocalBoxFuture<'a, Result<ImportSummary, Failure>> {
-    Box::pin(import_interruptibly(None, common, args, acks, screen))
+    Box::pin(run_import(OnSignal::Exit, None, common, args, acks, screen))
 }
 
-/// Runs an import. With `writes`, it also handles signals: the error then names the flags that resume it.
-async fn import_interruptibly(
+/// What a signal does to an import.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnSignal {
+    /// It ends the process, unless the caller handles it.
+    Exit,
+    /// The import waits for the chunks in flight, and its error names the flags that resume it.
+    Drain,
+}
+
+/// Runs an import, and records its revisions in `writes`.
+async fn run_import(
+    on_signal: OnSignal,
     writes: Option<&Mutex<OwnWrites>>,
     common: &GlobalArgs,
     args: &ImportArgs,
@@ -283,7 +294,7 @@ async fn import_interruptibly(
     let warnings = Warnings::default();
     let mut source = ImportSource::open(args, &warnings)?;
     // Opening can read the whole file. Nothing is written yet, so a signal may simply end the process.
-    let signals = writes.map(|_| Signals::new()).transpose()?;
+    let signals = (on_signal == OnSignal::Drain).then(Signals::new).transpose()?;
     let stop = &watch::Sender::new(false);
     let start = start_message(args, &import_id, source.default_hub());
     let position = source.position.clone();
@@ -309,8 +320,9 @@ async fn import_interruptibly(
             (Arc::clone(&tracker), Arc::clone(&state), Arc::clone(&ack_received));
         let client = &client;
         move |ack: &v1::ImportResponse| {
-            if let Some(writes) = writes.filter(|_| ack.created + ack.moved + ack.touched > 0) {
-                writes.lock().record(client, present::revision(ack.header.as_ref()));
+            let changed = ack.created + ack.moved + ack.touched;
+            if let Some(writes) = writes.filter(|_| changed > 0) {
+                writes.lock().record(client, present::revision(ack.header.as_ref()), changed);
             }
             acks.record();
             comparison.acknowledge(ack);

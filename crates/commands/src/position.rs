@@ -16,7 +16,7 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) async fn parse(client: &Client, text: &str) -> Result<Position, Failure> {
     let problem = match Position::parse(text, Zone::Local) {
         Ok(position) => return Ok(position),
-        Err(problem) => problem,
+        Err(error) => error.to_string(),
     };
     let status = client.with_deadline(STATUS_TIMEOUT).status(v1::StatusRequest {}).await.unwrap_or_default();
     let range = status.history.and_then(|history| history.start).zip(status.header).map(|(start, header)| {

@@ -1,5 +1,7 @@
 //! Positions in the history as people type them: a token, a revision, a date and time, or an age.
 
+use std::fmt;
+
 use berth_proto::ReadToken;
 use berth_proto::v1::watch_request::Start;
 use chrono::{
@@ -17,6 +19,26 @@ pub enum Zone {
     Utc,
 }
 
+/// Why a text is not a position. The message names the value and says what to use instead.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PositionError {
+    /// The text has none of the known forms.
+    UnknownForm { typed: String },
+    /// The text is a time, but it names no single instant.
+    UnclearTime { problem: String },
+}
+
+impl fmt::Display for PositionError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::UnknownForm { typed } => {
+                write!(f, "`{typed}` is not a token, a revision or a time; {FORMS}")
+            }
+            Self::UnclearTime { problem } => f.write_str(problem),
+        }
+    }
+}
+
 /// A parsed position.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Position {
@@ -27,8 +49,7 @@ pub struct Position {
 }
 
 impl Position {
-    /// An error names the value and says what to use instead.
-    pub fn parse(typed: &str, zone: Zone) -> Result<Self, String> {
+    pub fn parse(typed: &str, zone: Zone) -> Result<Self, PositionError> {
         let text = typed.trim();
         let token = ReadToken::from_text(text).map(|token| Start::AfterToken(token.encode()));
         let revision = text.parse().ok().filter(|_| !text.starts_with('+')).map(Start::AfterRevision);
@@ -42,11 +63,11 @@ impl Position {
             (_, Some((time, Some(offset)))) => (offset.from_utc_datetime(&(time - offset)), false),
             (_, Some((time, None))) => (zone.resolve(typed, time)?, zone == Zone::Local),
             _ if has_year_last(text) => {
-                return Err(format!(
-                    "`{typed}` can start with the day or the month; write the date as YYYY-MM-DD"
-                ));
+                let problem =
+                    format!("`{typed}` can start with the day or the month; write the date as YYYY-MM-DD");
+                return Err(PositionError::UnclearTime { problem });
             }
-            _ => return Err(format!("`{typed}` is not a token, a revision or a time; {FORMS}")),
+            _ => return Err(PositionError::UnknownForm { typed: typed.to_owned() }),
         };
         let nanos = time.timestamp_subsec_millis().min(999).cast_signed() * 1_000_000;
         let start = Start::AfterTime(prost_types::Timestamp { seconds: time.timestamp(), nanos });
@@ -78,7 +99,7 @@ impl Zone {
     }
 
     /// Tries the offsets of the day before and the day after. They differ if the clocks change in between.
-    fn resolve(self, typed: &str, time: NaiveDateTime) -> Result<DateTime<FixedOffset>, String> {
+    fn resolve(self, typed: &str, time: NaiveDateTime) -> Result<DateTime<FixedOffset>, PositionError> {
         let offsets = [-1, 1].map(|days| *self.at(time + TimeDelta::days(days)).offset());
         let [early, late] =
             offsets.map(|offset| Some(self.at(time - offset)).filter(|at| at.naive_local() == time));
@@ -90,7 +111,7 @@ impl Zone {
             (None, None) => "does not exist in local time, because the clocks go forward",
         };
         let [early, late] = offsets.map(|offset| format!("{}{offset}", time.format("%FT%T")));
-        Err(format!("`{typed}` {problem}; use {early} or {late}"))
+        Err(PositionError::UnclearTime { problem: format!("`{typed}` {problem}; use {early} or {late}") })
     }
 }
 

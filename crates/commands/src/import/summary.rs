@@ -34,7 +34,7 @@ pub struct ImportSummary {
     /// The flags that resume the import.
     pub(super) go_on: String,
     pub(super) revision: u64,
-    /// The command that undoes what this run wrote, if the history holds any of it.
+    /// The command that undoes what this run wrote, if there is one.
     pub(super) undo_command: Option<String>,
     pub seconds: f64,
     pub lines_per_second: u64,

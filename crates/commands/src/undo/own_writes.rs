@@ -7,6 +7,7 @@ use berth_client::{Client, Error, v1};
 use berth_text::shell;
 use tokio::task::JoinHandle;
 
+use super::select::DEVICES_MAX;
 use crate::failure::Failure;
 use crate::present;
 use crate::screen::Screen;
@@ -18,6 +19,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Default)]
 pub(crate) struct OwnWrites {
     revisions: BTreeSet<u64>,
+    devices: u64,
     /// Reads the stored actor right after the first write, because an outage may end the command.
     first: Option<(Client, PendingAuthorship)>,
 }
@@ -27,7 +29,8 @@ type Authorship = (String, BTreeSet<u64>);
 type PendingAuthorship = JoinHandle<Result<Option<Authorship>, Error>>;
 
 impl OwnWrites {
-    pub(crate) fn record(&mut self, client: &Client, revision: u64) {
+    pub(crate) fn record(&mut self, client: &Client, revision: u64, devices: u64) {
+        self.devices += devices;
         self.revisions.insert(revision);
         self.first.get_or_insert_with(|| {
             let client = client.with_deadline(READ_TIMEOUT);
@@ -35,7 +38,7 @@ impl OwnWrites {
         });
     }
 
-    /// Returns the command, or `None` if the history holds none of the writes.
+    /// Returns the command, or `None` if the history holds none of the writes or one undo cannot take them all.
     pub(crate) async fn undo_command(self, screen: &mut Screen) -> Option<String> {
         let ((client, first), revisions) = (self.first?, self.revisions);
         let (from, to) = (*revisions.first()?, *revisions.last()?);
@@ -67,7 +70,17 @@ impl OwnWrites {
         });
         let except = Vec::from_iter(gaps).join(",");
         let flag = if except.is_empty() { "" } else { " --except " };
-        Some(format!("berth undo --from {from} --to {to} {}{flag}{except}", shell::option("--by", &actor)))
+        let command =
+            format!("berth undo --from {from} --to {to} {}{flag}{except}", shell::option("--by", &actor));
+        if self.devices > DEVICES_MAX as u64 {
+            screen.print_diagnostic(&format!(
+                "warning: {} devices changed, but one undo takes at most {DEVICES_MAX}; to undo them, split the range \
+                 of `{command}` and start with the newest part",
+                self.devices
+            ));
+            return None;
+        }
+        Some(command)
     }
 }
 

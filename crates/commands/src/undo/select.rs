@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 
 use berth_client::{Client, v1};
 use berth_json::history::HistoryPoint;
-use berth_ops::position::{Position, Zone};
+use berth_ops::position::{Position, PositionError, Zone};
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use serde::Serialize;
@@ -18,7 +18,7 @@ use crate::screen::Screen;
 use crate::{position, present};
 
 /// Maximum number of devices in one undo. The plan is held in memory.
-const DEVICES_MAX: usize = 2_000_000;
+pub(super) const DEVICES_MAX: usize = 2_000_000;
 /// Maximum number of other actors in an error message.
 const ACTORS_MAX: usize = 20;
 /// Unlike other positions, the ends of the range cannot be tokens.
@@ -70,9 +70,9 @@ fn millis(time: prost_types::Timestamp) -> i128 {
 }
 
 fn parse_end(text: &str) -> Result<End, String> {
-    let position = Position::parse(text, Zone::Local).map_err(|problem| match problem.contains("token") {
-        true => FORMS.to_owned(),
-        false => problem,
+    let position = Position::parse(text, Zone::Local).map_err(|error| match error {
+        PositionError::UnknownForm { .. } => FORMS.to_owned(),
+        PositionError::UnclearTime { problem } => problem,
     })?;
     match position.start {
         Start::AfterRevision(revision) => Ok(End { value: revision.into(), time: None }),

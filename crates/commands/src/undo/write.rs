@@ -126,7 +126,7 @@ impl Writer<'_> {
                 (response.header, response.left_migrations)
             }
         };
-        self.writes.record(client, present::revision(header.as_ref()));
+        self.writes.record(client, present::revision(header.as_ref()), steps.len() as u64);
         for (migration, devices) in left_migrations {
             *self.left_migrations.entry(migration).or_default() += devices;
         }
