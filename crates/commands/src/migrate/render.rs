@@ -57,6 +57,10 @@ pub(super) fn print_status(
 ) -> Result<(), Failure> {
     let document = Migration::new(migration);
     let mut fields = summary(&document);
+    fields.push((
+        "waiting for",
+        next::awaited_command(migration).map(|command| format!("an operator to run `{command}`")),
+    ));
     fields.extend(migration.traffic.iter().map(|endpoint| ("traffic", Some(traffic::line(endpoint)))));
     screen.print_fields(LABEL_WIDTH, &fields)?;
     screen.print_text("")?;

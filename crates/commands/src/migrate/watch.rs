@@ -8,6 +8,7 @@ use berth_json::progress::Progress;
 use berth_text::terminal::escape;
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget};
 
+use super::next::awaited_command;
 use super::{actions, next, plan, render, traffic};
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
 use crate::present;
@@ -28,9 +29,8 @@ pub(super) async fn run(
     let mut idle_polls = 0;
     let migration = loop {
         let migration = actions::read(client, &name).await?;
-        // The bottleneck is known once members move, and it rarely changes afterwards.
-        if is_rate_limited(&migration) && !view.limit_fetched {
-            view.limit_fetched = true;
+        // The bottleneck rarely changes while members move.
+        if !std::mem::replace(&mut view.limit_fetched, is_moving(&migration)) && view.limit_fetched {
             view.limit = plan::bottleneck(client, &name).await;
         }
         view.update(&migration, Instant::now(), screen);
@@ -99,23 +99,6 @@ fn phase_progress(migration: &v1::Migration) -> (&'static str, u64, Option<u64>)
     }
 }
 
-/// Returns the command that the migration is waiting for, if it needs an operator.
-fn awaited_command(migration: &v1::Migration) -> Option<String> {
-    use v1::{MigrationPhase as Phase, MigrationVerb as Verb};
-    let is_automatic = migration.spec.as_ref().is_some_and(|spec| spec.automatic);
-    let verb = match migration.phase() {
-        Phase::Planned if !is_automatic || render::is_listed(migration) => "stage",
-        Phase::Staging if render::is_listed(migration) => "seal",
-        Phase::Staged if !is_automatic => "start",
-        Phase::Moving if next::is_progressing(migration) => return None,
-        Phase::Moving if migration.next_steps.contains(&Verb::Release.into()) => "release",
-        Phase::Settling if !is_automatic && next::unsettled_members(migration) == 0 => "complete",
-        _ => return None,
-    };
-    let has_verb = |line: &String| line.starts_with(&format!("berth migrate {verb} "));
-    next::steps(migration).into_iter().find(has_verb)
-}
-
 /// The display state between polls.
 struct WatchView {
     bars: Option<WaveBars>,
@@ -141,22 +124,32 @@ impl WatchView {
         }
     }
 
-    fn update(&mut self, migration: &v1::Migration, now: Instant, screen: &mut Screen) {
+    /// Records a poll and returns the status line.
+    fn record(&mut self, migration: &v1::Migration, now: Instant) -> String {
         let (label, done, total) = phase_progress(migration);
-        if migration.phase != self.phase {
+        // A waiting migration has no rate, and the wait must not lower the later one.
+        if migration.phase != self.phase || !next::is_progressing(migration) {
             self.meter = ProgressMeter::new(label, total);
         }
+        self.phase = migration.phase;
         self.meter.record(now, done);
         let mut line = line(migration, &self.meter);
-        if let Some(limit) = self.limit.as_ref().filter(|_| is_rate_limited(migration)) {
+        if let Some(limit) = self.limit.as_ref().filter(|_| is_rate_limited(migration, &self.meter)) {
             line.push_str(&format!("; {limit}"));
         }
+        if awaited_command(migration).is_some() {
+            line.push_str("; waiting for an operator");
+        }
+        line
+    }
+
+    fn update(&mut self, migration: &v1::Migration, now: Instant, screen: &mut Screen) {
+        let line = self.record(migration, now);
         match &mut self.bars {
             Some(bars) => bars.show(migration, &line),
             None if self.throttle.allow(now, screen.format) => screen.print_note(&line),
             None => {}
         }
-        self.phase = migration.phase;
         let awaited_command = awaited_command(migration);
         if let Some(command) = awaited_command.as_ref().filter(|_| awaited_command != self.last_awaited) {
             let message = format!("{} is waiting for `{command}`", migration.name);
@@ -193,7 +186,7 @@ fn line(migration: &v1::Migration, meter: &ProgressMeter) -> String {
     // An arrived member of a cut-over has switched only in lookups.
     let members = migration.members.unwrap_or_default();
     let pending = members.instructed.saturating_add(members.arrived);
-    if pending > 0 && is_rate_limited(migration) {
+    if pending > 0 && matches!(migration.phase(), v1::MigrationPhase::Moving | v1::MigrationPhase::Settling) {
         line.push_str(&format!("; waiting for {pending} devices to re-register with DPS"));
     }
     if meter.per_second() == Some(0.0)
@@ -217,10 +210,15 @@ fn latest_note(migration: &v1::Migration) -> Option<&str> {
     }
 }
 
-/// Returns true if progress depends on Azure's rate limits.
-fn is_rate_limited(migration: &v1::Migration) -> bool {
+/// Returns false while the migration waits only for an operator or for devices to register.
+fn is_rate_limited(migration: &v1::Migration, meter: &ProgressMeter) -> bool {
+    let has_queue = |wave: &v1::MigrationWave| wave.released && wave.members.unwrap_or_default().staged > 0;
+    is_moving(migration) && (migration.waves.iter().any(has_queue) || meter.per_second() > Some(0.0))
+}
+
+fn is_moving(migration: &v1::Migration) -> bool {
     use v1::MigrationPhase::{Moving, Settling};
-    matches!(migration.phase(), Moving | Settling) && next::unsettled_members(migration) > 0
+    matches!(migration.phase(), Moving | Settling) && next::is_progressing(migration)
 }
 
 /// Returns true in phases where the arrival counts of waves are meaningful. They are not during a rollback.
@@ -327,9 +325,41 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(plan::describe_limit(&limit), "limited by SCOPE_SHARE of 0ne1 to 600 per minute");
-        assert!(is_rate_limited(&moving(false, true)));
-        let paused = v1::Migration { phase: v1::MigrationPhase::Paused.into(), ..moving(false, true) };
-        assert!(!is_rate_limited(&paused));
+        let line = last_line(&[moving(false, true)]);
+        assert!(line.contains(" left") && line.ends_with("; the limit"), "{line}");
+    }
+
+    /// Returns the line after a poll without progress, followed by `polls`.
+    fn last_line(polls: &[v1::Migration]) -> String {
+        let mut view = WatchView { bars: None, limit: Some("the limit".to_owned()), ..WatchView::new() };
+        let (start, first) = (Instant::now(), v1::Migration { members: None, ..polls[0].clone() });
+        let line = view.record(&first, start);
+        polls
+            .iter()
+            .zip(1..)
+            .fold(line, |_, (poll, second)| view.record(poll, start + Duration::from_secs(second)))
+    }
+
+    #[test]
+    fn waiting_migration_shows_no_estimate_and_no_limit() {
+        use v1::{MigrationPhase as Phase, MigrationVerb as Verb};
+        let settled = Some(v1::MemberCounts { settled: 40, ..Default::default() });
+        for (phase, verb) in
+            [(Phase::Moving, Verb::Release), (Phase::Paused, Verb::Resume), (Phase::Settling, Verb::Complete)]
+        {
+            let mut migration = moving(false, false);
+            (migration.phase, migration.next_steps) = (phase.into(), vec![verb.into()]);
+            migration.paused_in = Phase::Moving.into();
+            migration.members = if phase == Phase::Settling { settled } else { migration.members };
+            let line = last_line(&[migration]);
+            assert!(line.contains("40 of 300") && line.ends_with("; waiting for an operator"), "{line}");
+            assert!(!["/s", " left", "limit"].iter().any(|part| line.contains(part)), "{line}");
+        }
+        let mut instructed = moving(false, true);
+        instructed.members = Some(v1::MemberCounts { instructed: 250, ..Default::default() });
+        instructed.waves[1].members = instructed.members;
+        let line = last_line(&[instructed]);
+        assert!(line.ends_with("waiting for 250 devices to re-register with DPS"), "{line}");
     }
 
     #[test]
