@@ -46,7 +46,7 @@ fn plan_reports_estimates_and_writes_nothing() {
         "RESERVE AT",
         "Bottleneck: HUB_CONNECTIONS at h2.example",
         "  300 devices connect to this hub = 300 connections",
-        "Warning: queued cloud-to-device messages",
+        "Note: queued cloud-to-device messages",
         "Warning: `h1.example` still accepts new devices",
     ] {
         assert!(report.out.contains(fragment), "{fragment}: {}", report.out);

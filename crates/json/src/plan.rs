@@ -14,6 +14,16 @@ use crate::names::Name;
 /// Maximum number of enrollments that a plan samples.
 pub const ENROLLMENTS_MAX: u32 = 50;
 
+/// Identify the warnings that only state an assumption of the plan, or something that Berth corrects itself.
+const NOTES: [&str; 4] = [
+    "the plan detects ",
+    "the estimate counts ",
+    "the estimate does not include ",
+    "have no reprovisioning policy",
+];
+/// Starts a warning that applies to every plan. It is a note unless the sample found messages.
+const MESSAGES_NOTE: &str = "queued cloud-to-device messages";
+
 /// The inputs of a plan document, apart from the response.
 pub struct PlanContext<'a> {
     /// Returns the input line of a listed device, from its ordinal.
@@ -145,6 +155,17 @@ documents! {
         step: Option<TrafficStep> = planned.step.as_ref().map(TrafficStep::new),
         written: Option<String> = planned.step.as_ref().map(format_traffic_step),
         ttl_ms: Option<u64> = planned.ttl.as_ref().map(millis),
+    }
+}
+
+impl Plan {
+    /// Splits `warnings` into general notes and the warnings that need a decision. The API has one list for both.
+    pub fn notes_and_warnings(&self) -> (Vec<String>, Vec<String>) {
+        let loses_messages = self.enrollments.as_ref().is_some_and(|sample| sample.messages > Some(0));
+        let is_note = |text: &String| {
+            NOTES.iter().any(|note| text.contains(note)) || !loses_messages && text.starts_with(MESSAGES_NOTE)
+        };
+        self.warnings.iter().cloned().partition(is_note)
     }
 }
 

@@ -39,7 +39,9 @@ pub(super) fn show(plan: &Plan) -> Markup {
             h3 { "Tightest limit" @if let Some(place) = limit.hub.as_ref().or(limit.scope.as_ref()) { ": " (place) } }
             ul { @for line in &limit.arithmetic { li { (message(line)) } } }
         }
-        (messages(Tone::Warning, "Warnings", &plan.warnings))
+        @let (notes, warnings) = plan.notes_and_warnings();
+        (messages(Tone::Warning, "Warnings", &warnings))
+        (messages(Tone::Neutral, "Notes", &notes))
     }
 }
 

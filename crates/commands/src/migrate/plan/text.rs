@@ -60,8 +60,10 @@ pub(super) fn print(mode: v1::MigrationMode, plan: &Plan, screen: &mut Screen) -
     screen.print_text("")?;
     let unreachable =
         plan.unreachable.as_ref().map(|unreachable| unreachable.notes.clone()).unwrap_or_default();
+    let (notes, warnings) = plan.notes_and_warnings();
     for (label, lines) in [
-        ("Warning", &plan.warnings),
+        ("Note", &notes),
+        ("Warning", &warnings),
         ("Warning", &unreachable),
         ("Obstacle", &plan.obstacles),
         ("Next", &plan.next_steps),
