@@ -74,6 +74,49 @@ fn move_never_creates_a_device() {
 }
 
 #[test]
+fn move_and_assign_choose_a_hub_of_a_stamp() {
+    let bed = bed_with_devices(4);
+    let line = format!("device move d0 --to prod-1 --request-id {}", uuid::Uuid::now_v7());
+    let (first, retry) = (value(&bed, &line), value(&bed, &line));
+    assert_eq!((&first["hub"], &retry["moved"]), (&json!("h2.example"), &json!(true)));
+    assert_eq!(value(&bed, "device move d0 --to prod-1")["moved"], false, "it is already in the stamp");
+    run(&bed, "device assign new --hub stamp:prod-1").assert_exit(0, &["hub h3.example"]);
+
+    value(&bed, "scope create 0ne1 --linked-hub h3.example");
+    value(&bed, "device assign d1 --scope 0ne1");
+    value(&bed, "device move d1 --to prod-1");
+    assert_eq!(value(&bed, "lookup d1")["hub"], "h3.example", "only this hub is linked");
+
+    value(&bed, "hub cordon h2.example");
+    assert_eq!(value(&bed, "device move d2 --to prod-1 --dry-run")["hub"], "h3.example");
+    value(&bed, "hub cordon h3.example");
+    run(&bed, "device move d2 --to prod-1").assert_exit(1, &["`prod-1` has no active hub"]);
+    run(&bed, "device move d2 --to nowhere").assert_exit(3, &["`nowhere`"]);
+    assert_eq!(value(&bed, "device move d0 --to hub:h1.example")["moved"], true);
+}
+
+#[test]
+fn apply_shows_costs_as_the_file_states_them() {
+    let bed = TestBed::new();
+    let file = |fixed: &str| {
+        let cost = format!("{{ currency = 'EUR', fixed_per_month = {fixed}, per_device_month = 0.02 }}");
+        bed.file(
+            "cost.toml",
+            &format!(
+                "stamps = [{{ name = 's', cost = {cost} }}]\nhubs = [{{ name = 'h.example', stamp = 's' }}]"
+            ),
+        )
+    };
+    let out = bed.berth(&["apply", "-f", &file("200")]).out;
+    assert!(out.contains("fixed_per_month = 200\n") && out.contains("per_device_month = 0.02\n"), "{out}");
+    assert!(!out.contains("units"), "{out}");
+    let out = bed.berth(&["apply", "--dry-run", "-f", &file("0.5")]).out;
+    assert!(out.contains("cost.fixed_per_month: 200 -> 0.5\n"), "{out}");
+    let fields = &bed.json(&["apply", "-f", &file("0.5")])["changes"][0]["fields"];
+    assert_eq!(fields, &json!([{ "field": "cost.fixed_micros", "before": "200000000", "after": "500000" }]));
+}
+
+#[test]
 fn bulk_removal_requires_confirmation_and_valid_input() {
     let bed = bed_with_devices(300);
     value(&bed, "device move d0 --to h2.example");

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use berth_client::v1;
 use berth_json::common::{CapacityWarning, Header};
-use berth_json::format::each;
+use berth_json::format::{amount, each};
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -15,6 +15,8 @@ use crate::options::GlobalArgs;
 use crate::present;
 use crate::screen::{Format, Screen};
 use crate::topology_file;
+
+const UNSET: &str = "(unset)";
 
 /// Flags of `berth apply`.
 #[derive(Debug, Args)]
@@ -97,18 +99,30 @@ fn print_change(change: &v1::TopologyChange, screen: &mut Screen) -> Result<(), 
     screen.print_text(&format!("{sign} {kind} {}", change.name))?;
     if change.kind() != v1::ChangeKind::Delete {
         for field in &change.fields {
-            let (before, after) = (or_unset(&field.before), or_unset(&field.after));
-            screen.print_text(&match change.kind() {
-                v1::ChangeKind::Create => format!("    {} = {after}", field.field),
-                _ => format!("    {}: {before} -> {after}", field.field),
-            })?;
+            let [(name, before), (_, after)] =
+                [&field.before, &field.after].map(|value| as_in_file(&field.field, value));
+            match change.kind() {
+                v1::ChangeKind::Create if after == UNSET => {}
+                v1::ChangeKind::Create => screen.print_text(&format!("    {name} = {after}"))?,
+                _ => screen.print_text(&format!("    {name}: {before} -> {after}"))?,
+            }
         }
     }
     Ok(())
 }
 
-fn or_unset(value: &str) -> &str {
-    if value.is_empty() { "(unset)" } else { value }
+/// Converts a stored field to the name and unit that a topology file uses. JSON keeps the stored form.
+fn as_in_file<'a>(field: &'a str, value: &str) -> (&'a str, String) {
+    let name = match field {
+        "cost.fixed_micros" => "cost.fixed_per_month",
+        "cost.per_device_micros" => "cost.per_device_month",
+        _ => field,
+    };
+    match value.parse() {
+        Ok(micros) if name != field => (name, amount(micros)),
+        _ if value.is_empty() || (field, value) == ("units", "0") => (name, UNSET.to_owned()),
+        _ => (name, value.to_owned()),
+    }
 }
 
 fn change_json(change: &v1::TopologyChange) -> Value {

@@ -1,6 +1,7 @@
 //! `berth device`: assign, move, get, list and remove devices.
 
 mod remove;
+mod target;
 
 use berth_client::{ApiError, Client, Error, v1};
 use berth_core::Rejection;
@@ -55,8 +56,8 @@ an epoch. Each change of hub or status adds 1.")]
 struct MoveArgs {
     /// Device ID
     id: String,
-    /// Host name of the target hub
-    #[arg(long, aliases = ["hub", "to-hub"], value_name = "HUB", value_parser = NonEmptyStringValueParser::new())]
+    /// Target hub, or a stamp to choose a hub from
+    #[arg(long, aliases = ["hub", "to-hub"], value_name = "HUB|STAMP", value_parser = NonEmptyStringValueParser::new())]
     to: String,
     /// Fail unless the mapping is at this epoch
     #[arg(long, value_name = "EPOCH")]
@@ -72,8 +73,8 @@ struct MoveArgs {
 struct AssignArgs {
     /// Device ID
     id: String,
-    /// Host name of the hub; by default an existing device keeps its hub
-    #[arg(long, alias = "to")]
+    /// Hub, or a stamp to choose a hub from; by default an existing device keeps its hub
+    #[arg(long, alias = "to", value_name = "HUB|STAMP")]
     hub: Option<String>,
     /// Fail if the device already exists
     #[arg(long, visible_alias = "create", conflicts_with = "if_epoch")]
@@ -223,7 +224,7 @@ async fn assign(common: &GlobalArgs, args: AssignArgs, screen: &mut Screen) -> R
         (true, _) => Some(v1::precondition::Condition::Absent(v1::Absent {})),
         (false, epoch) => epoch.map(v1::precondition::Condition::Epoch),
     };
-    let assignment = v1::DeviceAssignment {
+    let mut assignment = v1::DeviceAssignment {
         device_id: args.id.clone(),
         hub: args.hub.unwrap_or_default(),
         status: args.status.unwrap_or_default().into(),
@@ -232,13 +233,14 @@ async fn assign(common: &GlobalArgs, args: AssignArgs, screen: &mut Screen) -> R
         registration_id: args.registration_id.unwrap_or_default(),
         precondition: condition.map(|condition| v1::Precondition { condition: Some(condition) }),
     };
+    let client = common.client()?;
+    target::resolve(&client, &mut assignment, screen).await?;
     let request = v1::AssignRequest {
         request_id: args.write.request_id,
         reason: args.write.reason,
         validate_only: args.write.dry_run,
         assignment: Some(assignment),
     };
-    let client = common.client()?;
     let response = match args.if_exists && args.if_epoch.is_none() {
         true => assign_existing(&client, &args.id, &request).await?,
         false => client.assign(request).await?,

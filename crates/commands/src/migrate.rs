@@ -26,6 +26,7 @@ use crate::options::GlobalArgs;
 use crate::parse;
 use crate::screen::Screen;
 
+pub(crate) use evacuate::resolve_place;
 pub use evacuate::{EvacuateArgs, run as evacuate};
 
 /// Flags of `berth migrate`.

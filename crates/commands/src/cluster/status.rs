@@ -8,6 +8,7 @@ use berth_json::history::HistoryExtent;
 
 use super::security;
 use crate::failure::{EXIT_DONE, Failure};
+use crate::progress::format_seconds;
 use crate::screen::{Format, Screen};
 use crate::table::{Column, cell};
 use crate::{position, present};
@@ -99,9 +100,10 @@ fn print_summary(status: &v1::StatusResponse, screen: &mut Screen) -> io::Result
         ))?;
     }
     if let Some(v1::BackupStatus { target, interval_seconds, age_seconds }) = &status.backup {
-        let newest =
-            age_seconds.map_or("none is known".to_owned(), |age| format!("the newest is {age} s old"));
-        screen.print_text(&format!("Backups: every {interval_seconds} s to {target}; {newest}."))?;
+        let newest = age_seconds
+            .map_or("none is known".to_owned(), |age| format!("the newest is {} old", format_seconds(age)));
+        let interval = format_seconds(*interval_seconds);
+        screen.print_text(&format!("Backups: every {interval} to {target}; {newest}."))?;
     }
     if let Some(HistoryExtent { start, bytes, bytes_max }) = status.history.map(HistoryExtent::new) {
         let (start, used, limit) =
@@ -109,9 +111,9 @@ fn print_summary(status: &v1::StatusResponse, screen: &mut Screen) -> io::Result
         screen.print_text(&format!("History: back to {start}; {used:.1} of {limit} MiB used."))?;
     }
     if let Some(age) = &status.since_leader_change {
-        let (seconds, changes) = (age.seconds, status.leader_changes);
+        let (age, changes) = (format_seconds(age.seconds.unsigned_abs()), status.leader_changes);
         screen.print_text(&format!(
-            "The leader changed {seconds} s ago (changes since this node started: {changes})."
+            "The leader changed {age} ago (changes since this node started: {changes})."
         ))?;
     }
     let disk = status.disk.unwrap_or_default();

@@ -188,7 +188,7 @@ fn with_overcommit_hint(error: Error) -> Failure {
 }
 
 /// Resolves a name to a hub or a stamp.
-pub(super) async fn resolve_place(client: &Client, name: &str) -> Result<Place, Failure> {
+pub(crate) async fn resolve_place(client: &Client, name: &str) -> Result<Place, Failure> {
     if let Some(hub) = name.strip_prefix("hub:") {
         return Ok(Place::Hub(hub.to_owned()));
     }
