@@ -119,7 +119,12 @@ fn command_section(command: &Command, path: &str, root: &Command) -> String {
         .map(argument_row)
         .collect();
     text += &table([if depth == 1 { "Global option" } else { "Argument" }, "Default", "Description"], &rows);
-    text += &paragraph(&command.get_after_help().map(ToString::to_string).unwrap_or_default());
+    let notes = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+    let (notes, examples) = notes.split_once("Examples:\n").unwrap_or((&notes, ""));
+    text += &paragraph(notes);
+    if !examples.is_empty() {
+        text += &format!("```sh\n{}\n```\n\n", examples.trim().replace("\n  ", "\n"));
+    }
 
     let mut index = Vec::new();
     let mut sections = String::new();

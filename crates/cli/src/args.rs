@@ -10,7 +10,7 @@ use berth_lab::{bench, demo, emulator};
 use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
-use crate::{backup, gateway, recover, restore, server, shell, usage};
+use crate::{backup, gateway, help, recover, restore, server, shell, usage};
 
 /// The parsed command line.
 #[derive(Debug, Parser)]
@@ -61,7 +61,8 @@ impl Cli {
 /// Builds the command tree. Each flag gets the environment variable `BERTH_COMMAND_FLAG` unless it declares
 /// its own.
 pub fn full_command() -> clap::Command {
-    with_environment(usage::with_aliases(Cli::command()), "BERTH")
+    let command = with_environment(usage::with_aliases(Cli::command()), "BERTH");
+    help::with_groups(help::with_examples(command, "berth "))
 }
 
 fn with_environment(mut command: clap::Command, prefix: &str) -> clap::Command {

@@ -10,6 +10,7 @@ mod backup;
 mod certs;
 mod console;
 mod gateway;
+mod help;
 mod rebuild;
 mod recover;
 mod restore;

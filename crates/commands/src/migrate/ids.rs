@@ -27,7 +27,7 @@ pub(crate) struct IdArgs {
     #[arg(value_name = "ID")]
     ids: Vec<String>,
     /// A device list: one ID per line, CSV, a hub export or JSON from `az`; - reads stdin
-    #[arg(long, value_name = "FILE", conflicts_with = "ids")]
+    #[arg(long, value_name = "FILE", conflicts_with = "ids", help_heading = "Device list")]
     ids_file: Option<PathBuf>,
     #[command(flatten)]
     list: IdListArgs,

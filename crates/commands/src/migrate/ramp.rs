@@ -10,27 +10,31 @@ use clap::Args;
 use super::spec::checked;
 use crate::failure::Failure;
 
+pub(super) const PACE: &str = "Pace";
+const ABORT: &str = "Abort rules";
+const NUDGE: &str = "Nudges";
+
 /// Flags for pacing, abort thresholds and nudges.
 #[derive(Debug, Args)]
 pub(super) struct RampArgs {
     /// Maximum number of device moves to start per minute (handover only)
-    #[arg(long, value_name = "DEVICES", value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "DEVICES", value_parser = clap::value_parser!(u32).range(1..), help_heading = PACE)]
     rate: Option<u32>,
     /// With --automatic, start the next wave when this share of earlier waves has arrived [default: 95%]
-    #[arg(long, value_name = "PERCENT", value_parser = checked(parse::share))]
+    #[arg(long, value_name = "PERCENT", value_parser = checked(parse::share), help_heading = PACE)]
     ready: Option<String>,
     /// Pause if more than this share of members moved to a third hub or was changed outside the migration
-    #[arg(long, value_name = "PERCENT", value_parser = checked(parse::share))]
+    #[arg(long, value_name = "PERCENT", value_parser = checked(parse::share), help_heading = ABORT)]
     abort_failed: Option<String>,
     /// Pause if more than this share of members with updated enrollments is late; requires --late-after
-    #[arg(long, value_name = "PERCENT", value_parser = checked(parse::share), requires = "late_after")]
+    #[arg(long, value_name = "PERCENT", value_parser = checked(parse::share), requires = "late_after", help_heading = ABORT)]
     abort_late: Option<String>,
     /// Time after its enrollment update at which a pending device is late, such as 30m
-    #[arg(long, value_name = "TIME", value_parser = parse::duration, requires = "abort_late")]
+    #[arg(long, value_name = "TIME", value_parser = parse::duration, requires = "abort_late", help_heading = ABORT)]
     late_after: Option<Duration>,
     /// Roll back instead of pausing at an abort threshold; only a rollback can stop a cut-over after its last
     /// wave
-    #[arg(long)]
+    #[arg(long, help_heading = ABORT)]
     abort_rolls_back: bool,
     #[command(flatten)]
     nudge: NudgeArgs,
@@ -40,10 +44,10 @@ pub(super) struct RampArgs {
 #[derive(Debug, Args)]
 pub(super) struct NudgeArgs {
     /// Direct method that asks each device to re-register after its enrollment update
-    #[arg(long, value_name = "METHOD")]
+    #[arg(long, value_name = "METHOD", help_heading = NUDGE)]
     pub(super) nudge: Option<String>,
     /// Nudge through this desired twin property instead; offline devices receive it when they reconnect
-    #[arg(long, value_name = "PROPERTY", conflicts_with = "nudge")]
+    #[arg(long, value_name = "PROPERTY", conflicts_with = "nudge", help_heading = NUDGE)]
     pub(super) nudge_property: Option<String>,
 }
 

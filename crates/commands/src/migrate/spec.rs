@@ -9,10 +9,14 @@ use clap::{ArgGroup, Args};
 
 use super::evacuate::resolve_place;
 use super::ids::{IdArgs, IdList};
-use super::ramp::RampArgs;
+use super::ramp::{PACE, RampArgs};
 use super::traffic;
 use crate::failure::Failure;
 use crate::screen::Screen;
+
+const SELECTION: &str = "Device selectors";
+const TARGET: &str = "Target and mode";
+const TRAFFIC: &str = "Routes and traffic";
 
 /// Specification of a migration.
 #[derive(Debug, Args)]
@@ -34,51 +38,51 @@ pub(super) struct SpecArgs {
     #[command(flatten)]
     ramp: RampArgs,
     /// Wave size: a device count, a percentage such as 5%, or rest; repeat for each wave
-    #[arg(long = "wave", value_name = "SIZE", value_parser = checked(parse::wave))]
+    #[arg(long = "wave", value_name = "SIZE", value_parser = checked(parse::wave), help_heading = PACE)]
     waves: Vec<String>,
     /// Route to switch to the target stamp with the last cut-over wave, or when a handover completes
     /// (repeatable)
-    #[arg(long = "route", value_name = "KEY")]
+    #[arg(long = "route", value_name = "KEY", help_heading = TRAFFIC)]
     routes: Vec<String>,
-    #[arg(long = "traffic", value_name = "ENDPOINT=CHANGE", help = traffic::HELP, value_parser = traffic::parse_step)]
+    #[arg(long = "traffic", value_name = "ENDPOINT=CHANGE", help = traffic::HELP, value_parser = traffic::parse_step, help_heading = TRAFFIC)]
     traffic: Vec<TrafficInput>,
     /// Cordon the source hub or stamp when the migration is created
-    #[arg(long)]
+    #[arg(long, help_heading = TARGET)]
     cordon_source: bool,
     /// Reserve capacity beyond the target's hard limit
-    #[arg(long)]
+    #[arg(long, help_heading = TARGET)]
     overcommit: bool,
     /// Let the leader stage, start and complete the migration; implies --accept-no-lever. A completed
     /// migration cannot be rolled back
-    #[arg(long)]
+    #[arg(long, help_heading = PACE)]
     automatic: bool,
 }
 
 #[derive(Debug, Args)]
 struct SelectorArgs {
     /// Select devices on this hub
-    #[arg(long, alias = "from-hub")]
+    #[arg(long, alias = "from-hub", help_heading = SELECTION)]
     hub: Option<String>,
     /// Select devices in this stamp
-    #[arg(long, alias = "from-stamp")]
+    #[arg(long, alias = "from-stamp", help_heading = SELECTION)]
     stamp: Option<String>,
     /// Select devices on this hub or stamp
-    #[arg(long, value_name = "HUB|STAMP", conflicts_with_all = ["hub", "stamp"])]
+    #[arg(long, value_name = "HUB|STAMP", conflicts_with_all = ["hub", "stamp"], help_heading = SELECTION)]
     from: Option<String>,
     /// Select devices in this scope
-    #[arg(long)]
+    #[arg(long, help_heading = SELECTION)]
     scope: Option<String>,
     /// Select devices with this label (repeatable; all must match)
-    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = crate::parse::label)]
+    #[arg(long = "label", value_name = "KEY=VALUE", value_parser = crate::parse::label, help_heading = SELECTION)]
     labels: Vec<(String, String)>,
     /// Select devices with this status
-    #[arg(long, value_parser = crate::parse::status)]
+    #[arg(long, value_parser = crate::parse::status, help_heading = SELECTION)]
     status: Option<v1::MappingStatus>,
     /// Select a deterministic sample of the matching devices, such as 5% or 0.25%
-    #[arg(long, value_name = "PERCENT", value_parser = checked(parse::percent))]
+    #[arg(long, value_name = "PERCENT", value_parser = checked(parse::percent), help_heading = SELECTION)]
     percent: Option<String>,
     /// Select all devices; required if there is no other selector
-    #[arg(long)]
+    #[arg(long, help_heading = SELECTION)]
     all: bool,
 }
 
@@ -86,13 +90,13 @@ struct SelectorArgs {
 #[group(required = true, multiple = false)]
 struct TargetArgs {
     /// Target hub or stamp
-    #[arg(long, value_name = "HUB|STAMP")]
+    #[arg(long, value_name = "HUB|STAMP", help_heading = TARGET)]
     to: Option<String>,
     /// Host name of the target hub
-    #[arg(long, value_name = "HUB")]
+    #[arg(long, value_name = "HUB", help_heading = TARGET)]
     to_hub: Option<String>,
     /// Target stamp; members go to its hubs that have free capacity
-    #[arg(long, value_name = "STAMP")]
+    #[arg(long, value_name = "STAMP", help_heading = TARGET)]
     to_stamp: Option<String>,
 }
 
@@ -100,10 +104,10 @@ struct TargetArgs {
 #[group(multiple = false)]
 struct ModeArgs {
     /// Switch all mappings of a wave atomically, then update the enrollments
-    #[arg(long)]
+    #[arg(long, help_heading = TARGET)]
     cut_over: bool,
     /// Update the enrollments first, and switch each mapping when its device arrives at the target (default)
-    #[arg(long)]
+    #[arg(long, help_heading = TARGET)]
     #[allow(dead_code, reason = "handover is the default, so the flag has no effect")]
     handover: bool,
 }
