@@ -4,6 +4,7 @@ mod entra;
 mod feedback;
 mod hosts;
 mod messages;
+mod placement;
 mod queries;
 mod routing;
 mod sdk_requests;

@@ -195,10 +195,15 @@ impl TestBed {
                 .map(|host| (host, address.clone()))
                 .chain([(HostName::new(SILENT_DPS).unwrap(), silent_address)])
                 .collect(),
-            hub_credentials: hub_keys
-                .iter()
-                .map(|(host, key)| (host.parse().unwrap(), berth_azure::CredentialRef::Stored(key.clone())))
-                .collect(),
+            hub_credentials: berth_azure::HubCredentials {
+                listed: hub_keys
+                    .iter()
+                    .map(|(host, key)| {
+                        (host.parse().unwrap(), berth_azure::CredentialRef::Stored(key.clone()))
+                    })
+                    .collect(),
+                default: None,
+            },
             ..AzureConfig::default()
         };
         let authority = AzureAuthority::with_runtime(&config, environment()).unwrap();

@@ -46,7 +46,11 @@ fn emulator_config_matches_example_topology() {
         Config::from_settings([Settings::from_toml(EMULATED).expect("the node's file parses")]).unwrap();
     for hub in &emulator.hubs {
         assert!(TOPOLOGY.contains(&format!("[[hubs]]\nname = \"{}\"", hub.host)), "{}", hub.host);
-        assert!(node.azure.hub_credentials.keys().any(|name| name.as_str() == hub.host), "{}", hub.host);
+        assert!(
+            node.azure.hub_credentials.listed.keys().any(|name| name.as_str() == hub.host),
+            "{}",
+            hub.host
+        );
     }
     assert!(TOPOLOGY.contains(&emulator.dps[0].id_scope) && TOPOLOGY.contains(&emulator.dps[0].host));
 }

@@ -31,6 +31,8 @@
 //! | `environment` | Ports in use, full disks and invalid files |
 //! | `topology` | Secrets in topology fields, allowed credentials and large topologies |
 //! | `doctor` | `berth doctor` against a misconfigured Azure emulator |
+//! | `credentials` | The default hub credential, and credential changes without a restart |
+//! | `check` | `--check` of a node and a gateway |
 //! | `scheduled_backups` | Backups to a folder under leader kills, and to Azurite |
 //! | `secure_clients` | The CLI, the client library and the gateway with TLS and tokens |
 //! | `agent` | The agent's routes and guards, and the fallbacks of the agent and the gateway |
@@ -52,10 +54,12 @@ mod backup;
 mod balance;
 mod blocking;
 mod certs;
+mod check;
 mod clock_jump;
 mod common;
 mod cost;
 mod crash;
+mod credentials;
 mod damage;
 mod doctor;
 mod environment;

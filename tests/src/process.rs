@@ -120,7 +120,7 @@ pub struct NodeProcess {
     /// Differs from `peer` behind a proxy.
     peer_listen: SocketAddr,
     pub security: Security,
-    config: PathBuf,
+    pub config: PathBuf,
     log: PathBuf,
     child: Option<Child>,
 }

@@ -36,6 +36,14 @@ impl Cloud {
         }
     }
 
+    pub(crate) fn hub_suffix(self) -> &'static str {
+        match self {
+            Self::Public => ".azure-devices.net",
+            Self::Government => ".azure-devices.us",
+            Self::China => ".azure-devices.cn",
+        }
+    }
+
     pub(crate) fn dps_suffix(self) -> &'static str {
         match self {
             Self::Public => ".azure-devices-provisioning.net",

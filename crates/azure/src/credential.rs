@@ -1,6 +1,7 @@
 //! Authentication with a shared access signature or a Microsoft Entra bearer token.
 
 mod connection_string;
+mod hubs;
 mod identity;
 mod incoming;
 mod loader;
@@ -17,6 +18,7 @@ use http::HeaderValue;
 use parking_lot::Mutex;
 
 pub use connection_string::extract_connection_string;
+pub use hubs::{HubCredentials, HubEntry, LoadedHubCredentials};
 pub use incoming::{SAS_TOKEN_BYTES_MAX, SasToken, SasTokenError};
 pub use loader::CredentialLoader;
 pub use reference::{CredentialRef, EntraIdentity};
@@ -67,6 +69,8 @@ enum AuthScheme {
     Policy {
         source: KeySource,
         host: HostName,
+        /// True for the default hub credential, which signs for hubs that its connection string does not name.
+        ignores_host_name: bool,
     },
     Device {
         key: DeviceKey,
@@ -106,7 +110,7 @@ pub(crate) struct Authorization {
 impl std::fmt::Debug for Credential {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match &self.scheme {
-            AuthScheme::Policy { source, host } => {
+            AuthScheme::Policy { source, host, .. } => {
                 write!(f, "Credential({host} by connection string in {source})")
             }
             AuthScheme::Device { resource, .. } => write!(f, "Credential({resource} by device key)"),
@@ -124,7 +128,7 @@ impl Credential {
 
     fn policy(source: KeySource, text: &Secret) -> Result<Arc<Self>, CredentialError> {
         let host = ConnectionString::new(&source, text)?.host;
-        Ok(Self::new(AuthScheme::Policy { source, host }))
+        Ok(Self::new(AuthScheme::Policy { source, host, ignores_host_name: false }))
     }
 
     /// Reads and validates a key for the DPS device API. Blocking.
@@ -238,11 +242,13 @@ impl Credential {
 
     async fn sign(&self, now: Duration) -> Result<CachedHeader, CredentialError> {
         match &self.scheme {
-            AuthScheme::Policy { source, host } => {
+            AuthScheme::Policy { source, host, ignores_host_name } => {
                 let parsed = ConnectionString::new(source, &source.load().await?)?;
-                if parsed.host != *host {
+                if !ignores_host_name && !parsed.host.same_resource(host) {
                     // Do not quote the new value: it could be a misplaced key.
-                    let problem = format!("no longer names host {host}; restart to use the new host");
+                    let problem = format!(
+                        "no longer names host {host}; restore it, and use another source for the new host"
+                    );
                     return Err(CredentialError::new(source, problem));
                 }
                 sas_header(&parsed.key, &encoded(host.for_service_calls().as_str()), &parsed.policy, now)

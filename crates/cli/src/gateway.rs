@@ -25,6 +25,9 @@ pub(crate) struct GatewayArgs {
     /// TOML configuration file
     #[arg(long, global = true, value_name = "FILE")]
     config: Option<PathBuf>,
+    /// Validate the configuration and the files that it names, then exit
+    #[arg(long)]
+    check: bool,
     /// Listen address for applications [default: 127.0.0.1:7443]
     #[arg(long, value_name = "ADDR")]
     listen: Option<String>,
@@ -61,7 +64,7 @@ enum GatewayCommand {
 impl GatewayArgs {
     /// Returns true if the command runs a gateway.
     pub(crate) fn is_service(&self) -> bool {
-        self.command.is_none()
+        self.command.is_none() && !self.check
     }
 
     /// Returns the settings in order of precedence.
@@ -109,6 +112,11 @@ pub(crate) async fn run(
         return token::run(token, settings, screen);
     }
     let config = Config::from_settings(settings).map_err(|error| Failure::usage(error.to_string()))?;
+    if args.check {
+        Gateway::check(config).await.map_err(|error| Failure::refused(error.to_string()))?;
+        return crate::service::print_valid(args.config.as_deref(), screen);
+    }
+    let config = Config { file: crate::service::reloadable(args.config.as_deref()), ..config };
     berth_commands::logging::start();
     let mut signals = Signals::new().map_err(|error| Failure::refused(error.to_string()))?;
     let notifier = Notifier::new(std::env::var_os("NOTIFY_SOCKET"));

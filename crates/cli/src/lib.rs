@@ -89,7 +89,8 @@ fn execute(
     let shutdown_timeout =
         if matches!(cli.command, Command::Server(_)) { SERVER_SHUTDOWN_TIMEOUT } else { Duration::ZERO };
     let is_service = match &cli.command {
-        Command::Server(_) | Command::Agent(_) => true,
+        Command::Server(args) => !args.check,
+        Command::Agent(_) => true,
         Command::Gateway(args) => args.is_service(),
         _ => false,
     };
@@ -119,7 +120,7 @@ fn execute(
 async fn dispatch(cli: Cli, screen: &mut Screen) -> Result<u8, Failure> {
     let common = cli.common;
     match cli.command {
-        Command::Server(args) => server::run(&common, args).await,
+        Command::Server(args) => server::run(&common, args, screen).await,
         #[cfg(feature = "lab")]
         Command::Emulator(args) => emulator::run(args, screen).await,
         Command::Gateway(args) => gateway::run(&common, args, screen).await,

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use berth_commands::failure::{EXIT_DONE, Failure};
 use berth_commands::options::GlobalArgs;
+use berth_commands::screen::Screen;
 use berth_commands::signals::Signals;
 use berth_server::config::{AzureSettings, Config, Settings};
 use berth_server::health::Readiness;
@@ -19,6 +20,9 @@ pub(crate) struct ServerArgs {
     /// TOML configuration file
     #[arg(long, env = "BERTH_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
+    /// Validate the configuration and the files that it names, then exit
+    #[arg(long, env = "BERTH_CHECK")]
+    pub(crate) check: bool,
     /// Data directory [default: berth-data]
     #[arg(long, env = "BERTH_DATA_DIR", value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -109,12 +113,21 @@ impl ServerArgs {
         if let Some(file) = &self.config {
             sources.push(Settings::from_file(file).map_err(usage_error)?);
         }
-        Config::from_settings(sources).map_err(usage_error)
+        let config = Config::from_settings(sources).map_err(usage_error)?;
+        Ok(Config { file: service::reloadable(self.config.as_deref()), ..config })
     }
 }
 
-pub(crate) async fn run(common: &GlobalArgs, args: Box<ServerArgs>) -> Result<u8, Failure> {
+pub(crate) async fn run(
+    common: &GlobalArgs,
+    args: Box<ServerArgs>,
+    screen: &mut Screen,
+) -> Result<u8, Failure> {
     let config = args.config(common)?;
+    if args.check {
+        Node::check(config).await.map_err(|error| Failure::refused(error.to_string()))?;
+        return service::print_valid(args.config.as_deref(), screen);
+    }
     let requires_tls = config.requires_tls();
     let (scheme, advertised) = (if requires_tls { "https" } else { "http" }, config.advertise.clone());
     berth_commands::logging::start();

@@ -1,8 +1,10 @@
 //! Starts and stops a node or a gateway so that a signal always ends the process.
 
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use berth_commands::failure::Failure;
+use berth_commands::failure::{EXIT_DONE, Failure};
+use berth_commands::screen::Screen;
 use berth_commands::signals::Signals;
 use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
@@ -50,4 +52,20 @@ pub(crate) async fn stop(stop: BoxFuture<'static, ()>) -> Result<(), Failure> {
         () = stop => Ok(()),
         _ = expired => Err(Failure::refused(format!("the graceful stop took over {} s", STOP_TIMEOUT.as_secs()))),
     }
+}
+
+/// Returns the configuration file, unless it is a pipe, which can be read only once.
+pub(crate) fn reloadable(file: Option<&Path>) -> Option<PathBuf> {
+    file.filter(|file| file.is_file()).map(Path::to_owned)
+}
+
+/// Prints the result of a successful `--check`.
+pub(crate) fn print_valid(file: Option<&Path>, screen: &mut Screen) -> Result<u8, Failure> {
+    let file = file.map(|file| file.display().to_string());
+    let text = match &file {
+        Some(file) => format!("The configuration in {file} is valid."),
+        None => "The configuration is valid. It uses no file.".to_owned(),
+    };
+    screen.print_result(&text, &serde_json::json!({ "ok": true, "config": file }))?;
+    Ok(EXIT_DONE)
 }

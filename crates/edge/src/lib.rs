@@ -9,6 +9,7 @@ pub mod audit;
 pub mod config_file;
 pub mod listener;
 pub mod metrics;
+pub mod reload;
 mod trace_context;
 
 pub use berth_azure::blocking::resolve;

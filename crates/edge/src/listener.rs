@@ -45,7 +45,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Service, ServiceBuilder, service_fn};
 
-pub use accept::{BoundPort, ListenError, listen};
+pub use accept::{BoundPort, ListenError, find_overlap, listen};
 pub use access::{AccessControl, Probe, WebRefusal};
 pub use body_timeout::{DecodePermit, StreamActivity};
 pub use budget::{Account, Budget, Charge, WaitsFor};

@@ -19,6 +19,7 @@ use crate::device::{already_exists, is_between_hubs, no_hub_error};
 use crate::error::{ERROR_CODE, GatewayError, HubErrorCode};
 use crate::hubs::HubError;
 use crate::locate::{fan_out, is_unmapped, misplaced_error, moving_error};
+use crate::placement::{CreateOutcome, Placement};
 use crate::proxy::{BufferedRequest, Proxy, directory_unavailable, relay_response};
 use crate::route::Operation;
 pub(crate) use format::refusal;
@@ -29,6 +30,14 @@ struct Destination {
     hub: String,
     /// The directory records the device as disabled.
     is_disabled: bool,
+    /// The epoch of the mapping that this call has added for a new device.
+    placed: Option<u64>,
+}
+
+impl Destination {
+    fn at(hub: String, is_disabled: bool) -> Self {
+        Self { hub, is_disabled, placed: None }
+    }
 }
 
 /// A bulk call sends each item at most twice.
@@ -59,6 +68,8 @@ impl Proxy {
         request: BufferedRequest,
     ) -> Result<Response<Payload>, GatewayError> {
         let items = parse_items(&request.body)?;
+        let creates = items.iter().filter(|item| item.may_create_device()).map(|item| item.device.as_str());
+        let _turn = self.wait_to_create(creates.collect(), request.deadline).await?;
         let call =
             BulkCall { proxy: self, request: &request, hubs: self.online_hubs(request.deadline).await? };
         let mut result = BulkResult::default();
@@ -90,16 +101,18 @@ impl BulkCall<'_> {
         }));
         let destinations: Vec<_> = destinations.collect().await;
         let (mut by_hub, mut disabled) = (BTreeMap::<String, Vec<&BulkItem>>::new(), Vec::new());
+        let mut placed = BTreeMap::new();
         for (item, destination) in items.into_iter().zip(destinations) {
             match destination {
-                Ok(Destination { hub, is_disabled }) => {
+                Ok(Destination { hub, is_disabled, placed: epoch }) => {
+                    placed.extend(epoch.map(|epoch| (item.device.as_str(), epoch)));
                     by_hub.entry(hub).or_default().push(item);
                     disabled.extend(is_disabled.then_some(&item.device));
                 }
                 Err(error) => result.errors.push(item.error(error.code.name(), &error.message)),
             }
         }
-        let parts = fan_out(by_hub.iter().map(|(hub, items)| self.apply(hub, items)));
+        let parts = fan_out(by_hub.iter().map(|(hub, items)| self.apply_and_settle(hub, items, &placed)));
         let parts: Vec<_> = parts.collect().await;
         let rechecks = fan_out(
             disabled.iter().map(|device| self.proxy.reconcile_enabled(device, self.request.deadline)),
@@ -109,7 +122,7 @@ impl BulkCall<'_> {
         for ((hub, items), part) in by_hub.into_iter().zip(parts) {
             result.warnings.extend(part.warnings);
             for error in part.errors {
-                match items.iter().find(|item| item.is_missing(&error)) {
+                match items.iter().find(|item| item.has_error(&error, HubErrorCode::DeviceNotFound)) {
                     Some(&item) => missing.push(MissingItem { item, hub: hub.clone() }),
                     None => result.errors.push(error),
                 }
@@ -140,7 +153,7 @@ impl BulkCall<'_> {
                 _ => {}
             }
         }
-        Ok(Destination { hub: at.hub, is_disabled: false })
+        Ok(Destination::at(at.hub, false))
     }
 
     /// Finds the identity of a device that is disabled or has no mapping.
@@ -163,14 +176,19 @@ impl BulkCall<'_> {
         if let Some(hub) = &disabled_at
             && self.proxy.has_device(hub, item.device.as_str(), deadline).await?
         {
-            return Ok(Destination { hub: hub.clone(), is_disabled });
+            return Ok(Destination::at(hub.clone(), is_disabled));
         }
         if let Some(hub) = self.proxy.find_unmapped(&item.device, &no_hub, deadline).await? {
-            return Ok(Destination { hub, is_disabled });
+            return Ok(Destination::at(hub, is_disabled));
+        }
+        if item.may_create_device()
+            && let Some(Placement { hub, epoch }) = self.proxy.place(&no_hub, deadline).await?
+        {
+            return Ok(Destination { hub, is_disabled, placed: epoch });
         }
         // No hub has the identity. An item can create it again at a disabled device's hub.
         let hub = disabled_at.filter(|_| item.may_create_device()).ok_or_else(not_found)?;
-        Ok(Destination { hub, is_disabled })
+        Ok(Destination::at(hub, is_disabled))
     }
 
     /// Reports a missing device to the directory, and waits for it if it is moving.
@@ -182,7 +200,7 @@ impl BulkCall<'_> {
             self.proxy.probe(&at.hub, device, deadline).await.map(|()| at.hub)
         });
         match Box::pin(search).await {
-            Ok(hub) => Ok(Destination { hub, is_disabled: false }),
+            Ok(hub) => Ok(Destination::at(hub, false)),
             Err(DeviceError::Unresolved(error)) => self.locate_unresolved(item, error, deadline).await,
             Err(DeviceError::Failed { failure, at, again_after: None })
                 if failure.seen() == HubFailureKind::NotFound =>
@@ -199,13 +217,46 @@ impl BulkCall<'_> {
         }
     }
 
-    /// Applies one hub's items. If the request fails as a whole, each item gets that error.
-    async fn apply(&self, hub: &str, items: &[&BulkItem]) -> BulkResult {
+    /// Applies one hub's items, and makes the mappings of new devices agree with the result.
+    async fn apply_and_settle(
+        &self,
+        hub: &str,
+        items: &[&BulkItem],
+        placed: &BTreeMap<&str, u64>,
+    ) -> BulkResult {
+        let response = self.send(hub, items).await;
+        // A hub can report failed items with a success status.
+        let is_success = response.as_ref().is_ok_and(|response| response.status().is_success());
+        let outcome = if is_success { CreateOutcome::Failed } else { CreateOutcome::of(&response) };
+        let result = Self::read_result(hub, items, response).await;
+        let errors = &result.errors;
+        let creates = items.iter().filter(|item| item.may_create_device()).map(|item| async move {
+            let (device, error) =
+                (item.device.as_str(), errors.iter().find(|error| item.is_failed_by(error)));
+            let placement = Placement { hub: hub.to_owned(), epoch: placed.get(device).copied() };
+            match error {
+                None if placement.epoch.is_none() => self.proxy.confirm_placement(device, hub).await,
+                Some(error) if !item.has_error(error, HubErrorCode::DeviceAlreadyExists) => {
+                    self.proxy.release_placement(device, &placement, outcome).await;
+                }
+                _ => {}
+            }
+        });
+        fan_out(creates).collect::<()>().await;
+        result
+    }
+
+    /// If the request has failed as a whole, each item gets that error.
+    async fn read_result(
+        hub: &str,
+        items: &[&BulkItem],
+        response: Result<Response<Payload>, GatewayError>,
+    ) -> BulkResult {
         let fail_all = |code: &str, message: &str| BulkResult {
             errors: items.iter().map(|item| item.error(code, message)).collect(),
             warnings: Vec::new(),
         };
-        let (head, payload) = match self.send(hub, items).await {
+        let (head, payload) = match response {
             Ok(response) => response.into_parts(),
             Err(error) => return fail_all(error.code.name(), &error.message),
         };

@@ -1,9 +1,10 @@
-//! Gateway configuration, read once at startup. Precedence: flags, `BERTH_GATEWAY_*` environment variables,
-//! the file, defaults.
+//! Gateway configuration, read at startup. Only the hub credentials are reloaded. Precedence: flags,
+//! `BERTH_GATEWAY_*` environment variables, the file, defaults.
 
 mod directory;
 mod entra;
 mod fallback;
+mod placement;
 mod settings;
 mod validated;
 
@@ -11,6 +12,8 @@ pub use berth_auth::tls::TlsError;
 pub use directory::DirectorySettings;
 pub use entra::EntraSettings;
 pub use fallback::{FallbackConfig, FallbackSettings};
+pub use placement::{PlacementConfig, PlacementSettings};
+pub(crate) use settings::hub_credentials_in;
 pub use settings::{AzureSettings, LimitSettings, PolicySettings, Settings, TlsSettings};
 pub use validated::{
     AmqpListen, AzureConfig, Caller, Config, ConfigError, EntraConfig, GatewayLimits, JwksLocation,

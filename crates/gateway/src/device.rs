@@ -22,6 +22,7 @@ use crate::body::Payload;
 use crate::error::{GatewayError, HubErrorCode};
 use crate::hubs::{HubError, HubPermit};
 use crate::locate::{is_unmapped, misplaced_error, moving_error};
+use crate::placement::CreateOutcome;
 use crate::proxy::{BufferedRequest, DIRECTORY_RETRY_AFTER, Proxy, directory_unavailable, relay_response};
 use crate::route::{Operation, Route, query_parameter};
 
@@ -84,12 +85,14 @@ impl Proxy {
         request: BufferedRequest,
     ) -> Result<Response<Payload>, GatewayError> {
         let (operation, is_module_identity) = (route.operation, route.is_module_identity());
-        let (deadline, remaining) = (request.deadline, request.remaining());
         let (segments, query) = (route.segments(), request.uri.query());
         let headers = request.headers.clone();
         let writes_identity = operation == Operation::PutIdentity && !is_module_identity;
         // A PUT without `If-Match` creates an identity and never updates one.
         let creates = writes_identity && !headers.contains_key(IF_MATCH);
+        let deadline = request.deadline;
+        let _turn = self.wait_to_create(Vec::from_iter(creates.then(|| device.as_str())), deadline).await?;
+        let remaining = request.remaining();
         let probe = creates.then(|| {
             let (name, headers) = (Operation::GetIdentity.name(), headers.clone());
             Relay::new(name, Method::GET, &segments, query, headers, Bytes::new())
@@ -282,7 +285,16 @@ impl HubCall<'_> {
             }
             false => self.proxy.find_unmapped(device, no_hub, self.deadline).await?,
         };
-        let hub = hub.ok_or_else(|| no_hub_error(no_hub, self.search.is_some()))?;
+        let creates = self.search.is_some();
+        if hub.is_none()
+            && creates
+            && let Some(placement) = self.proxy.place(no_hub, self.deadline).await?
+        {
+            let result = self.forward_to(device.as_str(), &placement.hub).await;
+            self.proxy.release_placement(device.as_str(), &placement, CreateOutcome::of(&result)).await;
+            return result;
+        }
+        let hub = hub.ok_or_else(|| no_hub_error(no_hub, creates))?;
         self.forward_to(device.as_str(), &hub).await
     }
 
@@ -329,7 +341,11 @@ impl HubCall<'_> {
     /// Sends the call unless it would create a duplicate identity.
     async fn send_checked(self, device: &str, hub: &str) -> Result<Response<RelayedBody>, HubError> {
         self.check_other_hubs(device, hub).await?;
-        self.send(self.relay, hub).await
+        let response = self.send(self.relay, hub).await?;
+        if self.search.is_some() {
+            Box::pin(self.proxy.confirm_placement(device, hub)).await;
+        }
+        Ok(response)
     }
 
     /// Sends the call to whichever other hub has the identity. Returns `missing` if none has it.
@@ -428,7 +444,7 @@ pub(crate) fn no_hub_error(no_hub: &NoHub, creates: bool) -> GatewayError {
         NegativeKind::Unknown if creates => {
             let message = format!(
                 "device `{}` has no hub, and the gateway does not choose one; enroll it in DPS and let it \
-                 register, or run `berth device assign` first",
+                 register, run `berth device assign` first, or set placement.enabled in the gateway",
                 no_hub.device_id
             );
             GatewayError::new(HubErrorCode::InvalidOperation, message)

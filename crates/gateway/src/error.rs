@@ -35,6 +35,7 @@ pub(crate) enum HubErrorCode {
     BulkRegistryOperationFailure,
     IotHubUnauthorizedAccess,
     IotHubUnauthorized,
+    IotHubQuotaExceeded,
     DeviceNotFound,
     DeviceAlreadyExists,
     MessageTooLarge,
@@ -51,6 +52,7 @@ impl HubErrorCode {
                 StatusCode::BAD_REQUEST
             }
             Self::IotHubUnauthorizedAccess | Self::IotHubUnauthorized => StatusCode::UNAUTHORIZED,
+            Self::IotHubQuotaExceeded => StatusCode::FORBIDDEN,
             Self::DeviceNotFound => StatusCode::NOT_FOUND,
             Self::DeviceAlreadyExists => StatusCode::CONFLICT,
             Self::MessageTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
@@ -68,6 +70,7 @@ impl HubErrorCode {
             Self::BulkRegistryOperationFailure => "BulkRegistryOperationFailure",
             Self::IotHubUnauthorizedAccess => "IotHubUnauthorizedAccess",
             Self::IotHubUnauthorized => "IotHubUnauthorized",
+            Self::IotHubQuotaExceeded => "IotHubQuotaExceeded",
             Self::DeviceNotFound => "DeviceNotFound",
             Self::DeviceAlreadyExists => "DeviceAlreadyExists",
             Self::MessageTooLarge => "MessageTooLarge",

@@ -1,20 +1,24 @@
 //! Clients and concurrency limits for the configured hubs, and the mapping of hub errors to responses.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use berth_azure::id::HostName;
 use berth_azure::{
-    AzureError, Client, CredentialLoader, Endpoints, Relay, RelayError, RelayedBody, System, Transport, hub,
+    AzureError, Client, Credential, CredentialLoader, Endpoints, HOSTS_MAX, HubCredentials, HubEntry,
+    LoadedHubCredentials, Relay, RelayError, RelayedBody, System, Transport, hub,
 };
 use berth_client::{HubFailure, HubFailureKind};
+use berth_edge::reload::follow_hub_credentials;
 use http::header::RETRY_AFTER;
 use http::{Response, StatusCode};
+use parking_lot::RwLock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::body::Payload;
-use crate::config::{AzureConfig, GatewayLimits};
+use crate::config::{AzureConfig, GatewayLimits, hub_credentials_in};
 use crate::error::{GatewayError, HubErrorCode, SHED_RETRY_AFTER};
 use crate::headers;
 use crate::hub_connection::HubConnection;
@@ -30,13 +34,32 @@ const RESERVE_DIVISOR: usize = 4;
 
 #[derive(Debug)]
 pub(crate) struct HubClients {
-    clients: BTreeMap<HostName, HubClient>,
+    loader: CredentialLoader,
+    for_methods: Client,
+    for_others: Client,
+    limits: GatewayLimits,
+    table: RwLock<HubTable>,
+}
+
+#[derive(Debug, Default)]
+struct HubTable {
+    credentials: HubCredentials,
+    /// Every listed hub, and the hubs that have used the default credential, by the host of their entry.
+    clients: BTreeMap<HostName, Arc<HubClient>>,
+}
+
+impl HubTable {
+    fn has_several_hubs(&self) -> bool {
+        self.credentials.listed.len() > 1 || self.credentials.default.is_some()
+    }
 }
 
 /// Two connection pools for one hub. Direct methods can hold connections for minutes and must not block other
 /// calls.
 #[derive(Debug)]
 struct HubClient {
+    entry: HubEntry,
+    credential: Arc<Credential>,
     methods: hub::Service,
     others: hub::Service,
     amqp: Arc<HubConnection>,
@@ -91,25 +114,53 @@ impl HubClients {
         };
         let loader = CredentialLoader::new(config.cloud, endpoints.clone(), Arc::new(System::new()));
         let (for_methods, for_others) = (client(endpoints.clone())?, client(endpoints)?);
-        let has_others = config.hub_credentials.len() > 1;
+        let loaded = loader.load_hubs(config.hub_credentials.clone(), &HubCredentials::default()).await?;
+        let hubs = Self { loader, for_methods, for_others, limits: *limits, table: RwLock::default() };
+        hubs.replace(loaded);
+        Ok(hubs)
+    }
+
+    /// Applies changes to the hub credentials in the configuration file. Never returns.
+    pub(crate) async fn follow(&self, file: &Path) {
+        let current = self.table.read().credentials.clone();
+        let apply = |result: Result<_, String>| result.map_or((), |loaded| self.replace(loaded));
+        follow_hub_credentials(file, hub_credentials_in, current, &self.loader, &apply).await;
+    }
+
+    /// Hubs whose entry is unchanged keep their permits and their AMQP connection.
+    fn replace(&self, loaded: LoadedHubCredentials) {
+        let mut table = self.table.write();
+        let had_several_hubs = table.has_several_hubs();
+        let HubTable { credentials, clients } = &mut *table;
+        *credentials = loaded.table;
+        clients.retain(|host, client| self.loader.hub_entry(credentials, host).as_ref() == Ok(&client.entry));
+        let mut changed = loaded.changed;
+        if table.has_several_hubs() != had_several_hubs {
+            let resized = table.clients.values();
+            changed.extend(resized.map(|client| (client.entry.clone(), Arc::clone(&client.credential))));
+        }
+        for (entry, credential) in changed {
+            self.insert(&mut table, entry, credential);
+        }
+    }
+
+    fn insert(&self, table: &mut HubTable, entry: HubEntry, credential: Arc<Credential>) -> Arc<HubClient> {
+        let service =
+            |client: &Client| hub::Service::new(client.clone(), entry.host.clone(), Arc::clone(&credential));
+        let (methods, others) = (service(&self.for_methods), service(&self.for_others));
         let semaphore = |total: usize| {
-            let reserved = if has_others { total / RESERVE_DIVISOR } else { 0 };
+            let reserved = if table.has_several_hubs() { total / RESERVE_DIVISOR } else { 0 };
             Arc::new(Semaphore::new(total - reserved))
         };
-        let mut clients = BTreeMap::new();
-        for (host, source) in &config.hub_credentials {
-            let credential = loader.hub(source, host).await?;
-            let methods = hub::Service::new(for_methods.clone(), host.clone(), Arc::clone(&credential));
-            let others = hub::Service::new(for_others.clone(), host.clone(), credential);
-            let permits = HubLimiter {
-                methods: semaphore(limits.methods),
-                reads: semaphore(limits.calls),
-                writes: semaphore(limits.calls),
-            };
-            let amqp = HubConnection::new(others.clone());
-            clients.insert(host.clone(), HubClient { methods, others, amqp, permits });
-        }
-        Ok(Self { clients })
+        let permits = HubLimiter {
+            methods: semaphore(self.limits.methods),
+            reads: semaphore(self.limits.calls),
+            writes: semaphore(self.limits.calls),
+        };
+        let amqp = HubConnection::new(others.clone());
+        let client = Arc::new(HubClient { entry, credential, methods, others, amqp, permits });
+        table.clients.insert(client.entry.host.clone(), Arc::clone(&client));
+        client
     }
 
     /// Sends a call to a hub without retries.
@@ -125,8 +176,8 @@ impl HubClients {
         service.relay(call, timeout).await.map_err(HubError::Hub)
     }
 
-    pub(crate) fn connection(&self, hub: &str) -> Result<&Arc<HubConnection>, HubError> {
-        Ok(&self.client(hub)?.amqp)
+    pub(crate) fn connection(&self, hub: &str) -> Result<Arc<HubConnection>, HubError> {
+        Ok(Arc::clone(&self.client(hub)?.amqp))
     }
 
     /// Returns true if a credential is configured for `hub`.
@@ -158,13 +209,33 @@ impl HubClients {
         Ok(())
     }
 
-    fn client(&self, hub: &str) -> Result<&HubClient, HubError> {
-        let client = HostName::new(hub).ok().and_then(|host| {
-            let alias =
-                || self.clients.iter().find(|(key, _)| key.same_resource(&host)).map(|(_, client)| client);
-            self.clients.get(&host).or_else(alias)
-        });
-        client.ok_or_else(|| HubError::NoCredential(hub.to_owned()))
+    pub(crate) fn has_default(&self) -> bool {
+        self.table.read().credentials.default.is_some()
+    }
+
+    /// Returns true if the settings list `hub`, or if the gateway has already called it.
+    pub(crate) fn is_known(&self, hub: &str) -> bool {
+        HostName::new(hub)
+            .is_ok_and(|hub| self.table.read().clients.keys().any(|key| key.same_resource(&hub)))
+    }
+
+    /// `hub` must come from the directory or the settings, because the default credential serves any hub in Azure.
+    fn client(&self, hub: &str) -> Result<Arc<HubClient>, HubError> {
+        let no_credential = || HubError::NoCredential(hub.to_owned());
+        let host = HostName::new(hub).map_err(|_| no_credential())?;
+        if let Some(client) = self.table.read().clients.get(&host) {
+            return Ok(Arc::clone(client));
+        }
+        let mut table = self.table.write();
+        let entry = self.loader.hub_entry(&table.credentials, &host).map_err(|_| no_credential())?;
+        if let Some(client) = table.clients.get(&entry.host) {
+            return Ok(Arc::clone(client));
+        }
+        if table.clients.len() >= table.credentials.listed.len() + HOSTS_MAX {
+            table.clients.retain(|_, client| !client.entry.is_default);
+        }
+        let credential = self.loader.default_hub(&entry);
+        Ok(self.insert(&mut table, entry, credential))
     }
 }
 

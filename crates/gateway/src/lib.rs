@@ -24,6 +24,7 @@ mod listen;
 mod locate;
 mod messages;
 mod metrics;
+mod placement;
 mod policy;
 mod probes;
 mod proxy;

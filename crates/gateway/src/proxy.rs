@@ -11,10 +11,12 @@ use bytes::Bytes;
 use http::{HeaderMap, Method, Response, Uri};
 
 use crate::body::Payload;
+use crate::config::PlacementConfig;
 use crate::error::{GatewayError, HubErrorCode};
 use crate::headers;
 use crate::hubs::HubClients;
 use crate::metrics::Metrics;
+use crate::placement::Creations;
 
 /// `Retry-After` when the directory is unavailable. It outlasts an election.
 pub(crate) const DIRECTORY_RETRY_AFTER: Duration = Duration::from_secs(2);
@@ -30,6 +32,8 @@ pub(crate) struct Proxy {
     /// Never uses a fallback source.
     pub(crate) strict_resolver: Resolver,
     pub(crate) hubs: HubClients,
+    pub(crate) placement: Option<PlacementConfig>,
+    pub(crate) creations: Creations,
     pub(crate) metrics: Arc<Metrics>,
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use berth_auth::tls::Tls;
-use berth_client::{Client, Options, Resolver, Source};
+use berth_client::{Client, Options, Resolver, ResolverOptions, Source};
 use futures_util::future::{BoxFuture, OptionFuture};
 use http_body_util::{Either, Full};
 use prometheus_client::metrics::gauge::Gauge;
@@ -20,6 +20,7 @@ use crate::hubs::HubClients;
 use crate::listen::Listener;
 use crate::messages::MessageService;
 use crate::metrics::Metrics;
+use crate::placement::Creations;
 use crate::policy::Authorizer;
 use crate::probes::{ProbeHandler, Readiness};
 use crate::proxy::Proxy;
@@ -78,14 +79,20 @@ impl Drop for AbortOnDrop {
     }
 }
 
-impl Gateway {
-    /// Loads the keys and certificate, and starts serving. Use [`Gateway::ready`] to wait for the directory.
-    pub fn start(config: Config) -> BoxFuture<'static, Result<Self, StartError>> {
-        // Each crate that awaits an `async fn` compiles it again. A boxed future is compiled only here.
-        Box::pin(Self::bind_and_spawn(config))
-    }
+/// The files that the settings name. Startup and `--check` share this step.
+struct Loaded {
+    certificate: Option<Tls>,
+    metrics: Arc<Metrics>,
+    entra: Option<TokenValidator>,
+    policies: Authorizer,
+    hubs: HubClients,
+    client: Client,
+    options: ResolverOptions,
+}
 
-    async fn bind_and_spawn(config: Config) -> Result<Self, StartError> {
+impl Loaded {
+    /// Writes nothing, binds no port and sends no request.
+    async fn new(config: &Config) -> Result<Self, StartError> {
         let certificate =
             config.tls.as_ref().map(|tls| Tls::server(&tls.certificate_file, &tls.key_file)).transpose()?;
         let metrics = Metrics::new();
@@ -97,7 +104,7 @@ impl Gateway {
             .as_ref()
             .map(|entra| TokenValidator::new(entra, Arc::clone(&metrics), &config.azure));
         let entra = entra.transpose()?;
-        let policies = Authorizer::new(config.hosts, &config.policies, entra.clone())?;
+        let policies = Authorizer::new(config.hosts.clone(), &config.policies, entra.clone())?;
         let hubs = HubClients::new(&config.azure, &config.limits).await?;
         let client =
             Client::connect_with(&config.endpoints, Options::default(), config.directory.load_credentials()?)
@@ -106,8 +113,33 @@ impl Gateway {
         let (authority, all_at) = (azure.authority_file.as_deref(), azure.all_at.as_ref());
         let endpoints =
             berth_azure::Endpoints::configured(authority, all_at, &azure.addresses, azure.plain_http)?;
-        let resolver =
-            Resolver::new(client, config.fallback.resolver_options(azure.cloud, endpoints).await?)?;
+        let options = config.fallback.resolver_options(azure.cloud, endpoints).await?;
+        Ok(Self { certificate, metrics, entra, policies, hubs, client, options })
+    }
+}
+
+impl Gateway {
+    /// Validates the files that `config` names, with blocking calls. Binds no port and uses no network.
+    pub fn check(config: Config) -> BoxFuture<'static, Result<(), StartError>> {
+        Box::pin(async move {
+            Loaded::new(&config).await?;
+            let mut addresses = vec![config.listen, config.http_listen];
+            addresses.extend(config.amqp_listen.filter(|amqp| !amqp.is_default).map(|amqp| amqp.address));
+            let Some(address) = berth_edge::listener::find_overlap(&addresses) else { return Ok(()) };
+            Err(StartError::Listen { address, source: std::io::Error::other("two listeners have this port") })
+        })
+    }
+
+    /// Loads the keys and certificate, and starts serving. Use [`Gateway::ready`] to wait for the directory.
+    pub fn start(config: Config) -> BoxFuture<'static, Result<Self, StartError>> {
+        // Each crate that awaits an `async fn` compiles it again. A boxed future is compiled only here.
+        Box::pin(Self::bind_and_spawn(config))
+    }
+
+    async fn bind_and_spawn(config: Config) -> Result<Self, StartError> {
+        let Loaded { certificate, metrics, entra, policies, hubs, client, options } =
+            Loaded::new(&config).await?;
+        let resolver = Resolver::new(client, options)?;
         let strict_resolver = resolver.with_last_resort(Source::Linearizable);
         metrics.register_resolver(resolver.clone());
         let (calls, http) = (bind(config.listen).await?, bind(config.http_listen).await?);
@@ -118,12 +150,22 @@ impl Gateway {
         let (stop, stopped) = watch::channel(false);
         let (stop_probes, probes_stopped) = watch::channel(false);
         let limiter = CallLimiter::new(&config.limits);
-        let proxy =
-            Proxy { resolver: resolver.clone(), strict_resolver, hubs, metrics: Arc::clone(&metrics) };
+        let proxy = Proxy {
+            resolver: resolver.clone(),
+            strict_resolver,
+            hubs,
+            placement: config.placement,
+            creations: Creations::default(),
+            metrics: Arc::clone(&metrics),
+        };
         let handler = Arc::new(RequestHandler { policies, limiter, proxy, timeout: config.timeout });
         let credentials = AbortOnDrop::spawn(check_credentials(Arc::clone(&handler), readiness.subscribe()));
         let reloading = Arc::clone(&handler);
-        let policy_keys = AbortOnDrop::spawn(async move { reloading.policies.reload_loop().await });
+        let file = config.file;
+        let reloads = AbortOnDrop::spawn(async move {
+            let hubs = OptionFuture::from(file.as_deref().map(|file| reloading.proxy.hubs.follow(file)));
+            tokio::join!(reloading.policies.reload_loop(), hubs);
+        });
         let messages = MessageService::new(Arc::clone(&handler), &config.limits);
         let permits = Arc::new(Semaphore::new(config.limits.connections));
         let listener = |socket| Listener {
@@ -158,7 +200,7 @@ impl Gateway {
             AbortOnDrop::spawn(become_ready(resolver.clone(), readiness.clone())),
             renewal,
             keys,
-            policy_keys,
+            reloads,
             credentials,
         ];
         Ok(Self {

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use berth_azure::id::HostName;
-use berth_azure::{Cloud, CredentialRef, EndpointError, Endpoints, KeySource};
-use berth_core::HubName;
+use berth_azure::{Cloud, CredentialRef, EndpointError, Endpoints, HubCredentials, KeySource};
 use berth_core::limits::QuotaConfig;
+use parking_lot::RwLock;
 
 use crate::AllowedCredentials;
 
@@ -23,7 +24,8 @@ pub struct AzureConfig {
     pub addresses: BTreeMap<HostName, HostName>,
     /// Use plain HTTP for the hosts in `addresses`.
     pub plain_http: bool,
-    pub hub_credentials: BTreeMap<HubName, CredentialRef>,
+    /// The table at startup.
+    pub hub_credentials: HubCredentials,
     /// The credentials that scopes may use.
     pub allowed_credentials: AllowedCredentials,
     /// Interval between the starts of automatic sweeps. `None` disables them.
@@ -36,6 +38,29 @@ pub struct AzureConfig {
     pub hook_secret: Option<KeySource>,
     /// The Resource Manager credential. Traffic Manager steps require it.
     pub arm_credential: Option<CredentialRef>,
+}
+
+/// The hub credentials in use. Clones share the state, which follows the configuration file.
+#[derive(Debug, Clone)]
+pub struct LiveHubCredentials(pub(crate) Arc<RwLock<HubCredentialState>>);
+
+#[derive(Debug)]
+pub(crate) struct HubCredentialState {
+    pub(crate) table: HubCredentials,
+    /// Set while the table in the file is unusable.
+    pub(crate) reload_error: Option<String>,
+}
+
+impl LiveHubCredentials {
+    pub fn new(table: HubCredentials) -> Self {
+        Self(Arc::new(RwLock::new(HubCredentialState { table, reload_error: None })))
+    }
+
+    /// Records the result of a reload. An error keeps the table.
+    pub fn update(&self, result: Result<HubCredentials, String>) {
+        let mut state = self.0.write();
+        state.reload_error = result.map(|table| state.table = table).err();
+    }
 }
 
 impl AzureConfig {

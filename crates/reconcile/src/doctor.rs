@@ -28,7 +28,7 @@ use super::gate::AzureGate;
 use super::outcome::QueryResult;
 use super::state::budget::BudgetKey;
 use super::{AuthorityError, Reconciler};
-use crate::AzureConfig;
+use crate::{AzureConfig, LiveHubCredentials};
 use check::Subject;
 use links::ScopeLinks;
 use probe::{DPS_CALLS, MISSING_CREDENTIAL, Prober, single};
@@ -60,8 +60,12 @@ struct Diagnosis<'a> {
 }
 
 impl Doctor {
-    pub fn new(reconciler: Reconciler, config: &AzureConfig) -> Result<Self, EndpointError> {
-        Ok(Self { reconciler, prober: Prober::new(config)?, running: Mutex::default() })
+    pub fn new(
+        reconciler: Reconciler,
+        config: &AzureConfig,
+        hubs: LiveHubCredentials,
+    ) -> Result<Self, EndpointError> {
+        Ok(Self { reconciler, prober: Prober::new(config, hubs)?, running: Mutex::default() })
     }
 
     /// Runs all checks on all nodes. Fails on a follower.

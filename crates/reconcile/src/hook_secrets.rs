@@ -9,7 +9,8 @@ pub const SECRET_CHARS_MIN: usize = 16;
 /// The secret must fit in a URL.
 pub const SECRET_CHARS_MAX: usize = 256;
 
-pub(crate) async fn load_secrets(source: &KeySource) -> Result<Vec<Secret>, CredentialError> {
+/// Reads one secret from each line.
+pub async fn load_secrets(source: &KeySource) -> Result<Vec<Secret>, CredentialError> {
     let text = source.load().await?;
     let lines = text.expose().lines().map(str::trim).filter(|line| !line.is_empty());
     let mut secrets = Vec::with_capacity(SECRETS_MAX);

@@ -54,12 +54,13 @@ pub use azure::authority::{
 pub use azure::client::AzureAuthority;
 pub use azure::listing::{Cursor, EnrollmentRow, IdentityRow, Listing, RegistrationRow};
 pub use azure::scope_access::AllowedCredentials;
-pub use config::AzureConfig;
+pub use config::{AzureConfig, LiveHubCredentials};
 pub use doctor::Doctor;
 pub use enroll::enforce::Enforcement;
 pub use enroll::nudge::NudgeRequest;
 pub use enroll::sample::{EnrollmentObstacle, SampledEnrollments};
 pub use enroll::writer::EnrollmentUpdate;
+pub use hook_secrets::load_secrets as load_hook_secrets;
 pub use leader::while_leading;
 pub use metrics::ReconcileMetrics;
 pub use outcome::QueryError;

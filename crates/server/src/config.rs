@@ -1,4 +1,4 @@
-//! Node configuration, read and validated once at startup.
+//! Node configuration, read and validated at startup. Only the hub credentials are reloaded.
 //!
 //! Precedence, highest first: flags, `BERTH_*` environment variables, the file, defaults.
 
@@ -16,6 +16,7 @@ pub use berth_edge::listener::Limits;
 pub use berth_reconcile::AzureConfig;
 
 pub use azure::AzureSettings;
+pub(crate) use azure::hub_credentials_in;
 pub use backup::{BackupConfig, BackupSettings};
 pub use security::SecurityConfig;
 pub use settings::{CheckpointSettings, LimitSettings, RaftSettings, Settings, StoreSettings, from_file};
@@ -27,6 +28,8 @@ const JOIN_ADDRS_MAX: usize = berth_consensus::raft::membership::NODES_MAX;
 /// Validated node configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
+    /// The file from which the node reloads its hub credentials.
+    pub file: Option<PathBuf>,
     pub data_dir: PathBuf,
     /// Name of the node, unique in its cluster.
     pub node_name: String,

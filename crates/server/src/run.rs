@@ -5,9 +5,11 @@
 //! not ready ─▶ transfer leadership ─▶ drain ─▶ checkpoint ─▶ stop Raft
 //! ```
 
+mod check;
 mod checkpoints;
 mod descriptors;
 mod history;
+mod load;
 mod open;
 mod startup;
 mod tasks;
@@ -37,13 +39,13 @@ use berth_consensus::raft::node::NodeStopReason;
 use berth_consensus::raft::{
     ForwardHandlers, MachineAdaptor, MachineView, RaftNode, RaftNodeOptions, Timing,
 };
-use berth_edge::access::Authenticator;
 use berth_edge::audit::AuditLog;
 use berth_edge::listener;
-use berth_migrate::{ArmClient, Driver, MemberMover, TrafficSwitcher};
+use berth_migrate::{Driver, MemberMover, TrafficSwitcher};
 use berth_reconcile::hook::Hook;
-use berth_reconcile::{Authority, AzureAuthority, Doctor, Quotas, Reconciler};
+use berth_reconcile::{Doctor, Quotas, Reconciler};
 
+use self::load::Loaded;
 use crate::backup::checkpoint::checkpoint_all;
 use crate::backup::schedule::Scheduler;
 use crate::backup::source::BackupSource;
@@ -115,18 +117,14 @@ impl Node {
         let (stop, stopping) = watch::channel(false);
         let mut listeners = JoinSet::new();
         let mut tasks = JoinSet::new();
-        let tls = tls::NodeTls::start(&config, &audit, &mut tasks)?;
+        let Loaded { tls, authenticator, authority, hub_credentials, arm } =
+            Loaded::new(&config, &deps, &metrics, &audit, &mut tasks)?;
         deps.dial = tls.dial(deps.dial);
-        let authenticator = Authenticator::new(config.security.access.as_deref())?;
         tasks.spawn(Arc::clone(&authenticator).run());
+        tasks.spawn(load::follow_hub_credentials(&config, hub_credentials.clone())?);
         let access =
             listener::AccessControl::new(authenticator, tls.grpc.tls.clone(), config.insecure, audit.clone());
 
-        let authority: Arc<dyn Authority> = match &deps.authority {
-            Some(authority) => Arc::clone(authority),
-            None => Arc::new(AzureAuthority::new(&config.azure)?),
-        };
-        let arm = ArmClient::new(&config.azure, Arc::clone(&deps.clock), Arc::clone(&metrics.reconcile))?;
         // Bind first, so that a port conflict is detected before anything is written.
         let client_port = listener::BoundPort::bind(config.listen)?;
         let peer_listener = listener::listen(config.peer_listen)?;
@@ -284,7 +282,7 @@ impl Node {
                 .run(),
         );
 
-        let doctor = Doctor::new(reconciler.clone(), &config.azure)?;
+        let doctor = Doctor::new(reconciler.clone(), &config.azure, hub_credentials)?;
         let api = Arc::new(Api::new(
             directory.clone(),
             reconciler.clone(),

@@ -47,6 +47,7 @@ async fn every_mix_of_host_names_reaches_the_hub() {
             .insert(key.clone(), format!("file:{}", path.display()));
         server
             .hub_credentials
+            .listed
             .insert(key.parse().unwrap(), berth_azure::CredentialRef::Stored(KeySource::File(path)));
         desired.hubs.push(v1::DesiredHub {
             name: name.clone(),

@@ -24,7 +24,7 @@ pub(super) async fn create_at(test: &GatewayTest, hub: &str, id: &str) {
 }
 
 /// Returns the sorted errors of a bulk request, each as a device ID and an error code.
-async fn bulk(test: &GatewayTest, mode: &str, ids: &[&str]) -> Vec<String> {
+pub(super) async fn bulk(test: &GatewayTest, mode: &str, ids: &[&str]) -> Vec<String> {
     let items = ids.iter().map(|id| json!({ "id": id, "importMode": mode, "tags": { "bulk": mode } }));
     let (status, _, body) = call(&test.app, "POST /devices", items.collect()).await;
     let describe = |error: &Value| format!("{} {}", error["deviceId"], error["errorCode"]).replace('"', "");

@@ -25,11 +25,17 @@ impl CredentialError {
 
 /// Loads credentials. Loading reads files and the environment, but sends no request.
 pub struct CredentialLoader {
-    cloud: Cloud,
-    endpoints: Endpoints,
+    pub(super) cloud: Cloud,
+    pub(super) endpoints: Endpoints,
     clock: Arc<dyn ClientClock>,
     /// Token credentials in use, by reference and scope. Hubs with the same identity share one token.
     shared: Mutex<Vec<(CredentialRef, &'static str, Weak<Credential>)>>,
+}
+
+impl std::fmt::Debug for CredentialLoader {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("CredentialLoader").field("cloud", &self.cloud).finish_non_exhaustive()
+    }
 }
 
 impl CredentialLoader {
@@ -73,6 +79,14 @@ impl CredentialLoader {
         self.bearer(reference, self.cloud.arm_scope())
     }
 
+    /// Checks that a file or variable can be read, or that an identity has the environment that it needs.
+    pub async fn check(&self, reference: &CredentialRef) -> Result<(), CredentialError> {
+        match reference {
+            CredentialRef::Stored(source) | CredentialRef::TokenFile(source) => source.load().await.map(drop),
+            CredentialRef::Identity(identity) => self.identity(identity).check().await,
+        }
+    }
+
     async fn load(
         &self,
         reference: &CredentialRef,
@@ -90,8 +104,7 @@ impl CredentialLoader {
                 }
                 return Ok(credential);
             }
-            CredentialRef::TokenFile(source) => drop(source.load().await?),
-            CredentialRef::Identity(identity) => self.identity(identity).check().await?,
+            token => self.check(token).await?,
         }
         Ok(self.bearer(reference, scope))
     }

@@ -152,18 +152,26 @@ pub struct IdentityStore {
     stored_fork: Option<String>,
 }
 
+/// Reads the identity in `dir`, if it has one. Fails if the node `name` must not use it. Blocking.
+pub fn check_identity(dir: &Path, name: &str) -> Result<Option<Identity>, IdentityError> {
+    let path = dir.join(FILE_NAME);
+    match read(&path)? {
+        Some(found) if found.name != name => {
+            Err(IdentityError::WrongName { path, found: found.name, expected: name.to_owned() })
+        }
+        Some(Identity { superseded_by: Some(current), restore_epoch: ours, .. }) => {
+            let rejection = PeerRejection::Superseded { ours, current };
+            Err(IdentityError::Rejected { dir: dir.to_path_buf(), rejection })
+        }
+        found => Ok(found),
+    }
+}
+
 impl IdentityStore {
     /// Reads the identity in `dir`, or creates one with the random `incarnation`.
     pub fn open(dir: &Path, name: &str, incarnation: Uuid) -> Result<Self, IdentityError> {
         let path = dir.join(FILE_NAME);
-        let identity = match read(&path)? {
-            Some(found) if found.name != name => {
-                return Err(IdentityError::WrongName { path, found: found.name, expected: name.to_owned() });
-            }
-            Some(Identity { superseded_by: Some(current), restore_epoch: ours, .. }) => {
-                let rejection = PeerRejection::Superseded { ours, current };
-                return Err(IdentityError::Rejected { dir: dir.to_path_buf(), rejection });
-            }
+        let identity = match check_identity(dir, name)? {
             Some(found) => found,
             None => {
                 let new = Identity { incarnation, name: name.to_owned(), ..Identity::default() };

@@ -4,22 +4,18 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use berth_auth::tls::CertificateIdentity;
 use berth_auth::token::TokenError;
-use berth_azure::blocking::{FILE_TIMEOUT, SharedReads, check_regular};
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::caller::Caller;
-use super::file::{AccessFileError, RoleFile, digest};
+use super::file::{AccessFileError, RoleFile};
 use super::policy::Policy;
-use crate::config_file::read_text;
-
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
+use crate::reload::{FileWatcher, read_regular};
 
 /// The credential of a call. It has no `Debug`, because it may hold a token.
 #[derive(Clone, Copy)]
@@ -106,21 +102,11 @@ impl Authenticator {
     pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let Some(path) = &self.path else { return std::future::pending().await };
-            let (mut previous, mut is_applied) = (None, false);
-            let reads = SharedReads::new(FILE_TIMEOUT);
+            let mut file = FileWatcher::new(path);
             loop {
                 self.policy.load().issuers().for_each(|(_, verifier)| verifier.refresh_if_due());
-                tokio::time::sleep(POLL_INTERVAL).await;
-                let owned = path.clone();
-                let text = reads.run("", move || read_regular(&owned).map_err(Arc::new)).await;
-                let text = text.and_then(|text| text.map_err(|error| io::Error::new(error.kind(), error)));
-                let text = text.map_err(|source| read_error(path, source));
-                let current = Some(text.as_deref().map(digest).map_err(ToString::to_string));
-                // Wait for two equal reads. A half-written file can be valid, and would revoke the missing callers.
-                if current != previous {
-                    (previous, is_applied) = (current, false);
-                } else if !is_applied {
-                    is_applied = true;
+                if let Some(text) = file.poll().await {
+                    let text = text.map_err(|source| read_error(path, source));
                     self.apply(text.and_then(|text| RoleFile::parse(&text, path)));
                 }
             }
@@ -142,11 +128,6 @@ impl Authenticator {
             Err(error) => tracing::error!(%error, "cannot reload the role file; keeping the last valid one"),
         }
     }
-}
-
-fn read_regular(path: &Path) -> io::Result<String> {
-    check_regular(path)?;
-    read_text(path)
 }
 
 fn read_error(path: &Path, source: io::Error) -> AccessFileError {

@@ -11,8 +11,8 @@ use super::line::TARGET;
 #[derive(Debug, thiserror::Error)]
 #[error("cannot open audit_file `{}`: {cause}; choose a file in a folder that the node can write to", path.display())]
 pub struct AuditFileError {
-    path: PathBuf,
-    cause: io::Error,
+    pub path: PathBuf,
+    pub cause: io::Error,
 }
 
 pub(super) enum Sink {

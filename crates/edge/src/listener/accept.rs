@@ -39,6 +39,16 @@ pub enum ListenError {
     Io { addr: SocketAddr, source: io::Error },
 }
 
+/// Returns the first address that cannot be bound together with an earlier one.
+pub fn find_overlap(addrs: &[SocketAddr]) -> Option<SocketAddr> {
+    let covers = |a: &SocketAddr, b: &SocketAddr| {
+        a.port() == b.port() && (a.ip() == b.ip() || (a.ip().is_unspecified() && a.is_ipv4() == b.is_ipv4()))
+    };
+    let mut fixed = addrs.iter().enumerate().filter(|(_, addr)| addr.port() != 0);
+    let found = fixed.find(|(index, a)| addrs.iter().take(*index).any(|b| covers(a, b) || covers(b, a)));
+    found.map(|(_, addr)| *addr)
+}
+
 /// Notifies a connection that its listener is shutting down.
 #[derive(Debug, Clone)]
 pub struct ListenerShutdown(watch::Receiver<bool>);

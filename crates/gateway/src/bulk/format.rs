@@ -85,13 +85,20 @@ impl BulkItem {
             && self.mode().is_none_or(|mode| mode.to_ascii_lowercase().starts_with("create"))
     }
 
-    /// Returns true if `error` says that the hub does not have this item's device.
-    pub(super) fn is_missing(&self, error: &Value) -> bool {
-        error.as_object().is_some_and(|error| {
-            text(error, "errorCode") == Some(HubErrorCode::DeviceNotFound.name())
-                && text(error, "deviceId") == Some(self.device.as_str())
-                && text(error, "moduleId") == self.module()
-        })
+    /// Returns true if `error` is about this item, or names no device and so concerns the whole request.
+    pub(super) fn is_failed_by(&self, error: &Value) -> bool {
+        error.as_object().is_some_and(|error| text(error, "deviceId").is_none() || self.is_named_in(error))
+    }
+
+    fn is_named_in(&self, error: &Map<String, Value>) -> bool {
+        text(error, "deviceId") == Some(self.device.as_str()) && text(error, "moduleId") == self.module()
+    }
+
+    /// Returns true if `error` is about this item and has `code`.
+    pub(super) fn has_error(&self, error: &Value, code: HubErrorCode) -> bool {
+        error
+            .as_object()
+            .is_some_and(|error| self.is_named_in(error) && text(error, "errorCode") == Some(code.name()))
     }
 
     pub(super) fn error(&self, code: &str, message: &str) -> Value {

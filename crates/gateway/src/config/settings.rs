@@ -7,12 +7,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use berth_azure::id::HostName;
-use berth_azure::{Cloud, CredentialRef, KeySource, OVERRIDES_MAX};
+use berth_azure::{Cloud, HubCredentials, KeySource, OVERRIDES_MAX};
 use serde::Deserialize;
 
 use super::directory::DirectorySettings;
 use super::entra::{EntraSettings, parse_callers};
 use super::fallback::FallbackSettings;
+use super::placement::PlacementSettings;
 use super::validated::{
     AmqpListen, AzureConfig, Config, ConfigError, GatewayLimits, Permission, PolicyConfig, TlsConfig,
 };
@@ -43,6 +44,7 @@ pub struct Settings {
     #[serde(default)]
     pub tls: TlsSettings,
     pub policies: Option<BTreeMap<String, PolicySettings>>,
+    pub placement: Option<PlacementSettings>,
     #[serde(default)]
     pub entra: EntraSettings,
     #[serde(default)]
@@ -114,6 +116,7 @@ impl Settings {
                 key_file: self.tls.key_file.or(fallback.tls.key_file),
             },
             policies: self.policies.or(fallback.policies),
+            placement: self.placement.or(fallback.placement),
             entra: self.entra.or(fallback.entra),
             limits: LimitSettings {
                 calls: limits.calls.or(fallback.limits.calls),
@@ -167,6 +170,7 @@ impl Settings {
             return Err(ConfigError::new("policies", &policy.name, problem));
         }
         Ok(Config {
+            file: None,
             listen,
             amqp_listen,
             http_listen,
@@ -176,6 +180,7 @@ impl Settings {
             hosts,
             tls,
             policies,
+            placement: self.placement.unwrap_or_default().resolve()?,
             entra,
             timeout: Duration::from_secs(timeout),
             limits: self.limits.resolve()?,
@@ -227,30 +232,26 @@ impl AzureSettings {
         let overrides = addresses.iter().map(|(host, address)| {
             Ok((parse_host("azure.addresses", host)?, parse_host("azure.addresses", address)?))
         });
-        let credentials = self.hub_credentials.unwrap_or_default();
-        let credentials = credentials.iter().map(|(hub, reference)| {
-            const SETTING: &str = "azure.hub_credentials";
-            // An invalid host name may be a misplaced connection string.
-            let hub = HostName::new(hub).map_err(|_| {
-                ConfigError::new(
-                    SETTING,
-                    "(not shown)",
-                    "expected entries of the form \"HOST\" = \"file:PATH\"",
-                )
-            })?;
-            let source = CredentialRef::parse(reference)
-                .map_err(|problem| ConfigError::new(SETTING, &hub, problem))?;
-            Ok((hub, source))
-        });
         Ok(AzureConfig {
             cloud: self.cloud.unwrap_or_default(),
             authority_file: self.authority_file,
             all_at: self.all_at.map(|address| parse_host("azure.all_at", &address)).transpose()?,
             addresses: overrides.collect::<Result<_, ConfigError>>()?,
             plain_http: self.plain_http.unwrap_or(false),
-            hub_credentials: credentials.collect::<Result<_, ConfigError>>()?,
+            hub_credentials: parse_hub_credentials(self.hub_credentials)?,
         })
     }
+}
+
+fn parse_hub_credentials(entries: Option<BTreeMap<String, String>>) -> Result<HubCredentials, ConfigError> {
+    HubCredentials::parse(&entries.unwrap_or_default())
+        .map_err(|(key, problem)| ConfigError::new("azure.hub_credentials", key, problem))
+}
+
+/// Extracts the hub credentials from the text of a configuration file.
+pub(crate) fn hub_credentials_in(text: &str) -> Result<HubCredentials, String> {
+    let settings: Settings = berth_edge::config_file::from_toml(text)?;
+    parse_hub_credentials(settings.azure.hub_credentials).map_err(|error| error.to_string())
 }
 
 fn resolve_policies(settings: BTreeMap<String, PolicySettings>) -> Result<Vec<PolicyConfig>, ConfigError> {

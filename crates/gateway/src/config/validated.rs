@@ -7,7 +7,7 @@ use std::time::Duration;
 
 pub use berth_auth::token::entra::EntraSelector as Caller;
 use berth_azure::id::HostName;
-use berth_azure::{Cloud, CredentialRef, KeySource};
+use berth_azure::{Cloud, HubCredentials, KeySource};
 use serde::Deserialize;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,6 +29,8 @@ pub struct AmqpListen {
 /// The validated gateway configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
+    /// The file from which the gateway reloads its hub credentials.
+    pub file: Option<PathBuf>,
     /// Listen address for API calls. Port 0 picks a free port.
     pub listen: SocketAddr,
     /// `None` serves AMQP only over WebSockets.
@@ -44,6 +46,8 @@ pub struct Config {
     /// `None` serves plain HTTP.
     pub tls: Option<TlsConfig>,
     pub policies: Vec<PolicyConfig>,
+    /// `None` refuses to create a device that has no hub.
+    pub placement: Option<super::PlacementConfig>,
     /// `None` disables access tokens.
     pub entra: Option<EntraConfig>,
     /// Default call timeout. It includes waiting for a moving device.
@@ -83,7 +87,7 @@ pub struct AzureConfig {
     pub addresses: BTreeMap<HostName, HostName>,
     /// Use plain HTTP for the hosts in `addresses`.
     pub plain_http: bool,
-    pub hub_credentials: BTreeMap<HostName, CredentialRef>,
+    pub hub_credentials: HubCredentials,
 }
 
 /// A shared access policy.

@@ -84,18 +84,22 @@ impl BatchQueue {
 
 /// Runs one reader for each online hub. The readers continue while the directory is unavailable.
 async fn track_hubs(handler: Arc<RequestHandler>, queue: Arc<BatchQueue>) {
-    let mut readers = BTreeMap::<String, JoinSet<()>>::new();
+    let (mut hubs, mut readers) = (Vec::new(), BTreeMap::<String, (Arc<HubConnection>, JoinSet<()>)>::new());
     loop {
-        if let Ok(hubs) = handler.proxy.online_hubs(Instant::now() + handler.timeout).await {
-            readers.retain(|hub, _| hubs.contains(hub));
-            for hub in hubs {
-                let Ok(connection) = handler.proxy.hubs.connection(&hub) else { continue };
-                let reader = readers.entry(hub).or_default();
-                if reader.is_empty() {
-                    reader.spawn(read_hub(Arc::clone(connection), Arc::clone(&queue)));
-                }
-            }
+        hubs = handler.proxy.online_hubs(Instant::now() + handler.timeout).await.unwrap_or(hubs);
+        let mut previous = std::mem::take(&mut readers);
+        for hub in &hubs {
+            let Ok(connection) = handler.proxy.hubs.connection(hub) else { continue };
+            // A hub gets a new connection when its entry in the credential table changes.
+            let reader = previous.remove(hub).filter(|(used, _)| Arc::ptr_eq(used, &connection));
+            let reader = reader.unwrap_or_else(|| {
+                let mut task = JoinSet::new();
+                task.spawn(read_hub(Arc::clone(&connection), Arc::clone(&queue)));
+                (connection, task)
+            });
+            readers.insert(hub.clone(), reader);
         }
+        drop(previous);
         tokio::time::sleep(HUB_LIST_INTERVAL).await;
     }
 }

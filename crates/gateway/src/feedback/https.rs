@@ -28,12 +28,19 @@ impl Proxy {
         let RouteTarget::Feedback { lock_token: Some(token) } = &route.target else {
             return self.receive_feedback(&request).await;
         };
-        let Some((hub, lock)) = parse_lock_token(token).filter(|(hub, _)| self.hubs.has_credential(hub))
-        else {
+        let invalid = || {
             let message =
                 format!("invalid lock token `{token}`; use the ETag that the gateway sent with the batch");
-            return Err(GatewayError::new(HubErrorCode::ArgumentInvalid, message));
+            GatewayError::new(HubErrorCode::ArgumentInvalid, message)
         };
+        let (hub, lock) = parse_lock_token(token).ok_or_else(invalid)?;
+        // The caller names the hub, and must not direct the default credential to one outside the topology.
+        let is_allowed = self.hubs.is_known(hub)
+            || (self.hubs.has_default()
+                && self.online_hubs(request.deadline).await?.iter().any(|online| online == hub));
+        if !is_allowed {
+            return Err(invalid());
+        }
         let action = (route.operation == Operation::AbandonFeedback).then_some("abandon");
         let path: Vec<&str> = PATH.into_iter().chain([lock]).chain(action).collect();
         self.call_feedback_queue(route.operation, hub, &path, &request, request.remaining()).await

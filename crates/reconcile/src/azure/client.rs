@@ -9,8 +9,8 @@ use berth_azure::dps::{
 };
 use berth_azure::hub::{MethodCall, TwinChange};
 use berth_azure::{
-    AzureError, Client, ClientClock, Continuation, CredentialLoader, CredentialRef, EndpointError, IfMatch,
-    Missing, Page, Query, System, Transport, dps, hub, id,
+    AzureError, Client, ClientClock, Continuation, CredentialLoader, CredentialRef, EndpointError, HubEntry,
+    IfMatch, Missing, Page, Query, System, Transport, dps, hub, id,
 };
 use berth_core::member_check::EnrollmentPolicy;
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
@@ -26,7 +26,7 @@ use super::authority::{
 };
 use super::enrollment_writer::{EnrollmentWriter, listed_hubs};
 use super::listing::{Cursor, EnrollmentRow, IdentityRow, Listing, PAGE_ROWS, RegistrationRow};
-use crate::{AllowedCredentials, AzureConfig};
+use crate::{AllowedCredentials, AzureConfig, LiveHubCredentials};
 
 /// Selects few columns, to keep pages small.
 const IDENTITIES_QUERY: &str = "SELECT deviceId, status FROM devices";
@@ -41,7 +41,7 @@ const STATUS_CHARS_MAX: usize = 20;
 /// A client for the DPS instances and hubs of the topology.
 pub struct AzureAuthority {
     client: Client,
-    hub_credentials: BTreeMap<HubName, CredentialRef>,
+    hub_credentials: LiveHubCredentials,
     allowed_credentials: AllowedCredentials,
     credentials: CredentialLoader,
     /// Created on first use.
@@ -52,7 +52,7 @@ pub struct AzureAuthority {
 #[derive(Default)]
 struct ServiceCache {
     scopes: BTreeMap<ScopeNo, (Scope, dps::Service)>,
-    hubs: BTreeMap<HubName, hub::Service>,
+    hubs: BTreeMap<HubName, (HubEntry, hub::Service)>,
 }
 
 impl AzureAuthority {
@@ -72,12 +72,18 @@ impl AzureAuthority {
         let client = Client::new(transport, runtime).within(CALL_TIMEOUT).attempts(1);
         Ok(Self {
             client,
-            hub_credentials: config.hub_credentials.clone(),
+            hub_credentials: LiveHubCredentials::new(config.hub_credentials.clone()),
             allowed_credentials: config.allowed_credentials.clone(),
             credentials,
             services: Mutex::default(),
             writer,
         })
+    }
+
+    /// Uses `live` instead of the table of the configuration.
+    #[must_use]
+    pub fn with_hub_credentials(self, live: LiveHubCredentials) -> Self {
+        Self { hub_credentials: live, ..self }
     }
 
     async fn dps(&self, scope: &Scope) -> Result<dps::Service, AuthorityError> {
@@ -104,19 +110,18 @@ impl AzureAuthority {
     }
 
     async fn hub(&self, name: &HubName) -> Result<hub::Service, AuthorityError> {
-        if let Some(service) = self.services.lock().hubs.get(name) {
+        let no_access = |problem: String| AuthorityError::NoAccess(format!("hub `{name}`: {problem}"));
+        let host = id::HostName::new(name.as_str()).map_err(|error| no_access(error.to_string()))?;
+        let entry = self.credentials.hub_entry(&self.hub_credentials.0.read().table, &host);
+        let entry = entry.map_err(|error| no_access(error.problem))?;
+        if let Some((_, service)) = self.services.lock().hubs.get(name).filter(|(cached, _)| *cached == entry)
+        {
             return Ok(service.clone());
         }
-        let no_access = |problem: String| AuthorityError::NoAccess(format!("hub `{name}`: {problem}"));
-        let entries = self.hub_credentials.iter().filter(|(key, _)| key.same_hub(name));
-        let (key, source) = entries.min_by_key(|(key, _)| *key != name).ok_or_else(|| {
-            no_access("no credential is configured; name one in [azure.hub_credentials]".to_owned())
-        })?;
-        let host = id::HostName::new(key.as_str()).map_err(|error| no_access(error.to_string()))?;
         let credential =
-            self.credentials.hub(source, &host).await.map_err(|error| no_access(error.to_string()))?;
-        let service = hub::Service::new(self.client.clone(), host, credential);
-        self.services.lock().hubs.insert(name.clone(), service.clone());
+            self.credentials.load_hub(&entry).await.map_err(|error| no_access(error.to_string()))?;
+        let service = hub::Service::new(self.client.clone(), entry.host.clone(), credential);
+        self.services.lock().hubs.insert(name.clone(), (entry, service.clone()));
         Ok(service)
     }
 }

@@ -17,7 +17,7 @@ use futures_util::TryStreamExt;
 
 use super::check::Subject;
 use super::explain::{Access, Probes, ServiceKind};
-use crate::AzureConfig;
+use crate::{AzureConfig, LiveHubCredentials};
 
 /// Number of calls in [`Prober::probe_scope`].
 pub const DPS_CALLS: u32 = 4;
@@ -34,16 +34,17 @@ pub type SetupError = Box<dyn std::error::Error + Send + Sync>;
 
 pub struct Prober {
     pub config: AzureConfig,
+    hubs: LiveHubCredentials,
     endpoints: Endpoints,
     /// Separate from the reconciler's loader, whose cache could hide a broken credential.
     credentials: CredentialLoader,
 }
 
 impl Prober {
-    pub fn new(config: &AzureConfig) -> Result<Self, EndpointError> {
+    pub fn new(config: &AzureConfig, hubs: LiveHubCredentials) -> Result<Self, EndpointError> {
         let endpoints = config.endpoints()?;
         let credentials = CredentialLoader::new(config.cloud, endpoints.clone(), Arc::new(System::new()));
-        Ok(Self { config: config.clone(), endpoints, credentials })
+        Ok(Self { config: config.clone(), hubs, endpoints, credentials })
     }
 
     pub async fn probe_scope(&self, scope: &Scope) -> Result<ProbeResult, SetupError> {
@@ -83,23 +84,43 @@ impl Prober {
     /// Makes one registry read and one twin read.
     pub async fn probe_hub(&self, name: &HubName) -> Result<ProbeResult, SetupError> {
         let subject = Subject::new("hub", name);
-        let Some((key, reference)) = self.hub_credential(name) else {
-            let fix =
-                format!("add `\"{name}\" = \"file:PATH\"` to [azure.hub_credentials] and restart the node");
-            return Ok(single(subject.problem(MISSING_CREDENTIAL, "no credential is configured", &fix)));
+        let add_entry = format!("add `\"{name}\" = \"file:PATH\"` to [azure.hub_credentials]");
+        let (entry, has_default) = {
+            let table = &self.hubs.0.read().table;
+            (self.credentials.hub_entry(table, &HostName::new(name.as_str())?), table.default.is_some())
         };
-        let host = HostName::new(key.as_str())?;
-        let access = Access { subject, service: ServiceKind::Hub, host: key.as_str(), credential: reference };
-        let credential = match self.credentials.hub(reference, &host).await {
+        let entry = match entry {
+            Ok(entry) => entry,
+            Err(error) if has_default => {
+                let message = "the default credential does not serve this host";
+                return Ok(single(subject.problem("WRONG_HOST", message, &error.problem)));
+            }
+            Err(_) => {
+                let fix = format!("{add_entry}, or a default credential as \"*\"");
+                return Ok(single(subject.problem(MISSING_CREDENTIAL, "no credential is configured", &fix)));
+            }
+        };
+        let reference = &entry.reference;
+        let access =
+            Access { subject, service: ServiceKind::Hub, host: entry.host.as_str(), credential: reference };
+        let credential = match self.credentials.load_hub(&entry).await {
             Ok(credential) => credential,
             Err(error) => return Ok(single(access.unusable_credential(&error))),
         };
         let (client, transport) = self.client()?;
-        let service = hub::Service::new(client, host, credential);
+        let service = hub::Service::new(client, entry.host.clone(), credential);
         let (id, mut probes) = (DeviceId::new(PROBE_ID)?, Probes::default());
         probes.run("RegistryRead", service.identity(&id)).await;
         probes.run("ServiceConnect", service.twin(&id)).await;
-        Ok(finish(&Access { host: service.host().name(), ..access }, probes, &transport))
+        let mut result = finish(&Access { host: service.host().name(), ..access }, probes, &transport);
+        if entry.is_default && matches!(reference, CredentialRef::Stored(_)) {
+            // The usual fix replaces the file, which the other hubs need.
+            for check in result.checks.iter_mut().filter(|check| check.kind == "WRONG_KEY") {
+                check.fix =
+                    format!("give the hub the policy and key of the default credential, or {add_entry}");
+            }
+        }
+        Ok(result)
     }
 
     /// Checks the Resource Manager credential and the hook secret, and finds settings that have no effect.
@@ -123,6 +144,14 @@ impl Prober {
                 "a caller with the role `topology` can make the node send any of its files or identities to a DPS host",
                 "list the references or folders that scopes may use in azure.allowed_credentials, and restart the node",
             ));
+        }
+        if let Some(detail) = self.hubs.0.read().reload_error.clone() {
+            let check = Subject::new("setting", "azure.hub_credentials").problem(
+                "RELOAD_FAILED",
+                "the configuration file has an unusable change, so the node keeps its last valid table",
+                "correct the file, and test it with `berth server --check`",
+            );
+            result.checks.push(Check { detail, ..check });
         }
         result.checks.extend(self.unused_settings(topology));
         Ok(result)
@@ -155,7 +184,16 @@ impl Prober {
 
     fn unused_settings(&self, topology: &Topology) -> Vec<Check> {
         let is_unknown = |name: &&HubName| topology.resolve_hub(name).is_none();
-        let credentials = self.config.hub_credentials.keys().filter(is_unknown).map(|name| {
+        let listed: Vec<_> = self
+            .hubs
+            .0
+            .read()
+            .table
+            .listed
+            .keys()
+            .filter_map(|host| HubName::parse(host.name()).ok())
+            .collect();
+        let credentials = listed.iter().filter(is_unknown).map(|name| {
             Subject::new("hub", name).warning(
                 "UNUSED_CREDENTIAL",
                 "azure.hub_credentials names a hub that is not in the topology",
@@ -171,11 +209,6 @@ impl Prober {
             subject.warning("UNUSED_QUOTA", message, "correct or remove the entry")
         });
         credentials.chain(quotas).collect()
-    }
-
-    fn hub_credential(&self, name: &HubName) -> Option<(&HubName, &CredentialRef)> {
-        let entries = self.config.hub_credentials.iter().filter(|(key, _)| key.same_hub(name));
-        entries.min_by_key(|(key, _)| *key != name)
     }
 
     /// Each probe gets its own connection pool, so it always tests DNS and TLS and leaves no connection open.

@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use berth_azure::id::HostName;
-use berth_azure::{Cloud, CredentialRef, KeySource, OVERRIDES_MAX};
+use berth_azure::{Cloud, CredentialRef, HubCredentials, KeySource, OVERRIDES_MAX};
 use berth_core::limits::QuotaConfig;
 use berth_core::{HubName, IdError, ScopeName};
 use berth_reconcile::AllowedCredentials;
 use serde::Deserialize;
 
-use super::{AzureConfig, ConfigError, invalid_value};
+use super::{AzureConfig, ConfigError, Settings, invalid_value};
 
 const TRAFFIC_MARGIN_SECONDS_DEFAULT: u16 = 60;
 const SWEEP_INTERVAL_DEFAULT: Duration = Duration::from_secs(24 * 3_600);
@@ -82,18 +82,7 @@ impl AzureSettings {
             Ok((host("azure.addresses", name)?, host("azure.addresses", addr)?))
         };
         let addresses = addresses.iter().map(pair).collect::<Result<_, ConfigError>>()?;
-        let credential = |(hub, reference): (&String, &String)| {
-            let setting = "azure.hub_credentials";
-            // Do not echo an invalid name: it may be a connection string.
-            let name = HubName::parse(hub).map_err(|error| {
-                invalid_value(setting, "(not shown)", format!("the hub name {}", error.problem))
-            })?;
-            let source =
-                CredentialRef::parse(reference).map_err(|problem| invalid_value(setting, hub, problem))?;
-            Ok((name, source))
-        };
-        let hub_credentials = self.hub_credentials.unwrap_or_default();
-        let hub_credentials = hub_credentials.iter().map(credential).collect::<Result<_, ConfigError>>()?;
+        let hub_credentials = parse_hub_credentials(self.hub_credentials)?;
         let allowed_credentials =
             self.allowed_credentials.as_deref().map(AllowedCredentials::parse).transpose();
         let hook_secret = self.hook_secret.as_deref().map(KeySource::named).transpose();
@@ -131,6 +120,16 @@ impl AzureSettings {
                 .map_err(|problem| invalid_value("azure.arm_credential", "(not shown)", problem))?,
         })
     }
+}
+
+fn parse_hub_credentials(entries: Option<BTreeMap<String, String>>) -> Result<HubCredentials, ConfigError> {
+    HubCredentials::parse(&entries.unwrap_or_default())
+        .map_err(|(key, problem)| invalid_value("azure.hub_credentials", key, problem))
+}
+
+/// Extracts the hub credentials from the text of a configuration file.
+pub(crate) fn hub_credentials_in(text: &str) -> Result<HubCredentials, String> {
+    parse_hub_credentials(Settings::from_toml(text)?.azure.hub_credentials).map_err(|error| error.to_string())
 }
 
 /// Validates a table of quotas by scope or hub name.

@@ -181,6 +181,7 @@ impl Settings {
         let timers = RaftTimers::default();
         let ms = |value: Option<u64>, default: Duration| value.map_or(default, Duration::from_millis);
         let config = Config {
+            file: None,
             data_dir: self.data_dir.unwrap_or_else(|| PathBuf::from("berth-data")),
             node_name: self.node_name.unwrap_or_else(|| "n1".to_owned()),
             listen: parse_listen("listen", self.listen.as_deref(), 7400)?,

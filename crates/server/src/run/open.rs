@@ -114,6 +114,9 @@ pub enum StartError {
     Opening(String),
     #[error("invalid settings in [azure]: {0}")]
     Azure(#[from] berth_azure::EndpointError),
+    /// Only [`Node::check`](super::Node::check) returns this.
+    #[error("the credential in `{setting}` is unusable: {source}")]
+    Credential { setting: &'static str, source: berth_azure::CredentialError },
     #[error("the reflection service cannot be built: {0}")]
     Reflection(String),
 }
@@ -173,9 +176,7 @@ fn open_files(
     options: MachineOptions,
 ) -> Result<LocalStorage, StartError> {
     let dir = Arc::new(lock(data_dir)?);
-    if Replacement::is_unfinished(dir.path()) {
-        return Err(StartError::UnfinishedRestore(data_dir.display().to_string()));
-    }
+    check_restore_finished(data_dir)?;
     tracing::debug!(dir = %dir.path().display(), "opening the data directory");
     if dir.make_room_to_start()? {
         tracing::warn!("the disk is full; released any reserved space in order to start");
@@ -229,6 +230,13 @@ fn open_files(
             Ok(LocalStorage { identity_store, log, machine, damage, rebuilt: true, fell_back: false })
         }
         Err(error) => Err(error.into()),
+    }
+}
+
+pub(super) fn check_restore_finished(data_dir: &std::path::Path) -> Result<(), StartError> {
+    match Replacement::is_unfinished(data_dir) {
+        true => Err(StartError::UnfinishedRestore(data_dir.display().to_string())),
+        false => Ok(()),
     }
 }
 

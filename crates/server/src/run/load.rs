@@ -1,0 +1,67 @@
+//! Loads the files that a node's settings name. Startup and `--check` share this step.
+
+use std::sync::Arc;
+
+use berth_azure::{CredentialLoader, LoadedHubCredentials, System};
+use berth_edge::access::Authenticator;
+use berth_edge::audit::AuditLog;
+use berth_edge::reload;
+use berth_migrate::ArmClient;
+use berth_reconcile::{Authority, AzureAuthority, LiveHubCredentials};
+use futures_util::future::BoxFuture;
+use tokio::task::JoinSet;
+
+use super::tls::NodeTls;
+use super::{Dependencies, StartError};
+use crate::config::{Config, hub_credentials_in};
+use crate::metrics::Metrics;
+
+pub(super) struct Loaded {
+    pub(super) tls: NodeTls,
+    pub(super) authenticator: Arc<Authenticator>,
+    pub(super) authority: Arc<dyn Authority>,
+    pub(super) hub_credentials: LiveHubCredentials,
+    pub(super) arm: Option<ArmClient>,
+}
+
+impl Loaded {
+    /// Writes nothing, binds no port and sends no request. Blocking.
+    pub(super) fn new(
+        config: &Config,
+        deps: &Dependencies,
+        metrics: &Metrics,
+        audit: &AuditLog,
+        tasks: &mut JoinSet<()>,
+    ) -> Result<Self, StartError> {
+        let tls = NodeTls::start(config, audit, tasks)?;
+        let authenticator = Authenticator::new(config.security.access.as_deref())?;
+        let hub_credentials = LiveHubCredentials::new(config.azure.hub_credentials.clone());
+        let authority: Arc<dyn Authority> = match &deps.authority {
+            Some(authority) => Arc::clone(authority),
+            None => {
+                Arc::new(AzureAuthority::new(&config.azure)?.with_hub_credentials(hub_credentials.clone()))
+            }
+        };
+        let arm = ArmClient::new(&config.azure, Arc::clone(&deps.clock), Arc::clone(&metrics.reconcile))?;
+        Ok(Self { tls, authenticator, authority, hub_credentials, arm })
+    }
+}
+
+pub(super) fn credential_loader(config: &Config) -> Result<CredentialLoader, StartError> {
+    Ok(CredentialLoader::new(config.azure.cloud, config.azure.endpoints()?, Arc::new(System::new())))
+}
+
+/// Returns the task that keeps `live` equal to the table in the configuration file.
+pub(super) fn follow_hub_credentials(
+    config: &Config,
+    live: LiveHubCredentials,
+) -> Result<BoxFuture<'static, ()>, StartError> {
+    let (file, table) = (config.file.clone(), config.azure.hub_credentials.clone());
+    let loader = credential_loader(config)?;
+    Ok(Box::pin(async move {
+        let Some(file) = file else { return };
+        let apply =
+            |result: Result<LoadedHubCredentials, String>| live.update(result.map(|loaded| loaded.table));
+        reload::follow_hub_credentials(&file, hub_credentials_in, table, &loader, &apply).await;
+    }))
+}

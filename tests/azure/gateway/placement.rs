@@ -1,0 +1,115 @@
+//! Apps that create identities through a gateway that places new devices.
+
+use berth_azure::hub::Service;
+use berth_client::v1;
+use berth_gateway::config::PlacementSettings;
+use berth_gateway::{Config, Gateway, Settings};
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+
+use super::service_api::{bulk, call, create_at};
+use super::{GatewayTest, HUBS, KEY, app, settings};
+use crate::test_bed::{SCOPE, fail};
+
+fn placement() -> Option<PlacementSettings> {
+    Some(PlacementSettings { enabled: Some(true), scope: Some(SCOPE.to_owned()), ..Default::default() })
+}
+
+/// Places devices on the two hubs of the scope. The third hub has no limit, so it would otherwise get them all.
+async fn start(capacities: [u64; 2]) -> GatewayTest {
+    let test = GatewayTest::with_settings(|settings| settings.placement = placement()).await;
+    let hubs = HUBS.iter().zip(capacities).map(|(hub, devices)| v1::DesiredHub {
+        name: (*hub).to_owned(),
+        capacity: Some(v1::DesiredCapacity {
+            hard: Some(v1::DesiredLimit { devices: Some(devices) }),
+            soft: None,
+        }),
+        ..Default::default()
+    });
+    let desired = Some(v1::DesiredTopology { hubs: hubs.collect(), ..Default::default() });
+    test.bed.client.apply(v1::ApplyRequest { desired, ..Default::default() }).await.unwrap();
+    test
+}
+
+async fn create(test: &GatewayTest, id: &str, status: &str) -> u16 {
+    create_with(&test.app, id, status).await
+}
+
+async fn create_with(app: &Service, id: &str, status: &str) -> u16 {
+    call(app, &format!("PUT /devices/{id}"), json!({ "deviceId": id, "status": status })).await.0
+}
+
+/// Returns the device's hub. Fails unless the directory names exactly the hubs that have the identity.
+async fn hub_of(test: &GatewayTest, id: &str) -> Option<&'static str> {
+    let device = Some(v1::get_request::Device::DeviceId(id.to_owned()));
+    let mapped = match test.bed.client.get(v1::GetRequest { device, ..Default::default() }).await {
+        Err(error) if error.is_not_found() => None,
+        found => found.unwrap().mapping.map(|mapping| mapping.hub),
+    };
+    let mut found = Vec::new();
+    for hub in HUBS {
+        if call(&test.bed.hubs[hub], &format!("GET /twins/{id}"), Value::Null).await.0 == 200 {
+            found.push(hub);
+        }
+    }
+    assert_eq!(found, Vec::from_iter(mapped.as_deref()), "{id}");
+    found.pop()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_devices_fill_the_eligible_hubs() {
+    let test = start([2, 3]).await;
+    assert_eq!((create(&test, "one", "enabled").await, hub_of(&test, "one").await), (200, Some(HUBS[1])));
+    assert_eq!(create(&test, "one", "enabled").await, 409);
+    create_at(&test, HUBS[2], "unmapped").await;
+    assert_eq!(create(&test, "unmapped", "enabled").await, 409);
+    assert_eq!(bulk(&test, "update", &["absent"]).await, ["absent DeviceNotFound"]);
+
+    assert_eq!(bulk(&test, "create", &["a", "b", "c", "d", "one"]).await, ["one DeviceAlreadyExists"]);
+    let mut hubs = join_all(["a", "b", "c", "d"].map(|id| hub_of(&test, id))).await;
+    hubs.sort();
+    assert_eq!(hubs, [0, 0, 1, 1].map(|hub| Some(HUBS[hub])));
+
+    assert_eq!(create(&test, "extra", "enabled").await, 403);
+    assert_eq!(bulk(&test, "createOrUpdate", &["extra"]).await, ["extra IotHubQuotaExceeded"]);
+    assert_eq!((hub_of(&test, "extra").await, hub_of(&test, "absent").await), (None, None));
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_creates_get_one_hub() {
+    let test = start([50, 50]).await;
+    let settings = Settings { placement: placement(), ..settings(&test.bed) };
+    let second = Gateway::start(Config::from_settings([settings]).unwrap()).await.unwrap();
+    let apps = [&test.app, &app(&test.bed, &second, "owner", KEY)];
+    for round in 0..12 {
+        // Two gateways race, or refused creates remove their mappings between the others.
+        let calls = match round % 2 {
+            0 => [(0, "enabled"), (1, "enabled"), (0, "enabled"), (1, "enabled")],
+            _ => [(0, "invalid"), (0, "enabled"), (0, "invalid"), (0, "enabled")],
+        };
+        let id = format!("d{round}");
+        let codes = join_all(calls.map(|(app, status)| create_with(apps[app], &id, status))).await;
+        assert_eq!(codes.iter().filter(|code| **code == 200).count(), 1, "{codes:?}");
+        assert!(codes.iter().all(|code| [200, 400, 409].contains(code)), "{codes:?}");
+        assert!(hub_of(&test, &id).await.is_some());
+    }
+    second.shutdown().await;
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refused_create_leaves_no_mapping() {
+    let test = start([50, 50]).await;
+    assert_eq!((create(&test, "d", "invalid").await, hub_of(&test, "d").await), (400, None));
+    for status in [403, 429, 500] {
+        test.bed.run(fail("hub.identity.put", status, None, 1)).await;
+        assert_eq!((create(&test, "d", "enabled").await, hub_of(&test, "d").await), (status, None));
+        test.bed.run(fail("hub.identity.bulk", status, None, 1)).await;
+        assert_eq!((bulk(&test, "create", &["d"]).await.len(), hub_of(&test, "d").await), (1, None));
+    }
+    let items = json!([{ "id": "d", "importMode": "create" }, { "id": "e", "importMode": "create", "status": "invalid" }]);
+    assert_eq!(call(&test.app, "POST /devices", items).await.0, 400);
+    assert_eq!((hub_of(&test, "d").await.is_some(), hub_of(&test, "e").await), (true, None));
+    test.stop().await;
+}
