@@ -34,7 +34,8 @@ access: |
   roles = ["report"]
 
 # Node settings in the format of deploy/berth.toml. The chart sets the addresses, the paths and [backup].
-# A change restarts the nodes. This text goes into a ConfigMap, so refer to keys as file:/etc/berth/secrets/KEY.
+# A change restarts the nodes, unless it is only in `hub_credentials`.
+# This text goes into a ConfigMap, so refer to keys as file:/etc/berth/secrets/KEY.
 # Without `allowed_credentials`, scopes may use Azure identities and what `secret`, `env` and `volumeMounts` provide.
 config: ""
 # An existing Secret with hub, DPS, storage and hook keys. It is mounted at /etc/berth/secrets.
@@ -99,6 +100,7 @@ gateway:
   # Host names in the apps' connection strings, in addition to the names of the gateway's Service.
   hosts: []
   # Gateway settings in the format of deploy/gateway.toml: at least one policy, and the hub credentials.
+  # With [placement], give the gateway the role `operator` in `access`.
   config: ""
   # An existing Secret with the tls.crt and tls.key that apps see. The default is a certificate from `tls.issuer`.
   tlsSecret: ""

@@ -34,5 +34,5 @@ gateway:
     all_at = "10.77.0.1:8443"
     addresses = { localhost = "10.77.0.1:8443" }
     authority_file = "/etc/berth/secrets/emulator-ca.pem"
-    hub_credentials = { "test-1.azure-devices.net" = "workload-identity" }
+    hub_credentials = { "*" = "workload-identity" }
 monitoring: { podMonitor: true, rules: true, dashboard: true, labels: { release: prometheus } }

@@ -45,6 +45,21 @@ class Templates(unittest.TestCase):
             with self.subTest(message), self.assertRaisesRegex(CommandError, message):
                 render(FULL | values)
 
+    def test_hub_credentials_change_without_restart(self) -> None:
+        def checksums(azure: str) -> list[str]:
+            config = f"[azure]\nhook_secret = 'env:HOOK'\n{azure}"
+            gateway = FULL["gateway"] | {"config": f"[policies.app]\n{config}"}
+            objects = render(FULL | {"config": config, "gateway": gateway}).values()
+            workloads = [item for item in objects if item["kind"] in ("StatefulSet", "Deployment")]
+            return [item["spec"]["template"]["metadata"]["annotations"]["checksum/config"] for item in workloads]
+
+        limits = "[limits]\nconnections = 9\n"
+        before = checksums(limits)
+        self.assertEqual(checksums(f'hub_credentials = {{ "*" = "env:A" }}\n{limits}'), before)
+        self.assertEqual(checksums(f'[azure.hub_credentials]\n"*" = "env:A"\n\n"h" = "env:B"\n{limits}'), before)
+        changed = checksums('[azure.hub_credentials]\n"*" = "env:A"\n[limits]\nconnections = 8\n')
+        self.assertEqual(len(set(before + changed)), 4)
+
     def test_unknown_keys_and_wrong_types_are_named(self) -> None:
         defaults = yaml.safe_load((CHART / "values.yaml").read_text())
 

@@ -125,6 +125,8 @@ The pod template of all workloads. Keys:
 */}}
 {{- define "berth.pod" -}}
 {{- $labels := include "berth.labels" (list .root .component) }}
+{{- /* Berth reloads the hub credentials, which can be one line or a table. */}}
+{{- $config := regexReplaceAll `(?m)^[ \t]*(hub_credentials[ \t]*=.*\n?|\[azure\.hub_credentials\].*\n?([ \t]*([^\[\s].*)?(\n|\z))*)` (.config | default "") "" }}
 {{- $volumes := append (.volumes | default list) (dict "name" "config" "configMap" (dict "name" .account)) }}
 {{- $mounts := append (.mounts | default list) (dict "name" "config" "mountPath" "/etc/berth/config" "readOnly" true) }}
 {{- range $folder, $secret := set .secrets "secrets" .values.secret }}
@@ -141,7 +143,7 @@ metadata:
     {{- end }}
   annotations:
     # The workload identity is injected when a pod is created, so its change also needs a restart.
-    checksum/config: {{ print .config .values.workloadIdentity | sha256sum | quote }}
+    checksum/config: {{ print $config .values.workloadIdentity | sha256sum | quote }}
     {{- with .values.podAnnotations }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
