@@ -4,6 +4,7 @@
 'use strict';
 
 const assert = require('node:assert/strict');
+const { createHash } = require('node:crypto');
 const { once } = require('node:events');
 const http = require('node:http');
 const https = require('node:https');
@@ -17,6 +18,9 @@ const { Cluster, DPS, HUBS, WAIT_MS, eventually, meter } = require('./cluster.js
 /** @typedef {import('playwright-core').Page} Page */
 
 const MARKUP = '<script>alert(1)</script>"><img src=x onerror=alert(2)>';
+const DATE = /\d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC/;
+const DESKTOP = { width: 1360, height: 860 };
+const PHONE = { width: 390, height: 844 };
 const RULES = ['wcag2a', 'wcag2aa', 'wcag21a', 'wcag21aa', 'wcag22aa', 'best-practice'];
 const cluster = new Cluster();
 const base = `https://${cluster.address(0)}/console/`;
@@ -35,8 +39,7 @@ let browser;
  */
 async function open(t, caller, url, options = {}) {
   const extraHTTPHeaders = caller ? { authorization: `Bearer ${tokens[caller]}` } : undefined;
-  const viewport = { width: 1360, height: 860 };
-  const context = await browser.newContext({ extraHTTPHeaders, viewport, ignoreHTTPSErrors: true, ...options });
+  const context = await browser.newContext({ extraHTTPHeaders, viewport: DESKTOP, ignoreHTTPSErrors: true, ...options });
   const page = await context.newPage();
   /** @type {string[]} */
   const problems = [];
@@ -54,7 +57,7 @@ async function open(t, caller, url, options = {}) {
 }
 
 /**
- * Runs axe in both color schemes.
+ * Runs axe in both color schemes, and checks that nothing needs sideways scrolling at either width.
  * @param {Page} page
  * @param {string} name
  * @returns {Promise<void>}
@@ -70,7 +73,14 @@ async function audit(page, name) {
     const findings = violations.flatMap(({ id, nodes }) => nodes.map((node) => `${id}: ${node.html}`));
     assert.deepEqual(findings, [], `${name}, ${colorScheme}`);
     const folder = process.env.BERTH_SCREENSHOTS;
-    if (folder) await page.screenshot({ path: `${folder}/${name}-${colorScheme}.png`, fullPage: true, caret: 'initial' });
+    for (const viewport of folder || colorScheme === 'light' ? [PHONE, DESKTOP] : []) {
+      await page.setViewportSize(viewport);
+      const tooWide = await page.locator('html, .card, .scroll').evaluateAll((parts) =>
+        parts.filter((part) => part.scrollWidth > part.clientWidth).map((part) => part.ariaLabel ?? part.tagName));
+      assert.deepEqual(tooWide, [], `${name} overflows at ${viewport.width} px`);
+      const path = `${folder}/${name}-${viewport.width}-${colorScheme}.png`;
+      if (folder) await page.screenshot({ path, fullPage: true, caret: 'initial' });
+    }
   }
   if (isLive) await toggle.dispatchEvent('click');
 }
@@ -81,8 +91,8 @@ async function audit(page, name) {
  * @returns {Promise<void>}
  */
 async function waitFor(element) {
-  await element.first().waitFor().catch(async () => {
-    assert.fail(`${element} is not on this page:\n${await element.page().locator('main').innerText()}`);
+  await element.first().waitFor().catch(async (error) => {
+    assert.fail(`${element} is not on this page:\n${await element.page().locator('main').innerText()}\n${error}`);
   });
 }
 
@@ -158,6 +168,28 @@ async function find(page, id) {
   await Promise.all([page.waitForEvent('load'), click(page, 'Find')]);
 }
 
+/**
+ * @param {Page} page
+ * @param {string} token
+ * @returns {Promise<void>}
+ */
+async function signIn(page, token) {
+  await page.waitForLoadState();
+  await page.getByLabel('Token').fill(token);
+  await Promise.all([page.waitForEvent('load'), page.keyboard.press('Enter')]);
+}
+
+/**
+ * Edits the role file, which the nodes reload.
+ * @param {string} from
+ * @param {string} to
+ * @returns {void}
+ */
+function editRoles(from, to) {
+  assert.ok(cluster.read('access.toml').includes(from), from);
+  cluster.write('access.toml', cluster.read('access.toml').replace(from, to));
+}
+
 before(async () => {
   for (const [name, role] of [['anna', 'operator'], ['ben', 'operator'], ['vera', 'viewer'], ['rita', 'report']]) {
     tokens[name] = await cluster.addCaller(name, role);
@@ -170,31 +202,77 @@ before(async () => {
     chromium.launch({ executablePath: process.env.BERTH_CHROMIUM, args }),
     cluster.startFleet({ nodes: 3, devices: 40, moreArguments: () => ['--tls', 'certs/node', '--access', 'access.toml'] }),
   ]);
-  await cluster.berth(`hub update ${HUBS.test} --hard 50`);
+  await cluster.berth(`hub update ${HUBS.test} --hard 50 --soft 32 --tier s1 --units 2`);
 });
 after(() => Promise.all([browser?.close(), cluster.stop()]));
 
 test('the search finds devices and shows other input as text', async (t) => {
   const page = await open(t, 'anna', base);
+  assert.match(await page.locator('tr.hub', { hasText: HUBS.test }).innerText(), /80%\s+8 over the soft limit of 32/);
   await audit(page, 'fleet');
   await find(page, meter(1));
   await sees(page, HUBS.test);
   await audit(page, 'device');
   await find(page, meter(1).toUpperCase());
   assert.equal(await page.locator('h1').textContent(), meter(1), 'a registration ID ignores case');
-  await find(page, 'nope');
-  await sees(page, /looked for nope among the device IDs and among the registration IDs/);
+  await find(page, 'R-00002');
+  await sees(page, 'Found R-00002 in 10 of 40 devices.');
+  assert.deepEqual(await page.locator('tbody th').allTextContents(), Array.from({ length: 10 }, (_, n) => meter(20 + n)));
+  await sees(await open(t, 'rita', `${base}device?id=nope`), /looked for nope among the device IDs/);
   await find(page, MARKUP);
   await sees(page, MARKUP);
   await audit(page, 'not-found');
   await cluster.berth(`device assign a:b%c#1' --create --hub ${HUBS.other} --label ring=1 --label`, `note=${MARKUP}`);
-  await click(page, 'Browse devices');
+  await cluster.berth(`device assign ${'w'.repeat(128)} --create --hub ${HUBS.other} --label ring=1`);
+  await click(page, 'Devices');
   await page.getByLabel('Labels').fill('ring=1');
   await click(page, 'Filter');
   await page.waitForURL(/ring/);
   await audit(page, 'devices');
   await click(page, "a:b%c#1'");
   await sees(page, `note=${MARKUP}`);
+});
+
+test('a token signs in and out, and a revoked one leads back to the sign-in page', async (t) => {
+  const token = await cluster.addCaller('sam', 'operator');
+  const hub = `${base}hub?id=${HUBS.other}`;
+  const page = await open(t, '', hub);
+  await audit(page, 'sign-in');
+  await signIn(page, 'mistyped-token');
+  await sees(page, 'The token is not in the role file');
+  assert.ok(!(await page.content()).includes('mistyped-token'));
+  await signIn(page, 'x'.repeat(5000));
+  await sees(page, 'A cookie cannot hold');
+  await eventually('the node knows the token', async () => {
+    await signIn(page, ` Bearer ${token} `);
+    return page.url() === hub;
+  });
+  assert.equal(await page.locator('.caller').textContent(), 'sam operator');
+  const [{ name, path, secure, httpOnly, sameSite, expires }] = await page.context().cookies();
+  assert.deepEqual([name, path, secure, httpOnly, sameSite, expires], ['__Secure-berth-7400', '/console', true, true, 'Strict', -1]);
+
+  const cookie = `${name}=${token}`;
+  assert.equal((await page.request.get(`${base}../v1/devices`, { headers: { cookie } })).status(), 401);
+  // Another port of this host is the same site, so the browser would send the cookie.
+  for (const target of [`action?do=cordon&id=hub:${HUBS.other}`, 'sign-in', 'sign-out']) {
+    const options = { form: { token }, headers: { cookie, 'sec-fetch-site': 'same-site' } };
+    assert.match(await (await page.request.post(base + target, options)).text(), /CROSS_ORIGIN/);
+  }
+  await confirm(page, 'Cordon');
+  await confirm(page, 'Uncordon');
+  const logs = () => ['n1', 'n2', 'n3'].map((node) => cluster.read(`${node}.log`)).join('');
+  await eventually('the audit log names the caller', () =>
+    logs().split('\n').some((line) => ['SetState', '"sam"', '"OK"'].every((part) => line.includes(part))));
+
+  await click(page, 'Sign out');
+  await waitFor(page.getByLabel('Token'));
+  assert.deepEqual(await page.context().cookies(), []);
+  await signIn(page, token);
+  await sees(page, 'Stamps and hubs');
+  editRoles(createHash('sha256').update(token).digest('hex'), '0'.repeat(64));
+  await sees(page, 'You were signed out');
+  assert.deepEqual(await page.context().cookies(), []);
+  assert.ok(![token, 'mistyped-token'].some((secret) => logs().includes(secret)));
 });
 
 test('a migration runs by mouse, and its waves move without a reload', async (t) => {
@@ -238,7 +316,13 @@ test('a migration runs by mouse, and its waves move without a reload', async (t)
   await sees(page, 'Why members are waiting');
   await audit(page, 'members');
   await page.goto(`${base}migrations`);
+  await sees(page, new RegExp(`Created ${DATE.source}`));
+  assert.match(await page.locator('[data-label=Phase]').innerText(), DATE);
   await audit(page, 'migrations');
+  await click(page, HUBS.prod);
+  await sees(page, 'Migrations in progress');
+  await page.goto(`${base}hub?id=${HUBS.test}`);
+  assert.match(await page.locator('.facts').innerText(), /Tier\s+S1\s+Units\s+2/);
 });
 
 test('a viewer gets no buttons, and cannot send the form', async (t) => {
@@ -249,9 +333,9 @@ test('a viewer gets no buttons, and cannot send the form', async (t) => {
   const response = await page.request.post(`${base}action?do=pause&id=1&seen=${seen}`, { form: { reason: 'x' } });
   assert.equal(response.status(), 403);
   assert.equal((await cluster.json('migrate status 1')).phase, 'MOVING');
-  const anonymous = await open(t, '', base);
-  await sees(anonymous, 'berth console');
-  await audit(anonymous, 'error');
+  await page.goto(`${base}nope`);
+  await sees(page, 'The console has no page');
+  await audit(page, 'error');
 });
 
 test('the second of two pauses names the first caller', async (t) => {
@@ -299,6 +383,8 @@ test('the timelines show each change once, and an update of the page does not re
   await page.waitForResponse(async (reload) => (await reload.text()).includes('data-unchanged'));
   await page.waitForResponse(/device/);
   assert.equal(await titles.count(), 4, 'an update keeps the timeline');
+  const lastChange = page.locator('.facts > div', { hasText: 'Last changed' }).locator('dd');
+  assert.equal(await lastChange.textContent(), await page.locator('.history time').first().textContent());
 
   await find(page, meter(30));
   await cluster.berth(`device remove ${meter(30)} --reason`, MARKUP);
@@ -308,6 +394,8 @@ test('the timelines show each change once, and an update of the page does not re
   const reporter = await open(t, 'rita', `${base}device?id=${meter(21)}`);
   await sees(reporter, 'Epoch');
   await sees(reporter, /The history is unavailable.*viewer/);
+  editRoles('["report"]', '["viewer"]');
+  await sees(reporter, 'Labels changed');
 });
 
 test('links and forms work without scripts, behind a proxy that strips a path', async (t) => {
@@ -358,6 +446,8 @@ test('an assignment causes drift, which the console resolves', async (t) => {
   await click(page, 'Start a sweep…');
   await click(page, 'Start the sweep');
   await sees(page, 'Devices compared');
+  await find(page, 'pump-000000');
+  await sees(page, new RegExp(`^DPS, ${DATE.source}`));
 });
 
 test('a handover without DPS control starts only after consent', async (t) => {
@@ -423,7 +513,9 @@ test('the first page of a fleet with 200 hubs is under 100 KB', async (t) => {
   const empty = await open(t, '', `http://${large.address(0)}/console/`);
   await sees(empty, 'No stamps yet');
   await audit(empty, 'empty');
-  const devices = Number(process.env.BERTH_DEVICES ?? 10_000);
+  const plain = await empty.request.post(`${empty.url()}sign-in`, { form: { token: 'x' } });
+  assert.deepEqual([plain.status(), plain.headers()['set-cookie']], [403, undefined]);
+  const devices = Number(process.env.BERTH_DEVICES ?? 12_000);
   const hubs = Array.from({ length: 200 }, (_, index) => ({
     name: `contoso-production-${index}.azure-devices.net`,
     stamp: `production-${index >> 2}`,
@@ -450,4 +542,16 @@ test('the first page of a fleet with 200 hubs is under 100 KB', async (t) => {
     for (const name of await page.locator('tr.hub th').allTextContents()) names.add(name);
   }
   assert.equal(names.size, 200);
+
+  await page.goto(new URL('devices', page.url()).href);
+  await sees(page, 'each page is sorted on its own');
+  // A busy machine may pause the search, so the test follows both kinds of link.
+  await find(page, '000');
+  const found = await page.locator('tbody th').allTextContents();
+  while (await page.locator('.pager a').count()) {
+    await Promise.all([page.waitForEvent('load'), page.locator('.pager a').click()]);
+    found.push(...(await page.locator('tbody th').allTextContents()));
+  }
+  const expected = rows.map((row) => row.split(',')[0]).filter((id) => id.includes('000'));
+  if (!process.env.BERTH_DEVICES) assert.deepEqual(found.sort(), expected.sort());
 });

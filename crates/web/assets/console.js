@@ -12,15 +12,15 @@ const banner = /** @type {HTMLElement} */ (document.getElementById('connection')
  */
 const received = new Map([...document.querySelectorAll('[data-refresh]')].map((part) => [part.id, part.innerHTML]));
 let lastResponse = Date.now();
-/** The history that the server last sent. It is costly to read, so the server omits it while its version stays the same. */
-let timeline = copyTimeline(document);
+/** The parts that come from the history. It is costly to read, so the server omits them while their version stays the same. */
+let versioned = copyVersioned(document);
 
 /**
  * @param {Document} page
- * @returns {HTMLElement | undefined}
+ * @returns {HTMLElement[]}
  */
-function copyTimeline(page) {
-  return /** @type {HTMLElement | undefined} */ (page.querySelector('[data-version]')?.cloneNode(true));
+function copyVersioned(page) {
+  return [...page.querySelectorAll('[data-version]')].map((part) => /** @type {HTMLElement} */ (part.cloneNode(true)));
 }
 
 /**
@@ -66,11 +66,13 @@ function isInUse(part) {
 
 /** @returns {Promise<void>} */
 async function refresh() {
-  const headers = { 'berth-shown': timeline?.dataset.version ?? '' };
+  const headers = { 'berth-shown': versioned[0]?.dataset.version ?? '' };
   const response = await fetch(location.href, { headers, signal: AbortSignal.timeout(TIMEOUT_MS) });
+  // The token has expired or was revoked. The same address now shows the sign-in page.
+  if (response.status === 401) return location.reload();
   const page = new DOMParser().parseFromString(await response.text(), 'text/html');
-  if (timeline) page.querySelector('[data-unchanged]')?.replaceWith(timeline);
-  timeline = copyTimeline(page) ?? timeline;
+  page.querySelectorAll('[data-unchanged]').forEach((part, index) => part.replaceWith(versioned[index] ?? ''));
+  versioned = copyVersioned(page);
   // During an outage, the last figures are more useful than an error page. The navigation still shows the health.
   const hasFailed = response.status >= 500 || response.status === 429 || !page.getElementById('content');
   for (const fresh of page.querySelectorAll(hasFailed ? '#sections' : '[data-refresh]')) {

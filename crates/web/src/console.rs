@@ -6,6 +6,7 @@ mod action;
 mod assets;
 mod cluster;
 mod device;
+mod devices;
 mod drift;
 mod fleet;
 mod layout;
@@ -15,6 +16,7 @@ mod migrations;
 mod new_migration;
 mod plan;
 mod recent;
+mod session;
 mod text;
 mod timeline;
 mod widgets;
@@ -30,10 +32,15 @@ use tonic::body::Body;
 use crate::problem::Problem;
 use crate::rpc::{Rpc, path};
 use crate::{Content, input, respond, set_header};
-use layout::{Overview, Section};
+use layout::{Frame, Overview, Section};
+use session::Session;
+pub(crate) use session::resume;
 
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
+const FORM_TYPE: &str = "application/x-www-form-urlencoded";
+/// The script sends it with each refresh.
+const SHOWN_HEADER: &str = "berth-shown";
 /// Maximum rows of a table.
 const PAGE_SIZE: u32 = 100;
 /// The drift count needs the leader, and must not delay the pages that explain a missing leader.
@@ -58,6 +65,11 @@ impl Visit {
     /// Decides which buttons to show. The node checks the role again for each call.
     fn can_operate(&self) -> bool {
         self.overview.caller.roles.iter().any(|role| role == "operator" || role == "admin")
+    }
+
+    /// Avoids optional calls that the node would refuse and record.
+    fn can_view(&self) -> bool {
+        self.overview.caller.roles.iter().any(|role| role != "lookup" && role != "report")
     }
 }
 
@@ -104,7 +116,8 @@ pub(crate) async fn serve(request: Request<Body>, rpc: Rpc) -> Response<Content>
     let Some(name) = parts.uri.path().strip_prefix("/console/") else {
         return redirect("console/".to_owned());
     };
-    let is_post = parts.method == Method::POST && matches!(name, "action" | "new-migration");
+    let is_post =
+        parts.method == Method::POST && matches!(name, "action" | "new-migration" | "sign-in" | "sign-out");
     if !is_post && !parts.method.is_safe() {
         let detail = format!("this page does not support {}; open it with a link", parts.method);
         let mut response =
@@ -115,38 +128,40 @@ pub(crate) async fn serve(request: Request<Body>, rpc: Rpc) -> Response<Content>
     if let Some(asset) = assets::serve(name, &parts.headers) {
         return asset;
     }
+    let frame = Frame { session: parts.extensions.get::<Session>(), ..Frame::default() };
+    if matches!(name, "sign-in" | "sign-out") {
+        let response = Box::pin(session::serve(name, &parts, body, rpc)).await;
+        return response.unwrap_or_else(|problem| fail(&problem, frame, false));
+    }
     // A viewer may submit the form of a new migration to get a plan. Only the body shows which it is.
     let planner = (is_post && name == "new-migration").then(|| rpc.clone().intending(Some(PLAN_MIGRATION)));
     let reader = planner.as_ref().unwrap_or(&rpc);
-    let form = match input::read_body(&parts.headers, body, "application/x-www-form-urlencoded", reader).await
-    {
+    let form = match input::read_body(&parts.headers, body, FORM_TYPE, reader).await {
         Ok(form) => form,
-        Err(problem) => return refuse(&reader.fail(problem).await),
+        Err(problem) => return fail(&reader.fail(problem).await, frame, false),
     };
     let rpc = planner.filter(|_| !new_migration::creates(&form.data)).unwrap_or(rpc);
     let overview = match read_overview(&rpc).await {
         Ok(overview) => overview,
-        Err(problem) => return refuse(&problem),
+        Err(problem) => return fail(&problem, frame, !is_post),
     };
-    let shown = parts.headers.get("berth-shown").cloned();
+    let shown = parts.headers.get(SHOWN_HEADER).cloned();
     let visit = Visit { rpc, uri: parts.uri.clone(), form: is_post.then_some(form), overview, shown };
     let (section, view) = render(name, &visit).await;
+    let frame = Frame { section, overview: Some(&visit.overview), ..frame };
     match view {
-        Ok(View::Page(page)) => html(page, section, Some(&visit.overview)),
+        Ok(View::Page(page)) => html(page, frame),
         Ok(View::Redirect(location)) => redirect(location),
-        Err(problem) => {
-            let page = layout::error_page(&visit.rpc.fail(problem).await);
-            html(Page { is_live: page.is_live && !is_post, ..page }, section, Some(&visit.overview))
-        }
+        Err(problem) => fail(&visit.rpc.fail(problem).await, frame, !is_post),
     }
 }
 
 async fn render(name: &str, visit: &Visit) -> (Section, Result<View, Problem>) {
     match name {
         "" => (Section::Fleet, fleet::overview(visit).await),
-        "hub" => (Section::Fleet, fleet::place(visit, v1::TopologyKind::Hub).await),
-        "stamp" => (Section::Fleet, fleet::place(visit, v1::TopologyKind::Stamp).await),
-        "devices" => (Section::Devices, device::list(visit).await),
+        "hub" => (Section::Fleet, Box::pin(fleet::place(visit, v1::TopologyKind::Hub)).await),
+        "stamp" => (Section::Fleet, Box::pin(fleet::place(visit, v1::TopologyKind::Stamp)).await),
+        "devices" => (Section::Devices, Box::pin(devices::list(visit)).await),
         "device" => (Section::Devices, Box::pin(device::show(visit)).await),
         "migrations" => (Section::Migrations, migrations::list(visit).await),
         "migration" => (Section::Migrations, migration::show(visit).await),
@@ -172,11 +187,20 @@ async fn read_overview(rpc: &Rpc) -> Result<Overview, Problem> {
 
 /// Renders a problem that prevents all pages.
 pub(crate) fn refuse(problem: &Problem) -> Response<Content> {
-    html(layout::error_page(problem), Section::None, None)
+    fail(problem, Frame::default(), true)
 }
 
-fn html(page: Page, section: Section, overview: Option<&Overview>) -> Response<Content> {
-    let document = layout::document(&page, section, overview).into_string();
+/// Renders a problem, or the sign-in page if a token would solve it.
+fn fail(problem: &Problem, frame: Frame, may_reload: bool) -> Response<Content> {
+    if let Some(session) = frame.session.filter(|_| problem.status() == StatusCode::UNAUTHORIZED) {
+        return session.challenge(problem);
+    }
+    let page = layout::error_page(problem);
+    html(Page { is_live: page.is_live && may_reload, ..page }, frame)
+}
+
+fn html(page: Page, frame: Frame) -> Response<Content> {
+    let document = layout::document(&page, frame).into_string();
     let mut response = respond(page.status, "text/html; charset=utf-8", document);
     response.headers_mut().insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
     // `no-referrer` would also hide the origin of the console's own forms.

@@ -87,11 +87,12 @@ pub fn owns_path(path: &str) -> bool {
 
 /// Answers an HTTP request. The future is boxed so that other crates do not compile it again.
 pub fn serve(
-    request: Request<Body>,
+    mut request: Request<Body>,
     transport: Arc<dyn Transport>,
     hosts: &AllowedHosts,
 ) -> BoxFuture<'static, Response<Body>> {
     let checked = guard::check(&request, transport.is_tls(), hosts);
+    console::resume(&mut request, transport.is_tls());
     // hyper omits the body of a response to HEAD only in HTTP/1.
     let omits_body = request.method() == http::Method::HEAD && request.version() == http::Version::HTTP_2;
     Box::pin(async move {

@@ -74,6 +74,11 @@ impl Rpc {
         }
     }
 
+    pub(crate) fn with_authorization(mut self, header: HeaderValue) -> Self {
+        self.headers.insert(AUTHORIZATION, header);
+        self
+    }
+
     pub(crate) fn with_timeout_of(self, headers: &HeaderMap) -> Result<Self, Problem> {
         let Some(timeout) = headers.get(TIMEOUT_HEADER) else { return Ok(self) };
         match timeout.to_str().unwrap_or_default().parse() {

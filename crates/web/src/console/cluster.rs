@@ -6,7 +6,7 @@ use maud::{Markup, html};
 
 use super::View;
 use super::text::{bytes, count, duration, words};
-use super::widgets::{self, Tone, badge, card, fact, heading, none, stat, table};
+use super::widgets::{self, Row, Tone, badge, card, fact, heading, none, stat, table};
 
 pub(super) fn health(status: &v1::StatusResponse) -> (Tone, &'static str) {
     if !status.serving_reads || status.conditions.iter().any(|condition| condition.critical) {
@@ -50,7 +50,7 @@ pub(super) fn show(status: &v1::StatusResponse) -> View {
             (stat("Writes", serving(status.serving_writes), format!("log index {}", count(status.committed_index))))
             (backup(status.backup.as_ref()))
         }
-        (card("Nodes", table("Cluster members", &columns, html! { @for node in &status.nodes { (row(node)) } })))
+        (card("Nodes", table("Cluster members", &columns, status.nodes.iter().map(row).collect())))
         div.columns {
             (card("This node", html! { dl.facts {
                 (fact("Version", &status.version))
@@ -75,7 +75,7 @@ fn backup(backup: Option<&v1::BackupStatus>) -> Markup {
     stat("Last backup", age, format!("every {}", duration(backup.interval_seconds)))
 }
 
-fn row(node: &v1::Node) -> Markup {
+fn row(node: &v1::Node) -> Row {
     let role = match node.role() {
         _ if node.unreachable => badge(Tone::Bad, "Unreachable"),
         v1::NodeRole::Leader => badge(Tone::Busy, "Leader"),
@@ -83,14 +83,14 @@ fn row(node: &v1::Node) -> Markup {
     };
     let optional = |text: Option<String>| text.map_or_else(none, |text| html! { (text) });
     let security = node.security.as_ref();
-    html! { tr {
-        th scope="row" { (node.name) }
-        td { (role) }
-        td { (node.client_address) }
-        td.n { (optional(node.lag.map(count))) }
-        td.n { (optional(node.free_bytes.map(bytes))) }
-        td.n { (optional(node.clock_offset_ms.map(|offset| format!("{offset} ms")))) }
-        td { (optional(security.map(|security| words(names::tls_mode(security.tls))))) }
-        td { (widgets::time(security.and_then(|security| security.certificate_expire_time))) }
-    } }
+    widgets::row(&[
+        &node.name,
+        &role,
+        &node.client_address,
+        &optional(node.lag.map(count)),
+        &optional(node.free_bytes.map(bytes)),
+        &optional(node.clock_offset_ms.map(|offset| format!("{offset} ms"))),
+        &optional(security.map(|security| words(names::tls_mode(security.tls)))),
+        &widgets::time(security.and_then(|security| security.certificate_expire_time)),
+    ])
 }

@@ -1,4 +1,4 @@
-//! The device list, the search and the page of one device.
+//! The page of one device.
 
 use berth_core::DeviceId;
 use berth_json::names;
@@ -8,81 +8,17 @@ use serde::Deserialize;
 use v1::get_request::Device;
 
 use super::text::{link, words};
-use super::widgets::{self, Tone, action, badge, card, empty, fact, heading, object, or_none, table};
-use super::{PAGE_SIZE, View, Visit, drift, timeline};
+use super::widgets::{self, Tone, action, badge, card, empty, fact, heading, object, or_none};
+use super::{View, Visit, drift, timeline};
 use crate::problem::Problem;
-use crate::{input, queries};
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Query {
     id: String,
-    hub: String,
-    stamp: String,
-    /// A value of the place selector.
-    place: String,
-    labels: String,
-    page_token: String,
 }
 
-pub(super) async fn list(visit: &Visit) -> Result<View, Problem> {
-    let Query { mut hub, mut stamp, mut place, labels, page_token, .. } = visit.query()?;
-    match place.split_once(':') {
-        Some(("hub", name)) => hub = name.to_owned(),
-        Some((_, name)) => stamp = name.to_owned(),
-        None if hub.is_empty() => place = format!("stamp:{stamp}"),
-        None => place = format!("hub:{hub}"),
-    }
-    let read = async {
-        let labels = input::labels("labels", input::words(&labels))?;
-        let filter = Some(v1::DeviceFilter { hub, stamp, labels, ..Default::default() });
-        visit.rpc.call(v1::ListRequest { page_size: PAGE_SIZE, page_token, filter, consistency: None }).await
-    };
-    let (page, places) = (read.await, queries::capacity(&visit.rpc, "").await?);
-    let content = html! {
-        (heading(None, "Devices", html! { "Use the search above to open one device." }, html! {}))
-        section.card {
-            form.inline action="devices" {
-                (widgets::place_select(("place", "Hub or stamp"), &place, &places, true))
-                (widgets::field("labels", "Labels, as key=value", &labels, ""))
-                button { "Filter" }
-            }
-            @match &page {
-                Err(problem) => div.body { (widgets::problem("The devices cannot be listed", problem)) },
-                Ok(page) => { (rows(page)) (widgets::next_page(visit, &page.next_page_token)) }
-            }
-        }
-    };
-    // Each listing pins a snapshot on the node, so this page does not reload itself.
-    Ok(View::still("Devices", content, page.as_ref().err()))
-}
-
-fn rows(page: &v1::ListResponse) -> Markup {
-    if page.devices.is_empty() {
-        let hint = match page.next_page_token.is_empty() {
-            true => html! { "Change the filter, or load devices with " code { "berth import" } "." },
-            false => {
-                html! { "The search has covered only part of the directory. Continue on the next page." }
-            }
-        };
-        return empty("No devices", html! { p { (hint) } });
-    }
-    table(
-        "Device list",
-        &["Device", "Status", "Hub", "Stamp", "Labels"],
-        html! { @for device in &page.devices {
-            tr {
-                th scope="row" { (object("device", &device.device_id)) }
-                td { (status_badge(device)) }
-                td { (object("hub", &device.hub)) }
-                td { (or_none(&device.stamp)) }
-                td { (widgets::labels(&device.labels)) }
-            }
-        } },
-    )
-}
-
-fn status_badge(mapping: &v1::Mapping) -> Markup {
+pub(super) fn status_badge(mapping: &v1::Mapping) -> Markup {
     let tone = match mapping.status() {
         v1::MappingStatus::Assigned => Tone::Good,
         v1::MappingStatus::Failed => Tone::Bad,
@@ -107,9 +43,7 @@ async fn find(visit: &Visit, id: &str) -> Result<Option<v1::Mapping>, Problem> {
 pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
     let query: Query = visit.query()?;
     let Some(mapping) = find(visit, query.id.trim()).await? else {
-        let content = timeline::unless_shown(visit, 0, Box::pin(absent(visit, query.id.trim()))).await;
-        let problem = Problem::new(http::StatusCode::NOT_FOUND, "DEVICE_UNKNOWN", "");
-        return Ok(View::still("Device not known", content, Some(&problem)));
+        return Ok(Box::pin(absent(visit, query.id.trim())).await);
     };
     let id = mapping.device_id.as_str();
     let summary = visit.rpc.call(v1::GetDriftSummaryRequest { device_id: id.to_owned() }).await;
@@ -118,8 +52,12 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
         (action("Compare with Azure", "", &[("do", "compare"), ("id", id)]))
         (action("Assign", "", &[("do", "assign"), ("id", id), ("seen", &mapping.epoch.to_string())]))
     } };
-    let history = Box::pin(async { timeline::of_device(visit, id).await.card });
-    let history = timeline::unless_shown(visit, mapping.revision, history).await;
+    let (last_change, history) = if timeline::is_shown(visit, mapping.revision) {
+        (timeline::unchanged(), timeline::unchanged())
+    } else {
+        let history = Box::pin(timeline::of_device(visit, id, mapping.revision)).await;
+        (history.last_change, history.card)
+    };
     let evidence = mapping.evidence.unwrap_or_default();
     let content = html! {
         (heading(Some(("Devices", "devices")), id, status_badge(&mapping), actions))
@@ -129,7 +67,7 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
                 (fact("Hub", object("hub", &mapping.hub)))
                 (fact("Stamp", object("stamp", &mapping.stamp)))
                 (fact("Epoch", mapping.epoch))
-                (fact("Last changed", format!("Revision {}", mapping.revision)))
+                (fact("Last changed", last_change))
                 (fact("Origin", words(names::origin(mapping.origin))))
                 (fact("Evidence", html! { (words(names::source(evidence.source))) ", " (widgets::time(evidence.time)) }))
             } }))
@@ -157,21 +95,34 @@ fn move_notice(active: &v1::Move) -> Markup {
     )
 }
 
-/// The page of an ID that is not in the directory. It may belong to a removed device.
-async fn absent(visit: &Visit, id: &str) -> Markup {
-    let parent = Some(("Devices", "devices"));
-    let history = if DeviceId::parse(id).is_ok() { Some(timeline::of_device(visit, id).await) } else { None };
-    html! {
-        @if history.as_ref().is_some_and(|history| history.ends_with_removal) {
-            (heading(parent, id, badge(Tone::Neutral, "Removed"), html! {}))
+/// The page of an ID that is not in the directory. It may belong to a removed device, or be part of other IDs.
+async fn absent(visit: &Visit, id: &str) -> View {
+    let problem = Problem::new(http::StatusCode::NOT_FOUND, "DEVICE_UNKNOWN", "");
+    let page = |content| View::still("Device not known", content, Some(&problem));
+    if timeline::is_shown(visit, 0) {
+        return page(html! { (timeline::unchanged()) (timeline::unchanged()) });
+    }
+    let (parent, search) = (Some(("Devices", "devices")), link("devices", &[("search", id)]));
+    let history =
+        if DeviceId::parse(id).is_ok() { Some(timeline::of_device(visit, id, 0).await) } else { None };
+    let is_removed = history.as_ref().is_some_and(|history| history.ends_with_removal);
+    // A refresh must not repeat a search every few seconds.
+    if !is_removed && visit.can_view() && visit.shown.is_none() {
+        return View::Redirect(search);
+    }
+    let search = html! { @if visit.can_view() { a.button href=(search) { "Find IDs that contain it" } } };
+    let top = html! {
+        @if is_removed {
+            (heading(parent, id, badge(Tone::Neutral, "Removed"), search))
         } @else {
-            (heading(parent, "Device not known", html! {}, html! {}))
+            (heading(parent, "Device not known", html! {}, search))
             div.card { (empty("No match in the directory", html! {
                 p { "Berth looked for " code { (id) } " among the device IDs and among the registration IDs of all scopes." }
-                p { "Enter the whole ID. Device IDs are case-sensitive. This search does not query Azure." }
-                p { a.button href=(link("devices", &[])) { "Browse devices" } }
+                p { "Device IDs are case-sensitive. A search by part of an ID needs the role " code { "viewer" } "." }
             })) }
         }
-        @if let Some(history) = history { (history.card) }
-    }
+    };
+    page(
+        html! { (timeline::versioned(is_removed.then_some(0), top)) @if let Some(history) = history { (history.card) } },
+    )
 }

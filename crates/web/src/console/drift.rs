@@ -6,7 +6,7 @@ use maud::{Markup, html};
 use serde::Deserialize;
 
 use super::text::{count, duration, link, seconds_since, words};
-use super::widgets::{self, Tone, action, badge, card, empty, fact, heading, object, table};
+use super::widgets::{self, Tone, action, badge, card, empty, fact, heading, object, row, table};
 use super::{PAGE_SIZE, View, Visit};
 use crate::problem::Problem;
 
@@ -20,10 +20,11 @@ struct Query {
 pub(super) async fn list(visit: &Visit) -> Result<View, Problem> {
     let Query { class, page_token } = visit.query()?;
     let class = class.map_or(0, Name::number);
-    let page = visit
+    let mut page = visit
         .rpc
         .call(v1::ListDriftRequest { page_size: PAGE_SIZE, page_token, class, ..Default::default() })
         .await?;
+    page.drifts.sort_by(|a, b| a.device_id.cmp(&b.device_id));
     let sweep = visit.rpc.call(v1::GetSweepRequest {}).await?.sweep;
     let all = visit.overview.drift_total().map_or("All".to_owned(), |total| format!("All {}", count(total)));
     let mut classes = vec![(all, "drift".to_owned(), class == 0)];
@@ -58,22 +59,23 @@ pub(super) async fn list(visit: &Visit) -> Result<View, Problem> {
 pub(super) fn table_of(visit: &Visit, records: &[v1::DriftRecord]) -> Markup {
     let columns = ["Device", "Class", "In the directory", "In Azure", "Resolve"];
     let columns = &columns[..columns.len() - usize::from(!visit.can_operate())];
-    table(
-        "Drift records",
-        columns,
-        html! { @for record in records {
-            tr {
-                th scope="row" { (object("device", &record.device_id)) }
-                td { (badge(Tone::Warning, &words(names::drift(record.class)))) small { "for " (duration(record.since.map_or(0, seconds_since))) } }
-                td { (side(record.ours.as_ref())) }
-                td { (side(record.theirs.as_ref())) }
-                @if visit.can_operate() { td { div.actions { @for how in &record.resolutions {
-                    @let verb = names::resolution(*how).to_lowercase();
-                    (action(&words(&verb), "small", &[("do", &verb), ("id", &record.device_id)]))
-                } } } }
-            }
-        } },
-    )
+    let rows = records.iter().map(|record| {
+        let age = duration(record.since.map_or(0, seconds_since));
+        let class =
+            html! { (badge(Tone::Warning, &words(names::drift(record.class)))) small { "for " (age) } };
+        let buttons = html! { div.actions { @for how in &record.resolutions {
+            @let verb = names::resolution(*how).to_lowercase();
+            (action(&words(&verb), "small", &[("do", &verb), ("id", &record.device_id)]))
+        } } };
+        row(&[
+            &object("device", &record.device_id),
+            &class,
+            &side(record.ours.as_ref()),
+            &side(record.theirs.as_ref()),
+            &buttons,
+        ])
+    });
+    table("Drift records", columns, rows.collect())
 }
 
 pub(super) fn side(side: Option<&v1::DriftSide>) -> Markup {

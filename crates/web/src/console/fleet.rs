@@ -4,13 +4,17 @@ use std::collections::BTreeMap;
 
 use berth_core::limits::HUB_DEVICES_MAX;
 use berth_json::format::amount;
+use berth_json::migration::{Place, selector};
+use berth_json::names;
 use berth_proto::v1;
 use http::StatusCode;
 use maud::{Markup, html};
 use serde::Deserialize;
 
 use super::text::{count, counted, link, percent};
-use super::widgets::{self, Tone, action, bar, card, empty, fact, heading, object, stat, state_badge, table};
+use super::widgets::{
+    self, Row, Tone, action, bar, card, empty, fact, heading, object, stat, state_badge, table,
+};
 use super::{PAGE_SIZE, View, Visit, cluster, migrations, recent, timeline};
 use crate::problem::Problem;
 use crate::queries;
@@ -39,7 +43,10 @@ pub(super) async fn overview(visit: &Visit) -> Result<View, Problem> {
         v1::ListMigrationsRequest { open: true, page_size: HIGHLIGHTS_MAX as u32, ..Default::default() };
     let active = visit.rpc.call(request).await?.migrations;
     let revision = places.header.as_ref().map_or(0, |header| header.revision);
-    let changes = timeline::unless_shown(visit, revision, Box::pin(recent::card(visit))).await;
+    let changes = match timeline::is_shown(visit, revision) {
+        true => timeline::unchanged(),
+        false => Box::pin(recent::card(visit, revision)).await,
+    };
     let (tone, health) = cluster::health(status);
     let reachable = status.nodes.iter().filter(|node| !node.unreachable).count();
     let size = format!(
@@ -96,24 +103,23 @@ fn places_table(visit: &Visit, places: &v1::GetCapacityResponse, query: &Query) 
         } @else if shown.is_empty() {
             (empty("No stamp or hub matches", html! { p { a href="./" { "Show all" } } }))
         } @else {
-            (table("Capacity", &COLUMNS, html! { @for usage in shown { (row(usage)) } }))
+            (table("Capacity", &COLUMNS, shown.into_iter().map(row).collect()))
             (widgets::next_page(visit, &next))
         }
     }
 }
 
-fn row(usage: &v1::Usage) -> Markup {
+fn row(usage: &v1::Usage) -> Row {
     let kind = kind_name(usage.kind());
-    html! {
-        tr.(kind) {
-            th scope="row" { (object(kind, &usage.name)) }
-            td { (state_badge(usage.state())) }
-            td { (usage_bar(usage)) }
-            td.n { (count(usage.devices)) }
-            td.n { @if usage.reserved > 0 { (count(usage.reserved)) } }
-            td.n { @if let Some(limit) = limit(usage) { (count(limit)) } }
-        }
-    }
+    let cells = vec![
+        object(kind, &usage.name),
+        state_badge(usage.state()),
+        usage_bar(usage),
+        html! { (count(usage.devices)) },
+        html! { @if usage.reserved > 0 { (count(usage.reserved)) } },
+        html! { @if let Some(limit) = limit(usage) { (count(limit)) } },
+    ];
+    Row { class: Some(kind), cells }
 }
 
 fn kind_name(kind: v1::TopologyKind) -> &'static str {
@@ -129,13 +135,56 @@ fn limit(usage: &v1::Usage) -> Option<u64> {
 fn usage_bar(usage: &v1::Usage) -> Markup {
     let Some(limit) = limit(usage) else { return html! { span.muted { "No limit" } } };
     let (used, capacity) = (usage.devices + usage.reserved, usage.capacity.unwrap_or_default());
+    let soft = capacity.soft.unwrap_or(u64::MAX);
     let (tone, note) = match () {
-        () if capacity.hard.is_some_and(|hard| used >= hard) => (Tone::Bad, " full"),
-        () if capacity.soft.is_some_and(|soft| used > soft) => (Tone::Warning, " over soft limit"),
-        () if percent(used, limit) >= NEARLY_FULL_PERCENT => (Tone::Warning, " nearly full"),
-        () => (Tone::Busy, ""),
+        () if capacity.hard.is_some_and(|hard| used >= hard) => (Tone::Bad, "Full".to_owned()),
+        () if used > soft => {
+            (Tone::Warning, format!("{} over the soft limit of {}", count(used - soft), count(soft)))
+        }
+        () if percent(used, limit) >= NEARLY_FULL_PERCENT => (Tone::Warning, "Nearly full".to_owned()),
+        () => (Tone::Busy, String::new()),
     };
-    html! { div.meter { (bar(tone, usage.devices, usage.reserved, limit.max(1))) (percent(used, limit)) "%" (note) } }
+    html! {
+        div.meter { (bar(tone, usage.devices, usage.reserved, limit.max(1))) @if limit > 0 { (percent(used, limit)) "%" } }
+        @if !note.is_empty() { small { (note) } }
+    }
+}
+
+/// Returns the open migrations whose source or target is this place, its stamp or one of its hubs.
+async fn migrations_of(
+    visit: &Visit,
+    usage: &v1::Usage,
+    hubs: &[v1::Usage],
+) -> Result<Vec<v1::Migration>, Problem> {
+    if !visit.can_view() || visit.overview.status.migrations.is_empty() {
+        return Ok(Vec::new());
+    }
+    let is_stamp = usage.kind() == v1::TopologyKind::Stamp;
+    let stamp = if is_stamp { &usage.name } else { &usage.stamp };
+    let has_hub =
+        |name: &str| if is_stamp { hubs.iter().any(|hub| hub.name == name) } else { usage.name == name };
+    let mut request = v1::ListMigrationsRequest { open: true, page_size: PAGE_SIZE, ..Default::default() };
+    let mut migrations = Vec::new();
+    loop {
+        let page = visit.rpc.call(request.clone()).await?;
+        migrations.extend(page.migrations);
+        request.page_token = page.next_page_token;
+        if request.page_token.is_empty() {
+            break;
+        }
+    }
+    migrations.retain(|migration| {
+        let Some(spec) = &migration.spec else { return false };
+        let is_target = match spec.target.as_ref().and_then(Place::from_message) {
+            Some(Place::Hub(name)) => has_hub(&name),
+            Some(Place::Stamp(name)) => name == *stamp,
+            None => false,
+        };
+        is_target
+            || selector(spec)
+                .is_some_and(|from| has_hub(&from.hub) || (from.hub.is_empty() && from.stamp == *stamp))
+    });
+    Ok(migrations)
 }
 
 pub(super) async fn place(visit: &Visit, kind: v1::TopologyKind) -> Result<View, Problem> {
@@ -164,6 +213,11 @@ pub(super) async fn place(visit: &Visit, kind: v1::TopologyKind) -> Result<View,
         (state_badge(usage.state()))
         @if is_stamp { span { "Stamp" } } @else { span { "Hub in stamp " (object("stamp", &usage.stamp)) } }
     };
+    let hub = match !is_stamp && visit.can_view() {
+        true => visit.rpc.call(v1::GetHubRequest { name: usage.name.clone(), consistency: None }).await?.hub,
+        false => None,
+    };
+    let active = migrations_of(visit, usage, &places.hubs).await?;
     let or_unlimited = |limit: Option<u64>| limit.map_or("Unlimited".to_owned(), count);
     let content = html! {
         (heading(Some(("Fleet", "./")), &usage.name, details, actions))
@@ -172,11 +226,16 @@ pub(super) async fn place(visit: &Visit, kind: v1::TopologyKind) -> Result<View,
             (stat("Reserved", count(usage.reserved), "by migrations"))
             (stat("Headroom", or_unlimited(usage.headroom), "below the hard limit"))
         }
+        @if !active.is_empty() { (card("Migrations in progress", migrations::table_of(&active))) }
         (card("Capacity", html! { dl.facts {
             (fact("Usage", usage_bar(usage)))
             (fact("Soft limit", or_unlimited(capacity.soft)))
             (fact("Hard limit", or_unlimited(capacity.hard)))
             @if !is_stamp { (fact("Azure's limit", count(HUB_DEVICES_MAX))) }
+            @if let Some(hub) = hub {
+                (fact("Tier", if hub.tier == 0 { "Not set" } else { names::tier(hub.tier) }))
+                (fact("Units", if hub.units == 0 { "Not set".to_owned() } else { count(hub.units.into()) }))
+            }
             @if let Some(cost) = usage.cost.as_ref().filter(|_| usage.total_micros_per_month > 0) {
                 (fact("Cost per month", format!("{} {}", amount(usage.total_micros_per_month), cost.currency)))
             }

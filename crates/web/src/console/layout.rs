@@ -6,6 +6,7 @@ use maud::{DOCTYPE, Markup, html};
 
 use super::Page;
 use super::cluster::health;
+use super::session::Session;
 use super::text::count;
 use super::widgets::{empty, heading, message};
 use crate::problem::Problem;
@@ -24,13 +25,22 @@ impl Overview {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// What the navigation and the top bar show.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Frame<'a> {
+    pub(super) section: Section,
+    pub(super) overview: Option<&'a Overview>,
+    pub(super) session: Option<&'a Session>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Section {
     Fleet,
     Devices,
     Migrations,
     Drift,
     Cluster,
+    #[default]
     None,
 }
 
@@ -48,7 +58,7 @@ const SECTIONS: [(Section, &str, &str, &str); 5] = [
     (Section::Cluster, "Cluster", "cluster", "M3 3h14v6H3zM3 11h14v6H3zM6 6h1M6 14h1"),
 ];
 
-pub(super) fn document(page: &Page, section: Section, overview: Option<&Overview>) -> Markup {
+pub(super) fn document(page: &Page, frame: Frame) -> Markup {
     html! {
         (DOCTYPE)
         html lang="en" {
@@ -63,8 +73,8 @@ pub(super) fn document(page: &Page, section: Section, overview: Option<&Overview
             }
             body data-live[page.is_live] {
                 a.skip href="#main" { "Skip to content" }
-                (sidebar(section, overview))
-                (top_bar(overview))
+                (sidebar(frame.section, frame.overview))
+                (top_bar(frame))
                 main #main tabindex="-1" {
                     div #connection role="status" {}
                     div #content data-refresh { (page.content) }
@@ -105,18 +115,21 @@ fn sidebar(current: Section, overview: Option<&Overview>) -> Markup {
     }
 }
 
-fn top_bar(overview: Option<&Overview>) -> Markup {
+fn top_bar(Frame { overview, session, .. }: Frame) -> Markup {
     html! {
         header.top {
-            form role="search" action="device" {
-                input type="search" name="id" aria-label="Device ID or registration ID" required
-                    placeholder="Device ID or registration ID" autocomplete="off" spellcheck="false";
-                button { "Find" }
+            @if overview.is_some() {
+                form role="search" action="device" {
+                    input type="search" name="id" aria-label="Device ID or registration ID" required
+                        placeholder="Device ID, or part of one" autocomplete="off" spellcheck="false";
+                    button { "Find" }
+                }
             }
             button #live type="button" aria-pressed="true" hidden { "Live updates" }
             @if let Some(Overview { caller, .. }) = overview {
                 p.caller { strong { (caller.name) } " " span.muted { (caller.roles.join(", ")) } }
             }
+            @if let Some(session) = session { (session.button(overview)) }
         }
     }
 }

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use v1::MigrationPhase as Phase;
 
 use super::text::{self, count, link, percent, words};
-use super::widgets::{self, Tone, card, fact, heading, object, phase_badge, stat, table};
+use super::widgets::{self, Tone, card, fact, heading, object, phase_badge, row, stat, table};
 use super::{View, Visit, migration_action};
 use crate::problem::Problem;
 
@@ -125,19 +125,23 @@ fn waves(migration: &v1::Migration) -> Markup {
         "#Arrived",
         "#Settled",
     ];
-    table(
-        "Wave progress",
-        &columns,
-        html! { @for (index, wave) in migration.waves.iter().enumerate() {
-            @let (progress, members) = (Progress::of_wave(migration, wave), wave.members.unwrap_or_default());
-            tr {
-                th scope="row" { "Wave " (index) }
-                td { @if wave.released { (widgets::badge(Tone::Busy, "Released")) } @else { (widgets::badge(Tone::Neutral, "Not released")) } }
-                td { div.meter { (bar(migration, progress, std::slice::from_ref(wave))) (count(progress.confirmed)) " of " (count(progress.members)) } }
-                @for number in [progress.switched, members.staged, members.instructed, members.arrived, members.settled] { td.n { (count(number)) } }
-            }
-        } },
-    )
+    let rows = migration.waves.iter().enumerate().map(|(index, wave)| {
+        let (progress, members) = (Progress::of_wave(migration, wave), wave.members.unwrap_or_default());
+        let (tone, state) =
+            if wave.released { (Tone::Busy, "Released") } else { (Tone::Neutral, "Not released") };
+        let bar = bar(migration, progress, std::slice::from_ref(wave));
+        row(&[
+            &format!("Wave {index}"),
+            &widgets::badge(tone, state),
+            &html! { div.meter { (bar) (count(progress.confirmed)) " of " (count(progress.members)) } },
+            &count(progress.switched),
+            &count(members.staged),
+            &count(members.instructed),
+            &count(members.arrived),
+            &count(members.settled),
+        ])
+    });
+    table("Wave progress", &columns, rows.collect())
 }
 
 fn history(migration: &v1::Migration) -> Markup {

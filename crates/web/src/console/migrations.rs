@@ -11,7 +11,7 @@ use v1::{MemberOutcome, MemberPhase};
 
 use super::migration::{self, route, title};
 use super::text::{count, link, percent, words};
-use super::widgets::{self, card, empty, heading, migration_link, object, phase_badge, table};
+use super::widgets::{self, Row, card, empty, heading, migration_link, object, phase_badge, row, table};
 use super::{PAGE_SIZE, View, Visit};
 use crate::problem::Problem;
 use crate::queries;
@@ -62,22 +62,21 @@ pub(super) async fn list(visit: &Visit) -> Result<View, Problem> {
 }
 
 pub(super) fn table_of(migrations: &[v1::Migration]) -> Markup {
-    table(
-        "Migration list",
-        &["Migration", "Phase", "Source and target", "Confirmed by Azure", "#Lookups switched"],
-        html! {
-            @for entry in migrations {
-                @let progress = Progress::of(entry);
-                tr {
-                    th.wrap scope="row" { a href=(migration_link(&entry.name)) { (title(entry)) } }
-                    td { (phase_badge(entry)) }
-                    td { (route(entry)) }
-                    td { div.meter { (migration::bar(entry, progress, &entry.waves)) (percent(progress.confirmed, progress.members)) "%" } }
-                    td.n { (count(progress.switched)) " of " (count(progress.members)) }
-                }
-            }
-        },
-    )
+    let rows = migrations.iter().map(|entry| {
+        let progress = Progress::of(entry);
+        let time = |change: Option<&v1::MigrationPhaseChange>| widgets::time(change.and_then(|change| change.time));
+        // A note or a wave's release repeats the phase.
+        let phase_start = entry.history.iter().rev().take_while(|change| change.phase == entry.phase).last();
+        row(&[
+            &html! { a href=(migration_link(&entry.name)) { (title(entry)) } small { "Created " (time(entry.history.first())) } },
+            &html! { (phase_badge(entry)) @if phase_start.is_some() { small { (time(phase_start)) } } },
+            &route(entry),
+            &html! { div.meter { (migration::bar(entry, progress, &entry.waves)) (percent(progress.confirmed, progress.members)) "%" } },
+            &format!("{} of {}", count(progress.switched), count(progress.members)),
+        ])
+    });
+    let columns = ["Migration", "Phase", "Source and target", "Confirmed by Azure", "#Lookups switched"];
+    table("Migration list", &columns, rows.collect())
 }
 
 pub(super) async fn members(visit: &Visit) -> Result<View, Problem> {
@@ -94,29 +93,24 @@ pub(super) async fn members(visit: &Visit) -> Result<View, Problem> {
         outcomes: each(outcomes, |outcome| (*outcome).into()),
         consistency: None,
     };
-    let page = visit.rpc.call(request).await?;
+    let mut page = visit.rpc.call(request).await?;
+    page.members.sort_by(|a, b| (a.wave, &a.device_id).cmp(&(b.wave, &b.device_id)));
     let tab = |(name, ..): (&'static str, _, _)| {
         (name, link("members", &[("id", number(&entry.name)), ("show", name)]), name == current)
     };
     let content = html! {
         (heading(Some((&title(&entry), &migration_link(&entry.name))), "Members", phase_badge(&entry), html! {}))
         @if !waiting.is_empty() {
-            (card("Why members are waiting", table("Reasons", &["Reason", "Example", "#In the sample"], html! {
-                @for group in &waiting { tr {
-                    td { (widgets::message(&group.reason)) }
-                    td { (object("device", &group.example)) }
-                    td.n { (count(group.members.into())) }
-                } }
-            })))
+            (card("Why members are waiting", table("Reasons", &["Reason", "Example", "#In the sample"], waiting.iter().map(|group| {
+                row(&[&widgets::message(&group.reason), &object("device", &group.example), &count(group.members.into())])
+            }).collect())))
         }
         section.card {
             (widgets::tabs("Member filter", MEMBER_TABS.map(tab)))
             @if page.members.is_empty() {
                 (empty("No members on this page", html! {}))
             } @else {
-                (table("Member list", &["Device", "#Wave", "State", "From", "To"], html! {
-                    @for member in &page.members { (member_row(member)) }
-                }))
+                (table("Member list", &["Device", "#Wave", "State", "From", "To"], page.members.iter().map(member_row).collect()))
             }
             (widgets::next_page(visit, &page.next_page_token))
         }
@@ -125,7 +119,7 @@ pub(super) async fn members(visit: &Visit) -> Result<View, Problem> {
     Ok(View::still("Members", content, None))
 }
 
-fn member_row(member: &v1::MigrationMember) -> Markup {
+fn member_row(member: &v1::MigrationMember) -> Row {
     let state = if member.outcome == 0 {
         names::member_phase(member.phase)
     } else {
@@ -139,11 +133,6 @@ fn member_row(member: &v1::MigrationMember) -> Markup {
         v1::StragglerReason::NoLever => "Berth cannot control its DPS assignment",
         v1::StragglerReason::CameOnline => "it first registered during the migration, so it stays assigned",
     };
-    html! { tr {
-        th scope="row" { (object("device", &member.device_id)) }
-        td.n { (member.wave) }
-        td { (words(state)) @if !reason.is_empty() { small { (widgets::message(reason)) } } }
-        td { (member.from) }
-        td { (member.to) }
-    } }
+    let state = html! { (words(state)) @if !reason.is_empty() { small { (widgets::message(reason)) } } };
+    row(&[&object("device", &member.device_id), &member.wave, &state, &member.from, &member.to])
 }

@@ -5,7 +5,7 @@ use berth_proto::v1::PlanConflictClass as Class;
 use maud::{Markup, html};
 
 use super::text::{count, counted, duration};
-use super::widgets::{Tone, badge, message, messages, stat, table};
+use super::widgets::{Row, Tone, badge, message, messages, row, stat, table};
 
 pub(super) fn show(plan: &Plan) -> Markup {
     let takes = |millis: u64| duration(millis.div_ceil(1_000));
@@ -21,19 +21,19 @@ pub(super) fn show(plan: &Plan) -> Markup {
         }
         @if !plan.conflicts.is_empty() {
             h3 { "Conflicts" }
-            (table("Conflicts", &["Problem", "Effect", "#Devices"], html! { @for conflict in &plan.conflicts { (conflict_row(conflict)) } }))
+            (table("Conflicts", &["Problem", "Effect", "#Devices"], plan.conflicts.iter().map(conflict_row).collect()))
         }
         @if !plan.waves.is_empty() {
             h3 { "Waves" }
-            (table("Planned waves", &["Wave", "#Devices", "#Duration"], html! { @for wave in &plan.waves {
-                tr { th scope="row" { "Wave " (wave.wave) } td.n { (count(wave.devices)) } td.n { (takes(wave.takes_ms)) } }
-            } }))
+            (table("Planned waves", &["Wave", "#Devices", "#Duration"], plan.waves.iter().map(|wave| {
+                row(&[&format!("Wave {}", wave.wave), &count(wave.devices), &takes(wave.takes_ms)])
+            }).collect()))
         }
         @if !plan.seats.is_empty() {
             h3 { "Capacity at the target" }
-            (table("Needed capacity", &["Hub or stamp", "#Needed", "#Free"], html! { @for seats in &plan.seats {
-                tr { th scope="row" { (seats.name) } td.n { (count(seats.needed)) } td.n { (seats.free.map_or("Unlimited".to_owned(), count)) } }
-            } }))
+            (table("Needed capacity", &["Hub or stamp", "#Needed", "#Free"], plan.seats.iter().map(|seats| {
+                row(&[&seats.name, &count(seats.needed), &seats.free.map_or("Unlimited".to_owned(), count)])
+            }).collect()))
         }
         @if let Some(limit) = plan.limits.first() {
             h3 { "Tightest limit" @if let Some(place) = limit.hub.as_ref().or(limit.scope.as_ref()) { ": " (place) } }
@@ -45,7 +45,7 @@ pub(super) fn show(plan: &Plan) -> Markup {
     }
 }
 
-fn conflict_row(conflict: &Conflict) -> Markup {
+fn conflict_row(conflict: &Conflict) -> Row {
     let problem = match Class::try_from(conflict.class.number()).unwrap_or_default() {
         Class::Unspecified => "Unknown conflict",
         Class::Unknown => "Not in the directory",
@@ -67,9 +67,9 @@ fn conflict_row(conflict: &Conflict) -> Markup {
         Class::IotEdgeChild => "Its parent relationship does not move",
     };
     let examples = Vec::from_iter(conflict.samples.iter().take(3).map(|sample| sample.device_id.as_str()));
-    html! { tr {
-        th scope="row" { (problem) small { (examples.join(", ")) } }
-        td { @if conflict.excludes { (badge(Tone::Neutral, "Excluded")) } @else { (badge(Tone::Warning, "Included")) } }
-        td.n { @if conflict.found.is_some() { "about " } (count(conflict.devices)) }
-    } }
+    row(&[
+        &html! { (problem) small { (examples.join(", ")) } },
+        &if conflict.excludes { badge(Tone::Neutral, "Excluded") } else { badge(Tone::Warning, "Included") },
+        &html! { @if conflict.found.is_some() { "about " } (count(conflict.devices)) },
+    ])
 }

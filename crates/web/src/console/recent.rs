@@ -92,11 +92,12 @@ fn add(entries: &mut Vec<Entry>, mut message: v1::WatchResponse) {
     entries.push(entry);
 }
 
-pub(super) async fn card(visit: &Visit) -> Markup {
+pub(super) async fn card(visit: &Visit, revision: u64) -> Markup {
     let start = Some(Start::Last(REVISIONS_MAX));
     let request = v1::WatchRequest { start, summarize: true, ..Default::default() };
     let mut entries = Vec::new();
     let read = timeline::read(visit, request, &mut |message| add(&mut entries, message)).await;
+    let version = read.is_ok().then_some(revision);
     let content = match read {
         Err(line) => timeline::note(line),
         Ok(_) if entries.is_empty() => timeline::note(html! { "The history holds no changes yet." }),
@@ -104,7 +105,7 @@ pub(super) async fn card(visit: &Visit) -> Markup {
             (timeline::entry(describe(entry), &entry.change, entry.revisions))
         } } },
     };
-    super::widgets::card("Recent changes", content)
+    timeline::versioned(version, super::widgets::card("Recent changes", content))
 }
 
 fn describe(entry: &Entry) -> Markup {

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use prost_types::Timestamp;
 
-const QUERY_VALUE: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
+pub(super) const QUERY_VALUE: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
 
 /// Builds a relative link. Empty values are omitted.
 pub(super) fn link(page: &str, query: &[(&str, &str)]) -> String {
@@ -64,9 +64,9 @@ pub(super) fn utc(time: Timestamp) -> String {
     Timestamp { nanos: 0, ..time }.to_string().replace('T', " ").replace('Z', " UTC")
 }
 
-/// Converts `ROLLING_BACK` to `Rolling back`.
+/// Converts `ROLLING_BACK` to `Rolling back`, and keeps `DPS`.
 pub(super) fn words(name: impl Display) -> String {
-    sentence_case(&name.to_string().to_lowercase().replace('_', " "))
+    sentence_case(&name.to_string().to_lowercase().replace('_', " ").replace("dps", "DPS"))
 }
 
 /// Capitalizes the first letter.

@@ -6,7 +6,6 @@ use berth_json::history::{Cause, DeviceHistory, Transition};
 use berth_json::migration::number;
 use berth_proto::method::WATCH;
 use berth_proto::v1;
-use futures_util::future::BoxFuture;
 use maud::{Markup, html};
 
 use super::Visit;
@@ -18,13 +17,19 @@ const ENTRIES_MAX: usize = 100;
 /// The rest of a page does not wait longer for the history.
 const TIMEOUT_MS: u32 = 5_000;
 
-/// Renders `content`, unless the page reloads itself and already shows this `version`. Reading the history scans the log.
-pub(super) async fn unless_shown(visit: &Visit, version: u64, content: BoxFuture<'_, Markup>) -> Markup {
-    if visit.shown.as_ref().is_some_and(|shown| *shown == version.to_string()) {
-        return html! { div data-unchanged {} };
-    }
-    let content = content.await;
-    html! { div data-version=(version) { (content) } }
+/// Returns true if the page reloads itself and already shows this `version`. Reading the history scans the log.
+pub(super) fn is_shown(visit: &Visit, version: u64) -> bool {
+    visit.shown.as_ref().is_some_and(|shown| *shown == version.to_string())
+}
+
+/// Tells the script to keep a [`versioned`] part.
+pub(super) fn unchanged() -> Markup {
+    html! { div data-unchanged {} }
+}
+
+/// Marks a part that comes from the history. A failed read has no version, so the next refresh repeats it.
+pub(super) fn versioned(version: Option<u64>, content: Markup) -> Markup {
+    html! { div data-version=(version.map(|version| version.to_string()).unwrap_or_default()) { (content) } }
 }
 
 /// Passes on the messages up to the newest revision. Returns the start of the history, or why it is unavailable.
@@ -35,6 +40,9 @@ pub(super) async fn read(
 ) -> Result<v1::HistoryPoint, Markup> {
     if visit.overview.status.history.is_none() {
         return Err(html! { "The history starts once all nodes run at feature level 5." });
+    }
+    if !visit.can_view() {
+        return Err(html! { "The history is unavailable. It needs the role " code { "viewer" } "." });
     }
     let read = async {
         let (rpc, mut start) = (visit.rpc.clone().with_timeout(TIMEOUT_MS), None);
@@ -50,10 +58,11 @@ pub(super) async fn read(
 
 pub(super) struct DeviceTimeline {
     pub(super) card: Markup,
+    pub(super) last_change: Markup,
     pub(super) ends_with_removal: bool,
 }
 
-pub(super) async fn of_device(visit: &Visit, id: &str) -> DeviceTimeline {
+pub(super) async fn of_device(visit: &Visit, id: &str, version: u64) -> DeviceTimeline {
     let (mut newest, mut omitted, mut ends_with_removal) = (VecDeque::new(), 0, false);
     let mut add = |mut message: v1::WatchResponse| {
         let (Some(header), Some(change)) = (message.header, message.change) else { return };
@@ -65,7 +74,14 @@ pub(super) async fn of_device(visit: &Visit, id: &str) -> DeviceTimeline {
             omitted += 1;
         }
     };
-    let content = match read(visit, DeviceHistory::new(id).request(), &mut add).await {
+    let start = read(visit, DeviceHistory::new(id).request(), &mut add).await;
+    let version = start.is_ok().then_some(version);
+    let last_change = match (&start, newest.iter().find(|(.., event)| event.is_some())) {
+        (Err(_), _) => html! { span.muted { "Unknown without the history" } },
+        (Ok(_), Some((_, change, _))) => widgets::time(change.time),
+        (Ok(start), None) => html! { "Not since " (widgets::time(start.time)) },
+    };
+    let content = match start {
         Err(line) => note(line),
         Ok(start) if newest.is_empty() => note(
             html! { "No changes since " (widgets::time(start.time)) ", when the retained history begins." },
@@ -83,7 +99,11 @@ pub(super) async fn of_device(visit: &Visit, id: &str) -> DeviceTimeline {
             }
         } },
     };
-    DeviceTimeline { card: card("History", content), ends_with_removal }
+    DeviceTimeline {
+        card: versioned(version, card("History", content)),
+        last_change: versioned(version, last_change),
+        ends_with_removal,
+    }
 }
 
 fn describe(event: v1::DeviceEvent) -> Markup {

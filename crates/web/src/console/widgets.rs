@@ -91,16 +91,32 @@ pub(super) fn fact(label: &str, value: impl Render) -> Markup {
     html! { div { dt { (label) } dd { (value) } } }
 }
 
-/// A column name that starts with `#` is for numbers, which are aligned to the right.
-pub(super) fn table(name: &str, columns: &[&str], rows: Markup) -> Markup {
+pub(super) struct Row {
+    pub(super) class: Option<&'static str>,
+    /// The first cell names the row. Cells beyond the table's columns are omitted.
+    pub(super) cells: Vec<Markup>,
+}
+
+pub(super) fn row(cells: &[&dyn Render]) -> Row {
+    Row { class: None, cells: cells.iter().map(|cell| cell.render()).collect() }
+}
+
+/// A column name that starts with `#` is for numbers, which are aligned to the right. A narrow screen shows each row as
+/// a block, so each cell carries its column's name.
+pub(super) fn table(name: &str, columns: &[&str], rows: Vec<Row>) -> Markup {
+    let columns = Vec::from_iter(
+        columns.iter().map(|name| (name.trim_start_matches('#'), name.starts_with('#').then_some("n"))),
+    );
     html! {
         // A keyboard must be able to scroll a wide table.
         div.scroll tabindex="0" role="region" aria-label=(name) {
             table {
-                thead { tr { @for column in columns {
-                    th.n[column.starts_with('#')] scope="col" { (column.trim_start_matches('#')) }
+                thead { tr { @for (label, class) in &columns { th class=[class] scope="col" { (label) } } } }
+                tbody { @for row in rows { tr class=[row.class] {
+                    @for (index, (cell, (label, class))) in row.cells.iter().zip(&columns).enumerate() {
+                        @if index == 0 { th scope="row" { (cell) } } @else { td class=[class] data-label=(label) { (cell) } }
+                    }
                 } } }
-                tbody { (rows) }
             }
         }
     }
