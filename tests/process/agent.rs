@@ -96,6 +96,8 @@ async fn agent_serves_lookups_and_refuses_other_requests() {
     assert_eq!([&rows[0]["hub"], &rows[1]["status"]], [HUB, "UNKNOWN"], "{rows}");
     assert_problem(agent.get("/v1/lookup/d2"), 404, "DEVICE_UNKNOWN", "d2");
     assert_problem(agent.get("/v1/lookup/d%201"), 400, "INVALID_ARGUMENT", "device_id");
+    let batch = agent.post("/v1/lookup", &json!({ "device_ids": ["d1", "d 1"] }));
+    assert_eq!(batch.1["fields"][0]["field"], "device_ids[1]", "{batch:?}");
     assert_problem(agent.get("/v1/lookup/d1?routing=true"), 400, "INVALID_ARGUMENT", "routing");
     assert_problem(agent.get("/v1/watch"), 403, "PERMISSION_DENIED", "viewer");
     assert_problem(agent.get("/v1/retry"), 405, "METHOD_NOT_ALLOWED", "POST");

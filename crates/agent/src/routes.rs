@@ -104,7 +104,7 @@ async fn lookup(agent: &Agent, request: &Request<Incoming>) -> Answer {
 
 async fn batch(agent: &Agent, request: Request<Incoming>) -> Answer {
     let BatchBody { device_ids } = parts::json(&read_body(request).await?)?;
-    parts::check_count(&device_ids)?;
+    parts::check_ids(&device_ids)?;
     let results = agent.resolver.resolve_many(&device_ids).await.map_err(errors::status)?;
     Ok(json(&Vec::from_iter(results.into_iter().map(Row::new))))
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use berth_core::DeviceId;
+use berth_core::DeviceIdRef;
 use berth_proto::v1;
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
@@ -153,17 +153,19 @@ fn field_problem(path: &serde_path_to_error::Path, error: &dyn std::fmt::Display
 
 /// Validates device IDs and packs them for a plan or for staging.
 pub(crate) fn pack_ids(ids: &[String]) -> Result<Bytes, Problem> {
-    check_count(ids)?;
-    let mut packed = Vec::new();
-    for (index, id) in ids.iter().enumerate() {
-        DeviceId::parse(id).map_err(|error| Problem::invalid(format_args!("device_ids[{index}]"), error))?;
-        packed.push(id.len() as u8);
-        packed.extend(id.bytes());
-    }
-    Ok(packed.into())
+    check_ids(ids)?;
+    Ok(ids.iter().flat_map(|id| std::iter::once(id.len() as u8).chain(id.bytes())).collect())
 }
 
-pub fn check_count(ids: &[String]) -> Result<(), Problem> {
+pub fn check_ids(ids: &[String]) -> Result<(), Problem> {
+    check_count(ids)?;
+    for (index, id) in ids.iter().enumerate() {
+        DeviceIdRef::parse(id).map_err(|error| Problem::invalid(format_args!("device_ids[{index}]"), error))?;
+    }
+    Ok(())
+}
+
+pub(crate) fn check_count(ids: &[String]) -> Result<(), Problem> {
     match ids.len() {
         1..=IDS_MAX => Ok(()),
         count => Err(Problem::invalid("device_ids", format_args!("{count} IDs; 1 to {IDS_MAX} are allowed"))),

@@ -32,7 +32,7 @@ use rpc::Rpc;
 /// The parts of the API that `berth agent` uses for its own routes.
 pub mod parts {
     pub use crate::guard::check as check_origin;
-    pub use crate::input::{BODY_BYTES_MAX, check_count, form, json};
+    pub use crate::input::{BODY_BYTES_MAX, check_ids, form, json};
     pub use crate::problem::Problem;
 }
 
