@@ -160,7 +160,8 @@ pub(crate) fn pack_ids(ids: &[String]) -> Result<Bytes, Problem> {
 pub fn check_ids(ids: &[String]) -> Result<(), Problem> {
     check_count(ids)?;
     for (index, id) in ids.iter().enumerate() {
-        DeviceIdRef::parse(id).map_err(|error| Problem::invalid(format_args!("device_ids[{index}]"), error))?;
+        DeviceIdRef::parse(id)
+            .map_err(|error| Problem::invalid(format_args!("device_ids[{index}]"), error))?;
     }
     Ok(())
 }
