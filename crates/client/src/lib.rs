@@ -67,9 +67,9 @@ pub use migration::STAGE_CHUNK_IDS_MAX;
 pub use options::{Options, at_least, bounded, linearizable, local};
 pub use pages::{DevicePages, MemberPages};
 pub use resolver::{
-    AtHub, Call, DeviceError, DpsAccess, ForDevice, HubFailure, HubFailureKind, KNOWN_DEVICES_MAX,
-    LastKnownFile, LastKnownOptions, Moving, NoHub, RESOLVE_MANY_MAX, ResolveError, Resolved, Resolver,
-    ResolverError, ResolverOptions, ResolverStats, Source, WithDevice, WithDeviceLayer,
+    AtHub, Call, DPS_SCOPES_MAX, DeviceError, DpsAccess, ForDevice, HubFailure, HubFailureKind,
+    KNOWN_DEVICES_MAX, LastKnownFile, LastKnownOptions, Moving, NoHub, RESOLVE_MANY_MAX, ResolveError,
+    Resolved, Resolver, ResolverError, ResolverOptions, ResolverStats, Source, WithDevice, WithDeviceLayer,
 };
 // For `berth agent`. They are not part of the stable API.
 #[doc(hidden)]

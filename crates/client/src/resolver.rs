@@ -35,7 +35,7 @@ use crate::error::Error;
 
 pub use attempt::{Attempt, RetriesEnded};
 pub use cache::{KNOWN_DEVICES_MAX, LastKnownFile, LastKnownOptions};
-pub use dps::DpsAccess;
+pub use dps::{DPS_SCOPES_MAX, DpsAccess};
 pub use hub::{Call, DeviceError, HubFailure, HubFailureKind};
 pub use layer::{AtHub, ForDevice, WithDevice, WithDeviceLayer};
 pub use options::{ResolverError, ResolverOptions};

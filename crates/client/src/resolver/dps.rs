@@ -19,7 +19,8 @@ use super::options::ResolverError;
 use super::response::{self, Resolved, Source};
 use crate::call::Client;
 
-const SCOPES_MAX: usize = 8;
+/// Maximum entries of [`ResolverOptions::dps`](crate::ResolverOptions::dps).
+pub const DPS_SCOPES_MAX: usize = 8;
 /// Operations held in reserve per scope. The number is small because all clients share the budget.
 const RESERVED_OPERATIONS: u32 = 20;
 /// Minimum interval between grant requests.
@@ -75,8 +76,8 @@ struct Grant {
 
 impl DpsFallback {
     pub(super) fn new(accesses: &[DpsAccess]) -> Result<Self, ResolverError> {
-        if accesses.len() > SCOPES_MAX {
-            let problem = format!("has {} entries; at most {SCOPES_MAX} are allowed", accesses.len());
+        if accesses.len() > DPS_SCOPES_MAX {
+            let problem = format!("has {} entries; at most {DPS_SCOPES_MAX} are allowed", accesses.len());
             return Err(ResolverError::Option { name: "dps", problem });
         }
         let new_scope = |access: &DpsAccess| {

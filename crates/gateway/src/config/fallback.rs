@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use berth_azure::id::HostName;
 use berth_azure::{Client, Cloud, CredentialLoader, CredentialRef, Endpoints, System, Transport, dps};
-use berth_client::{DpsAccess, LastKnownFile, LastKnownOptions, ResolverError, ResolverOptions};
+use berth_client::{
+    DPS_SCOPES_MAX, DpsAccess, LastKnownFile, LastKnownOptions, ResolverError, ResolverOptions,
+};
 use futures_util::future::BoxFuture;
 use serde::Deserialize;
 
@@ -44,6 +46,10 @@ impl FallbackSettings {
         let invalid = |setting, problem: &str| ConfigError::new(setting, "(not shown)", problem);
         let (instances, references) =
             (self.dps.unwrap_or_default(), self.dps_credentials.unwrap_or_default());
+        if instances.len() > DPS_SCOPES_MAX {
+            let problem = format!("at most {DPS_SCOPES_MAX} DPS instances are allowed");
+            return Err(ConfigError::new("fallback.dps", instances.len(), problem));
+        }
         if references.len() != instances.len() && (references.len() != 1 || instances.is_empty()) {
             let problem = format!(
                 "has {} entries for {} DPS instances; give one --dps-credential for all --dps flags, or one for each",
