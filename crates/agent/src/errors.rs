@@ -6,7 +6,7 @@ use berth_web::parts::Problem;
 use http::StatusCode;
 use tonic::{Code, Status};
 
-/// Every outage becomes `UNAVAILABLE`, which tells the app that a retry can help.
+/// Every outage becomes `UNAVAILABLE`, so that the app knows that a retry can help.
 pub(crate) fn status(error: Error) -> Status {
     let (is_unavailable, is_denied) = (error.is_unavailable(), error.is_access_denied());
     match error {

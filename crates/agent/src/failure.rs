@@ -33,7 +33,7 @@ impl Failure {
                 }
             };
         }
-        // The SDKs also have codes of their own, such as 0 and -1. Those say nothing about the outcome.
+        // The SDKs also have codes of their own, such as 0 and -1. Those do not indicate the outcome.
         let code = self.code.filter(|code| (400_000..600_000).contains(code));
         let status = self.status.or(code.map(|code| (code / 1_000) as u16));
         let status = status.and_then(|status| StatusCode::from_u16(status).ok());

@@ -25,6 +25,7 @@ const LOOKUP_PREFIX: &str = "/v1/lookup/";
 const TEXT: &str = "text/plain; charset=utf-8";
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_TIME_MAX: Duration = Duration::from_millis(250);
 
 type Answer = Result<Response<Body>, Problem>;
 
@@ -96,7 +97,7 @@ async fn lookup(agent: &Agent, request: &Request<Incoming>) -> Answer {
     let id = request.uri().path().strip_prefix(LOOKUP_PREFIX).unwrap_or_default();
     let id = percent_decode_str(id).decode_utf8_lossy();
     let attempt = match query.timeout_ms {
-        Some(timeout) => agent.resolver.first_attempt(&id, Duration::from_millis(timeout.into())).await,
+        Some(timeout) => agent.resolver.first_attempt(&id, time_limit(timeout)).await,
         None => agent.resolver.resolve(&id).await.map(Attempt::new),
     };
     Ok(json(&Found::for_attempt(&attempt.map_err(errors::for_resolution)?, Duration::ZERO)))
@@ -114,7 +115,7 @@ async fn retry(agent: &Agent, request: Request<Incoming>) -> Answer {
         parts::json(&read_body(request).await?)?;
     let attempt = documents::decode_attempt(&attempt)?;
     let kind = failure.classify(&attempt.target().hub)?;
-    let deadline = timeout_ms.map_or(Call::default().deadline, |ms| Duration::from_millis(ms.into()));
+    let deadline = timeout_ms.map_or(Call::default().deadline, time_limit);
     let started = Instant::now();
     match agent.resolver.next_attempt(attempt, kind, Call { deadline, repeatable, only_reads }).await {
         Ok(next) => Ok(json(&Found::for_attempt(&next, deadline.saturating_sub(started.elapsed())))),
@@ -126,6 +127,12 @@ async fn retry(agent: &Agent, request: Request<Incoming>) -> Answer {
             Err(Problem::new(StatusCode::CONFLICT, "RETRIES_ENDED", detail).with_retry_after(again_after))
         }
     }
+}
+
+/// Leaves time for the response. Otherwise the app would time out first, and blame the agent for an outage of the cluster.
+fn time_limit(timeout_ms: u32) -> Duration {
+    let timeout = Duration::from_millis(timeout_ms.into());
+    timeout - (timeout / 10).min(RESPONSE_TIME_MAX)
 }
 
 fn readiness(agent: &Agent) -> Response<Body> {
