@@ -1,9 +1,10 @@
 //! A node's local view of Raft, derived from openraft's metrics.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use berth_proto::error::LeaderHint;
-use berth_store::raft::{BerthNode, LogId};
+use berth_store::raft::{BerthNode, LogId, Membership};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, ServerState};
 
@@ -114,6 +115,7 @@ pub fn leader_hint(node_id: u64, node: &BerthNode) -> LeaderHint {
 pub struct MemberStatus {
     pub id: u64,
     pub node: BerthNode,
+    /// False until a promotion is complete.
     pub voter: bool,
     /// Last entry known to be replicated to this member. Leader only.
     pub matched: Option<LogId>,
@@ -127,9 +129,10 @@ impl NodeStatus {
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
-        let voters: std::collections::BTreeSet<u64> = membership.voter_ids().collect();
         let leads = metrics.state == ServerState::Leader;
-        let is_sole_voter = voters.len() == 1 && voters.contains(&id);
+        let committed = leads.then(|| metrics.committed_membership_config.membership());
+        let voters = settled_voters(membership, committed);
+        let is_sole_voter = membership.voter_ids().eq([id]);
         let quorum_age = match &metrics.last_quorum_acked {
             // A sole voter sends no heartbeats.
             _ if is_sole_voter => Some(Duration::ZERO),
@@ -165,11 +168,38 @@ impl NodeStatus {
     }
 }
 
+/// Returns the voters without those whose promotion is incomplete, because the cluster still needs a majority of the old ones.
+///
+/// `committed` is set on the leader, whose newest configuration may exist nowhere else.
+fn settled_voters(newest: &Membership, committed: Option<&Membership>) -> BTreeSet<u64> {
+    // A joint configuration starts with the old voters.
+    let old_voters =
+        |membership: &Membership| membership.get_joint_config().first().cloned().unwrap_or_default();
+    let mut voters = old_voters(newest);
+    if let Some(committed) = committed.map(old_voters).filter(|committed| !committed.is_empty()) {
+        voters.retain(|id| committed.contains(id));
+    }
+    voters
+}
+
 #[cfg(test)]
 mod tests {
     use berth_store::raft::log_id;
 
     use super::*;
+
+    #[test]
+    fn node_is_no_voter_until_its_promotion_is_complete() {
+        let (old, new) = (BTreeSet::from([1, 2]), BTreeSet::from([1, 2, 3]));
+        let [before, joint, after] = [vec![old.clone()], vec![old.clone(), new.clone()], vec![new.clone()]]
+            .map(|sets| Membership::new_with_defaults(sets, []));
+        assert_eq!(settled_voters(&joint, None), old);
+        assert_eq!(settled_voters(&joint, Some(&before)), old);
+        assert_eq!(settled_voters(&after, Some(&joint)), old);
+        for committed in [None, Some(&after), Some(&Membership::default())] {
+            assert_eq!(settled_voters(&after, committed), new);
+        }
+    }
 
     #[test]
     fn lag_checks_count_only_responsive_members() {
