@@ -27,7 +27,7 @@ pub use data::{copy_dir, files_below, flip_bit, pages_dirs};
 pub use network::Network;
 pub(crate) use security::admin_channel;
 pub use security::{Certs, ROLES, Security, channel_to, role_file};
-pub use usage::Memory;
+pub use usage::{Memory, cpu_time};
 pub use watch::{Health, eventually};
 
 /// Returns the path in `BERTH_BINARY` if it is set, or else `built`.

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use berth_lab::bench::round::median;
 use berth_tests::process::eventually;
@@ -15,8 +15,6 @@ use tokio::sync::Mutex;
 use crate::directory::Directory;
 use crate::server::{Server, free_addresses};
 use crate::{fleet, load};
-
-const ROUND: Duration = Duration::from_secs(2);
 
 pub async fn run(binary: &str, options: &crate::Options) {
     let directory = Directory::start(binary, 3, None).await;
@@ -49,16 +47,16 @@ pub async fn run(binary: &str, options: &crate::Options) {
         },
     )
     .await;
-    let cpu_time = || (0..nodes.len()).map(|node| directory.cluster.cpu_time(node)).sum::<Duration>();
-    let title = "the nodes' CPU time per lookup over HTTP, 256 callers";
-    load::interleave_in(" ns", title, names, options.rounds, async |index| {
-        let target =
-            load::Target { name: names[index], devices: options.devices, call: calls[index].clone() };
-        let before = cpu_time();
-        let rate = load::rate(&target, load::UNARY, ROUND).await;
-        (cpu_time() - before).as_secs_f64() * 1e9 / (rate * ROUND.as_secs_f64())
-    })
-    .await;
+    // A node closes connections that stay silent.
+    let calls = [lookup(&[address]).await, lookup(&nodes).await];
+    println!("lookups over HTTP, 256 callers; only the nodes count as servers");
+    let target = |index: usize| load::Target {
+        name: names[index],
+        devices: options.devices,
+        call: calls[index].clone(),
+    };
+    let cpu_time = || directory.cpu_time();
+    load::compare_cpu(load::UNARY, options.rounds, [&target(0), &target(1)], [&cpu_time, &cpu_time]).await;
 }
 
 /// Gives each caller an HTTP/1.1 connection to one of the servers.

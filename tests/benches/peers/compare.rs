@@ -53,7 +53,7 @@ async fn with_peers(binary: &str, options: &Options) {
     for (measurement, title, shape, _) in RATES.into_iter().filter(|row| options.includes(row.0)) {
         let call = match measurement {
             Resolver => directory.resolve(),
-            Writes => directory.assign().await,
+            Writes => directory.assign(true).await,
             _ => directory.lookup().await,
         };
         let own = Target { name: "Berth", devices, call };
@@ -63,7 +63,22 @@ async fn with_peers(binary: &str, options: &Options) {
             Unary => ("echo", directory.echo(binary).await),
             _ => ("Redis", redis.as_ref().unwrap().get()),
         };
-        load::compare(title, shape, rounds, [&own, &Target { name, devices, call }]).await;
+        let peer = Target { name, devices, call };
+        let peer_cpu = || match measurement {
+            Single | Writes => etcd.as_ref().unwrap().cpu_time(),
+            _ => redis.as_ref().unwrap().cpu_time(),
+        };
+        let compare = async |title, own: &Target| {
+            load::compare(title, shape, rounds, [own, &peer]).await;
+            if measurement != Unary {
+                load::compare_cpu(shape, rounds, [own, &peer], [&|| directory.cpu_time(), &peer_cpu]).await;
+            }
+        };
+        compare(title, &own).await;
+        if measurement == Writes {
+            compare("writes without request IDs", &Target { call: directory.assign(false).await, ..own })
+                .await;
+        }
     }
 }
 

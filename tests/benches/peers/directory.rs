@@ -57,6 +57,11 @@ impl Directory {
         nodes.max_by_key(|memory| memory.resident).unwrap()
     }
 
+    /// Returns the CPU time of all nodes.
+    pub fn cpu_time(&self) -> Duration {
+        (0..self.cluster.nodes().len()).map(|node| self.cluster.cpu_time(node)).sum()
+    }
+
     /// Starts a bare tonic service that repeats one of this cluster's responses, and calls it.
     pub async fn echo(&self, binary: &str) -> Call {
         let channel = load::channels(self.cluster.endpoints()[0]).await.remove(0);
@@ -115,16 +120,16 @@ impl Directory {
     }
 
     /// Assigns a device to a random hub.
-    pub async fn assign(&self) -> Call {
+    pub async fn assign(&self, with_request_id: bool) -> Call {
         let leader = self.cluster.endpoints()[self.cluster.leader().await];
-        load::call_on(load::channels(leader).await, async |channel, devices| {
+        load::call_on(load::channels(leader).await, move |channel, devices| async move {
             let assignment = v1::DeviceAssignment {
                 device_id: fleet::device_id(devices[0]),
                 hub: fleet::hub(rand::random()).to_owned(),
                 ..Default::default()
             };
             let request = v1::AssignRequest {
-                request_id: uuid::Uuid::now_v7().to_string(),
+                request_id: if with_request_id { uuid::Uuid::now_v7().to_string() } else { String::new() },
                 assignment: Some(assignment),
                 ..Default::default()
             };

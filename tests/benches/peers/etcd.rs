@@ -138,6 +138,10 @@ impl Etcd {
         leader.await.expect("etcd elected no leader")
     }
 
+    pub fn cpu_time(&self) -> Duration {
+        self.servers.iter().map(Server::cpu_time).sum()
+    }
+
     pub async fn get(&self) -> Call {
         load::call_on(load::channels(self.leader().await).await, async |channel, devices| {
             let range: RangeResponse = load::unary(channel, RANGE, range_request(devices[0])).await;

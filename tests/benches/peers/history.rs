@@ -76,7 +76,8 @@ async fn full_table(binary: &str, options: &crate::Options) {
         directory.import(0..options.devices).await;
         let client =
             Client::connect(&[directory.cluster.endpoints()[0].to_string()], Options::default()).unwrap();
-        let writes = load::Target { name: "Berth", devices: options.devices, call: directory.assign().await };
+        let writes =
+            load::Target { name: "Berth", devices: options.devices, call: directory.assign(true).await };
         // Both runs fill the table of replies.
         loop {
             load::rate(&writes, load::UNARY, Duration::from_secs(2)).await;

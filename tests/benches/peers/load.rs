@@ -1,7 +1,7 @@
 //! Runs the load generator of `berth bench` on several systems in turn.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use berth_client::Channel;
 use berth_lab::bench::raw;
@@ -71,6 +71,22 @@ pub async fn compare(title: &str, shape: Shape, rounds: u32, targets: [&Target; 
     }
     let names = targets.map(|target| target.name);
     interleave(title, names, rounds, async |index| rate(targets[index], shape, ROUND).await).await;
+}
+
+/// Compares the CPU time that the targets' servers spend on each device. `cpu_times` reads their totals.
+pub async fn compare_cpu(
+    shape: Shape,
+    rounds: u32,
+    targets: [&Target; 2],
+    cpu_times: [&dyn Fn() -> Duration; 2],
+) {
+    let title = "  the servers' CPU time per device";
+    interleave_in(" ns", title, targets.map(|target| target.name), rounds, async |index| {
+        let (before, started) = (cpu_times[index](), Instant::now());
+        let rate = rate(targets[index], shape, ROUND).await;
+        1e9 * (cpu_times[index]() - before).div_duration_f64(started.elapsed()) / rate
+    })
+    .await;
 }
 
 /// Measures two systems in turn. Prints their median rates, and the median and range of the rounds' ratios.

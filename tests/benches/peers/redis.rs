@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use berth_tests::process::{Memory, eventually};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -57,6 +58,10 @@ impl Redis {
             let command = encode(name, devices.iter().copied().map(fleet::id_bytes));
             connection.send(command, devices).await;
         })
+    }
+
+    pub fn cpu_time(&self) -> Duration {
+        self.server.cpu_time()
     }
 
     pub fn memory(&self) -> Memory {

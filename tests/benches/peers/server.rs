@@ -2,6 +2,7 @@
 
 use std::net::{SocketAddr, TcpListener};
 use std::process::{Child, Command};
+use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -15,6 +16,10 @@ impl Server {
             panic!("cannot start {program}: {error}; on Debian, install etcd-server and redis-server")
         });
         Self(child)
+    }
+
+    pub fn cpu_time(&self) -> Duration {
+        berth_tests::process::cpu_time(self.0.id())
     }
 
     /// Sends SIGTERM and waits for the process to exit.

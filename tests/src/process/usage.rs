@@ -23,14 +23,18 @@ impl Cluster {
         Memory::of(self.pid(index))
     }
 
-    /// User and system time of the node's process.
     pub fn cpu_time(&self, index: usize) -> Duration {
-        let stat = fs::read_to_string(format!("/proc/{}/stat", self.pid(index))).expect("a process");
-        // The times are the 12th and 13th fields after the name, which can contain spaces.
-        let (_, fields) = stat.rsplit_once(')').expect("a process name");
-        let times = fields.split_whitespace().skip(11).take(2);
-        CLOCK_TICK * times.map(|ticks| ticks.parse::<u32>().expect("a number of ticks")).sum::<u32>()
+        cpu_time(self.pid(index))
     }
+}
+
+/// Returns the user and system time of a process.
+pub fn cpu_time(pid: u32) -> Duration {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).expect("a process");
+    // The times are the 12th and 13th fields after the name, which can contain spaces.
+    let (_, fields) = stat.rsplit_once(')').expect("a process name");
+    let times = fields.split_whitespace().skip(11).take(2);
+    CLOCK_TICK * times.map(|ticks| ticks.parse::<u32>().expect("a number of ticks")).sum::<u32>()
 }
 
 impl Memory {
