@@ -49,7 +49,8 @@ async function main() {
     await cluster.berth(`migrate create --hub ${HUBS.test} --percent 50% --to prod-1 --cut-over`);
     const args = [
       ...['--config-file', cluster.write('schemathesis.toml', CONFIG), 'run'],
-      ...[`http://${cluster.address(0)}/v1/openapi.json`, '--phases', 'coverage,fuzzing', '--workers', '2'],
+      // Hypothesis calls `ast.parse`, which is not thread-safe in Python 3.11. A second worker can crash it.
+      ...[`http://${cluster.address(0)}/v1/openapi.json`, '--phases', 'coverage,fuzzing', '--workers', '1'],
       ...['--seed', process.env.BERTH_SEED ?? '1', '--max-examples', process.env.BERTH_ROUNDS ?? '8'],
       ...['--suppress-health-check', 'all', '--request-timeout', '60', '--no-color'],
     ];
