@@ -30,33 +30,26 @@ pub async fn run(binary: &str, options: &crate::Options) {
     let calls = [lookup(&[address]).await, lookup(&nodes).await];
     let names = ["agent", "node"];
 
-    load::interleave_in(
-        " µs",
-        "one caller's median latency over HTTP",
-        names,
-        options.rounds,
-        async |index| {
-            let mut times = Vec::new();
-            for device in 0..3_000 {
-                let (connection, started) =
-                    (if index == 0 { 0 } else { device % nodes.len() }, Instant::now());
-                calls[index](connection, vec![device as u64 % options.devices]).await;
-                times.push(started.elapsed().as_secs_f64() * 1e6);
-            }
-            median(&times)
-        },
-    )
+    load::interleave(" µs", "one caller's median latency over HTTP", &names, options.rounds, async |index| {
+        let mut times = Vec::new();
+        for device in 0..3_000 {
+            let (connection, started) = (if index == 0 { 0 } else { device % nodes.len() }, Instant::now());
+            calls[index](connection, vec![device as u64 % options.devices]).await;
+            times.push(started.elapsed().as_secs_f64() * 1e6);
+        }
+        median(&times)
+    })
     .await;
     // A node closes connections that stay silent.
     let calls = [lookup(&[address]).await, lookup(&nodes).await];
-    println!("lookups over HTTP, 256 callers; only the nodes count as servers");
     let target = |index: usize| load::Target {
         name: names[index],
         devices: options.devices,
         call: calls[index].clone(),
     };
-    let cpu_time = || directory.cpu_time();
-    load::compare_cpu(load::UNARY, options.rounds, [&target(0), &target(1)], [&cpu_time, &cpu_time]).await;
+    let cpu_time = |_| Box::new(|| directory.cpu_time()) as load::CpuTime;
+    let title = "lookups over HTTP, 256 callers; only the nodes count as servers";
+    load::compare(title, load::UNARY, options.rounds, &[0, 1].map(target), &[0, 1].map(cpu_time)).await;
 }
 
 /// Gives each caller an HTTP/1.1 connection to one of the servers.

@@ -27,13 +27,13 @@ pub async fn run(binary: &str, options: &crate::Options) {
         (options.rounds, |with: bool, stalled| Streams::open(&leader, if with { 100 } else { 0 }, stalled));
 
     let title = "median delay from a write's response to its event, and of a linearizable lookup";
-    load::interleave_in(" µs", title, ["event", "lookup"], rounds, async |index| {
+    load::interleave(" µs", title, &["event", "lookup"], rounds, async |index| {
         latency(&client, index == 0).await
     })
     .await;
     let title =
         "lookups at 1,000 writes per second: 99th percentile, with 100 streams of which 50 are stalled";
-    load::interleave_in(" µs", title, ["streams", "none"], rounds, async |index| {
+    load::interleave(" µs", title, &["streams", "none"], rounds, async |index| {
         let _streams = streams(index == 0, 50).await;
         lookup_tail(&client).await
     })
@@ -42,14 +42,14 @@ pub async fn run(binary: &str, options: &crate::Options) {
     let cli = directory.cluster.cli(directory.cluster.leader().await);
     let last_flip = std::cell::Cell::new(0);
     let title = "a cut-over of all devices: commit time, with 100 streams";
-    load::interleave_in(" µs", title, ["streams", "none"], rounds, async |index| {
+    load::interleave(" µs", title, &["streams", "none"], rounds, async |index| {
         let (took, revision) = flip(&client, &cli, streams(index == 0, 0)).await;
         last_flip.set(revision);
         took
     })
     .await;
     let flip = last_flip.get();
-    load::interleave("devices per second", ["flip", "export"], rounds, async |index| {
+    load::interleave("/s", "devices per second", &["flip", "export"], rounds, async |index| {
         let started = Instant::now();
         let devices = match index {
             0 => count_events(&client, Start::AfterRevision(flip - 1), Vec::new(), flip).await,
@@ -92,10 +92,10 @@ async fn full_table(binary: &str, options: &crate::Options) {
         tokio::time::sleep(load::SETTLE).await;
         memory.push(directory.memory().resident as f64 / MIB);
         if mib > 1 {
-            load::interleave_in(
+            load::interleave(
                 " µs",
                 "one device's history in a full table, and an export",
-                ["history", "export"],
+                &["history", "export"],
                 options.rounds,
                 async |index| {
                     let started = Instant::now();

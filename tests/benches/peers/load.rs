@@ -23,6 +23,9 @@ const WARM_UP: Duration = Duration::from_millis(500);
 /// Makes one call about the given devices and checks the response. The first argument selects the connection.
 pub type Call = Arc<dyn Fn(usize, Vec<u64>) -> BoxFuture<'static, ()> + Send + Sync>;
 
+/// Reads the total CPU time of a system's servers.
+pub type CpuTime<'a> = Box<dyn Fn() -> Duration + 'a>;
+
 #[derive(Clone, Copy)]
 pub struct Shape {
     pub callers: usize,
@@ -64,59 +67,74 @@ pub async fn unary<Response: Message + Default>(
     Response::decode(response).unwrap()
 }
 
-/// Warms up the targets, then compares their rates.
-pub async fn compare(title: &str, shape: Shape, rounds: u32, targets: [&Target; 2]) {
+/// Warms up the targets, then compares their rates. `cpu_times` is empty, or reads the CPU time of each target's servers.
+pub async fn compare(title: &str, shape: Shape, rounds: u32, targets: &[Target], cpu_times: &[CpuTime<'_>]) {
     for target in targets {
         rate(target, shape, WARM_UP).await;
     }
-    let names = targets.map(|target| target.name);
-    interleave(title, names, rounds, async |index| rate(targets[index], shape, ROUND).await).await;
-}
-
-/// Compares the CPU time that the targets' servers spend on each device. `cpu_times` reads their totals.
-pub async fn compare_cpu(
-    shape: Shape,
-    rounds: u32,
-    targets: [&Target; 2],
-    cpu_times: [&dyn Fn() -> Duration; 2],
-) {
-    let title = "  the servers' CPU time per device";
-    interleave_in(" ns", title, targets.map(|target| target.name), rounds, async |index| {
-        let (before, started) = (cpu_times[index](), Instant::now());
-        let rate = rate(targets[index], shape, ROUND).await;
-        1e9 * (cpu_times[index]() - before).div_duration_f64(started.elapsed()) / rate
+    let results = run_rounds(targets.len(), rounds, async |index| {
+        let cpu_time = || cpu_times.get(index).map(|read| read()).unwrap_or_default();
+        let (before, started) = (cpu_time(), Instant::now());
+        let rate = rate(&targets[index], shape, ROUND).await;
+        [rate, 1e9 * (cpu_time() - before).div_duration_f64(started.elapsed()) / rate]
     })
     .await;
+    let names = Vec::from_iter(targets.iter().map(|target| target.name));
+    report("/s", title, &names, &results, 0);
+    if !cpu_times.is_empty() {
+        report(" ns", "  the servers' CPU time per device", &names, &results, 1);
+    }
 }
 
-/// Measures two systems in turn. Prints their median rates, and the median and range of the rounds' ratios.
-pub async fn interleave(title: &str, names: [&str; 2], rounds: u32, rate: impl AsyncFn(usize) -> f64) {
-    interleave_in("/s", title, names, rounds, rate).await;
-}
-
-/// Like [`interleave`], for figures in another unit.
-pub async fn interleave_in(
+/// Measures systems in turn, and prints the results.
+pub async fn interleave(
     unit: &str,
     title: &str,
-    names: [&str; 2],
+    names: &[&str],
     rounds: u32,
-    rate: impl AsyncFn(usize) -> f64,
+    figure: impl AsyncFn(usize) -> f64,
 ) {
-    let mut rates = [Vec::new(), Vec::new()];
+    let results = run_rounds(names.len(), rounds, async |index| [figure(index).await]).await;
+    report(unit, title, names, &results, 0);
+}
+
+/// Returns the figures of each system in each round.
+pub async fn run_rounds<const N: usize>(
+    systems: usize,
+    rounds: u32,
+    mut measure: impl AsyncFnMut(usize) -> [f64; N],
+) -> Vec<Vec<[f64; N]>> {
+    let mut results = vec![Vec::new(); systems];
     for round in 0..rounds as usize {
-        // Alternate the order, so that a drift in the machine's speed favours neither system.
-        for index in [round % 2, 1 - round % 2] {
-            rates[index].push(rate(index).await);
+        // Rotate the order, so that a drift in the machine's speed favours no system.
+        for index in (round..round + systems).map(|turn| turn % systems) {
+            results[index].push(measure(index).await);
         }
     }
+    results
+}
+
+/// Prints each system's median of one figure. Then prints the median and range of the rounds' ratios: each system
+/// against the last, and the first against the others.
+pub fn report<const N: usize>(
+    unit: &str,
+    title: &str,
+    names: &[&str],
+    results: &[Vec<[f64; N]>],
+    figure: usize,
+) {
+    let values = |system: usize| results[system].iter().map(move |round| round[figure]);
     println!("{title}");
-    for (name, rates) in names.iter().zip(&rates) {
-        println!("  {name:<10} {:>10.0}{unit}", median(rates));
+    for (system, name) in names.iter().enumerate() {
+        println!("  {name:<10} {:>10.0}{unit}", median(&Vec::from_iter(values(system))));
     }
-    let mut ratios: Vec<f64> = rates[0].iter().zip(&rates[1]).map(|(a, b)| a / b).collect();
-    ratios.sort_by(f64::total_cmp);
-    let (low, high) = (ratios[0], ratios[ratios.len() - 1]);
-    println!("  {}: {:.2} ({low:.2} to {high:.2})", names.join(" / "), median(&ratios));
+    let last = names.len() - 1;
+    for (a, b) in (0..last).map(|a| (a, last)).chain((1..last).map(|b| (0, b))) {
+        let mut ratios = Vec::from_iter(values(a).zip(values(b)).map(|(a, b)| a / b));
+        ratios.sort_by(f64::total_cmp);
+        let (low, high) = (ratios[0], ratios[ratios.len() - 1]);
+        println!("  {} / {}: {:.2} ({low:.2} to {high:.2})", names[a], names[b], median(&ratios));
+    }
 }
 
 /// Returns the devices per second of one round.

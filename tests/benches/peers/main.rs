@@ -37,7 +37,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 /// Compare Berth with etcd, Redis and a bare gRPC service
 #[derive(Parser)]
 struct Options {
-    /// Measurements to run; by default, all except `huge`
+    /// Measurements to run; by default, all except `growth` and `huge`
     measurements: Vec<Measurement>,
     /// Number of devices
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
@@ -45,9 +45,9 @@ struct Options {
     /// Rounds per comparison
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..))]
     rounds: u32,
-    /// Compare with another `berth` binary instead of etcd, Redis and the echo service
+    /// Include another `berth` binary in the comparisons; it is listed under its file name
     #[arg(long, value_name = "PATH")]
-    baseline: Option<String>,
+    baseline: Vec<String>,
     /// `cargo bench` passes this flag.
     #[arg(long, hide = true)]
     bench: bool,
@@ -79,14 +79,33 @@ enum Measurement {
     History,
     /// Import, restart and catch-up with 10 times the devices
     Large,
+    /// One node with 10 times the devices: import and start, against the baseline
+    Growth,
     /// One node with 100 times the devices
     Huge,
+}
+
+/// A `berth` binary under comparison.
+struct Build {
+    name: &'static str,
+    binary: String,
+}
+
+impl Build {
+    fn baseline(path: &str) -> Self {
+        Self { name: path.rsplit('/').next().unwrap_or(path).to_owned().leak(), binary: path.to_owned() }
+    }
+
+    fn names(builds: &[Self]) -> Vec<&'static str> {
+        builds.iter().map(|build| build.name).collect()
+    }
 }
 
 impl Options {
     fn includes(&self, measurement: Measurement) -> bool {
         self.measurements.contains(&measurement)
-            || (self.measurements.is_empty() && measurement != Measurement::Huge)
+            || (self.measurements.is_empty()
+                && !matches!(measurement, Measurement::Growth | Measurement::Huge))
     }
 
     fn includes_any(&self, measurements: &[Measurement]) -> bool {
@@ -100,9 +119,11 @@ async fn main() {
     let binary = berth_tests::process::binary_under_test(
         option_env!("CARGO_BIN_EXE_berth_under_test").unwrap_or_default(),
     );
-    compare::run(&binary, &options).await;
-    if let Some(baseline) = options.baseline.as_ref().filter(|_| options.includes(Measurement::Import)) {
-        compare::imports([&binary, baseline], &options).await;
+    let mut builds = vec![Build { name: "Berth", binary: binary.clone() }];
+    builds.extend(options.baseline.iter().map(|path| Build::baseline(path)));
+    compare::run(&builds, &options).await;
+    if builds.len() > 1 && options.includes(Measurement::Import) {
+        compare::imports(&builds, &options).await;
     }
     if options.includes(Measurement::Agent) {
         agent::run(&binary, &options).await;
@@ -118,6 +139,9 @@ async fn main() {
     }
     if options.includes(Measurement::Large) {
         scale::large(&binary, options.devices).await;
+    }
+    if options.includes(Measurement::Growth) {
+        scale::growth(&builds, &options).await;
     }
     if options.includes(Measurement::Huge) {
         scale::huge(&binary, &options).await;

@@ -5,14 +5,16 @@ use std::time::{Duration, Instant};
 use berth_tests::process::{Cluster, Health};
 use futures_util::future::join_all;
 
-use crate::Options;
 use crate::directory::Directory;
 use crate::load::{self, ONE_CALLER, Target, UNARY};
+use crate::{Build, Options};
 
 const LEARNERS: usize = 3;
 const LEARNER_ROUND: Duration = Duration::from_secs(5);
 /// Devices per file, which limits the disk space that an import needs.
 const FILE_DEVICES_MAX: u64 = 10_000_000;
+/// Under light load, a node checkpoints when 3.1% of its devices have changed. This is the longest replay then.
+const CHANGED_PERCENT: u64 = 3;
 
 /// Imports ten times `devices`, restarts the cluster, and adds a node.
 pub async fn large(binary: &str, devices: u64) {
@@ -29,8 +31,7 @@ pub async fn large(binary: &str, devices: u64) {
     (0..3).for_each(|node| assert!(directory.cluster.stop(node).success()));
     let stopped = start_all(&mut directory.cluster).await;
     println!("restart after SIGTERM: {stopped:.1} s; {}", directory.memory());
-    // Under light load, a node checkpoints when 3.1% of its devices have changed. This is the longest replay then.
-    directory.import(total..total + total * 3 / 100).await;
+    directory.import(total..total + total * CHANGED_PERCENT / 100).await;
     (0..3).for_each(|node| directory.cluster.kill(node));
     let after_changes = start_all(&mut directory.cluster).await;
     for (moment, seconds) in
@@ -47,6 +48,48 @@ pub async fn large(binary: &str, devices: u64) {
     load::rate(&target, load::BATCH, Duration::from_secs(1)).await;
 }
 
+/// Imports ten times the devices into a new node in each round. Then restarts the nodes of the last round.
+pub async fn growth(builds: &[Build], options: &Options) {
+    let (&Options { devices, rounds, .. }, names) = (options, Build::names(builds));
+    let (total, mut nodes) = (10 * devices, Vec::from_iter(builds.iter().map(|_| None)));
+    let imports = load::run_rounds(builds.len(), rounds, async |build| {
+        nodes[build] = None;
+        let node = nodes[build].insert(Directory::start(&builds[build].binary, 1, None).await);
+        let first = node.import(0..devices).await;
+        let all = first + node.import(devices..total).await;
+        // A running node would write its checkpoint during the next measurement.
+        assert!(node.cluster.stop(0).success());
+        let (first, all) = (devices as f64 / first.as_secs_f64(), total as f64 / all.as_secs_f64());
+        [all, 100.0 * all / first]
+    })
+    .await;
+    load::report("/s", &format!("one node: import of {total} devices"), &names, &imports, 0);
+    load::report("%", "  against the rate of the first tenth", &names, &imports, 1);
+
+    let mut nodes = Vec::from_iter(nodes.into_iter().flatten());
+    for is_crash in [false, true] {
+        for node in &mut nodes {
+            start_all(&mut node.cluster).await;
+            if is_crash {
+                node.import(total..total + total * CHANGED_PERCENT / 100).await;
+            }
+        }
+        let starts = load::run_rounds(builds.len(), rounds, async |build| {
+            let cluster = &mut nodes[build].cluster;
+            if is_crash {
+                cluster.kill(0)
+            } else {
+                assert!(cluster.stop(0).success())
+            }
+            [1e3 * start_all(cluster).await]
+        })
+        .await;
+        let title = if is_crash { "start after changes to 3% and kill -9" } else { "start after SIGTERM" };
+        load::report(" ms", title, &names, &starts, 0);
+        nodes.iter_mut().for_each(|node| node.cluster.kill(0));
+    }
+}
+
 /// Returns the seconds until all nodes serve lookups.
 async fn start_all(cluster: &mut Cluster) -> f64 {
     let started = Instant::now();
@@ -60,17 +103,20 @@ pub async fn huge(binary: &str, options: &Options) {
     let (mut targets, mut directories) = (Vec::new(), Vec::new());
     for (name, devices) in [("huge", 100 * options.devices), ("usual", options.devices)] {
         let directory = Directory::start(binary, 1, None).await;
-        let mut elapsed = Duration::ZERO;
+        let mut first_time = None;
         for first in (0..devices).step_by(FILE_DEVICES_MAX as usize) {
             let end = devices.min(first + FILE_DEVICES_MAX);
-            elapsed += directory.import(first..end).await;
-            println!("{end} devices after {elapsed:.0?}: {}", directory.memory());
+            let time = directory.import(first..end).await;
+            let ratio = first_time.get_or_insert(time).div_duration_f64(time);
+            println!(
+                "up to {end} devices in {time:.0?}, {ratio:.2} of the first rate: {}",
+                directory.memory()
+            );
         }
         targets.push(Target { name, devices, call: directory.lookup().await });
         directories.push(directory);
     }
-    load::compare("lookups on one node, 4 x 64 callers", UNARY, options.rounds, [&targets[0], &targets[1]])
-        .await;
+    load::compare("lookups on one node, 4 x 64 callers", UNARY, options.rounds, &targets, &[]).await;
     let directory = &mut directories[0];
     println!("after the lookups: {}", directory.memory());
     assert!(directory.cluster.stop(0).success());
