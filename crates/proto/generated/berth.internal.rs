@@ -1427,6 +1427,35 @@ pub struct ReadIndexResponse {
     #[prost(message, optional, tag = "2")]
     pub sample: ::core::option::Option<StateSample>,
 }
+/// Asks whether the node is still in the caller's term.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BarrierRequest {
+    /// Counts the requests of one stream.
+    #[prost(uint64, tag = "1")]
+    pub sequence: u64,
+    /// The caller's term after its reads arrived.
+    #[prost(uint64, tag = "2")]
+    pub term: u64,
+    /// Set if the caller is a follower and needs a read index. Otherwise the caller is the leader.
+    #[prost(bool, tag = "3")]
+    pub wants_index: bool,
+    /// As in `ReadIndexRequest`.
+    #[prost(uint64, optional, tag = "4")]
+    pub applied_index: ::core::option::Option<u64>,
+}
+/// Response to `BarrierRequest`.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BarrierResponse {
+    /// The sequence number of the request.
+    #[prost(uint64, tag = "1")]
+    pub sequence: u64,
+    /// True if the node is in the requested term. A follower that is refused calls `ReadIndex`.
+    #[prost(bool, tag = "2")]
+    pub confirmed: bool,
+    /// Set if the request asked for it and is confirmed.
+    #[prost(message, optional, tag = "3")]
+    pub index: ::core::option::Option<ReadIndexResponse>,
+}
 /// Request for `FetchSnapshot`.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FetchSnapshotRequest {}
@@ -2073,6 +2102,31 @@ pub mod peer_service_client {
                 .insert(GrpcMethod::new("berth.internal.PeerService", "ReadIndex"));
             self.inner.unary(req, path, codec).await
         }
+        /// Confirms reads at less cost than `Append` and `ReadIndex`. The node responds at once and in request order.
+        pub async fn barrier(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<Message = super::BarrierRequest>,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::BarrierResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/berth.internal.PeerService/Barrier",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("berth.internal.PeerService", "Barrier"));
+            self.inner.streaming(req, path, codec).await
+        }
         /// Streams the latest checkpoint to a node that lost its pages but kept its log. The framing matches
         /// `InstallSnapshot`.
         pub async fn fetch_snapshot(
@@ -2203,6 +2257,17 @@ pub mod peer_service_server {
             tonic::Response<super::ReadIndexResponse>,
             tonic::Status,
         >;
+        /// Server streaming response type for the Barrier method.
+        type BarrierStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::BarrierResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Confirms reads at less cost than `Append` and `ReadIndex`. The node responds at once and in request order.
+        async fn barrier(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::BarrierRequest>>,
+        ) -> std::result::Result<tonic::Response<Self::BarrierStream>, tonic::Status>;
         /// Server streaming response type for the FetchSnapshot method.
         type FetchSnapshotStream: tonic::codegen::tokio_stream::Stream<
                 Item = std::result::Result<super::SnapshotPart, tonic::Status>,
@@ -2700,6 +2765,54 @@ pub mod peer_service_server {
                                 max_encoding_message_size,
                             );
                         let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/berth.internal.PeerService/Barrier" => {
+                    #[allow(non_camel_case_types)]
+                    struct BarrierSvc<T: PeerService>(pub Arc<T>);
+                    impl<
+                        T: PeerService,
+                    > tonic::server::StreamingService<super::BarrierRequest>
+                    for BarrierSvc<T> {
+                        type Response = super::BarrierResponse;
+                        type ResponseStream = T::BarrierStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                tonic::Streaming<super::BarrierRequest>,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as PeerService>::barrier(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = BarrierSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
                         Ok(res)
                     };
                     Box::pin(fut)

@@ -222,6 +222,7 @@ impl PeerPort {
 #[tonic::async_trait]
 impl PeerService for PeerPort {
     type AppendStreamStream = BoxStream<'static, Result<pb::AppendResponse, Status>>;
+    type BarrierStream = BoxStream<'static, Result<pb::BarrierResponse, Status>>;
     type FetchSnapshotStream = BoxStream<'static, Result<pb::SnapshotPart, Status>>;
 
     async fn hello(&self, request: Request<pb::HelloRequest>) -> Result<Response<pb::HelloResponse>, Status> {
@@ -422,6 +423,13 @@ impl PeerService for PeerPort {
         self.work.record_peer_read();
         let sample = self.links.detector().sample_for(request.get_ref().applied_index);
         Ok(Response::new(pb::ReadIndexResponse { at: Some(wire::position(&log_id)), sample }))
+    }
+
+    async fn barrier(
+        &self,
+        _request: Request<Streaming<pb::BarrierRequest>>,
+    ) -> Result<Response<Self::BarrierStream>, Status> {
+        Err(Status::unimplemented(""))
     }
 
     async fn forward(
