@@ -332,14 +332,15 @@ impl RaftNode {
     pub fn wait_for_stop(&self) -> BoxFuture<'_, NodeStopReason> {
         Box::pin(async move {
             let mut expulsion = self.identity_store.expulsion();
-            let mut metrics = self.raft.metrics();
+            // The full metrics change with every Raft event, and would wake this task for each. This channel changes
+            // rarely, and it closes right after Raft has published its error.
+            let mut server = self.raft.server_metrics();
             loop {
-                if let Err(fatal) = &metrics.borrow_watched().running_state {
-                    return NodeStopReason::Failed(fatal.to_string());
-                }
                 tokio::select! {
-                    changed = metrics.changed() => if changed.is_err() {
-                        return NodeStopReason::Failed("its core task exited".to_owned());
+                    changed = server.changed() => if changed.is_err() {
+                        let fatal = self.raft.metrics().borrow_watched().running_state.clone().err();
+                        let cause = fatal.map_or_else(|| "its core task exited".to_owned(), |fatal| fatal.to_string());
+                        return NodeStopReason::Failed(cause);
                     },
                     rejection = expulsion.wait_for(Option::is_some) => {
                         match rejection.ok().and_then(|rejection| rejection.clone()) {
