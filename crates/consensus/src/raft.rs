@@ -15,6 +15,7 @@ mod adaptor;
 mod assemble;
 mod barrier;
 pub mod bootstrap;
+mod broken;
 pub mod dial;
 mod discovery;
 pub mod disk_space;

@@ -5,7 +5,8 @@
 //! A read arrives. Afterwards, the leader of term `T` supplies a read index, and each member of a quorum shows that
 //! its own term is still `T`. The order of these steps does not matter.
 //!
-//! - The read index covers every entry that was committed in a term up to `T` before the read arrived.
+//! - The read index covers every entry that any node had applied in a term up to `T` before the read arrived. Only an
+//!   applied entry can have been acknowledged or read.
 //! - A commit in a later term needs a quorum that has stored that term. Two quorums intersect, and a node's term never
 //!   falls while its disk keeps what it has synced. No such commit can therefore precede the read.
 //!
@@ -18,6 +19,17 @@
 //!
 //! A quorum is a majority of every voter set in the leader's membership, so the argument also holds during a
 //! membership change.
+//!
+//! # The read index
+//!
+//! The leader's read index is the later of two positions:
+//!
+//! - The last entry that it has applied. This must be an entry of its own term, because only such an entry follows all
+//!   that earlier leaders have committed. Until then, the leader asks openraft for the commit position.
+//! - The highest commit position that it has sent to a peer. A peer can apply an entry before the leader does, and
+//!   serve it to a reader. The leader records the position before the message leaves.
+//!
+//! openraft's metrics are no substitute for the second position, because openraft sends it before it reports it.
 //!
 //! # Reverted disks
 //!
@@ -42,11 +54,13 @@ use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::raft::linearizable_read::LinearizerOption;
 use parking_lot::Mutex;
 
+use super::broken::is_broken;
 use super::heartbeats::{is_quorum, vote_and_voters};
 use super::machine::Raft;
 use super::network::PeerLinks;
 use super::quorum::current_role;
 use super::read_index::{ReadBarrier, ReadError, Role};
+use super::status::Leadership;
 
 /// Maximum successive leaders that one read tries.
 const LEADERS_MAX: usize = 8;
@@ -116,11 +130,25 @@ impl RaftBarrier {
         Ok((read_at.committed_leader_id().term == term && is_pair_quorum()).then_some(read_at))
     }
 
+    /// Returns the read index if this node leads and has applied an entry of its term.
+    fn local_index(&self) -> Option<LogId> {
+        let leadership = Leadership::from_raft(self.id, &self.raft);
+        let term = leadership.filter(|known| known.leader == self.id || is_broken("read_role"))?.term;
+        // The samples are never behind the state that readers see.
+        let applied = self.links.detector().applied()?;
+        let sent = self.links.sent_commit().filter(|_| !is_broken("read_applied"));
+        let is_own_term = applied.committed_leader_id().term == term || is_broken("read_term");
+        (is_own_term && self.term() == term).then(|| sent.map_or(applied, |sent| sent.max(applied)))
+    }
+
     /// Returns the leader's read index, which is in its own term.
     ///
     /// openraft skips its quorum round while the lease is valid. Safety does not depend on that lease, because the
     /// caller confirms the index.
     async fn unconfirmed_index(&self) -> Result<LogId, ReadError> {
+        if let Some(index) = self.local_index() {
+            return Ok(index);
+        }
         let linearizer = self.raft.get_read_linearizer(LinearizerOption::new(None, true)).await;
         Ok(*linearizer.map_err(read_error)?.read_log_id().log_id())
     }

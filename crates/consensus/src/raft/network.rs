@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 
 use berth_proto::internal as pb;
 use berth_proto::internal::peer_service_client::PeerServiceClient;
-use berth_store::raft::{BerthNode, LogId, Vote};
-use openraft::raft::AppendEntriesResponse;
+use berth_store::raft::{BerthConfig, BerthNode, LogId, Vote};
+use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use parking_lot::Mutex;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
@@ -58,6 +58,7 @@ pub struct PeerLinks {
     channels: Mutex<HashMap<(String, Lane), Channel>>,
     snapshot_bytes_per_second: Option<u64>,
     acks: HeartbeatAcks,
+    sent_commit: Mutex<Option<LogId>>,
     health: LinkHealth,
     addresses: AddressBook,
     reversions: LogReversions,
@@ -131,6 +132,7 @@ impl PeerLinks {
             channels,
             snapshot_bytes_per_second,
             acks,
+            sent_commit: Mutex::default(),
             health: LinkHealth::default(),
             addresses: AddressBook::default(),
             reversions: LogReversions::default(),
@@ -150,6 +152,19 @@ impl PeerLinks {
     #[must_use]
     pub fn acks(&self) -> &HeartbeatAcks {
         &self.acks
+    }
+
+    /// Returns the highest commit position that this process has sent to a peer.
+    pub(super) fn sent_commit(&self) -> Option<LogId> {
+        *self.sent_commit.lock()
+    }
+
+    /// Encodes an append or a heartbeat that is about to be sent, and records its commit position.
+    fn encode_append(&self, request: AppendEntriesRequest<BerthConfig>) -> pb::AppendRequest {
+        let mut sent = self.sent_commit.lock();
+        *sent = request.leader_commit.max(*sent);
+        drop(sent);
+        wire::append_request(request)
     }
 
     #[must_use]

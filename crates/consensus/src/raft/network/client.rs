@@ -94,7 +94,7 @@ impl RaftNetworkV2<BerthConfig> for PeerClient {
     ) -> Result<AppendEntriesResponse<BerthConfig>, RPCError<BerthConfig>> {
         self.check_quorum()?;
         let (vote, prev_log_id) = (request.vote, request.prev_log_id);
-        let request = self.links.with_envelope(self.target, wire::append_request(request));
+        let request = self.links.with_envelope(self.target, self.links.encode_append(request));
         let mut client = self.client(Lane::Control)?;
         let (links, target, sent_at) = (Arc::clone(&self.links), self.target, Instant::now());
         let progress = links.reversions.progress(target);
@@ -152,7 +152,9 @@ impl RaftNetworkV2<BerthConfig> for PeerClient {
             self.check_quorum()?;
             let (links, target, term) = (Arc::clone(&self.links), self.target, first.vote.leader_id.term);
             let progress = links.reversions.progress(target);
-            let requests = end_when_stuck(stream::iter([first]).chain(input)).map(wire::append_request);
+            let sender = Arc::clone(&links);
+            let requests = end_when_stuck(stream::iter([first]).chain(input))
+                .map(move |request| sender.encode_append(request));
             let request = self.links.with_envelope(self.target, requests);
             let mut client = self.client(Lane::Entries)?;
             let open = self.call_with_timeout(
