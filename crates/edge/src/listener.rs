@@ -71,7 +71,7 @@ use receive::DecodePools;
 use rpc_metrics::RpcMetrics;
 use services::{DispatchFuture, Dispatcher};
 
-/// Maximum number of connections to the peer port. Each peer opens up to six.
+/// Maximum number of connections to the peer port. Each peer opens up to eight.
 const PEER_CONNECTIONS_MAX: usize = 256;
 /// Maximum number of connections to the peer port from one address.
 const PEER_CONNECTIONS_PER_ADDRESS: usize = 128;

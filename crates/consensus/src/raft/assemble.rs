@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use berth_edge::listener;
 use berth_store::log::LogStore;
 use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, pending};
 
 use super::barrier::RaftBarrier;
 use super::bootstrap::{ResolvedNode, resolve_node};
@@ -30,6 +31,8 @@ pub(super) struct RaftParts {
     pub(super) membership: MembershipManager,
     pub(super) grouper: Grouper,
     pub(super) reads: ReadIndex,
+    /// Serves `reads`. The caller spawns it.
+    pub(super) read_task: BoxFuture<'static, ()>,
     pub(super) links: Arc<PeerLinks>,
     pub(super) forwarded: Arc<OnceLock<ForwardHandlers>>,
     pub(super) disk_space: Arc<LocalDiskSpace>,
@@ -43,6 +46,7 @@ pub(super) async fn assemble(
     log: LogStore,
     machine: RaftMachine,
     view: Arc<dyn MachineView>,
+    stop_reads: BoxFuture<'static, ()>,
 ) -> Result<RaftParts, RaftStartError> {
     let RaftNodeOptions {
         start,
@@ -88,14 +92,19 @@ pub(super) async fn assemble(
         .map_err(|fatal| RaftStartError::Fatal(fatal.to_string()))?;
     let membership =
         MembershipManager::new(raft.clone(), Arc::clone(&view), Arc::clone(&clock), audit.clone());
-    let barrier = Arc::new(RaftBarrier::new(raft.clone(), Arc::clone(&links), term));
-    let reads = ReadIndex::start(Arc::clone(&barrier), view.applied(), Arc::clone(&work));
+    let new_barrier = || Arc::new(RaftBarrier::new(raft.clone(), Arc::clone(&links), term.clone()));
+    let (reads, read_task) = ReadIndex::new(new_barrier(), view.applied(), Arc::clone(&work), stop_reads);
+    // The reads of peers must not wait for this node's clients.
+    let barrier = new_barrier();
+    let (peer_reads, peer_task) =
+        ReadIndex::new(Arc::clone(&barrier), view.applied(), Arc::clone(&work), pending().boxed());
+    tokio::spawn(peer_task);
     let guard = VoteGuard::start(&raft, Arc::clone(&links), reads.clone()).await;
     port.enable_raft(RaftHandles {
         guard: Arc::clone(&guard),
         raft: raft.clone(),
         membership: membership.clone(),
-        reads: reads.clone(),
+        reads: peer_reads,
         barrier,
     });
     if let Some(members) = initial_members {
@@ -137,5 +146,16 @@ pub(super) async fn assemble(
         work,
         audit,
     );
-    Ok(RaftParts { id: node_id, raft, membership, grouper, reads, links, forwarded, disk_space, guard })
+    Ok(RaftParts {
+        id: node_id,
+        raft,
+        membership,
+        grouper,
+        reads,
+        read_task,
+        links,
+        forwarded,
+        disk_space,
+        guard,
+    })
 }

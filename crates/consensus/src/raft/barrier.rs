@@ -17,6 +17,10 @@
 //! - It received the read itself, and sends its term with the request for the index. With three voters, the follower
 //!   and the leader are then a quorum, and the read takes one round trip.
 //!
+//! Both exchanges use a stream (`network/barrier_stream`). A response names its request, and counts only for the reads
+//! that arrived before that request was sent. The responder checks the caller's envelope, its own term and its vote
+//! guard again for each request, because a stream outlives changes of all three.
+//!
 //! A quorum is a majority of every voter set in the leader's membership, so the argument also holds during a
 //! membership change.
 //!
@@ -47,6 +51,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use berth_proto::internal as pb;
 use berth_store::log::CurrentTerm;
 use berth_store::raft::{BerthConfig, BerthNode, LogId, Vote};
 use openraft::async_runtime::WatchReceiver;
@@ -55,9 +60,9 @@ use openraft::raft::linearizable_read::LinearizerOption;
 use parking_lot::Mutex;
 
 use super::broken::is_broken;
-use super::heartbeats::{is_quorum, vote_and_voters};
+use super::heartbeats::is_quorum;
 use super::machine::Raft;
-use super::network::PeerLinks;
+use super::network::{BarrierStreams, PeerLinks, READ_INDEX_TIMEOUT, no_response};
 use super::quorum::current_role;
 use super::read_index::{ReadBarrier, ReadError, Role};
 use super::status::Leadership;
@@ -67,9 +72,11 @@ const LEADERS_MAX: usize = 8;
 /// If the preferred voters have not responded after this long, the leader also asks the others.
 const HEDGE_AFTER: Duration = Duration::from_millis(25);
 
+/// Each runtime that runs barriers needs its own instance.
 pub struct RaftBarrier {
     raft: Raft,
     links: Arc<PeerLinks>,
+    streams: BarrierStreams,
     id: u64,
     term: CurrentTerm,
     /// True once a barrier has succeeded in this process.
@@ -110,7 +117,16 @@ impl ReadBarrier for RaftBarrier {
 impl RaftBarrier {
     pub(super) fn new(raft: Raft, links: Arc<PeerLinks>, term: CurrentTerm) -> Self {
         let id = *raft.node_id();
-        Self { raft, links, id, term, has_confirmed: AtomicBool::new(false), preferred: Mutex::default() }
+        let streams = BarrierStreams::new(Arc::clone(&links), Arc::clone(links.acks()));
+        Self {
+            raft,
+            links,
+            streams,
+            id,
+            term,
+            has_confirmed: AtomicBool::new(false),
+            preferred: Mutex::default(),
+        }
     }
 
     /// Returns this node's current term.
@@ -119,26 +135,29 @@ impl RaftBarrier {
     }
 
     /// Returns a read index if this node leads in `term`, and forms a quorum with `follower`, which is in that term.
-    pub(super) async fn confirm_with(&self, follower: u64, term: u64) -> Result<Option<LogId>, ReadError> {
-        let is_pair_quorum =
-            || is_quorum(&vote_and_voters(&self.raft).1, |voter| voter == self.id || voter == follower);
-        if term != self.term() || !is_pair_quorum() {
-            return Ok(None);
-        }
-        let read_at = self.unconfirmed_index().await?;
-        // The term or the membership may have changed meanwhile.
-        Ok((read_at.committed_leader_id().term == term && is_pair_quorum()).then_some(read_at))
+    pub(super) fn confirm_with(&self, follower: u64, term: u64) -> Option<LogId> {
+        let (own_term, index) = self.local_index()?;
+        let is_same_term = term == own_term || is_broken("barrier_term");
+        (is_same_term && (self.is_quorum_with(follower) || is_broken("barrier_quorum"))).then_some(index)
     }
 
-    /// Returns the read index if this node leads and has applied an entry of its term.
-    fn local_index(&self) -> Option<LogId> {
+    fn is_quorum_with(&self, peer: u64) -> bool {
+        let metrics = self.raft.server_metrics();
+        let metrics = metrics.borrow_watched();
+        is_quorum(metrics.membership_config.membership().get_joint_config(), |voter| {
+            [self.id, peer].contains(&voter)
+        })
+    }
+
+    /// Returns the term and the read index if this node leads and has applied an entry of its term.
+    fn local_index(&self) -> Option<(u64, LogId)> {
         let leadership = Leadership::from_raft(self.id, &self.raft);
         let term = leadership.filter(|known| known.leader == self.id || is_broken("read_role"))?.term;
         // The samples are never behind the state that readers see.
         let applied = self.links.detector().applied()?;
         let sent = self.links.sent_commit().filter(|_| !is_broken("read_applied"));
         let is_own_term = applied.committed_leader_id().term == term || is_broken("read_term");
-        (is_own_term && self.term() == term).then(|| sent.map_or(applied, |sent| sent.max(applied)))
+        (is_own_term && self.term() == term).then(|| (term, sent.map_or(applied, |sent| sent.max(applied))))
     }
 
     /// Returns the leader's read index, which is in its own term.
@@ -146,7 +165,7 @@ impl RaftBarrier {
     /// openraft skips its quorum round while the lease is valid. Safety does not depend on that lease, because the
     /// caller confirms the index.
     async fn unconfirmed_index(&self) -> Result<LogId, ReadError> {
-        if let Some(index) = self.local_index() {
+        if let Some((_, index)) = self.local_index() {
             return Ok(index);
         }
         let linearizer = self.raft.get_read_linearizer(LinearizerOption::new(None, true)).await;
@@ -165,8 +184,11 @@ impl RaftBarrier {
         let (first, others): (Vec<_>, Vec<_>) =
             peers.partition(|peer| !has_preference || preferred.contains(peer));
         let ask = |peers: Vec<u64>| {
-            for peer in peers {
-                if let Some(node) = membership.get_node(&peer) {
+            // An older release treats the request as a normal heartbeat, which an isolated leader must withhold.
+            for peer in peers.into_iter().filter(|_| !self.links.health().is_isolated()) {
+                if let Some(node) = membership.get_node(&peer)
+                    && !self.streams.request_confirmation(peer, &node.peer_addr, vote)
+                {
                     self.links.request_confirmation(peer, node, vote);
                 }
             }
@@ -186,8 +208,7 @@ impl RaftBarrier {
     }
 
     async fn query_leader(&self, id: u64, leader: BerthNode) -> Result<(LogId, Role), ReadError> {
-        let term = if self.has_confirmed.load(Ordering::Relaxed) { self.term() } else { 0 };
-        match self.links.read_index(id, &leader, term).await {
+        match self.request_index(id, &leader).await {
             // A node that has moved can reach the leader, but receives no entries until the leader finds it.
             Ok(_) if !self.links.health().has_leader_contact() => {
                 let cause = "it has not connected to this node's peer address yet".to_owned();
@@ -204,6 +225,25 @@ impl RaftBarrier {
             }
             Err(status) => Err(ReadError::LeaderUnreachable { leader, cause: status.message().to_owned() }),
         }
+    }
+
+    async fn request_index(&self, id: u64, leader: &BerthNode) -> Result<LogId, tonic::Status> {
+        let term = if self.has_confirmed.load(Ordering::Relaxed) { self.term() } else { 0 };
+        // On the stream, the leader responds at once, so it cannot ask other voters.
+        if term > 0 && self.is_quorum_with(id) {
+            let applied_index = self.links.detector().applied().map(|applied| applied.index);
+            let request = pb::BarrierRequest { term, wants_index: true, applied_index, ..Default::default() };
+            let response = self.streams.exchange(id, &leader.peer_addr, request);
+            match tokio::time::timeout(READ_INDEX_TIMEOUT, response).await {
+                Ok(Ok(pb::BarrierResponse { index: Some(index), .. })) => {
+                    return self.links.accept_index(id, &index);
+                }
+                Ok(_) => {}
+                Err(_) => return Err(no_response(READ_INDEX_TIMEOUT)),
+            }
+        }
+        // Boxing this rare path keeps the future of every other barrier small.
+        Box::pin(self.links.read_index(id, leader, term)).await
     }
 
     /// Reads the leader from the same channel as [`Self::wait_for_new_leader`]. Other metrics channels may be

@@ -1,9 +1,10 @@
 //! The peer client, and openraft's network on top of it.
 //!
 //! Each peer has four connections, so snapshots, entries and forwarded calls never block a heartbeat or a
-//! vote.
+//! vote. Read barriers have further connections.
 
 mod append_stream;
+mod barrier_stream;
 mod client;
 mod hello;
 mod reversions;
@@ -19,9 +20,11 @@ use berth_proto::internal::peer_service_client::PeerServiceClient;
 use berth_store::raft::{BerthConfig, BerthNode, LogId, Vote};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use parking_lot::Mutex;
+use tokio::runtime::Handle;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
+pub(super) use self::barrier_stream::BarrierStreams;
 pub use self::client::{PeerClient, PeerNetwork};
 pub use self::hello::probe_peer;
 use self::reversions::LogReversions;
@@ -42,7 +45,7 @@ pub const PEERS_QUERIED_MAX: usize = 8;
 /// Timeout for opening a stream. A slow start delays only that follower.
 const STREAM_OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a read index request. The leader gives up on its own when its lease expires.
-const READ_INDEX_TIMEOUT: Duration = Duration::from_millis(800);
+pub(super) const READ_INDEX_TIMEOUT: Duration = Duration::from_millis(800);
 /// Admission takes one entry and one membership change.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a forwarded call. It exceeds the leader's timeout for Azure.
@@ -57,7 +60,9 @@ pub struct PeerLinks {
     view: Arc<dyn MachineView>,
     channels: Mutex<HashMap<(String, Lane), Channel>>,
     snapshot_bytes_per_second: Option<u64>,
-    acks: HeartbeatAcks,
+    /// Runs the control connections, whichever runtime uses them first.
+    runtime: Handle,
+    acks: Arc<HeartbeatAcks>,
     sent_commit: Mutex<Option<LogId>>,
     health: LinkHealth,
     addresses: AddressBook,
@@ -123,7 +128,7 @@ impl PeerLinks {
         view: Arc<dyn MachineView>,
         snapshot_bytes_per_second: Option<u64>,
     ) -> Self {
-        let (channels, acks) = (Mutex::default(), HeartbeatAcks::default());
+        let (channels, acks) = (Mutex::default(), Arc::default());
         Self {
             detector: DivergenceDetector::new(view.samples(), Arc::clone(&identity_store)),
             dial,
@@ -131,6 +136,7 @@ impl PeerLinks {
             view,
             channels,
             snapshot_bytes_per_second,
+            runtime: Handle::current(),
             acks,
             sent_commit: Mutex::default(),
             health: LinkHealth::default(),
@@ -150,7 +156,7 @@ impl PeerLinks {
     }
 
     #[must_use]
-    pub fn acks(&self) -> &HeartbeatAcks {
+    pub fn acks(&self) -> &Arc<HeartbeatAcks> {
         &self.acks
     }
 
@@ -200,6 +206,15 @@ impl PeerLinks {
         let request = self.with_envelope(leader, pb::ReadIndexRequest { term, applied_index });
         let response = with_timeout(READ_INDEX_TIMEOUT, client.read_index(request)).await;
         let response = response.inspect_err(|status| self.identity_store.detect_removal(status))?;
+        self.accept_index(leader, &response)
+    }
+
+    /// Returns the position in a response of the leader.
+    pub(super) fn accept_index(
+        &self,
+        leader: u64,
+        response: &pb::ReadIndexResponse,
+    ) -> Result<LogId, Status> {
         // The index means nothing in another history.
         self.detector.compare_sample(leader, response.sample.as_ref());
         self.detector.check_peer(leader)?;
@@ -211,20 +226,16 @@ impl PeerLinks {
     }
 
     /// Sends a heartbeat that only confirms reads, and records its acknowledgement in [`Self::acks`].
-    pub(super) fn request_confirmation(self: &Arc<Self>, peer: u64, node: &BerthNode, vote: Vote) {
-        // An older release treats this as a normal heartbeat, which an isolated leader must withhold.
-        if self.health.is_isolated() {
-            return;
-        }
+    pub(super) fn request_confirmation(&self, peer: u64, node: &BerthNode, vote: Vote) {
         let Ok(mut client) = self.member_client(peer, &node.peer_addr, Lane::Control) else { return };
-        let (links, sent_at) = (Arc::clone(self), Instant::now());
+        let (acks, sent_at) = (Arc::clone(&self.acks), Instant::now());
         let request = self.with_envelope(peer, wire::confirmation_request(vote));
         // The call outlives its barrier, because HTTP/2 closes a connection with many cancelled calls.
         tokio::spawn(async move {
             if let Ok(response) = with_timeout(QUORUM_TIMEOUT, client.append(request)).await
                 && let Ok(AppendEntriesResponse::Success) = wire::from_append_response(response)
             {
-                links.acks.record(peer, vote, sent_at);
+                acks.record(peer, vote, sent_at);
             }
         });
     }
@@ -270,8 +281,11 @@ impl PeerLinks {
     fn member_client(&self, id: u64, addr: &str, lane: Lane) -> Result<Client, String> {
         // The member may not have noticed the divergence yet, and must not count toward this node's quorum.
         self.detector.check_peer(id).map_err(|status| status.message().to_owned())?;
-        let known = self.addresses.moved(id).or_else(|| self.identity_store.peer_addr(id));
-        self.client(known.as_deref().unwrap_or(addr), lane)
+        self.client(self.member_addr(id).as_deref().unwrap_or(addr), lane)
+    }
+
+    fn member_addr(&self, id: u64) -> Option<String> {
+        self.addresses.moved(id).or_else(|| self.identity_store.peer_addr(id))
     }
 
     fn client(&self, addr: &str, lane: Lane) -> Result<Client, String> {
@@ -284,6 +298,7 @@ impl PeerLinks {
                     // Outdated addresses eventually fill the cache. Channels in use are recreated on demand.
                     channels.clear();
                 }
+                let _context = (lane == Lane::Control).then(|| self.runtime.enter());
                 let channel = lazy_channel(&self.dial, addr)?;
                 channels.insert(key, channel.clone());
                 channel
@@ -307,6 +322,10 @@ async fn with_timeout<T>(
 ) -> Result<T, Status> {
     match tokio::time::timeout(timeout, call).await {
         Ok(response) => response.map(Response::into_inner),
-        Err(_) => Err(Status::unavailable(format!("no response within {} ms", timeout.as_millis()))),
+        Err(_) => Err(no_response(timeout)),
     }
+}
+
+pub(super) fn no_response(timeout: Duration) -> Status {
+    Status::unavailable(format!("no response within {} ms", timeout.as_millis()))
 }

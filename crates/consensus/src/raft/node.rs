@@ -1,6 +1,7 @@
 //! Starts and stops Raft, and exposes it to the rest of the server.
 //!
-//! Raft has a dedicated runtime, so client load, large responses or a slow disk cannot starve heartbeats.
+//! Raft has a dedicated runtime, so client load, large responses or a slow disk cannot starve heartbeats. The barriers
+//! of this node's own reads run on the caller's runtime, which saves two hand-offs between threads.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -11,12 +12,14 @@ use berth_store::log::LogStore;
 use berth_store::machine::FIRST_LEVEL;
 use berth_store::raft::BerthNode;
 use bytes::Bytes;
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinHandle;
 use uuid::Uuid;
 
 use super::assemble::{RaftParts, assemble};
@@ -126,6 +129,8 @@ pub struct RaftNode {
     silence_max: Duration,
     /// `None` once the node has stopped.
     runtime: Mutex<Option<Runtime>>,
+    /// The task behind `reads`. It ends when the sender is dropped.
+    read_task: Mutex<Option<(oneshot::Sender<()>, JoinHandle<()>)>>,
 }
 
 impl RaftNode {
@@ -153,8 +158,10 @@ impl RaftNode {
                 return Err(RaftStartError::Fatal("no threads".into()));
             };
             let (silence_max, start) = (silence_max(&options.timing), options.start.clone());
-            let assembled =
-                threads.spawn(assemble(options, Arc::clone(&identity_store), log, machine, view)).await;
+            let (stop_reads, stopped) = oneshot::channel();
+            let assembling =
+                assemble(options, Arc::clone(&identity_store), log, machine, view, stopped.map(drop).boxed());
+            let assembled = threads.spawn(assembling).await;
             let parts = match assembled.unwrap_or_else(|error| Err(RaftStartError::Fatal(error.to_string())))
             {
                 Ok(parts) => parts,
@@ -164,8 +171,18 @@ impl RaftNode {
                     return Err(error);
                 }
             };
-            let RaftParts { id, raft, membership, grouper, reads, links, forwarded, disk_space, guard } =
-                parts;
+            let RaftParts {
+                id,
+                raft,
+                membership,
+                grouper,
+                reads,
+                read_task,
+                links,
+                forwarded,
+                disk_space,
+                guard,
+            } = parts;
             let runtime = Mutex::new(runtime.into_inner());
             Ok(Self {
                 id,
@@ -181,6 +198,7 @@ impl RaftNode {
                 start,
                 silence_max,
                 runtime,
+                read_task: Mutex::new(Some((stop_reads, tokio::spawn(read_task)))),
             })
         })
     }
@@ -493,6 +511,11 @@ impl RaftNode {
     }
 
     async fn stop_threads(&self) {
+        let read_task = self.read_task.lock().take();
+        if let Some((stop, task)) = read_task {
+            drop(stop);
+            let _ = task.await;
+        }
         let runtime = self.runtime.lock().take();
         if let Some(runtime) = runtime {
             let stopping = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(STOP_TIMEOUT));

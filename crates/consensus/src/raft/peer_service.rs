@@ -1,5 +1,6 @@
 //! The gRPC service on the peer port.
 
+mod barrier;
 mod handles;
 
 use std::io;
@@ -25,6 +26,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tower::Service;
 use uuid::Uuid;
 
+use self::barrier::BarrierResponder;
 pub use self::handles::RaftHandles;
 use super::disk_space::LocalDiskSpace;
 use super::identity::{PeerCaller, PeerRejection, read_uuid, rejection_status, uuid_bytes};
@@ -407,8 +409,7 @@ impl PeerService for PeerPort {
             ReadError::NoQuorum(cause) => Status::aborted(cause),
             error => Status::unavailable(error.to_string()),
         };
-        let confirmed = handles.barrier.confirm_with(caller.id, request.get_ref().term).await;
-        let log_id = match confirmed.map_err(to_status)? {
+        let log_id = match handles.barrier.confirm_with(caller.id, request.get_ref().term) {
             Some(log_id) => log_id,
             // Requests from all nodes share one confirmation round.
             None => match handles.reads.confirm().await.map_err(to_status)? {
@@ -427,9 +428,14 @@ impl PeerService for PeerPort {
 
     async fn barrier(
         &self,
-        _request: Request<Streaming<pb::BarrierRequest>>,
+        request: Request<Streaming<pb::BarrierRequest>>,
     ) -> Result<Response<Self::BarrierStream>, Status> {
-        Err(Status::unimplemented(""))
+        let (handles, caller) = self.identify_peer(&request)?;
+        let (metadata, _, requests) = request.into_parts();
+        let (links, work) = (Arc::clone(&self.links), Arc::clone(&self.work));
+        let responder =
+            BarrierResponder { caller: caller.id, metadata, handles: handles.clone(), links, work };
+        Ok(Response::new(requests.map(move |request| responder.respond(&request?)).boxed()))
     }
 
     async fn forward(

@@ -10,8 +10,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use berth_store::raft::{BerthNode, LogId};
+use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::task::JoinSet;
 
 use crate::metrics::WorkMetrics;
 
@@ -78,16 +80,27 @@ pub struct ReadIndex {
 }
 
 impl ReadIndex {
-    /// Spawns the barrier task on the current runtime. The task ends when the last handle is dropped.
-    pub fn start<B: ReadBarrier>(
+    /// Returns a handle and the barrier task. The task ends at `stop`, or when the last handle is dropped.
+    pub fn new<B: ReadBarrier>(
         barrier: Arc<B>,
         applied: watch::Receiver<Option<LogId>>,
         work: Arc<WorkMetrics>,
-    ) -> Self {
+        stop: BoxFuture<'static, ()>,
+    ) -> (Self, BoxFuture<'static, ()>) {
         let (waiters, queue) = mpsc::channel(READ_WAITERS_MAX);
-        let fresh_as_of = Arc::new(Mutex::new(None));
-        tokio::spawn(run(barrier, queue, applied, Arc::clone(&fresh_as_of), work));
-        Self { waiters, fresh_as_of }
+        let reads = Self { waiters, fresh_as_of: Arc::default() };
+        let fresh_as_of = Arc::clone(&reads.fresh_as_of);
+        let task = async move {
+            let mut overlapping = JoinSet::new();
+            tokio::select! {
+                biased;
+                () = run(barrier, queue, applied, fresh_as_of, work, &mut overlapping) => {}
+                () = stop => {}
+            }
+            // A barrier keeps the data directory locked.
+            overlapping.shutdown().await;
+        };
+        (reads, Box::pin(task))
     }
 
     /// Waits until the local state can serve a linearizable read that starts now.
@@ -114,16 +127,23 @@ async fn run<B: ReadBarrier>(
     applied: watch::Receiver<Option<LogId>>,
     fresh_as_of: Arc<Mutex<Option<Instant>>>,
     work: Arc<WorkMetrics>,
+    overlapping: &mut JoinSet<()>,
 ) {
     let permits = Arc::new(Semaphore::new(BARRIERS_MAX));
     let last_duration = Arc::new(Mutex::new(Duration::ZERO));
-    let mut batch = Vec::new();
+    let (mut batch, mut is_shared) = (Vec::new(), false);
     while let Ok(permit) = Arc::clone(&permits).acquire_owned().await
         && (!batch.is_empty() || queue.recv_many(&mut batch, READ_WAITERS_MAX).await > 0)
     {
+        if is_shared {
+            // Let the calls that have already arrived join this barrier. A lone caller does not wait.
+            tokio::task::yield_now().await;
+        }
+        while overlapping.try_join_next().is_some() {}
         let mut waiters = std::mem::take(&mut batch);
         let free = READ_WAITERS_MAX - waiters.len();
         waiters.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(free));
+        is_shared = waiters.len() > 1;
         let sent_at = Instant::now();
         let overlap_at = sent_at + (*last_duration.lock() / OVERLAP_SHARE).clamp(OVERLAP_MIN, OVERLAP_MAX);
         let (barrier, work, last_duration) =
@@ -160,7 +180,7 @@ async fn run<B: ReadBarrier>(
         tokio::select! {
             biased;
             () = &mut round => {}
-            () = overlap => drop(tokio::spawn(round)),
+            () = overlap => drop(overlapping.spawn(round)),
         }
     }
 }
@@ -213,13 +233,23 @@ mod tests {
         }
     }
 
+    fn start(
+        barrier: Arc<MockBarrier>,
+        applied: watch::Receiver<Option<LogId>>,
+        work: Arc<WorkMetrics>,
+    ) -> ReadIndex {
+        let (reads, task) = ReadIndex::new(barrier, applied, work, Box::pin(std::future::pending()));
+        tokio::spawn(task);
+        reads
+    }
+
     #[tokio::test]
     async fn concurrent_reads_share_barriers() {
         let barrier = MockBarrier { permits: Arc::new(Semaphore::new(0)), rounds: Arc::default() };
         let applied = watch::Sender::new(Some(log_id(1, 100)));
         let metrics = MetricsRegistry::new(UNIX_EPOCH);
         let work = Arc::new(metrics.register(WorkMetrics::register));
-        let reads = ReadIndex::start(Arc::new(barrier.clone()), applied.subscribe(), work);
+        let reads = start(Arc::new(barrier.clone()), applied.subscribe(), work);
         let first = tokio::spawn({
             let reads = reads.clone();
             async move { reads.confirm().await }
@@ -264,7 +294,7 @@ mod tests {
         let barrier = Arc::new(MockBarrier { permits: Arc::new(Semaphore::new(0)), rounds: Arc::default() });
         let applied = watch::Sender::new(Some(log_id(1, 100)));
         let work = Arc::new(WorkMetrics::register(&mut Default::default()));
-        let reads = ReadIndex::start(Arc::clone(&barrier), applied.subscribe(), work);
+        let reads = start(Arc::clone(&barrier), applied.subscribe(), work);
         let mut pending = Vec::new();
         for count in 1..=3 {
             let reads = reads.clone();
@@ -288,7 +318,7 @@ mod tests {
             MockBarrier { permits: Arc::new(Semaphore::new(9)), rounds: Arc::new(AtomicUsize::new(7)) };
         let applied = watch::Sender::new(Some(log_id(1, 3)));
         let work = Arc::new(WorkMetrics::register(&mut Default::default()));
-        let reads = ReadIndex::start(Arc::new(barrier), applied.subscribe(), work);
+        let reads = start(Arc::new(barrier), applied.subscribe(), work);
         assert_eq!(reads.confirm().await, Err(ReadError::Behind { index: 7 }));
         assert_eq!(reads.fresh_as_of(), None, "an unconfirmed state is not fresh");
         applied.send_replace(Some(log_id(1, 20)));

@@ -1,5 +1,6 @@
 //! In-process cluster tests with loopback TCP, on-disk logs and a minimal state machine.
 
+mod barriers;
 mod cluster;
 mod links;
 mod machine;

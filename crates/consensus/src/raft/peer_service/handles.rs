@@ -19,6 +19,7 @@ use crate::raft::vote_guard::VoteGuard;
 pub struct RaftHandles {
     pub raft: Raft,
     pub membership: MembershipManager,
+    /// Confirms the reads of peers. Its task runs on Raft's runtime.
     pub reads: ReadIndex,
     pub barrier: Arc<RaftBarrier>,
     pub guard: Arc<VoteGuard>,

@@ -52,6 +52,8 @@ pub struct MemoryMachine {
     applied: Arc<watch::Sender<Option<LogId>>>,
     samples: StateSamples,
     log: LogStore,
+    /// Entries are not applied while a test holds this lock.
+    pub apply_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl MemoryMachine {
@@ -59,7 +61,14 @@ impl MemoryMachine {
     pub fn open(disk: MemoryDisk, log: LogStore) -> Self {
         let state = disk.0.lock().last.as_ref().map(|(_, _, state)| state.clone()).unwrap_or_default();
         let applied = Arc::new(watch::Sender::new(state.applied));
-        Self { state: Arc::new(Mutex::new(state)), disk, applied, samples: StateSamples::default(), log }
+        Self {
+            state: Arc::new(Mutex::new(state)),
+            disk,
+            applied,
+            samples: StateSamples::default(),
+            log,
+            apply_lock: Arc::default(),
+        }
     }
 
     /// Returns the number of snapshots received but not installed.
@@ -86,6 +95,7 @@ impl RaftStateMachine<BerthConfig> for MemoryMachine {
         Entries: Stream<Item = io::Result<EntryResponder<BerthConfig>>> + Unpin + OptionalSend,
     {
         while let Some((entry, responder)) = entries.try_next().await? {
+            drop(self.apply_lock.lock().await);
             let mut results = Vec::new();
             {
                 let mut state = self.state.lock();
