@@ -10,6 +10,7 @@ mod body_timeout;
 mod budget;
 mod call;
 mod catch;
+mod coalesce;
 mod completion;
 mod connection;
 mod cost;

@@ -14,6 +14,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 
 use super::accept::{AcceptedConnection, ListenerShutdown};
 use super::budget::Account;
+use super::coalesce::CoalescingSocket;
 use super::intake::Intake;
 use super::protocol::{Http2Settings, http1};
 use super::stream::MaybeTls;
@@ -71,7 +72,7 @@ pub(super) async fn serve(
         Err(_) => return tracing::debug!(%peer, "timed out waiting for the first request"),
     };
     let is_http2 = *start == *PREFACE;
-    let io = TokioIo::new(PrefacedStream { pending: start, stream, intake: Arc::clone(&intake) });
+    let stream = PrefacedStream { pending: start, stream, intake: Arc::clone(&intake) };
     let call_account = Arc::clone(&account);
     let service = hyper::service::service_fn(move |request: http::Request<Incoming>| {
         let (queued, account) = (intake.enqueue(), Arc::clone(&call_account));
@@ -89,9 +90,11 @@ pub(super) async fn serve(
             ConnectionKind::Clients => Http2Settings::CLIENTS,
             ConnectionKind::Peers => Http2Settings::PEERS,
         };
-        let connection = settings.hyper().serve_connection(io, service);
+        let socket = CoalescingSocket::new(stream, Arc::clone(&account));
+        let connection = settings.hyper().serve_connection(TokioIo::new(socket.clone()), service);
         supervise(
             connection,
+            Some(socket),
             |connection| connection.graceful_shutdown(),
             stopping,
             &account,
@@ -100,9 +103,10 @@ pub(super) async fn serve(
         )
         .await;
     } else {
-        let connection = http1().serve_connection(io, service);
+        let connection = http1().serve_connection(TokioIo::new(stream), service);
         supervise(
             connection,
+            None,
             |connection| connection.graceful_shutdown(),
             stopping,
             &account,
@@ -116,6 +120,7 @@ pub(super) async fn serve(
 /// Drives `connection`, and calls `drain` when it must end.
 async fn supervise<C: Future<Output = hyper::Result<()>>>(
     connection: C,
+    socket: Option<CoalescingSocket<PrefacedStream>>,
     drain: fn(Pin<&mut C>),
     mut stopping: ListenerShutdown,
     account: &Account,
@@ -127,8 +132,15 @@ async fn supervise<C: Future<Output = hyper::Result<()>>>(
     let mut authorization = pin!(tokio::time::sleep(lifetime.unauthorized.unwrap_or_default()));
     let (mut is_draining, mut needs_authorization) = (false, lifetime.unauthorized.is_some());
     loop {
+        let serving = std::future::poll_fn(|cx| {
+            let polled = connection.as_mut().poll(cx).map_err(io::Error::other);
+            if let (Poll::Pending, Some(socket)) = (&polled, &socket) {
+                ready!(socket.poll_send(cx))?;
+            }
+            polled
+        });
         tokio::select! {
-            result = &mut connection => {
+            result = serving => {
                 if let Err(error) = result {
                     tracing::debug!(%peer, %error, "connection failed");
                 }
