@@ -97,7 +97,7 @@ pub(super) async fn assemble(
     // The reads of peers must not wait for this node's clients.
     let barrier = new_barrier();
     let (peer_reads, peer_task) =
-        ReadIndex::new(Arc::clone(&barrier), view.applied(), Arc::clone(&work), pending().boxed());
+        ReadIndex::new(barrier.clone(), view.applied(), Arc::clone(&work), pending().boxed());
     tokio::spawn(peer_task);
     let guard = VoteGuard::start(&raft, Arc::clone(&links), reads.clone()).await;
     port.enable_raft(RaftHandles {

@@ -54,6 +54,7 @@ use std::time::{Duration, Instant};
 use berth_proto::internal as pb;
 use berth_store::log::CurrentTerm;
 use berth_store::raft::{BerthConfig, BerthNode, LogId, Vote};
+use futures_util::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::raft::linearizable_read::LinearizerOption;
@@ -86,31 +87,33 @@ pub struct RaftBarrier {
 }
 
 impl ReadBarrier for RaftBarrier {
-    async fn confirm(&self) -> Result<(LogId, Role), ReadError> {
-        if self.links.detector().is_forked() {
-            return Err(ReadError::Stopped);
-        }
-        for _ in 0..LEADERS_MAX {
-            let (id, leader) = self.leader().ok_or(ReadError::NoLeader)?;
-            let attempt = async {
-                if id == self.id {
-                    self.confirm_as_leader().await
-                } else {
-                    self.query_leader(id, leader).await
-                }
-            };
-            // Stop waiting if the leader changes. A dead leader never responds, and a replaced one may be
-            // waiting for this node.
-            tokio::select! {
-                biased;
-                result = attempt => {
-                    self.has_confirmed.fetch_or(result.is_ok(), Ordering::Relaxed);
-                    return result;
-                }
-                () = self.wait_for_new_leader(id) => {}
+    fn confirm(&self) -> BoxFuture<'_, Result<(LogId, Role), ReadError>> {
+        Box::pin(async move {
+            if self.links.detector().is_forked() {
+                return Err(ReadError::Stopped);
             }
-        }
-        Err(ReadError::NoLeader)
+            for _ in 0..LEADERS_MAX {
+                let (id, leader) = self.leader().ok_or(ReadError::NoLeader)?;
+                let attempt = async {
+                    if id == self.id {
+                        self.confirm_as_leader().await
+                    } else {
+                        self.query_leader(id, leader).await
+                    }
+                };
+                // Stop waiting if the leader changes. A dead leader never responds, and a replaced one may be
+                // waiting for this node.
+                tokio::select! {
+                    biased;
+                    result = attempt => {
+                        self.has_confirmed.fetch_or(result.is_ok(), Ordering::Relaxed);
+                        return result;
+                    }
+                    () = self.wait_for_new_leader(id) => {}
+                }
+            }
+            Err(ReadError::NoLeader)
+        })
     }
 }
 

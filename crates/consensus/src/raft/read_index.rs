@@ -2,11 +2,12 @@
 //!
 //! A *barrier* obtains a log position that a quorum confirmed after the reads arrived. A node may serve the
 //! reads once it has applied that position. The leader confirms the position itself, and other nodes request
-//! it from the leader. Reads that arrive while a barrier is in flight share the next one. On slow links,
-//! barriers overlap, so a read waits for little more than one round trip.
+//! it from the leader. A lone read runs its own barrier. Other reads queue, and those that arrive while the queue's
+//! barrier is in flight share the next one. On slow links, barriers overlap, so a read waits for little more than one
+//! round trip.
 
-use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use berth_store::raft::{BerthNode, LogId};
@@ -67,7 +68,7 @@ pub enum ReadError {
 /// The source of confirmed read positions.
 pub trait ReadBarrier: Send + Sync + 'static {
     /// Returns a position that a quorum confirmed after this call began.
-    fn confirm(&self) -> impl Future<Output = Result<(LogId, Role), ReadError>> + Send;
+    fn confirm(&self) -> BoxFuture<'_, Result<(LogId, Role), ReadError>>;
 }
 
 type ReadWaiter = oneshot::Sender<Result<ReadPoint, ReadError>>;
@@ -76,35 +77,63 @@ type ReadWaiter = oneshot::Sender<Result<ReadPoint, ReadError>>;
 #[derive(Clone)]
 pub struct ReadIndex {
     waiters: mpsc::Sender<ReadWaiter>,
-    fresh_as_of: Arc<Mutex<Option<Instant>>>,
+    shared: Arc<ReadState>,
+}
+
+struct ReadState {
+    barrier: Arc<dyn ReadBarrier>,
+    applied: watch::Receiver<Option<LogId>>,
+    work: Arc<WorkMetrics>,
+    fresh_as_of: Mutex<Option<Instant>>,
+    last_duration: Mutex<Duration>,
+    /// Held by the read that runs its own barrier.
+    lone_permit: Semaphore,
+    /// True while the queue has a barrier in flight, or if its last one had several reads.
+    is_busy: AtomicBool,
 }
 
 impl ReadIndex {
     /// Returns a handle and the barrier task. The task ends at `stop`, or when the last handle is dropped.
-    pub fn new<B: ReadBarrier>(
-        barrier: Arc<B>,
+    pub fn new(
+        barrier: Arc<dyn ReadBarrier>,
         applied: watch::Receiver<Option<LogId>>,
         work: Arc<WorkMetrics>,
         stop: BoxFuture<'static, ()>,
     ) -> (Self, BoxFuture<'static, ()>) {
         let (waiters, queue) = mpsc::channel(READ_WAITERS_MAX);
-        let reads = Self { waiters, fresh_as_of: Arc::default() };
-        let fresh_as_of = Arc::clone(&reads.fresh_as_of);
+        let shared = Arc::new(ReadState {
+            barrier,
+            applied,
+            work,
+            fresh_as_of: Mutex::default(),
+            last_duration: Mutex::default(),
+            lone_permit: Semaphore::new(1),
+            is_busy: AtomicBool::new(false),
+        });
+        let reads = Self { waiters, shared: Arc::clone(&shared) };
         let task = async move {
-            let mut overlapping = JoinSet::new();
+            let mut tasks = JoinSet::new();
             tokio::select! {
                 biased;
-                () = run(barrier, queue, applied, fresh_as_of, work, &mut overlapping) => {}
+                () = run(&shared, queue, &mut tasks) => {}
                 () = stop => {}
             }
             // A barrier keeps the data directory locked.
-            overlapping.shutdown().await;
+            tasks.shutdown().await;
         };
         (reads, Box::pin(task))
     }
 
     /// Waits until the local state can serve a linearizable read that starts now.
     pub async fn confirm(&self) -> Result<ReadPoint, ReadError> {
+        let shared = &*self.shared;
+        if !shared.is_busy.load(Ordering::Relaxed)
+            && !self.waiters.is_closed()
+            && let Ok(_permit) = shared.lone_permit.try_acquire()
+        {
+            // Boxing keeps the futures of queued reads small.
+            return Box::pin(async { shared.complete(shared.run_barrier(1).await?).await }).await;
+        }
         let (waiter, receiver) = oneshot::channel();
         self.waiters.try_send(waiter).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => ReadError::Overloaded,
@@ -117,80 +146,85 @@ impl ReadIndex {
     /// every write acknowledged before that time.
     #[must_use]
     pub fn fresh_as_of(&self) -> Option<Instant> {
-        *self.fresh_as_of.lock()
+        *self.shared.fresh_as_of.lock()
     }
 }
 
-async fn run<B: ReadBarrier>(
-    barrier: Arc<B>,
-    mut queue: mpsc::Receiver<ReadWaiter>,
-    applied: watch::Receiver<Option<LogId>>,
-    fresh_as_of: Arc<Mutex<Option<Instant>>>,
-    work: Arc<WorkMetrics>,
-    overlapping: &mut JoinSet<()>,
-) {
+impl ReadState {
+    /// Confirms the `reads` that have arrived by now. The position may not be applied yet.
+    async fn run_barrier(&self, reads: usize) -> Result<ReadPoint, ReadError> {
+        let sent_at = Instant::now();
+        let (log_id, role) = self.barrier.confirm().await?;
+        *self.last_duration.lock() = sent_at.elapsed();
+        self.work.record_read_round(reads as u64);
+        Ok(ReadPoint { log_id, sent_at, role })
+    }
+
+    /// Waits until the position is applied.
+    async fn complete(&self, point: ReadPoint) -> Result<ReadPoint, ReadError> {
+        if !self.is_applied(&point) && !wait_for_applied(self.applied.clone(), point.log_id).await {
+            return Err(ReadError::Behind { index: point.log_id.index() });
+        }
+        let mut fresh = self.fresh_as_of.lock();
+        *fresh = (*fresh).max(Some(point.sent_at));
+        Ok(point)
+    }
+
+    fn is_applied(&self, point: &ReadPoint) -> bool {
+        *self.applied.borrow() >= Some(point.log_id)
+    }
+}
+
+async fn run(shared: &Arc<ReadState>, mut queue: mpsc::Receiver<ReadWaiter>, tasks: &mut JoinSet<()>) {
     let permits = Arc::new(Semaphore::new(BARRIERS_MAX));
-    let last_duration = Arc::new(Mutex::new(Duration::ZERO));
-    let (mut batch, mut is_shared) = (Vec::new(), false);
+    let mut batch = Vec::new();
     while let Ok(permit) = Arc::clone(&permits).acquire_owned().await
         && (!batch.is_empty() || queue.recv_many(&mut batch, READ_WAITERS_MAX).await > 0)
     {
-        if is_shared {
-            // Let the calls that have already arrived join this barrier. A lone caller does not wait.
+        if shared.is_busy.swap(true, Ordering::Relaxed) {
+            // Let the calls that have already arrived join this barrier.
             tokio::task::yield_now().await;
         }
-        while overlapping.try_join_next().is_some() {}
+        while tasks.try_join_next().is_some() {}
         let mut waiters = std::mem::take(&mut batch);
         let free = READ_WAITERS_MAX - waiters.len();
         waiters.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(free));
-        is_shared = waiters.len() > 1;
-        let sent_at = Instant::now();
-        let overlap_at = sent_at + (*last_duration.lock() / OVERLAP_SHARE).clamp(OVERLAP_MIN, OVERLAP_MAX);
-        let (barrier, work, last_duration) =
-            (Arc::clone(&barrier), Arc::clone(&work), Arc::clone(&last_duration));
-        let (applied, fresh_as_of) = (applied.clone(), Arc::clone(&fresh_as_of));
-        let mut round = Box::pin(async move {
+        let (reads, state) = (waiters.len(), Arc::clone(shared));
+        let overlap_at =
+            Instant::now() + (*shared.last_duration.lock() / OVERLAP_SHARE).clamp(OVERLAP_MIN, OVERLAP_MAX);
+        let mut barrier = Box::pin(async move {
             let _permit = permit;
-            match barrier.confirm().await {
-                Err(error) => notify_waiters(waiters, &Err(error)),
-                Ok((log_id, role)) => {
-                    *last_duration.lock() = sent_at.elapsed();
-                    work.record_read_round(waiters.len() as u64);
-                    let point = ReadPoint { log_id, sent_at, role };
-                    if *applied.borrow() >= Some(log_id) {
-                        complete_reads(waiters, point, &fresh_as_of);
-                    } else {
-                        // Wait in a separate task, so the next barrier can start.
-                        tokio::spawn(async move {
-                            if wait_for_applied(applied, log_id).await {
-                                complete_reads(waiters, point, &fresh_as_of);
-                            } else {
-                                notify_waiters(waiters, &Err(ReadError::Behind { index: log_id.index() }));
-                            }
-                        });
-                    }
-                }
-            }
+            state.run_barrier(reads).await
         });
         // A short timer can wake another thread, so it starts only when a read is waiting.
         let overlap = async {
             queue.recv_many(&mut batch, READ_WAITERS_MAX).await;
             tokio::time::sleep_until(overlap_at.into()).await;
         };
-        tokio::select! {
+        let confirmed = tokio::select! {
             biased;
-            () = &mut round => {}
-            () = overlap => drop(overlapping.spawn(round)),
+            confirmed = &mut barrier => Some(confirmed),
+            () = overlap => None,
+        };
+        shared.is_busy.store(reads > 1 || !batch.is_empty(), Ordering::Relaxed);
+        let must_wait = confirmed
+            .as_ref()
+            .is_none_or(|point| point.as_ref().is_ok_and(|point| !shared.is_applied(point)));
+        let state = Arc::clone(shared);
+        let finish = async move {
+            let confirmed = match confirmed {
+                Some(confirmed) => confirmed,
+                None => barrier.await,
+            };
+            notify_waiters(waiters, &async { state.complete(confirmed?).await }.await);
+        };
+        if must_wait {
+            // The next barrier can start meanwhile.
+            tasks.spawn(finish);
+        } else {
+            finish.await;
         }
     }
-}
-
-fn complete_reads(waiters: Vec<ReadWaiter>, point: ReadPoint, fresh_as_of: &Mutex<Option<Instant>>) {
-    {
-        let mut fresh = fresh_as_of.lock();
-        *fresh = (*fresh).max(Some(point.sent_at));
-    }
-    notify_waiters(waiters, &Ok(point));
 }
 
 fn notify_waiters(waiters: Vec<ReadWaiter>, result: &Result<ReadPoint, ReadError>) {
@@ -208,7 +242,7 @@ pub async fn wait_for_applied(mut applied: watch::Receiver<Option<LogId>>, targe
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::sync::atomic::AtomicUsize;
     use std::time::UNIX_EPOCH;
 
     use berth_edge::metrics::MetricsRegistry;
@@ -226,10 +260,12 @@ mod tests {
     }
 
     impl ReadBarrier for MockBarrier {
-        async fn confirm(&self) -> Result<(LogId, Role), ReadError> {
-            self.permits.acquire().await.unwrap().forget();
+        fn confirm(&self) -> BoxFuture<'_, Result<(LogId, Role), ReadError>> {
             let round = self.rounds.fetch_add(1, Ordering::SeqCst);
-            Ok((log_id(1, round as u64), Role::Leader))
+            Box::pin(async move {
+                self.permits.acquire().await.unwrap().forget();
+                Ok((log_id(1, round as u64), Role::Leader))
+            })
         }
     }
 
@@ -250,22 +286,8 @@ mod tests {
         let metrics = MetricsRegistry::new(UNIX_EPOCH);
         let work = Arc::new(metrics.register(WorkMetrics::register));
         let reads = start(Arc::new(barrier.clone()), applied.subscribe(), work);
-        let first = tokio::spawn({
-            let reads = reads.clone();
-            async move { reads.confirm().await }
-        });
-        while barrier.permits.available_permits() == 0 && reads.waiters.capacity() == READ_WAITERS_MAX {
-            tokio::task::yield_now().await;
-            if reads.waiters.capacity() < READ_WAITERS_MAX {
-                break;
-            }
-            if first.is_finished() {
-                break;
-            }
-            // The barrier task dequeues the first read once both tasks have run.
-            barrier.permits.add_permits(1);
-        }
-        let point = first.await.unwrap().unwrap();
+        barrier.permits.add_permits(1);
+        let point = reads.confirm().await.unwrap();
         assert_eq!(reads.fresh_as_of(), Some(point.sent_at));
 
         let many: Vec<_> = (0..50)
@@ -299,8 +321,7 @@ mod tests {
         for count in 1..=3 {
             let reads = reads.clone();
             pending.push(tokio::spawn(async move { reads.confirm().await }));
-            // The test, the task and each barrier in flight hold a reference.
-            until("another barrier starts", || Arc::strong_count(&barrier) == 2 + count).await;
+            until("another barrier starts", || barrier.rounds.load(Ordering::SeqCst) == count).await;
         }
         barrier.permits.add_permits(3);
         for (index, read) in (0..).zip(pending) {
