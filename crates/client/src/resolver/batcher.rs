@@ -16,6 +16,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::ResolverState;
+use super::lookup::BatchResult;
 use super::response::{ResolveError, Resolved};
 use crate::trace::{self, TraceContext};
 
@@ -70,9 +71,13 @@ pub(super) struct Waiter {
 
 #[derive(Debug)]
 pub(super) enum QueuedResult {
-    Single(Result<Resolved, ResolveError>),
-    /// From a batch lookup, which does not read through to DPS.
-    Batch(Result<Resolved, ResolveError>),
+    /// The result of a single lookup, or the error of a batch.
+    Done(Box<Result<Resolved, ResolveError>>),
+    Row {
+        batch: Arc<BatchResult>,
+        index: usize,
+        device_id: String,
+    },
 }
 
 /// The result of submitting a lookup.

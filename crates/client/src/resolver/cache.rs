@@ -89,7 +89,8 @@ struct CacheEntry {
 
 /// When a set of results was read.
 #[derive(Debug, Clone, Copy)]
-struct ReadContext {
+pub(super) struct ReadContext {
+    position: Option<ReadPosition>,
     /// Lower bound on the revision of the read.
     revision: u64,
     /// The session's revision at that time.
@@ -192,36 +193,36 @@ impl LastKnownCache {
         millis(self.opened_at.elapsed())
     }
 
-    /// Caches lookup results. `newest` is the session's position. `read_at` is a lower bound on the position
-    /// of the read, and `None` counts as newer than every entry. Ages start at `sent_at`, because the network
-    /// delay is unknown.
-    pub(super) fn record_results<'a>(
+    /// Prepares to cache the results of one read. `newest` is the session's position. `read_at` is a lower bound on
+    /// the position of the read, and `None` counts as newer than every entry. Ages start at `sent_at`, because the
+    /// network delay is unknown.
+    pub(super) fn begin_read(
         &self,
         sent_at: Instant,
         newest: Option<ReadPosition>,
         read_at: Option<ReadPosition>,
-        results: impl IntoIterator<Item = Result<&'a Resolved, &'a NoHub>>,
-    ) {
+    ) -> ReadContext {
+        if let Some(newest) = newest.filter(|_| self.devices_max > 0) {
+            self.record_position(newest);
+        }
+        ReadContext {
+            position: read_at,
+            revision: read_at.map_or(u64::MAX, |position| position.revision),
+            newest: newest.map_or(0, |position| position.revision),
+            now_ms: millis(sent_at.saturating_duration_since(self.opened_at)),
+        }
+    }
+
+    pub(super) fn record(&self, read: ReadContext, result: Result<&Resolved, &NoHub>) {
         if self.devices_max == 0 {
             return;
         }
-        let now_ms = millis(sent_at.saturating_duration_since(self.opened_at));
-        if let Some(newest) = newest {
-            self.record_position(newest);
-        }
-        let read = ReadContext {
-            revision: read_at.map_or(u64::MAX, |position| position.revision),
-            newest: newest.map_or(0, |position| position.revision),
-            now_ms,
-        };
-        for result in results {
-            let device_id = result.map_or_else(|no_hub| &no_hub.device_id, |found| &found.device_id);
-            let mut shard = self.shard_for(device_id).lock();
-            match result {
-                _ if read_at.is_some_and(|position| shard.incarnation.supersedes(position)) => {}
-                Ok(found) => shard.record_found(found, read, self.devices_max),
-                Err(no_hub) => shard.record_no_hub(no_hub, read),
-            }
+        let device_id = result.map_or_else(|no_hub| &no_hub.device_id, |found| &found.device_id);
+        let mut shard = self.shard_for(device_id).lock();
+        match result {
+            _ if read.position.is_some_and(|position| shard.incarnation.supersedes(position)) => {}
+            Ok(found) => shard.record_found(found, read, self.devices_max),
+            Err(no_hub) => shard.record_no_hub(no_hub, read),
         }
     }
 

@@ -14,6 +14,7 @@ use tonic::Code;
 
 use super::ResolverState;
 use super::batcher::{Batcher, Dispatch, QueuedResult, WAITERS_MAX, Waiter};
+use super::cache::ReadContext;
 use super::fallback::may_wait_for_azure;
 use super::response::{self, NoHub, ResolveError, Resolved, Source};
 use crate::call::Client;
@@ -26,6 +27,14 @@ use crate::session::ReadPosition;
 pub(super) const READ_THROUGHS_MAX: usize = 32;
 /// Suggested retry delay when the queue is full.
 const QUEUE_FULL_RETRY_AFTER: Duration = Duration::from_millis(100);
+
+/// The response to a batch. Each caller decodes its own row, so that this work spreads over their threads.
+#[derive(Debug)]
+pub(super) struct BatchResult {
+    response: v1::BatchLookupResponse,
+    source: Source,
+    read: ReadContext,
+}
 
 impl ResolverState {
     /// Looks up one device through the batcher.
@@ -54,19 +63,38 @@ impl ResolverState {
                 return Err(Error::Refused { code: Code::ResourceExhausted, reason }.into());
             }
         };
-        match result {
-            // A batch does not read through to DPS, so repeat the lookup for this device alone.
-            Ok(Ok(QueuedResult::Batch(Err(ResolveError::NoHub(no_hub))))) if no_hub.confirmed => {
-                match timeout_at(deadline, self.read_through_permits.acquire()).await {
-                    Ok(Ok(_permit)) => Box::pin(self.lookup_single(device_id, consistency, deadline)).await,
-                    // No permit became available in time. DPS may still know the device.
-                    _ => Err(NoHub { confirmed: false, ..no_hub }.into()),
+        let no_hub = match result {
+            Ok(Ok(QueuedResult::Row { batch, index, device_id })) => {
+                match self.take_row(&batch, index, device_id)? {
+                    Err(no_hub) if no_hub.confirmed => no_hub,
+                    row => return row.map_err(ResolveError::NoHub),
                 }
             }
-            Ok(Ok(QueuedResult::Batch(result) | QueuedResult::Single(result))) => result,
+            Ok(Ok(QueuedResult::Done(result))) => return *result,
             // The batch's runtime shut down, or the deadline passed.
-            Ok(Err(_)) | Err(_) => Err(queue_timeout().into()),
-        }
+            Ok(Err(_)) | Err(_) => return Err(queue_timeout().into()),
+        };
+        // A batch does not read through to DPS, so repeat the lookup for this device alone.
+        Box::pin(async {
+            match timeout_at(deadline, self.read_through_permits.acquire()).await {
+                Ok(Ok(_permit)) => self.lookup_single(device_id, consistency, deadline).await,
+                // No permit became available in time. DPS may still know the device.
+                _ => Err(NoHub { confirmed: false, ..no_hub }.into()),
+            }
+        })
+        .await
+    }
+
+    /// Decodes and caches one result of a batch.
+    fn take_row(
+        &self,
+        batch: &BatchResult,
+        index: usize,
+        device_id: String,
+    ) -> Result<Result<Resolved, NoHub>, Error> {
+        let row = response::decode_row(&batch.response, index, device_id, batch.source)?;
+        self.cache.record(batch.read, row.as_ref());
+        Ok(row)
     }
 
     async fn lookup_single(
@@ -94,8 +122,10 @@ impl ResolverState {
             Err(error) => Err(response::decode_error(device_id, error)),
         };
         match &result {
-            Ok(found) => self.record_results(sent_at, read_at, [Ok(found)]),
-            Err(ResolveError::NoHub(no_hub)) => self.record_results(sent_at, read_at, [Err(no_hub)]),
+            Ok(found) => self.cache.record(self.begin_read(sent_at, read_at), Ok(found)),
+            Err(ResolveError::NoHub(no_hub)) => {
+                self.cache.record(self.begin_read(sent_at, read_at), Err(no_hub))
+            }
             Err(ResolveError::Failed(_)) => {}
         }
         result
@@ -103,32 +133,24 @@ impl ResolverState {
 
     /// Looks up all waiters in one call and sends each its result. A lone waiter gets a single lookup, unless
     /// `is_batch` is set.
-    pub(super) async fn lookup_waiters(&self, waiters: Vec<Waiter>, is_batch: bool) {
+    pub(super) async fn lookup_waiters(&self, mut waiters: Vec<Waiter>, is_batch: bool) {
         let deadline = waiters.iter().map(|waiter| waiter.deadline).max().unwrap_or_else(Instant::now);
         let consistency = waiters.first().and_then(|waiter| waiter.consistency.clone());
-        if let ([only], false) = (&waiters[..], is_batch) {
+        if let Some(only) = waiters.pop_if(|_| !is_batch) {
             // A single lookup can read through to DPS right away.
             let result = self.lookup_single(&only.device_id, consistency.as_ref(), deadline).await;
             // The waiter may have been cancelled.
-            waiters
-                .into_iter()
-                .for_each(|waiter| drop(waiter.reply.send(QueuedResult::Single(result.clone()))));
-            return;
+            return drop(only.reply.send(QueuedResult::Done(Box::new(result))));
         }
         self.counters.shared_calls.fetch_add(1, Ordering::Relaxed);
         self.counters.shared_devices.fetch_add(waiters.len() as u64, Ordering::Relaxed);
         let ids: Vec<&str> = waiters.iter().map(|waiter| waiter.device_id.as_str()).collect();
-        match self.lookup_batch(&ids, consistency.as_ref(), deadline).await {
-            Ok(results) => {
-                for (waiter, result) in waiters.into_iter().zip(results) {
-                    let _ = waiter.reply.send(QueuedResult::Batch(result.map_err(ResolveError::NoHub)));
-                }
-            }
-            Err(error) => {
-                for waiter in waiters {
-                    let _ = waiter.reply.send(QueuedResult::Batch(Err(error.clone().into())));
-                }
-            }
+        let batch = self.send_batch(&ids, consistency.as_ref(), deadline).await.map(Arc::new);
+        for (index, Waiter { device_id, reply, .. }) in waiters.into_iter().enumerate() {
+            let _ = reply.send(match &batch {
+                Ok(batch) => QueuedResult::Row { batch: Arc::clone(batch), index, device_id },
+                Err(error) => QueuedResult::Done(Box::new(Err(error.clone().into()))),
+            });
         }
     }
 
@@ -139,6 +161,20 @@ impl ResolverState {
         consistency: Option<&v1::Consistency>,
         deadline: Instant,
     ) -> Result<Vec<Result<Resolved, NoHub>>, Error> {
+        let batch = self.send_batch(device_ids, consistency, deadline).await?;
+        device_ids
+            .iter()
+            .enumerate()
+            .map(|(index, id)| self.take_row(&batch, index, (*id).to_owned()))
+            .collect()
+    }
+
+    async fn send_batch(
+        &self,
+        device_ids: &[&str],
+        consistency: Option<&v1::Consistency>,
+        deadline: Instant,
+    ) -> Result<BatchResult, Error> {
         let packed = crate::message::pack_ids(device_ids);
         let request = match packed {
             Some(packed) => v1::BatchLookupRequest { packed_device_ids: packed.into(), ..Default::default() },
@@ -160,13 +196,8 @@ impl ResolverState {
             breaker.record_result(pending, response.as_ref().err());
         }
         let response = response?;
-        let results = response::decode_batch(device_ids, &response, Source::for_consistency(consistency))?;
-        self.record_results(
-            sent_at,
-            response.header().map(ReadPosition::from_header),
-            results.iter().map(Result::as_ref),
-        );
-        Ok(results)
+        let read = self.begin_read(sent_at, response.header().map(ReadPosition::from_header));
+        Ok(BatchResult { response, source: Source::for_consistency(consistency), read })
     }
 
     /// Performs a read that is never older than the session. If a bounded or local read is older, repeats it
@@ -218,17 +249,12 @@ impl ResolverState {
 
     /// Clears the cache if any call of the client has revealed a restore.
     pub(super) fn sync_cache(&self) {
-        self.record_results(Instant::now(), None, []);
+        self.begin_read(Instant::now(), None);
     }
 
-    /// Caches results that were read at `read_at` or later.
-    pub(super) fn record_results<'a>(
-        &self,
-        sent_at: Instant,
-        read_at: Option<ReadPosition>,
-        results: impl IntoIterator<Item = Result<&'a Resolved, &'a NoHub>>,
-    ) {
-        self.cache.record_results(sent_at, self.client.session.position(), read_at, results);
+    /// Prepares to cache results that were read at `read_at` or later.
+    pub(super) fn begin_read(&self, sent_at: Instant, read_at: Option<ReadPosition>) -> ReadContext {
+        self.cache.begin_read(sent_at, self.client.session.position(), read_at)
     }
 }
 

@@ -52,7 +52,10 @@ impl Resolver {
                 ReportOutcome { next, ..ReportOutcome::default() }
             }
         };
-        self.shared.record_results(sent_at, read_at, outcome.next.as_ref().map(Result::as_ref));
+        let read = self.shared.begin_read(sent_at, read_at);
+        if let Some(next) = &outcome.next {
+            self.shared.cache.record(read, next.as_ref());
+        }
         outcome
     }
 

@@ -188,37 +188,35 @@ pub(super) fn decode_error(device_id: &str, error: Error) -> ResolveError {
     }
 }
 
-/// Decodes a batch response into one result per ID, in request order.
-pub(super) fn decode_batch(
-    device_ids: &[&str],
+/// Decodes the result of the device at `index` in the request.
+pub(super) fn decode_row(
     response: &v1::BatchLookupResponse,
+    index: usize,
+    device_id: String,
     source: Source,
-) -> Result<Vec<Result<Resolved, NoHub>>, Error> {
-    let age = age_bound(response.header.as_ref());
-    let mut negatives = response.negatives.iter().peekable();
-    let row = |(index, &id): (usize, &&str)| {
-        if let Some(negative) = negatives.next_if(|negative| negative.index as usize == index) {
-            let proto =
-                negative.negative.as_ref().ok_or_else(|| protocol_error("negative result is empty"))?;
-            return Ok(Err(NoHub::from_proto(id, proto)));
-        }
-        let hub = table_entry(&response.hubs, response.hub_numbers.get(index));
-        let hub = hub.ok_or_else(|| protocol_error("a device has neither a hub nor a negative result"))?;
-        Ok(Ok(Resolved {
-            device_id: id.to_owned(),
-            hub: hub.hub.clone(),
-            stamp: hub.stamp.clone(),
-            hub_state: hub.state(),
-            epoch: response.epochs.get(index).copied().unwrap_or(0),
-            revision: response.revisions.get(index).copied().unwrap_or(0),
-            moving: table_entry(&response.moves, response.move_numbers.get(index))
-                .cloned()
-                .map(Moving::from_proto),
-            source,
-            age,
-        }))
-    };
-    device_ids.iter().enumerate().map(row).collect()
+) -> Result<Result<Resolved, NoHub>, Error> {
+    if let Ok(at) = response.negatives.binary_search_by_key(&index, |negative| negative.index as usize) {
+        let proto = response.negatives[at]
+            .negative
+            .as_ref()
+            .ok_or_else(|| protocol_error("negative result is empty"))?;
+        return Ok(Err(NoHub::from_proto(&device_id, proto)));
+    }
+    let hub = table_entry(&response.hubs, response.hub_numbers.get(index));
+    let hub = hub.ok_or_else(|| protocol_error("a device has neither a hub nor a negative result"))?;
+    Ok(Ok(Resolved {
+        device_id,
+        hub: hub.hub.clone(),
+        stamp: hub.stamp.clone(),
+        hub_state: hub.state(),
+        epoch: response.epochs.get(index).copied().unwrap_or(0),
+        revision: response.revisions.get(index).copied().unwrap_or(0),
+        moving: table_entry(&response.moves, response.move_numbers.get(index))
+            .cloned()
+            .map(Moving::from_proto),
+        source,
+        age: age_bound(response.header.as_ref()),
+    }))
 }
 
 /// Returns the entry with a 1-based number. 0 means no entry.

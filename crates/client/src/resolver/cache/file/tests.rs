@@ -32,7 +32,12 @@ fn file(key: Option<KeySource>, path: PathBuf) -> CacheFile {
 fn encode(file: &CacheFile, devices: &[(u64, u64)], now_ms: i64) -> Vec<u8> {
     let mut shards = [CacheShard::default(), CacheShard::default()];
     for (n, (hub, epoch)) in devices.iter().enumerate() {
-        let read = ReadContext { revision: *epoch, newest: *epoch, now_ms: i64::try_from(n).unwrap() };
+        let read = ReadContext {
+            position: None,
+            revision: *epoch,
+            newest: *epoch,
+            now_ms: i64::try_from(n).unwrap(),
+        };
         shards[n % 2].record_found(&found(&format!("d-{n}"), *hub, *epoch), read, 1_000);
     }
     let mut unsigned = file.begin();
@@ -106,7 +111,7 @@ fn corrupt_file_is_replaced_and_size_is_bounded() {
     let cache = LastKnownCache::open(&options).unwrap();
     assert_eq!(cache.get("d-1"), None);
     for n in 0..100 {
-        cache.record_results(Instant::now(), None, None, [Ok(&found(&format!("d-{n}"), 1, n + 1))]);
+        cache.record(cache.begin_read(Instant::now(), None, None), Ok(&found(&format!("d-{n}"), 1, n + 1)));
     }
     cache.save().unwrap();
     let reopened = LastKnownCache::open(&options).unwrap();
@@ -117,12 +122,8 @@ fn corrupt_file_is_replaced_and_size_is_bounded() {
     for start in 0..20 {
         let cache = LastKnownCache::open(&options).unwrap();
         for n in 0..3 {
-            cache.record_results(
-                Instant::now(),
-                None,
-                None,
-                [Ok(&found(&format!("s-{start}-{n}"), 1, 1_000))],
-            );
+            let read = cache.begin_read(Instant::now(), None, None);
+            cache.record(read, Ok(&found(&format!("s-{start}-{n}"), 1, 1_000)));
         }
         cache.save().unwrap();
     }
@@ -144,7 +145,7 @@ impl TestCache {
     fn record_results(&self, newest: u64, read_at: u64, result: Result<&Resolved, &NoHub>) {
         let [newest, read_at] =
             [newest, read_at].map(|revision| ReadPosition { revision, ..ReadPosition::default() });
-        self.0.record_results(Instant::now(), Some(newest), Some(read_at), [result]);
+        self.0.record(self.0.begin_read(Instant::now(), Some(newest), Some(read_at)), result);
     }
 
     fn record_found(&self, epoch: u64, read_at: u64) {
