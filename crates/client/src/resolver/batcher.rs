@@ -1,6 +1,9 @@
 //! Batches concurrent lookups. A lookup is sent immediately if a call slot is free. Otherwise it queues, and
 //! the queue is sent as a batch when a slot frees up.
 //!
+//! Each linearizable call costs a quorum round. On a fast link, such lookups therefore wait for a batch in flight
+//! instead of taking the second slot.
+//!
 //! A single lookup can stall on a read-through. A watchdog then detaches it from its slot and sends a
 //! replacement batch.
 
@@ -30,6 +33,11 @@ const BATCH_MAX: usize = 1_024;
 /// Limit on queued plus detached lookups. It bounds memory use.
 pub(super) const WAITERS_MAX: usize = 100_000;
 
+/// A linearizable batch keeps the other slot closed for this long after it is sent, and again after its response.
+const HOLD_TIME: Duration = Duration::from_millis(2);
+/// A queue of this length is worth its own quorum round.
+const HOLD_WAITERS_MAX: usize = BATCH_MAX / 2;
+
 /// Maximum yields between the end of a batch and the start of the next.
 const YIELDS_MAX: usize = 4;
 
@@ -52,6 +60,8 @@ struct BatcherState {
     /// Number of single lookups that are still running but gave up their slots.
     detached: usize,
     queue: VecDeque<Waiter>,
+    /// See [`HOLD_TIME`].
+    held_until: Option<Instant>,
     /// The watchdog is running.
     is_watched: bool,
     /// A replacement batch is in flight. Only one is allowed, because more calls do not help in an outage.
@@ -99,7 +109,7 @@ pub(super) struct CallPermit {
     is_replacement: bool,
 }
 
-/// Detaches slow single lookups while other lookups are queued.
+/// While lookups are queued, detaches slow single lookups and uses the slot beside a slow batch.
 struct Watchdog {
     shared: Arc<ResolverState>,
     class: ReadClass,
@@ -123,6 +133,12 @@ pub(super) struct Batchers {
 }
 
 impl Batchers {
+    /// Keeps the callers of a finished batch together for the next one.
+    pub(super) fn hold(&self, consistency: Option<&v1::Consistency>) {
+        let class = ReadClass::for_consistency(consistency);
+        self.get(class).state.lock().hold(class);
+    }
+
     fn get(&self, class: ReadClass) -> &Batcher {
         match class {
             ReadClass::Quorum => &self.quorum,
@@ -158,7 +174,8 @@ impl Batcher {
     ) -> Dispatch {
         let class = ReadClass::for_consistency(consistency);
         let mut state = shared.batchers.get(class).state.lock();
-        if state.in_flight < class.calls_max() && state.queue.is_empty() {
+        let has_slot = state.has_slot(class);
+        if has_slot && state.queue.is_empty() {
             let id = Some(state.begin_single());
             return Dispatch::Immediate(CallPermit {
                 shared: Arc::clone(shared),
@@ -182,9 +199,13 @@ impl Batcher {
             trace,
             reply,
         });
-        if !std::mem::replace(&mut state.is_watched, true) {
-            drop(state);
+        let is_watched = std::mem::replace(&mut state.is_watched, true);
+        drop(state);
+        if !is_watched {
             tokio::spawn(Watchdog { shared: Arc::clone(shared), class, is_finished: false }.run());
+        }
+        if has_slot {
+            Self::flush(shared, class, false);
         }
         Dispatch::Queued(receiver)
     }
@@ -193,8 +214,9 @@ impl Batcher {
     fn flush(shared: &Arc<ResolverState>, class: ReadClass, mut is_replacement: bool) {
         let batcher = shared.batchers.get(class);
         let mut state = batcher.state.lock();
+        state.held_until.take_if(|_| is_replacement);
         loop {
-            let waiters = state.next_batch(class.calls_max());
+            let waiters = state.next_batch(class);
             let Some(runtime) = state.runtime.clone().filter(|_| !waiters.is_empty()) else {
                 state.has_replacement &= !is_replacement;
                 return;
@@ -202,7 +224,10 @@ impl Batcher {
             // A replacement is a batch even for one device, so that it cannot stall on Azure too.
             let is_batch = is_replacement || waiters.len() > 1;
             let id = if is_batch { None } else { Some(state.begin_single()) };
-            state.in_flight += usize::from(is_batch);
+            if is_batch {
+                state.in_flight += 1;
+                state.hold(class);
+            }
             let permit = CallPermit { shared: Arc::clone(shared), class, id, is_replacement };
             is_replacement = false;
             // Unlock first. A runtime that is shutting down drops the task at once, and the permit's `Drop`
@@ -220,6 +245,16 @@ impl Batcher {
 }
 
 impl BatcherState {
+    fn has_slot(&self, class: ReadClass) -> bool {
+        self.in_flight < class.calls_max()
+            && (self.queue.len() >= HOLD_WAITERS_MAX
+                || self.held_until.is_none_or(|until| Instant::now() >= until))
+    }
+
+    fn hold(&mut self, class: ReadClass) {
+        self.held_until = matches!(class, ReadClass::Quorum).then(|| Instant::now() + HOLD_TIME);
+    }
+
     /// Takes a slot for a single lookup and returns the lookup's ID.
     fn begin_single(&mut self) -> u64 {
         self.in_flight += 1;
@@ -237,7 +272,7 @@ impl BatcherState {
                 self.singles.swap_remove(index);
                 self.in_flight -= 1;
             }
-            None => self.in_flight -= 1,
+            None => (self.in_flight, self.held_until) = (self.in_flight - 1, None),
         }
     }
 
@@ -259,8 +294,8 @@ impl BatcherState {
     }
 
     /// Takes the next batch. It is empty if the queue is empty or no slot is free.
-    fn next_batch(&mut self, calls_max: usize) -> Vec<Waiter> {
-        while self.in_flight < calls_max {
+    fn next_batch(&mut self, class: ReadClass) -> Vec<Waiter> {
+        while self.has_slot(class) {
             let Some(first) = self.queue.front() else { break };
             let consistency = first.consistency.clone();
             let compatible =
@@ -311,9 +346,7 @@ impl Watchdog {
                 }
                 state.detach_slow(Instant::now())
             };
-            if has_replacement {
-                Batcher::flush(&self.shared, self.class, true);
-            }
+            Batcher::flush(&self.shared, self.class, has_replacement);
         }
     }
 }

@@ -146,6 +146,7 @@ impl ResolverState {
         self.counters.shared_devices.fetch_add(waiters.len() as u64, Ordering::Relaxed);
         let ids: Vec<&str> = waiters.iter().map(|waiter| waiter.device_id.as_str()).collect();
         let batch = self.send_batch(&ids, consistency.as_ref(), deadline).await.map(Arc::new);
+        self.batchers.hold(consistency.as_ref());
         for (index, Waiter { device_id, reply, .. }) in waiters.into_iter().enumerate() {
             let _ = reply.send(match &batch {
                 Ok(batch) => QueuedResult::Row { batch: Arc::clone(batch), index, device_id },
