@@ -30,6 +30,7 @@ mod routing;
 mod scan;
 mod sweep;
 mod topology;
+mod unary;
 mod walk;
 mod watch;
 

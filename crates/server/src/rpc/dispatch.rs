@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use berth_edge::listener::{BoxedService, ResponseFuture};
+use berth_edge::listener::{BoxedService, ResponseFuture, full_body};
 use berth_proto::RawCodec;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -19,6 +19,8 @@ use tonic::server::Grpc;
 use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower::service_fn;
+
+use super::unary;
 
 type Reply<'a, R> = BoxFuture<'a, Result<Response<R>, Status>>;
 /// A method of a generated service trait.
@@ -155,10 +157,17 @@ impl MethodRouter {
     fn add_encoded(self, method: &str, handler: EncodedHandler) -> Self {
         self.add(
             method,
-            Box::new(move |request, limits| {
+            Box::new(move |mut request, limits| {
+                let body = unary::take_body(&mut request);
+                if let Some(payload) = unary::payload(request.headers(), &body, limits.request) {
+                    let reply = handler(Request::from_http(request.map(|_| body.slice_ref(payload))));
+                    return Box::pin(reply.map(move |reply| respond(reply, limits.response)));
+                }
                 let handler = Arc::clone(&handler);
                 let service = service_fn(move |request| handler(request));
-                Box::pin(async move { grpc(RawCodec, limits).unary(service, request).await })
+                Box::pin(async move {
+                    grpc(RawCodec, limits).unary(service, request.map(|_| full_body(body))).await
+                })
             }),
         )
     }
@@ -171,6 +180,21 @@ impl MethodRouter {
         self.routes.insert(path, route);
         self
     }
+}
+
+fn respond(reply: Result<Response<Bytes>, Status>, bytes_max: usize) -> http::Response<Body> {
+    let (metadata, message, _) = match reply {
+        Ok(response) => response.into_parts(),
+        Err(status) => return status.into_http(),
+    };
+    let length = message.len();
+    if length > bytes_max.min(u32::MAX as usize) {
+        return Status::out_of_range(format!("the response has {length} bytes (maximum {bytes_max})"))
+            .into_http();
+    }
+    let mut response = unary::respond(length, |data| data.extend_from_slice(&message));
+    response.headers_mut().extend(metadata.into_headers());
+    response
 }
 
 /// Binds a handler to its state.

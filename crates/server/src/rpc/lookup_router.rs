@@ -7,19 +7,17 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use berth_edge::listener::{PREFIX_BYTES, ResponseFuture, full_body, message_size};
+use berth_edge::listener::{ResponseFuture, full_body};
 use berth_proto::v1::lookup_service_server::LookupServiceServer;
 use berth_proto::v1::{BatchLookupRequest, LookupRequest};
-use bytes::{BufMut, Bytes};
-use futures_util::FutureExt;
-use http::{HeaderMap, HeaderValue, Request, Response};
-use http_body_util::{BodyExt, Full};
+use http::{Request, Response};
 use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint};
 use tonic::Status;
 use tonic::body::Body;
 use tower::Service;
 
+use super::unary::{self, payload};
 use super::{Api, LOOKUP_BYTES_MAX, RESPONSE_BYTES_MAX};
 
 const LOOKUP_PATH: &str = "/berth.v1.LookupService/Lookup";
@@ -29,7 +27,7 @@ const DEVICE_IDS_FIELD: u32 = 2;
 /// Request size limit for a batch lookup. 10,000 IDs of 128 bytes take 1.3 MB.
 const BATCH_BYTES_MAX: usize = 2 * 1024 * 1024;
 
-/// The lookup service. It expects a unary request in one frame, as the edge delivers it.
+/// The lookup service.
 #[derive(Clone)]
 pub struct LookupRouter(pub(super) Arc<Api>);
 
@@ -46,21 +44,22 @@ impl Service<Request<Body>> for LookupRouter {
         let (api, path) = (Arc::clone(&self.0), request.uri().path());
         let is_batch = path == BATCH_PATH;
         let bytes_max = if is_batch { BATCH_BYTES_MAX } else { LOOKUP_BYTES_MAX };
-        if !(is_batch || path == LOOKUP_PATH) || request.headers().contains_key("grpc-encoding") {
+        if !(is_batch || path == LOOKUP_PATH) {
             return call_generated(api, request, bytes_max);
         }
-        let frame = request.body_mut().frame().now_or_never().flatten();
-        let data = frame.and_then(|frame| frame.ok()?.into_data().ok()).unwrap_or_default();
+        let data = unary::take_body(&mut request);
         if is_batch {
             return Box::pin(async move {
-                let Some((batch, ids)) = payload(&data, bytes_max).and_then(decode_batch) else {
+                let Some((batch, ids)) = payload(request.headers(), &data, bytes_max).and_then(decode_batch)
+                else {
                     return call_generated(api, request.map(|_| full_body(data)), bytes_max).await;
                 };
                 let result = api.look_up_ids(&batch, &ids).await;
                 Ok(respond(result.map(|(response, _)| response).map_err(Status::from)))
             });
         }
-        let Some(lookup) = payload(&data, bytes_max).and_then(|bytes| LookupRequest::decode(bytes).ok())
+        let Some(lookup) =
+            payload(request.headers(), &data, bytes_max).and_then(|bytes| LookupRequest::decode(bytes).ok())
         else {
             return call_generated(api, request.map(|_| full_body(data)), bytes_max);
         };
@@ -76,13 +75,6 @@ fn call_generated(api: Arc<Api>, request: Request<Body>, bytes_max: usize) -> Re
         .max_decoding_message_size(bytes_max)
         .max_encoding_message_size(RESPONSE_BYTES_MAX)
         .call(request)
-}
-
-/// Returns the payload if `data` is one uncompressed message within the limit.
-fn payload(data: &Bytes, bytes_max: usize) -> Option<&[u8]> {
-    let ([compressed, ..], payload) = data.split_first_chunk::<PREFIX_BYTES>()?;
-    (*compressed == 0 && message_size(data) == Some(data.len()) && payload.len() <= bytes_max)
-        .then_some(payload)
 }
 
 /// Decodes a request, but returns its `device_ids` as slices of the input.
@@ -111,15 +103,7 @@ fn respond(result: Result<impl Message, Status>) -> Response<Body> {
             format!("the response has {length} bytes (maximum {RESPONSE_BYTES_MAX}); send fewer IDs");
         return Status::out_of_range(problem).into_http();
     }
-    let mut data = Vec::with_capacity(PREFIX_BYTES + length);
-    data.put_u8(0);
-    data.put_u32(length as u32);
-    message.encode_raw(&mut data);
-    let trailers = HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))]);
-    let body = Full::new(Bytes::from(data)).with_trailers(std::future::ready(Some(Ok(trailers))));
-    let mut response = Response::new(Body::new(body));
-    response.headers_mut().insert(http::header::CONTENT_TYPE, tonic::metadata::GRPC_CONTENT_TYPE);
-    response
+    unary::respond(length, |data| message.encode_raw(data))
 }
 
 #[cfg(test)]
