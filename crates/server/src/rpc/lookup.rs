@@ -11,6 +11,7 @@ use berth_edge::listener::LookupLimit;
 use berth_proto::convert::{
     Consistency, PackedIds, duration_message, mapping_evidence_message, state_message, status_message,
 };
+use berth_proto::disk::Location;
 use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
 use berth_proto::v1::lookup_request::Device;
@@ -22,7 +23,7 @@ use berth_proto::v1::{
     LookupResponse, LookupResult, LookupRouteRequest, LookupRouteResponse, LookupStreamRequest,
     LookupStreamResponse, Negative, NegativeKind, ReportRequest, ReportResponse,
 };
-use berth_store::machine::Snapshot;
+use berth_store::machine::{BatchRow, Snapshot};
 use foldhash::HashMap;
 use futures_util::{Stream, StreamExt};
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -39,6 +40,8 @@ const STREAM_IN_FLIGHT_MAX: usize = 256;
 const LEADER_CHANGE_RETRY: Duration = Duration::from_secs(1);
 /// Number of IDs that a batch processes before it yields to other tasks.
 const YIELD_EVERY: usize = 1_024;
+/// Initial capacity of a batch's hub table.
+const HUBS_EXPECTED: usize = 64;
 
 #[tonic::async_trait]
 impl LookupService for Api {
@@ -419,14 +422,21 @@ impl<'a> BatchBuilder<'a> {
             revisions: Vec::with_capacity(count),
             ..BatchLookupResponse::default()
         };
-        let (hub_numbers, moves) = (HashMap::default(), BatchMoves::default());
+        let hub_numbers = HashMap::with_capacity_and_hasher(count.min(HUBS_EXPECTED), Default::default());
+        let moves = BatchMoves::default();
         Self { snapshot, confirmed, response, hub_numbers, moves }
     }
 
     /// Drains `ids` and appends their results.
     fn add(&mut self, ids: &mut Vec<DeviceIdRef<'_>>) -> Result<(), ApiError> {
         let snapshot = self.snapshot;
-        let added = snapshot.devices(ids.drain(..), |mapping| self.push(mapping.as_ref()));
+        let added = snapshot.devices(ids.drain(..), |row| match row {
+            BatchRow::Assigned(Location { hub, epoch, revision }) => {
+                self.moves.push(&mut self.response, snapshot, None);
+                self.push_columns(Some(hub), epoch.0, revision.0);
+            }
+            BatchRow::Other(mapping) => self.push(mapping),
+        });
         added.map_err(|damage| data_loss(&damage))
     }
 
@@ -439,25 +449,31 @@ impl<'a> BatchBuilder<'a> {
             self.response.negatives.push(BatchNegative { index, negative: Some(negative) });
         }
         self.moves.push(&mut self.response, self.snapshot, mapping.filter(|_| hub.is_some()));
-        let number = hub.map_or(0, |hub| self.hub_number(hub));
-        self.response.hub_numbers.push(number);
-        self.response.epochs.push(mapping.map_or(0, |mapping| mapping.epoch.0));
-        self.response.revisions.push(mapping.map_or(0, |mapping| mapping.revision.0));
+        let (epoch, revision) = mapping.map_or((0, 0), |mapping| (mapping.epoch.0, mapping.revision.0));
+        self.push_columns(hub, epoch, revision);
     }
 
-    /// Returns the hub's 1-based index in the response's hub table, and adds the hub if needed.
-    fn hub_number(&mut self, hub: HubNo) -> u32 {
-        let hubs = &mut self.response.hubs;
+    fn push_columns(&mut self, hub: Option<HubNo>, epoch: u64, revision: u64) {
+        let number =
+            hub.map_or(0, |hub| self.hub_numbers.get(&hub).copied().unwrap_or_else(|| self.add_hub(hub)));
+        self.response.hub_numbers.push(number);
+        self.response.epochs.push(epoch);
+        self.response.revisions.push(revision);
+    }
+
+    /// Adds a hub to the response's hub table, and returns its 1-based index.
+    #[cold]
+    fn add_hub(&mut self, no: HubNo) -> u32 {
         let topology = self.snapshot.topology();
-        *self.hub_numbers.entry(hub).or_insert_with(|| {
-            let found = topology.hub(hub);
-            let stamp = found.and_then(|hub| topology.stamp(hub.stamp));
-            hubs.push(BatchHub {
-                hub: found.map(|hub| hub.name.to_string()).unwrap_or_default(),
-                stamp: stamp.map(|stamp| stamp.name.to_string()).unwrap_or_default(),
-                state: found.map_or(AcceptState::Unspecified, |hub| state_message(hub.state)) as i32,
-            });
-            u32::try_from(hubs.len()).unwrap_or(u32::MAX)
-        })
+        let hub = topology.hub(no);
+        let stamp = hub.and_then(|hub| topology.stamp(hub.stamp));
+        self.response.hubs.push(BatchHub {
+            hub: hub.map(|hub| hub.name.as_str().to_owned()).unwrap_or_default(),
+            stamp: stamp.map(|stamp| stamp.name.as_str().to_owned()).unwrap_or_default(),
+            state: hub.map_or(AcceptState::Unspecified, |hub| state_message(hub.state)) as i32,
+        });
+        let number = u32::try_from(self.response.hubs.len()).unwrap_or(u32::MAX);
+        self.hub_numbers.insert(no, number);
+        number
     }
 }

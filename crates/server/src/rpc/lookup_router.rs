@@ -24,6 +24,7 @@ const LOOKUP_PATH: &str = "/berth.v1.LookupService/Lookup";
 const BATCH_PATH: &str = "/berth.v1.LookupService/BatchLookup";
 /// Field number of `BatchLookupRequest.device_ids`.
 const DEVICE_IDS_FIELD: u32 = 2;
+const IDS_RESERVED_MAX: usize = 1_024;
 /// Request size limit for a batch lookup. 10,000 IDs of 128 bytes take 1.3 MB.
 const BATCH_BYTES_MAX: usize = 2 * 1024 * 1024;
 
@@ -84,6 +85,10 @@ fn decode_batch(mut bytes: &[u8]) -> Option<(BatchLookupRequest, Vec<&str>)> {
         match decode_key(&mut bytes).ok()? {
             (DEVICE_IDS_FIELD, WireType::LengthDelimited) => {
                 let length = usize::try_from(decode_varint(&mut bytes).ok()?).ok()?;
+                if ids.is_empty() {
+                    // The IDs of a batch usually have similar lengths.
+                    ids.reserve((bytes.len() / length.saturating_add(2)).min(IDS_RESERVED_MAX) + 1);
+                }
                 ids.push(str::from_utf8(bytes.split_off(..length)?).ok()?);
             }
             (field, kind) => request.merge_field(field, kind, &mut bytes, DecodeContext::default()).ok()?,

@@ -53,6 +53,10 @@ pub(crate) fn row_hash(key: &HashKey, table: TableId, row_key: &[u8]) -> u64 {
 /// The hash of `bytes` in ASCII lower case.
 pub(crate) fn lowercase_hash(key: &HashKey, bytes: &[u8]) -> u64 {
     match bytes.len() {
+        // Without an early exit, the compiler vectorizes this loop.
+        _ if !bytes.iter().fold(false, |found, byte| found | byte.is_ascii_uppercase()) => {
+            page_hash(key, bytes)
+        }
         // Most IDs are short. Zeroing the large buffer would cost more than filling it.
         0..=32 => lowercase_hash_on_stack::<32>(key, bytes),
         _ => lowercase_hash_on_stack::<255>(key, bytes),
