@@ -12,6 +12,7 @@ mod keys;
 mod labels;
 mod level;
 mod meta;
+mod prefetch;
 mod reader;
 mod restore;
 mod samples;

@@ -12,6 +12,7 @@ use super::hold::AzureHold;
 use super::keys::{self, MigrationRow, ObjectRow};
 use super::level::{FIRST_LEVEL, FeatureLevels, UnsupportedLevel};
 use super::meta::{ClusterIdentity, MachineMeta, NodeRecord};
+use super::prefetch::prefetch;
 use super::samples::{StateSample, StateSamples};
 use super::view::{RowDamage, RowSource, RowView, piece_count};
 use super::{changes, clock};
@@ -151,9 +152,17 @@ fn apply_entry(
                 Frame::Commands { stamp_ms, commands } => {
                     meta.log_time = meta.log_time.max(Timestamp(stamp_ms));
                     applied.results.reserve(commands.len());
-                    for (command, bytes) in commands.into_iter().enumerate() {
-                        let proposal = disk::decode_proposal(bytes)
-                            .map_err(|source| ApplyError::Command { index, command, source })?;
+                    let decode = |(command, bytes)| {
+                        disk::decode_proposal(bytes).map_err(|source| ApplyError::Command {
+                            index,
+                            command,
+                            source,
+                        })
+                    };
+                    let proposals: Vec<_> =
+                        commands.into_iter().enumerate().map(decode).collect::<Result<_, _>>()?;
+                    prefetch(working.base(), &proposals);
+                    for (command, proposal) in proposals.into_iter().enumerate() {
                         let revision = meta.revision;
                         let (result, effects) = apply_proposal(working, meta, &proposal)?;
                         applied.effects.extend((effects != Effects::default()).then_some((command, effects)));

@@ -2,13 +2,9 @@
 
 use super::address::page_of;
 use super::layout::{self, PageDamage, RowCursor, RowLocation};
-use super::slot::{PageGuard, PageVersion, Slot, SlotArray};
+use super::slot::{GROUP_PAGES, PageGuard, PageVersion, Slot, SlotArray};
 use super::{HashKey, RowHash, TableId, row_digest};
 use std::ops::Deref;
-
-/// Keys per lookup group. `arc-swap` lets a thread hold up to eight pages without updating a shared reference
-/// count.
-const GROUP_KEYS: usize = 6;
 
 /// One published version of all tables, with caller-defined metadata `M`.
 pub struct Root<M> {
@@ -96,7 +92,7 @@ impl<M> Root<M> {
     /// overlaps those misses.
     pub fn get_all(&self, table: TableId, keys: &[(u64, &[u8])], mut visit: impl FnMut(Option<&[u8]>)) {
         let TableRoot { slots, size } = &self.tables[table.index()];
-        for group in keys.chunks(GROUP_KEYS) {
+        for group in keys.chunks(GROUP_PAGES) {
             // Run each step for the whole group before the next step uses the loaded memory.
             let group_slots = map_group(|nth| slots.slot(page_of(group.get(nth)?.0, size.pages)));
             let guards = group_slots.map(|slot| slot.map(Slot::load));
@@ -130,6 +126,12 @@ impl<M> Root<M> {
                 visit(found);
             }
         }
+    }
+
+    /// Overlaps the cache misses of the pages that these hashes select.
+    pub fn prefetch(&self, table: TableId, hashes: &[u64]) {
+        let TableRoot { slots, size } = &self.tables[table.index()];
+        slots.prefetch(hashes.iter().map(|hash| page_of(*hash, size.pages)));
     }
 
     /// Returns the rows whose page and fingerprint match `hash`. The caller must compare the keys.
@@ -325,7 +327,7 @@ pub(crate) fn digest_at(table: TableId, bytes: &[u8], location: RowLocation) -> 
     row_digest(table, location.value - location.start - 1, key_value)
 }
 
-fn map_group<T>(f: impl FnMut(usize) -> Option<T>) -> [Option<T>; GROUP_KEYS] {
+fn map_group<T>(f: impl FnMut(usize) -> Option<T>) -> [Option<T>; GROUP_PAGES] {
     std::array::from_fn(f)
 }
 

@@ -12,6 +12,12 @@ use triomphe::ThinArc;
 /// Slots per chunk of a [`SlotArray`]. Growing a table copies only the list of chunks.
 pub(crate) const CHUNK_SLOTS: usize = 1_024;
 
+/// Room for further rows in a draft that has been resized.
+const SPARE_BYTES: usize = 512;
+/// Pages whose cache misses overlap. `arc-swap` lets a thread hold up to eight pages without updating a shared
+/// reference count.
+pub(crate) const GROUP_PAGES: usize = 6;
+
 /// One immutable version of a page: a single allocation, one pointer wide.
 pub(crate) type PageVersion = ThinArc<VersionHeader, u8>;
 
@@ -31,37 +37,50 @@ pub(crate) fn version_of(page: &PageVersion) -> u64 {
     page.header.header.version
 }
 
-/// An unpublished version of a page, in the allocation that will be published.
-pub(crate) struct PageDraft(PageVersion);
+/// An unpublished version of a page.
+pub(crate) struct PageDraft {
+    /// The allocation that will be published, unless the page is resized again.
+    page: PageVersion,
+    /// The bytes after such a change. Further changes then need no copy.
+    resized: Option<Vec<u8>>,
+}
 
 impl PageDraft {
     pub(crate) fn new(version: u64, previous: Option<PageVersion>, bytes: &[u8]) -> Self {
-        Self(new_version(version, previous, bytes))
+        Self { page: new_version(version, previous, bytes), resized: None }
     }
 
     pub(crate) fn bytes(&self) -> &[u8] {
-        &self.0.slice
+        self.resized.as_deref().unwrap_or(&self.page.slice)
     }
 
-    /// Replaces the bytes, which can have another length.
-    pub(crate) fn replace(&mut self, bytes: &[u8]) {
-        let previous = self.0.header.header.previous.lock().take();
-        self.0 = new_version(version_of(&self.0), previous, bytes);
+    /// Returns the bytes for a change that can alter their length.
+    pub(crate) fn resizable(&mut self) -> &mut Vec<u8> {
+        self.resized.get_or_insert_with(|| {
+            let mut bytes = Vec::with_capacity(self.page.slice.len() + SPARE_BYTES);
+            bytes.extend_from_slice(&self.page.slice);
+            bytes
+        })
     }
 
     pub(crate) fn overwrite(&mut self, offset: usize, value: &[u8]) {
-        self.0.with_arc_mut(|page| {
+        let write = |bytes: &mut [u8]| {
+            bytes.get_mut(offset..offset + value.len()).map(|target| target.copy_from_slice(value))
+        };
+        match &mut self.resized {
+            Some(bytes) => write(bytes),
             // The draft is unpublished, so this is the only reference.
-            let bytes = triomphe::Arc::get_mut(page).map(|page| page.slice_mut());
-            if let Some(target) = bytes.and_then(|bytes| bytes.get_mut(offset..offset + value.len())) {
-                target.copy_from_slice(value);
-            }
-        });
+            None => self.page.with_arc_mut(|page| write(triomphe::Arc::get_mut(page)?.slice_mut())),
+        };
     }
 
     /// Returns the version to publish. Do not change the draft after cloning it.
-    pub(crate) fn page(&self) -> &PageVersion {
-        &self.0
+    pub(crate) fn finish(&mut self) -> &PageVersion {
+        if let Some(bytes) = self.resized.take() {
+            let previous = self.page.header.header.previous.lock().take();
+            self.page = new_version(version_of(&self.page), previous, &bytes);
+        }
+        &self.page
     }
 }
 
@@ -193,6 +212,15 @@ impl SlotArray {
     pub(crate) fn slot(&self, page: u32) -> Option<&Slot> {
         let page = page as usize;
         self.chunks.get(page / CHUNK_SLOTS)?.get(page % CHUNK_SLOTS)
+    }
+
+    /// Loads the start of each page into the CPU cache.
+    pub(crate) fn prefetch(&self, pages: impl Iterator<Item = u32>) {
+        let mut slots = pages.filter_map(|page| self.slot(page)).peekable();
+        while slots.peek().is_some() {
+            let guards: [_; GROUP_PAGES] = std::array::from_fn(|_| slots.next().map(Slot::load));
+            std::hint::black_box(guards.iter().flatten().fold(0, |sum, guard| sum ^ guard.prefetch()));
+        }
     }
 
     pub(crate) fn grow(&mut self, pages: u32) {

@@ -26,7 +26,7 @@ pub struct WorkingSet<'a, M> {
 pub(crate) struct Overlay {
     pub(crate) tables: [TableOverlay; TableId::COUNT],
     pub(crate) digest: u128,
-    /// Changes that resize a page are made here. Reusing one buffer keeps it in the CPU cache.
+    /// A page's first change is made here if it resizes the page. Reusing one buffer keeps it in the CPU cache.
     scratch: Vec<u8>,
 }
 
@@ -179,24 +179,25 @@ impl<M> Pages<M> {
         self.row_writes += 1;
         let Overlay { tables, scratch, .. } = &mut self.overlay;
         let overlay = &mut tables[table.index()];
-        let position = overlay.position(number);
-        let previous = position.is_none().then(|| self.newest.newest_page(table, number)).flatten();
-        scratch.clear();
-        match (position, &previous) {
-            (Some(index), _) => scratch.extend_from_slice(overlay.changed[index].1.bytes()),
-            (None, Some(page)) => scratch.extend_from_slice(&page.slice),
-            (None, None) => {}
+        if let Some(index) = overlay.position(number) {
+            let bytes = overlay.changed[index].1.resizable();
+            overlay.size.bytes -= bytes.len() as u64;
+            let result = edit(bytes);
+            overlay.size.bytes += bytes.len() as u64;
+            return result;
         }
-        let old_bytes = scratch.len() as u64;
-        if scratch.is_empty() {
-            layout::clear(scratch);
+        let previous = self.newest.newest_page(table, number);
+        scratch.clear();
+        match &previous {
+            Some(page) => {
+                scratch.extend_from_slice(&page.slice);
+                overlay.size.bytes -= scratch.len() as u64;
+            }
+            None => layout::clear(scratch),
         }
         let result = edit(scratch);
-        overlay.size.bytes = overlay.size.bytes + scratch.len() as u64 - old_bytes;
-        match position {
-            Some(index) => overlay.changed[index].1.replace(scratch),
-            None => _ = overlay.add(number, PageDraft::new(self.newest.version + 1, previous, scratch)),
-        }
+        overlay.size.bytes += scratch.len() as u64;
+        overlay.add(number, PageDraft::new(self.newest.version + 1, previous, scratch));
         result
     }
 

@@ -2,7 +2,7 @@
 
 use super::contents::LoadedTables;
 use super::root::{Root, TableRoot};
-use super::slot::{self, PageDraft, PageVersion};
+use super::slot::{self, GROUP_PAGES, PageDraft, PageVersion};
 use super::working::{Overlay, WorkingSet};
 use super::{HashKey, PAGE_TARGET_BYTES, PageError, RowHash, TableId};
 use arc_swap::ArcSwap;
@@ -94,8 +94,8 @@ impl<M> Pages<M> {
     pub(crate) fn publish(&mut self, meta: M) -> Arc<Root<M>> {
         let version = self.newest.version + 1;
         let mut tables = self.newest.tables.clone();
-        for (table, overlay) in tables.iter_mut().zip(&self.overlay.tables) {
-            write_pages(table, &overlay.changed);
+        for (table, overlay) in tables.iter_mut().zip(&mut self.overlay.tables) {
+            write_pages(table, &mut overlay.changed);
             table.size = overlay.size;
         }
         let root = Arc::new(Root {
@@ -143,12 +143,12 @@ impl<M> Pages<M> {
         match retained.last() {
             Some(&newest) if newest == replaced => {
                 if let Some(newest) = self.retained.last_mut() {
-                    newest.pages = changed_pages(&self.overlay).map(|(page, _)| page).collect();
+                    newest.pages = changed_pages(&mut self.overlay).map(|(page, _)| page).collect();
                 }
             }
             _ => {
-                for (page, draft) in changed_pages(&self.overlay) {
-                    release(&mut self.retained, &retained, replaced, page, draft.page().clone());
+                for (page, draft) in changed_pages(&mut self.overlay) {
+                    release(&mut self.retained, &retained, replaced, page, draft.finish().clone());
                 }
             }
         }
@@ -202,10 +202,11 @@ impl<M> Clone for RootReader<M> {
     }
 }
 
-fn changed_pages(overlay: &Overlay) -> impl Iterator<Item = ((TableId, u32), &PageDraft)> {
-    let tables = TableId::ALL.into_iter().zip(&overlay.tables);
-    tables
-        .flat_map(|(table, overlay)| overlay.changed.iter().map(move |(page, draft)| ((table, *page), draft)))
+fn changed_pages(overlay: &mut Overlay) -> impl Iterator<Item = ((TableId, u32), &mut PageDraft)> {
+    let tables = TableId::ALL.into_iter().zip(&mut overlay.tables);
+    tables.flat_map(|(table, overlay)| {
+        overlay.changed.iter_mut().map(move |(page, draft)| ((table, *page), draft))
+    })
 }
 
 fn release<M>(
@@ -221,12 +222,17 @@ fn release<M>(
 }
 
 /// Stores the changed pages in their slots. Each links to its predecessor for readers of older roots.
-fn write_pages(table: &mut TableRoot, changed: &[(u32, PageDraft)]) {
+fn write_pages(table: &mut TableRoot, changed: &mut [(u32, PageDraft)]) {
     let Some(last) = changed.iter().map(|(page, _)| *page).max() else { return };
     table.slots.grow(last + 1);
-    for (page, draft) in changed {
-        if let Some(slot) = table.slots.slot(*page) {
-            slot.put(draft.page().clone());
+    for group in changed.chunks_mut(GROUP_PAGES) {
+        // The atomic operations below would wait for one cache miss after the other.
+        std::hint::black_box(group.iter().map(|(_, draft)| draft.bytes().len()).sum::<usize>());
+        table.slots.prefetch(group.iter().map(|(page, _)| *page));
+        for (page, draft) in group {
+            if let Some(slot) = table.slots.slot(*page) {
+                slot.put(draft.finish().clone());
+            }
         }
     }
 }
