@@ -71,6 +71,7 @@
 
 mod checkpoint;
 mod data_dir;
+mod generation;
 mod keys;
 mod load;
 mod manifest;

@@ -10,5 +10,6 @@ pub mod disk;
 pub mod log;
 pub mod machine;
 pub mod pages;
+mod parallel;
 pub mod payload;
 pub mod raft;

@@ -14,6 +14,7 @@ mod level;
 mod meta;
 mod prefetch;
 mod reader;
+mod recount;
 mod restore;
 mod samples;
 mod state;

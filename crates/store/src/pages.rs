@@ -46,8 +46,8 @@ mod writer;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use contents::LOADED_VERSION;
 pub use contents::LoadedTables;
+pub(crate) use contents::{CheckedPage, LOADED_VERSION};
 pub use digest::row_digest;
 pub use layout::PageDamage;
 pub(crate) use root::page_digest;

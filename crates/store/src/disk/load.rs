@@ -2,6 +2,7 @@
 
 use super::checkpoint::{Checkpointer, StoredObject, TreeIndex};
 use super::data_dir::{CurrentFile, DataDir};
+use super::generation::{GenerationError, ObjectVersion, read_generation, walk_pages};
 use super::keys::{self, ObjectKind, PartKey};
 use super::manifest::{Manifest, ManifestError};
 use super::snapshot::DiskHandle;
@@ -276,13 +277,6 @@ fn read_newest(pages: &Path, row_hash: RowHash) -> Result<OpenedTree, DiskError>
     Err(DiskError::Damaged { dir: pages.to_path_buf(), reason: newest_damage.unwrap_or_default() })
 }
 
-enum GenerationError {
-    /// This generation is damaged. An older one may be intact.
-    Damage(String),
-    /// The tree cannot be read.
-    Disk(DiskError),
-}
-
 struct StoredManifest {
     stored: StoredObject,
     manifest: Result<Manifest, String>,
@@ -323,86 +317,6 @@ fn read_manifests(tree: &PageTree) -> Result<Vec<StoredManifest>, DiskError> {
     versions.into_iter().map(read).collect()
 }
 
-/// One version of a page or manifest, as read from sled.
-pub(crate) struct ObjectVersion {
-    pub(crate) generation: u64,
-    /// Ordered by part number.
-    pub(crate) parts: Vec<sled::IVec>,
-    /// Equals `parts.len() - 1` unless a part is missing.
-    last_part: u16,
-}
-
-impl ObjectVersion {
-    fn add(versions: &mut Vec<Self>, key: PartKey, value: sled::IVec) {
-        match versions.last_mut() {
-            Some(newest) if newest.generation == key.generation => {
-                newest.parts.push(value);
-                newest.last_part = key.part;
-            }
-            _ => versions.push(Self { generation: key.generation, parts: vec![value], last_part: key.part }),
-        }
-    }
-
-    fn stored(&self, kind: ObjectKind) -> StoredObject {
-        StoredObject::new(kind, self.generation, usize::from(self.last_part) + 1)
-    }
-}
-
-/// Loads the newest version of each page up to the manifest's generation, and checks the result against the
-/// manifest.
-fn read_generation(
-    tree: &PageTree,
-    manifest: Manifest,
-    manifests: &[StoredObject],
-    row_hash: RowHash,
-) -> Result<LoadedGeneration, GenerationError> {
-    let mut contents = LoadedTables::with_page_counts(manifest.hash_key, row_hash, manifest.page_counts);
-    let mut on_disk = TreeIndex::default();
-    let (older, newer) =
-        manifests.split_at(manifests.partition_point(|stored| stored.generation <= manifest.generation));
-    on_disk.manifests = older.to_vec();
-    on_disk.orphans = newer.to_vec();
-    let mut damage = None;
-    let mut page_counts = [0_u32; TableId::COUNT];
-    walk_pages(tree, keys::page_start(TableId::Devices, 0), |(table, page), versions| {
-        let kind = ObjectKind::Page(table, page);
-        let (older, newer) =
-            versions.split_at(versions.partition_point(|v| v.generation <= manifest.generation));
-        on_disk.orphans.extend(newer.iter().map(|version| version.stored(kind)));
-        for pair in older.windows(2) {
-            on_disk.supersede(pair[0].stored(kind), pair[1].generation);
-        }
-        let Some(version) = older.last() else { return Ok(true) };
-        // A split writes both halves, so page numbers have no gaps. Without this check, a bogus number would
-        // allocate slots for all pages below it.
-        let next = &mut page_counts[table.index()];
-        if page != *next {
-            damage = Some(format!("page {next} of table {table:?} is missing, but page {page} exists"));
-            return Ok(false);
-        }
-        *next += 1;
-        let key = PartKey { kind, generation: version.generation, part: 0 };
-        let added = seal::join(key, &version.parts)
-            .map_err(|e| e.to_string())
-            .and_then(|bytes| contents.add_page(table, page, &bytes).map_err(|e| e.to_string()));
-        if let Err(reason) = added {
-            damage = Some(format!(
-                "page {page} of table {table:?}, written by generation {}: {reason}",
-                key.generation
-            ));
-            return Ok(false);
-        }
-        on_disk.set(version.stored(kind));
-        Ok(true)
-    })
-    .map_err(GenerationError::Disk)?;
-    if let Some(reason) = damage {
-        return Err(GenerationError::Damage(reason));
-    }
-    verify(&contents, &page_counts, &manifest).map_err(GenerationError::Damage)?;
-    Ok(LoadedGeneration { manifest, contents, on_disk })
-}
-
 /// Loads and verifies the only generation of a received snapshot.
 pub(crate) fn read_received(
     tree: &PageTree,
@@ -417,34 +331,6 @@ pub(crate) fn read_received(
     })
 }
 
-/// Checks the page counts, row counts and digest against the manifest.
-pub(super) fn verify(
-    contents: &LoadedTables,
-    found: &[u32; TableId::COUNT],
-    manifest: &Manifest,
-) -> Result<(), String> {
-    for ((table, &expected), &found) in TableId::ALL.into_iter().zip(&manifest.page_counts).zip(found) {
-        // A table that never had a row counts one page, but that page was never written.
-        if found != expected && (found, expected) != (0, 1) {
-            return Err(format!("table {table:?} has {found} of {expected} pages"));
-        }
-    }
-    for (table, expected) in TableId::ALL.into_iter().zip(manifest.row_counts) {
-        let found = contents.row_count(table);
-        if found != expected {
-            return Err(format!("table {table:?} has {found} of {expected} rows"));
-        }
-    }
-    if contents.digest() != manifest.digest {
-        return Err(format!(
-            "the digest of its rows is {:032x}, not {:032x}",
-            contents.digest(),
-            manifest.digest
-        ));
-    }
-    Ok(())
-}
-
 /// Marks all pages of a tree without a manifest for removal by the first checkpoint.
 fn index_orphans(tree: &PageTree) -> Result<TreeIndex, DiskError> {
     let mut on_disk = TreeIndex::default();
@@ -453,36 +339,6 @@ fn index_orphans(tree: &PageTree) -> Result<TreeIndex, DiskError> {
         Ok(true)
     })?;
     Ok(on_disk)
-}
-
-/// Calls `visit` with the versions of each page, oldest first. Starts at `from` and stops when `visit`
-/// returns `false`.
-pub(crate) fn walk_pages(
-    tree: &PageTree,
-    from: [u8; keys::KEY_BYTES],
-    mut visit: impl FnMut((TableId, u32), &[ObjectVersion]) -> Result<bool, DiskError>,
-) -> Result<(), DiskError> {
-    let mut current: Option<(TableId, u32)> = None;
-    let mut versions = Vec::new();
-    let mut stopped = false;
-    tree.walk(from, |key, value| {
-        let ObjectKind::Page(table, page) = key.kind else { return Ok(false) };
-        if current != Some((table, page)) {
-            if let Some(page_id) = current.replace((table, page)) {
-                stopped = !visit(page_id, &versions)?;
-            }
-            if stopped {
-                return Ok(false);
-            }
-            versions.clear();
-        }
-        ObjectVersion::add(&mut versions, key, value);
-        Ok(true)
-    })?;
-    if let (Some(page_id), false) = (current, stopped) {
-        visit(page_id, &versions)?;
-    }
-    Ok(())
 }
 
 fn classify_source(opened: &OpenedTree, generation: u64, expected: Option<u64>) -> GenerationSource {

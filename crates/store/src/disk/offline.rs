@@ -62,7 +62,7 @@ impl ChunkLoader {
     }
 
     pub(crate) fn finish(self, manifest: &Manifest) -> Result<LoadedTables, String> {
-        super::load::verify(&self.contents, &self.page_counts, manifest).map(|()| self.contents)
+        super::generation::verify(&self.contents, &self.page_counts, manifest).map(|()| self.contents)
     }
 }
 

@@ -8,8 +8,9 @@
 
 use super::checkpoint::{CheckpointOutcome, throttle};
 use super::data_dir::DataDir;
+use super::generation::walk_pages;
 use super::keys::{self, ObjectKind, PartKey};
-use super::load::{as_damage, walk_pages};
+use super::load::as_damage;
 use super::manifest::Manifest;
 use super::stats::DiskStats;
 use super::tree::{PageTree, run_with_watchdog};

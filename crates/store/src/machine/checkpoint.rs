@@ -4,10 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_core::migration::{MemberTally, MigrationChange, Migrations};
-use berth_core::{
-    HubNo, LabelSetNo, MigrationNo, Revision, RouteKey, Timestamp, Topology, TopologyChange, WaveNo,
-};
+use berth_core::migration::{MigrationChange, Migrations};
+use berth_core::{LabelSetNo, MigrationNo, Revision, RouteKey, Timestamp, Topology, TopologyChange};
 use berth_proto::{disk, internal};
 use prost::Message;
 use uuid::Uuid;
@@ -16,9 +14,11 @@ use super::hold::AzureHold;
 use super::keys::{self, MigrationRow, ObjectRow};
 use super::labels::LabelSets;
 use super::level::FIRST_LEVEL;
-use super::meta::{ClusterIdentity, Counters, MachineMeta, NodeRecord};
-use super::view::{RowDamage, decode_device};
+use super::meta::{ClusterIdentity, MachineMeta, NodeRecord};
+use super::recount::recount;
+use super::view::RowDamage;
 use crate::pages::{Root, TableId};
+use crate::parallel;
 use crate::raft::{codec, log_id};
 
 /// Sanity limit for the sequence numbers of replies and changes. At a million per second, it lasts about 290,000 years.
@@ -67,7 +67,7 @@ pub(crate) fn feature_level_of(meta: &[u8]) -> u32 {
 
 /// Decodes the manifest's metadata. Rebuilds the topology, nodes, label sets, migrations and counters from
 /// the rows.
-pub(crate) fn decode_meta<M>(
+pub(crate) fn decode_meta<M: Sync>(
     bytes: &[u8],
     rows: &Root<M>,
     replies_max: u64,
@@ -107,7 +107,7 @@ pub(crate) fn decode_meta<M>(
     let label_sets = read_label_sets(rows)?;
     let mut migrations = read_migrations(rows)?;
     migrations.raise_next_no(MigrationNo(stored.next_migration));
-    let (counters, members) = recount(rows, &topology, &migrations)?;
+    let (counters, members) = recount(rows, &topology, &migrations, parallel::threads())?;
     if let Some(no) = members.find_mismatch(&migrations) {
         return Err(invalid(format!("the member counts of migration {no} do not match the device rows")));
     }
@@ -252,91 +252,6 @@ fn read_migrations<M>(rows: &Root<M>) -> Result<Migrations, RowDamage> {
     })?;
     deferred.iter().for_each(|change| migrations.apply(change));
     Ok(migrations)
-}
-
-/// Member counts by migration, wave, source and target, computed from the device rows.
-#[derive(Debug, Default)]
-pub(crate) struct MemberCounts(BTreeMap<(MigrationNo, WaveNo, HubNo, HubNo), MemberTally>);
-
-impl MemberCounts {
-    /// Returns a migration whose stored counts differ from these.
-    pub(crate) fn find_mismatch(&self, migrations: &Migrations) -> Option<MigrationNo> {
-        let stored: BTreeMap<_, _> = migrations
-            .iter()
-            .flat_map(|migration| {
-                (0u16..).zip(&migration.waves).map(move |(index, wave)| (migration, index, wave))
-            })
-            .flat_map(|(migration, index, wave)| {
-                let no = migration.head.no;
-                wave.pairs.iter().map(move |((source, target), counts)| {
-                    ((no, WaveNo(index), *source, *target), counts.active)
-                })
-            })
-            .filter(|(_, tally)| tally.total() > 0)
-            .collect();
-        if stored == self.0 {
-            return None;
-        }
-        let differs = |(key, tally): (&(MigrationNo, WaveNo, HubNo, HubNo), &MemberTally)| {
-            (self.0.get(key) != Some(tally)).then_some(key.0)
-        };
-        let unknown = |key: &(MigrationNo, WaveNo, HubNo, HubNo)| !stored.contains_key(key);
-        stored.iter().find_map(differs).or_else(|| self.0.keys().find(|key| unknown(key)).map(|key| key.0))
-    }
-}
-
-/// Counts devices and migration members from the device rows. Derives reserved capacity from the open
-/// migrations.
-pub(crate) fn recount<M>(
-    rows: &Root<M>,
-    topology: &Topology,
-    migrations: &Migrations,
-) -> Result<(Counters, MemberCounts), RowDamage> {
-    let mut counters = Counters::default();
-    let mut members = MemberCounts::default();
-    let out_of_range = || RowDamage::new(TableId::Devices, "a device counter is out of range");
-    for_each_row(rows, TableId::Devices, |_, value| {
-        let mapping = decode_device(migrations, value)?;
-        let mut in_range = true;
-        if let Some(hub) = mapping.hub {
-            in_range &= counters.hubs.add(hub.0 as usize, 1);
-            if let Some(hub) = topology.hub(hub) {
-                in_range &= counters.stamps.add(hub.stamp.0 as usize, 1);
-            }
-            if let Some(member) = &mapping.member {
-                let key = (member.migration, member.wave, member.source, member.target);
-                members.0.entry(key).or_default().add(member, hub, 1);
-            }
-        }
-        if let Some(scope) = mapping.scope {
-            in_range &= counters.scopes.add(usize::from(scope.0), 1);
-        }
-        if mapping.labels != LabelSetNo::EMPTY {
-            in_range &= counters.label_sets.add(usize::from(mapping.labels.0), 1);
-        }
-        if in_range { Ok(()) } else { Err(out_of_range()) }
-    })?;
-    for (&(source, target), counts) in
-        migrations.open().flat_map(|migration| &migration.waves).flat_map(|wave| &wave.pairs)
-    {
-        let (at_target, at_source) = counts.reserved();
-        if !(reserve(&mut counters, topology, target, source, at_target)
-            && reserve(&mut counters, topology, source, target, at_source))
-        {
-            return Err(out_of_range());
-        }
-    }
-    Ok((counters, members))
-}
-
-/// Adds `count` reservations at `hub` for devices that are on `other`. Returns `false` if a counter is out of
-/// range.
-fn reserve(counters: &mut Counters, topology: &Topology, hub: HubNo, other: HubNo, count: u64) -> bool {
-    let Ok(count) = i64::try_from(count) else { return false };
-    counters.hubs_reserved.add(hub.0 as usize, count)
-        && topology
-            .reservation_stamp(hub, other)
-            .is_none_or(|stamp| counters.stamps_reserved.add(stamp.0 as usize, count))
 }
 
 /// The digest of all rows and metadata. Replicas at the same applied index have the same digest.

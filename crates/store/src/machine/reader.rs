@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use super::checkpoint;
 use super::keys;
 use super::meta::{ClusterIdentity, MachineMeta};
+use super::recount::recount;
 use super::view::{self, RowDamage, RowView};
 use crate::pages::{Root, RootReader, TableId};
 use crate::raft::LogId;
@@ -266,7 +267,8 @@ impl Snapshot {
         if actual != expected {
             return Err(RecountError::Digest { actual, expected });
         }
-        let (counters, members) = checkpoint::recount(&self.root, self.topology(), self.migrations())?;
+        // One thread leaves the other cores to the node's clients.
+        let (counters, members) = recount(&self.root, self.topology(), self.migrations(), 1)?;
         if !counters.same_as(&self.root.meta().counters) {
             return Err(RecountError::Counters);
         }

@@ -3,7 +3,7 @@
 use super::address::{fingerprint, page_of};
 use super::layout::{self, PageDamage, RowCursor};
 use super::root::{Root, TableRoot, digest_at};
-use super::slot::new_version;
+use super::slot::{PageVersion, new_version};
 use super::{HashKey, RowHash, TableId};
 
 /// The version of loaded pages. Every root can see it.
@@ -15,6 +15,14 @@ pub struct LoadedTables {
     digest: u128,
     hash_key: HashKey,
     row_hash: RowHash,
+}
+
+/// A page that has passed [`LoadedTables::check_page`].
+pub(crate) struct CheckedPage {
+    page: PageVersion,
+    digest: u128,
+    rows: u32,
+    bytes: u32,
 }
 
 impl LoadedTables {
@@ -37,8 +45,17 @@ impl LoadedTables {
 
     /// Validates and adds a page. The caller must add each page at most once.
     pub fn add_page(&mut self, table: TableId, number: u32, bytes: &[u8]) -> Result<(), PageDamage> {
+        self.check_page(table, number, bytes).map(|page| self.insert(table, number, page))
+    }
+
+    pub(crate) fn check_page(
+        &self,
+        table: TableId,
+        number: u32,
+        bytes: &[u8],
+    ) -> Result<CheckedPage, PageDamage> {
         layout::check(bytes)?;
-        let root = &mut self.tables[table.index()];
+        let root = &self.tables[table.index()];
         if number >= root.size.pages {
             return Err(PageDamage::NoSuchPage { page: number, pages: root.size.pages });
         }
@@ -52,14 +69,19 @@ impl LoadedTables {
             }
             digest = digest.wrapping_add(digest_at(table, bytes, location));
         }
+        let (page, rows) = (new_version(LOADED_VERSION, None, bytes), layout::row_count(bytes) as u32);
+        Ok(CheckedPage { page, digest, rows, bytes: bytes.len() as u32 })
+    }
+
+    pub(crate) fn insert(&mut self, table: TableId, number: u32, checked: CheckedPage) {
+        let root = &mut self.tables[table.index()];
         root.slots.grow(number + 1);
         if let Some(slot) = root.slots.slot(number) {
-            slot.put(new_version(LOADED_VERSION, None, bytes));
+            slot.put(checked.page);
         }
-        root.size.rows += layout::row_count(bytes) as u64;
-        root.size.bytes += bytes.len() as u64;
-        self.digest = self.digest.wrapping_add(digest);
-        Ok(())
+        root.size.rows += u64::from(checked.rows);
+        root.size.bytes += u64::from(checked.bytes);
+        self.digest = self.digest.wrapping_add(checked.digest);
     }
 
     /// The digest of all rows so far.
