@@ -37,9 +37,9 @@ pub use storage::LogReader;
 const FLUSH_BATCH_WAIT: Duration = Duration::from_micros(50);
 /// Maximum size of a log file. This also bounds memory, because the cache cannot evict the open file's
 /// entries. Smaller files would be created and synced more often, on the Raft task.
-const CHUNK_BYTES_MAX: usize = 32 * 1024 * 1024;
+const CHUNK_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Size of the cache of recent entries, which serves replication and apply. It fits the entries in flight.
-const CACHE_BYTES_MAX: usize = 8 * 1024 * 1024;
+const CACHE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Limits the per-entry overhead of many small cached entries.
 const CACHE_ENTRIES_MAX: usize = 100_000;
 const REPLAY_BUFFER_BYTES: usize = 1024 * 1024;
