@@ -45,8 +45,8 @@ const LOG_TAIL_LINES: usize = 25;
 pub struct ClusterOptions {
     /// Seconds between checkpoints.
     pub checkpoint_seconds: u64,
-    /// Log bytes between checkpoints, in MiB.
-    pub checkpoint_log_mib: u64,
+    /// Log bytes between checkpoints, in MiB. `None` is the default.
+    pub checkpoint_log_mib: Option<u64>,
     /// Checkpoint write rate. 0 means unlimited.
     pub checkpoint_mib_per_second: u64,
     /// Disk space that each node reserves.
@@ -72,7 +72,7 @@ impl Default for ClusterOptions {
         // Frequent, slow checkpoints make it likely that a random kill interrupts one.
         Self {
             checkpoint_seconds: 1,
-            checkpoint_log_mib: 4,
+            checkpoint_log_mib: Some(4),
             checkpoint_mib_per_second: 1,
             ballast_mib: 0,
             data_dirs: Vec::new(),
@@ -91,7 +91,7 @@ impl ClusterOptions {
     pub fn production() -> Self {
         Self {
             checkpoint_seconds: 300,
-            checkpoint_log_mib: 64,
+            checkpoint_log_mib: None,
             checkpoint_mib_per_second: 0,
             ..Self::default()
         }
@@ -205,14 +205,14 @@ impl Cluster {
         let start = format!("{start}\n{}{}", self.configure_security(index), options.settings);
         let text = format!(
             "node_name = \"{}\"\ndata_dir = {:?}\nlisten = \"{}\"\npeer_listen = \"{}\"\nhttp_listen = \"{}\"\n{advertise}{start}\n\n\
-             [checkpoint]\nseconds = {}\nlog_mib = {}\nmib_per_second = {}\n\n[store]\nballast_mib = {}\n\n{}",
+             [checkpoint]\nseconds = {}\n{}mib_per_second = {}\n\n[store]\nballast_mib = {}\n\n{}",
             node.name,
             node.data_dir,
             node.client,
             node.peer_listen,
             node.http,
             options.checkpoint_seconds,
-            options.checkpoint_log_mib,
+            options.checkpoint_log_mib.map(|mib| format!("log_mib = {mib}\n")).unwrap_or_default(),
             options.checkpoint_mib_per_second,
             options.ballast_mib,
             options.extra_config,

@@ -79,8 +79,8 @@ pub struct RaftTimers {
 /// A checkpoint is due when either `log_bytes` or `interval` is reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CheckpointConfig {
-    /// Log growth since the last checkpoint.
-    pub log_bytes: u64,
+    /// Log growth since the last checkpoint. `None` scales with the data.
+    pub log_bytes: Option<u64>,
     /// Time since the last checkpoint. Applies only if the state has changed.
     pub interval: Duration,
     /// Write rate limit. `None` is unlimited.

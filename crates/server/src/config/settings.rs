@@ -218,7 +218,9 @@ impl Settings {
                 adaptive: self.raft.election_min_ms.or(self.raft.election_max_ms).is_none(),
             },
             checkpoint: CheckpointConfig {
-                log_bytes: mib("checkpoint.log_mib", self.checkpoint.log_mib, 64, 4..=16_384)?,
+                log_bytes: (self.checkpoint.log_mib)
+                    .map(|value| mib("checkpoint.log_mib", Some(value), 0, 4..=16_384))
+                    .transpose()?,
                 interval: Duration::from_secs(bounded(
                     "checkpoint.seconds",
                     self.checkpoint.seconds,

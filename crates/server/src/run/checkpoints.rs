@@ -14,6 +14,7 @@ use crate::config::CheckpointConfig;
 
 /// Interval between checks for a due checkpoint.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const LOG_BYTES_MIN: u64 = 64 << 20;
 /// A checkpoint is deferred for a lagging follower for at most this time, or until the log reaches
 /// `DEFER_LOG_FACTOR_MAX` times its threshold.
 const DEFER_MAX: Duration = Duration::from_secs(1_800);
@@ -49,6 +50,12 @@ impl ReplayTrigger {
     }
 }
 
+/// A bulk change touches every page, so each of its checkpoints writes all data. With a fixed threshold, the time of an
+/// import would be quadratic.
+fn default_log_bytes(live_bytes: u64) -> u64 {
+    LOG_BYTES_MIN.max(live_bytes / 4)
+}
+
 /// If `urgent` is set, the first checkpoint is taken immediately, because no fallback checkpoint is left.
 pub(super) async fn take_checkpoints(
     raft: Arc<RaftNode>,
@@ -64,9 +71,14 @@ pub(super) async fn take_checkpoints(
     loop {
         ticks.tick().await;
         let ApplyWork { payload_bytes: log_growth, row_writes } = machine.work_since_checkpoint();
-        let due = replay.is_due(row_writes, machine.reader().snapshot().device_count())
+        let (devices, live_bytes) = {
+            let snapshot = machine.reader().snapshot();
+            (snapshot.device_count(), snapshot.live_bytes())
+        };
+        let log_bytes = checkpoint.log_bytes.unwrap_or_else(|| default_log_bytes(live_bytes));
+        let due = replay.is_due(row_writes, devices)
             || urgent
-            || log_growth >= checkpoint.log_bytes
+            || log_growth >= log_bytes
             || (log_growth > 0 && last.elapsed() >= checkpoint.interval);
         if !due {
             continue;
@@ -74,8 +86,8 @@ pub(super) async fn take_checkpoints(
         // A checkpoint purges the log. A lagging follower, including one that is still receiving a snapshot,
         // would then need another snapshot. Under steady load it would never catch up.
         let since = *due_since.get_or_insert_with(Instant::now);
-        let may_defer = since.elapsed() < DEFER_MAX
-            && log_growth < checkpoint.log_bytes.saturating_mul(DEFER_LOG_FACTOR_MAX);
+        let may_defer =
+            since.elapsed() < DEFER_MAX && log_growth < log_bytes.saturating_mul(DEFER_LOG_FACTOR_MAX);
         if !urgent && may_defer && raft.status().has_lagging_member(KEPT_ENTRIES, FOLLOWER_SILENCE_MAX) {
             continue;
         }

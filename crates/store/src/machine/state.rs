@@ -31,10 +31,11 @@ const GROUP_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum entries per published root.
 const GROUP_ENTRIES_MAX: usize = 64;
 
-/// Above this log size, the next checkpoint is a rewrite. Only a rewrite advances the fallback and lets the
+/// Above this log size and half the live data, the next checkpoint is a rewrite.
+/// Only a rewrite advances the fallback and lets the
 /// log shrink, and every start reads the whole log.
 const LOG_BYTES_MAX: u64 = 256 << 20;
-/// Above this log size, the rewrite no longer waits for outgoing snapshots.
+/// Above this log size and the live data, the rewrite no longer waits for outgoing snapshots.
 const LOG_BYTES_SENDING_MAX: u64 = 2 << 30;
 /// Retry interval for a checkpoint that lacks disk space.
 const SPACE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -375,9 +376,9 @@ impl CheckpointBuilder {
         if let Some(newest) = self.shared.intact_checkpoint_at(meta.last_log_id) {
             return Ok(Ok(to_snapshot(newest)));
         }
-        let log_bytes = self.log.on_disk_bytes();
-        self.shared.request_rewrite(match log_bytes > LOG_BYTES_MAX {
-            true if log_bytes > LOG_BYTES_SENDING_MAX => RewriteUrgency::Now,
+        let (log_bytes, live_bytes) = (self.log.on_disk_bytes(), input.root.live_bytes());
+        self.shared.request_rewrite(match log_bytes > LOG_BYTES_MAX.max(live_bytes / 2) {
+            true if log_bytes > LOG_BYTES_SENDING_MAX.max(live_bytes) => RewriteUrgency::Now,
             true => RewriteUrgency::WhenIdle,
             false => RewriteUrgency::Optional,
         });
