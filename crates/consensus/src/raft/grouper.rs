@@ -36,6 +36,10 @@ const PIPELINE_BYTES: usize = 32 * 1024;
 const PIPELINE_COMMANDS: usize = 500;
 /// Queue time that starts another entry regardless of size, so a slow entry does not delay later commands.
 const PIPELINE_DELAY: Duration = Duration::from_millis(10);
+/// After an entry with this many commands, their callers are likely to write again at once.
+const FILL_COMMANDS_MIN: usize = 16;
+/// The next entry then waits this long for them, because an entry costs as much as 50 commands.
+const FILL_DELAY: Duration = Duration::from_millis(1);
 /// Maximum queue time. A stuck pipeline means that the quorum is lost. Rejecting an unsent command gives its
 /// caller a definite outcome.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -112,7 +116,7 @@ impl Grouper {
     ) -> Self {
         let (queue, submissions) = mpsc::channel(IN_FLIGHT_COMMANDS_MAX);
         let pending = VecDeque::new();
-        let task = GroupingTask { replicate, clock, work, audit, pending, pending_bytes: 0 };
+        let task = GroupingTask { replicate, clock, work, audit, pending, pending_bytes: 0, fill: None };
         tokio::spawn(task.run(submissions).boxed());
         Self { queue, load: Arc::default() }
     }
@@ -169,6 +173,8 @@ struct GroupingTask<R> {
     audit: AuditLog,
     pending: VecDeque<Submission>,
     pending_bytes: usize,
+    /// An idle pipeline waits until this time, or for this many commands.
+    fill: Option<(Instant, usize)>,
 }
 
 impl<R: Replicate> GroupingTask<R> {
@@ -178,7 +184,10 @@ impl<R: Replicate> GroupingTask<R> {
             let in_flight = entries.len();
             tokio::select! {
                 biased;
-                Some(()) = entries.next(), if !entries.is_empty() => {}
+                Some(commands) = entries.next(), if !entries.is_empty() => {
+                    let expected = self.pending.len() + commands;
+                    self.fill = (commands >= FILL_COMMANDS_MIN).then(|| (Instant::now() + FILL_DELAY, expected));
+                }
                 received = submissions.recv() => match received {
                     Some(submission) => self.enqueue(submission),
                     None => break,
@@ -204,7 +213,10 @@ impl<R: Replicate> GroupingTask<R> {
 
     fn may_send(&self, in_flight: usize) -> bool {
         match in_flight {
-            0 => !self.pending.is_empty(),
+            0 => {
+                let is_filling = |(until, expected)| self.pending.len() < expected && Instant::now() < until;
+                !self.pending.is_empty() && !self.fill.is_some_and(is_filling)
+            }
             n if n < IN_FLIGHT_ENTRIES_MAX => {
                 let is_large =
                     self.pending_bytes >= PIPELINE_BYTES || self.pending.len() >= PIPELINE_COMMANDS;
@@ -218,10 +230,9 @@ impl<R: Replicate> GroupingTask<R> {
     /// Waits until the oldest queued command must be sent or rejected. Never completes if the queue is empty.
     async fn wait_for_oldest(&self, in_flight: usize) {
         let wait = if in_flight < IN_FLIGHT_ENTRIES_MAX { PIPELINE_DELAY } else { QUEUE_TIMEOUT };
-        match self.pending.front() {
-            Some(oldest) => tokio::time::sleep_until((oldest.queued_at + wait).into()).await,
-            None => std::future::pending().await,
-        }
+        let Some(oldest) = self.pending.front() else { return std::future::pending().await };
+        let until = self.fill.filter(|_| in_flight == 0).map_or(oldest.queued_at + wait, |(until, _)| until);
+        tokio::time::sleep_until(until.into()).await;
     }
 
     fn reject_overdue(&mut self) {
@@ -232,8 +243,8 @@ impl<R: Replicate> GroupingTask<R> {
         }
     }
 
-    /// Packs the next entry. The returned future replicates it and delivers the results.
-    fn next_entry(&mut self) -> impl Future<Output = ()> + Send + 'static + use<R> {
+    /// Packs the next entry. The returned future replicates it, delivers the results and returns their number.
+    fn next_entry(&mut self) -> impl Future<Output = usize> + Send + 'static + use<R> {
         let mut group = Vec::new();
         let mut bytes = 0;
         while let Some(next) = self.pending.front() {
@@ -258,7 +269,7 @@ impl<R: Replicate> GroupingTask<R> {
             .then(|| self.encode_group(&group).map(|payload| self.replicate.replicate(payload)));
         async move {
             let outcome = match sending {
-                None => return,
+                None => return 0,
                 Some(Err(error)) => Err(error),
                 Some(Ok(sending)) => {
                     tokio::time::timeout(ENTRY_TIMEOUT, sending).await.unwrap_or_else(|_| {
@@ -267,7 +278,9 @@ impl<R: Replicate> GroupingTask<R> {
                 }
             };
             audit_results(records, outcome.as_ref().map(|(_, applied)| applied));
+            let commands = group.len();
             send_results(group, outcome);
+            commands
         }
     }
 
