@@ -168,6 +168,12 @@ impl Account {
         self.budget.check(self.usage.lock().held, 0).is_err()
     }
 
+    /// Returns true while the server processes a request of the connection, or has a stream open.
+    pub(super) fn is_working(&self) -> bool {
+        let usage = self.usage.lock();
+        usage.held > usage.waiting_new + usage.waiting_old
+    }
+
     /// Returns the last activity if the server has no work in progress for the connection.
     pub(super) fn idle(&self) -> Option<Activity> {
         let usage = self.usage.lock();

@@ -1,9 +1,10 @@
 //! Combines the socket writes of one poll of an HTTP/2 connection.
 //!
 //! HTTP/2 flushes after each data frame of 256 bytes or more, which would cost two writes per batch response.
+//! The responses of one barrier or log entry also become ready one after the other, and each wakes the connection.
 
 use std::io::{self, IoSlice};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
@@ -15,6 +16,8 @@ use super::budget::{Account, Charge, WaitsFor};
 
 /// Maximum unsent bytes. A larger write goes directly to the socket.
 const BUFFER_BYTES_MAX: usize = 32 * 1024;
+/// Maximum consecutive polls that wait for further responses.
+const DEFERRALS_MAX: u32 = 64;
 
 /// A socket that ignores flushes. Call [`Self::poll_send`] on a clone whenever the connection is pending.
 pub(super) struct CoalescingSocket<S>(Arc<Mutex<BufferedSocket<S>>>);
@@ -25,17 +28,37 @@ struct BufferedSocket<S> {
     account: Arc<Account>,
     /// Held while the buffer waits for the client.
     charge: Option<Charge>,
+    /// True if the buffer has grown since the last poll.
+    has_grown: bool,
+    deferrals: u32,
 }
 
 impl<S: AsyncWrite + Unpin> CoalescingSocket<S> {
     pub(super) fn new(stream: S, account: Arc<Account>) -> Self {
-        Self(Arc::new(Mutex::new(BufferedSocket { stream, unsent: BytesMut::new(), account, charge: None })))
+        Self(Arc::new(Mutex::new(BufferedSocket {
+            stream,
+            unsent: BytesMut::new(),
+            account,
+            charge: None,
+            has_grown: false,
+            deferrals: 0,
+        })))
     }
 
+    /// Sends the buffer. If the connection has further calls in progress, their tasks may run first.
     pub(super) fn poll_send(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut socket = self.0.lock();
-        ready!(socket.poll_drain(cx))?;
-        Pin::new(&mut socket.stream).poll_flush(cx)
+        if std::mem::take(&mut socket.has_grown)
+            && socket.deferrals < DEFERRALS_MAX
+            && socket.account.is_working()
+        {
+            socket.deferrals += 1;
+            // The first poll of a yield asks the runtime for a wake-up after the other ready tasks.
+            if pin!(tokio::task::yield_now()).poll(cx).is_pending() {
+                return Poll::Pending;
+            }
+        }
+        socket.poll_flush(cx)
     }
 }
 
@@ -46,6 +69,11 @@ impl<S> Clone for CoalescingSocket<S> {
 }
 
 impl<S: AsyncWrite + Unpin> BufferedSocket<S> {
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_drain(cx))?;
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
     fn poll_drain(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.unsent.is_empty() {
             match Pin::new(&mut self.stream).poll_write(cx, &self.unsent)? {
@@ -59,7 +87,7 @@ impl<S: AsyncWrite + Unpin> BufferedSocket<S> {
             }
         }
         // An idle connection holds no buffer.
-        (self.unsent, self.charge) = (BytesMut::new(), None);
+        (self.unsent, self.charge, self.deferrals) = (BytesMut::new(), None, 0);
         Poll::Ready(Ok(()))
     }
 }
@@ -88,6 +116,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingSocket<S> {
             return Pin::new(&mut socket.stream).poll_write_vectored(cx, bufs);
         }
         bufs.iter().for_each(|buf| socket.unsent.extend_from_slice(buf));
+        socket.has_grown = true;
         Poll::Ready(Ok(bytes))
     }
 
@@ -100,8 +129,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingSocket<S> {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_send(cx))?;
-        Pin::new(&mut self.0.lock().stream).poll_shutdown(cx)
+        let mut socket = self.0.lock();
+        ready!(socket.poll_flush(cx))?;
+        Pin::new(&mut socket.stream).poll_shutdown(cx)
     }
 }
 
