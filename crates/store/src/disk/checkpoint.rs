@@ -3,7 +3,7 @@
 //! An *in-place* checkpoint adds the changed pages to the active directory. A *rewrite* writes all pages to a
 //! new directory and closes the old one, which becomes the fallback.
 
-use super::keys::{ObjectKind, PartKey};
+use super::keys::{KEY_BYTES, ObjectKind, PartKey};
 use super::manifest::{META_BYTES_MAX, Manifest};
 use super::snapshot::{DiskHandle, RewriteUrgency};
 use super::staging::{StagingDir, remove_dir};
@@ -384,6 +384,7 @@ pub(crate) fn throttle(started: Instant, bytes: u64, bytes_per_second: u64) {
 pub(crate) struct BatchWriter<'a> {
     tree: &'a PageTree,
     batch: sled::Batch,
+    inserted: Vec<[u8; KEY_BYTES]>,
     batch_ops: usize,
     batch_bytes: usize,
     pub(crate) pages: u64,
@@ -397,6 +398,7 @@ impl<'a> BatchWriter<'a> {
         Self {
             tree,
             batch: sled::Batch::default(),
+            inserted: Vec::new(),
             batch_ops: 0,
             batch_bytes: 0,
             pages: 0,
@@ -415,6 +417,7 @@ impl<'a> BatchWriter<'a> {
         let key = PartKey { kind, generation, part: 0 };
         seal::seal(key, object, |key, value| {
             self.batch.insert(&key.encode(), value);
+            self.inserted.push(key.encode());
             self.batch_ops += 1;
         });
         self.batch_bytes += object.len();
@@ -436,7 +439,7 @@ impl<'a> BatchWriter<'a> {
         if self.batch_ops == 0 {
             return Ok(());
         }
-        self.tree.apply(std::mem::take(&mut self.batch))?;
+        self.tree.apply(std::mem::take(&mut self.batch), &std::mem::take(&mut self.inserted))?;
         (self.batch_ops, self.batch_bytes) = (0, 0);
         if let Some(rate) = self.bytes_per_second {
             throttle(self.started, self.bytes, rate);

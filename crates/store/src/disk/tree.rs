@@ -17,6 +17,8 @@ const CACHE_BYTES: u64 = 1 << 20;
 /// sled checks the limit only after 64 node accesses in one of its 256 cache shards. A scan accesses a node
 /// once for all 16 values. Without extra lookups, a scan of 3 million devices leaves every node in memory.
 const EXTRA_LOOKUPS: usize = 2;
+/// The same for written values. A new node has eight, so sled evicts it as soon as the next one is full.
+const WRITE_LOOKUPS: usize = 8;
 /// Interval of sled's background flush and garbage collection. Without that thread, the file only grows.
 const FLUSH_MS: u64 = 200;
 /// Maximum wait for sled to unlock its file after a drop. sled defers its cleanup.
@@ -77,9 +79,16 @@ impl PageTree {
         &self.dir
     }
 
-    /// Applies a batch. It is durable after the next [`PageTree::sync`].
-    pub(crate) fn apply(&self, batch: sled::Batch) -> Result<(), DiskError> {
-        self.db.apply_batch(batch).map_err(|e| store_error("write", &self.dir, &e))
+    /// Applies a batch that inserts the keys `inserted`. It is durable after the next [`PageTree::sync`].
+    pub(crate) fn apply(&self, batch: sled::Batch, inserted: &[[u8; KEY_BYTES]]) -> Result<(), DiskError> {
+        self.db.apply_batch(batch).map_err(|e| store_error("write", &self.dir, &e))?;
+        inserted.iter().try_for_each(|key| self.touch(key, WRITE_LOOKUPS))
+    }
+
+    fn touch(&self, key: &[u8], lookups: usize) -> Result<(), DiskError> {
+        (0..lookups)
+            .try_for_each(|_| self.db.contains_key(key).map(drop))
+            .map_err(|e| store_error("read", &self.dir, &e))
     }
 
     /// Makes all writes durable. On Linux, sled's flush only starts the write-back.
@@ -129,9 +138,7 @@ impl PageTree {
     ) -> Result<(), DiskError> {
         for item in self.db.range(from..) {
             let (raw, value) = item.map_err(|e| store_error("read", &self.dir, &e))?;
-            for _ in 0..EXTRA_LOOKUPS {
-                self.db.contains_key(&raw).map_err(|e| store_error("read", &self.dir, &e))?;
-            }
+            self.touch(&raw, EXTRA_LOOKUPS)?;
             let Some(key) = PartKey::decode(&raw) else {
                 return Err(DiskError::Damaged {
                     dir: self.dir.clone(),
