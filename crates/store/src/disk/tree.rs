@@ -26,8 +26,8 @@ const LOCK_WAIT: Duration = Duration::from_secs(5);
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 /// The error for a read at an invalid offset.
 const EINVAL: i32 = rustix::io::Errno::INVAL.raw_os_error();
-/// Large enough to amortize the cost of a batch, and small enough not to stall readers.
-pub(crate) const BATCH_OPS_MAX: usize = 256;
+/// Large enough to amortize the cost of a batch. sled holds several copies of a batch, and the allocator keeps that memory.
+pub(crate) const BATCH_OPS_MAX: usize = 32;
 
 pub(crate) struct PageTree {
     db: sled::Db,

@@ -30,6 +30,9 @@ use crate::raft::{
 const GROUP_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum entries per published root.
 const GROUP_ENTRIES_MAX: usize = 64;
+/// A group of this size is applied on the blocking pool, which reuses one thread. The allocator keeps free memory for
+/// each thread, so a bulk change that moved between Raft's threads would leave unused copies of the pages.
+const BULK_BYTES_MIN: usize = 16 * 1024;
 
 /// Above this log size and half the live data, the next checkpoint is a rewrite.
 /// Only a rewrite advances the fallback and lets the
@@ -122,6 +125,32 @@ struct ApplyGroup {
     bytes: usize,
 }
 
+impl ApplyGroup {
+    fn apply(self, shared: &MachineShared) -> io::Result<()> {
+        if self.entries.is_empty() {
+            return Ok(());
+        }
+        let (responses, position, row_writes) = {
+            let mut writer = shared.writer.lock();
+            let before = writer.pages.row_writes;
+            let responses = writer.apply(&self.entries).map_err(|error| {
+                tracing::error!(%error, "the log cannot be applied; this node stops");
+                io::Error::other(error)
+            })?;
+            let position = position(writer.pages.root().meta(), shared.installs());
+            (responses, position, writer.pages.row_writes - before)
+        };
+        shared.notify_published(position, ApplyWork { payload_bytes: self.bytes as u64, row_writes });
+        // Respond only after publishing, so callers can read their own writes.
+        for (responder, response) in self.responders.into_iter().zip(responses) {
+            if let Some(responder) = responder {
+                responder.send(response);
+            }
+        }
+        Ok(())
+    }
+}
+
 impl Machine {
     /// Loads the newest intact checkpoint and checks that the log continues from it. Blocking.
     ///
@@ -187,30 +216,12 @@ impl Machine {
         MachineHandle::new(Arc::clone(&self.shared))
     }
 
-    fn apply_group(&mut self, group: &mut ApplyGroup) -> io::Result<()> {
-        if group.entries.is_empty() {
-            return Ok(());
+    async fn apply_group(&self, group: ApplyGroup) -> io::Result<()> {
+        if group.bytes < BULK_BYTES_MIN {
+            return group.apply(&self.shared);
         }
-        let (responses, position, row_writes) = {
-            let mut writer = self.shared.writer.lock();
-            let before = writer.pages.row_writes;
-            let responses = writer.apply(&group.entries).map_err(|error| {
-                tracing::error!(%error, "the log cannot be applied; this node stops");
-                io::Error::other(error)
-            })?;
-            let position = position(writer.pages.root().meta(), self.shared.installs());
-            (responses, position, writer.pages.row_writes - before)
-        };
-        self.shared.notify_published(position, ApplyWork { payload_bytes: group.bytes as u64, row_writes });
-        // Respond only after publishing, so callers can read their own writes.
-        for (responder, response) in group.responders.drain(..).zip(responses) {
-            if let Some(responder) = responder {
-                responder.send(response);
-            }
-        }
-        group.entries.clear();
-        group.bytes = 0;
-        Ok(())
+        let shared = Arc::clone(&self.shared);
+        tokio::task::spawn_blocking(move || group.apply(&shared)).await?
     }
 
     /// Installs a received snapshot with one rename on disk and one swap in memory. Blocking.
@@ -277,12 +288,12 @@ impl RaftStateMachine<BerthConfig> for Machine {
             group.entries.push(entry);
             group.responders.push(responder);
             if group.bytes >= GROUP_BYTES_MAX || group.entries.len() >= GROUP_ENTRIES_MAX {
-                self.apply_group(&mut group)?;
+                self.apply_group(std::mem::take(&mut group)).await?;
                 // Yield so that a long replay does not delay heartbeats on this thread.
                 tokio::task::yield_now().await;
             }
         }
-        self.apply_group(&mut group)
+        self.apply_group(group).await
     }
 
     async fn get_snapshot_builder(&mut self) -> Self::SnapshotBuilder {
