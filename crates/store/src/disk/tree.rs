@@ -7,6 +7,7 @@ use rustix::fs::FlockOperation;
 use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -19,6 +20,11 @@ const CACHE_BYTES: u64 = 1 << 20;
 const EXTRA_LOOKUPS: usize = 2;
 /// The same for written values. A new node has eight, so sled evicts it as soon as the next one is full.
 const WRITE_LOOKUPS: usize = 8;
+/// The writer waits for the disk after this many bytes, which fill about four of sled's buffers.
+///
+/// sled queues its buffers without a limit. It can deadlock once they occupy all seven of its I/O threads: the writer
+/// holds a lock that they need, and waits for a truncation that is queued behind them.
+const UNFLUSHED_BYTES_MAX: usize = 512 << 10;
 /// Interval of sled's background flush and garbage collection. Without that thread, the file only grows.
 const FLUSH_MS: u64 = 200;
 /// Maximum wait for sled to unlock its file after a drop. sled defers its cleanup.
@@ -34,6 +40,7 @@ pub(crate) struct PageTree {
     dir: PathBuf,
     /// A separate descriptor for sled's file. It syncs the same inode and receives its write-back errors.
     file: File,
+    unflushed: AtomicUsize,
 }
 
 impl PageTree {
@@ -61,7 +68,7 @@ impl PageTree {
         };
         let path = dir.join("db");
         let file = File::open(&path).map_err(|e| DiskError::io("open", &path, e))?;
-        Ok(Self { db, dir: dir.to_path_buf(), file })
+        Ok(Self { db, dir: dir.to_path_buf(), file, unflushed: AtomicUsize::new(0) })
     }
 
     /// Creates a tree in an empty directory and syncs the new files and their directory entries.
@@ -79,9 +86,19 @@ impl PageTree {
         &self.dir
     }
 
-    /// Applies a batch that inserts the keys `inserted`. It is durable after the next [`PageTree::sync`].
-    pub(crate) fn apply(&self, batch: sled::Batch, inserted: &[[u8; KEY_BYTES]]) -> Result<(), DiskError> {
+    /// Applies a batch that writes about `bytes` and inserts the keys `inserted`. It is durable after the next
+    /// [`PageTree::sync`].
+    pub(crate) fn apply(
+        &self,
+        batch: sled::Batch,
+        bytes: usize,
+        inserted: &[[u8; KEY_BYTES]],
+    ) -> Result<(), DiskError> {
         self.db.apply_batch(batch).map_err(|e| store_error("write", &self.dir, &e))?;
+        if self.unflushed.fetch_add(bytes, Ordering::Relaxed) + bytes >= UNFLUSHED_BYTES_MAX {
+            self.unflushed.store(0, Ordering::Relaxed);
+            self.db.flush().map_err(|e| store_error("flush", &self.dir, &e))?;
+        }
         inserted.iter().try_for_each(|key| self.touch(key, WRITE_LOOKUPS))
     }
 
@@ -102,7 +119,7 @@ impl PageTree {
     /// Closes the tree and syncs its files, which then no longer change. Returns `false` if it is still in
     /// use.
     pub(crate) fn close(self) -> Result<bool, DiskError> {
-        let Self { db, dir, file } = self;
+        let Self { db, dir, file, .. } = self;
         drop(db);
         // sled holds the file lock while any of its threads can still write.
         let deadline = Instant::now() + LOCK_WAIT;
