@@ -151,11 +151,6 @@ impl Directory {
         self.newest().meta().log_time.max(berth_core::Timestamp(self.inner.clock.now_ms()))
     }
 
-    /// See [`DirectoryReader::checkpoint_overhead`].
-    pub fn checkpoint_overhead(&self) -> u64 {
-        self.inner.reader.checkpoint_overhead()
-    }
-
     pub fn azure_hold(&self) -> Option<AzureHold> {
         self.newest().meta().azure_hold
     }

@@ -53,10 +53,6 @@ const ROW_ERRORS_MAX: usize = 2_000;
 const ROW_ERRORS_BYTES_MAX: usize = 3 * 1024 * 1024;
 /// Time limit for the first message.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
-/// A checkpoint keeps the old version of every page that changes meanwhile. Above this many bytes, an import
-/// pauses before each chunk. At full speed, it would double the memory of a large directory.
-const CHECKPOINT_OVERHEAD_MAX: u64 = 256 << 20;
-const CHECKPOINT_PAUSE: Duration = Duration::from_secs(1);
 
 pub type ImportStream = BoxStream<'static, Result<ImportResponse, Status>>;
 
@@ -134,9 +130,6 @@ impl Api {
         responses: mpsc::Sender<Result<ImportResponse, Status>>,
     ) {
         while let Some(chunk) = parsed.recv().await {
-            if self.directory.checkpoint_overhead() > CHECKPOINT_OVERHEAD_MAX {
-                tokio::time::sleep(CHECKPOINT_PAUSE).await;
-            }
             let response = match chunk {
                 Ok((chunk, _permit)) => self.write_chunk(&options, chunk).await.map_err(Status::from),
                 Err(status) => Err(status),

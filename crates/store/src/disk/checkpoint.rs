@@ -9,7 +9,7 @@ use super::snapshot::{DiskHandle, RewriteUrgency};
 use super::staging::{StagingDir, remove_dir};
 use super::tree::{BATCH_OPS_MAX, PageTree};
 use super::{DiskError, seal, tree};
-use crate::pages::{LOADED_VERSION, PAGE_TARGET_BYTES, Root, TableId};
+use crate::pages::{LOADED_VERSION, PAGE_TARGET_BYTES, PageView, Root, TableId};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -53,6 +53,25 @@ pub struct Checkpointer {
     pub(crate) in_place_percent: u64,
     /// Set after a write failure. Later checkpoints are rejected.
     poisoned: bool,
+}
+
+/// The state that a checkpoint writes. A root would keep the old version of every page that changes meanwhile. This
+/// releases each page once it is written.
+pub(super) struct CapturedState {
+    /// The version of the root.
+    version: u64,
+    manifest: Manifest,
+    pages: Vec<(TableId, u32, PageView)>,
+}
+
+impl CapturedState {
+    pub(super) fn new<M>(root: &Root<M>, meta: &[u8]) -> Self {
+        Self {
+            version: root.version(),
+            manifest: Manifest::from_root(0, root, meta),
+            pages: root.detached_pages().collect(),
+        }
+    }
 }
 
 /// Describes a checkpoint that is now durable.
@@ -161,39 +180,44 @@ impl Checkpointer {
     /// [`DiskError::MetaTooLong`] and [`DiskError::NoSpace`] change nothing. After any other error the
     /// process must exit; see [`DiskError::is_fatal`].
     pub fn checkpoint<M>(&mut self, root: &Root<M>, meta: &[u8]) -> Result<CheckpointOutcome, DiskError> {
-        if meta.len() > META_BYTES_MAX {
-            return Err(DiskError::MetaTooLong { bytes: meta.len() });
+        self.write(CapturedState::new(root, meta))
+    }
+
+    pub(super) fn write(&mut self, mut state: CapturedState) -> Result<CheckpointOutcome, DiskError> {
+        let (bytes, live_bytes) = (state.manifest.meta.len(), state.manifest.live_bytes);
+        if bytes > META_BYTES_MAX {
+            return Err(DiskError::MetaTooLong { bytes });
         }
+        state.manifest.generation = self.on_disk.highest_generation() + 1;
         if self.poisoned {
             return Err(DiskError::Poisoned { dir: self.tree.dir().to_path_buf() });
         }
         let started = Instant::now();
-        let is_rewrite = self.should_rewrite(root)?;
+        let is_rewrite = self.should_rewrite(&state)?;
         tracing::debug!("writing {} pages", if is_rewrite { "all" } else { "the changed" });
         self.poisoned = true;
-        let completed = if is_rewrite { self.rewrite(root, meta) } else { self.write_in_place(root, meta) };
+        let completed = if is_rewrite { self.rewrite(state) } else { self.write_in_place(state) };
         let completed = completed.inspect_err(|error| {
             self.poisoned = !matches!(error, DiskError::NoSpace { .. });
         })?;
         let fallback_bytes = self.fallback.as_deref().map_or(Ok(0), tree::dir_size)?;
         let disk_bytes = self.tree.disk_bytes()? + fallback_bytes;
-        self.disk.record_checkpoint(&completed, disk_bytes, root.live_bytes(), started.elapsed());
+        self.disk.record_checkpoint(&completed, disk_bytes, live_bytes, started.elapsed());
         self.poisoned = false;
         Ok(completed)
     }
 
     /// Chooses between a rewrite (`true`) and an in-place checkpoint. Fails if the disk has space for
     /// neither.
-    fn should_rewrite<M>(&self, root: &Root<M>) -> Result<bool, DiskError> {
-        let changed_bytes: u64 = pages_since(root, self.written_version)
-            .filter_map(|(table, page)| root.rows_in_page(table, page))
-            .map(|page| page.bytes().len() as u64)
-            .sum();
+    fn should_rewrite(&self, state: &CapturedState) -> Result<bool, DiskError> {
+        let changed = state.pages.iter().filter(|(.., page)| page.version() > self.written_version);
+        let changed_bytes: u64 = changed.map(|(.., page)| page.bytes().len() as u64).sum();
+        let live_bytes = state.manifest.live_bytes;
         let with_overhead = |bytes: u64| bytes.saturating_mul(GROWTH_PERCENT) / 100;
         let preferred =
-            self.prefers_rewrite(root.live_bytes(), self.tree.disk_bytes()? + with_overhead(changed_bytes));
+            self.prefers_rewrite(live_bytes, self.tree.disk_bytes()? + with_overhead(changed_bytes));
         let free_bytes = self.disk.dir().free_space()?.free_bytes;
-        let needed_bytes = root.live_bytes().saturating_mul(IN_PLACE_PERCENT) / 100 + SLED_OVERHEAD_BYTES;
+        let needed_bytes = live_bytes.saturating_mul(IN_PLACE_PERCENT) / 100 + SLED_OVERHEAD_BYTES;
         if preferred && free_bytes >= needed_bytes {
             return Ok(true);
         }
@@ -229,16 +253,16 @@ impl Checkpointer {
     }
 
     /// Adds new versions of the changed pages to the active directory.
-    fn write_in_place<M>(&mut self, root: &Root<M>, meta: &[u8]) -> Result<CheckpointOutcome, DiskError> {
-        let manifest = Manifest::from_root(self.on_disk.highest_generation() + 1, root, meta);
+    fn write_in_place(&mut self, state: CapturedState) -> Result<CheckpointOutcome, DiskError> {
+        let CapturedState { version, manifest, mut pages } = state;
+        pages.retain(|(.., page)| page.version() > self.written_version);
         let generation = manifest.generation;
         let mut writer = BatchWriter::new(&self.tree, self.bytes_per_second);
         // The new manifest would otherwise cover the pages of an incomplete checkpoint.
         for stored in std::mem::take(&mut self.on_disk.orphans) {
             writer.remove(stored)?;
         }
-        for (table, number) in pages_since(root, self.written_version) {
-            let Some(page) = root.rows_in_page(table, number) else { continue };
+        for (table, number, page) in pages {
             let stored = writer.put(ObjectKind::Page(table, number), generation, page.bytes())?;
             if let Some(replaced) = self.on_disk.set(stored) {
                 self.on_disk.supersede(replaced, generation);
@@ -252,7 +276,7 @@ impl Checkpointer {
         self.tree.sync()?;
         let previous = self.on_disk.manifests.last().map_or(0, |stored| stored.generation);
         self.on_disk.manifests.push(stored);
-        self.written_version = root.version();
+        self.written_version = version;
         self.disk.activate(Arc::clone(&self.tree), manifest);
         self.remove_unneeded(previous)?;
         Ok(CheckpointOutcome {
@@ -288,18 +312,18 @@ impl Checkpointer {
 
     /// Writes all pages to a new directory and activates it. The old directory is closed and becomes the
     /// fallback. The former fallback is removed only after that.
-    fn rewrite<M>(&mut self, root: &Root<M>, meta: &[u8]) -> Result<CheckpointOutcome, DiskError> {
+    fn rewrite(&mut self, state: CapturedState) -> Result<CheckpointOutcome, DiskError> {
         let dir = self.disk.dir();
-        let manifest = Manifest::from_root(self.on_disk.highest_generation() + 1, root, meta);
+        let CapturedState { version, manifest, pages } = state;
         let generation = manifest.generation;
         let mut on_disk = TreeIndex::default();
-        let staged = self.stage(root, &manifest, &mut on_disk);
+        let staged = self.stage(pages, &manifest, &mut on_disk);
         let (tree, pages_written, bytes_written) = staged.map_err(|error| match error.is_disk_full() {
             // The disk filled up after the space check. The active directory is untouched.
             true => DiskError::NoSpace {
                 dir: dir.path().to_path_buf(),
                 free_bytes: 0,
-                needed_bytes: root.live_bytes(),
+                needed_bytes: manifest.live_bytes,
             },
             false => error,
         })?;
@@ -312,7 +336,7 @@ impl Checkpointer {
         let old = std::mem::replace(&mut self.tree, Arc::clone(&tree));
         let old_dir = old.dir().to_path_buf();
         self.on_disk = on_disk;
-        self.written_version = root.version();
+        self.written_version = version;
         self.disk.activate(tree, manifest);
         // If a reader still has the old directory open, the existing fallback stays.
         let closed = Arc::into_inner(old).map_or(Ok(false), PageTree::close)? && previous > 0;
@@ -331,17 +355,15 @@ impl Checkpointer {
         })
     }
 
-    /// Writes `root` to a new, inactive directory. Returns the tree, the page count and the byte count.
-    fn stage<M>(
+    /// Writes `pages` to a new, inactive directory. Returns the tree, the page count and the byte count.
+    fn stage(
         &self,
-        root: &Root<M>,
+        pages: Vec<(TableId, u32, PageView)>,
         manifest: &Manifest,
         on_disk: &mut TreeIndex,
     ) -> Result<(PageTree, u64, u64), DiskError> {
         let mut staging = StagingDir::with_generation(&self.disk.dir(), manifest.generation)?;
-        let pages = pages_since(root, 0)
-            .filter_map(|(table, number)| root.rows_in_page(table, number).map(|page| (table, number, page)));
-        staging.put_pages(pages, on_disk, self.bytes_per_second)?;
+        staging.put_pages(pages.into_iter(), on_disk, self.bytes_per_second)?;
         let (pages, bytes) = (staging.pages_written(), staging.bytes_written());
         let (tree, stored) = staging.persist(manifest)?;
         on_disk.manifests.push(stored);
@@ -362,16 +384,6 @@ impl Checkpointer {
         on_disk.manifests.push(StoredObject::new(ObjectKind::Manifest, 1, 1));
         Self { written_version: 0, force_in_place: true, ..Self::new(disk, on_disk, None, None) }
     }
-}
-
-/// The pages that changed after root `version`, in key order.
-fn pages_since<M>(root: &Root<M>, version: u64) -> impl Iterator<Item = (TableId, u32)> {
-    TableId::ALL
-        .into_iter()
-        .flat_map(move |table| (0..root.page_count(table)).map(move |page| (table, page)))
-        .filter(move |&(table, page)| {
-            root.rows_in_page(table, page).is_some_and(|page| page.version() > version)
-        })
 }
 
 /// Sleeps until the average rate since `started` is at most `bytes_per_second`.

@@ -92,11 +92,7 @@ fn write_closed<M>(
     root: &Root<M>,
     manifest: &Manifest,
 ) -> Result<PathBuf, DiskError> {
-    let pages = TableId::ALL.into_iter().flat_map(|table| {
-        (0..root.page_count(table))
-            .filter_map(move |number| Some((table, number, root.rows_in_page(table, number)?)))
-    });
-    staging.put_pages(pages, &mut TreeIndex::default(), None)?;
+    staging.put_pages(root.detached_pages(), &mut TreeIndex::default(), None)?;
     let (tree, _) = staging.persist(manifest)?;
     let path = tree.dir().to_path_buf();
     if !tree.close()? {

@@ -1,6 +1,6 @@
 //! Writes checkpoints on a dedicated thread, so a slow disk blocks no other work.
 
-use super::checkpoint::{CheckpointOutcome, Checkpointer};
+use super::checkpoint::{CapturedState, CheckpointOutcome, Checkpointer};
 use super::{DiskError, DiskHandle};
 use crate::pages::Root;
 use std::sync::{Arc, mpsc};
@@ -40,7 +40,7 @@ impl CheckpointWriter {
         self.disk.clone()
     }
 
-    /// Queues a checkpoint and holds `root` until it is written. Returns `None` if one is already queued.
+    /// Queues a checkpoint and holds `root` until it starts. Returns `None` if one is already queued.
     ///
     /// If the channel closes without a result, the writer thread has died and the process must exit.
     pub fn submit<M: Send + Sync + 'static>(
@@ -50,8 +50,9 @@ impl CheckpointWriter {
     ) -> Option<oneshot::Receiver<Result<CheckpointOutcome, DiskError>>> {
         let (sender, outcome) = oneshot::channel();
         let job: Job = Box::new(move |checkpointer| {
-            let result = checkpointer.checkpoint(&root, &meta);
+            let state = CapturedState::new(&root, &meta);
             drop(root);
+            let result = checkpointer.write(state);
             // The checkpoint is valid even if the caller no longer waits for it.
             let _ = sender.send(result);
         });

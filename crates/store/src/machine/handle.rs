@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -37,7 +37,6 @@ pub(super) struct MachineShared {
     applied: watch::Sender<Option<LogId>>,
     checkpointed: watch::Sender<Option<LogId>>,
     pub(super) checkpoint_deferrals: watch::Sender<()>,
-    pub(super) is_checkpointing: Arc<AtomicBool>,
     checkpoint: Mutex<Option<CheckpointInfo>>,
     /// The received snapshot that awaits installation, and its directory.
     staged: Mutex<Option<(PathBuf, VerifiedSnapshot)>>,
@@ -80,7 +79,6 @@ impl MachineShared {
             applied: watch::Sender::new(position.applied),
             checkpointed: watch::Sender::new(None),
             checkpoint_deferrals: watch::Sender::new(()),
-            is_checkpointing: Arc::default(),
             checkpoint: Mutex::new(None),
             staged: Mutex::new(None),
             installs_started: AtomicU64::new(0),
@@ -167,11 +165,7 @@ impl MachineHandle {
     }
 
     pub fn reader(&self) -> DirectoryReader {
-        DirectoryReader::new(
-            self.shared.published.clone(),
-            self.shared.position.subscribe(),
-            Arc::clone(&self.shared.is_checkpointing),
-        )
+        DirectoryReader::new(self.shared.published.clone(), self.shared.position.subscribe())
     }
 
     pub fn feature_levels(&self) -> FeatureLevels {

@@ -1,7 +1,6 @@
 //! Consistent reads of the directory from any thread, without waiting for the writer.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use berth_core::migration::{Chunk, MemberOutcome, Migrations};
 use berth_core::{
@@ -35,26 +34,19 @@ pub struct MachinePosition {
 pub struct DirectoryReader {
     published: RootReader<MachineMeta>,
     position: watch::Receiver<MachinePosition>,
-    is_checkpointing: Arc<AtomicBool>,
 }
 
 impl DirectoryReader {
     pub(crate) fn new(
         published: RootReader<MachineMeta>,
         position: watch::Receiver<MachinePosition>,
-        is_checkpointing: Arc<AtomicBool>,
     ) -> Self {
-        Self { published, position, is_checkpointing }
+        Self { published, position }
     }
 
     /// Returns the newest revision. Hold it for one request only, because it keeps replaced pages in memory.
     pub fn snapshot(&self) -> Snapshot {
         Snapshot { root: self.published.root() }
-    }
-
-    /// Estimates the memory of replaced pages while a checkpoint is being written. Returns 0 at other times.
-    pub fn checkpoint_overhead(&self) -> u64 {
-        if self.is_checkpointing.load(Ordering::Relaxed) { self.published.retained_bytes() } else { 0 }
     }
 
     /// Watches the position, which changes after each published root.

@@ -2,7 +2,6 @@
 
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
@@ -350,11 +349,6 @@ impl CheckpointInput {
             work: shared.applied_work(),
         }
     }
-
-    /// Returns true if an install replaces the captured root. That snapshot is newer and is itself a checkpoint.
-    fn is_superseded(&self, shared: &MachineShared) -> bool {
-        shared.installs_started() != self.installs_finished
-    }
 }
 
 impl RaftSnapshotBuilder<BerthConfig> for CheckpointBuilder {
@@ -382,32 +376,25 @@ impl RaftSnapshotBuilder<BerthConfig> for CheckpointBuilder {
 impl CheckpointBuilder {
     /// Writes a checkpoint. The inner error means that the disk is too full. The outer error is fatal.
     async fn build(&self, input: CheckpointInput) -> Result<Result<Snapshot, DiskError>, io::Error> {
-        let meta = snapshot_meta(input.root.meta());
+        let CheckpointInput { root, work, installs_finished } = input;
+        let meta = snapshot_meta(root.meta());
         // A repeated request can arrive while the same position is being written.
         if let Some(newest) = self.shared.intact_checkpoint_at(meta.last_log_id) {
             return Ok(Ok(to_snapshot(newest)));
         }
-        let (log_bytes, live_bytes) = (self.log.on_disk_bytes(), input.root.live_bytes());
+        let (log_bytes, live_bytes) = (self.log.on_disk_bytes(), root.live_bytes());
         self.shared.request_rewrite(match log_bytes > LOG_BYTES_MAX.max(live_bytes / 2) {
             true if log_bytes > LOG_BYTES_SENDING_MAX.max(live_bytes) => RewriteUrgency::Now,
             true => RewriteUrgency::WhenIdle,
             false => RewriteUrgency::Optional,
         });
-        let submitted = {
-            let checkpoints = self.checkpoints.lock();
-            match &*checkpoints {
-                Some(writer) if !input.is_superseded(&self.shared) => {
-                    writer.submit(Arc::clone(&input.root), encode_meta(input.root.meta()))
-                }
-                _ => None,
-            }
-        };
+        let encoded = encode_meta(root.meta());
+        let submitted = (self.checkpoints.lock().as_ref())
+            .filter(|_| !self.is_superseded(installs_finished))
+            .and_then(move |writer| writer.submit(root, encoded));
         let Some(outcome) = submitted else { return self.newest().await.map(Ok) };
         tracing::debug!(index = meta.last_log_id.map_or(0, |id| id.index), "a checkpoint begins");
-        self.shared.is_checkpointing.store(true, Ordering::Relaxed);
-        let outcome = outcome.await;
-        self.shared.is_checkpointing.store(false, Ordering::Relaxed);
-        let completed = match outcome.map_err(io::Error::other)? {
+        let completed = match outcome.await.map_err(io::Error::other)? {
             Ok(completed) => completed,
             Err(error @ DiskError::NoSpace { .. }) => return Ok(Err(error)),
             Err(error) => {
@@ -418,11 +405,13 @@ impl CheckpointBuilder {
         let fallback =
             self.shared.checkpoint().filter(|fallback| Some(fallback.generation) == completed.new_fallback);
         let watermark = Watermark { generation: completed.generation, position: meta.last_log_id };
-        if let Some(synced) = self.run_unless_superseded(&input, || self.log.record_checkpoint(watermark)) {
+        if let Some(synced) =
+            self.run_unless_superseded(installs_finished, || self.log.record_checkpoint(watermark))
+        {
             synced.await?;
         }
-        let announce = || self.shared.notify_checkpoint(meta.clone(), completed.generation, input.work);
-        if self.run_unless_superseded(&input, announce).is_none() {
+        let announce = || self.shared.notify_checkpoint(meta.clone(), completed.generation, work);
+        if self.run_unless_superseded(installs_finished, announce).is_none() {
             return self.newest().await.map(Ok);
         }
         // Allow purging only up to the fallback, because a power failure can destroy the entire active
@@ -442,10 +431,15 @@ impl CheckpointBuilder {
         Ok(Ok(Snapshot { meta, snapshot: SnapshotHandle::Checkpoint { generation } }))
     }
 
+    /// Returns true if an install replaces the captured root. That snapshot is newer and is itself a checkpoint.
+    fn is_superseded(&self, installs_finished: u64) -> bool {
+        self.shared.installs_started() != installs_finished
+    }
+
     /// No install can begin between the check and the end of `action`.
-    fn run_unless_superseded<T>(&self, input: &CheckpointInput, action: impl FnOnce() -> T) -> Option<T> {
+    fn run_unless_superseded<T>(&self, installs_finished: u64, action: impl FnOnce() -> T) -> Option<T> {
         let _install_guard = self.checkpoints.lock();
-        (!input.is_superseded(&self.shared)).then(action)
+        (!self.is_superseded(installs_finished)).then(action)
     }
 
     /// Returns the newest checkpoint. If there is none, waits for the running install to provide the first.

@@ -146,6 +146,15 @@ impl<M> Root<M> {
         Some(PageView { page })
     }
 
+    /// Lists all pages in key order. Each outlives the root, and keeps only its own version in memory.
+    pub(crate) fn detached_pages(&self) -> impl Iterator<Item = (TableId, u32, PageView)> {
+        TableId::ALL.into_iter().flat_map(move |table| {
+            (0..self.page_count(table)).filter_map(move |number| {
+                Some((table, number, PageView { page: self.page(table, number)?.detach() }))
+            })
+        })
+    }
+
     pub fn recompute_digest(&self) -> u128 {
         let mut digest = 0_u128;
         for table in TableId::ALL {

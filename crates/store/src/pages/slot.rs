@@ -93,6 +93,14 @@ pub(crate) enum PageGuard {
 }
 
 impl PageGuard {
+    /// Converts this into a counted reference.
+    pub(crate) fn detach(self) -> Self {
+        match self {
+            Self::Newest(guard) => Self::Newest(Guard::from_inner(Guard::into_inner(guard))),
+            older => older,
+        }
+    }
+
     /// Empty if the slot was never written.
     pub(crate) fn bytes(&self) -> &[u8] {
         match self {

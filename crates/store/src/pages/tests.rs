@@ -149,13 +149,11 @@ proptest! {
             }
         }
         pages.release();
-        prop_assert!(published.retained_bytes() >= pages.old_version_count() as u64 * PAGE_TARGET_BYTES);
         let pin_count = pins.len();
         drop(pins);
         pages.release();
         prop_assert_eq!(pages.retained_root_count(), 0, "{} pins released", pin_count);
         prop_assert_eq!(pages.old_version_count(), 0, "{} pins released", pin_count);
-        prop_assert_eq!(published.retained_bytes(), 0);
     }
 
     #[test]
@@ -369,4 +367,20 @@ fn concurrent_readers_see_consistent_roots() {
     });
     put_round(&mut pages, 200);
     assert_eq!(pages.retained_root_count(), 0);
+}
+
+#[test]
+fn detached_page_outlives_its_root_and_retains_nothing_else() {
+    let mut pages = Pages::new(HashKey([1; 16]), |key, _, row| page_hash(key, row), ());
+    let write = |pages: &mut Pages<()>, value: &[u8]| {
+        let mut working = pages.working();
+        working.put(TableId::Devices, working.hash_of(TableId::Devices, b"d"), b"d", value).unwrap();
+        working.publish(());
+    };
+    write(&mut pages, b"old");
+    let detached = Vec::from_iter(pages.root().detached_pages());
+    write(&mut pages, b"newer");
+    assert_eq!((pages.retained_root_count(), pages.old_version_count()), (0, 0));
+    let rows = Vec::from_iter(detached.iter().flat_map(|(_, _, page)| page.rows()));
+    assert_eq!(rows, [(&b"d"[..], &b"old"[..])]);
 }

@@ -4,10 +4,10 @@ use super::contents::LoadedTables;
 use super::root::{Root, TableRoot};
 use super::slot::{self, GROUP_PAGES, PageDraft, PageVersion};
 use super::working::{Overlay, WorkingSet};
-use super::{HashKey, PAGE_TARGET_BYTES, PageError, RowHash, TableId};
+use super::{HashKey, PageError, RowHash, TableId};
 use arc_swap::ArcSwap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering, fence};
+use std::sync::atomic::{Ordering, fence};
 
 /// The tables, owned by their only writer.
 pub struct Pages<M> {
@@ -29,7 +29,6 @@ struct RetainedRoot<M> {
 /// A cheaply cloneable handle that loads the newest published root.
 pub struct RootReader<M> {
     newest: Arc<ArcSwap<Root<M>>>,
-    retained_pages: Arc<AtomicU64>,
 }
 
 impl<M> Pages<M> {
@@ -40,10 +39,7 @@ impl<M> Pages<M> {
     pub fn from_contents(contents: LoadedTables, meta: M) -> Self {
         let newest = Arc::new(contents.into_root(1, meta));
         Self {
-            published: RootReader {
-                newest: Arc::new(ArcSwap::new(Arc::clone(&newest))),
-                retained_pages: Arc::default(),
-            },
+            published: RootReader { newest: Arc::new(ArcSwap::new(Arc::clone(&newest))) },
             newest,
             overlay: Overlay::new(),
             row_writes: 0,
@@ -168,8 +164,6 @@ impl<M> Pages<M> {
                 }
             }
         }
-        let pages = self.retained.iter().map(|retained| retained.pages.len() as u64).sum();
-        self.published.retained_pages.store(pages, Ordering::Relaxed);
     }
 }
 
@@ -189,16 +183,11 @@ impl<M> RootReader<M> {
     pub fn root(&self) -> Arc<Root<M>> {
         self.newest.load_full()
     }
-
-    /// Estimates the size of the replaced pages that are kept for older roots.
-    pub fn retained_bytes(&self) -> u64 {
-        self.retained_pages.load(Ordering::Relaxed) * PAGE_TARGET_BYTES
-    }
 }
 
 impl<M> Clone for RootReader<M> {
     fn clone(&self) -> Self {
-        Self { newest: Arc::clone(&self.newest), retained_pages: Arc::clone(&self.retained_pages) }
+        Self { newest: Arc::clone(&self.newest) }
     }
 }
 

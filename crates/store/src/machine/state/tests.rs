@@ -117,7 +117,7 @@ fn root_captured_during_install_is_superseded() {
     let node = TestNode::new();
     let shared = &node.machine.shared;
     shared.begin_install();
-    assert!(CheckpointInput::capture(shared).is_superseded(shared));
+    assert_ne!(CheckpointInput::capture(shared).installs_finished, shared.installs_started());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
