@@ -12,7 +12,7 @@ use super::hold::AzureHold;
 use super::keys::{self, MigrationRow, ObjectRow};
 use super::level::{FIRST_LEVEL, FeatureLevels, UnsupportedLevel};
 use super::meta::{ClusterIdentity, MachineMeta, NodeRecord};
-use super::prefetch::prefetch;
+use super::prefetch::{PREFETCH_ROWS, ReadAhead, device_hashes, prefetch_entry};
 use super::samples::{StateSample, StateSamples};
 use super::view::{RowDamage, RowSource, RowView, piece_count};
 use super::{changes, clock};
@@ -161,7 +161,7 @@ fn apply_entry(
                     };
                     let proposals: Vec<_> =
                         commands.into_iter().enumerate().map(decode).collect::<Result<_, _>>()?;
-                    prefetch(working.base(), &proposals);
+                    prefetch_entry(working, &proposals);
                     for (command, proposal) in proposals.into_iter().enumerate() {
                         let revision = meta.revision;
                         let (result, effects) = apply_proposal(working, meta, &proposal)?;
@@ -213,7 +213,8 @@ fn apply_proposal(
 ) -> Result<(CommandResult, Effects), ApplyError> {
     clock::requeue_future_replies(working, meta)?;
     let revision = meta.revision.next();
-    let row_view = RowView::new(working, meta);
+    let rows = ReadAhead::new(working, &proposal.command);
+    let row_view = RowView::new(&rows, meta);
     let decision = decide(&row_view, proposal, revision, meta.log_time);
     let effects = match &decision {
         Decision::Accepted { outcome, delta } => effects::find(&row_view, &proposal.command, outcome, delta),
@@ -282,16 +283,19 @@ fn write_delta(
     revision: Revision,
 ) -> Result<(), ApplyError> {
     let mut value = Vec::new();
-    for (id, mapping) in &delta.devices {
-        match mapping {
-            Some(mapping) => {
-                value.clear();
-                disk::encode_mapping(mapping, &mut value).map_err(|e| RowDamage::new(TableId::Devices, e))?;
-                put(working, TableId::Devices, keys::device(id), &value)?;
-            }
-            None => {
-                remove(working, TableId::Devices, keys::device(id));
-            }
+    for group in delta.devices.chunks(PREFETCH_ROWS) {
+        let hashes = device_hashes(working, group.iter().map(|(id, _)| id));
+        if group.len() > 1 {
+            working.prefetch(TableId::Devices, &hashes);
+        }
+        for ((id, mapping), hash) in group.iter().zip(hashes) {
+            let Some(mapping) = mapping else {
+                working.remove(TableId::Devices, hash, keys::device(id));
+                continue;
+            };
+            value.clear();
+            disk::encode_mapping(mapping, &mut value).map_err(|e| RowDamage::new(TableId::Devices, e))?;
+            working.put(TableId::Devices, hash, keys::device(id), &value)?;
         }
     }
     for (scope, id, device) in &delta.registrations {

@@ -128,12 +128,6 @@ impl<M> Root<M> {
         }
     }
 
-    /// Overlaps the cache misses of the pages that these hashes select.
-    pub fn prefetch(&self, table: TableId, hashes: &[u64]) {
-        let TableRoot { slots, size } = &self.tables[table.index()];
-        slots.prefetch(hashes.iter().map(|hash| page_of(*hash, size.pages)));
-    }
-
     /// Returns the rows whose page and fingerprint match `hash`. The caller must compare the keys.
     pub fn candidates(&self, table: TableId, hash: u64) -> Candidates<'_> {
         let page = self.page(table, page_of(hash, self.page_count(table)));
