@@ -33,9 +33,8 @@ const GROUP_ENTRIES_MAX: usize = 64;
 /// each thread, so a bulk change that moved between Raft's threads would leave unused copies of the pages.
 const BULK_BYTES_MIN: usize = 16 * 1024;
 
-/// Above this log size and half the live data, the next checkpoint is a rewrite.
-/// Only a rewrite advances the fallback and lets the
-/// log shrink, and every start reads the whole log.
+/// Above this log size and half the live data, the next checkpoint is a rewrite. Only a rewrite advances the fallback
+/// and lets the log shrink, and every start reads the whole log.
 const LOG_BYTES_MAX: u64 = 256 << 20;
 /// Above this log size and the live data, the rewrite no longer waits for outgoing snapshots.
 const LOG_BYTES_SENDING_MAX: u64 = 2 << 30;
