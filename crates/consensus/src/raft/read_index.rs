@@ -296,6 +296,8 @@ mod tests {
                 tokio::spawn(async move { reads.confirm().await })
             })
             .collect();
+        // The reads arrive while a barrier is in flight.
+        tokio::task::yield_now().await;
         barrier.permits.add_permits(60);
         for read in many {
             read.await.unwrap().unwrap();
