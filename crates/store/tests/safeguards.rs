@@ -25,7 +25,8 @@ use openraft::type_config::TypeConfigExt;
 
 /// Large enough that writing the entries takes longer than checking the file size.
 const ENTRY_BYTES: usize = 2 * 1024 * 1024;
-const ENTRIES: u64 = 8;
+/// A log file takes two entries, so the last one is in a file that stays open.
+const ENTRIES: u64 = 9;
 
 /// Acknowledged entries must survive a process crash right after the acknowledgement.
 #[test]
@@ -36,7 +37,7 @@ fn acknowledged_append_is_in_the_file() {
         let mut log = LogStore::open(dir.path(), PurgeGate::closed()).unwrap();
         log.save_vote(&Vote::new_committed(1, 1)).await.unwrap();
         log.blocking_append([Entry { log_id: log_id(1, 0), payload: EntryPayload::Blank }]).await.unwrap();
-        let before = std::fs::metadata(only_log_file(dir.path())).unwrap().len();
+        let before = log_bytes(dir.path());
         let (done, acknowledged) = BerthConfig::oneshot();
         let large = (1..=ENTRIES).map(|index| {
             let command = Bytes::from(vec![index as u8; ENTRY_BYTES]);
@@ -47,7 +48,7 @@ fn acknowledged_append_is_in_the_file() {
         });
         log.append(large.collect::<Vec<_>>(), IOFlushed::signal(done)).await.unwrap();
         acknowledged.await.unwrap().unwrap();
-        let after = std::fs::metadata(only_log_file(dir.path())).unwrap().len();
+        let after = log_bytes(dir.path());
         let written = after - before;
         assert!(written >= ENTRIES * ENTRY_BYTES as u64, "acknowledged with {written} bytes in the file");
     });
@@ -69,14 +70,10 @@ fn acknowledged_writes_are_synced() {
     });
 }
 
-fn only_log_file(dir: &Path) -> PathBuf {
-    let mut files = std::fs::read_dir(dir)
-        .unwrap()
-        .map(|item| item.unwrap().path())
-        .filter(|path| path.extension().is_some_and(|extension| extension == "wal"));
-    let only = files.next().unwrap();
-    assert_eq!(files.next(), None);
-    only
+fn log_bytes(dir: &Path) -> u64 {
+    let files = std::fs::read_dir(dir).unwrap().map(|file| file.unwrap().path());
+    let files = files.filter(|path| path.extension().is_some_and(|extension| extension == "wal"));
+    files.map(|path| path.metadata().unwrap().len()).sum()
 }
 
 /// A value that is altered through sled passes sled's checksums. Only Berth's own checksums detect it.
