@@ -11,6 +11,7 @@ use berth_azure::KeySource;
 use berth_proto::v1::AcceptState;
 use foldhash::HashMap;
 use parking_lot::Mutex;
+use smol_str::SmolStr;
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -102,7 +103,7 @@ pub(super) struct ReadContext {
 struct CacheSnapshot {
     incarnation: Incarnation,
     revision: u64,
-    devices: Vec<(Box<str>, CacheEntry)>,
+    devices: Vec<(SmolStr, CacheEntry)>,
 }
 
 /// One shard of the cache. Two generations approximate LRU eviction: when `newer` reaches half the capacity,
@@ -110,8 +111,8 @@ struct CacheSnapshot {
 #[derive(Debug, Default)]
 struct CacheShard {
     incarnation: Incarnation,
-    newer: HashMap<Box<str>, CacheEntry>,
-    older: HashMap<Box<str>, CacheEntry>,
+    newer: HashMap<SmolStr, CacheEntry>,
+    older: HashMap<SmolStr, CacheEntry>,
     locations: HashMap<Box<str>, Arc<CachedHub>>,
     /// The newest revision seen. Only the first shard updates it.
     revision: u64,
@@ -381,7 +382,7 @@ impl CacheShard {
         }
     }
 
-    fn put(&mut self, device_id: Box<str>, entry: CacheEntry, devices_max: usize) {
+    fn put(&mut self, device_id: SmolStr, entry: CacheEntry, devices_max: usize) {
         if self.newer.len() >= devices_max.div_ceil(2) && !self.newer.contains_key(&device_id) {
             std::mem::swap(&mut self.newer, &mut self.older);
             self.newer.clear();
