@@ -359,3 +359,36 @@ impl Drop for Watchdog {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn waiter() -> Waiter {
+        let (reply, deadline) = (oneshot::channel().0, Instant::now());
+        Waiter { device_id: "d-1".to_owned(), consistency: None, deadline, trace: None, reply }
+    }
+
+    #[test]
+    fn held_slot_opens_for_a_long_queue_or_after_its_time() {
+        let held_until = Some(Instant::now() + Duration::from_secs(3_600));
+        let mut state = BatcherState { in_flight: 1, held_until, ..BatcherState::default() };
+        state.queue.extend(std::iter::repeat_with(waiter).take(HOLD_WAITERS_MAX - 1));
+        assert!(!state.has_slot(ReadClass::Quorum));
+        state.queue.push_back(waiter());
+        assert!(state.has_slot(ReadClass::Quorum));
+
+        state.queue.truncate(1);
+        state.held_until = Some(Instant::now());
+        assert!(state.has_slot(ReadClass::Quorum));
+    }
+
+    #[test]
+    fn only_linearizable_batches_hold_a_slot() {
+        for class in [ReadClass::Quorum, ReadClass::Token, ReadClass::Local] {
+            let mut state = BatcherState::default();
+            state.hold(class);
+            assert_eq!(state.held_until.is_some(), matches!(class, ReadClass::Quorum), "{class:?}");
+        }
+    }
+}
