@@ -17,3 +17,5 @@ pub use service::Service;
 pub use twin::{Twin, TwinChange, TwinProperties};
 
 pub const API_VERSION: &str = "2021-04-12";
+/// The status reason of an identity that Berth has disabled for a short time. Berth enables no other identity.
+pub const MOVE_MARKER: &str = "Berth is moving this device";

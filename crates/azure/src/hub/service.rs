@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures_util::stream::Stream;
 use http::{Method, Response};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::API_VERSION;
@@ -123,6 +123,19 @@ impl Service {
                 .if_match(if_match, EtagFormat::Quoted)?
                 .json(&change.body())?;
         self.host_client.send(request).await?.json_checked("a twin", |twin: &Twin| twin.check(id))
+    }
+
+    /// Returns the IDs of the hub's configurations and IoT Edge deployments. A hub has at most 100.
+    ///
+    /// The content is dropped, because a deployment can hold registry passwords.
+    pub async fn configuration_ids(&self) -> Result<Vec<String>, AzureError> {
+        #[derive(Deserialize)]
+        struct Configuration {
+            id: String,
+        }
+        let all: Vec<Configuration> =
+            self.read("list configurations", &["configurations"], "configurations").await?;
+        Ok(all.into_iter().map(|configuration| configuration.id).collect())
     }
 
     /// Invokes a direct method.
