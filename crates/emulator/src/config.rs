@@ -14,7 +14,7 @@ pub use check::ConfigError;
 pub(crate) use check::host_name;
 pub use switches::{
     BulkOverLimit, ErrorBody, FailedRegistration, IdCase, InvalidReprovisionPolicy, MethodMissing,
-    RegisterWhileAssigning, Switches, WriteToMissing, WriteWithoutKeys,
+    MoveCopiesStatus, RegisterWhileAssigning, Switches, WriteToMissing, WriteWithoutKeys,
 };
 
 #[derive(Debug, Clone, Deserialize)]
@@ -163,6 +163,9 @@ pub struct HubConfig {
     /// If empty, the hub accepts only bearer tokens.
     #[serde(default)]
     pub policies: Vec<PolicyConfig>,
+    /// Configurations and IoT Edge deployments in Azure's JSON format. The hub lists them unchanged.
+    #[serde(default)]
+    pub configurations: Vec<serde_json::Value>,
 }
 
 /// Tier of an IoT hub (IoT Hub, quotas and throttling).
@@ -306,6 +309,12 @@ pub struct FleetConfig {
     /// Response to direct methods. Default `echo`.
     #[serde(default)]
     pub behaviour: crate::devices::Behaviour,
+    /// The devices register again only when they cannot connect to their hub. Default false.
+    #[serde(default)]
+    pub ignores_nudges: bool,
+    /// Enrolls the devices as IoT Edge devices, which also ignore nudges. Default false.
+    #[serde(default)]
+    pub iot_edge: bool,
     #[serde(default)]
     pub back_off: BackOffConfig,
 }

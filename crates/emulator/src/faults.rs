@@ -90,6 +90,7 @@ pub(crate) const OPERATIONS: &[&str] = &[
     "dps.registration.get",
     "dps.registration.query",
     "hub.configuration.apply",
+    "hub.configuration.list",
     "hub.feedback.abandon",
     "hub.feedback.complete",
     "hub.feedback.receive",

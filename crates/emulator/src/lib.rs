@@ -22,7 +22,7 @@
 //!
 //! - MQTT, and AMQP for devices.
 //! - TPM and X.509 attestation. Such enrollments are stored, but devices cannot register with them.
-//! - Jobs, configurations and file upload notifications.
+//! - Jobs, changes to configurations, and file upload notifications.
 //! - ARM resources other than Traffic Manager profiles and endpoints.
 //!
 //! # Control
@@ -37,7 +37,7 @@
 //! |---|---|
 //! | DPS, service API | `dps.enrollment.{get,put,delete,query,bulk,attestation}`, the same for `dps.group`, `dps.registration.{get,delete,query}` |
 //! | DPS, device API | `device.{register,poll,lookup}` |
-//! | IoT Hub | `hub.identity.{get,put,delete,list,modules,bulk}`, `hub.twin.{get,patch,put}`, `hub.configuration.apply`, `hub.query`, `hub.method`, `hub.statistics.{devices,service}`, `hub.purge` |
+//! | IoT Hub | `hub.identity.{get,put,delete,list,modules,bulk}`, `hub.twin.{get,patch,put}`, `hub.configuration.{apply,list}`, `hub.query`, `hub.method`, `hub.statistics.{devices,service}`, `hub.purge` |
 //! | IoT Hub, messages | `hub.message.{send,token}` over AMQP, `hub.feedback.{receive,complete,abandon}` over HTTPS |
 //! | Traffic Manager | `arm.profile.{get,put,patch}`, `arm.endpoint.{get,put,patch,delete}` |
 //!
@@ -45,7 +45,7 @@
 //!
 //! A [`FleetConfig`] defines simulated devices. Each registers through the device API, connects to its
 //! assigned hub, and reconnects with backoff. Its [`Behaviour`] determines the response to direct methods.
-//! The method `reprovision` makes it register again.
+//! The method `reprovision` makes it register again, unless [`FleetConfig::ignores_nudges`] is set.
 //!
 //! # Cloud-to-device messages
 //!
@@ -89,9 +89,9 @@ pub use clock::{
 pub use config::{
     AccessRight, Allocation, BackOffConfig, BearerConfig, BulkOverLimit, Config, ConfigError, ControlConfig,
     DpsConfig, EndpointConfig, ErrorBody, FailedRegistration, FleetConfig, HubConfig, IdCase,
-    InvalidReprovisionPolicy, LinkedHub, MethodMissing, MoveMode, PolicyConfig, ProfileConfig,
-    RegisterWhileAssigning, Secret, Switches, ThrottleConfig, Tier, WebhookConfig, WriteToMissing,
-    WriteWithoutKeys,
+    InvalidReprovisionPolicy, LinkedHub, MethodMissing, MoveCopiesStatus, MoveMode, PolicyConfig,
+    ProfileConfig, RegisterWhileAssigning, Secret, Switches, ThrottleConfig, Tier, WebhookConfig,
+    WriteToMissing, WriteWithoutKeys,
 };
 pub use control::{Command, CommandError};
 pub use devices::Behaviour;

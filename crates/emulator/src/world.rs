@@ -107,6 +107,7 @@ impl World {
                 let (host, lag) = (hub.host.to_ascii_lowercase(), Duration::from_millis(hub.query_lag_ms));
                 Hub::new(&host, hub.tier, hub.units, lag, policies(&hub.policies, hub.disable_local_auth))
                     .with_message_log(message_log.clone())
+                    .with_configurations(&hub.configurations)
             })
             .collect();
         let dps = config.dps.iter().map(new_dps).collect();

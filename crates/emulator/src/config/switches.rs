@@ -69,6 +69,19 @@ pub struct Switches {
     pub unlinked_hub_status: u16,
     /// Status for an unsupported version of the DPS service API. Default 400.
     pub unsupported_version_status: u16,
+    pub move_copies_status: MoveCopiesStatus,
+    /// Whether an identity update keeps the keys in its body. Default true.
+    pub identity_update_keeps_keys: bool,
+    /// Whether queries see `statusReason`. Default true.
+    pub query_finds_status_reason: bool,
+    /// Whether a first registration keeps the twin of an existing identity. Default true.
+    pub first_registration_keeps_twin: bool,
+    /// Whether a first registration sets the enrollment's keys on an existing identity. Default true.
+    pub first_registration_sets_keys: bool,
+    /// Whether a move replaces an identity that the new hub already has. Default true.
+    pub move_replaces_identity: bool,
+    /// Whether the right ServiceConnect may list configurations. If false, no credential may. Default true.
+    pub service_lists_configurations: bool,
 }
 
 impl Default for Switches {
@@ -107,8 +120,24 @@ impl Default for Switches {
             check_etags: true,
             unlinked_hub_status: 400,
             unsupported_version_status: 400,
+            move_copies_status: MoveCopiesStatus::Both,
+            identity_update_keeps_keys: true,
+            query_finds_status_reason: true,
+            first_registration_keeps_twin: true,
+            first_registration_sets_keys: true,
+            move_replaces_identity: true,
+            service_lists_configurations: true,
         }
     }
+}
+
+/// Which of `status` and `statusReason` DPS copies to a device's new hub.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum MoveCopiesStatus {
+    No,
+    Status,
+    Both,
 }
 
 /// The body of a DPS error response.

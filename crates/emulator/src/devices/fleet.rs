@@ -64,6 +64,7 @@ struct Fleet {
     api_version: String,
     group: Option<DpsKey>,
     back_off: BackOffConfig,
+    obeys_nudges: bool,
     devices: Vec<SimulatedDevice>,
 }
 
@@ -131,6 +132,7 @@ impl Fleets {
             api_version: config.api_version.as_deref().unwrap_or(API_VERSION_DEFAULT).to_owned(),
             group: config.enrollment_group.as_deref().map(DpsKey::new),
             back_off: config.back_off.clone(),
+            obeys_nudges: !config.ignores_nudges && !config.iot_edge,
             devices: (0..config.devices).map(|_| new()).collect(),
         });
     }
@@ -211,13 +213,15 @@ impl Fleets {
             fleet.id_scope, fleet.api_version
         );
         let service = Arc::clone(&self.service);
-        let (dps_index, group) = (fleet.dps_index, fleet.group.clone());
+        let (dps_index, group, obeys_nudges) = (fleet.dps_index, fleet.group.clone(), fleet.obeys_nudges);
         async move {
             let outcome = match state {
                 DeviceState::Connecting | DeviceState::Connected => service.with_world(|world, now| {
                     let throttle = world.throttle.clone();
                     match world.hubs[hub].connect(&id, &throttle, now) {
-                        Ok(()) if world.hubs[hub].acknowledge_desired(&id, REPROVISION, now) => {
+                        Ok(())
+                            if obeys_nudges && world.hubs[hub].acknowledge_desired(&id, REPROVISION, now) =>
+                        {
                             StepOutcome::ReprovisionRequested
                         }
                         Ok(()) => StepOutcome::Connected,
@@ -318,6 +322,7 @@ impl Fleets {
             }
             // The device is already reconnecting. It reads its twin once it is connected.
             DeviceEvent::Disconnected(_) => {}
+            _ if !self.fleets[index.fleet as usize].obeys_nudges => {}
             DeviceEvent::TwinUpdated(_) if !is_connected => {}
             DeviceEvent::TwinUpdated(id) => {
                 let hub = self.device(index).hub as usize;
@@ -369,6 +374,9 @@ fn enroll(world: &mut World, dps_index: usize, config: &FleetConfig, now: Time) 
             let mut body = body.as_object().cloned().unwrap_or_default();
             if let Some(device_id) = device_id.filter(|device_id| device_id != id) {
                 body.insert("deviceId".to_owned(), json!(device_id));
+            }
+            if config.iot_edge {
+                body.insert("capabilities".to_owned(), json!({ "iotEdge": true }));
             }
             // A 409 means that the enrollment already exists.
             if let Err(error) = dps.put(kind, id, body, None, env)

@@ -49,6 +49,7 @@ pub(super) enum HubOperation {
     DigitalTwin(String),
     PatchDigitalTwin(IdentityId),
     ApplyConfiguration(String),
+    Configurations,
     DeviceStatistics,
     ServiceStatistics,
     Purge(String),
@@ -91,6 +92,7 @@ pub(super) fn route(request: &ApiRequest) -> Option<HubOperation> {
     let post = method == Method::POST;
     match path.as_slice() {
         [a] if is(a, "devices") && method == Method::GET => Some(HubOperation::List),
+        [a] if is(a, "configurations") && method == Method::GET => Some(HubOperation::Configurations),
         [a] if is(a, "devices") && post => Some(HubOperation::Bulk),
         [a, b] if is(a, "devices") && is(b, "query") && post => Some(HubOperation::Query),
         [a, id] if is(a, "devices") => identity(device(id)),
@@ -150,6 +152,7 @@ impl HubOperation {
             HubOperation::PatchTwin(_) | HubOperation::PatchDigitalTwin(_) => "hub.twin.patch",
             HubOperation::PutTwin(_) => "hub.twin.put",
             HubOperation::ApplyConfiguration(_) => "hub.configuration.apply",
+            HubOperation::Configurations => "hub.configuration.list",
             HubOperation::Method(..) => "hub.method",
             HubOperation::DeviceStatistics => "hub.statistics.devices",
             HubOperation::ServiceStatistics => "hub.statistics.service",
@@ -176,6 +179,7 @@ impl HubOperation {
                 | HubOperation::List
                 | HubOperation::Modules(_)
                 | HubOperation::Query
+                | HubOperation::Configurations
                 | HubOperation::Twin(_)
                 | HubOperation::DigitalTwin(_)
                 | HubOperation::DeviceStatistics
@@ -187,6 +191,7 @@ impl HubOperation {
     fn quota_cost(&self, request: &ApiRequest) -> (HubQuota, u64) {
         match self {
             HubOperation::Query => (HubQuota::Queries, 1),
+            HubOperation::Configurations => (HubQuota::Configurations, 1),
             HubOperation::Twin(_) | HubOperation::DigitalTwin(_) => (HubQuota::TwinReads, 1),
             HubOperation::PatchTwin(_) | HubOperation::PatchDigitalTwin(_) | HubOperation::PutTwin(_) => {
                 (HubQuota::TwinUpdates, 1)
@@ -304,7 +309,10 @@ fn execute(
             Some(_) => object(hub.module(target.identity_ref())?),
         },
         HubOperation::Put(target) => {
-            let (body, if_match) = (request.object()?, request.if_match());
+            let (mut body, if_match) = (request.object()?, request.if_match());
+            if if_match.is_some() && !world.switches.identity_update_keeps_keys {
+                body.remove("authentication");
+            }
             match &target.module {
                 None => object(hub.put(&target.device, body, if_match, &*random, now)?),
                 Some(module) => {
@@ -339,7 +347,8 @@ fn execute(
         HubOperation::Query => {
             let body = request.object()?;
             let text = body.get("query").and_then(Value::as_str).unwrap_or_default();
-            Ok(ApiResponse::page(hub.query(text, &request.page(), now)?))
+            let field = if world.switches.query_finds_status_reason { "statusReason" } else { "notIndexed" };
+            Ok(ApiResponse::page(hub.query(&text.replace("statusReason", field), &request.page(), now)?))
         }
         HubOperation::Twin(target) => object(hub.twin(target.identity_ref(), now)?),
         HubOperation::PatchTwin(target) => object(hub.write_twin(
@@ -371,6 +380,10 @@ fn execute(
             hub.apply_configuration(device, &request.object()?, &*random, now)?;
             Ok(ApiResponse::empty(204))
         }
+        HubOperation::Configurations => match world.switches.service_lists_configurations {
+            true => Ok(ApiResponse::json(200, &json!(hub.configurations))),
+            false => Err(HubApiError::unauthorized_access()),
+        },
         HubOperation::DeviceStatistics => object(hub.device_statistics()),
         HubOperation::ServiceStatistics => {
             Ok(ApiResponse::json(200, &json!({ "connectedDeviceCount": hub.connected() })))

@@ -40,6 +40,7 @@ pub(crate) const LIST_MAX: usize = 1_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HubQuota {
     Registry,
+    Configurations,
     Connections,
     Methods,
     Queries,
@@ -63,6 +64,7 @@ pub(crate) struct Hub {
     pub(crate) tier: Tier,
     pub(crate) units: u32,
     pub(crate) devices: BTreeMap<Box<str>, Identity>,
+    pub(crate) configurations: Vec<Value>,
     /// Counts of enabled and connected devices, so that statistics need no scan.
     enabled: usize,
     connected: usize,
@@ -73,7 +75,7 @@ pub(crate) struct Hub {
     staleness: Duration,
     stale_for_queries: StaleValues<Box<str>, Identity>,
     stale_for_reads: StaleValues<Box<str>, Identity>,
-    buckets: [Bucket; 7],
+    buckets: [Bucket; 8],
     queues: messages::MessageQueues,
     pub(crate) feedback: FeedbackQueue,
     message_log: MessageLog,
@@ -97,6 +99,7 @@ impl Hub {
             tier,
             units,
             devices: BTreeMap::new(),
+            configurations: Vec::new(),
             enabled: 0,
             connected: 0,
             is_down: false,
@@ -114,6 +117,10 @@ impl Hub {
 
     pub(crate) fn with_message_log(self, message_log: MessageLog) -> Self {
         Self { message_log, ..self }
+    }
+
+    pub(crate) fn with_configurations(self, configurations: &[Value]) -> Self {
+        Self { configurations: configurations.to_vec(), ..self }
     }
 
     /// Returns the first label of the host name.
@@ -134,6 +141,7 @@ impl Hub {
         let large = !small && !medium;
         let (tokens, window) = match quota {
             HubQuota::Registry | HubQuota::Sends => (if large { 5_000.0 } else { 100.0 } * units, minute),
+            HubQuota::Configurations => (20.0 * units, minute),
             HubQuota::Connections if small => (f64::max(100.0, 12.0 * units), second),
             HubQuota::Connections => (if large { 6_000.0 } else { 120.0 } * units, second),
             // One token is 4 KiB. The limits are 160 KiB/s, 480 KiB/s and 24 MiB/s per unit.
@@ -378,6 +386,12 @@ impl Hub {
         }
         if previous.is_none() && self.devices.len() >= DEVICES_MAX {
             return Err(HubApiError::new(HubCode::TooManyDevices, "The hub has reached its device limit"));
+        }
+        let scope = previous.and_then(|previous| previous.edge_scope(id));
+        if scope.is_some() && scope.as_deref() != body.get("deviceScope").and_then(Value::as_str) {
+            let message =
+                format!("The `deviceScope` of IoT Edge device {id} is immutable: send it unchanged");
+            return Err(HubApiError::argument(message));
         }
         let identity = Identity::parse(body, previous, random, now)?;
         let output = identity.to_json(IdentityRef { device: id, module: None });

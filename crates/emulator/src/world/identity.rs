@@ -12,6 +12,9 @@ use super::twin::Twin;
 use crate::auth::{DeviceKey, decode_key, generate_key};
 use crate::clock::{Randomness, Time};
 
+/// The module whose twin holds an IoT Edge device's deployment.
+pub(crate) const EDGE_AGENT: &str = "$edgeAgent";
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Authentication {
     Sas { primary: DeviceKey, secondary: DeviceKey },
@@ -34,6 +37,9 @@ pub(crate) struct Identity {
     pub(crate) last_activity: Time,
     pub(crate) authentication: Authentication,
     pub(crate) iot_edge: bool,
+    /// The `deviceScope` of the IoT Edge device that is this device's parent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    parent_scope: Option<Box<str>>,
     pub(crate) twin: Twin,
     pub(crate) modules: Option<BTreeMap<Box<str>, Identity>>,
     /// Length of the device's message queue, which the hub holds.
@@ -69,6 +75,7 @@ impl Identity {
             last_activity: Time::NEVER,
             authentication,
             iot_edge: false,
+            parent_scope: None,
             twin,
             modules: None,
             queued: 0,
@@ -88,22 +95,39 @@ impl Identity {
         let authentication = Authentication::Sas { primary: keys.0, secondary: keys.1 };
         let iot_edge = iot_edge.unwrap_or(false);
         Self { iot_edge, ..Self::new(authentication, Twin::new(initial_twin, now), random) }
+            .with_system_modules(random, now)
     }
 
-    /// Prepares the identity for another hub. Keeps the twin, capabilities and keys, and resets connection
-    /// state.
-    pub(crate) fn into_moved(self, random: &dyn Randomness, now: Time) -> Self {
-        let fresh = Self::new(Authentication::None, Twin::new(None, now), random);
-        Self {
-            generation: fresh.generation,
-            etag: fresh.etag,
-            connected: false,
-            connection_updated: Time::NEVER,
-            last_activity: Time::NEVER,
-            queued: 0,
-            messages: 0,
-            ..self
+    /// Adds the modules that a hub creates for each IoT Edge device.
+    fn with_system_modules(mut self, random: &dyn Randomness, now: Time) -> Self {
+        for name in [EDGE_AGENT, "$edgeHub"].into_iter().filter(|_| self.iot_edge) {
+            let new = || Self::new(Authentication::None, Twin::new(None, now), random);
+            self.modules.get_or_insert_default().entry(name.into()).or_insert_with(new);
         }
+        self
+    }
+
+    /// Returns the `deviceScope` that a hub generates for an IoT Edge device.
+    pub(crate) fn edge_scope(&self, id: &str) -> Option<String> {
+        self.iot_edge.then(|| format!("ms-azure-iot-edge://{id}-{}", self.generation))
+    }
+
+    /// Returns `deviceScope` and `parentScopes`. A child that is no IoT Edge device has its parent's scope in both.
+    fn scopes(&self, id: &str) -> Object {
+        let Some(scope) = self.edge_scope(id).or(self.parent_scope.as_deref().map(str::to_owned)) else {
+            return Object::new();
+        };
+        let parents = json!(self.parent_scope.as_slice());
+        Object::from_iter([("deviceScope".to_owned(), json!(scope)), ("parentScopes".to_owned(), parents)])
+    }
+
+    /// Prepares the identity for another hub. Keeps the twin, capabilities, status and keys. DPS moves
+    /// neither modules nor the parent.
+    pub(crate) fn into_moved(self, random: &dyn Randomness, now: Time) -> Self {
+        let Self { enabled, status_reason, status_updated, iot_edge, unknown_fields, .. } = self;
+        let fresh = Self::new(self.authentication, self.twin, random);
+        Self { enabled, status_reason, status_updated, iot_edge, unknown_fields, ..fresh }
+            .with_system_modules(random, now)
     }
 
     /// Parses the body of a write, which replaces `previous`. Omitted fields are cleared, and omitted keys
@@ -150,6 +174,13 @@ impl Identity {
                 FieldReader::new(capabilities).flag("iotEdge").map_err(invalid)?.unwrap_or(false)
             }
         };
+        let scope = fields.text("deviceScope").map_err(invalid)?;
+        let parents = fields.array("parentScopes").map_err(invalid)?.unwrap_or_default();
+        // In an IoT Edge device, `deviceScope` names the device itself. Other devices ignore `parentScopes`.
+        let parent = match iot_edge {
+            true => parents.first().and_then(Value::as_str),
+            false => scope.as_deref().filter(|_| !previous.is_some_and(|previous| previous.iot_edge)),
+        };
         let mut identity = match previous {
             Some(previous) => previous.clone(),
             None => Self::new(Authentication::None, Twin::new(None, now), random),
@@ -162,8 +193,9 @@ impl Identity {
         identity.status_reason = status_reason;
         identity.authentication = authentication;
         identity.iot_edge = iot_edge;
+        identity.parent_scope = parent.filter(|scope| !scope.is_empty()).map(Into::into);
         identity.unknown_fields = fields.rest();
-        Ok(identity)
+        Ok(identity.with_system_modules(random, now))
     }
 
     pub(crate) fn message_count(&self) -> u8 {
@@ -180,7 +212,7 @@ impl Identity {
 
     /// Returns the registry's JSON for the device or module.
     pub(crate) fn to_json(&self, target: IdentityRef<'_>) -> Object {
-        let mut output = Object::new();
+        let mut output = self.scopes(target.device);
         let mut put = |name: &str, value: Value| output.insert(name.to_owned(), value);
         put("deviceId", json!(target.device));
         put("generationId", json!(self.generation.to_string()));
@@ -193,7 +225,10 @@ impl Identity {
         match target.module {
             Some(module) => {
                 put("moduleId", json!(module));
-                put("managedBy", Value::Null);
+                put(
+                    "managedBy",
+                    json!(self.unknown_fields.as_ref().and_then(|fields| fields.get("managedBy"))),
+                );
             }
             None => {
                 put("status", json!(self.status()));
@@ -208,7 +243,7 @@ impl Identity {
 
     /// Returns the twin's JSON, which includes some identity fields.
     pub(crate) fn twin_json(&self, target: IdentityRef<'_>) -> Object {
-        let mut output = Object::new();
+        let mut output = self.scopes(target.device);
         let mut put = |name: &str, value: Value| output.insert(name.to_owned(), value);
         put("deviceId", json!(target.device));
         if let Some(module) = target.module {
@@ -256,6 +291,7 @@ impl Identity {
             ["version"] => json!(self.twin.version + 1),
             ["capabilities"] => json!({ "iotEdge": self.iot_edge }),
             ["capabilities", "iotEdge"] => json!(self.iot_edge),
+            [name @ ("deviceScope" | "parentScopes")] => self.scopes(device).remove(*name)?,
             _ => return self.twin.find(path),
         })
     }

@@ -1,6 +1,6 @@
 //! A subset of the IoT Hub query language for device and module twins:
 //! `SELECT * | COUNT() AS name | path [AS name], … FROM devices[.modules] [WHERE condition]`, with comparisons,
-//! `IN`, `AND`, `OR`, `NOT`, parentheses, `is_defined(path)` and `startswith(path, 'text')`.
+//! `IN`, `AND`, `OR`, `NOT`, parentheses, `is_defined(path)`, `startswith(path, 'text')` and `array_contains(path, value)`.
 
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
@@ -43,6 +43,7 @@ enum Condition {
     In(FieldPath, Vec<Value>),
     IsDefined(FieldPath),
     StartsWith(FieldPath, String),
+    Contains(FieldPath, Value),
     Not(Box<Condition>),
     And(Box<Condition>, Box<Condition>),
     Or(Box<Condition>, Box<Condition>),
@@ -70,7 +71,7 @@ impl Query {
         parser.query()
     }
 
-    fn accepts(&self, id: IdentityRef<'_>, identity: &Identity) -> bool {
+    pub(super) fn accepts(&self, id: IdentityRef<'_>, identity: &Identity) -> bool {
         self.condition.as_ref().is_none_or(|condition| condition.evaluate(id, identity) == Some(true))
     }
 
@@ -209,6 +210,15 @@ impl Condition {
                 let actual = resolve_path(id, identity, path)?;
                 Some(actual.as_str().is_some_and(|text| text.starts_with(start)))
             }
+            Condition::Contains(path, item) => {
+                let items = resolve_path(id, identity, path)?;
+                Some(
+                    items
+                        .as_array()?
+                        .iter()
+                        .any(|value| compare_values(value, item) == Some(Ordering::Equal)),
+                )
+            }
             Condition::Not(inner) => inner.evaluate(id, identity).map(|holds| !holds),
             Condition::And(a, b) => match (a.evaluate(id, identity), b.evaluate(id, identity)) {
                 (Some(false), _) | (_, Some(false)) => Some(false),
@@ -343,12 +353,11 @@ impl QueryParser {
             return Some(Condition::IsDefined(path));
         }
         if self.keyword("startswith").is_some() {
-            self.symbol("(")?;
-            let path = self.path()?;
-            self.symbol(",")?;
-            let Value::String(start) = self.literal()? else { return None };
-            self.symbol(")")?;
+            let (path, Value::String(start)) = self.arguments()? else { return None };
             return Some(Condition::StartsWith(path, start));
+        }
+        if self.keyword("array_contains").is_some() {
+            return self.arguments().map(|(path, item)| Condition::Contains(path, item));
         }
         let path = self.path()?;
         if self.keyword("in").is_some() {
@@ -364,6 +373,15 @@ impl QueryParser {
         let symbol =
             ["=", "!=", "<=", ">=", "<", ">"].into_iter().find(|symbol| self.symbol(symbol).is_some())?;
         Some(Condition::Compare(path, symbol, self.literal()?))
+    }
+
+    /// Parses `(path, literal)`.
+    fn arguments(&mut self) -> Option<(FieldPath, Value)> {
+        self.symbol("(")?;
+        let path = self.path()?;
+        self.symbol(",")?;
+        let value = self.literal()?;
+        self.symbol(")").map(|()| (path, value))
     }
 
     /// Returns `None` if the term limit is exceeded.

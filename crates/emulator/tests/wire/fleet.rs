@@ -1,6 +1,6 @@
 //! Simulated devices: registration, reconnection and reprovisioning.
 
-use berth_emulator::{Command, Config, FleetConfig};
+use berth_emulator::{Command, Config, FleetConfig, MoveCopiesStatus};
 use serde_json::{Value, json};
 
 use crate::support::*;
@@ -110,6 +110,96 @@ async fn individual_devices_survive_throttling_and_faults() {
     let fault = json!({ "operation": "device", "status": 500, "count": 30 });
     bed.command(Command::FailNext { fault: serde_json::from_value(fault).unwrap() }).await;
     advance_until(&bed, 500, |[a, b]| a + b == 40).await;
+}
+
+const DEVICE: &str = "/devices/sim-000000";
+const TWIN: &str = "/twins/sim-000000";
+
+async fn set_status(bed: &TestBed, hub: &str, status: &str, reason: Option<&str>) {
+    let mut body = bed.call("GET", hub, DEVICE, request()).await.expect(200).body;
+    (body["status"], body["statusReason"]) = (json!(status), json!(reason));
+    bed.call("PUT", hub, DEVICE, request().with_header("if-match", "*").body(body)).await.expect(200);
+}
+
+/// Advances the clock until only `hub` has the identity, and returns it.
+async fn await_move(bed: &TestBed, old: &str, hub: &str) -> Value {
+    for _ in 0..2_000 {
+        let has_left = bed.call("GET", old, DEVICE, request()).await.status == 404;
+        let found = bed.call("GET", hub, DEVICE, request()).await;
+        if has_left && found.status == 200 {
+            return found.body;
+        }
+        bed.advance_ms(500);
+    }
+    panic!("the device did not move to {hub}");
+}
+
+#[tokio::test]
+async fn device_that_ignores_nudges_moves_when_disabled() {
+    for (copies, iot_edge, status, reason) in [
+        (MoveCopiesStatus::No, true, "enabled", None),
+        (MoveCopiesStatus::Status, false, "disabled", None),
+        (MoveCopiesStatus::Both, true, "disabled", Some("moving")),
+    ] {
+        let bed = fleet(1, |config| {
+            (config.fleets[0].iot_edge, config.fleets[0].ignores_nudges) = (iot_edge, !iot_edge);
+            config.switches.move_copies_status = copies;
+            config.dps[0].allocation = berth_emulator::Allocation::Static;
+        })
+        .await;
+        advance_until(&bed, 1_000, |counts| counts == [1, 0]).await;
+        set_group_hubs(&bed, json!([HUB_B])).await;
+        let method = request().body(json!({ "methodName": "reprovision" }));
+        bed.call("POST", HUB_A, &format!("{TWIN}/methods"), method).await.expect(200);
+        let property = request().body(json!({ "properties": { "desired": { "reprovision": 1 } } }));
+        bed.call("PATCH", HUB_A, TWIN, property).await.expect(200);
+        // The device handles events in order, so it reconnects after it has ignored both nudges.
+        bed.command(Command::DisconnectAll { hub: HUB_A.into() }).await;
+        advance_until(&bed, 1_000, |counts| counts == [1, 0]).await;
+        assert_eq!(bed.command(Command::Calls).await["device.register 202"], 1);
+
+        set_status(&bed, HUB_A, "disabled", Some("moving")).await;
+        assert_eq!(connected(&bed).await, [0, 0]);
+        let moved = await_move(&bed, HUB_A, HUB_B).await;
+        assert_eq!((&moved["status"], &moved["statusReason"]), (&json!(status), &json!(reason)));
+        assert_eq!(moved["deviceScope"].is_string(), iot_edge);
+        set_status(&bed, HUB_B, "enabled", None).await;
+        advance_until(&bed, 1_000, |counts| counts == [0, 1]).await;
+    }
+}
+
+#[tokio::test]
+async fn device_takes_over_its_copy_and_brings_its_twin_home() {
+    let bed = fleet(1, |config| {
+        config.fleets[0].ignores_nudges = true;
+        config.dps[0].allocation = berth_emulator::Allocation::Static;
+    })
+    .await;
+    advance_until(&bed, 1_000, |counts| counts == [1, 0]).await;
+    let keys = bed.call("GET", HUB_A, DEVICE, request()).await.body["authentication"].take();
+    let copy = json!([{ "id": "sim-000000", "importMode": "create", "tags": { "copied": true } }]);
+    bed.call("POST", HUB_B, "/devices", request().body(copy)).await.expect(200);
+    bed.command(Command::Outage { service: HUB_A.into(), out: true }).await;
+    set_group_hubs(&bed, json!([HUB_B])).await;
+    bed.call("DELETE", DPS, "/registrations/sim-000000", request().with_header("if-match", "*"))
+        .await
+        .expect(204);
+    advance_until(&bed, 1_000, |counts| counts == [0, 1]).await;
+    assert_eq!(bed.call("GET", HUB_B, DEVICE, request()).await.body["authentication"], keys);
+    bed.call("PATCH", HUB_B, TWIN, request().body(json!({ "tags": { "changed": true } }))).await.expect(200);
+
+    bed.command(Command::Outage { service: HUB_A.into(), out: false }).await;
+    set_group_hubs(&bed, json!([HUB_A])).await;
+    set_status(&bed, HUB_B, "disabled", Some("moving")).await;
+    await_move(&bed, HUB_B, HUB_A).await;
+    bed.advance_ms(1_000);
+    set_status(&bed, HUB_A, "enabled", None).await;
+    advance_until(&bed, 1_000, |counts| counts == [1, 0]).await;
+    assert_eq!(
+        bed.call("GET", HUB_A, TWIN, request()).await.body["tags"],
+        json!({ "copied": true, "changed": true })
+    );
+    assert_eq!(bed.call("GET", HUB_A, DEVICE, request()).await.body["authentication"], keys);
 }
 
 /// Set `BERTH_FLEET_DEVICES` to test a larger fleet. The default keeps the test suite fast.

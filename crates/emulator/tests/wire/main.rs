@@ -3,6 +3,7 @@
 
 mod device;
 mod dps;
+mod edge;
 mod entra;
 mod faults;
 mod fleet;

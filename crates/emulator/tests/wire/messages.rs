@@ -255,3 +255,15 @@ async fn state_files_keep_queues_and_feedback() {
     assert_eq!(bed.running.messages()[0].body, b"b");
     assert_eq!(receive_feedback(&bed).await.1, json!([["a", "Purged"], ["b", "Success"]]));
 }
+
+#[tokio::test]
+async fn message_for_copy_survives_first_registration() {
+    let bed = TestBed::new().await;
+    bed.call("PUT", HUB_A, DEVICE_PATH, request().body(json!({}))).await.expect(200);
+    send(&connect(&bed, &owner_token(HUB_A)).await.unwrap(), "m-1").await;
+    bed.enroll(DEVICE, json!({ "iotHubs": [HUB_A] })).await;
+    bed.register(DEVICE, &key()).await;
+    connect_device(&bed).await;
+    connect_device(&bed).await;
+    assert_eq!(ids(&bed, Received), ["m-1"]);
+}

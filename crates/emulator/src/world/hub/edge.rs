@@ -1,14 +1,29 @@
-//! Applies a deployment manifest to one IoT Edge device (IoT Hub REST API, Apply On Edge Device).
+//! IoT Edge deployments, and manifests for single devices (IoT Hub REST API, Apply On Edge Device).
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::super::error::{HubApiError, HubCode};
 use super::super::fields::Object;
+use super::super::identity::EDGE_AGENT;
+use super::super::query::Query;
 use super::twins::MODULES_MAX;
-use super::{Hub, Identity};
+use super::{Hub, Identity, IdentityRef};
 use crate::clock::{Randomness, Time};
 
 impl Hub {
+    /// Returns `configurations` for the twin of a device's `$edgeAgent`, or `None` if no deployment targets it.
+    pub(super) fn applied_deployments(&self, id: &str, device: &Identity) -> Option<Value> {
+        let applied = self.configurations.iter().filter_map(|deployment| {
+            deployment["content"]["modulesContent"].get(EDGE_AGENT)?;
+            let condition = deployment["targetCondition"].as_str()?;
+            let is_target = condition == "*"
+                || Query::parse(&format!("SELECT * FROM devices WHERE {condition}"))?
+                    .accepts(IdentityRef { device: id, module: None }, device);
+            is_target.then_some((deployment["id"].as_str()?.to_owned(), json!({ "status": "Applied" })))
+        });
+        Some(applied.collect::<Object>()).filter(|applied| !applied.is_empty()).map(Value::Object)
+    }
+
     /// Replaces the desired properties of each module in the manifest, and creates missing modules. The
     /// device is unchanged on error.
     pub(crate) fn apply_configuration(
@@ -23,7 +38,7 @@ impl Hub {
             return Err(HubApiError::argument(format!("Device {id} is not an IoT Edge device")));
         }
         let manifest = content.get("modulesContent").and_then(Value::as_object);
-        let manifest = manifest.filter(|manifest| manifest.contains_key("$edgeAgent"));
+        let manifest = manifest.filter(|manifest| manifest.contains_key(EDGE_AGENT));
         let manifest =
             manifest.ok_or_else(|| HubApiError::argument("`modulesContent` must contain `$edgeAgent`"))?;
         let modules = device.modules.get_or_insert_default();

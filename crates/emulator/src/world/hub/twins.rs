@@ -6,6 +6,7 @@ use super::super::error::{Envelope, HubApiError, HubCode};
 use super::super::etag;
 use super::super::fields::Object;
 use super::super::id::is_device_id;
+use super::super::identity::EDGE_AGENT;
 use super::{Hub, Identity, IdentityRef};
 use crate::clock::{Randomness, Time};
 
@@ -17,7 +18,13 @@ impl Hub {
         let device = self
             .visible_identity(target.device, now)
             .ok_or_else(|| HubApiError::device_not_found(target.device))?;
-        Ok(device.resolve(target)?.twin_json(target))
+        let mut twin = device.resolve(target)?.twin_json(target);
+        if target.module == Some(EDGE_AGENT)
+            && let Some(applied) = self.applied_deployments(target.device, device)
+        {
+            twin.insert("configurations".to_owned(), applied);
+        }
+        Ok(twin)
     }
 
     /// Replaces a twin (PUT) or merges into it (PATCH).

@@ -9,7 +9,7 @@ use super::super::hub::Identity;
 use super::super::registration::{PendingAssignment, Substatus};
 use super::super::{ScheduledEvent, World};
 use crate::clock::Time;
-use crate::config::MoveMode;
+use crate::config::{MoveCopiesStatus, MoveMode};
 
 impl World {
     fn new_identity(&self, pending: &PendingAssignment, now: Time) -> Identity {
@@ -24,9 +24,17 @@ impl World {
         now: Time,
     ) -> Option<Substatus> {
         let new_identity = self.new_identity(pending, now);
+        let switches = Arc::clone(&self.switches);
         let hub = self.hub_mut(target)?;
-        if hub.contains(&pending.device_id) {
-            // DPS has no earlier assignment, but the hub already has the identity. Keep it.
+        if let Some(mut existing) = hub.peek(&pending.device_id).cloned() {
+            // DPS has no earlier assignment, but the hub already has the identity. It keeps its messages.
+            if switches.first_registration_sets_keys {
+                (existing.authentication, existing.etag) = (new_identity.authentication, new_identity.etag);
+            }
+            if !switches.first_registration_keeps_twin {
+                existing.twin = new_identity.twin;
+            }
+            hub.insert(&pending.device_id, existing, now);
             return Some(match pending.supports_reprovisioned {
                 true => Substatus::ReprovisionedToInitialAssignment,
                 false => Substatus::InitialAssignment,
@@ -108,12 +116,18 @@ impl World {
         };
         let identity = match (pending.reprovision, old) {
             (ReprovisionPolicy::Migrate, Some(old)) if self.switches.migrate_copies_twin => {
-                old.into_moved(&*random, now)
+                let (mut moved, copies) = (old.into_moved(&*random, now), self.switches.move_copies_status);
+                moved.enabled |= copies == MoveCopiesStatus::No;
+                moved.status_reason.take_if(|_| copies != MoveCopiesStatus::Both);
+                moved
             }
             _ => new_identity,
         };
+        let replaces = self.switches.move_replaces_identity;
         let hub = self.hub_mut(target)?;
-        hub.insert(&pending.device_id, identity, now);
+        if replaces || !hub.contains(&pending.device_id) {
+            hub.insert(&pending.device_id, identity, now);
+        }
         Some(match pending.reprovision {
             ReprovisionPolicy::Reset => Substatus::DeviceDataReset,
             _ => Substatus::DeviceDataMigrated,
