@@ -4,7 +4,7 @@ mod site;
 
 use std::collections::BTreeSet;
 
-use berth_emulator::{Config, MoveMode};
+use berth_emulator::{Config, MoveCopiesStatus, MoveMode};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -16,17 +16,27 @@ const NOTHING: [u64; 5] = [0; 5];
 type Configure = fn(&mut Config);
 
 /// Settings of the emulator, each with the assumptions that it breaks.
-const BREAKS: [(Configure, &[&str]); 10] = [
+const BREAKS: [(Configure, &[&str]); 17] = [
     (|c| c.switches.update_drops_fields = vec!["capabilities".to_owned()], &["enrollment-fields"]),
     (|c| c.switches.reprovision_changes_hub = false, &["reprovisioning"]),
     (|c| c.switches.state_follows_enrollment = true, &["registration-record"]),
     (|c| c.switches.state_follows_move = false, &["registration-record", "lookup"]),
-    (|c| c.switches.migrate_copies_twin = false, &["twin"]),
+    (|c| c.switches.migrate_copies_twin = false, &["twin", "disabled-move", "move-onto-copy"]),
     (|c| (c.dps[0].moving, c.dps[0].overlap_ms) = (MoveMode::Both, 600_000), &["old-identity"]),
     (|c| c.switches.check_etags = false, &["etags"]),
-    (|c| c.switches.delete_forgets_hub = false, &["record-deletion", "initial-twin", "old-twin"]),
+    (
+        |c| c.switches.delete_forgets_hub = false,
+        &["record-deletion", "initial-twin", "old-twin", "existing-twin"],
+    ),
     (|c| c.switches.unlinked_hub_status = 404, &["unlinked-host"]),
     (|c| c.switches.unsupported_version_status = 404, &["api-version"]),
+    (|c| c.switches.move_copies_status = MoveCopiesStatus::Status, &["disabled-move"]),
+    (|c| c.switches.identity_update_keeps_keys = false, &["status-keys"]),
+    (|c| c.switches.query_finds_status_reason = false, &["marker-query"]),
+    (|c| c.switches.move_replaces_identity = false, &["move-onto-copy"]),
+    (|c| c.switches.first_registration_keeps_twin = false, &["existing-twin"]),
+    (|c| c.switches.first_registration_sets_keys = false, &["existing-keys"]),
+    (|c| c.switches.service_lists_configurations = false, &["configuration-right"]),
 ];
 
 #[test]
@@ -41,6 +51,14 @@ fn drill_reports_each_assumption_and_cleans_up() {
     let mut cases = vec![
         case("default", |_| (), confirms_assumptions_and_names_no_other_device),
         case("tokens", link_device_names, works_with_tokens_and_device_host_names),
+        case(
+            "arrives enabled",
+            |c| c.switches.move_copies_status = MoveCopiesStatus::No,
+            |site| {
+                site.drill("--yes").assert_exit(0, &[]);
+            },
+        ),
+        case("refused move", |_| (), continues_after_refused_move),
         case("basic tier", |_| (), skips_twins_in_a_basic_tier),
         case("refusals", |c| c.dps[0].hubs.truncate(1), refusals_name_the_cause),
         case("rights", |_| (), missing_rights_are_named),
@@ -127,6 +145,19 @@ fn reports_difference(site: &Site, broken: &[&str]) {
     assert_eq!(site.counts(), NOTHING);
 }
 
+fn continues_after_refused_move(site: &Site) {
+    // The query's latency holds the drill just before it registers the disabled device.
+    site.control(json!({ "command": "latency", "operation": "hub.query", "ms": 2_000 }));
+    let drill = site.spawn("--yes --json").until("Step 3 ");
+    site.control(
+        json!({ "command": "fail_next", "fault": { "operation": "device.register", "status": 400 } }),
+    );
+    let output = drill.finish();
+    output.assert_exit(1, &["Step 5 "]);
+    assert_eq!(names(&with_status(&output, "DIFFERS")), ["disabled-move"].into(), "{}", output.out);
+    assert_eq!(site.counts(), NOTHING);
+}
+
 fn skips_twins_in_a_basic_tier(site: &Site) {
     let fault =
         json!({ "operation": "hub.twin", "host": site.hubs[1], "status": 403, "code": 403_010, "count": 99 });
@@ -135,7 +166,10 @@ fn skips_twins_in_a_basic_tier(site: &Site) {
     output.assert_exit(0, &[]);
     let mut skipped = with_status(&output, "NOT_CHECKED");
     skipped.retain(|line| line["detail"] == "a hub's tier has no twins");
-    assert_eq!(names(&skipped), ["twin", "initial-twin", "old-twin"].into());
+    assert_eq!(
+        names(&skipped),
+        ["twin", "initial-twin", "old-twin", "marker-query", "move-onto-copy", "existing-twin"].into()
+    );
 }
 
 fn refusals_name_the_cause(site: &Site) {

@@ -1,4 +1,4 @@
-//! The drill's calls to Azure. Each names only the drill's device.
+//! The drill's calls to Azure. None names or changes another device.
 
 use std::sync::Arc;
 
@@ -6,14 +6,15 @@ use berth_azure::dps::{
     self, AllocationPolicy, Attestation, Capabilities, IndividualEnrollment, InitialProperties, InitialTwin,
     ProvisioningStatus, RegistrationState, RegistrationStatus, ReprovisionPolicy,
 };
-use berth_azure::hub::{self, TwinChange};
+use berth_azure::hub::{self, DeviceStatus, Identity, MOVE_MARKER, TwinChange};
 use berth_azure::id::{DeviceId, HostName, IdError, IdScope, RegistrationId};
 use berth_azure::{
-    AzureError, Client, CredentialLoader, CredentialRef, DeviceKey, Endpoints, IfMatch, Missing, Secret,
-    SharedKey, System, Transport, Unknown,
+    AzureError, Client, CredentialLoader, CredentialRef, DeviceKey, Endpoints, IfMatch, Missing, Query,
+    Secret, SharedKey, System, Transport, Unknown,
 };
 use berth_client::v1;
 use berth_core::{HubEndpoint, HubName};
+use futures_util::TryStreamExt as _;
 use serde_json::json;
 
 use super::DrillArgs;
@@ -45,6 +46,8 @@ pub(super) struct Azure {
     pub device_id: DeviceId,
     device: dps::Device,
     enrollment: IndividualEnrollment,
+    /// The enrollment's primary key.
+    key: Secret,
 }
 
 impl Azure {
@@ -90,10 +93,18 @@ impl Azure {
             }),
             provisioning_status: Some(ProvisioningStatus::Enabled),
             reprovision_policy: Some(ReprovisionPolicy::migrate()),
-            ..IndividualEnrollment::new(id.clone(), Attestation::symmetric(key, new_key()))
+            ..IndividualEnrollment::new(id.clone(), Attestation::symmetric(key.clone(), new_key()))
         };
         let hubs = [hub(&args.from).await?, hub(&args.to).await?];
-        Ok(Self { dps: dps::Service::new(client, host, credential), hubs, id, device_id, device, enrollment })
+        Ok(Self {
+            dps: dps::Service::new(client, host, credential),
+            hubs,
+            id,
+            device_id,
+            device,
+            enrollment,
+            key,
+        })
     }
 
     /// Makes the clean-up's calls while the device does not exist, so that the drill creates nothing it cannot remove.
@@ -165,6 +176,31 @@ impl Azure {
         Ok(found(hub.service.identity(&self.device_id).await.map(drop))?.is_some())
     }
 
+    /// Disables the identity as a disconnect does, or enables it. Returns false if that changes its keys.
+    pub async fn set_disabled(&self, hub: &Hub, is_disabled: bool) -> Result<bool, AzureError> {
+        let mut identity = hub.service.identity(&self.device_id).await?;
+        identity.status = Some(if is_disabled { DeviceStatus::Disabled } else { DeviceStatus::Enabled });
+        identity.status_reason = is_disabled.then(|| MOVE_MARKER.to_owned());
+        hub.service
+            .put_identity(&identity, &identity.etag.clone().map_or(IfMatch::Any, IfMatch::Etag))
+            .await?;
+        Ok(primary_key(&hub.service.identity(&self.device_id).await?) == primary_key(&identity))
+    }
+
+    /// Returns true if a query finds the device by the marker.
+    pub async fn finds_marker(&self, hub: &Hub) -> Result<bool, AzureError> {
+        let text = format!("SELECT deviceId FROM devices WHERE statusReason = '{MOVE_MARKER}'");
+        let rows = hub.service.rows(Query::new(&text));
+        rows.try_any(|page| {
+            std::future::ready(page.items.iter().any(|row| row["deviceId"] == self.device_id.as_str()))
+        })
+        .await
+    }
+
+    pub async fn has_enrollment_key(&self, hub: &Hub) -> Result<bool, AzureError> {
+        Ok(primary_key(&hub.service.identity(&self.device_id).await?) == Some(&self.key))
+    }
+
     /// Sets the twin's tag. Returns false if the hub's tier has no twins.
     pub async fn set_tag(&self, hub: &Hub, value: &str) -> Result<bool, AzureError> {
         let change = TwinChange { tags: Some(json!({ TAG: value })), desired: None };
@@ -202,6 +238,10 @@ impl Azure {
 
 pub(super) fn etag(enrollment: &IndividualEnrollment) -> IfMatch {
     enrollment.etag.clone().map_or(IfMatch::Any, IfMatch::Etag)
+}
+
+fn primary_key(identity: &Identity) -> Option<&Secret> {
+    identity.authentication.as_ref()?.symmetric_key.as_ref()?.primary_key.as_ref()
 }
 
 pub(super) fn lacks_twins(error: &AzureError) -> bool {
@@ -267,8 +307,8 @@ impl From<AzureError> for Failure {
             "get registration" => ("dps", "RegistrationStatusRead"),
             "delete registration" => ("dps", "RegistrationStatusWrite"),
             "get identity" => ("hub", "RegistryRead"),
-            "delete identity" => ("hub", "RegistryWrite"),
-            "get twin" | "patch twin" => ("hub", "ServiceConnect"),
+            "put identity" | "delete identity" => ("hub", "RegistryWrite"),
+            "get twin" | "patch twin" | "query devices" => ("hub", "ServiceConnect"),
             _ => return Self::refused(error.to_string()),
         };
         Self::refused(format!("{error}; --{flag}-credential needs the right {right}"))

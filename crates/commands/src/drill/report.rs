@@ -75,8 +75,43 @@ pub(super) const API_VERSION: Assumption = Assumption {
     text: "DPS answers 400 to an unsupported API version.",
     consequence: "Berth cannot fall back to the older version if an instance lacks the current one.",
 };
+pub(super) const DISABLED_MOVE: Assumption = Assumption {
+    name: "disabled-move",
+    text: "DPS moves a disabled identity with its twin. It arrives enabled, or with its status reason.",
+    consequence: "Devices can stay disabled or lose their twins, so do not use --disconnect.",
+};
+pub(super) const STATUS_KEYS: Assumption = Assumption {
+    name: "status-keys",
+    text: "An identity keeps its keys when it is disabled and enabled.",
+    consequence: "A disconnect locks devices out, so do not use --disconnect.",
+};
+pub(super) const MARKER_QUERY: Assumption = Assumption {
+    name: "marker-query",
+    text: "A query finds an identity by its status reason.",
+    consequence: "After a leader change, devices can stay disabled, so do not use --disconnect.",
+};
+pub(super) const MOVE_ONTO_COPY: Assumption = Assumption {
+    name: "move-onto-copy",
+    text: "A move replaces an old identity and its twin at the new hub.",
+    consequence: "Devices that return to a hub get their old twins, so delete the old identities first.",
+};
+pub(super) const EXISTING_TWIN: Assumption = Assumption {
+    name: "existing-twin",
+    text: "Without a registration record, DPS keeps the twin of an existing identity.",
+    consequence: "A standby hub does not preserve twins.",
+};
+pub(super) const EXISTING_KEYS: Assumption = Assumption {
+    name: "existing-keys",
+    text: "Without a registration record, DPS gives an existing identity the enrollment's keys.",
+    consequence: "Devices cannot connect to a standby hub unless you copy their keys.",
+};
+pub(super) const CONFIGURATION_RIGHT: Assumption = Assumption {
+    name: "configuration-right",
+    text: "The hub credential may list configurations.",
+    consequence: "With this credential, --disconnect holds every IoT Edge device.",
+};
 
-const CHECKED: [Assumption; 12] = [
+const CHECKED: [Assumption; 19] = [
     FIELDS,
     REPROVISIONING,
     RECORD,
@@ -89,10 +124,17 @@ const CHECKED: [Assumption; 12] = [
     OLD_TWIN,
     UNLINKED_HOST,
     API_VERSION,
+    DISABLED_MOVE,
+    STATUS_KEYS,
+    MARKER_QUERY,
+    MOVE_ONTO_COPY,
+    EXISTING_TWIN,
+    EXISTING_KEYS,
+    CONFIGURATION_RIGHT,
 ];
 
 /// The name and text of each assumption that no drill checks, and the reason.
-const UNCHECKED: [[&str; 3]; 5] = [
+const UNCHECKED: [[&str; 3]; 7] = [
     [
         "hub-down",
         "Without a registration record, a device can register while its old hub is down.",
@@ -117,6 +159,16 @@ const UNCHECKED: [[&str; 3]; 5] = [
         "entra",
         "The documented Entra roles suffice, and all clouds use the same token audiences.",
         "the drill cannot see an identity's roles",
+    ],
+    [
+        "applied-list",
+        "The twin of an IoT Edge agent lists its applied deployments.",
+        "the drill creates no deployment",
+    ],
+    [
+        "keyless-import",
+        "An import job generates omitted keys, and X.509 devices can use their copies.",
+        "the drill starts no job",
     ],
 ];
 

@@ -1,8 +1,9 @@
 //! The steps that move the drill's device and compare Azure's behaviour with the assumptions.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use berth_azure::dps::{IndividualEnrollment, RegistrationStatus};
+use berth_azure::hub::{Identity, MOVE_MARKER};
 use berth_azure::{AzureError, IfMatch};
 use berth_client::v1;
 use berth_core::HubName;
@@ -19,6 +20,9 @@ use crate::failure::Failure;
 const CHANGING_FIELDS: [&str; 4] = ["etag", "iotHubs", "iotHubHostName", "lastUpdatedDateTimeUtc"];
 /// Older than DPS itself.
 const UNSUPPORTED_VERSION: &str = "2000-01-01";
+/// The smallest hub allows 20 queries a minute.
+const QUERY_INTERVAL: Duration = Duration::from_secs(5);
+const NO_TWINS: &str = "a hub's tier has no twins";
 
 /// A state that Azure or the directory should reach.
 #[derive(Clone, Copy)]
@@ -28,6 +32,8 @@ enum Expected<'a> {
     Lookup(&'a Hub),
     NoIdentity(&'a Hub),
     Tag(&'a Hub, &'a str),
+    Marker(&'a Hub),
+    Key(&'a Hub),
 }
 
 impl Drill {
@@ -39,22 +45,27 @@ impl Drill {
         self.begin(2, &format!("hand it over to {}", to.name))?;
         let has_twins = self.azure.set_tag(from, "handover").await?;
         let migration = self.start_handover().await?;
-        self.follow(&migration, &original, from, to, findings).await?;
+        self.await_enrollment(&migration, &original, from, to, findings).await?;
+        self.register_at(&report::REPROVISIONING, to, findings).await?;
+        self.check_move(from, to, findings).await?;
         let has_twins = has_twins && self.check_twin(&report::TWIN, to, "handover", findings).await?;
         let old_record = self.azure.record().await?.and_then(|record| record.etag);
 
-        self.begin(3, "roll the migration back")?;
+        self.begin(3, "roll the migration back, and move the device while it is disabled")?;
         let has_twins = has_twins && self.azure.set_tag(to, "rollback").await?;
         let (name, reason) = (migration.clone(), REASON.to_owned());
         self.client
             .roll_back_migration(v1::RollBackMigrationRequest { name, reason, ..Default::default() })
             .await?;
-        self.follow(&migration, &original, to, from, findings).await?;
+        self.await_enrollment(&migration, &original, to, from, findings).await?;
+        self.move_disabled(to, from, has_twins, findings).await?;
+        self.check_move(to, from, findings).await?;
         if has_twins {
-            self.check_twin(&report::TWIN, from, "rollback", findings).await?;
+            self.check_twin(&report::DISABLED_MOVE, from, "rollback", findings).await?;
         } else {
-            for assumption in [&report::TWIN, &report::INITIAL_TWIN, &report::OLD_TWIN] {
-                findings.skip(assumption, "a hub's tier has no twins");
+            use report::{EXISTING_TWIN, INITIAL_TWIN, MARKER_QUERY, MOVE_ONTO_COPY, OLD_TWIN, TWIN};
+            for assumption in [TWIN, INITIAL_TWIN, OLD_TWIN, MARKER_QUERY, MOVE_ONTO_COPY, EXISTING_TWIN] {
+                findings.skip(&assumption, NO_TWINS);
             }
         }
         let start = Instant::now();
@@ -62,12 +73,14 @@ impl Drill {
             self.wait_for_cluster(&migration, start, "end the rollback").await?;
         }
 
-        self.begin(4, &format!("delete its registration record, and register it at {}", to.name))?;
+        self.begin(4, "register it without a registration record, and at hubs that have a copy")?;
         self.check_etags(&original, old_record.map(IfMatch::Etag), findings).await?;
         let current = self.enroll(to, &etag(&self.azure.dps.enrollment(&self.azure.id).await?)).await?;
         self.register_without_record(has_twins, findings).await?;
+        let current = self.register_onto_copies(&current, has_twins, findings).await?;
 
-        self.begin(5, "check DPS's error statuses")?;
+        self.begin(5, "check DPS's error statuses, and list the hubs' configurations")?;
+        self.check_configurations(findings).await?;
         self.check_statuses(&current, findings).await
     }
 
@@ -159,8 +172,8 @@ impl Drill {
         Ok(name)
     }
 
-    /// Waits for the cluster to point the enrollment at `new`, registers again, and checks the result.
-    async fn follow(
+    /// Waits for the cluster to point the enrollment at `new`.
+    async fn await_enrollment(
         &self,
         migration: &str,
         original: &IndividualEnrollment,
@@ -185,7 +198,46 @@ impl Drill {
         if let Some(early) = self.await_state(Expected::Record(old)).await? {
             findings.record(&report::RECORD, Some(format!("before the device registered again, {early}")));
         }
-        self.register_at(&report::REPROVISIONING, new, findings).await?;
+        Ok(())
+    }
+
+    /// Does what a disconnect does, and registers the device in the meantime.
+    async fn move_disabled(
+        &self,
+        old: &Hub,
+        new: &Hub,
+        has_twins: bool,
+        findings: &mut Findings,
+    ) -> Result<(), Failure> {
+        let mut keeps_keys = self.azure.set_disabled(old, true).await?;
+        if has_twins {
+            findings.record(&report::MARKER_QUERY, self.await_state(Expected::Marker(old)).await?);
+        }
+        self.check_signal()?;
+        let refusal = match self.azure.register().await {
+            Ok(assigned) => {
+                (!new.is(&assigned)).then(|| format!("DPS assigned {assigned}, not {}", new.name))
+            }
+            Err(failure) => Some(failure.message),
+        };
+        findings.record(&report::DISABLED_MOVE, refusal.clone());
+        if refusal.is_some() {
+            // The other assumptions do not depend on this one.
+            keeps_keys &= self.azure.set_disabled(old, false).await?;
+            self.register_at(&report::REPROVISIONING, new, findings).await?;
+        }
+        let arrived = new.service.identity(&self.azure.device_id).await?;
+        if !arrived.is_enabled() {
+            let is_unmarked = arrived.status_reason.as_deref() != Some(MOVE_MARKER);
+            let seen = format!("the identity at {} is disabled without the status reason", new.name);
+            findings.record(&report::DISABLED_MOVE, is_unmarked.then_some(seen));
+        }
+        keeps_keys &= self.azure.set_disabled(new, false).await?;
+        findings.record(&report::STATUS_KEYS, (!keeps_keys).then(|| "the hub changed the keys".to_owned()));
+        Ok(())
+    }
+
+    async fn check_move(&self, old: &Hub, new: &Hub, findings: &mut Findings) -> Result<(), Failure> {
         findings.record(&report::RECORD, self.await_state(Expected::Record(new)).await?);
         findings.record(&report::OLD_IDENTITY, self.await_state(Expected::NoIdentity(old)).await?);
         findings.require(&report::LOOKUP, self.await_state(Expected::Lookup(new)).await?)
@@ -245,9 +297,7 @@ impl Drill {
         let has_twins = has_twins && self.azure.set_tag(from, "evacuation").await?;
         // An identity that the rollback left behind would keep its twin.
         self.azure.delete_identity(to).await?;
-        let current = self.azure.record().await?.and_then(|record| record.etag);
-        self.azure.delete_record(&current.map_or(IfMatch::Any, IfMatch::Etag)).await?;
-        self.register_at(&report::RECORD_DELETION, to, findings).await?;
+        self.register_as_new(to, findings).await?;
         if has_twins {
             self.check_twin(&report::INITIAL_TWIN, to, INITIAL_TAG, findings).await?;
             findings.record(&report::OLD_TWIN, self.azure.other_tag(from, "evacuation").await?);
@@ -255,6 +305,51 @@ impl Drill {
         let removed =
             (!self.azure.has_identity(from).await?).then(|| format!("DPS removed it from {}", from.name));
         findings.record(&report::RECORD_DELETION, removed);
+        Ok(())
+    }
+
+    async fn register_as_new(&self, hub: &Hub, findings: &mut Findings) -> Result<(), Failure> {
+        let current = self.azure.record().await?.and_then(|record| record.etag);
+        self.azure.delete_record(&current.map_or(IfMatch::Any, IfMatch::Etag)).await?;
+        self.register_at(&report::RECORD_DELETION, hub, findings).await
+    }
+
+    /// Returns to the identity that the evacuation left, then evacuates to a standby's copy.
+    async fn register_onto_copies(
+        &self,
+        current: &IfMatch,
+        has_twins: bool,
+        findings: &mut Findings,
+    ) -> Result<IfMatch, Failure> {
+        let [from, to] = &self.azure.hubs;
+        let has_twins = has_twins && self.azure.set_tag(to, "return").await?;
+        let current = self.enroll(from, current).await?;
+        self.register_at(&report::REPROVISIONING, from, findings).await?;
+        self.azure.delete_identity(to).await?;
+        to.service.put_identity(&Identity::new(self.azure.device_id.clone()), &IfMatch::Absent).await?;
+        if has_twins {
+            self.check_twin(&report::MOVE_ONTO_COPY, from, "return", findings).await?;
+            self.azure.set_tag(to, "copy").await?;
+        }
+        let current = self.enroll(to, &current).await?;
+        self.register_as_new(to, findings).await?;
+        if has_twins {
+            findings.record(&report::EXISTING_TWIN, self.azure.other_tag(to, "copy").await?);
+        }
+        findings.record(&report::EXISTING_KEYS, self.await_state(Expected::Key(to)).await?);
+        Ok(current)
+    }
+
+    async fn check_configurations(&self, findings: &mut Findings) -> Result<(), Failure> {
+        for hub in &self.azure.hubs {
+            match hub.service.configuration_ids().await {
+                Err(error) if lacks_twins(&error) => findings.skip(&report::CONFIGURATION_RIGHT, NO_TWINS),
+                Err(error @ (AzureError::Unauthorized { .. } | AzureError::Forbidden { .. })) => {
+                    findings.record(&report::CONFIGURATION_RIGHT, Some(error.to_string()));
+                }
+                result => findings.record(&report::CONFIGURATION_RIGHT, result.map(|_| None)?),
+            }
+        }
         Ok(())
     }
 
@@ -301,7 +396,8 @@ impl Drill {
             if difference.is_none() || is_last {
                 return Ok(difference);
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            let is_query = matches!(expected, Expected::Marker(_));
+            tokio::time::sleep(if is_query { QUERY_INTERVAL } else { POLL_INTERVAL }).await;
             self.check_signal()?;
         }
     }
@@ -310,6 +406,13 @@ impl Drill {
         Ok(match expected {
             Expected::Enrolled => (!self.azure.is_enrolled().await?).then(String::new),
             Expected::Tag(hub, tag) => self.azure.other_tag(hub, tag).await?,
+            Expected::Marker(hub) => match self.azure.finds_marker(hub).await {
+                Err(error @ AzureError::Refused { .. }) => Some(error.to_string()),
+                found => (!found?).then(|| format!("the query at {} omits the device", hub.name)),
+            },
+            Expected::Key(hub) => {
+                (!self.azure.has_enrollment_key(hub).await?).then(|| format!("{} has other keys", hub.name))
+            }
             Expected::NoIdentity(hub) => {
                 self.azure.has_identity(hub).await?.then(|| format!("{} still has the identity", hub.name))
             }
