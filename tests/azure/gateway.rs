@@ -9,6 +9,7 @@ mod queries;
 mod routing;
 mod sdk_requests;
 mod service_api;
+mod standby;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use berth_core::HubNo;
+use berth_core::{Hub, HubNo, PlaceState};
 use berth_store::machine::Snapshot;
 use futures_util::future::BoxFuture;
 use tokio::time::timeout;
@@ -146,10 +146,15 @@ impl Reconciler {
                 per_minute: self.quotas.scope_rate(scope),
             }
         });
+        // An offline hub is down, or is a standby whose copies would all be suspects.
+        let is_online = |hub: &Hub| {
+            hub.state != PlaceState::Offline
+                && topology.stamp(hub.stamp).is_none_or(|stamp| stamp.state != PlaceState::Offline)
+        };
         let hubs = topology.hubs().filter(|hub| match (options.hub, selected_scope) {
             (Some(no), _) => no == hub.no,
-            (None, Some(scope)) => scope.linked_hubs.contains(&hub.no),
-            (None, None) => options.scope.is_none(),
+            (None, Some(scope)) => scope.linked_hubs.contains(&hub.no) && is_online(hub),
+            (None, None) => options.scope.is_none() && is_online(hub),
         });
         let hubs = hubs.map(|hub| {
             let devices = snapshot.hub_seats(hub.no).devices;
