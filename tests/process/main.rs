@@ -38,6 +38,7 @@
 //! | `agent` | The agent's routes and guards, and the fallbacks of the agent and the gateway |
 //! | `certs` | `berth certs`, and certificates from OpenSSL |
 //! | `routing`, `cost` | Routing endpoints and the cost report |
+//! | `standby` | `deploy/standby-copy`, with a stub for `az` |
 //! | `upgrade` | A rolling upgrade from the first release |
 //! | `rebuild` | Rebuilding a cluster from its exports |
 //! | `walkthroughs` | The commands in docs/getting-started.md and docs/fleet.md |
@@ -85,6 +86,7 @@ mod roles;
 mod routing;
 mod scheduled_backups;
 mod secure_clients;
+mod standby;
 mod targeted_kills;
 mod tls;
 mod tokens;
