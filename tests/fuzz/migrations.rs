@@ -1,8 +1,8 @@
 //! Fuzzes migration commands, rows and chunks, and runs `decide` on hostile migration commands.
 
 use berth_core::migration::{
-    EndpointSetting, MemberOutcome, MigrationChange, MigrationSpec, Mode, Population, Selector, Target,
-    TrafficBaseline, TrafficEvent, TrafficUpdate, WaveSize,
+    EndpointSetting, MemberOutcome, MigrationChange, MigrationSpec, Mode, Nudge, Population, Rollback,
+    Selector, Target, TrafficBaseline, TrafficEvent, TrafficUpdate, WaveSize,
 };
 use berth_core::model::Model;
 use berth_core::{
@@ -210,6 +210,9 @@ fn hostile_action() -> impl Strategy<Value = MigrationAction> {
             MigrationAction::Finish, MigrationAction::Forget, MigrationAction::Remark,
         ]),
         1 => wave().prop_map(MigrationAction::Release),
+        1 => (any::<(bool, bool)>(), proptest::option::of(1..=2_000u32)).prop_map(|((at_once, follows), seconds)| {
+            MigrationAction::Return(Rollback { at_once, follows, nudge: seconds.map(Nudge::Disconnect) })
+        }),
         1 => any::<bool>().prop_map(|at_once| MigrationAction::RollBack { at_once }),
         1 => number().prop_map(|stragglers_max| MigrationAction::Complete { stragglers_max }),
         2 => (number(), any::<bool>()).prop_map(|(chunk, leaves_stragglers)| MigrationAction::Finalize {

@@ -55,7 +55,8 @@ fn is_restored_by_immediate_rollback(model: &Model, before: &Mapping, after: &Ma
     let (Some(old), Some(new)) = (before.member, after.member) else { return false };
     let Migration { head, spec, .. } = model.migrations.get(old.migration).unwrap();
     let is_unflipped = spec.mode == Mode::CutOver && old.wave.0 >= head.released;
-    let is_immediate = head.phase == Phase::RollingBack && (head.returns_at_once || is_unflipped);
+    let is_immediate =
+        head.phase == Phase::RollingBack && (head.returns_at_once || is_unflipped) && !head.follows_devices;
     let is_restored = old.migration == new.migration && old.is_instructed && !new.is_instructed;
     model.feature_level() >= 2 && is_immediate && is_restored && before.hub != Some(old.target)
 }
@@ -159,10 +160,13 @@ impl ShadowModel {
     ) -> BTreeMap<DeviceId, Mapping> {
         let mut changes = BTreeMap::new();
         let is_handover = migration.spec.mode == Mode::Handover;
-        let is_rolling_back = migration.head.phase == Phase::RollingBack;
+        let (is_rolling_back, follows) =
+            (migration.head.phase == Phase::RollingBack, migration.head.follows_devices);
         let to_target = match update.event {
             // An immediate rollback ignores arrivals.
-            MemberEvent::Arrived if is_rolling_back && (migration.head.returns_at_once || !is_handover) => {
+            MemberEvent::Arrived
+                if is_rolling_back && !follows && (migration.head.returns_at_once || !is_handover) =>
+            {
                 return changes;
             }
             MemberEvent::Arrived => Some(true),
@@ -189,7 +193,7 @@ impl ShadowModel {
             };
             let is_at_destination = row.hub == Some(if to_target { tracked.target } else { tracked.source });
             // Only flips move the released waves of a cut-over.
-            if !is_at_destination && (is_handover || tracked.wave.0 >= migration.head.released) {
+            if !is_at_destination && (is_handover || follows || tracked.wave.0 >= migration.head.released) {
                 row.status = status;
                 changes.extend([moved(device, tracked, row, to_target)]);
             }

@@ -423,6 +423,7 @@ member: None,
         };
         let expected = match move_kind {
             MoveKind::Handover | MoveKind::Return if !is_at_target && dps_hub == Some(target) => Some(MemberEvent::Arrived),
+            MoveKind::CutOver if dps_hub == Some(target) => Some(MemberEvent::Instructed),
             MoveKind::Return if is_at_target && dps_hub == Some(source) => Some(MemberEvent::Returned),
             // Every trigger except an arrival check also needs the hub's response.
             _ if dps_hub == moving.hub && matches!(registration, ObservedRegistration::Assigned { .. }) => {

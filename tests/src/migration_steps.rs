@@ -8,8 +8,8 @@
 
 use berth_core::migration::{
     AbortRule, EndpointKind, EndpointSetting, Migration, MigrationSpec, Mode, Nudge, Phase, Population, Ramp,
-    SHARE_PARTS, Selector, Target, TrafficBaseline, TrafficDue, TrafficEvent, TrafficProfile, TrafficStep,
-    TrafficUpdate, WaveSize,
+    Rollback, SHARE_PARTS, Selector, Target, TrafficBaseline, TrafficDue, TrafficEvent, TrafficProfile,
+    TrafficStep, TrafficUpdate, WaveSize,
 };
 use berth_core::{
     ArmName, Assign, ChunkNo, Command, DeviceId, Epoch, EvidenceSource, MemberEvent, MemberUpdate,
@@ -95,6 +95,8 @@ pub enum ActionKind {
     Resume,
     Cancel,
     RollBack(bool),
+    /// A rollback whose lookups follow the devices.
+    Follow,
     Settle,
     Complete(bool),
     Fold(bool),
@@ -252,6 +254,7 @@ fn action_kind() -> impl Strategy<Value = ActionKind> {
         Just(ActionKind::Resume),
         Just(ActionKind::Cancel),
         any::<bool>().prop_map(ActionKind::RollBack),
+        Just(ActionKind::Follow),
         Just(ActionKind::Settle),
         any::<bool>().prop_map(ActionKind::Complete),
         any::<bool>().prop_map(ActionKind::Fold),
@@ -447,6 +450,7 @@ fn next_action(migration: &Migration) -> ActionKind {
         |last| if head.finalized_chunks < head.chunks { ActionKind::Fold(one_in(2)) } else { last };
     match head.phase {
         Phase::Moving | Phase::Settling if one_in(4) => ActionKind::RollBack(one_in(8)),
+        Phase::Moving | Phase::Settling if one_in(7) => ActionKind::Follow,
         Phase::Planned | Phase::Staging => ActionKind::Seal,
         // Covers a cancellation that must revert the enrollment updates of earlier migrations.
         Phase::Staged if migration.tally().instructed() > 0 && one_in(2) => ActionKind::Cancel,
@@ -473,6 +477,7 @@ fn build_action(migration: &Migration, kind: ActionKind) -> MigrationAction {
         ActionKind::Resume => MigrationAction::Resume,
         ActionKind::Cancel => MigrationAction::Cancel,
         ActionKind::RollBack(at_once) => MigrationAction::RollBack { at_once },
+        ActionKind::Follow => MigrationAction::Return(Rollback { follows: true, ..Rollback::default() }),
         ActionKind::Settle => MigrationAction::Settle,
         ActionKind::Complete(all) => {
             MigrationAction::Complete { stragglers_max: if all { u64::MAX } else { 0 } }

@@ -156,6 +156,7 @@ goldens! {
             since: Some(prost_types::Timestamp { seconds: 300, nanos: 0 }),
             scope: text("0ne1"),
             resolutions: vec![v1::DriftResolution::Adopt as i32, v1::DriftResolution::Dismiss as i32],
+            second_identity: false,
         }),
         problem: text("p"),
         again_after: Some(prost_types::Duration { seconds: 30, nanos: 0 }),

@@ -1,8 +1,9 @@
 //! Golden bytes of migrations in the log, on disk and in the public API.
 
+use berth_core::disconnect::Trial;
 use berth_core::migration::{
     Chunk, EndpointKind, EndpointSetting, MemberOutcome, MemberTally, MigrationHead, MigrationSpec, Mode,
-    Nudge, OutcomeCounts, PairCounts, Phase, PhaseChange, Population, Ramp, Selector, Target,
+    Nudge, OutcomeCounts, PairCounts, Phase, PhaseChange, Population, Ramp, Rollback, Selector, Target,
     TrafficBaseline, TrafficEvent, TrafficProfile, TrafficStage, TrafficState, TrafficStep, TrafficUpdate,
     WaveSize, WaveState,
 };
@@ -182,11 +183,15 @@ fn migration_progress() {
         failed_at_resume: 0,
         digest: 0,
         recently_instructed: Vec::new(),
-        outcomes: OutcomeCounts::from_counts([1, 0, 300, 4, 5, 6, 7, 8, 9]),
+        outcomes: OutcomeCounts::from_counts([1, 0, 300, 4, 5, 6, 7, 8, 9, 0]),
         switched_routes: vec![(RouteKey::parse("app.example").unwrap(), StampNo(300))],
         traffic: Vec::new(),
         returns_at_once: true,
         leaves_stragglers: false,
+        follows_devices: false,
+        confirms_returns: false,
+        nudge: None,
+        trial: None,
         next_history_key: 9,
     };
     let wave =
@@ -307,6 +312,17 @@ fn commands() -> Vec<(&'static str, Command, &'static str)> {
         ),
         ("failed", traffic_update(TrafficEvent::Failed(text("away"))), "030004030201720808013a0461776179"),
         ("remark", step_command(MigrationAction::Remark), "0300040302017801"),
+        (
+            "return",
+            step_command(MigrationAction::Return(Rollback {
+                at_once: false,
+                follows: true,
+                nudge: Some(Nudge::Disconnect(60)),
+            })),
+            "03000403020182010610011a02183c",
+        ),
+        ("nudges off", step_command(MigrationAction::SetNudge(None)), "0300040302018a0100"),
+        ("trial passed", step_command(MigrationAction::Trial(Trial::Passed)), "0300040302019201021801"),
     ]
 }
 
@@ -474,6 +490,7 @@ goldens! {
         revision: 300,
         traffic: Vec::new(),
         without_lever: 5,
+        ..v1::Migration::default()
     } => "0a0d6d6967726174696f6e732f3137120e626c756520e2869220677265656e2005280430ac023a08080110021803\
         2004420e08011002180320042805300638074a150a02080110011a0208012002280330ac023a0208055003580262\
         140a0b6170702e6578616d706c6512057765752d3168017212080110ab021a02080422026d652a037768797a0205\

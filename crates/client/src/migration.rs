@@ -8,6 +8,7 @@ use berth_proto::convert::ACTOR_KEY;
 use berth_proto::method::HasHeader;
 use berth_proto::v1;
 use berth_proto::v1::migration_service_client::MigrationServiceClient;
+use berth_proto::v1::move_service_client::MoveServiceClient;
 use berth_proto::v1::plan_migration_request::Message as PlanMessage;
 use berth_proto::v1::stage_migration_request::Message;
 use tokio::sync::mpsc;
@@ -53,6 +54,12 @@ calls! {
     pub cancel_migration(CancelMigrationRequest) -> CancelMigrationResponse;
     /// Starts a rollback. Returns before the members are back at their sources.
     pub roll_back_migration(RollBackMigrationRequest) -> RollBackMigrationResponse;
+    /// Starts a rollback with options, such as lookups that follow the devices.
+    pub start_rollback(StartRollbackRequest) -> StartRollbackResponse;
+    /// Predicts the effects of a rollback.
+    pub plan_rollback(PlanRollbackRequest) -> PlanRollbackResponse;
+    /// Replaces the nudge of an open migration.
+    pub set_nudge(SetNudgeRequest) -> SetNudgeResponse;
     /// Completes a migration. It can no longer be rolled back.
     pub complete_migration(CompleteMigrationRequest) -> CompleteMigrationResponse;
     /// Deletes the record of a migration that has ended.
@@ -154,12 +161,25 @@ impl Client {
         start: v1::PlanMigrationStart,
         chunks: impl Fn() -> mpsc::Receiver<v1::StageMigrationChunk>,
     ) -> Result<v1::PlanMigrationResponse, Error> {
+        self.plan_with_nudge(start, None, chunks).await
+    }
+
+    /// Like [`Self::plan_migration`], for a migration that will get `nudge` from [`Self::set_nudge`].
+    pub async fn plan_with_nudge(
+        &self,
+        start: v1::PlanMigrationStart,
+        nudge: Option<v1::Nudge>,
+        chunks: impl Fn() -> mpsc::Receiver<v1::StageMigrationChunk>,
+    ) -> Result<v1::PlanMigrationResponse, Error> {
         let client = self.with_deadline(PLAN_TIMEOUT);
         let mut nodes_left = self.nodes.count().max(1);
         loop {
             let node = self.nodes.any();
             nodes_left -= 1;
-            match client.send(CallKind::OnceAt(&node), plan_request(start.clone(), chunks())).await {
+            match client
+                .send(CallKind::OnceAt(&node), plan_request(start.clone(), nudge.clone(), chunks()))
+                .await
+            {
                 Ok((response, _)) => {
                     self.session.observe(response.header());
                     return response.downcast();
@@ -187,11 +207,26 @@ impl Client {
     }
 }
 
-fn plan_request(start: v1::PlanMigrationStart, chunks: mpsc::Receiver<v1::StageMigrationChunk>) -> Request {
+fn plan_request(
+    start: v1::PlanMigrationStart,
+    mut nudge: Option<v1::Nudge>,
+    chunks: mpsc::Receiver<v1::StageMigrationChunk>,
+) -> Request {
     let messages = tokio_stream::once(PlanMessage::Start(start))
         .chain(ReceiverStream::new(chunks).map(PlanMessage::Chunk))
         .map(|message| v1::PlanMigrationRequest { message: Some(message) });
     let open = move |channel, metadata: tonic::Request<()>| async move {
+        // Nodes of earlier releases lack this call.
+        if nudge.is_some() {
+            let messages = messages.map(move |plan| {
+                let mut message = v1::PlanWithNudgeRequest::default();
+                (message.plan, message.nudge) = (Some(plan), nudge.take());
+                message
+            });
+            let mut service =
+                MoveServiceClient::new(channel).max_encoding_message_size(STAGE_CHUNK_BYTES_MAX);
+            return service.plan_with_nudge(metadata.map(|()| messages)).await;
+        }
         let mut service =
             MigrationServiceClient::new(channel).max_encoding_message_size(STAGE_CHUNK_BYTES_MAX);
         service.plan_migration(metadata.map(|()| messages)).await

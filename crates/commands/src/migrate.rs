@@ -4,18 +4,20 @@ mod actions;
 pub mod balance;
 mod create;
 mod evacuate;
-mod hub_limit;
 pub(crate) mod ids;
 mod inspect;
 pub(crate) mod mappings;
 mod next;
+mod nudge;
 mod plan;
 mod ramp;
 mod render;
+mod rollback;
 mod spec;
 mod stage;
 mod traffic;
 mod waiting;
+mod warnings;
 mod watch;
 
 use berth_ops::action::Action;
@@ -57,7 +59,9 @@ enum MigrateCommand {
     /// Cancel a migration that has not started, and release its members
     Cancel(actions::StepArgs),
     /// Return the members to their source hubs
-    Rollback(actions::RollBackArgs),
+    Rollback(rollback::RollBackArgs),
+    /// Set how the members that have not moved yet are asked to register again
+    Nudge(nudge::SetNudgeArgs),
     /// Complete a migration irreversibly, or end a rollback that cannot return all members
     Complete(actions::CompleteArgs),
     /// Delete a finished migration, its member list and its history
@@ -112,7 +116,8 @@ pub async fn run(common: &GlobalArgs, args: MigrateArgs, screen: &mut Screen) ->
         MigrateCommand::Pause(step) => (step, Action::Pause),
         MigrateCommand::Resume(step) => (step, Action::Resume),
         MigrateCommand::Cancel(step) => (step, Action::Cancel),
-        MigrateCommand::Rollback(args) => (args.step, Action::RollBack { at_once: args.now }),
+        MigrateCommand::Rollback(args) => return rollback::run(&client, args, screen).await,
+        MigrateCommand::Nudge(args) => args.into_action(),
         MigrateCommand::Complete(args) => (args.step, Action::Complete { stragglers_max: args.stragglers }),
         MigrateCommand::Forget(step) => (step, Action::Forget),
     };

@@ -1,6 +1,7 @@
 //! The commands in the replicated log.
 
-use crate::migration::{MigrationSpec, TrafficUpdate};
+use crate::disconnect::Trial;
+use crate::migration::{MigrationSpec, Nudge, Rollback, TrafficUpdate};
 use crate::topology::edit::TopologyEdit;
 use crate::{
     ChunkNo, DeviceId, Epoch, Evidence, EvidenceSource, HubName, Labels, MigrationNo, Origin, RegistrationId,
@@ -157,6 +158,12 @@ pub enum MigrationAction {
     Traffic(TrafficUpdate),
     /// Adds the proposal's reason to the history.
     Remark,
+    /// Starts a rollback with options, or makes an immediate one follow the devices. Requires feature level 6.
+    Return(Rollback),
+    /// Replaces the nudge of an open migration. Requires feature level 6.
+    SetNudge(Option<Nudge>),
+    /// Records the progress of the first disconnect. Requires feature level 6.
+    Trial(Trial),
 }
 
 /// Members to add. They share one source and one target.
@@ -190,7 +197,7 @@ pub enum MemberEvent {
     Arrived = 2,
     /// The device registered at the source again.
     Returned = 3,
-    /// Azure confirms the mapped hub.
+    /// Azure confirms the mapped hub. From feature level 6, this also applies to an unreachable straggler.
     Settled = 4,
     /// The device is registered at its mapped hub, but its status was not `ASSIGNED`.
     Online = 5,

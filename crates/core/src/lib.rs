@@ -16,6 +16,7 @@ mod command;
 pub mod cost;
 mod decide;
 mod delta;
+pub mod disconnect;
 pub mod history;
 pub mod id;
 mod label;

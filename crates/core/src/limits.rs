@@ -14,6 +14,11 @@ pub const HUB_DEVICES_MAX: u64 = 1_000_000;
 pub const DPS_BULK_ENROLLMENTS_MAX: u64 = 10;
 /// Maximum queued cloud-to-device messages per device (IoT Hub, quotas and throttling).
 pub const QUEUED_MESSAGES_MAX: u64 = 50;
+/// Berth's share of each hub quota, in percent. Devices that move need the rest.
+pub const HUB_PERCENT: u64 = 60;
+/// Per hub unit, in tiers F1 to S2 (IoT Hub, quotas and throttling).
+const QUERIES_PER_MINUTE: u64 = 20;
+const QUERIES_PER_MINUTE_TIER_3: u64 = 1_000;
 /// Per hub unit, in all tiers except B3 and S3 (IoT Hub, quotas and throttling).
 const REGISTRY_OPERATIONS_PER_MINUTE: u64 = 100;
 /// Per hub unit, in tiers B3 and S3.
@@ -72,6 +77,20 @@ impl QuotaConfig {
     /// Returns the registry operation limit of a hub, per minute.
     pub fn hub_registry(&self, hub: &Hub) -> u64 {
         hub_registry_limit(hub).saturating_mul(self.hub_factor(hub))
+    }
+
+    /// Returns the registry operations per minute that Berth may use at a hub.
+    pub fn registry_budget(&self, hub: &Hub) -> u64 {
+        self.hub_registry(hub) * HUB_PERCENT / 100
+    }
+
+    /// Returns the queries per minute that Berth may use at a hub.
+    pub fn query_budget(&self, hub: &Hub) -> u64 {
+        let per_unit = match hub.tier {
+            Tier::B3 | Tier::S3 => QUERIES_PER_MINUTE_TIER_3,
+            _ => QUERIES_PER_MINUTE,
+        };
+        self.hub_factor(hub) * per_unit * hub_units(hub) * HUB_PERCENT / 100
     }
 
     fn dps_limit(&self, limits: &BTreeMap<ScopeName, u32>, scope: &Scope, documented: u64) -> u64 {

@@ -19,11 +19,11 @@ mod steps;
 
 use std::time::Duration;
 
-pub use reasons::GROUP_WITHOUT_HOOK;
 use reasons::{
-    DEFERRED, DISABLED, DRIFT, INVALID_RESPONSE, NOT_ENROLLED, NOT_LINKED, NUDGE_PENDING, REGISTERING,
-    REGISTRATION_FAILED, SOURCE_MAY_BE_LOST, THIRD_HUB, UNAUTHORIZED,
+    DEFERRED, DISABLED, DRIFT, INVALID_RESPONSE, NOT_ENROLLED, NOT_LINKED, REGISTERING, REGISTRATION_FAILED,
+    SOURCE_MAY_BE_LOST, THIRD_HUB, UNAUTHORIZED,
 };
+pub use reasons::{GROUP_WITHOUT_HOOK, NOT_RETURNED};
 pub use state::{
     CachedEnrollment, EnrollmentPolicy, LeaderKnowledge, MoveDirection, MoveState, RequiredChange,
 };
@@ -44,7 +44,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub struct MemberCheck {
     member: MoveState,
     has_hook: bool,
-    owes_nudge: bool,
     enrollment: Option<CachedEnrollment>,
     /// True if this check has read a disabled enrollment. That is never cached, because an operator may enable it.
     is_disabled: bool,
@@ -54,19 +53,14 @@ pub struct MemberCheck {
 
 impl MemberCheck {
     pub fn start(member: MoveState, known: LeaderKnowledge) -> (Self, Vec<CheckAction>) {
-        let LeaderKnowledge { enrollment, has_hook, owes_nudge } = known;
-        let cached = enrollment
-            .filter(|(cached, age)| *cached != CachedEnrollment::UpToDate || *age < REREAD_INTERVAL);
+        let LeaderKnowledge { enrollment, has_hook } = known;
+        let cached = enrollment.filter(|(cached, age)| {
+            !matches!(cached, CachedEnrollment::UpToDate | CachedEnrollment::Webhook)
+                || *age < REREAD_INTERVAL
+        });
         let enrollment = cached.map(|(enrollment, _)| enrollment);
-        let mut check = Self {
-            member,
-            has_hook,
-            owes_nudge,
-            enrollment,
-            is_disabled: false,
-            request: None,
-            actions: Vec::new(),
-        };
+        let mut check =
+            Self { member, has_hook, enrollment, is_disabled: false, request: None, actions: Vec::new() };
         match cached {
             None if member.direction == MoveDirection::Paused => check.send(CheckRequest::Poll),
             None => check.send(CheckRequest::ReadEnrollment),
@@ -75,7 +69,7 @@ impl MemberCheck {
             Some(_) if check.waits_for_hook() => check.send(CheckRequest::Poll),
             // An earlier check failed to record the instruction.
             Some(_) if member.needs_instruction() => check.accept_enrollment(),
-            Some(_) if member.is_back_at_source() => check.confirm_return(),
+            Some(_) if member.is_back_at_source() => check.send(CheckRequest::Poll),
             Some(_) if check.may_delete_registration() => check.send(CheckRequest::ReadRegistration),
             Some((_, age)) if age < FIRST_POLL_DELAY => check.emit(CheckAction::CountProgress),
             Some(_) => check.send(CheckRequest::Poll),
@@ -139,21 +133,21 @@ impl MemberCheck {
     ) {
         let member = self.member;
         self.is_disabled = *registration == ObservedRegistration::Disabled;
-        let is_normal_rollback = member.direction == MoveDirection::Rollback;
-        if is_normal_rollback && *registration == ObservedRegistration::Assigning {
+        if member.direction.is_rollback() && *registration == ObservedRegistration::Assigning {
             // The registration in progress may end at the target.
             return self.defer(RETRY_DELAY);
         }
-        let obstacle = match self.required_change(topology, policy, registration) {
+        let (enrollment, obstacle) = match self.required_change(topology, policy, registration) {
             RequiredChange::Write => {
-                let stays = is_normal_rollback && member.is_back_at_source();
+                let stays = member.is_back_at_source() && !member.is_unreachable;
                 return self.send(CheckRequest::PrepareWrite { reserves_registration: !stays });
             }
-            RequiredChange::Impossible(reason) => Some(reason),
-            RequiredChange::Nothing | RequiredChange::Webhook => None,
+            RequiredChange::Impossible(reason) => (CachedEnrollment::NoLever(reason), Some(reason)),
+            RequiredChange::Nothing => (CachedEnrollment::UpToDate, None),
+            RequiredChange::Webhook => (CachedEnrollment::Webhook, None),
         };
         if obstacle.is_some() || !self.is_disabled {
-            self.cache(obstacle.map_or(CachedEnrollment::UpToDate, CachedEnrollment::NoLever));
+            self.cache(enrollment);
         }
         // The enrollment includes the registration, which saves a poll. The member must be instructed before it
         // settles, so that a rollback restores its enrollment.
@@ -168,8 +162,10 @@ impl MemberCheck {
             _ if member.needs_instruction() => self.accept_enrollment(),
             // A disabled enrollment does not show the device's hub.
             _ if self.is_disabled && !member.is_back_at_source() => self.send(CheckRequest::Poll),
-            _ if self.is_disabled && !is_broken("check_disabled") => self.confirm_return(),
-            _ if self.waits_for_nudge() && *verdict != Verdict::Confirmed => self.await_nudge(),
+            _ if self.is_disabled && !is_broken("check_disabled") => self.send(CheckRequest::Poll),
+            _ if member.is_back_at_source() && member.is_unreachable && *verdict != Verdict::Confirmed => {
+                self.send(CheckRequest::Poll)
+            }
             _ if self.may_delete_registration() && *registration != ObservedRegistration::Unassigned => {
                 self.send(CheckRequest::ReadRegistration);
             }
@@ -189,8 +185,8 @@ impl MemberCheck {
         let [Some(source), Some(target), Some(destination)] = names else {
             return RequiredChange::Impossible(NOT_LINKED);
         };
-        // An immediate rollback resets mappings without evidence, so only the registration shows the device's hub.
-        let is_on_source = member.direction == MoveDirection::Rollback
+        // If the mapping was reset without evidence, only the registration shows the device's hub.
+        let is_on_source = !member.is_unreachable
             || matches!(registration, ObservedRegistration::Assigned { hub, .. } if hub.same_hub(source));
         if policy.keeps_hub && member.is_back_at_source() && is_on_source {
             return RequiredChange::Nothing;
@@ -207,7 +203,7 @@ impl MemberCheck {
     fn on_group(&mut self) {
         self.cache(CachedEnrollment::Group);
         if self.member.is_back_at_source() {
-            self.confirm_return();
+            self.send(CheckRequest::Poll);
         } else if self.may_delete_registration() {
             self.send(CheckRequest::ReadRegistration);
         } else if self.member.is_instructed || self.waits_for_hook() {
@@ -230,21 +226,15 @@ impl MemberCheck {
 
     fn on_written(&mut self) {
         self.emit(CheckAction::CountProgress);
-        self.nudge(true);
-        if self.is_disabled && !self.member.is_back_at_source() {
-            self.block(DISABLED);
-        }
-        match self.member.direction {
-            MoveDirection::Forward | MoveDirection::Paused => self.emit(CheckAction::SchedulePoll),
-            MoveDirection::ImmediateRollback if self.waits_for_nudge() => {
-                self.emit(CheckAction::SchedulePoll)
+        self.enrollment = Some(CachedEnrollment::UpToDate);
+        if !self.member.is_back_at_source() {
+            self.nudge(true);
+            if self.is_disabled {
+                self.block(DISABLED);
             }
-            MoveDirection::ImmediateRollback if self.member.is_back_at_source() => {
-                self.emit(CheckAction::Record(MemberEvent::Uninstructed));
-            }
-            // The device may have moved between the read and the write, so a normal rollback needs another check.
-            MoveDirection::Rollback | MoveDirection::ImmediateRollback => {}
         }
+        // The device may have moved between the read and the write, so a rollback needs a poll too.
+        self.emit(CheckAction::SchedulePoll);
     }
 
     fn on_poll(&mut self, result: &PollResult) {
@@ -257,6 +247,7 @@ impl MemberCheck {
             _ if self.is_disabled => return self.block(DISABLED),
             PollResult::NoHub(NoHubReason::Unknown) => {
                 self.block(NOT_ENROLLED);
+                self.enrollment = None;
                 return self.nudge(false);
             }
             PollResult::NoHub(NoHubReason::Failed) => Some(failed),
@@ -277,17 +268,24 @@ impl MemberCheck {
         self.nudge(false);
     }
 
-    /// Handles the poll that must show that the device did not move before its enrollment was restored.
+    /// Handles the poll that must show the device at its source, after its enrollment was restored.
     fn on_return_poll(&mut self, result: &PollResult, may_be_stale: bool) {
-        if may_be_stale && !is_broken("check_stale_poll") {
-            self.defer(RETRY_DELAY);
-        } else if *result == PollResult::NoHub(NoHubReason::Enrolling) {
+        match result {
+            _ if may_be_stale && !is_broken("check_stale_poll") => self.defer(RETRY_DELAY),
             // The registration in progress may end at the target.
-            self.defer(Duration::from_millis(ASSIGNING_TTL_MS));
-        } else if self.waits_for_nudge() && matches!(result, PollResult::Drift(_)) {
-            self.await_nudge();
-        } else {
-            self.accept_enrollment();
+            PollResult::NoHub(NoHubReason::Enrolling) => self.defer(Duration::from_millis(ASSIGNING_TTL_MS)),
+            _ if !self.member.is_unreachable || is_broken("check_return") => self.accept_enrollment(),
+            // Without a record, the device has not registered at the target.
+            PollResult::Confirmed | PollResult::NoHub(NoHubReason::Unassigned | NoHubReason::Unknown) => {
+                self.accept_enrollment();
+            }
+            PollResult::NoHub(NoHubReason::Disabled) => self.block(DISABLED),
+            _ if self.is_disabled => self.block(DISABLED),
+            PollResult::Drift(drift) if drift.theirs.hub.is_some() => {
+                self.show(Some(NOT_RETURNED));
+                self.nudge(false);
+            }
+            PollResult::Drift(_) | PollResult::NoHub(_) => self.show(Some(REGISTRATION_FAILED)),
         }
     }
 
@@ -348,8 +346,9 @@ impl MemberCheck {
     fn accept_enrollment(&mut self) {
         self.show(None);
         if self.member.is_back_at_source() {
-            self.emit(CheckAction::Record(MemberEvent::Uninstructed));
-        } else if self.member.needs_instruction() {
+            return self.emit(CheckAction::Record(MemberEvent::Uninstructed));
+        }
+        if self.member.needs_instruction() {
             self.actions.extend([
                 CheckAction::Record(MemberEvent::Instructed),
                 CheckAction::SchedulePoll,
@@ -362,32 +361,10 @@ impl MemberCheck {
         self.nudge(false);
     }
 
-    /// Continues a rollback in which both the mapping and the enrollment point at the source.
-    fn confirm_return(&mut self) {
-        if self.waits_for_nudge() {
-            self.nudge(false);
-        } else if self.member.direction == MoveDirection::ImmediateRollback {
-            return self.accept_enrollment();
-        }
-        self.send(CheckRequest::Poll);
-    }
-
-    /// True if an immediate rollback must keep the member, so that the next leader would repeat its nudge.
-    fn waits_for_nudge(&self) -> bool {
-        let is_immediate = self.member.direction == MoveDirection::ImmediateRollback;
-        is_immediate && self.member.is_back_at_source() && self.owes_nudge && !self.is_disabled
-    }
-
-    fn await_nudge(&mut self) {
-        self.show(Some(NUDGE_PENDING));
-        self.emit(CheckAction::CountProgress);
-        self.nudge(false);
-    }
-
     /// True if the source is lost, and DPS would send a device without a registration record to the target.
     fn may_delete_registration(&self) -> bool {
         let is_directed = match self.enrollment {
-            Some(CachedEnrollment::UpToDate) => true,
+            Some(CachedEnrollment::UpToDate | CachedEnrollment::Webhook) => true,
             Some(CachedEnrollment::Group) => self.has_hook,
             Some(CachedEnrollment::NoLever(_)) | None => false,
         };
@@ -398,7 +375,7 @@ impl MemberCheck {
             && is_directed
     }
 
-    /// True if the current poll was sent by [`Self::confirm_return`].
+    /// True if both the mapping and the enrollment point at the source again, so that a poll can end the rollback.
     fn confirms_return(&self) -> bool {
         self.member.is_back_at_source() && !matches!(self.enrollment, Some(CachedEnrollment::NoLever(_)))
     }
@@ -430,7 +407,12 @@ impl MemberCheck {
     /// Skips a device whose enrollment is disabled. It would drop its connection, and DPS would refuse it.
     fn nudge(&mut self, is_charged: bool) {
         let hub = self.member.hub_to_leave().filter(|_| !self.is_disabled);
-        self.actions.extend(hub.map(|hub| CheckAction::Nudge { hub, is_charged }));
+        let is_directed = match self.enrollment {
+            Some(CachedEnrollment::UpToDate) => true,
+            Some(CachedEnrollment::Group | CachedEnrollment::Webhook) => self.has_hook,
+            Some(CachedEnrollment::NoLever(_)) | None => false,
+        };
+        self.actions.extend(hub.map(|hub| CheckAction::Nudge { hub, is_charged, is_directed }));
     }
 
     fn cache(&mut self, enrollment: CachedEnrollment) {

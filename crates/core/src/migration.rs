@@ -10,13 +10,14 @@ mod enrollment;
 mod member;
 mod next;
 mod ramp;
+mod reach;
 mod spec;
 mod state;
 mod target;
 mod traffic;
 mod waves;
 
-pub use crate::decide::pause_after_restore;
+pub use crate::decide::{LEVEL_6_NEEDED, pause_after_restore};
 pub use conflict::Conflict;
 pub(crate) use enrollment::controlling_scope;
 pub use enrollment::is_without_lever;
@@ -26,6 +27,7 @@ pub use ramp::{
     AbortBreach, AbortRule, INSTRUCTED_BUCKETS_MAX, LATE_SECONDS_MAX, NUDGE_BYTES_MAX, Nudge, READY_PARTS,
     Ramp,
 };
+pub use reach::Rollback;
 pub(crate) use spec::stable_hash;
 pub use spec::{
     MIGRATION_NAME_BYTES_MAX, Members, MigrationSpec, Mode, Population, ROUTES_BYTES_MAX, ROUTES_MAX,

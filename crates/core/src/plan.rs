@@ -6,6 +6,7 @@
 pub(crate) mod estimate;
 pub(crate) mod messages;
 mod pending;
+mod rollback;
 mod sample;
 mod targets;
 mod unreachable;
@@ -15,12 +16,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use self::estimate::{MovesByPair, Rates, UpdatesByScope};
 pub use self::messages::hub_limit_warning;
 use self::pending::Pending;
+pub use self::rollback::{RollbackPlan, SURVIVING_TWINS, plan_rollback, surviving_twins};
 pub use self::sample::{DeviceGroup, EnrollmentSample, PLAN_ENROLLMENTS_MAX, SampleDevice};
 use self::targets::Targets;
 pub use self::unreachable::{AzureFindings, Unreachable};
 use crate::limits::QuotaConfig;
 use crate::migration::{
-    Conflict, HUB_PAIRS_MAX, MemberSource, MigrationSpec, Population, Target, TrafficStep, WaveCursor,
+    Conflict, HUB_PAIRS_MAX, MemberSource, MigrationSpec, Nudge, Population, Target, TrafficStep, WaveCursor,
     controlling_scope, device_digest, stable_hash,
 };
 use crate::{
@@ -444,7 +446,10 @@ impl Planner {
         let traffic: Vec<PlannedTraffic> = self.spec.traffic.iter().map(planned).collect();
         let ttl_ms =
             traffic.iter().filter_map(|planned| planned.ttl_seconds).max().map_or(0, u64::from) * 1_000;
-        let warnings = self.warnings(topology, &seats, &traffic);
+        let mut warnings = self.warnings(topology, &seats, &traffic);
+        warnings.extend(surviving_twins(topology, view.migrations(), |hub| {
+            self.spec.target.includes(topology, hub.no)
+        }));
         let name = |no: HubNo| topology.hub(no).map(|hub| hub.name.clone());
         let pairs = pairs.into_iter().filter_map(|((source, target), devices)| {
             Some(PlannedMove { source: name(source)?, target: name(target)?, devices })
@@ -454,6 +459,7 @@ impl Planner {
             quotas: &self.quotas,
             per_minute: self.spec.ramp.per_minute,
             is_source_lost: self.spec.is_source_lost,
+            disconnects: matches!(self.spec.ramp.nudge, Some(Nudge::Disconnect(_))),
         };
         let estimate = estimate::estimate(topology, rates, &self.by_wave, &self.moves, &self.scopes);
         Plan {

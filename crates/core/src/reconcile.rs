@@ -60,6 +60,8 @@ pub enum ObservedIdentity {
     Enabled,
     Disabled,
     Missing,
+    /// The identity has the marker of a [`crate::disconnect`], so it counts as enabled.
+    Marked,
 }
 
 /// The reason for querying Azure.

@@ -286,6 +286,11 @@ impl Topology {
         self.scope_names.values().filter_map(|no| self.scopes.get(no))
     }
 
+    /// Returns true if Berth can call the DPS instance of at least one scope.
+    pub fn has_dps(&self) -> bool {
+        self.scopes().any(|scope| !scope.service_host.is_empty())
+    }
+
     /// Iterates in key order.
     pub fn routes(&self) -> impl Iterator<Item = &Route> {
         self.routes.values()

@@ -23,7 +23,9 @@ pub const REPLIES_MAX: u64 = 262_144;
 /// - Level 5: a member leaves its migration only if its hub changes. Members of unreleased waves can be instructed
 ///   and can arrive. Evacuations from a lost source, [`crate::MemberEvent::Unsettled`], the [`crate::history`],
 ///   [`crate::Precondition::UnchangedSince`] and [`crate::Command::BatchRemove`].
-pub const FEATURE_LEVEL: u32 = 5;
+/// - Level 6: [`crate::MigrationAction::Return`], [`crate::MigrationAction::SetNudge`], the [`crate::disconnect`] nudge,
+///   and stragglers that Azure confirms after their migration has ended.
+pub const FEATURE_LEVEL: u32 = 6;
 
 /// Maximum time by which a request ID may be ahead of the leader's clock. Evicting an ID from the far future
 /// would make all current IDs look expired.

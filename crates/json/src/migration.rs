@@ -11,7 +11,7 @@ use crate::common::Header;
 use crate::format::{each, millis, nonzero, percent, text, time};
 use crate::names::{self, Name};
 use crate::next_steps;
-use crate::progress::{self, Progress};
+use crate::progress::{self, Progress, Returns};
 use crate::waiting::Waiting;
 
 /// Values of [`MigrationChange::done`]. Scripts depend on them.
@@ -28,6 +28,7 @@ pub mod done {
     pub const CANCELLING: &str = "cancelled, and ends once the DPS enrollments of its members are restored";
     pub const ROLLING_BACK: &str = "rolling back";
     pub const ENDING_ROLLBACK: &str = "its rollback may end with stragglers";
+    pub const NUDGE_SET: &str = "updated with the nudge";
     pub const COMPLETED: &str = "completed";
     pub const FORGOTTEN: &str = "forgotten";
 
@@ -61,6 +62,12 @@ documents! {
         /// Number of devices that ever became members.
         population: u64 = migration.population,
         progress: Progress = Progress::of(migration),
+        /// Number of devices that Azure has not seen at the hub that lookups return.
+        unreachable: u64 = migration.unreachable,
+        /// Set during and after a rollback.
+        rollback: Option<Returns> = Returns::of(migration),
+        /// Length of the disconnect nudge. The other nudges are in `spec.ramp`.
+        disconnect_seconds: Option<u32> = nonzero(migration.disconnect_seconds),
         /// What the phase alone does not say about the devices.
         caveats: Vec<String> = progress::caveats(migration),
         members: Option<MemberCounts> = migration.members.map(MemberCounts::new),
@@ -73,6 +80,7 @@ documents! {
         folded_chunks: u32 = migration.folded_chunks,
         turned_routes: Vec<SwitchedRoute> = each(&migration.turned_routes, SwitchedRoute::new),
         returns_at_once: bool = migration.returns_at_once,
+        follows_devices: bool = migration.follows_devices,
         leaves_stragglers: bool = migration.leaves_stragglers,
         history: Vec<PhaseChange> = each(&migration.history, PhaseChange::new),
         /// The commands that apply now, the recommended one first.
@@ -113,6 +121,17 @@ documents! {
         done: String = done.to_owned(),
         dry_run: bool = dry_run,
         header: Option<Header> = header.map(Header::new),
+    }
+
+    /// The predicted effects of a rollback.
+    RollbackPlan(plan: &v1::PlanRollbackResponse) {
+        /// Members that have to return, or whose enrollment has to be restored.
+        devices: u64 = plan.devices,
+        /// Members that count as unreachable at first.
+        unreachable: u64 = plan.unreachable,
+        /// Null without a nudge, because nothing limits the time.
+        takes_ms: Option<u64> = plan.takes.as_ref().map(millis),
+        warnings: Vec<String> = plan.warnings.clone(),
     }
 
     Spec(spec: &v1::MigrationSpec) {

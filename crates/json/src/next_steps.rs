@@ -6,6 +6,7 @@ use v1::migration_spec::Population;
 use v1::{MigrationPhase as Phase, MigrationVerb as Verb};
 
 use crate::migration::{is_cut_over, is_listed, number, wave_members};
+use crate::progress::Progress;
 
 /// Share of a wave that must arrive before the next wave is the first suggestion. Matches the default of
 /// `--ready`.
@@ -16,7 +17,9 @@ pub fn steps(migration: &v1::Migration) -> Vec<String> {
     let watch = is_progressing(migration).then(|| format!("berth migrate watch {}", number(&migration.name)));
     let verbs =
         migration.next_steps.iter().filter_map(|verb| command(migration, Verb::try_from(*verb).ok()?));
-    watch.into_iter().chain(verbs).chain(uncordon_step(migration)).collect()
+    let follow =
+        can_follow(migration).then(|| format!("berth migrate rollback {} --follow", number(&migration.name)));
+    watch.into_iter().chain(verbs).chain(follow).chain(uncordon_step(migration)).collect()
 }
 
 /// Returns true if the leader has work in progress that the operator should wait for.
@@ -67,6 +70,9 @@ fn command(migration: &v1::Migration, verb: Verb) -> Option<String> {
         Verb::Pause => "pause",
         Verb::Resume => "resume",
         Verb::Cancel => "cancel",
+        Verb::RollBack if should_follow(migration) => {
+            return Some(format!("berth migrate rollback {number} --follow"));
+        }
         Verb::RollBack => "rollback",
         // Completion would fail or abandon pending members.
         Verb::Complete if migration.phase() == Phase::RollingBack || unsettled_members(migration) > 0 => {
@@ -79,6 +85,17 @@ fn command(migration: &v1::Migration, verb: Verb) -> Option<String> {
         Verb::Release => "release",
     };
     Some(format!("berth migrate {verb} {number}"))
+}
+
+/// Returns true if a plain rollback would switch lookups away from devices that Azure has confirmed at the target.
+pub fn should_follow(migration: &v1::Migration) -> bool {
+    is_cut_over(migration) && Progress::of(migration).confirmed > 0
+}
+
+/// Returns true if a running rollback has made devices unreachable, and can still change to following them.
+pub fn can_follow(migration: &v1::Migration) -> bool {
+    let is_immediate = migration.phase() == Phase::RollingBack && !migration.follows_devices;
+    is_immediate && migration.unreachable > 0 && !migration.leaves_stragglers
 }
 
 /// A rollback or cancellation leaves the source cordoned.
@@ -101,6 +118,7 @@ pub fn uncordon_command(migration: &v1::Migration) -> Option<String> {
 pub fn pending_members(migration: &v1::Migration) -> u64 {
     let counts = migration.members.unwrap_or_default();
     match migration.phase() {
+        Phase::RollingBack if migration.not_returned.is_some() => migration.not_returned(),
         // A member that was never instructed does not need to return.
         Phase::RollingBack if !is_cut_over(migration) => {
             counts.instructed.saturating_add(counts.arrived).saturating_add(counts.settled)

@@ -60,6 +60,31 @@ impl Progress {
     }
 }
 
+/// The progress of a rollback.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, JsonSchema)]
+pub struct Returns {
+    /// Members of released waves, without those that have left the migration.
+    pub members: u64,
+    /// Members that Azure has confirmed at their source, or that never left it.
+    pub returned: u64,
+}
+
+impl Returns {
+    /// Returns `None` outside a rollback, and if Azure was not asked to confirm it.
+    pub fn of(migration: &v1::Migration) -> Option<Self> {
+        let (pending, released) =
+            (migration.not_returned?, migration.waves.iter().filter(|wave| wave.released));
+        let members = released.map(|wave| wave_members(wave).0).sum::<u64>().max(pending);
+        Some(Self { members, returned: members - pending })
+    }
+}
+
+impl std::fmt::Display for Returns {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} of {} returned", self.returned, self.members)
+    }
+}
+
 /// Returns notes about members whose move Azure has not confirmed.
 pub fn caveats(migration: &v1::Migration) -> Vec<String> {
     let (progress, outcomes) = (Progress::of(migration), migration.outcomes.unwrap_or_default());
@@ -68,8 +93,9 @@ pub fn caveats(migration: &v1::Migration) -> Vec<String> {
     let left = outcomes.diverted.saturating_add(outcomes.changed_elsewhere).saturating_add(outcomes.removed);
     let counted = [
         (
-            migration.members.filter(|_| is_cut_over(migration)).map_or(0, |members| members.arrived),
-            "switched in lookups, but not confirmed by Azure; calls to such a device fail until it registers again"
+            // An older node does not report `unreachable`.
+            migration.members.filter(|_| is_cut_over(migration)).map_or(0, |members| members.arrived).max(migration.unreachable),
+            "unreachable: switched in lookups, but not confirmed by Azure; calls to such a device fail until it registers again"
                 .to_owned(),
         ),
         (
@@ -89,6 +115,7 @@ pub fn caveats(migration: &v1::Migration) -> Vec<String> {
     let counted = counted.map(|(count, state)| format!("{count} of {} members: {state}", progress.members));
     let is_unconfirmed_return = matches!(migration.phase(), Phase::RollingBack | Phase::RolledBack)
         && (is_cut_over(migration) || migration.returns_at_once)
+        && (migration.not_returned.is_none() || migration.without_lever > 0)
         && migration.waves.iter().any(|wave| wave.released);
     let unconfirmed_return = "this rollback switches lookups and restores enrollments, but Azure does not confirm that \
                               the devices returned; once it has ended, `berth reconcile sweep` finds those that did not";

@@ -19,6 +19,8 @@ documents! {
         ours: DriftSide = DriftSide::new(record.ours.as_ref()),
         /// Azure's side.
         theirs: DriftSide = DriftSide::new(record.theirs.as_ref()),
+        /// True if `theirs` is a second identity, and not the device's registration.
+        second_identity: bool = record.second_identity,
         since: Option<String> = time(record.since),
         scope: Option<String> = text(&record.scope),
         resolutions: Vec<Name<v1::DriftResolution>> = each(&record.resolutions, |how| Name::new(*how)),

@@ -40,7 +40,7 @@ impl<'a> Sample<'a> {
         use MemberPhase::{Arrived, Instructed, Settled, Staged};
         let phases: &[MemberPhase] = match migration.phase() {
             MigrationPhase::Moving | MigrationPhase::Settling => &[Staged, Instructed, Arrived],
-            MigrationPhase::RollingBack if is_cut_over(migration) => &[Staged],
+            MigrationPhase::RollingBack if is_cut_over(migration) => &[Staged, Arrived, Settled],
             MigrationPhase::RollingBack => &[Instructed, Arrived, Settled],
             _ => return None,
         };
@@ -79,7 +79,8 @@ impl<'a> Sample<'a> {
 fn reason<'a>(migration: &v1::Migration, member: &'a v1::MigrationMember) -> Option<&'a str> {
     migration.waves.get(member.wave as usize).filter(|wave| wave.released)?;
     let ramp = migration.spec.as_ref().and_then(|spec| spec.ramp.as_ref());
-    let nudges = ramp.is_some_and(|ramp| !ramp.nudge_method.is_empty() || !ramp.nudge_property.is_empty());
+    let nudges = ramp.is_some_and(|ramp| !ramp.nudge_method.is_empty() || !ramp.nudge_property.is_empty())
+        || migration.disconnect_seconds > 0;
     let is_rollback = migration.phase() == MigrationPhase::RollingBack;
     Some(match member.phase() {
         _ if !member.hindrance.is_empty() => &member.hindrance,
@@ -88,7 +89,7 @@ fn reason<'a>(migration: &v1::Migration, member: &'a v1::MigrationMember) -> Opt
         MemberPhase::Instructed if is_rollback => "the leader is restoring its enrollment",
         _ if nudges => "the device has not registered again; the leader nudges it and polls DPS",
         _ => {
-            "the device has not registered again, and the migration has no nudge; restart the device or wait"
+            "the device has not registered again, and the migration has no nudge; restart the device, wait, or set one with `berth migrate nudge`"
         }
     })
 }

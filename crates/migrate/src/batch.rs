@@ -134,8 +134,6 @@ impl BatchRunner<'_> {
         let known = LeaderKnowledge {
             enrollment: reconciler.cached_enrollment(&member.device, epoch, destination),
             has_hook: self.scope.is_some_and(|scope| reconciler.has_hook(scope)),
-            owes_nudge: self.configured_nudge().is_some()
-                && !reconciler.has_nudged(self.migration.no, &member.device, epoch, member.state.target),
         };
         let (check, actions) = MemberCheck::start(member.state, known);
         let (mut job, mut registration) = (MemberJob { member, check, update: None, actions }, None);
@@ -241,7 +239,9 @@ impl BatchRunner<'_> {
                     );
                 }
                 CheckAction::Record(event) => events.entry(event).or_default().push((device.clone(), epoch)),
-                CheckAction::Nudge { hub, is_charged } => self.nudge(nudges, member, hub, is_charged),
+                CheckAction::Nudge { hub, is_charged, is_directed } => {
+                    self.nudge(nudges, member, hub, is_charged, is_directed)
+                }
                 CheckAction::SchedulePoll => {
                     summary
                         .first_polls
@@ -260,18 +260,32 @@ impl BatchRunner<'_> {
         }
     }
 
-    fn configured_nudge(&self) -> Option<Nudge> {
-        self.reconciler.directory.newest().migrations().get(self.migration.no)?.spec.ramp.nudge.clone()
-    }
-
     /// Starts a nudge in the background, if the migration uses nudges.
-    fn nudge(&self, nudges: &mut NudgeTasks, member: &PendingMember, hub: HubNo, is_charged: bool) {
+    fn nudge(
+        &self,
+        nudges: &mut NudgeTasks,
+        member: &PendingMember,
+        hub: HubNo,
+        is_charged: bool,
+        is_directed: bool,
+    ) {
         while nudges.tasks.try_join_next().is_some() {}
-        let Some(nudge) = self.configured_nudge().filter(|_| nudges.tasks.len() < NUDGES_MAX) else { return };
+        let configured = self
+            .reconciler
+            .directory
+            .newest()
+            .migrations()
+            .get(self.migration.no)
+            .and_then(|migration| Some((migration.nudge()?.clone(), migration.nudge_revision())));
+        let Some((nudge, revision)) = configured else { return };
+        if nudges.tasks.len() >= NUDGES_MAX || matches!(nudge, Nudge::Disconnect(_)) && !is_directed {
+            return;
+        }
         let migration = self.migration.no;
         let (device, epoch, is_rollback) =
             (member.device.clone(), member.epoch, self.migration.direction.is_rollback());
-        let request = NudgeRequest { migration, device, epoch, hub, is_rollback, nudge, is_charged };
+        let request =
+            NudgeRequest { migration, device, epoch, hub, is_rollback, nudge, revision, is_charged };
         let (reconciler, calls) = (self.reconciler.clone(), Arc::clone(&nudges.calls));
         nudges.tasks.spawn(async move { reconciler.nudge(request, &calls).await });
     }

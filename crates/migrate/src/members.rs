@@ -14,12 +14,13 @@ use berth_store::machine::{RowDamage, Snapshot};
 /// The actor recorded for automatic steps.
 pub const ACTOR: &str = berth_core::history::OWN_ACTOR;
 
-/// A migration whose members are moving. A new direction or wave makes it a different value, which restarts the passes.
+/// A migration whose members are moving. A new direction, wave or nudge makes it a different value, which restarts the passes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ActiveMigration {
     pub no: MigrationNo,
     pub direction: MoveDirection,
     released_waves: u16,
+    nudge_revision: Option<Revision>,
 }
 
 impl ActiveMigration {
@@ -31,7 +32,12 @@ impl ActiveMigration {
 pub fn active_migrations(snapshot: &Snapshot) -> Vec<ActiveMigration> {
     let active = snapshot.migrations().open().filter_map(|migration| {
         let direction = MoveDirection::from_migration(migration)?;
-        Some(ActiveMigration { no: migration.head.no, direction, released_waves: migration.head.released })
+        Some(ActiveMigration {
+            no: migration.head.no,
+            direction,
+            released_waves: migration.head.released,
+            nudge_revision: migration.nudge_revision(),
+        })
     });
     active.collect()
 }

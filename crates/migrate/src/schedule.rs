@@ -47,6 +47,8 @@ pub(super) enum StartLimit {
     Ramp(ActiveMigration),
     /// The registry quota of a source or target hub.
     Registry(HubNo),
+    /// The disconnects at a source hub.
+    Disconnects(HubNo),
 }
 
 /// One token bucket per limit. A new leader's buckets start empty.

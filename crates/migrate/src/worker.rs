@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use berth_consensus::directory::Directory;
 use berth_consensus::raft::Clock;
+use berth_core::disconnect::CALLS_PER_DISCONNECT;
 use berth_core::member_check::{CachedEnrollment, GROUP_WITHOUT_HOOK, MoveState};
-use berth_core::migration::{Migration, Mode};
+use berth_core::migration::{Migration, Mode, Nudge};
 use berth_core::{MigrationAction, MigrationNo, ScopeNo};
 use berth_reconcile::{BULK_WRITE_MAX, Reconciler, millis, missing_dps_reason, while_leading};
 use berth_store::machine::{RowDamage, Snapshot};
@@ -330,19 +331,28 @@ impl ScopeWorker {
     ) -> Vec<(StartLimit, u64)> {
         let snapshot = self.reconciler.directory.newest();
         let is_limited = kind == PassKind::Instruct && !migration.direction.is_rollback();
-        let Some(Migration { spec, .. }) = snapshot.migrations().get(migration.no).filter(|_| is_limited)
-        else {
+        let Some(stored) = snapshot.migrations().get(migration.no).filter(|_| is_limited) else {
             return Vec::new();
         };
+        let spec = &stored.spec;
         let mut limits =
             Vec::from_iter(spec.ramp.per_minute.map(|rate| (StartLimit::Ramp(migration), rate.into())));
-        if spec.mode == Mode::Handover || spec.ramp.nudge.is_some() {
+        if spec.mode == Mode::Handover || stored.nudge().is_some() {
             let hubs = [member.state.source, member.state.target]
                 .into_iter()
                 .filter_map(|no| snapshot.topology().hub(no));
             limits.extend(
                 hubs.map(|hub| (StartLimit::Registry(hub.no), self.reconciler.quotas().hub_registry(hub))),
             );
+        }
+        // Members that wait for their disconnect would only cost polls, and count as late.
+        if let (Some(Nudge::Disconnect(_)), Some(hub)) =
+            (stored.nudge(), snapshot.topology().hub(member.state.source))
+        {
+            limits.push((
+                StartLimit::Disconnects(hub.no),
+                self.reconciler.quotas().registry_budget(hub) / CALLS_PER_DISCONNECT,
+            ));
         }
         limits
     }

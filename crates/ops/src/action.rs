@@ -1,12 +1,16 @@
 //! Actions that change the phase of a migration.
 
-use berth_json::migration::done;
+use std::num::NonZeroU32;
+
+use berth_json::migration::{RollbackPlan, done};
 use berth_proto::method::Caller;
 use berth_proto::v1;
+use schemars::JsonSchema;
+use serde::Deserialize;
 
 use crate::read;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     Seal,
     Start {
@@ -19,13 +23,61 @@ pub enum Action {
     Pause,
     Resume,
     Cancel,
-    RollBack {
-        at_once: bool,
-    },
+    RollBack(RollbackInput),
+    SetNudge(NudgeInput),
     Complete {
         stragglers_max: u64,
     },
     Forget,
+}
+
+/// A way to make a device register again. Set at most one field.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct NudgeInput {
+    /// A direct method to call.
+    pub method: Option<String>,
+    /// A desired twin property to set.
+    pub property: Option<String>,
+    /// Disables the identity for this time, 10 to 1,800 seconds.
+    pub disconnect_seconds: Option<NonZeroU32>,
+}
+
+impl NudgeInput {
+    /// Returns `None` if no field is set.
+    pub fn into_message(self) -> Option<v1::Nudge> {
+        let mut nudge = v1::Nudge::default();
+        (nudge.method, nudge.property) = (self.method.unwrap_or_default(), self.property.unwrap_or_default());
+        nudge.disconnect_seconds = self.disconnect_seconds.map_or(0, NonZeroU32::get);
+        (nudge != v1::Nudge::default()).then_some(nudge)
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+#[schemars(rename = "RollBackBody")]
+pub struct RollbackInput {
+    /// Switches all mappings to the source without waiting for devices to register.
+    pub now: bool,
+    /// Lets each lookup return the target until DPS shows the device at its source. A handover does this by default.
+    pub follow: bool,
+    /// Replaces the migration's nudge.
+    pub nudge: Option<NudgeInput>,
+}
+
+impl RollbackInput {
+    fn into_message(self) -> v1::RollbackOptions {
+        let mut options = v1::RollbackOptions::default();
+        (options.at_once, options.follow) = (self.now, self.follow);
+        options.nudge = self.nudge.and_then(NudgeInput::into_message);
+        options
+    }
+
+    pub async fn plan<C: Caller>(&self, caller: &C, name: &str) -> Result<RollbackPlan, C::Error> {
+        let mut request = v1::PlanRollbackRequest::default();
+        (request.name, request.options) = (name.to_owned(), Some(self.clone().into_message()));
+        Ok(RollbackPlan::new(&caller.call(request).await?))
+    }
 }
 
 /// The fields that all actions take.
@@ -53,9 +105,14 @@ impl Action {
     pub async fn run<C: Caller>(self, caller: &C, context: Context) -> Result<Outcome, C::Error> {
         let Context { name, request_id, reason, dry_run: validate_only, expected_revision } = context;
         macro_rules! call {
-            ($request:ident { $($field:ident),* }) => {
-                caller.call(v1::$request { request_id, reason, validate_only, name, expected_revision, $($field),* }).await?
-            };
+            ($request:ident { $($field:ident),* }) => {{
+                // Newer requests are not exhaustive, so they have no literal.
+                let mut request = v1::$request::default();
+                (request.request_id, request.reason, request.validate_only) = (request_id, reason, validate_only);
+                (request.name, request.expected_revision) = (name, expected_revision);
+                $(request.$field = $field;)*
+                caller.call(request).await?
+            }};
             ($request:ident { $($field:ident),* }, |$after:pat_param| $done:expr) => {{
                 let response = call!($request { $($field),* });
                 let $after = response.migration.as_ref();
@@ -77,7 +134,20 @@ impl Action {
             Self::Pause => call!(PauseMigrationRequest {}, |_| done::PAUSED),
             Self::Resume => call!(ResumeMigrationRequest {}, |_| done::RESUMED),
             Self::Cancel => call!(CancelMigrationRequest {}, |after| done::cancelled(after)),
-            Self::RollBack { at_once } => call!(RollBackMigrationRequest { at_once }, |_| done::ROLLING_BACK),
+            Self::RollBack(input) => match input.into_message() {
+                // Nodes of earlier releases have only this call.
+                v1::RollbackOptions { at_once, follow: false, nudge: None, .. } => {
+                    call!(RollBackMigrationRequest { at_once }, |_| done::ROLLING_BACK)
+                }
+                options => {
+                    let options = Some(options);
+                    call!(StartRollbackRequest { options }, |_| done::ROLLING_BACK)
+                }
+            },
+            Self::SetNudge(input) => {
+                let nudge = input.into_message();
+                call!(SetNudgeRequest { nudge }, |_| done::NUDGE_SET)
+            }
             Self::Complete { stragglers_max } => {
                 call!(CompleteMigrationRequest { stragglers_max }, |after| done::completed(after))
             }

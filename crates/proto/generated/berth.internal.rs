@@ -926,6 +926,60 @@ pub struct DiskMigrationHead {
     /// The pause also stops the enrollment updates of a cut-over. Requires feature level 5.
     #[prost(bool, tag = "20")]
     pub is_frozen: bool,
+    /// Each mapping returns with its device. This field and the later ones require feature level 6.
+    #[prost(bool, tag = "21")]
+    pub follows_devices: bool,
+    /// The rollback ends only when Azure has confirmed each return.
+    #[prost(bool, tag = "22")]
+    pub confirms_returns: bool,
+    /// Revision at which `nudge` replaced the nudge of the specification.
+    #[prost(uint64, optional, tag = "23")]
+    pub nudge_revision: ::core::option::Option<u64>,
+    /// The nudge in use, if `nudge_revision` is set.
+    #[prost(message, optional, tag = "24")]
+    pub nudge: ::core::option::Option<DiskNudge>,
+    /// Set once the migration has had the disconnect nudge.
+    #[prost(message, optional, tag = "25")]
+    pub trial: ::core::option::Option<DiskTrial>,
+}
+/// A nudge. At most one field is set.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiskNudge {
+    /// Name of a direct method.
+    #[prost(string, tag = "1")]
+    pub method: ::prost::alloc::string::String,
+    /// Name of a desired property.
+    #[prost(string, tag = "2")]
+    pub property: ::prost::alloc::string::String,
+    /// Length of a disconnect.
+    #[prost(uint32, tag = "3")]
+    pub disconnect_seconds: u32,
+}
+/// The trial of the disconnect nudge. It is pending if no field is set.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiskTrial {
+    /// The device under test.
+    #[prost(string, tag = "1")]
+    pub device: ::prost::alloc::string::String,
+    /// Number of that device's destination hub.
+    #[prost(uint32, tag = "2")]
+    pub to: u32,
+    /// True if a device has arrived enabled, or with the marker.
+    #[prost(bool, tag = "3")]
+    pub has_passed: bool,
+}
+/// The options of a rollback.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiskRollback {
+    /// Switches lookups to the source immediately.
+    #[prost(bool, tag = "1")]
+    pub at_once: bool,
+    /// Lets each mapping return with its device.
+    #[prost(bool, tag = "2")]
+    pub follows: bool,
+    /// Replaces the nudge, unless it is empty.
+    #[prost(message, optional, tag = "3")]
+    pub nudge: ::core::option::Option<DiskNudge>,
 }
 /// Atomic hub switches of a wave.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -982,7 +1036,7 @@ pub struct DiskMigrationVerb {
     /// The operation.
     #[prost(
         oneof = "disk_migration_verb::Verb",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18"
     )]
     pub verb: ::core::option::Option<disk_migration_verb::Verb>,
 }
@@ -1036,6 +1090,15 @@ pub mod disk_migration_verb {
         /// Adds the command's reason to the history.
         #[prost(bool, tag = "15")]
         Remark(bool),
+        /// Starts a rollback with options. This operation and the later ones require feature level 6.
+        #[prost(message, tag = "16")]
+        ReturnMembers(super::DiskRollback),
+        /// Replaces the nudge.
+        #[prost(message, tag = "17")]
+        Nudge(super::DiskNudge),
+        /// Records the progress of the trial.
+        #[prost(message, tag = "18")]
+        Trial(super::DiskTrial),
     }
 }
 /// Finalizes the members of one chunk.
@@ -1204,6 +1267,9 @@ pub struct HelloResponse {
     /// True if the threads that serve clients make no progress.
     #[prost(bool, tag = "30")]
     pub stalled: bool,
+    /// The problems with devices that only the leader knows.
+    #[prost(message, repeated, tag = "31")]
+    pub conditions: ::prost::alloc::vec::Vec<super::v1::Condition>,
 }
 /// Request for `Join`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

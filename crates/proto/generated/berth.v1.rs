@@ -5537,6 +5537,9 @@ pub struct DriftRecord {
     /// Applicable resolutions.
     #[prost(enumeration = "DriftResolution", repeated, tag = "7")]
     pub resolutions: ::prost::alloc::vec::Vec<i32>,
+    /// True if `theirs` is a second identity, and not the device's registration.
+    #[prost(bool, tag = "8")]
+    pub second_identity: bool,
 }
 /// Request for `ListDrift`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -7867,7 +7870,7 @@ pub struct MigrationTraffic {
     #[prost(string, tag = "6")]
     pub trouble: ::prost::alloc::string::String,
 }
-/// Specification of a migration. It is immutable after creation.
+/// Specification of a migration. After creation, only its nudge can change.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct MigrationSpec {
     /// Migration mode. The default is HANDOVER.
@@ -8152,6 +8155,20 @@ pub struct Migration {
     /// scope. In a handover, these members arrive only if they are moved by other means.
     #[prost(uint64, tag = "19")]
     pub without_lever: u64,
+    /// Number of members and stragglers whose lookups have switched to a hub at which Azure has not seen the device. Calls
+    /// to them may fail. Each counts until Azure shows it there, also after the migration has ended.
+    #[prost(uint64, tag = "20")]
+    pub unreachable: u64,
+    /// Number of members and stragglers that have not returned. Unset outside a rollback, and after a rollback whose
+    /// returns Azure did not confirm, as before feature level 6.
+    #[prost(uint64, optional, tag = "21")]
+    pub not_returned: ::core::option::Option<u64>,
+    /// True if the rollback was started with `RollbackOptions.follow`.
+    #[prost(bool, tag = "22")]
+    pub follows_devices: bool,
+    /// Length of the disconnect nudge, or 0. The other nudges are in `spec.ramp`.
+    #[prost(uint32, tag = "23")]
+    pub disconnect_seconds: u32,
 }
 /// Request for `CreateMigration`.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -9913,7 +9930,7 @@ pub mod migration_service_client {
         }
         /// Starts returning members to their source. Cut-over members return at the response's revision. Handover members
         /// return when Berth sees them at the source, or immediately with `at_once`. Members changed outside the migration are
-        /// skipped and listed. The rollback is finished when the phase is ROLLED_BACK.
+        /// skipped and listed. The phase becomes ROLLED_BACK when DPS shows each device at its source. See also `MoveService`.
         pub async fn roll_back_migration(
             &mut self,
             request: impl tonic::IntoRequest<super::RollBackMigrationRequest>,
@@ -10203,7 +10220,7 @@ pub mod migration_service_server {
         >;
         /// Starts returning members to their source. Cut-over members return at the response's revision. Handover members
         /// return when Berth sees them at the source, or immediately with `at_once`. Members changed outside the migration are
-        /// skipped and listed. The rollback is finished when the phase is ROLLED_BACK.
+        /// skipped and listed. The phase becomes ROLLED_BACK when DPS shows each device at its source. See also `MoveService`.
         async fn roll_back_migration(
             &self,
             request: tonic::Request<super::RollBackMigrationRequest>,
@@ -11790,6 +11807,691 @@ pub mod fleet_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "berth.v1.FleetService";
     impl<T> tonic::server::NamedService for FleetServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// A way to make a device register again. At most one field may be set. An empty message means no nudge.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Nudge {
+    /// See `MigrationRamp.nudge_method`.
+    #[prost(string, tag = "1")]
+    pub method: ::prost::alloc::string::String,
+    /// See `MigrationRamp.nudge_property`.
+    #[prost(string, tag = "2")]
+    pub property: ::prost::alloc::string::String,
+    /// Disables the identity for this time, 10 to 1,800, at the hub that the device should leave. This moves any firmware
+    /// that registers again when its hub refuses it. The hub credentials need RegistryWrite. An evacuation from a lost
+    /// source can use it only for its rollback.
+    #[prost(uint32, tag = "3")]
+    pub disconnect_seconds: u32,
+}
+/// Request for `SetNudge`.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetNudgeRequest {
+    /// Idempotency key, a UUIDv7. A retry returns the original result.
+    #[prost(string, tag = "1")]
+    pub request_id: ::prost::alloc::string::String,
+    /// Reason for the change, at most 256 bytes.
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+    /// If true, the server validates the request and writes nothing.
+    #[prost(bool, tag = "3")]
+    pub validate_only: bool,
+    /// Migration name, in the form `migrations/NUMBER`.
+    #[prost(string, tag = "4")]
+    pub name: ::prost::alloc::string::String,
+    /// Revision that the migration must have. 0 disables the check.
+    #[prost(uint64, tag = "5")]
+    pub expected_revision: u64,
+    /// The new nudge. Unset turns nudges off.
+    #[prost(message, optional, tag = "6")]
+    pub nudge: ::core::option::Option<Nudge>,
+}
+/// Response for `SetNudge`.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct SetNudgeResponse {
+    /// Header with the revision of the write.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// The updated migration. Unset with `validate_only`.
+    #[prost(message, optional, tag = "2")]
+    pub migration: ::core::option::Option<Migration>,
+}
+/// How the members of a migration return.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RollbackOptions {
+    /// See `RollBackMigrationRequest.at_once`.
+    #[prost(bool, tag = "1")]
+    pub at_once: bool,
+    /// Lets each lookup return the target until DPS shows the device at its source, as in a handover's rollback. Members
+    /// of a cut-over that Azure has not confirmed at the target return at once. This option is also valid during a rollback
+    /// that has switched lookups at once.
+    #[prost(bool, tag = "2")]
+    pub follow: bool,
+    /// Replaces the migration's nudge. Unset keeps it.
+    #[prost(message, optional, tag = "3")]
+    pub nudge: ::core::option::Option<Nudge>,
+}
+/// Request for `StartRollback`.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StartRollbackRequest {
+    /// Idempotency key, a UUIDv7. A retry returns the original result.
+    #[prost(string, tag = "1")]
+    pub request_id: ::prost::alloc::string::String,
+    /// Reason for the change, at most 256 bytes.
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+    /// If true, the server validates the request and writes nothing.
+    #[prost(bool, tag = "3")]
+    pub validate_only: bool,
+    /// Migration name, in the form `migrations/NUMBER`.
+    #[prost(string, tag = "4")]
+    pub name: ::prost::alloc::string::String,
+    /// Revision that the migration must have. 0 disables the check.
+    #[prost(uint64, tag = "5")]
+    pub expected_revision: u64,
+    /// How the members return.
+    #[prost(message, optional, tag = "6")]
+    pub options: ::core::option::Option<RollbackOptions>,
+}
+/// Response for `StartRollback`.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct StartRollbackResponse {
+    /// Header with the revision of the write.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// The updated migration. Unset with `validate_only`.
+    #[prost(message, optional, tag = "2")]
+    pub migration: ::core::option::Option<Migration>,
+}
+/// Request for `PlanRollback`.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlanRollbackRequest {
+    /// Migration name, in the form `migrations/NUMBER`.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// How the members would return.
+    #[prost(message, optional, tag = "2")]
+    pub options: ::core::option::Option<RollbackOptions>,
+}
+/// Response for `PlanRollback`.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlanRollbackResponse {
+    /// Header with the revision of the read.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// Number of members that have to return, or whose enrollment has to be restored.
+    #[prost(uint64, tag = "2")]
+    pub devices: u64,
+    /// Number of members that would count as unreachable at first. See `Migration.unreachable`.
+    #[prost(uint64, tag = "3")]
+    pub unreachable: u64,
+    /// Estimated time until the last device has returned. Unset without a nudge, because nothing limits that time.
+    #[prost(message, optional, tag = "4")]
+    pub takes: ::core::option::Option<::prost_types::Duration>,
+    /// Warnings to review before starting.
+    #[prost(string, repeated, tag = "5")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// A message in a planning stream.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PlanWithNudgeRequest {
+    /// The message of `PlanMigration`.
+    #[prost(message, optional, tag = "1")]
+    pub plan: ::core::option::Option<PlanMigrationRequest>,
+    /// Replaces the nudge of the specification. Only the first message sets it.
+    #[prost(message, optional, tag = "2")]
+    pub nudge: ::core::option::Option<Nudge>,
+}
+/// Generated client implementations.
+pub mod move_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Controls how the devices of a migration move and return. `SetNudge`, `follow` and a rollback's nudge need feature
+    /// level 6.
+    #[derive(Debug, Clone)]
+    pub struct MoveServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl MoveServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> MoveServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> MoveServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            MoveServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Replaces the nudge of a migration that has not ended. It applies to the members that have not moved yet.
+        pub async fn set_nudge(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetNudgeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetNudgeResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/berth.v1.MoveService/SetNudge",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("berth.v1.MoveService", "SetNudge"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Like `MigrationService.RollBackMigration`, with more options.
+        pub async fn start_rollback(
+            &mut self,
+            request: impl tonic::IntoRequest<super::StartRollbackRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::StartRollbackResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/berth.v1.MoveService/StartRollback",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("berth.v1.MoveService", "StartRollback"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Predicts the effects of a rollback. It writes nothing, and does not check that the phase allows one.
+        pub async fn plan_rollback(
+            &mut self,
+            request: impl tonic::IntoRequest<super::PlanRollbackRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PlanRollbackResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/berth.v1.MoveService/PlanRollback",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("berth.v1.MoveService", "PlanRollback"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Like `MigrationService.PlanMigration`, for a migration that will get a nudge from `SetNudge`.
+        pub async fn plan_with_nudge(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<
+                Message = super::PlanWithNudgeRequest,
+            >,
+        ) -> std::result::Result<
+            tonic::Response<super::PlanMigrationResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/berth.v1.MoveService/PlanWithNudge",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("berth.v1.MoveService", "PlanWithNudge"));
+            self.inner.client_streaming(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod move_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with MoveServiceServer.
+    #[async_trait]
+    pub trait MoveService: std::marker::Send + std::marker::Sync + 'static {
+        /// Replaces the nudge of a migration that has not ended. It applies to the members that have not moved yet.
+        async fn set_nudge(
+            &self,
+            request: tonic::Request<super::SetNudgeRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetNudgeResponse>,
+            tonic::Status,
+        >;
+        /// Like `MigrationService.RollBackMigration`, with more options.
+        async fn start_rollback(
+            &self,
+            request: tonic::Request<super::StartRollbackRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::StartRollbackResponse>,
+            tonic::Status,
+        >;
+        /// Predicts the effects of a rollback. It writes nothing, and does not check that the phase allows one.
+        async fn plan_rollback(
+            &self,
+            request: tonic::Request<super::PlanRollbackRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::PlanRollbackResponse>,
+            tonic::Status,
+        >;
+        /// Like `MigrationService.PlanMigration`, for a migration that will get a nudge from `SetNudge`.
+        async fn plan_with_nudge(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::PlanWithNudgeRequest>>,
+        ) -> std::result::Result<
+            tonic::Response<super::PlanMigrationResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Controls how the devices of a migration move and return. `SetNudge`, `follow` and a rollback's nudge need feature
+    /// level 6.
+    #[derive(Debug)]
+    pub struct MoveServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> MoveServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for MoveServiceServer<T>
+    where
+        T: MoveService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/berth.v1.MoveService/SetNudge" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetNudgeSvc<T: MoveService>(pub Arc<T>);
+                    impl<
+                        T: MoveService,
+                    > tonic::server::UnaryService<super::SetNudgeRequest>
+                    for SetNudgeSvc<T> {
+                        type Response = super::SetNudgeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetNudgeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as MoveService>::set_nudge(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetNudgeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/berth.v1.MoveService/StartRollback" => {
+                    #[allow(non_camel_case_types)]
+                    struct StartRollbackSvc<T: MoveService>(pub Arc<T>);
+                    impl<
+                        T: MoveService,
+                    > tonic::server::UnaryService<super::StartRollbackRequest>
+                    for StartRollbackSvc<T> {
+                        type Response = super::StartRollbackResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::StartRollbackRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as MoveService>::start_rollback(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = StartRollbackSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/berth.v1.MoveService/PlanRollback" => {
+                    #[allow(non_camel_case_types)]
+                    struct PlanRollbackSvc<T: MoveService>(pub Arc<T>);
+                    impl<
+                        T: MoveService,
+                    > tonic::server::UnaryService<super::PlanRollbackRequest>
+                    for PlanRollbackSvc<T> {
+                        type Response = super::PlanRollbackResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::PlanRollbackRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as MoveService>::plan_rollback(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PlanRollbackSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/berth.v1.MoveService/PlanWithNudge" => {
+                    #[allow(non_camel_case_types)]
+                    struct PlanWithNudgeSvc<T: MoveService>(pub Arc<T>);
+                    impl<
+                        T: MoveService,
+                    > tonic::server::ClientStreamingService<super::PlanWithNudgeRequest>
+                    for PlanWithNudgeSvc<T> {
+                        type Response = super::PlanMigrationResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                tonic::Streaming<super::PlanWithNudgeRequest>,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as MoveService>::plan_with_nudge(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = PlanWithNudgeSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.client_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for MoveServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "berth.v1.MoveService";
+    impl<T> tonic::server::NamedService for MoveServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

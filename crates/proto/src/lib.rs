@@ -10,7 +10,7 @@ pub mod convert;
 pub mod disk;
 pub mod error;
 pub mod method;
-mod nudge;
+pub mod nudge;
 mod raw_codec;
 pub mod token;
 

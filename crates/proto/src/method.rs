@@ -180,6 +180,11 @@ methods! {
         Write Evacuate(EvacuateRequest) -> EvacuateResponse;
         Read ListMembers(ListMembersRequest) -> ListMembersResponse { response_bytes_max: PAGE_BYTES_MAX };
     }
+    MoveService {
+        Write SetNudge(SetNudgeRequest) -> SetNudgeResponse;
+        Write StartRollback(StartRollbackRequest) -> StartRollbackResponse;
+        Read PlanRollback(PlanRollbackRequest) -> PlanRollbackResponse;
+    }
     ReconcileService {
         Leader ReconcileDevice(ReconcileDeviceRequest) -> ReconcileDeviceResponse;
         Leader ListDrift(ListDriftRequest) -> ListDriftResponse;

@@ -83,6 +83,7 @@ fn to_message((key, remaining): (BudgetKey, Duration)) -> Option<BackOff> {
         BudgetKey::Registrations(_)
         | BudgetKey::ReadThrough(_)
         | BudgetKey::Grants(_)
+        | BudgetKey::Disconnects(_)
         | BudgetKey::Writes(_) => {
             return None;
         }

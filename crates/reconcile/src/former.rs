@@ -9,7 +9,7 @@ use berth_consensus::fence::WRITE_TIMEOUT;
 use berth_core::migration::{MemberOutcome, Migration};
 use berth_core::reconcile::judge_removed_member;
 use berth_core::{Backoff, ChunkNo, DeviceId, Epoch, HubNo, MigrationNo, ScopeNo};
-use berth_store::machine::RowDamage;
+use berth_store::machine::{RowDamage, Snapshot};
 use futures_util::future::BoxFuture;
 
 use crate::leader::while_leading;
@@ -81,8 +81,7 @@ impl Reconciler {
     async fn update_former_members(&self, former: &mut BTreeMap<MigrationNo, FormerMembers>) {
         let now_ms = self.clock.now_ms();
         let is_recent = |migration: &&Migration| {
-            let ended = migration.history.values().next_back().filter(|_| migration.head.phase.is_terminal());
-            ended.is_none_or(|ended| now_ms.saturating_sub(ended.at.0) < WATCH_MS)
+            migration.ended_at().is_none_or(|at| now_ms.saturating_sub(at.0) < WATCH_MS)
         };
         let summarize = |migration: &Migration| {
             let outcomes = MemberOutcome::ALL.iter().filter(|outcome| outcome.is_unconfirmed());
@@ -105,17 +104,23 @@ impl Reconciler {
             }
             let members = match previous.remove(&no).filter(|members| members.count == count) {
                 Some(members) => members,
-                None => FormerMembers { count, devices: self.scan_chunks(no, chunks).await },
+                None => FormerMembers { count, devices: self.scan_chunks(no, chunks, needs_check).await },
             };
             room = room.saturating_sub(members.devices.len());
             former.insert(no, members);
         }
     }
 
-    async fn scan_chunks(&self, no: MigrationNo, chunks: u32) -> Vec<(DeviceId, HubNo)> {
+    /// Returns about [`DRIFTS_MAX`] former members that `filter` accepts, each with the hub that it was to move to.
+    pub(crate) async fn scan_chunks(
+        &self,
+        no: MigrationNo,
+        chunks: u32,
+        filter: FormerFilter,
+    ) -> Vec<(DeviceId, HubNo)> {
         let mut devices = Vec::new();
         for chunk in 0..chunks {
-            if let Err(damage) = self.scan_chunk(no, ChunkNo(chunk), &mut devices) {
+            if let Err(damage) = self.scan_chunk(no, ChunkNo(chunk), filter, &mut devices) {
                 tracing::error!(%damage, "a chunk of members cannot be read");
             }
             if devices.len() >= DRIFTS_MAX {
@@ -130,13 +135,17 @@ impl Reconciler {
         &self,
         no: MigrationNo,
         chunk: ChunkNo,
+        filter: FormerFilter,
         devices: &mut Vec<(DeviceId, HubNo)>,
     ) -> Result<(), RowDamage> {
         let snapshot = self.directory.newest();
-        let Some(chunk) = snapshot.chunk(no, chunk)? else { return Ok(()) };
+        let (Some(migration), Some(chunk)) = (snapshot.migrations().get(no), snapshot.chunk(no, chunk)?)
+        else {
+            return Ok(());
+        };
         for (device, _) in chunk.members {
-            if snapshot.member_outcome(no, &device)?.is_some_and(MemberOutcome::is_unconfirmed)
-                && snapshot.device(&device)?.is_none_or(|mapping| has_dps(&snapshot, &device, &mapping))
+            if let Some(outcome) = snapshot.member_outcome(no, &device)?
+                && filter(&snapshot, migration, &device, outcome)?
             {
                 devices.push((device, chunk.target));
             }
@@ -206,3 +215,15 @@ impl Reconciler {
 
 /// The epoch and the scope of a device at a check, or `None` if it had been removed.
 type CheckedState = Option<(Epoch, Option<ScopeNo>)>;
+
+type FormerFilter = fn(&Snapshot, &Migration, &DeviceId, MemberOutcome) -> Result<bool, RowDamage>;
+
+fn needs_check(
+    snapshot: &Snapshot,
+    _: &Migration,
+    device: &DeviceId,
+    outcome: MemberOutcome,
+) -> Result<bool, RowDamage> {
+    Ok(outcome.is_unconfirmed()
+        && snapshot.device(device)?.is_none_or(|mapping| has_dps(snapshot, device, &mapping)))
+}

@@ -122,6 +122,19 @@ impl AzureGate<'_> {
         }
     }
 
+    /// Charges one operation. Unlike background work, it does not leave a reserve, and waits up to [`SPARE_WAIT_MAX`].
+    pub async fn charge_urgently(&self, operation: &'static str) -> QueryResult<()> {
+        let deadline_ms = self.reconciler.clock.now_ms().saturating_add(millis(SPARE_WAIT_MAX));
+        loop {
+            match self.with_budgets(|budgets, now_ms| budgets.take(&self.rates, 1, now_ms))? {
+                Err(error) if self.reconciler.clock.now_ms() + millis(error.wait()) < deadline_ms => {
+                    self.reconciler.clock.sleep(error.wait()).await;
+                }
+                result => return self.record_charge(operation, result),
+            }
+        }
+    }
+
     /// Fails as [`Self::charge_when_filled`] would, but charges nothing.
     fn check(&self, operation: &'static str, count: u64) -> QueryResult<()> {
         let refusal = self.with_budgets(|budgets, now_ms| {
@@ -256,6 +269,11 @@ impl Reconciler {
     ) -> QueryResult<ObservedIdentity> {
         let gate = self.registry_gate(term, hub);
         gate.charge_when_filled("get identity", 1).await?;
-        gate.send("get identity", self.authority.identity(&hub.name, device)).await
+        let identity = gate.send("get identity", self.authority.identity(&hub.name, device)).await?;
+        if identity == ObservedIdentity::Marked {
+            // After a restore, no migration may know that this hub has markers.
+            self.with_term(term, |state| state.disconnects.add_marked(hub.no, device));
+        }
+        Ok(identity)
     }
 }

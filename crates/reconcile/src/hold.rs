@@ -46,7 +46,7 @@ impl Reconciler {
     }
 
     fn release_reason(&self, sweep: Option<&SweepReport>) -> Option<&'static str> {
-        if self.directory.newest().topology().scopes().all(|scope| scope.service_host.is_empty()) {
+        if !self.directory.newest().topology().has_dps() {
             return Some("no scope has a DPS host to compare with");
         }
         let sweep = sweep.filter(|sweep| sweep.scope.is_none() && sweep.hub.is_none())?;

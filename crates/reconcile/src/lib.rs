@@ -18,8 +18,10 @@
 //! | `gate` | The only path to DPS and hubs: term check, budget, metrics, throttling |
 //! | `learn` | Finds registration IDs |
 //! | `verify` | Compares one device with Azure and repairs its mapping |
+//! | `disconnect` | Disables identities for a short time, and makes sure that they are enabled again |
 //! | `enroll` | Updates enrollments, deletes registration records and nudges devices |
 //! | `former` | Checks the enrollments of devices that have left a migration |
+//! | `unreachable` | Counts and checks the devices that are not at their mapped hub |
 //! | `sweep` | Compares all devices |
 //! | `doctor` | Tests the credentials of all nodes, within the leader's budgets |
 //! | `hold` | Ends the Azure hold after a restore |
@@ -30,6 +32,7 @@ mod azure;
 mod back_off;
 mod clock;
 mod config;
+mod disconnect;
 mod doctor;
 mod enroll;
 mod former;
@@ -44,6 +47,7 @@ mod outcome;
 mod reconciler;
 mod state;
 mod sweep;
+mod unreachable;
 mod verify;
 
 pub use azure::authority::classify_error;
@@ -57,7 +61,6 @@ pub use azure::scope_access::AllowedCredentials;
 pub use config::{AzureConfig, LiveHubCredentials};
 pub use doctor::Doctor;
 pub use enroll::enforce::Enforcement;
-pub use enroll::nudge::NudgeRequest;
 pub use enroll::sample::{EnrollmentObstacle, SampledEnrollments};
 pub use enroll::writer::EnrollmentUpdate;
 pub use hook_secrets::load_secrets as load_hook_secrets;
@@ -70,6 +73,7 @@ pub use reconciler::{has_dps, missing_dps_reason};
 pub use state::budget::millis;
 pub use state::budget::{GRANT_TTL, Quotas};
 pub use state::drifts::{DriftAspect, DriftEntry, DriftKey};
+pub use state::nudges::NudgeRequest;
 pub use state::sweep::{SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState};
 pub use sweep::schedule::StartSweepError;
 pub use verify::forward::exhausted_scope_hint;

@@ -19,6 +19,8 @@ pub struct ReconcileMetrics {
     remembered: Counter,
     answered_for_leader: Counter,
     drift: Family<[(&'static str, &'static str); 1], Gauge<i64>>,
+    unreachable: Gauge<i64>,
+    disabled: Gauge<i64>,
     odd_rows: Counter,
     distrusted: Family<[(&'static str, String); 1], Counter>,
     /// End of the last complete sweep of each target, in Unix milliseconds.
@@ -41,6 +43,11 @@ impl ReconcileMetrics {
         registry.register("reconcile_answered_for_leader", help, metrics.answered_for_leader.clone());
         let help = "Devices with known drift (leader only)";
         registry.register("reconcile_drift", help, metrics.drift.clone());
+        let help =
+            "Devices that Azure has not seen at the hub that lookups return (complete only on the leader)";
+        registry.register("unreachable_devices", help, metrics.unreachable.clone());
+        let help = "Devices that the disconnect nudge has disabled and not yet enabled (leader only)";
+        registry.register("disconnected_devices", help, metrics.disabled.clone());
         let help = "Malformed rows in Azure listings";
         registry.register("azure_odd_rows", help, metrics.odd_rows.clone());
         let help = "Azure listings that a sweep ignored because they were incomplete";
@@ -58,6 +65,11 @@ impl ReconcileMetrics {
     /// Sets the remaining budget of a scope or hub.
     pub fn set_budget_left(&self, resource: &str, operations: u64) {
         self.budget.get_or_create(&[("place", resource.to_owned())]).set(gauge_value(operations));
+    }
+
+    pub fn set_devices(&self, unreachable: u64, disabled: u64) {
+        self.unreachable.set(gauge_value(unreachable));
+        self.disabled.set(gauge_value(disabled));
     }
 
     /// Counts a report that joined a verification in progress.

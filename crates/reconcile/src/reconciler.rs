@@ -138,6 +138,9 @@ impl Reconciler {
             if let Some(reconciler) = weak.upgrade().map(Self) {
                 let counts = reconciler.drift_counts();
                 reconciler.metrics.set_drift(&counts.unwrap_or_default());
+                reconciler
+                    .metrics
+                    .set_devices(reconciler.unreachable_devices(), reconciler.disabled_devices());
                 reconciler.metrics.sample(reconciler.clock.now_ms());
             }
         }
@@ -179,7 +182,10 @@ impl Reconciler {
         drift: &Drift,
         scope: Option<ScopeNo>,
     ) -> Option<()> {
-        self.with_term(term, |state| state.drifts.insert(device, aspect, drift, scope, self.clock.now_ms()))
+        let mapped = self.mapping(device).ok()?.map(|mapping| (mapping.hub, mapping.status));
+        self.with_term(term, |state| {
+            state.drifts.insert(device, aspect, (drift, mapped), scope, self.clock.now_ms())
+        })
     }
 
     pub(super) fn clear_drift(&self, term: u64, device: &DeviceId, aspect: DriftAspect) {

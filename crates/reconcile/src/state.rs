@@ -2,6 +2,7 @@
 
 pub mod budget;
 pub mod cache;
+pub mod disconnects;
 pub mod drifts;
 pub mod exhausted;
 pub mod nudges;
@@ -17,6 +18,7 @@ use berth_core::{DeviceId, HubNo, RegistrationId, ScopeNo};
 
 use self::budget::Budgets;
 use self::cache::EpochCache;
+use self::disconnects::Disconnects;
 use self::drifts::DriftList;
 use self::nudges::NudgeHistory;
 use self::scans::ScanState;
@@ -42,6 +44,7 @@ pub struct TermState {
     /// Scopes whose DPS has called the allocation hook.
     pub hooked: BTreeSet<ScopeNo>,
     pub nudged: EpochCache<DeviceId, NudgeHistory>,
+    pub disconnects: Disconnects,
     /// The reasons why members have not settled.
     pub blocked: EpochCache<DeviceId, Arc<str>>,
 }

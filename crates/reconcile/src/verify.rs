@@ -2,6 +2,7 @@
 
 pub mod device;
 pub mod forward;
+mod freshness;
 pub mod operator;
 mod read_through;
 mod registry;

@@ -19,7 +19,7 @@ use tonic_reflection::server::{v1, v1alpha};
 pub const READ: &str = "berth.read";
 pub const WRITE: &str = "berth.write";
 /// The services that reflection lists.
-const PUBLIC_SERVICES: [&str; 13] = [
+const PUBLIC_SERVICES: [&str; 14] = [
     "berth.v1.LookupService",
     "berth.v1.DeviceService",
     "berth.v1.TopologyService",
@@ -33,6 +33,7 @@ const PUBLIC_SERVICES: [&str; 13] = [
     "berth.v1.WatchService",
     "berth.v1.RemovalService",
     "berth.v1.FleetService",
+    "berth.v1.MoveService",
 ];
 /// Maximum length of the service name in a health check.
 const NAME_BYTES_MAX: usize = 256;

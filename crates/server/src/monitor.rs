@@ -5,13 +5,13 @@
 
 pub(crate) mod certificates;
 mod conditions;
+mod devices;
 pub(crate) mod disk;
 mod fleet;
 mod journal;
 mod peers;
 mod replication;
 mod security;
-mod unconfirmed;
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use berth_consensus::directory::{Directory, UNCONFIRMED_MAX};
 use berth_consensus::raft::{Clock, RaftNode};
 use berth_edge::listener::AccessControl;
+use berth_reconcile::Reconciler;
 use berth_store::machine::MachineHandle;
 use parking_lot::Mutex;
 
@@ -42,6 +43,8 @@ pub struct Monitor {
     pub(crate) disk: disk::DiskGauge,
     /// Set if backups are scheduled.
     pub(crate) backups: OnceLock<ScheduleState>,
+    /// Set once the node has started.
+    pub(crate) reconciler: OnceLock<Reconciler>,
     started: Instant,
     /// The number of leader changes and the time of the last one.
     leader_changes: Mutex<(u64, Option<Instant>)>,
@@ -64,6 +67,7 @@ impl Monitor {
             peers: Peers::default(),
             disk: disk::DiskGauge::new(),
             backups: OnceLock::new(),
+            reconciler: OnceLock::new(),
             started: Instant::now(),
             leader_changes: Mutex::default(),
         })
@@ -76,6 +80,8 @@ impl Monitor {
             loop {
                 let next = tokio::time::sleep(OBSERVE_INTERVAL);
                 *self.raft.links().security.lock() = Some(self.certificates.add_to(self.access.status()));
+                let of_devices = self.reconciler.get().map(devices::leader_conditions);
+                *self.raft.links().conditions.lock() = of_devices.unwrap_or_default();
                 self.peers.poll(&self.raft, &*clock).await;
                 let observation = self.observe();
                 journal.log_conditions(&observation.conditions);
@@ -162,7 +168,9 @@ impl Monitor {
         );
         found.extend(conditions::full_places(&places));
         found.extend(snapshot.migrations().open().filter_map(conditions::paused));
-        found.extend(unconfirmed::conditions(&snapshot));
+        found.extend(devices::migration_conditions(&snapshot));
+        found.extend(self.raft.links().conditions.lock().clone());
+        found.extend(self.peers.conditions(status.leader));
         found.extend(snapshot.meta().azure_hold.map(conditions::azure_hold));
         found.extend(self.backups.get().and_then(ScheduleState::condition));
         found.extend(security::conditions(&nodes));

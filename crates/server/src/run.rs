@@ -263,6 +263,7 @@ impl Node {
             Arc::clone(&metrics.reconcile),
             Quotas(config.azure.quotas.clone()),
         );
+        monitor.reconciler.get_or_init(|| reconciler.clone());
         background.register_sampler(&metrics, &reconciler);
         background.spawn(&mut tasks);
         tasks
@@ -271,6 +272,8 @@ impl Node {
         tasks.spawn(reconciler.clone().share_back_offs());
         tasks.spawn(reconciler.clone().watch_hold());
         tasks.spawn(reconciler.clone().watch_former_members());
+        tasks.spawn(reconciler.clone().watch_unreachable());
+        tasks.spawn(reconciler.clone().watch_disconnects());
         tasks.spawn(reconciler.clone().watch_log_clock());
         tasks.spawn(reconciler.clone().run_sweeps(config.azure.sweep_every));
         let clock = Arc::clone(&deps.clock);
@@ -387,6 +390,7 @@ impl Node {
     /// Shuts down gracefully.
     pub fn shutdown(mut self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
+            self.reconciler.release_before_shutdown().await;
             self.directory.serving().stop();
             self.health.stop();
             self.raft.resign().await;

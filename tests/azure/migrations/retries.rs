@@ -63,7 +63,7 @@ async fn immediate_rollback_waits_for_a_failed_nudge() {
     let mut test = MigrationTest::after_handover().await;
     test.set_behaviour(Behaviour::Offline).await;
     test.roll_back(true).await;
-    test.wait_for_reason("nudge has not been delivered").await;
+    test.wait_for_reason("the last nudge failed").await;
     test.set_behaviour(Behaviour::Echo).await;
     test.wait_for_retry(0).await;
     test.wait_for_phase(v1::MigrationPhase::RolledBack).await;

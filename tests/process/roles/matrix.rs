@@ -25,7 +25,7 @@ fn admitted(service: &str, method: &str) -> &'static str {
         }
         (_, "Get" | "GetCapacity") => "report viewer operator topology admin",
         _ if reads.iter().any(|verb| method.starts_with(verb)) => "viewer operator topology admin",
-        ("DeviceService" | "MigrationService" | "ReconcileService", _)
+        ("DeviceService" | "MigrationService" | "MoveService" | "ReconcileService", _)
         | (_, "SetState" | "CreateBalance" | "BatchRemove") => "operator admin",
         ("TopologyService", _) => "topology admin",
         ("ClusterService", _) => "admin",

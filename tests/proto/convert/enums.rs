@@ -32,7 +32,8 @@ fn enum_values_round_trip() {
     }
     for outcome in MemberOutcome::ALL {
         let (message, reason) = outcome_message(*outcome);
-        assert_eq!(reason != v1::StragglerReason::Unspecified, outcome.is_straggler());
+        let is_missing = outcome.is_straggler() && *outcome != MemberOutcome::StragglerFound;
+        assert_eq!(reason != v1::StragglerReason::Unspecified, is_missing);
         assert_eq!(message == v1::MemberOutcome::Straggler, outcome.is_straggler());
     }
     for mode in [Mode::Handover, Mode::CutOver] {

@@ -414,7 +414,7 @@ fn migration_counts_add_up() {
         migrations(core_spec(Mode::Handover, Population::Listed, 2), Phase::Moving, |head| {
             head.population = 36 + 21;
             head.released = 1;
-            head.outcomes = OutcomeCounts::from_counts([1, 2, 3, 4, 0, 0, 0, 5, 6]);
+            head.outcomes = OutcomeCounts::from_counts([1, 2, 3, 4, 0, 0, 0, 5, 6, 0]);
             head.switched_routes = vec![
                 (RouteKey::parse("k").unwrap(), StampNo(1)),
                 (RouteKey::parse("l").unwrap(), StampNo(9)),

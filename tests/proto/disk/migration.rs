@@ -1,10 +1,11 @@
+use berth_core::disconnect::Trial;
 use berth_core::migration::{
     AbortRule, Chunk, EndpointKind, EndpointSetting, INSTRUCTED_BUCKETS_MAX, MIGRATION_NAME_BYTES_MAX,
-    MemberOutcome, MemberTally, Members, MigrationHead, MigrationSpec, Mode, Nudge, OutcomeCounts,
-    PairCounts, Phase, PhaseChange, Population, ROUTES_BYTES_MAX, ROUTES_MAX, Ramp, SHARE_PARTS, Selector,
-    TRAFFIC_BYTES_MAX, TRAFFIC_ERROR_BYTES_MAX, TRAFFIC_STEPS_MAX, Target, TrafficBaseline, TrafficEvent,
-    TrafficProfile, TrafficStage, TrafficState, TrafficStep, TrafficUpdate, WAVES_MAX, WEIGHT_MAX, WaveSize,
-    WaveState,
+    MemberOutcome, MemberTally, Members, MigrationHead, MigrationSpec, Mode, NUDGE_BYTES_MAX, Nudge,
+    OutcomeCounts, PairCounts, Phase, PhaseChange, Population, ROUTES_BYTES_MAX, ROUTES_MAX, Ramp, Rollback,
+    SHARE_PARTS, Selector, TRAFFIC_BYTES_MAX, TRAFFIC_ERROR_BYTES_MAX, TRAFFIC_STEPS_MAX, Target,
+    TrafficBaseline, TrafficEvent, TrafficProfile, TrafficStage, TrafficState, TrafficStep, TrafficUpdate,
+    WAVES_MAX, WEIGHT_MAX, WaveSize, WaveState,
 };
 use berth_core::{
     ArmName, BATCH_DEVICES_MAX, ChunkNo, Command, DeviceId, Epoch, EvidenceSource, HubName, HubNo,
@@ -54,6 +55,20 @@ pub(crate) fn ramp() -> impl Strategy<Value = Ramp> {
     });
     (option::of(1..=u32::MAX), 0..=SHARE_PARTS, abort, option::of(nudge))
         .prop_map(|(per_minute, ready_parts, abort, nudge)| Ramp { per_minute, ready_parts, abort, nudge })
+}
+
+/// Boxed, because the value trees of all proposals must fit on a test thread's stack.
+fn nudge() -> BoxedStrategy<Option<Nudge>> {
+    prop_oneof![
+        ramp().prop_map(|ramp| ramp.nudge),
+        (1..=u32::MAX).prop_map(|seconds| Some(Nudge::Disconnect(seconds)))
+    ]
+    .boxed()
+}
+
+fn trial() -> impl Strategy<Value = Trial> {
+    let running = (device(), any::<u32>()).prop_map(|(device, to)| Trial::Running { device, to: HubNo(to) });
+    prop_oneof![Just(Trial::Pending), running, Just(Trial::Passed)]
 }
 
 fn arm_name() -> impl Strategy<Value = ArmName> {
@@ -211,6 +226,12 @@ fn migration_action() -> impl Strategy<Value = MigrationAction> {
             MigrationAction::Remark
         ]),
         1 => wave().prop_map(MigrationAction::Release),
+        3 => prop_oneof![
+            nudge().prop_map(MigrationAction::SetNudge),
+            trial().prop_map(MigrationAction::Trial),
+            (any::<(bool, bool)>(), nudge())
+                .prop_map(|((at_once, follows), nudge)| MigrationAction::Return(Rollback { at_once, follows, nudge })),
+        ].boxed(),
         1 => any::<bool>().prop_map(|at_once| MigrationAction::RollBack { at_once }),
         1 => any::<u64>().prop_map(|stragglers_max| MigrationAction::Complete { stragglers_max }),
         1 => any::<(u32, bool)>().prop_map(|(chunk, leaves_stragglers)| MigrationAction::Finalize {
@@ -230,38 +251,54 @@ fn head() -> impl Strategy<Value = MigrationHead> {
     let numbers = any::<(u32, u64, u16, u32, u32, u64, u32)>();
     let turned = vec((route(), any::<u32>().prop_map(StampNo)), 0..4);
     let lists = (turned, vec(traffic_state(), 0..4));
-    (numbers, phase(), option::of(phase()), any::<[u64; 9]>(), lists, any::<bool>()).prop_map(
-        |(
-            (no, revision, released, chunks, folded, population, next_change),
-            phase,
-            paused_in,
-            outcomes,
-            (turned, traffic),
-            at_once,
-        )| {
-            MigrationHead {
-                no: MigrationNo(no),
+    (
+        numbers,
+        phase(),
+        option::of(phase()),
+        any::<[u64; 10]>(),
+        lists,
+        any::<bool>(),
+        nudge(),
+        option::of(trial()),
+    )
+        .prop_map(
+            |(
+                (no, revision, released, chunks, folded, population, next_change),
                 phase,
                 paused_in,
-                is_frozen: paused_in.is_some(),
-                revision: Revision(revision),
-                released,
-                chunks,
-                finalized_chunks: folded,
-                population,
-                without_lever: population / 2,
-                outcomes: OutcomeCounts::from_counts(outcomes),
-                failed_at_resume: revision / 3,
-                digest: revision,
-                recently_instructed: vec![(Timestamp(revision), population); usize::from(released % 3)],
-                switched_routes: turned,
-                traffic,
-                returns_at_once: at_once,
-                leaves_stragglers: !at_once,
-                next_history_key: next_change,
-            }
-        },
-    )
+                outcomes,
+                (turned, traffic),
+                at_once,
+                nudge,
+                trial,
+            )| {
+                MigrationHead {
+                    no: MigrationNo(no),
+                    phase,
+                    paused_in,
+                    is_frozen: paused_in.is_some(),
+                    revision: Revision(revision),
+                    released,
+                    chunks,
+                    finalized_chunks: folded,
+                    population,
+                    without_lever: population / 2,
+                    outcomes: OutcomeCounts::from_counts(outcomes),
+                    failed_at_resume: revision / 3,
+                    digest: revision,
+                    recently_instructed: vec![(Timestamp(revision), population); usize::from(released % 3)],
+                    switched_routes: turned,
+                    traffic,
+                    returns_at_once: at_once,
+                    leaves_stragglers: !at_once,
+                    follows_devices: released % 2 == 0,
+                    confirms_returns: chunks % 2 == 0,
+                    nudge: at_once.then_some((Revision(revision / 2), nudge)),
+                    trial,
+                    next_history_key: next_change,
+                }
+            },
+        )
 }
 
 fn chunk() -> impl Strategy<Value = Chunk> {
@@ -420,11 +457,15 @@ fn largest_valid_records_fit_in_a_row() {
             failed_at_resume: u64::MAX,
             digest: u64::MAX,
             recently_instructed: vec![(Timestamp(u64::MAX), u64::MAX); INSTRUCTED_BUCKETS_MAX],
-            outcomes: OutcomeCounts::from_counts([u64::MAX; 9]),
+            outcomes: OutcomeCounts::from_counts([u64::MAX; 10]),
             switched_routes: routes.into_iter().map(|key| (key, StampNo(u32::MAX))).collect(),
             traffic: vec![longest_state(); TRAFFIC_STEPS_MAX],
             returns_at_once: true,
             leaves_stragglers: true,
+            follows_devices: true,
+            confirms_returns: true,
+            nudge: Some((Revision(u64::MAX), Some(Nudge::Property("n".repeat(NUDGE_BYTES_MAX))))),
+            trial: Some(Trial::Running { device: "d".repeat(128).parse().unwrap(), to: HubNo(u32::MAX) }),
             next_history_key: u32::MAX,
         };
         let bytes = encode_migration_head(&head);

@@ -10,6 +10,8 @@ use prost::Message;
 
 /// Folders of the protobuf packages.
 const PACKAGES: [&str; 2] = ["berth/v1", "berth/internal"];
+/// Files whose messages are `#[non_exhaustive]`, so that they can gain fields. Every new message belongs in such a file.
+const EXTENSIBLE_FILES: [&str; 1] = ["berth/v1/move_service.proto"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../proto");
@@ -23,7 +25,12 @@ fn main() -> Result<(), Box<dyn Error>> {
     let out = PathBuf::from(std::env::args_os().nth(1).ok_or("name the output folder")?);
     std::fs::write(out.join("berth_descriptors.bin"), descriptors.encode_to_vec())?;
 
-    tonic_prost_build::configure()
+    let extensible = descriptors.file.iter().filter(|file| EXTENSIBLE_FILES.contains(&file.name()));
+    let messages = extensible.flat_map(|file| &file.message_type);
+    messages
+        .fold(tonic_prost_build::configure(), |builder, message| {
+            builder.type_attribute(format!(".berth.v1.{}", message.name()), "#[non_exhaustive]")
+        })
         // Packed IDs and peer payloads borrow from the receive buffer.
         .bytes(".berth")
         // Ordered maps make the encoding deterministic.

@@ -6,7 +6,7 @@ use berth_azure::IfMatch;
 use berth_azure::dps::RegistrationStatus;
 use berth_client::v1;
 use berth_json::migration::number;
-use berth_ops::action::{Action, Context};
+use berth_ops::action::{Action, Context, RollbackInput};
 use berth_ops::read;
 use v1::MigrationVerb;
 
@@ -62,7 +62,9 @@ impl Drill {
             let action = match () {
                 () if has_ended(&migration) => Some(Action::Forget),
                 () if allows(MigrationVerb::Cancel) => Some(Action::Cancel),
-                () if allows(MigrationVerb::RollBack) => Some(Action::RollBack { at_once: true }),
+                () if allows(MigrationVerb::RollBack) => {
+                    Some(Action::RollBack(RollbackInput { now: true, ..RollbackInput::default() }))
+                }
                 () if migration.leaves_stragglers => None,
                 () => allows(MigrationVerb::Complete).then_some(Action::Complete { stragglers_max: 1 }),
             };
@@ -70,7 +72,7 @@ impl Drill {
             if let Some(action) = action {
                 let context =
                     Context { name: name.to_owned(), reason: REASON.to_owned(), ..Context::default() };
-                match action.run(&self.client, context).await {
+                match action.clone().run(&self.client, context).await {
                     Ok(_) if action == Action::Forget => return Ok(()),
                     Ok(_) => {}
                     Err(error) if error.is_access_denied() => return Err(error.into()),

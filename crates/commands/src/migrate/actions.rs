@@ -16,12 +16,12 @@ use crate::screen::{Format, Screen};
 #[derive(Debug, Args)]
 pub(super) struct StepArgs {
     #[command(flatten)]
-    migration: NameArgs,
+    pub(super) migration: NameArgs,
     /// Fail unless the migration was last changed at this revision; 0 disables the check
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
-    if_revision: u64,
+    pub(super) if_revision: u64,
     #[command(flatten)]
-    write: WriteArgs,
+    pub(super) write: WriteArgs,
 }
 
 #[derive(Debug, Args)]
@@ -41,15 +41,6 @@ pub(super) struct ReleaseArgs {
     /// Fail unless this is the next wave (numbered from 0)
     #[arg(long)]
     pub(super) wave: Option<u32>,
-}
-
-#[derive(Debug, Args)]
-pub(super) struct RollBackArgs {
-    #[command(flatten)]
-    pub(super) step: StepArgs,
-    /// Switch all mappings to the source immediately, without waiting for devices to re-register
-    #[arg(long)]
-    pub(super) now: bool,
 }
 
 #[derive(Debug, Args)]
@@ -78,13 +69,22 @@ pub(super) async fn run(
     if let Action::Release { wave: wave @ None } = &mut action {
         *wave = Some(next_wave(client, name).await?);
     }
+    if action == Action::Forget
+        && let Ok(migration) = read(client, name).await
+        && migration.phase() == v1::MigrationPhase::Completed
+        && migration.spec.is_some_and(|spec| spec.source_lost)
+    {
+        screen.print_diagnostic(
+            "warning: without this migration, Berth no longer warns that a move back overwrites the twins on its lost source",
+        );
+    }
     let context = Context { expected_revision: step.if_revision, ..context(name, &step.write) };
-    let outcome = match action.run(client, context).await {
+    let outcome = match action.clone().run(client, context).await {
         Ok(outcome) => outcome,
         Err(error) => return Err(next::explain(client, name, error).await),
     };
     match action {
-        Action::Cancel | Action::RollBack { .. } => next::warn_of_cordon(outcome.migration.as_ref(), screen),
+        Action::Cancel | Action::RollBack(_) => next::warn_of_cordon(outcome.migration.as_ref(), screen),
         Action::Release { wave: Some(wave) } if dry_run && screen.format == Format::Table => {
             let migration = read(client, name).await?;
             let devices = migration.waves.get(wave as usize).map_or(0, |entry| wave_members(entry).0);

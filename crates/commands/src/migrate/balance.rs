@@ -72,11 +72,14 @@ pub struct BalanceArgs {
 }
 
 pub async fn run(common: &GlobalArgs, args: BalanceArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let ramp = args.ramp.into_message()?;
-    if ramp.is_some() && !args.create {
+    let (disconnect, ramp) = (args.ramp.nudge.disconnect(), args.ramp.into_message()?);
+    if (ramp.is_some() || disconnect.is_some()) && !args.create {
         return Err(Failure::usage("rates, abort rules and nudges apply to migrations; add --create"));
     }
     let client = common.client()?;
+    if let Some(disconnect) = disconnect {
+        disconnect.check(&client).await?;
+    }
     let empty = match &args.empty {
         Some(name) => Some(resolve_place(&client, name).await?.into_message()),
         None => None,
@@ -101,6 +104,13 @@ pub async fn run(common: &GlobalArgs, args: BalanceArgs, screen: &mut Screen) ->
         let response = client.plan_balance(v1::PlanBalanceRequest { spec, consistency: None }).await?;
         (response.header, response.plan.unwrap_or_default())
     };
+    for planned in plan.moves.iter().filter(|planned| !planned.migration.is_empty()) {
+        if let Some(disconnect) = disconnect {
+            disconnect
+                .set(&client, &mut v1::Migration { name: planned.migration.clone(), ..Default::default() })
+                .await?;
+        }
+    }
     if screen.format == Format::Table {
         print_plan(&plan, screen)?;
         screen.print_text(&conclusion(&plan, args.empty.is_some(), args.automatic))?;

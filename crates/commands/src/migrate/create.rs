@@ -8,9 +8,10 @@ use clap::Args;
 use super::ids::IdList;
 use super::spec::SpecArgs;
 use super::stage::{OnError, Staging};
-use super::{actions, hub_limit};
+use super::{actions, warnings};
 use crate::device::WriteArgs;
 use crate::failure::Failure;
+use crate::prompt;
 use crate::screen::Screen;
 
 /// Flags of `berth migrate create`.
@@ -32,17 +33,24 @@ pub(super) struct CreateArgs {
     /// Action if a listed device is rejected
     #[arg(long, default_value = "stop")]
     on_error: OnError,
+    /// Do not ask for confirmation on a terminal if the move overwrites twins that survived an outage
+    #[arg(long, short)]
+    yes: bool,
     #[command(flatten)]
     write: WriteArgs,
 }
 
 pub(super) async fn run(client: &Client, args: CreateArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let (dry_run, on_error, write) = (args.write.dry_run, args.on_error, args.write);
+    let disconnect = args.spec.ramp.nudge.disconnect();
+    if let Some(disconnect) = disconnect {
+        disconnect.check(client).await?;
+    }
     let (spec, listed) = args.spec.into_spec(client, screen).await?;
     if let Some(ids) = listed.as_ref().filter(|_| dry_run || on_error == OnError::Stop) {
         validate_ids(ids, dry_run, screen)?;
     }
-    let warnings = hub_limit::check(client, Some(spec.clone()), listed.as_ref()).await?;
+    let mut warnings = warnings::check(client, spec.clone(), listed.as_ref()).await?;
     // A retry under the same request ID would find its devices in its own migration.
     if let Some(ids) = &listed
         && !dry_run
@@ -52,6 +60,13 @@ pub(super) async fn run(client: &Client, args: CreateArgs, screen: &mut Screen) 
         let staging = Staging { client, name: "", ids, on_error, write: &write, is_new: true };
         staging.preflight(&spec, screen).await?;
     }
+    if !dry_run
+        && prompt::should_ask(args.yes, screen)
+        && warnings.iter().any(|warning| warnings::loses_twins(warning))
+    {
+        warnings::report(std::mem::take(&mut warnings), screen);
+        prompt::confirm("Create the migration?", "migration", screen).await?;
+    }
     let request = v1::CreateMigrationRequest {
         request_id: write.request_id.clone(),
         reason: write.reason.clone(),
@@ -60,8 +75,11 @@ pub(super) async fn run(client: &Client, args: CreateArgs, screen: &mut Screen) 
         spec: Some(spec),
         plan_token: args.plan,
     };
-    let response = client.create_migration(request).await?;
-    hub_limit::report(warnings, screen);
+    let mut response = client.create_migration(request).await?;
+    if let Some((disconnect, migration)) = disconnect.zip(response.migration.as_mut()) {
+        disconnect.set(client, migration).await?;
+    }
+    warnings::report(warnings, screen);
     let (header, migration) = (response.header.as_ref(), response.migration.as_ref());
     match (migration, listed) {
         // A retry with the same request ID returns the first outcome, but that migration may have been

@@ -7,8 +7,8 @@ use berth_json::plan::{ENROLLMENTS_MAX, Unreachable, evacuation_spec};
 use berth_ops::spec::TrafficInput;
 use clap::Args;
 
-use super::ramp::NudgeArgs;
-use super::{actions, hub_limit, plan, traffic, watch};
+use super::nudge::NudgeArgs;
+use super::{actions, plan, traffic, warnings, watch};
 use crate::failure::{EXIT_NOT_FOUND, Failure};
 use crate::options::GlobalArgs;
 use crate::prompt;
@@ -41,7 +41,7 @@ pub struct EvacuateArgs {
     #[arg(long)]
     reason: String,
     /// Let devices register at the target while the source is down; they get their enrollment's initial twin
-    #[arg(long)]
+    #[arg(long, conflicts_with = "disconnect")]
     source_lost: bool,
     #[command(flatten)]
     nudge: NudgeArgs,
@@ -72,6 +72,10 @@ pub struct EvacuateArgs {
 
 pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
+    let disconnect = args.nudge.disconnect();
+    if let Some(disconnect) = disconnect {
+        disconnect.check(&client).await?;
+    }
     let source = resolve_place(&client, &args.source).await?;
     let target = resolve_place(&client, &args.to).await?;
     let request = v1::EvacuateRequest {
@@ -89,7 +93,7 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
         source_lost: args.source_lost,
     };
     check_options(&client, &request).await?;
-    let asks = !args.yes && screen.format == Format::Table && prompt::is_interactive();
+    let asks = prompt::should_ask(args.yes, screen);
     let is_preview = asks || args.dry_run;
     if is_preview {
         let dry_run = v1::EvacuateRequest { validate_only: true, ..request.clone() };
@@ -110,26 +114,30 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
             "{} would be cordoned, and all its devices would be cut over in one revision:",
             args.source
         ))?;
-        let code = plan::report(&client, start, None, |_, _| None, screen).await?;
+        let code = plan::report(&client, start, disconnect, None, |_, _| None, screen).await?;
         note.iter().try_for_each(|note| screen.print_text(note))?;
         return Ok(code);
     }
     // A failed plan must not block an evacuation.
-    let (unreachable, mut warnings) = match plan::request(&client, start, None).await {
+    let (unreachable, mut warnings) = match plan::request(&client, start, disconnect, None).await {
         Ok((response, _)) => {
             let plan = response.plan.unwrap_or_default();
-            (plan.unreachable.as_ref().map(Unreachable::new), hub_limit::warnings(&plan))
+            (plan.unreachable.as_ref().map(Unreachable::new), warnings::warnings(&plan))
         }
         Err(error) => (None, vec![format!("could not predict the effects of the evacuation: {error}")]),
     };
     screen.attach("unreachable", serde_json::json!(unreachable));
     warnings.extend(unreachable.into_iter().flat_map(|unreachable| unreachable.notes));
     if asks {
-        hub_limit::report(std::mem::take(&mut warnings), screen);
-        confirm(&args.source, &args.to, screen).await?;
+        warnings::report(std::mem::take(&mut warnings), screen);
+        let question = format!("Cordon {} and switch all its lookups to {} now?", args.source, args.to);
+        prompt::confirm(&question, "evacuation", screen).await?;
     }
-    let response = client.evacuate(request.clone()).await.map_err(with_overcommit_hint)?;
-    hub_limit::report(warnings, screen);
+    let mut response = client.evacuate(request.clone()).await.map_err(with_overcommit_hint)?;
+    if let Some((disconnect, migration)) = disconnect.zip(response.migration.as_mut()) {
+        disconnect.set(&client, migration).await?;
+    }
+    warnings::report(warnings, screen);
     let (header, migration) = (response.header.as_ref(), response.migration.as_ref());
     let name = match migration {
         Some(migration) => migration.name.clone(),
@@ -150,14 +158,6 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
     }
     note.iter().try_for_each(|note| screen.print_text(note))?;
     Ok(code)
-}
-
-async fn confirm(source: &str, target: &str, screen: &mut Screen) -> Result<(), Failure> {
-    screen.print_note(&format!("Cordon {source} and switch all its lookups to {target} now? [y/N]"));
-    match prompt::read_yes().await {
-        true => Ok(()),
-        false => Err(Failure::refused("the evacuation was not confirmed; nothing has changed")),
-    }
 }
 
 /// Refuses options that a leader of an earlier release would ignore.

@@ -14,6 +14,7 @@ use v1::migration_place::Place;
 use v1::migration_spec::Population;
 
 use super::ids::{IdList, LineIndex};
+use super::nudge::Disconnect;
 use super::spec::SpecArgs;
 use super::{ramp, render, traffic};
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
@@ -40,24 +41,27 @@ pub(super) struct PlanArgs {
 }
 
 pub(super) async fn run(client: &Client, args: PlanArgs, screen: &mut Screen) -> Result<u8, Failure> {
+    let disconnect = args.spec.ramp.nudge.disconnect();
     let (spec, listed) = args.spec.into_spec(client, screen).await?;
     if let Some(ids) = &listed {
         validate_ids(ids, screen)?;
     }
-    let next = |plan: &v1::MigrationPlan, token: &str| command_line(&spec, listed.as_ref(), plan, token);
+    let next =
+        |plan: &v1::MigrationPlan, token: &str| command_line(&spec, disconnect, listed.as_ref(), plan, token);
     let start = v1::PlanMigrationStart {
         spec: Some(spec.clone()),
         consistency: Some(args.read.consistency),
         enrollments_max: args.enrollments,
         ..Default::default()
     };
-    report(client, start, listed.as_ref(), next, screen).await
+    report(client, start, disconnect, listed.as_ref(), next, screen).await
 }
 
 /// Requests a plan. Also returns the line numbers of the listed devices.
 pub(super) async fn request(
     client: &Client,
     start: v1::PlanMigrationStart,
+    disconnect: Option<Disconnect>,
     listed: Option<&IdList>,
 ) -> Result<(v1::PlanMigrationResponse, Arc<LineIndex>), Error> {
     // A retry on another node reads the list again and rebuilds the index.
@@ -74,7 +78,9 @@ pub(super) async fn request(
         }
         chunks
     };
-    let response = client.plan_migration(start, chunks).await;
+    let response = client
+        .plan_with_nudge(start, disconnect.and_then(|nudge| nudge.input().into_message()), chunks)
+        .await;
     // Passes over piped input share a file offset, so this one must end before the next starts.
     futures_util::future::join_all(readers.into_inner()).await;
     Ok((response?, line_index.into_inner()))
@@ -84,12 +90,13 @@ pub(super) async fn request(
 pub(super) async fn report(
     client: &Client,
     start: v1::PlanMigrationStart,
+    disconnect: Option<Disconnect>,
     listed: Option<&IdList>,
     next: impl FnOnce(&v1::MigrationPlan, &str) -> Option<String>,
     screen: &mut Screen,
 ) -> Result<u8, Failure> {
     let mode = start.spec.as_ref().map_or(v1::MigrationMode::Unspecified, v1::MigrationSpec::mode);
-    let (response, line_index) = request(client, start, listed).await?;
+    let (response, line_index) = request(client, start, disconnect, listed).await?;
     let plan =
         response.plan.as_ref().ok_or_else(|| Failure::refused("invalid response: the plan is missing"))?;
     let capacity = match plan.costs.is_empty() {
@@ -147,6 +154,7 @@ fn validate_ids(ids: &IdList, screen: &mut Screen) -> Result<(), Failure> {
 /// Builds the `migrate create` command for a plan. Returns `None` if the plan has obstacles.
 fn command_line(
     spec: &v1::MigrationSpec,
+    disconnect: Option<Disconnect>,
     ids: Option<&IdList>,
     plan: &v1::MigrationPlan,
     token: &str,
@@ -209,6 +217,7 @@ fn command_line(
             words.push(word.to_owned());
         }
     }
+    words.extend(disconnect.map(Disconnect::flag));
     words.extend(ids.map(IdList::to_arguments));
     Some(words.join(" "))
 }
@@ -252,11 +261,11 @@ mod tests {
         };
         let mut plan = v1::MigrationPlan { members: 1, ..Default::default() };
         assert_eq!(
-            command_line(&spec, None, &plan, "01ab").unwrap(),
+            command_line(&spec, None, None, &plan, "01ab").unwrap(),
             "berth migrate create --cut-over --hub h1.example --label 'ring=2 b' --status assigned --percent 0.5% \
              --to-stamp prod-1 --wave 5% --plan 01ab --cordon-source"
         );
         plan.obstacles.push(v1::ItemError::default());
-        assert_eq!(command_line(&spec, None, &plan, "01ab"), None);
+        assert_eq!(command_line(&spec, None, None, &plan, "01ab"), None);
     }
 }

@@ -7,12 +7,12 @@ use berth_json::{format, parse};
 use berth_ops::spec::RampInput;
 use clap::Args;
 
+use super::nudge::NudgeArgs;
 use super::spec::checked;
 use crate::failure::Failure;
 
 pub(super) const PACE: &str = "Pace";
 const ABORT: &str = "Abort rules";
-const NUDGE: &str = "Nudges";
 
 /// Flags for pacing, abort thresholds and nudges.
 #[derive(Debug, Args)]
@@ -37,18 +37,7 @@ pub(super) struct RampArgs {
     #[arg(long, help_heading = ABORT)]
     abort_rolls_back: bool,
     #[command(flatten)]
-    nudge: NudgeArgs,
-}
-
-/// Flags that make devices register again.
-#[derive(Debug, Args)]
-pub(super) struct NudgeArgs {
-    /// Direct method that asks each device to re-register after its enrollment update
-    #[arg(long, value_name = "METHOD", help_heading = NUDGE)]
-    pub(super) nudge: Option<String>,
-    /// Nudge through this desired twin property instead; offline devices receive it when they reconnect
-    #[arg(long, value_name = "PROPERTY", conflicts_with = "nudge", help_heading = NUDGE)]
-    pub(super) nudge_property: Option<String>,
+    pub(super) nudge: NudgeArgs,
 }
 
 impl RampArgs {

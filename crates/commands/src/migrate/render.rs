@@ -63,8 +63,10 @@ pub(super) fn print_status(
     ));
     fields.extend(migration.traffic.iter().map(|endpoint| ("traffic", Some(traffic::line(endpoint)))));
     screen.print_fields(LABEL_WIDTH, &fields)?;
-    screen.print_text("")?;
-    screen.print_table(&WAVE_COLUMNS, &document.waves)?;
+    // The waves show the way to the target.
+    if document.rollback.is_none() {
+        screen.print_section(&WAVE_COLUMNS, &document.waves)?;
+    }
     screen.print_text("")?;
     screen.print_table(&HISTORY_COLUMNS, &document.history)?;
     screen.print_section(&super::waiting::COLUMNS, waiting)?;
@@ -83,6 +85,10 @@ fn summary(migration: &Migration) -> Vec<(&'static str, Cell)> {
         json!({ "not_instructed": count.not_told, "not_arrived": count.not_come, "not_settled": count.not_agreed })
     });
     let Progress { members, switched, confirmed, .. } = migration.progress;
+    let devices = match migration.rollback {
+        Some(returns) => returns.to_string(),
+        None => format!("{confirmed} of {members} confirmed by Azure at the target"),
+    };
     vec![
         ("migration", cell(&migration.name)),
         ("name", cell(&migration.display_name)),
@@ -92,11 +98,13 @@ fn summary(migration: &Migration) -> Vec<(&'static str, Cell)> {
         ("from", spec.and_then(source)),
         ("to", spec.and_then(|spec| cell(&spec.target))),
         ("ramp", spec.and_then(|spec| settings(json!(spec.ramp)))),
+        ("disconnect", migration.disconnect_seconds.map(|seconds| format!("{seconds} s"))),
         ("routes", spec.and_then(|spec| cell(&spec.routes))),
         ("old routes", cell(&migration.turned_routes)),
         ("total members", cell(&migration.population)),
         ("lookups", Some(format!("{switched} of {members} switched to the target"))),
-        ("devices", Some(format!("{confirmed} of {members} confirmed by Azure at the target"))),
+        ("devices", Some(devices)),
+        ("unreachable", cell(&nonzero(migration.unreachable))),
         ("no lever", cell(&nonzero(migration.without_lever))),
         ("member phases", counts(json!(migration.members))),
         ("outcomes", counts(json!(migration.outcomes))),

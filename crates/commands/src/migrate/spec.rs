@@ -36,7 +36,7 @@ pub(super) struct SpecArgs {
     #[command(flatten)]
     mode: ModeArgs,
     #[command(flatten)]
-    ramp: RampArgs,
+    pub(super) ramp: RampArgs,
     /// Wave size: a device count, a percentage such as 5%, or rest; repeat for each wave
     #[arg(long = "wave", value_name = "SIZE", value_parser = checked(parse::wave), help_heading = PACE)]
     waves: Vec<String>,

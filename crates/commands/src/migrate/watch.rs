@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use berth_client::{Client, v1};
 use berth_json::migration::Migration;
-use berth_json::progress::Progress;
+use berth_json::progress::{Progress, Returns};
 use berth_text::terminal::escape;
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget};
 
@@ -74,6 +74,9 @@ fn has_stopped(migration: &v1::Migration) -> bool {
 /// Returns the label, count and total (if known) that measure progress in the current phase.
 fn phase_progress(migration: &v1::Migration) -> (&'static str, u64, Option<u64>) {
     use v1::MigrationPhase as Phase;
+    if let Some(Returns { members, returned }) = Returns::of(migration) {
+        return ("returned", returned, Some(members));
+    }
     let outcomes = migration.outcomes.unwrap_or_default();
     let finalized: u64 = [
         outcomes.settled,
@@ -189,6 +192,9 @@ fn line(migration: &v1::Migration, meter: &ProgressMeter) -> String {
     if pending > 0 && matches!(migration.phase(), v1::MigrationPhase::Moving | v1::MigrationPhase::Settling) {
         line.push_str(&format!("; waiting for {pending} devices to re-register with DPS"));
     }
+    if migration.unreachable > 0 {
+        line.push_str(&format!("; {} unreachable", migration.unreachable));
+    }
     if meter.per_second() == Some(0.0)
         && let Some(latest_note) = latest_note(migration)
     {
@@ -243,6 +249,9 @@ impl WaveBars {
 
     fn show(&mut self, migration: &v1::Migration, line: &str) {
         self.head.set_message(escape(&format!("{} {line}", migration.name)).into_owned());
+        if migration.not_returned.is_some() {
+            return self.waves.drain(..).for_each(|bar| bar.finish_and_clear());
+        }
         // There are at most 64 waves.
         while self.waves.len() < migration.waves.len() {
             let bar = ProgressBar::new(0)

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 
+use berth_core::migration::LEVEL_6_NEEDED;
 use berth_core::{
     Command, DeviceId, ItemRejection, MigrationAction, ObjectKind, ObjectPatch, Precondition, Rejection,
     TopologyEdit,
@@ -13,6 +14,18 @@ use berth_store::machine::Snapshot;
 /// At level 1, `decide` matches hub names exactly, and older nodes cannot decode a label merge or a device ID
 /// that contains `;`.
 pub(super) fn adapt(snapshot: &Snapshot, command: &mut Command) -> Result<(), Rejection> {
+    if let Command::Migration(step) = command
+        && matches!(
+            step.action,
+            MigrationAction::Return(_) | MigrationAction::SetNudge(_) | MigrationAction::Trial(_)
+        )
+        && snapshot.cluster().is_none_or(|cluster| cluster.feature_level < 6)
+    {
+        return Err(Rejection::BadMigration {
+            name: step.migration.to_string(),
+            problem: LEVEL_6_NEEDED.to_owned(),
+        });
+    }
     if let Command::CreateMigration(spec) = command
         && spec.is_source_lost
         && snapshot.cluster().is_none_or(|cluster| cluster.feature_level < 5)

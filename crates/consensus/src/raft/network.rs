@@ -70,6 +70,8 @@ pub struct PeerLinks {
     detector: DivergenceDetector,
     /// This node's security settings. The monitor updates it, and `Hello` reports it.
     pub security: Mutex<Option<berth_proto::v1::NodeSecurity>>,
+    /// The conditions that only the leader knows. The monitor updates them, and `Hello` reports them.
+    pub conditions: Mutex<Vec<berth_proto::v1::Condition>>,
     /// True while the client runtime makes no progress. The watchdog updates it, and `Hello` reports it.
     pub is_stalled: AtomicBool,
 }
@@ -143,6 +145,7 @@ impl PeerLinks {
             addresses: AddressBook::default(),
             reversions: LogReversions::default(),
             security: Mutex::default(),
+            conditions: Mutex::default(),
             is_stalled: AtomicBool::new(false),
         }
     }

@@ -259,6 +259,7 @@ impl PeerService for PeerPort {
             last_log: last_log.or(self.stored_last_log).as_ref().map(wire::position),
             clock_ms: self.clock.now_ms(),
             security: self.links.security.lock().clone(),
+            conditions: self.links.conditions.lock().clone(),
             isolated: self.links.health().is_isolated(),
             applied: detector.applied().as_ref().map(wire::position),
             sample: detector.sample_for(caller.applied_index),

@@ -88,7 +88,7 @@ fn effects(fleet: &Fleet<'_>, solver: &Solver<'_>, transfers: &Transfers) -> (u6
         }
         pairs.insert((source.hub.no, target.hub.no), counts.devices);
     }
-    let rates = Rates { quotas: fleet.quotas, per_minute: None, is_source_lost: false };
+    let rates = Rates { quotas: fleet.quotas, per_minute: None, is_source_lost: false, disconnects: false };
     let waves = estimate(fleet.topology, rates, &[pairs.values().sum()], &moves, &updates).waves;
     let costs = if is_cost_known { costs(fleet.topology, &pairs) } else { Vec::new() };
     (waves.iter().map(|wave| wave.duration_ms).sum(), costs)

@@ -134,6 +134,14 @@ impl<'v, V: View> Ledger<'v, V> {
         self.record_outcome(member.migration, device, outcome);
     }
 
+    /// Replaces the outcome of a straggler that no longer counts as unreachable.
+    pub(super) fn find_straggler(&mut self, no: MigrationNo, device: &DeviceId, outcome: MemberOutcome) {
+        if let Some(head) = self.head(no) {
+            head.outcomes.remove(outcome);
+        }
+        self.record_outcome(no, device, MemberOutcome::StragglerFound);
+    }
+
     fn record_outcome(&mut self, no: MigrationNo, device: &DeviceId, outcome: MemberOutcome) {
         let Some(head) = self.head(no) else { return };
         head.outcomes.add(outcome);

@@ -2,6 +2,7 @@
 
 mod create;
 mod members;
+mod nudge;
 mod phases;
 mod traffic;
 
@@ -12,12 +13,17 @@ use std::collections::BTreeMap;
 
 use super::DecideResult;
 use super::ledger::Ledger;
-use crate::migration::{HISTORY_MAX, Migration, MigrationChange, MigrationHead, Phase, PhaseChange};
+use crate::migration::{
+    HISTORY_MAX, Migration, MigrationChange, MigrationHead, Phase, PhaseChange, Rollback,
+};
 use crate::{
     Delta, MigrationAction, MigrationNo, MigrationStep, ObjectKind, Outcome, Proposal, Rejection, Revision,
     SoftLimit, Timestamp, View,
 };
 
+/// The problem with an action that the cluster cannot apply yet.
+pub const LEVEL_6_NEEDED: &str = "the disconnect nudge, a change of nudge and a rollback that follows the devices need \
+                                  feature level 6; upgrade all nodes and wait ten minutes";
 /// Number of initial history entries that are never evicted.
 const HISTORY_PINNED: usize = 8;
 
@@ -51,7 +57,17 @@ pub(super) fn step(
         MigrationAction::Pause => context.pause(),
         MigrationAction::Resume => context.resume(),
         MigrationAction::Cancel => context.cancel(),
-        MigrationAction::RollBack { at_once } => context.roll_back(*at_once),
+        MigrationAction::RollBack { at_once } => {
+            context.roll_back(&Rollback { at_once: *at_once, ..Rollback::default() })
+        }
+        MigrationAction::Return(_) | MigrationAction::SetNudge(_) | MigrationAction::Trial(_)
+            if view.feature_level() < 6 =>
+        {
+            Err(context.invalid(LEVEL_6_NEEDED.to_owned()))
+        }
+        MigrationAction::Return(rollback) => context.roll_back(rollback),
+        MigrationAction::SetNudge(nudge) => context.set_nudge(nudge.as_ref()),
+        MigrationAction::Trial(trial) => context.record_trial(trial),
         MigrationAction::Settle => context.settle(),
         MigrationAction::Complete { stragglers_max } => context.complete(*stragglers_max),
         MigrationAction::Finish => context.finish(),
@@ -107,6 +123,8 @@ impl<'v, V: View> StepContext<'v, V> {
 
     fn enter_with_reason(&self, draft: &mut StepDraft<'v, V>, phase: Phase, reason: &str) {
         let Some(head) = draft.ledger.head(self.no()) else { return };
+        head.confirms_returns |=
+            phase == Phase::RollingBack && head.phase != phase && self.view.feature_level() >= 6;
         head.phase = phase;
         if phase != Phase::Paused {
             (head.paused_in, head.is_frozen) = (None, false);

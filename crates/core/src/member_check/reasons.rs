@@ -16,6 +16,6 @@ pub(super) const DEFERRED: &str =
 pub(super) const DISABLED: &str =
     "its enrollment is disabled, so DPS refuses to register it; enable the enrollment";
 pub(super) const SOURCE_MAY_BE_LOST: &str = "its last registration failed; if the source hub is down, roll back and evacuate again with --source-lost";
-pub(super) const NUDGE_PENDING: &str = "it has not left the target, and its nudge has not been delivered yet";
+pub const NOT_RETURNED: &str = "lookups name the source, but DPS has not seen it there; restart the device, set a nudge with `berth migrate nudge`, or let lookups follow it with `berth migrate rollback --follow`";
 pub(super) const CANNOT_DELETE: &str =
     "DPS refuses to delete its registration record; give the scope's credential RegistrationStatusWrite";

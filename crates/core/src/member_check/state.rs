@@ -48,6 +48,8 @@ pub struct MoveState {
     pub source: HubNo,
     pub target: HubNo,
     pub is_instructed: bool,
+    /// See [`Migration::is_unreachable`].
+    pub is_unreachable: bool,
     pub is_evacuation: bool,
     pub is_source_lost: bool,
 }
@@ -64,6 +66,7 @@ impl MoveState {
             source: member.source,
             target: member.target,
             is_instructed: member.is_instructed,
+            is_unreachable: migration.is_unreachable(&member, mapping.hub?),
             is_evacuation: migration.spec.is_evacuation(),
             is_source_lost: migration.spec.is_source_lost,
         };
@@ -93,7 +96,7 @@ impl MoveState {
     }
 
     /// Returns the hub that the device may still be connected to and has to leave.
-    pub(super) fn hub_to_leave(&self) -> Option<HubNo> {
+    pub(crate) fn hub_to_leave(&self) -> Option<HubNo> {
         match self.direction {
             MoveDirection::Forward => Some(self.source),
             MoveDirection::Paused => None,
@@ -110,15 +113,15 @@ pub struct LeaderKnowledge {
     pub enrollment: Option<(CachedEnrollment, Duration)>,
     /// True if DPS has called the allocation hook for the member's scope.
     pub has_hook: bool,
-    /// True if the migration has a nudge, and no nudge to leave the target has been delivered or has used all its attempts.
-    pub owes_nudge: bool,
 }
 
 /// The leader's cached knowledge of an enrollment. It is valid for one term, epoch and destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CachedEnrollment {
-    /// The individual enrollment names the destination or uses a webhook.
+    /// The individual enrollment names the destination.
     UpToDate,
+    /// The individual enrollment uses a webhook, which may be Berth's.
+    Webhook,
     /// The device has no individual enrollment. Only the allocation hook can move it.
     Group,
     /// Berth cannot make DPS assign the destination, for this reason.

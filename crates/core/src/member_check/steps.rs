@@ -86,6 +86,8 @@ pub enum CheckAction {
     Nudge {
         hub: HubNo,
         is_charged: bool,
+        /// False if DPS may assign the same hub again. Such a device must not be disconnected.
+        is_directed: bool,
     },
     /// Check the member again after [`super::FIRST_POLL_DELAY`].
     SchedulePoll,

@@ -132,6 +132,8 @@ pub enum MemberOutcome {
     StragglerAway = 7,
     /// Mapped to the source when the migration ended, and not instructed.
     StragglerUntold = 8,
+    /// A straggler that no longer counts as unreachable: Azure has confirmed it, or it has been moved or removed.
+    StragglerFound = 9,
 }
 
 impl MemberOutcome {
@@ -145,9 +147,11 @@ impl MemberOutcome {
         Self::RolledBack,
         Self::StragglerAway,
         Self::StragglerUntold,
+        Self::StragglerFound,
     ];
 
-    pub const STRAGGLERS: &'static [Self] = &[Self::Straggler, Self::StragglerAway, Self::StragglerUntold];
+    pub const STRAGGLERS: &'static [Self] =
+        &[Self::Straggler, Self::StragglerAway, Self::StragglerUntold, Self::StragglerFound];
 
     /// Returns true if the outcome counts against the abort rule.
     pub fn is_failure(self) -> bool {
@@ -220,6 +224,11 @@ impl MemberTally {
     /// Counts the instructed members that have arrived but not settled.
     pub fn unconfirmed(&self) -> u64 {
         self.0[6]
+    }
+
+    /// Counts the instructed members that are mapped to their source and have not settled there.
+    pub fn unconfirmed_at_source(&self) -> u64 {
+        self.0[2]
     }
 
     /// Counts the members that are at the target or still instructed.

@@ -74,9 +74,7 @@ pub fn next_step_ignoring_abort(migration: &Migration, now: Timestamp) -> NextSt
                 true => NextStep::Wait,
             }
         }
-        Phase::RollingBack if migration.is_immediate_rollback() && migration.tally().at_target() > 0 => {
-            NextStep::ReturnAtOnce
-        }
+        Phase::RollingBack if migration.returning_without_evidence() > 0 => NextStep::ReturnAtOnce,
         Phase::RollingBack if !head.leaves_stragglers && migration.tally().not_returned() > 0 => {
             NextStep::Return
         }

@@ -1,7 +1,8 @@
 //! Rate limits, wave thresholds and abort rules of a migration.
 
 use super::{MemberTally, Migration, MigrationHead, Mode, Phase, SHARE_PARTS};
-use crate::Timestamp;
+use crate::disconnect::DISCONNECT_SECONDS;
+use crate::{Revision, Timestamp};
 
 /// Maximum length of a nudge's method or property name.
 pub const NUDGE_BYTES_MAX: usize = 64;
@@ -33,6 +34,29 @@ pub enum Nudge {
     Method(String),
     /// Sets this desired property. An offline device sees it when it connects.
     Property(String),
+    /// Disables the identity for this many seconds. A spec cannot have it; see [`crate::MigrationAction::SetNudge`].
+    Disconnect(u32),
+}
+
+impl Nudge {
+    /// Returns the reason why the nudge is invalid, if any.
+    pub fn problem(&self) -> Option<String> {
+        let is_name = |name: &str| {
+            (1..=NUDGE_BYTES_MAX).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic())
+        };
+        let problem = match self {
+            Self::Method(name) if !is_name(name) => "method name must have",
+            // IoT Hub does not allow these characters in twin keys.
+            Self::Property(name) if !is_name(name) || name.contains(['.', '$', '#']) => {
+                "property name must not contain `.`, `$` or `#`, and must have"
+            }
+            Self::Disconnect(seconds) if !DISCONNECT_SECONDS.contains(seconds) => {
+                return Some(format!("a disconnect of {seconds} s is out of range; use 10 s to 30 min"));
+            }
+            _ => return None,
+        };
+        Some(format!("the nudge {problem} 1 to {NUDGE_BYTES_MAX} printable ASCII characters without spaces"))
+    }
 }
 
 impl Default for Ramp {
@@ -77,6 +101,16 @@ impl std::fmt::Display for AbortBreach {
 }
 
 impl Migration {
+    /// Returns the nudge in use.
+    pub fn nudge(&self) -> Option<&Nudge> {
+        self.head.nudge.as_ref().map_or(&self.spec.ramp.nudge, |(_, nudge)| nudge).as_ref()
+    }
+
+    /// Returns the revision at which the nudge was last replaced, if any. Each replacement restarts the nudges.
+    pub fn nudge_revision(&self) -> Option<Revision> {
+        self.head.nudge.as_ref().map(|(revision, _)| *revision)
+    }
+
     /// Counts the active members of released waves.
     pub fn released_tally(&self) -> MemberTally {
         let released = self.waves.iter().take(usize::from(self.head.released));

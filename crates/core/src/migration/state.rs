@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Member, MemberOutcome, MemberTally, Members, MigrationSpec, Mode, MoveKind, TrafficState};
+use super::{
+    Member, MemberOutcome, MemberTally, Members, MigrationSpec, Mode, MoveKind, Nudge, TrafficState,
+};
+use crate::disconnect::Trial;
 use crate::{
     ChunkNo, DeviceId, Hub, HubNo, Mapping, MigrationNo, PlaceState, Revision, RouteKey, StampNo, Timestamp,
     Topology, WaveNo,
@@ -108,14 +111,14 @@ impl std::fmt::Display for Phase {
 
 /// Counts of former members, in the order of [`MemberOutcome::ALL`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct OutcomeCounts([u64; 9]);
+pub struct OutcomeCounts([u64; 10]);
 
 impl OutcomeCounts {
-    pub fn from_counts(counts: [u64; 9]) -> Self {
+    pub fn from_counts(counts: [u64; 10]) -> Self {
         Self(counts)
     }
 
-    pub fn counts(&self) -> [u64; 9] {
+    pub fn counts(&self) -> [u64; 10] {
         self.0
     }
 
@@ -130,6 +133,12 @@ impl OutcomeCounts {
     pub fn add(&mut self, outcome: MemberOutcome) {
         if let Some(count) = self.0.get_mut(outcome as usize) {
             *count = count.saturating_add(1);
+        }
+    }
+
+    pub(crate) fn remove(&mut self, outcome: MemberOutcome) {
+        if let Some(count) = self.0.get_mut(outcome as usize) {
+            *count = count.saturating_sub(1);
         }
     }
 
@@ -174,6 +183,14 @@ pub struct MigrationHead {
     pub returns_at_once: bool,
     /// The rollback also finalizes members that have not returned.
     pub leaves_stragglers: bool,
+    /// Each mapping returns with its device, even after a cut-over or an immediate rollback.
+    pub follows_devices: bool,
+    /// The rollback began at feature level 6 or later, so it ends only when Azure has confirmed each return.
+    pub confirms_returns: bool,
+    /// The nudge that replaces the spec's, with the revision of that change.
+    pub nudge: Option<(Revision, Option<Nudge>)>,
+    /// Set once the migration has had the disconnect nudge.
+    pub trial: Option<Trial>,
     /// Key of the next history entry.
     pub next_history_key: u32,
 }
@@ -200,6 +217,10 @@ impl MigrationHead {
             traffic: Vec::new(),
             returns_at_once: false,
             leaves_stragglers: false,
+            follows_devices: false,
+            confirms_returns: false,
+            nudge: None,
+            trial: None,
             next_history_key: 0,
         }
     }
@@ -297,14 +318,13 @@ impl Migration {
         self.history.values().next_back().map_or(self.head.revision, |change| change.revision)
     }
 
-    pub fn is_all_released(&self) -> bool {
-        usize::from(self.head.released) == self.waves.len()
+    /// Returns the time at which the migration ended, if it has.
+    pub fn ended_at(&self) -> Option<Timestamp> {
+        self.history.values().next_back().filter(|_| self.head.phase.is_terminal()).map(|change| change.at)
     }
 
-    /// Returns true during a rollback that changes lookups first, wherever the devices are.
-    pub fn is_immediate_rollback(&self) -> bool {
-        self.head.phase == Phase::RollingBack
-            && (self.head.returns_at_once || self.spec.mode == Mode::CutOver)
+    pub fn is_all_released(&self) -> bool {
+        usize::from(self.head.released) == self.waves.len()
     }
 
     /// Returns true if members of unreleased waves can still be recorded as instructed or arrived.

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 
 use super::messages::{format_count, format_duration, pluralize};
 use super::{CostChange, LimitKind, LimitOwner, PLAN_LIMITS_MAX, PlannedLimit, PlannedWave};
+use crate::disconnect::CALLS_PER_DISCONNECT;
 use crate::limits::{
-    DPS_BULK_ENROLLMENTS_MAX, QuotaConfig, hub_connection_limit, hub_units, unit_registry_limit,
+    DPS_BULK_ENROLLMENTS_MAX, HUB_PERCENT, QuotaConfig, hub_connection_limit, hub_units, unit_registry_limit,
 };
 use crate::{Hub, HubNo, Scope, ScopeNo, Tier, Topology, WaveNo};
 
@@ -37,6 +38,7 @@ pub(crate) struct Rates<'a> {
     /// The migration's own limit, in devices.
     pub(crate) per_minute: Option<u32>,
     pub(crate) is_source_lost: bool,
+    pub(crate) disconnects: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,6 +48,7 @@ enum LimitKey {
     Registrations(ScopeNo),
     Arrivals(HubNo),
     Departures(HubNo),
+    Disconnects(HubNo),
     Connections(HubNo),
     Rate,
 }
@@ -76,6 +79,9 @@ pub(crate) fn estimate(
     for (&(wave, source, target), counts) in moves {
         if !rates.is_source_lost {
             add(LimitKey::Departures(source), wave, counts.enrollment_updates);
+        }
+        if rates.disconnects {
+            add(LimitKey::Disconnects(source), wave, counts.enrollment_updates);
         }
         add(LimitKey::Arrivals(target), wave, counts.enrollment_updates);
         add(LimitKey::Connections(target), wave, counts.devices);
@@ -150,6 +156,7 @@ impl LimitKey {
             Self::Arrivals(no) | Self::Departures(no) => {
                 at_hub(no, LimitKind::HubRegistry, QuotaConfig::hub_registry)
             }
+            Self::Disconnects(no) => at_hub(no, LimitKind::HubRegistry, QuotaConfig::registry_budget),
             Self::Connections(no) => at_hub(no, LimitKind::HubConnections, |quotas, hub| {
                 hub_connection_limit(hub).saturating_mul(60 * quotas.hub_factor(hub))
             }),
@@ -170,6 +177,7 @@ impl LimitKey {
                 dps_operations_for(devices).saturating_add(devices.saturating_mul(RECORD_OPERATIONS))
             }
             Self::Share(_) | Self::Quota(_) => dps_operations_for(devices),
+            Self::Disconnects(_) => devices.saturating_mul(CALLS_PER_DISCONNECT),
             Self::Registrations(_)
             | Self::Arrivals(_)
             | Self::Departures(_)
@@ -244,6 +252,18 @@ impl LimitKey {
                     format!("{}{per_minute} a minute: {duration}", rate.unwrap_or_default()),
                 ]
             }
+            Self::Disconnects(no) => vec![
+                format!(
+                    "{count} disconnects × {CALLS_PER_DISCONNECT} (read, disable, enable) = {units} registry operations"
+                ),
+                format!(
+                    "{HUB_PERCENT} % of the hub's quota, Berth's share, = {per_minute} a minute: {duration}"
+                ),
+                format!(
+                    "an IoT Edge device also needs a query, which limits those to {} a minute",
+                    format_count(hub(no).map_or(0, |hub| rates.quotas.query_budget(hub)))
+                ),
+            ],
             Self::Connections(no) => {
                 let rate = hub(no).map(|hub| {
                     let (units, raised) = (hub_units(hub), raised(hub));

@@ -95,9 +95,12 @@ impl Plan {
         azure: &AzureFindings,
     ) -> Vec<String> {
         let mut notes = vec![
-            "each device gets its enrollment's initial twin; its current tags and properties are not copied"
+            "each device gets its enrollment's initial twin, or keeps a twin that the target already has; its current \
+             tags and properties are not copied"
                 .to_owned(),
-            "each device's old identity stays on the lost hub; delete it when that hub returns".to_owned(),
+            "each device's old identity and twin stay on the lost hub; when that hub returns, save the twins before \
+             you move the devices back or delete those identities"
+                .to_owned(),
         ];
         if !azure.hubs_up.is_empty() {
             notes.push(format!(

@@ -1,7 +1,7 @@
 //! Resolves drift at an operator's request.
 
 use super::{Drift, DriftClass};
-use crate::{Assign, DeviceId, EvidenceSource, Mapping, Origin, Precondition};
+use crate::{Assign, DeviceId, EvidenceSource, Mapping, Origin, Precondition, Status};
 
 impl Drift {
     /// Returns true if the directory can copy Azure's state.
@@ -9,6 +9,11 @@ impl Drift {
         let is_representable =
             matches!(self.class, DriftClass::WrongHub | DriftClass::Pending | DriftClass::Disabled);
         is_representable && self.theirs.status.is_some()
+    }
+
+    /// Returns true if DPS has assigned the device to another hub than lookups return.
+    pub fn is_elsewhere(&self) -> bool {
+        self.is_enforceable() && self.theirs.status == Some(Status::Assigned)
     }
 
     /// Returns true if updating the enrollment to the directory's hub can resolve the drift.

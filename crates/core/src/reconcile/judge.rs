@@ -72,7 +72,10 @@ impl KnownDevice<'_> {
         let dps_hub =
             self.topology.resolve_hub(hub).map(|hub| hub.no).filter(|_| device == self.input.device)?;
         match move_kind {
-            MoveKind::CutOver => None,
+            // A rollback waits only for instructed members.
+            MoveKind::CutOver => {
+                (dps_hub == member.target && !member.is_instructed).then_some(MemberEvent::Instructed)
+            }
             _ if self.mapping.hub == Some(dps_hub) => None,
             _ if dps_hub == member.target => Some(MemberEvent::Arrived),
             MoveKind::Return if dps_hub == member.source => Some(MemberEvent::Returned),
@@ -167,16 +170,12 @@ impl KnownDevice<'_> {
             }
             Some(ObservedIdentity::Disabled) => self.write(None, Status::Disabled, evidence),
             // The mapping already reflects the disabled enrollment.
-            Some(ObservedIdentity::Enabled)
-                if enrollment_disabled && self.mapping.status == Status::Disabled =>
-            {
+            Some(_) if enrollment_disabled && self.mapping.status == Status::Disabled => {
                 self.negative(NoHubReason::Disabled, NEGATIVE_TTL_MS)
             }
-            Some(ObservedIdentity::Enabled) if enrollment_disabled => {
-                self.drift(DriftClass::Disabled, None, Some(Status::Disabled))
-            }
-            Some(ObservedIdentity::Enabled) if self.mapping.status == Status::Assigned => Verdict::Confirmed,
-            Some(ObservedIdentity::Enabled) => self.write(None, Status::Assigned, evidence),
+            Some(_) if enrollment_disabled => self.drift(DriftClass::Disabled, None, Some(Status::Disabled)),
+            Some(_) if self.mapping.status == Status::Assigned => Verdict::Confirmed,
+            Some(_) => self.write(None, Status::Assigned, evidence),
         }
     }
 

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use berth_core::disconnect::Trial;
+use berth_core::migration::Rollback;
 use berth_core::migration::TrafficStep;
 use berth_core::secret::redact;
 use berth_core::{
@@ -12,7 +14,7 @@ use berth_proto::convert::{labels_message, migration_name};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use super::migration::{describe_endpoint, describe_spec, describe_traffic_update};
+use super::migration::{describe_endpoint, describe_nudge, describe_spec, describe_traffic_update};
 
 /// A change and the objects that it affects.
 pub(super) struct Subject<'a> {
@@ -237,6 +239,20 @@ fn describe_step<'a>(step: &'a MigrationStep) -> Subject<'a> {
         MigrationAction::Forget => subject("migration.forget", json!({})),
         MigrationAction::Traffic(update) => subject("migration.traffic", describe_traffic_update(update)),
         MigrationAction::Remark => subject("migration.remark", json!({})),
+        MigrationAction::Return(Rollback { at_once, follows, nudge }) => {
+            let details =
+                json!({ "at_once": at_once, "follow": follows, "nudge": describe_nudge(nudge.as_ref()) });
+            subject("migration.roll_back", details)
+        }
+        MigrationAction::SetNudge(nudge) => {
+            subject("migration.nudge", json!({ "nudge": describe_nudge(nudge.as_ref()) }))
+        }
+        MigrationAction::Trial(Trial::Running { device, .. }) => {
+            subject("migration.trial", json!({ "device": device.as_str() }))
+        }
+        MigrationAction::Trial(trial) => {
+            subject("migration.trial", json!({ "passed": *trial == Trial::Passed }))
+        }
     }
 }
 

@@ -90,11 +90,20 @@ fn describe_ramp(Ramp { per_minute, ready_parts, abort, nudge }: &Ramp) -> Value
         })
     });
     let (method, property) = match nudge {
-        None => (None, None),
+        None | Some(Nudge::Disconnect(_)) => (None, None),
         Some(Nudge::Method(name)) => (Some(name), None),
         Some(Nudge::Property(name)) => (None, Some(name)),
     };
     json!({ "rate": per_minute, "ready": percent(*ready_parts), "abort": abort, "nudge": method, "nudge_property": property })
+}
+
+pub(super) fn describe_nudge(nudge: Option<&Nudge>) -> Value {
+    match nudge {
+        None => Value::Null,
+        Some(Nudge::Method(name)) => json!({ "method": name }),
+        Some(Nudge::Property(name)) => json!({ "property": name }),
+        Some(Nudge::Disconnect(seconds)) => json!({ "disconnect_seconds": seconds }),
+    }
 }
 
 fn percent(parts: u16) -> String {

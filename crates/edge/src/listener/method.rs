@@ -234,7 +234,9 @@ fn classify(service: &str, method: &str) -> CallClass {
         ("DoctorService", _) => CallClass::Admin,
         ("DeviceService", "List" | "Import" | "Export") => CallClass::Bulk,
         ("MigrationService", "PlanMigration" | "StageMigration" | "ListMembers") => CallClass::Bulk,
-        ("FleetService", _) => CallClass::Bulk,
+        ("FleetService", _) | ("MoveService", "PlanWithNudge") => CallClass::Bulk,
+        ("MoveService", "PlanRollback") => CallClass::Lookups,
+        ("MoveService", _) => CallClass::Writes,
         ("ClusterService", "Backup") => CallClass::Backup,
         ("ClusterService", _) => CallClass::Admin,
         ("DeviceService" | "TopologyService" | "ReconcileService" | "MigrationService", read)

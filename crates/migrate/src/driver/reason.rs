@@ -56,10 +56,9 @@ fn shortfall(migration: &Migration) -> Option<String> {
             (missing > 0)
                 .then(|| format!("{missing} of {} members are stragglers or have left", head.population))
         }
-        Phase::RollingBack
-            if head.released > 0 && (migration.spec.mode == Mode::CutOver || head.returns_at_once) =>
-        {
-            Some("lookups switched back, but Azure has not confirmed that the devices returned".to_owned())
+        Phase::RollingBack => {
+            let missing = head.outcomes.stragglers();
+            (missing > 0).then(|| format!("{missing} of {} members have not returned", head.population))
         }
         _ => None,
     }

@@ -1,4 +1,4 @@
-//! Resets mappings that no flip returns in an immediate rollback. This step neither calls Azure nor waits for it.
+//! Resets mappings that no flip returns, and that need no evidence. This step neither calls Azure nor waits for it.
 
 use berth_core::{EvidenceSource, MemberEvent, MemberUpdate, MigrationAction, MigrationNo};
 use berth_store::machine::RowDamage;
@@ -11,11 +11,13 @@ impl Driver {
     /// Maps the next chunk's arrived members back to their source. Wraps around after the last chunk.
     pub(super) async fn reset_mappings(&mut self, no: MigrationNo) -> StepOutcome {
         let snapshot = self.directory.newest();
-        let chunks = snapshot.migrations().get(no).map_or(0, |migration| migration.head.chunks);
+        let Some(migration) = snapshot.migrations().get(no) else { return StepOutcome::Idle };
+        let chunks = migration.head.chunks;
         let chunk = self.next_chunks.get(&no).copied().filter(|chunk| *chunk < chunks).unwrap_or(0);
         self.next_chunks.insert(no, chunk + 1);
         let arrived = |row: Result<MemberRow, RowDamage>| match row {
             Ok(row) if row.mapping.hub != Some(row.member.target) => None,
+            Ok(row) if !migration.returns_without_evidence(&row.member) => None,
             Ok(row) => Some(Ok((row.device, row.mapping.epoch))),
             Err(damage) => Some(Err(damage)),
         };

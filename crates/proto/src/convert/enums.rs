@@ -66,6 +66,7 @@ pub fn outcome_message(outcome: MemberOutcome) -> (v1::MemberOutcome, v1::Stragg
         MemberOutcome::Straggler => (Outcome::Straggler, Reason::NotAgreed),
         MemberOutcome::StragglerAway => (Outcome::Straggler, Reason::NotCome),
         MemberOutcome::StragglerUntold => (Outcome::Straggler, Reason::NotTold),
+        MemberOutcome::StragglerFound => (Outcome::Straggler, Reason::Unspecified),
         MemberOutcome::Diverted => (Outcome::Diverted, Reason::Unspecified),
         MemberOutcome::ChangedElsewhere => (Outcome::ChangedElsewhere, Reason::Unspecified),
         MemberOutcome::Removed => (Outcome::Removed, Reason::Unspecified),

@@ -26,7 +26,7 @@ use super::enums::{
 };
 use super::{Violations, duration_message, labels_from, labels_message};
 use crate::error::ApiError;
-use crate::nudge::{nudge_from_names, nudge_names};
+use crate::nudge::{nudge_from_parts, nudge_parts};
 use crate::v1;
 use crate::v1::migration_place::Place;
 use crate::v1::migration_spec::Population as PopulationMessage;
@@ -121,7 +121,7 @@ pub fn evacuation_from(request: &v1::EvacuateRequest) -> Result<MigrationSpec, A
     if !request.nudge_method.is_empty() && !request.nudge_property.is_empty() {
         v.add("nudge_property", "cannot be combined with nudge_method; set one of them");
     }
-    let nudge = nudge_from_names(request.nudge_method.clone(), request.nudge_property.clone());
+    let nudge = nudge_from_parts(request.nudge_method.clone(), request.nudge_property.clone(), 0);
     violations.finish()?;
     let (Some(source), Some(target), Some(routes), Some(traffic), Some(name)) =
         (source, target, routes, traffic, name)
@@ -173,7 +173,7 @@ fn ramp_from(violations: &mut Violations, message: Option<v1::MigrationRamp>) ->
             Some(abort) => Some(abort?),
             None => None,
         },
-        nudge: nudge_from_names(message.nudge_method, message.nudge_property),
+        nudge: nudge_from_parts(message.nudge_method, message.nudge_property, 0),
     })
 }
 
@@ -213,7 +213,7 @@ pub fn ramp_message(ramp: &Ramp) -> v1::MigrationRamp {
         late_after: rule.late.map(|(_, seconds)| duration_message(Duration::from_secs(seconds.into()))),
         roll_back: rule.rolls_back,
     });
-    let (nudge_method, nudge_property) = nudge_names(ramp.nudge.as_ref());
+    let (nudge_method, nudge_property, _) = nudge_parts(ramp.nudge.as_ref());
     v1::MigrationRamp {
         devices_per_minute: ramp.per_minute.unwrap_or(0),
         ready_basis_points: Some(ramp.ready_parts.into()),
@@ -380,10 +380,18 @@ pub fn migration_message(topology: &Topology, migration: &Migration) -> v1::Migr
         stamp: topology.stamp(*stamp).map(|stamp| stamp.name.to_string()).unwrap_or_default(),
     };
     let waves = migration.waves.iter().zip(&spec.waves).zip(0u16..);
+    let disconnect_seconds = nudge_parts(migration.nudge()).2;
+    let ramp =
+        Ramp { nudge: migration.nudge().filter(|_| disconnect_seconds == 0).cloned(), ..spec.ramp.clone() };
+    let shows_returns = head.phase == Phase::RollingBack
+        || head.phase == Phase::RolledBack && (head.confirms_returns || !migration.has_switched_lookups());
     v1::Migration {
         name: migration_name(head.no),
         display_name: spec.name.clone(),
-        spec: Some(migration_spec_message(spec)),
+        spec: Some(v1::MigrationSpec {
+            ramp: (ramp != Ramp::default()).then(|| ramp_message(&ramp)),
+            ..migration_spec_message(spec)
+        }),
         phase: phase_message(head.phase) as i32,
         paused_in: head.paused_in.map_or(0, |phase| phase_message(phase) as i32),
         population: head.population,
@@ -395,13 +403,18 @@ pub fn migration_message(topology: &Topology, migration: &Migration) -> v1::Migr
         chunks: head.chunks,
         folded_chunks: head.finalized_chunks,
         turned_routes: head.switched_routes.iter().map(route_message).collect(),
-        returns_at_once: head.returns_at_once,
+        returns_at_once: head.returns_at_once && !head.follows_devices,
         leaves_stragglers: head.leaves_stragglers,
         history: migration.history.values().map(phase_change_message).collect(),
         next_steps: next_steps(migration).iter().map(|action| *action as i32).collect(),
         revision: head.revision.0,
         traffic: traffic_messages(migration),
         without_lever: head.without_lever,
+        unreachable: migration.unreachable(topology),
+        not_returned: (shows_returns && topology.has_dps())
+            .then(|| migration.tally().not_returned() + head.outcomes.stragglers()),
+        follows_devices: head.follows_devices,
+        disconnect_seconds,
     }
 }
 

@@ -1,11 +1,13 @@
 //! The stored form of migrations, except their member lists: a format byte, then a protobuf message.
 
+use berth_core::disconnect::Trial;
 use berth_core::migration::{
-    AbortRule, MemberOutcome, MemberTally, Members, MigrationHead, MigrationSpec, Mode, OutcomeCounts,
+    AbortRule, MemberOutcome, MemberTally, Members, MigrationHead, MigrationSpec, Mode, Nudge, OutcomeCounts,
     PairCounts, Phase, PhaseChange, Population, Ramp, Selector, Target, WaveSize, WaveState,
 };
 use berth_core::{
-    HubName, MigrationNo, Revision, RouteKey, ScopeName, StampName, StampNo, Status, Timestamp,
+    DeviceId, HubName, HubNo, MigrationNo, Revision, RouteKey, ScopeName, StampName, StampNo, Status,
+    Timestamp,
 };
 
 use super::object::{FORMAT, core_labels, decode_enum, decode_versioned, disk_labels, encode_versioned};
@@ -14,10 +16,10 @@ use super::{CodecError, or_invalid};
 use crate::internal::disk_place::Place;
 use crate::internal::disk_wave_size::Size;
 use crate::internal::{
-    DiskMembers, DiskMigrationHead, DiskMigrationSpec, DiskPhaseChange, DiskPlace, DiskRamp, DiskSelector,
-    DiskTriple, DiskTurnedRoute, DiskWaveSize, DiskWaveState,
+    DiskMembers, DiskMigrationHead, DiskMigrationSpec, DiskNudge, DiskPhaseChange, DiskPlace, DiskRamp,
+    DiskSelector, DiskTrial, DiskTriple, DiskTurnedRoute, DiskWaveSize, DiskWaveState,
 };
-use crate::nudge::{nudge_from_names, nudge_names};
+use crate::nudge::{nudge_from_parts, nudge_parts};
 
 pub fn encode_migration_spec(spec: &MigrationSpec) -> Vec<u8> {
     let target = match &spec.target {
@@ -79,7 +81,7 @@ pub fn decode_migration_spec(bytes: &[u8]) -> Result<MigrationSpec, CodecError> 
 
 fn disk_ramp(ramp: &Ramp) -> DiskRamp {
     let late = ramp.abort.and_then(|rule| rule.late);
-    let (method, property) = nudge_names(ramp.nudge.as_ref());
+    let (method, property, _) = nudge_parts(ramp.nudge.as_ref());
     DiskRamp {
         per_minute: ramp.per_minute,
         ready_parts: ramp.ready_parts.into(),
@@ -102,7 +104,35 @@ fn core_ramp(type_name: &'static str, disk: DiskRamp) -> Result<Ramp, CodecError
         per_minute: disk.per_minute,
         ready_parts: parts(disk.ready_parts)?,
         abort: disk.has_abort.then_some(abort),
-        nudge: nudge_from_names(disk.nudge, disk.nudge_property),
+        nudge: nudge_from_parts(disk.nudge, disk.nudge_property, 0),
+    })
+}
+
+pub(super) fn disk_nudge(nudge: Option<&Nudge>) -> DiskNudge {
+    let (method, property, disconnect_seconds) = nudge_parts(nudge);
+    DiskNudge { method, property, disconnect_seconds }
+}
+
+pub(super) fn core_nudge(disk: DiskNudge) -> Option<Nudge> {
+    nudge_from_parts(disk.method, disk.property, disk.disconnect_seconds)
+}
+
+pub(super) fn disk_trial(trial: &Trial) -> DiskTrial {
+    match trial {
+        Trial::Running { device, to } => {
+            DiskTrial { device: device.to_string(), to: to.0, has_passed: false }
+        }
+        other => DiskTrial { has_passed: *other == Trial::Passed, ..DiskTrial::default() },
+    }
+}
+
+pub(super) fn core_trial(type_name: &'static str, disk: &DiskTrial) -> Result<Trial, CodecError> {
+    Ok(match disk.device.as_str() {
+        _ if disk.has_passed => Trial::Passed,
+        "" => Trial::Pending,
+        device => {
+            Trial::Running { device: or_invalid(type_name, DeviceId::parse(device))?, to: HubNo(disk.to) }
+        }
     })
 }
 
@@ -151,6 +181,9 @@ fn core_wave_size(type_name: &'static str, disk: DiskWaveSize) -> Result<WaveSiz
 pub fn encode_migration_head(head: &MigrationHead) -> Vec<u8> {
     let disk_route =
         |(key, stamp): &(RouteKey, StampNo)| DiskTurnedRoute { key: key.to_string(), stamp: stamp.0 };
+    let mut outcomes = head.outcomes.counts().to_vec();
+    // Feature level 6 added the last outcome. Without it, the row must equal that of an older node.
+    outcomes.pop_if(|found| *found == 0);
     encode_versioned(&DiskMigrationHead {
         no: head.no.0,
         phase: u32::from(head.phase as u8),
@@ -161,10 +194,15 @@ pub fn encode_migration_head(head: &MigrationHead) -> Vec<u8> {
         chunks: head.chunks,
         folded: head.finalized_chunks,
         population: head.population,
-        outcomes: head.outcomes.counts().to_vec(),
+        outcomes,
         turned: head.switched_routes.iter().map(disk_route).collect(),
         returns_at_once: head.returns_at_once,
         leaves_stragglers: head.leaves_stragglers,
+        follows_devices: head.follows_devices,
+        confirms_returns: head.confirms_returns,
+        nudge_revision: head.nudge.as_ref().map(|(revision, _)| revision.0),
+        nudge: head.nudge.as_ref().map(|(_, nudge)| disk_nudge(nudge.as_ref())),
+        trial: head.trial.as_ref().map(disk_trial),
         next_change: head.next_history_key,
         without_lever: head.without_lever,
         excused: head.failed_at_resume,
@@ -211,6 +249,10 @@ pub fn decode_migration_head(bytes: &[u8]) -> Result<MigrationHead, CodecError> 
             .collect::<Result<_, _>>()?,
         returns_at_once: disk.returns_at_once,
         leaves_stragglers: disk.leaves_stragglers,
+        follows_devices: disk.follows_devices,
+        confirms_returns: disk.confirms_returns,
+        nudge: disk.nudge_revision.map(|revision| (Revision(revision), disk.nudge.and_then(core_nudge))),
+        trial: disk.trial.map(|trial| core_trial(TYPE_NAME, &trial)).transpose()?,
         next_history_key: disk.next_change,
     })
 }

@@ -16,6 +16,7 @@
 //! ```
 //! Any other action is a protobuf message.
 
+use berth_core::migration::Rollback;
 use berth_core::{
     BATCH_DEVICES_MAX, ChunkNo, DeviceId, Epoch, EvidenceSource, HubName, MemberEvent, MemberUpdate,
     MigrationAction, MigrationNo, MigrationStep, Revision, StageChunk, WaveNo,
@@ -23,10 +24,11 @@ use berth_core::{
 use prost::Message;
 
 use super::members::{MemberReader, MemberWriter};
+use super::migration::{core_nudge, core_trial, disk_nudge, disk_trial};
 use super::traffic::{core_traffic_update, disk_traffic_update};
 use super::{ByteReader, CodecError, or_invalid, put_short_text, put_varint};
 use crate::internal::disk_migration_verb::Verb as DiskVerb;
-use crate::internal::{DiskFold, DiskMigrationVerb};
+use crate::internal::{DiskFold, DiskMigrationVerb, DiskRollback};
 
 const TYPE_NAME: &str = "migration step";
 const FORM_STAGE: u8 = 1;
@@ -157,6 +159,15 @@ fn disk_action(action: &MigrationAction) -> Option<DiskVerb> {
         MigrationAction::Forget => DiskVerb::Forget(true),
         MigrationAction::Traffic(update) => DiskVerb::Traffic(disk_traffic_update(update)),
         MigrationAction::Remark => DiskVerb::Remark(true),
+        MigrationAction::Return(Rollback { at_once, follows, nudge }) => {
+            DiskVerb::ReturnMembers(DiskRollback {
+                at_once: *at_once,
+                follows: *follows,
+                nudge: Some(disk_nudge(nudge.as_ref())),
+            })
+        }
+        MigrationAction::SetNudge(nudge) => DiskVerb::Nudge(disk_nudge(nudge.as_ref())),
+        MigrationAction::Trial(trial) => DiskVerb::Trial(disk_trial(trial)),
         MigrationAction::Stage(_) | MigrationAction::UpdateMembers(_) => return None,
     })
 }
@@ -182,5 +193,10 @@ fn core_action(message: DiskMigrationVerb) -> Result<MigrationAction, CodecError
         DiskVerb::Forget(_) => MigrationAction::Forget,
         DiskVerb::Traffic(update) => MigrationAction::Traffic(core_traffic_update(TYPE_NAME, update)?),
         DiskVerb::Remark(_) => MigrationAction::Remark,
+        DiskVerb::ReturnMembers(DiskRollback { at_once, follows, nudge }) => {
+            MigrationAction::Return(Rollback { at_once, follows, nudge: nudge.and_then(core_nudge) })
+        }
+        DiskVerb::Nudge(nudge) => MigrationAction::SetNudge(core_nudge(nudge)),
+        DiskVerb::Trial(trial) => MigrationAction::Trial(core_trial(TYPE_NAME, &trial)?),
     })
 }

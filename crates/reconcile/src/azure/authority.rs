@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use berth_azure::AzureError;
 use berth_azure::dps::{AttestationKind, IndividualEnrollment, RegistrationState};
+use berth_azure::{AzureError, hub};
 use berth_consensus::fence::{FenceError, WritePermit};
 use berth_core::member_check::EnrollmentPolicy;
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
@@ -122,6 +122,11 @@ pub trait Authority: Send + Sync + 'static {
         within: Duration,
     ) -> AuthorityFuture<'a, ()> {
         unsupported("twins")
+    }
+
+    /// Returns a client for the calls of the disconnect nudge, which need whole identities. It makes no call itself.
+    fn hub_service<'a>(&'a self, hub: &'a HubName) -> AuthorityFuture<'a, hub::Service> {
+        unsupported("disconnects")
     }
 
     /// Returns the number of pending cloud-to-device messages, if the hub has the device and reports it.
@@ -279,5 +284,13 @@ pub fn classify_error(error: AzureError) -> AuthorityError {
         | AzureError::Connect { .. }
         | AzureError::Broken { .. } => AuthorityError::Unavailable(problem),
         _ => AuthorityError::InvalidResponse(problem),
+    }
+}
+
+pub fn observe_identity(identity: &hub::Identity) -> ObservedIdentity {
+    match identity.status_reason.as_deref() {
+        Some(hub::MOVE_MARKER) => ObservedIdentity::Marked,
+        _ if identity.is_enabled() => ObservedIdentity::Enabled,
+        _ => ObservedIdentity::Disabled,
     }
 }

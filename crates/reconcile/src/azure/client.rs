@@ -22,7 +22,7 @@ use serde_json::Value;
 
 use super::authority::{
     Authority, AuthorityError, AuthorityFuture, EnrollmentRecord, MayWrite, RegistrationRecord,
-    SkippedWrites, WriteMethod, classify_error,
+    SkippedWrites, WriteMethod, classify_error, observe_identity,
 };
 use super::enrollment_writer::{EnrollmentWriter, listed_hubs};
 use super::listing::{Cursor, EnrollmentRow, IdentityRow, Listing, PAGE_ROWS, RegistrationRow};
@@ -160,12 +160,15 @@ impl Authority for AzureAuthority {
             let azure_id = id::DeviceId::new(device.as_str())
                 .map_err(|e| AuthorityError::InvalidResponse(e.to_string()))?;
             match self.hub(hub).await?.identity(&azure_id).await {
-                Ok(identity) if identity.is_enabled() => Ok(ObservedIdentity::Enabled),
-                Ok(_) => Ok(ObservedIdentity::Disabled),
+                Ok(identity) => Ok(observe_identity(&identity)),
                 Err(error) if error.is_missing(Missing::Device) => Ok(ObservedIdentity::Missing),
                 Err(error) => Err(classify_error(error)),
             }
         })
+    }
+
+    fn hub_service<'a>(&'a self, hub: &'a HubName) -> AuthorityFuture<'a, hub::Service> {
+        Box::pin(self.hub(hub))
     }
 
     fn pending_messages<'a>(
@@ -438,7 +441,7 @@ fn enrollment_policy(enrollment: &IndividualEnrollment) -> EnrollmentPolicy {
 }
 
 /// Builds the query for the page at `cursor`.
-fn page_query(text: &str, cursor: Option<&Cursor>) -> Result<Query, AuthorityError> {
+pub(crate) fn page_query(text: &str, cursor: Option<&Cursor>) -> Result<Query, AuthorityError> {
     let query = Query::new(text).page_items(PAGE_ROWS).pages_max(1);
     let Some(Cursor(token)) = cursor else { return Ok(query) };
     let next = Continuation::new(token)
@@ -447,7 +450,7 @@ fn page_query(text: &str, cursor: Option<&Cursor>) -> Result<Query, AuthorityErr
 }
 
 /// Reads only the first page, because each page costs a request.
-async fn first_page<T, R>(
+pub(crate) async fn first_page<T, R>(
     pages: impl Stream<Item = Result<Page<T>, AzureError>>,
     read: impl Fn(&T) -> Option<R>,
 ) -> Result<Listing<R>, AuthorityError> {

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_core::member_check::{CheckObservation, PollResult};
+use berth_core::member_check::{CheckObservation, NOT_RETURNED, PollResult};
 use berth_core::reconcile::{VerifyTrigger, judge_member_enrollment};
 use berth_core::{DeviceId, Epoch, HubNo};
 use tokio::time::Instant;
@@ -138,10 +138,14 @@ impl Reconciler {
     pub fn blocked_reasons(&self, members: &[(DeviceId, Epoch)]) -> Vec<Option<Arc<str>>> {
         let now_ms = self.clock.now_ms();
         let reasons = self.with_current_term(|state| {
-            let reason = |(device, epoch): &(DeviceId, Epoch)| match state.blocked.get(device, *epoch, now_ms)
-            {
-                Some((reason, _)) => Some(reason),
-                None => state.nudged.get(device, *epoch, now_ms)?.0.failure.map(Arc::from),
+            let reason = |(device, epoch): &(DeviceId, Epoch)| {
+                let failure = || state.nudged.get(device, *epoch, now_ms)?.0.failure.map(Arc::from);
+                match state.blocked.get(device, *epoch, now_ms) {
+                    // A failed nudge is the cause of this one.
+                    Some((reason, _)) if *reason == *NOT_RETURNED => failure().or(Some(reason)),
+                    Some((reason, _)) => Some(reason),
+                    None => failure(),
+                }
             };
             members.iter().map(reason).collect()
         });

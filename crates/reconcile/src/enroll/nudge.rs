@@ -1,4 +1,4 @@
-//! Nudges: asks a device to register again, through a direct method or a desired property.
+//! Nudges: asks a device to register again, through a direct method, a desired property or a disconnect.
 //!
 //! A nudge often fails for a moment, because DPS assigns a device to a hub before the device connects to it. The first
 //! nudge is therefore retried within seconds. Later nudges follow a slow schedule that suits offline devices.
@@ -6,14 +6,13 @@
 use std::time::Duration;
 
 use berth_core::migration::Nudge;
-use berth_core::{DeviceId, Epoch, HubNo, MigrationNo};
 use tokio::sync::Semaphore;
 
 use crate::outcome::FailureCause;
 use crate::reconciler::Reconciler;
 use crate::state::TermState;
 use crate::state::budget::BudgetKey;
-use crate::state::nudges::{NUDGES_PER_MOVE_MAX, NudgeHistory};
+use crate::state::nudges::{NUDGES_PER_MOVE_MAX, NudgeHistory, NudgeRequest};
 
 const OPERATION: &str = "nudge device";
 /// Delays before the delivery attempts of one nudge, in seconds.
@@ -25,22 +24,6 @@ const HISTORY_TTL_MS: u64 = 30 * 86_400_000;
 const NOT_DELIVERED: &str = "the last nudge failed: the device is offline or rejected it; check the device";
 const HUB_UNAVAILABLE: &str = "the last nudge failed: the hub or the device did not answer";
 const NO_CREDENTIAL: &str = "the last nudge failed: the hub credential is missing or lacks ServiceConnect; check azure.hub_credentials";
-
-/// A request to nudge one member of a migration.
-#[derive(Debug)]
-pub struct NudgeRequest {
-    pub migration: MigrationNo,
-    pub device: DeviceId,
-    /// The mapping's epoch. The nudge is dropped when the epoch changes.
-    pub epoch: Epoch,
-    /// The hub that the device should leave.
-    pub hub: HubNo,
-    /// True if the device returns to its source.
-    pub is_rollback: bool,
-    pub nudge: Nudge,
-    /// True if the registration that follows is already charged to the DPS budget.
-    pub is_charged: bool,
-}
 
 /// Result of one delivery attempt.
 enum Delivery {
@@ -55,7 +38,8 @@ impl Reconciler {
     pub async fn nudge(&self, mut request: NudgeRequest, calls: &Semaphore) {
         let Some(term) = self.leading_term() else { return };
         let (device, epoch) = (request.device.clone(), request.epoch);
-        let (purpose, now_ms) = (Some((request.migration, request.hub)), self.clock.now_ms());
+        let (purpose, now_ms) =
+            (Some((request.migration, request.hub, request.revision)), self.clock.now_ms());
         let stored = |state: &TermState| {
             let entry = state.nudged.get(&device, epoch, self.clock.now_ms());
             entry.map(|(history, _)| history).filter(|history| history.purpose == purpose)
@@ -67,11 +51,18 @@ impl Reconciler {
         let update = |history| self.with_term(term, |state| stored(state).map(|_| store(state, history)));
         let claim = self.with_term(term, |state| {
             let previous = stored(state).unwrap_or(NudgeHistory { purpose, ..NudgeHistory::default() });
-            let current = previous.next(now_ms)?;
+            // A disconnect can wait for its turn for longer than the interval between nudges.
+            let current =
+                previous.next(now_ms).filter(|_| !state.disconnects.running.contains_key(&device))?;
             store(state, current);
             Some((previous, current))
         });
         let Some((previous, current)) = claim.flatten() else { return };
+        if let Nudge::Disconnect(seconds) = request.nudge {
+            let next = self.disconnect(term, &request, seconds, current).await;
+            update(next.map_or(previous, |next| NudgeHistory { at_ms: self.clock.now_ms(), ..next }));
+            return;
+        }
 
         for delay in ATTEMPT_DELAYS {
             tokio::time::sleep(Duration::from_secs(delay)).await;
@@ -81,13 +72,12 @@ impl Reconciler {
                 None => break,
                 Some(Delivery::Deferred) => {}
                 Some(Delivery::Delivered) => {
-                    update(NudgeHistory { failure: None, is_finished: true, ..current });
+                    update(NudgeHistory { failure: None, ..current });
                     return;
                 }
                 Some(Delivery::Failed(reason)) => {
-                    let is_finished = current.count > 1 || ATTEMPT_DELAYS.last() == Some(&delay);
-                    update(NudgeHistory { failure: Some(reason), is_finished, ..current });
-                    if is_finished {
+                    update(NudgeHistory { failure: Some(reason), ..current });
+                    if current.count > 1 || ATTEMPT_DELAYS.last() == Some(&delay) {
                         return;
                     }
                 }
@@ -96,25 +86,19 @@ impl Reconciler {
         update(previous);
     }
 
-    /// Returns true if this leader has delivered a nudge to leave `hub`, or has used all attempts of one.
-    pub fn has_nudged(&self, migration: MigrationNo, device: &DeviceId, epoch: Epoch, hub: HubNo) -> bool {
-        let entry = self.with_current_term(|state| state.nudged.get(device, epoch, self.clock.now_ms()));
-        entry
-            .flatten()
-            .is_some_and(|(history, _)| history.purpose == Some((migration, hub)) && history.is_finished)
-    }
-
     /// Makes one delivery attempt. Returns `None` if the device no longer has to leave the hub.
     async fn deliver(&self, term: u64, request: &mut NudgeRequest, count: u32) -> Option<Delivery> {
         let (snapshot, device) = (self.directory.newest(), &request.device);
         let mapping = snapshot.device(device).ok().flatten().filter(|now| now.epoch == request.epoch)?;
-        if snapshot.migrations().hub_to_register_at(&mapping)? == request.hub {
+        let is_replaced = snapshot.migrations().get(request.migration)?.nudge_revision() != request.revision;
+        if is_replaced || snapshot.migrations().hub_to_register_at(&mapping)? == request.hub {
             return None;
         }
         let hub = snapshot.topology().hub(request.hub)?;
         let at_hub = match request.nudge {
             Nudge::Method(_) => (BudgetKey::HubMethods(hub.no), self.quotas.method_rate(hub)),
             Nudge::Property(_) => (BudgetKey::HubTwins(hub.no), self.quotas.twin_rate(hub)),
+            Nudge::Disconnect(_) => return None,
         };
         let scope =
             mapping.scope.and_then(|no| snapshot.topology().scope(no)).filter(|_| !request.is_charged);
@@ -135,6 +119,7 @@ impl Reconciler {
                     || self.authority.set_desired_property(&hub.name, device, (name, &value), permit.timeout);
                 gate.call(OPERATION, write).await
             }
+            Nudge::Disconnect(_) => return None,
         };
         let Err(error) = result else { return Some(Delivery::Delivered) };
         request.is_charged |= error.is_from_azure;

@@ -5,15 +5,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use berth_core::limits::{QuotaConfig, hub_units};
+use berth_core::limits::{HUB_PERCENT, QuotaConfig, hub_units};
 use berth_core::token_bucket::{RefillRate, TokenBucket};
 use berth_core::{Hub, HubNo, Scope, ScopeNo, Tier};
 
-/// Berth's share of each hub quota. Devices that move need the rest.
-pub const HUB_PERCENT: u64 = 60;
-/// Per unit, in tiers F1 to S2.
-const QUERIES_PER_MINUTE: u64 = 20;
-const QUERIES_PER_MINUTE_TIER_3: u64 = 1_000;
 /// Per unit, in tiers F1 to S1: 160 KB, metered in steps of 4 KB.
 const METHODS_PER_SECOND: u64 = 40;
 const METHODS_PER_SECOND_TIER_2: u64 = 120;
@@ -59,6 +54,8 @@ pub enum BudgetKey {
     HubQueries(HubNo),
     HubMethods(HubNo),
     HubTwins(HubNo),
+    /// The disconnects that start at a hub. Their calls count against `Hub`.
+    Disconnects(HubNo),
     /// The part of a scope's budget that read-through may use.
     ReadThrough(ScopeNo),
     /// The part of a scope's budget that clients may be granted.
@@ -85,11 +82,7 @@ impl Quotas {
     }
 
     pub fn query_rate(&self, hub: &Hub) -> u64 {
-        let per_unit = match hub.tier {
-            Tier::B3 | Tier::S3 => QUERIES_PER_MINUTE_TIER_3,
-            _ => QUERIES_PER_MINUTE,
-        };
-        self.0.hub_factor(hub) * per_unit * hub_units(hub) * HUB_PERCENT / 100
+        self.0.query_budget(hub)
     }
 
     pub fn method_rate(&self, hub: &Hub) -> u64 {
@@ -112,7 +105,7 @@ impl Quotas {
     }
 
     pub fn registry_rate(&self, hub: &Hub) -> u64 {
-        self.0.hub_registry(hub) * HUB_PERCENT / 100
+        self.0.registry_budget(hub)
     }
 }
 
@@ -135,6 +128,7 @@ impl BudgetKey {
             | Self::HubQueries(_)
             | Self::HubMethods(_)
             | Self::HubTwins(_)
+            | Self::Disconnects(_)
             | Self::ReadThrough(_)
             | Self::Grants(_)
             | Self::Registrations(_)

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use berth_core::reconcile::{Drift, DriftClass};
-use berth_core::{DeviceId, HubNo, ScopeNo};
+use berth_core::{DeviceId, HubNo, ScopeNo, Status};
 
 /// Maximum number of entries. The oldest is evicted first.
 pub const DRIFTS_MAX: usize = 10_000;
@@ -26,9 +26,14 @@ pub enum DriftAspect {
 
 pub type DriftKey = (DeviceId, DriftAspect);
 
+/// The hub and the status of a mapping, or `None` if the device has none.
+pub type MappedState = Option<(Option<HubNo>, Status)>;
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DriftEntry {
     pub drift: Drift,
+    /// The mapping that was compared with Azure.
+    pub mapped: MappedState,
     /// The scope that was queried, if any.
     pub scope: Option<ScopeNo>,
     /// Unix time at which this class of drift was first found.
@@ -52,7 +57,7 @@ impl DriftList {
         &mut self,
         device: &DeviceId,
         aspect: DriftAspect,
-        drift: &Drift,
+        (drift, mapped): (&Drift, MappedState),
         scope: Option<ScopeNo>,
         now_ms: u64,
     ) {
@@ -72,7 +77,7 @@ impl DriftList {
         }
         *self.counts.entry(drift.class).or_default() += 1;
         self.by_age.insert(age, key.clone());
-        let entry = DriftEntry { drift: drift.clone(), scope, since_ms, checked_ms: now_ms };
+        let entry = DriftEntry { drift: drift.clone(), mapped, scope, since_ms, checked_ms: now_ms };
         self.by_device.insert(key, (age, entry));
     }
 
@@ -89,6 +94,11 @@ impl DriftList {
 
     pub fn get(&self, device: &DeviceId, aspect: DriftAspect) -> Option<&DriftEntry> {
         self.by_device.get(&(device.clone(), aspect)).map(|(_, entry)| entry)
+    }
+
+    /// The caller must not change the entry's class.
+    pub fn get_mut(&mut self, key: &DriftKey) -> Option<&mut DriftEntry> {
+        self.by_device.get_mut(key).map(|(_, entry)| entry)
     }
 
     pub fn for_device(&self, device: &DeviceId) -> impl Iterator<Item = (DriftAspect, &DriftEntry)> {
@@ -149,7 +159,7 @@ mod tests {
     }
 
     fn insert(drifts: &mut DriftList, n: usize, class: DriftClass, now_ms: u64) {
-        drifts.insert(&device(n), DriftAspect::Main, &drift(class), SCOPE, now_ms);
+        drifts.insert(&device(n), DriftAspect::Main, (&drift(class), None), SCOPE, now_ms);
     }
 
     #[test]
@@ -194,7 +204,7 @@ mod tests {
             DriftAspect::StrayIdentity(HubNo(3)),
         ];
         for (n, aspect) in aspects.into_iter().enumerate() {
-            drifts.insert(&device(1), aspect, &drift(DriftClass::Duplicate), SCOPE, n as u64);
+            drifts.insert(&device(1), aspect, (&drift(DriftClass::Duplicate), None), SCOPE, n as u64);
         }
         insert(&mut drifts, 0, DriftClass::Pending, 0);
         insert(&mut drifts, 2, DriftClass::Pending, 0);

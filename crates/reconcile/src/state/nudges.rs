@@ -2,22 +2,41 @@
 
 use std::time::Duration;
 
-use berth_core::{Backoff, HubNo, MigrationNo};
+use berth_core::migration::Nudge;
+use berth_core::{Backoff, DeviceId, Epoch, HubNo, MigrationNo, Revision};
 
 /// Minimum intervals between the nudges of a device.
 const INTERVALS: Backoff = Backoff::new(Duration::from_mins(1), Duration::from_mins(256));
 /// Maximum number of nudges for one move of a device. The last is sent after about a week.
 pub const NUDGES_PER_MOVE_MAX: u32 = 48;
 
+/// A request to nudge one member of a migration.
+#[derive(Debug)]
+pub struct NudgeRequest {
+    pub migration: MigrationNo,
+    pub device: DeviceId,
+    /// The mapping's epoch. The nudge is dropped when the epoch changes.
+    pub epoch: Epoch,
+    /// The hub that the device should leave.
+    pub hub: HubNo,
+    /// True if the device returns to its source.
+    pub is_rollback: bool,
+    pub nudge: Nudge,
+    /// See [`berth_core::migration::Migration::nudge_revision`]. The nudge is dropped when it changes.
+    pub revision: Option<Revision>,
+    /// True if the registration that follows is already charged to the DPS budget.
+    pub is_charged: bool,
+}
+
 /// The nudges sent for one move of a device.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NudgeHistory {
-    /// The migration and the hub to leave. A rollback or another migration starts a new schedule.
-    pub purpose: Option<(MigrationNo, HubNo)>,
+    /// The migration, the hub to leave and the nudge's revision. A change of any of them starts a new schedule.
+    pub purpose: Option<(MigrationNo, HubNo, Option<Revision>)>,
     pub count: u32,
     pub at_ms: u64,
-    /// True once a nudge has been delivered or has used all its attempts.
-    pub(crate) is_finished: bool,
+    /// The nudges that disabled the identity.
+    pub(crate) disconnects: u32,
     /// The reason why the last nudge failed.
     pub(crate) failure: Option<&'static str>,
 }

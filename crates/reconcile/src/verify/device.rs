@@ -161,7 +161,19 @@ impl Reconciler {
             trigger: query.purpose,
             now: Timestamp(self.clock.now_ms()),
         };
-        judge(query.snapshot.topology(), &case)
+        let verdict = judge(query.snapshot.topology(), &case);
+        // Any read that shows the device at its mapped hub ends a drift that says otherwise, even if the hub then fails.
+        if matches!(registration, ObservedRegistration::Assigned { .. })
+            && matches!(verdict, Verdict::Confirmed | Verdict::QueryIdentity(_))
+        {
+            self.with_term(query.term, |state| {
+                let entry = state.drifts.get(&query.device, DriftAspect::Main);
+                entry.is_some_and(|entry| {
+                    entry.drift.is_elsewhere() || entry.drift.class == DriftClass::Pending
+                }) && state.drifts.remove(&query.device, DriftAspect::Main)
+            });
+        }
+        verdict
     }
 
     /// Judges a registration, and queries the hub if the verdict depends on it.

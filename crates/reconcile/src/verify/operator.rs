@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use berth_core::limits::HUB_PERCENT;
 use berth_core::reconcile::{CONFIRMED_TTL_MS, DriftClass, NoHubReason, VerifyTrigger};
 use berth_core::{DeviceId, Epoch, Hub, Scope};
 use berth_store::machine::Snapshot;
@@ -12,7 +13,7 @@ use tokio::time::Instant;
 use super::device::VERIFY_WAIT_MAX;
 use crate::outcome::{Finding, QueryError, Verification};
 use crate::reconciler::Reconciler;
-use crate::state::budget::{BudgetKey, HUB_PERCENT};
+use crate::state::budget::BudgetKey;
 use crate::state::drifts::{DriftAspect, DriftEntry, DriftKey};
 
 #[derive(Debug, Clone, Default)]
@@ -124,23 +125,23 @@ impl Reconciler {
         count: usize,
         filter: impl Fn(&DriftEntry) -> bool,
     ) -> Option<DriftPage> {
-        self.with_current_term(|state| {
-            let mut rows = state.drifts.after(after).filter(|(_, entry)| filter(entry));
+        self.with_current_drifts(None, |list, _| {
+            let mut rows = list.after(after).filter(|(_, entry)| filter(entry));
             let drifts = rows.by_ref().take(count).map(|(key, entry)| (key.clone(), entry.clone()));
             let drifts: Vec<_> = drifts.collect();
-            DriftPage { drifts, has_more: rows.next().is_some(), dropped: state.drifts.dropped() }
+            DriftPage { drifts, has_more: rows.next().is_some(), dropped: list.dropped() }
         })
     }
 
     /// Returns the size of each drift class, or `None` on a follower.
     pub fn drift_counts(&self) -> Option<BTreeMap<DriftClass, usize>> {
-        self.with_current_term(|state| state.drifts.counts().collect())
+        self.with_current_drifts(None, |list, _| list.counts().collect())
     }
 
     /// Returns a device's drift entries. A follower has none.
     pub fn device_drifts(&self, device: &DeviceId) -> Vec<(DriftAspect, DriftEntry)> {
-        let entries = self.with_current_term(|state| {
-            state.drifts.for_device(device).map(|(aspect, entry)| (aspect, entry.clone())).collect()
+        let entries = self.with_current_drifts(Some(device), |list, _| {
+            list.for_device(device).map(|(aspect, entry)| (aspect, entry.clone())).collect()
         });
         entries.unwrap_or_default()
     }

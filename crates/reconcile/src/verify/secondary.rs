@@ -34,6 +34,9 @@ impl Reconciler {
             true => None,
             false => identity_status(self.get_identity(term, hub, device).await?),
         };
+        if self.mapping(device)?.map(|now| now.epoch) != mapping.as_ref().map(|before| before.epoch) {
+            return Err(QueryError::superseded());
+        }
         let class = if mapping.is_some() { DriftClass::Duplicate } else { DriftClass::Orphan };
         let drift = status.map(|_| Drift { class, ours, theirs: DriftSide { hub: name, status } });
         Ok(self.update_drift(
@@ -158,7 +161,7 @@ impl Reconciler {
 
 fn identity_status(identity: ObservedIdentity) -> Option<Status> {
     match identity {
-        ObservedIdentity::Enabled => Some(Status::Assigned),
+        ObservedIdentity::Enabled | ObservedIdentity::Marked => Some(Status::Assigned),
         ObservedIdentity::Disabled => Some(Status::Disabled),
         ObservedIdentity::Missing => None,
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use berth_consensus::raft::{Clock, MemberStatus, NodeStatus, RaftNode};
-use berth_proto::v1::NodeSecurity;
+use berth_proto::v1::{Condition, NodeSecurity};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 
@@ -30,6 +30,7 @@ struct Contact {
     clock_offset_ms: Option<i64>,
     space: Option<(u64, u64)>,
     security: Option<NodeSecurity>,
+    conditions: Vec<Condition>,
 }
 
 impl Peers {
@@ -47,6 +48,7 @@ impl Peers {
                 clock_offset_ms: None,
                 space: None,
                 security: None,
+                conditions: Vec::new(),
             };
             let last = self.0.lock().get(&member.id).unwrap_or(&new).clone();
             let contact = match hello {
@@ -55,6 +57,7 @@ impl Peers {
                         .or(last.clock_offset_ms),
                     space: (hello.needed_bytes > 0).then_some((hello.free_bytes, hello.needed_bytes)),
                     security: hello.security,
+                    conditions: hello.conditions,
                     isolated: if hello.isolated { last.isolated.saturating_add(1) } else { 0 },
                     is_forked: hello.forked,
                     is_stalled: hello.stalled,
@@ -66,6 +69,11 @@ impl Peers {
         });
         let contacts = join_all(polls).await;
         *self.0.lock() = contacts.into_iter().collect();
+    }
+
+    /// Returns the conditions that only the leader knows, if that is a peer.
+    pub(super) fn conditions(&self, leader: Option<u64>) -> Vec<Condition> {
+        leader.and_then(|id| Some(self.0.lock().get(&id)?.conditions.clone())).unwrap_or_default()
     }
 
     pub(super) fn health(

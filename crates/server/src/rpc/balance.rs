@@ -6,8 +6,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use berth_core::balance::{self, BalancePlan, BalanceSpec, Cohort, Fleet, Goal};
-use berth_core::plan::CostChange;
-use berth_core::{HubName, LabelSetNo, Labels, Mapping, StampName};
+use berth_core::plan::{CostChange, surviving_twins};
+use berth_core::{Hub, HubName, LabelSetNo, Labels, Mapping, StampName};
 use berth_proto::convert::{Consistency, duration_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
@@ -45,7 +45,11 @@ impl Api {
                 hub_seats: &|hub| snapshot.hub_seats(hub),
                 stamp_seats: &|stamp| snapshot.stamp_seats(stamp),
             };
-            balance::plan(&fleet, &spec)
+            let mut plan = balance::plan(&fleet, &spec);
+            let is_target = |hub: &Hub| plan.moves.iter().any(|planned| planned.target == hub.name);
+            let warning = surviving_twins(snapshot.topology(), snapshot.migrations(), is_target);
+            plan.notes.extend(warning);
+            plan
         });
         task.await.map_err(|error| task_failed(&error))
     }

@@ -25,7 +25,9 @@ impl DriftService for Api {
         if let Some(device) = &device {
             let entries = self.reconciler.device_drifts(device);
             drifts.extend(
-                entries.iter().map(|(_, entry)| drift_record(fresh.snapshot.topology(), device, entry)),
+                entries
+                    .iter()
+                    .map(|(aspect, entry)| drift_record(fresh.snapshot.topology(), device, *aspect, entry)),
             );
         }
         let header = Some(self.header(&fresh));

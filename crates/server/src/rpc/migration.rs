@@ -5,6 +5,7 @@ mod blocked;
 mod enrollments;
 mod finalized;
 mod members;
+mod moves;
 mod plan;
 mod preflight;
 mod sources;
@@ -28,6 +29,7 @@ use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::migration_service_server::MigrationService;
 use berth_store::machine::{Snapshot, ViewQuery};
+use futures_util::StreamExt;
 use tonic::{Request, Response, Status, Streaming};
 
 pub(super) use self::finalized::FinalizedCounts;
@@ -62,7 +64,7 @@ impl MigrationService for Api {
         &self,
         request: Request<Streaming<v1::PlanMigrationRequest>>,
     ) -> Result<Response<v1::PlanMigrationResponse>, Status> {
-        Ok(Response::new(self.plan(request.into_inner()).await?))
+        Ok(Response::new(self.plan(request.into_inner().map(|message| Ok((message?, None))).boxed()).await?))
     }
 
     async fn create_migration(

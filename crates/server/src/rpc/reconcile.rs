@@ -174,10 +174,11 @@ impl Api {
         response.finding = finding as i32;
         let (own, others): (Vec<_>, Vec<_>) = drifts.into_iter().partition(|(aspect, _)| *aspect == main);
         response.drift = drift.map(|drift| match own.first() {
-            Some((_, entry)) => drift_record(topology, &device, entry),
+            Some((aspect, entry)) => drift_record(topology, &device, *aspect, entry),
             None => base_record(&device, mapping.is_some(), &drift),
         });
-        response.others = others.iter().map(|(_, entry)| drift_record(topology, &device, entry)).collect();
+        response.others =
+            others.iter().map(|(aspect, entry)| drift_record(topology, &device, *aspect, entry)).collect();
         response.mapping = mapping.map(|mapping| {
             mapping_message(
                 topology,
@@ -218,7 +219,7 @@ impl Api {
             drifts: page
                 .drifts
                 .iter()
-                .map(|((device, _), entry)| drift_record(topology, device, entry))
+                .map(|((device, aspect), entry)| drift_record(topology, device, *aspect, entry))
                 .collect(),
             dropped: page.dropped,
         })
@@ -525,12 +526,18 @@ pub(super) fn optional_scope(snapshot: &Snapshot, name: &str) -> Result<Option<S
     names::scope_no(snapshot, &name).map(Some)
 }
 
-pub(super) fn drift_record(topology: &Topology, device: &DeviceId, entry: &DriftEntry) -> v1::DriftRecord {
+pub(super) fn drift_record(
+    topology: &Topology,
+    device: &DeviceId,
+    aspect: DriftAspect,
+    entry: &DriftEntry,
+) -> v1::DriftRecord {
     let scope = entry.scope.and_then(|no| topology.scope(no)).map(|scope| scope.name.to_string());
     let has_mapping = entry.drift.ours.status.is_some();
     v1::DriftRecord {
         since: Some(timestamp(entry.since_ms)),
         scope: scope.unwrap_or_default(),
+        second_identity: has_mapping && matches!(aspect, DriftAspect::StrayIdentity(_)),
         ..base_record(device, has_mapping, &entry.drift)
     }
 }

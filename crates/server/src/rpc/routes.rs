@@ -10,6 +10,7 @@ use berth_proto::v1::doctor_service_server::DoctorService;
 use berth_proto::v1::drift_service_server::DriftService;
 use berth_proto::v1::fleet_service_server::FleetService;
 use berth_proto::v1::migration_service_server::MigrationService;
+use berth_proto::v1::move_service_server::MoveService;
 use berth_proto::v1::reconcile_service_server::ReconcileService;
 use berth_proto::v1::removal_service_server::RemovalService;
 use berth_proto::v1::routing_service_server::RoutingService;
@@ -73,6 +74,10 @@ fn routers(api: &Arc<Api>, cluster: &Arc<ClusterApi>) -> Vec<MethodRouter> {
             server_streaming: watch_migration;
             client_streaming: plan_migration;
             streaming: stage_migration;
+        }),
+        service!(api, MoveService, BULK {
+            unary: set_nudge, start_rollback, plan_rollback;
+            client_streaming: plan_with_nudge;
         }),
         service!(api, ReconcileService, RECONCILE {
             unary: reconcile_device, list_drift, resolve_drift, start_sweep, get_sweep, cancel_sweep,

@@ -1,6 +1,6 @@
 //! Actions that change a migration.
 
-use berth_json::migration::{MigrationChange, Staging};
+use berth_json::migration::{MigrationChange, RollbackPlan, Staging};
 use berth_json::names::Name;
 use berth_ops::action::{Action, Context, Outcome};
 use berth_proto::method::STAGE_MIGRATION;
@@ -22,7 +22,6 @@ pub(super) fn routes() -> Vec<Route> {
     let release = |ReleaseBody { wave }| Action::Release { wave };
     let (pause, resume, cancel) =
         (|Empty {}| Action::Pause, |Empty {}| Action::Resume, |Empty {}| Action::Cancel);
-    let roll_back = |RollBackBody { now }| Action::RollBack { at_once: now };
     let complete = |CompleteBody { stragglers }| Action::Complete { stragglers_max: stragglers };
     let forget = |Empty {}| Action::Forget;
     vec![
@@ -72,7 +71,13 @@ pub(super) fn routes() -> Vec<Route> {
             post("/v1/migrations/{number}/rollback", path::<v1::RollBackMigrationRequest>()),
             "rollBackMigration",
             "Return all members",
-            roll_back,
+            Action::RollBack,
+        ),
+        action(
+            post("/v1/migrations/{number}/nudge", path::<v1::SetNudgeRequest>()),
+            "setNudge",
+            "Replace the nudge; an empty body turns it off",
+            Action::SetNudge,
         ),
         action(
             post("/v1/migrations/{number}/complete", path::<v1::CompleteMigrationRequest>()),
@@ -113,13 +118,6 @@ inputs! {
 
     #[derive(Default)]
     #[serde(default)]
-    struct RollBackBody {
-        /// Switches all mappings to the source without waiting for devices to register.
-        now: bool,
-    }
-
-    #[derive(Default)]
-    #[serde(default)]
     struct CompleteBody {
         /// Maximum number of members that may be left as stragglers.
         stragglers: u64,
@@ -134,6 +132,9 @@ struct MigrationAction {
     /// Present after listed devices were staged.
     #[serde(skip_serializing_if = "Option::is_none")]
     staging: Option<Staging>,
+    /// Present for a rollback. Use a dry run to see it first.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    plan: Option<RollbackPlan>,
 }
 
 fn action<B: DeserializeOwned + JsonSchema + 'static>(
@@ -148,8 +149,13 @@ fn action<B: DeserializeOwned + JsonSchema + 'static>(
 
 async fn run(call: Call, write: Write, action: Action) -> Result<Versioned<MigrationAction>, Problem> {
     let context = context(&call, write)?;
+    // A failed plan must not block a rollback.
+    let plan = match &action {
+        Action::RollBack(input) => input.plan(&call.rpc, &context.name).await.ok(),
+        _ => None,
+    };
     let outcome = action.run(&call.rpc, context.clone()).await?;
-    Ok(reply(&context, &outcome, None))
+    Ok(reply(&context, &outcome, None, plan))
 }
 
 async fn stage(call: Call, write: Write, body: StageBody) -> Result<Versioned<MigrationAction>, Problem> {
@@ -157,7 +163,7 @@ async fn stage(call: Call, write: Write, body: StageBody) -> Result<Versioned<Mi
     let (on_error, seal) = (body.on_error.map_or(0, Name::number), body.seal.unwrap_or(true));
     let start = v1::StageMigrationStart { on_error, seal, ..context.clone().into_staging() };
     let (outcome, staging) = staging::stage(&call.rpc, start, body.device_ids.as_deref()).await?;
-    Ok(reply(&context, &outcome, staging))
+    Ok(reply(&context, &outcome, staging, None))
 }
 
 fn context(call: &Call, Write { reason, dry_run }: Write) -> Result<Context, Problem> {
@@ -165,8 +171,13 @@ fn context(call: &Call, Write { reason, dry_run }: Write) -> Result<Context, Pro
     Ok(Context { name, request_id: call.request_id(), reason, dry_run, expected_revision })
 }
 
-fn reply(context: &Context, outcome: &Outcome, staging: Option<Staging>) -> Versioned<MigrationAction> {
+fn reply(
+    context: &Context,
+    outcome: &Outcome,
+    staging: Option<Staging>,
+    plan: Option<RollbackPlan>,
+) -> Versioned<MigrationAction> {
     let (header, migration) = (outcome.header.as_ref(), outcome.migration.as_ref());
     let change = MigrationChange::new(&context.name, &outcome.done, context.dry_run, header, migration);
-    Versioned(MigrationAction { change, staging }, migration.map(|after| after.revision))
+    Versioned(MigrationAction { change, staging, plan }, migration.map(|after| after.revision))
 }

@@ -1,5 +1,7 @@
 //! The page that confirms a change. GET shows a dry run, and POST to the same address applies the change.
 
+use std::num::NonZeroU32;
+
 use berth_json::device::{Assigned, departure_warning};
 use berth_json::migration::Place;
 use berth_json::names;
@@ -30,11 +32,13 @@ pub(super) struct Query {
     /// A value of the place selector.
     to: String,
     overcommit: bool,
-    nudge: String,
-    nudge_property: String,
+    pub(super) nudge: String,
+    pub(super) nudge_property: String,
+    pub(super) disconnect: Option<NonZeroU32>,
     source_lost: bool,
     pub(super) accept_no_lever: bool,
     pub(super) now: bool,
+    pub(super) follow: bool,
     pub(super) stragglers: Option<u64>,
 }
 
@@ -235,12 +239,18 @@ async fn evacuate(visit: &Visit, query: &Query, change: Change) -> Result<Propos
     let result = if query.to.is_empty() { None } else { Some(run.await) };
     let options = Some(html! {
         (place_select(("to", "Target"), &query.to, &queries::capacity(&visit.rpc, "").await?, true))
-        (widgets::field("nudge", "Nudge method", &query.nudge, "A direct method that makes a connected device register again."))
-        (widgets::field("nudge_property", "Nudge property", &query.nudge_property, "A desired twin property that does so instead."))
+        (nudge_fields(query))
         (widgets::checkbox("source_lost", "The source is lost: let devices register without it, and without their twins", query.source_lost))
         (widgets::checkbox("overcommit", "Exceed the target's hard limit if necessary", query.overcommit))
     });
     Ok(Proposal { title, button: "Evacuate", is_dangerous: true, back, options, result })
+}
+
+pub(super) fn nudge_fields(query: &Query) -> Markup {
+    html! {
+        (widgets::field("nudge", "Nudge method", &query.nudge, "A direct method that makes a connected device register again."))
+        (widgets::field("nudge_property", "Nudge property", &query.nudge_property, "A desired twin property that does so instead."))
+    }
 }
 
 async fn assign(visit: &Visit, query: &Query, change: Change) -> Result<Proposal, Problem> {

@@ -71,7 +71,7 @@ pub(super) fn table_of(visit: &Visit, records: &[v1::DriftRecord]) -> Markup {
             &object("device", &record.device_id),
             &class,
             &side(record.ours.as_ref()),
-            &side(record.theirs.as_ref()),
+            &html! { @if record.second_identity { "Also on " } (side(record.theirs.as_ref())) },
             &buttons,
         ])
     });

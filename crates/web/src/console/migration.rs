@@ -1,8 +1,8 @@
 //! The page of one migration.
 
 use berth_json::migration::{Place, format_traffic_step, is_cut_over, number, selector};
-use berth_json::next_steps::unsettled_members;
-use berth_json::progress::{Progress, caveats};
+use berth_json::next_steps::{pending_members, unsettled_members};
+use berth_json::progress::{Progress, Returns, caveats};
 use berth_json::{format, names, parse};
 use berth_proto::v1;
 use maud::{Markup, html};
@@ -79,12 +79,17 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
         }
         (widgets::messages(Tone::Warning, "Not confirmed", &caveats(&migration)))
         dl.stats {
-            (stat("Confirmed by Azure", format!("{}%", percent(progress.confirmed, progress.members)), member_list("Settled", &format!("{} of {} members", count(progress.confirmed), count(progress.members)))))
+            @if let Some(returns) = Returns::of(&migration) {
+                (stat("Returned", format!("{}%", percent(returns.returned, returns.members)), returns.to_string()))
+            } @else {
+                (stat("Confirmed by Azure", format!("{}%", percent(progress.confirmed, progress.members)), member_list("Settled", &format!("{} of {} members", count(progress.confirmed), count(progress.members)))))
+            }
+            @if migration.unreachable > 0 { (stat("Unreachable", count(migration.unreachable), "until Azure shows them")) }
             (stat("Lookups switched", count(progress.switched), member_list("All", "to the target")))
             @if outcomes.stragglers > 0 {
                 (stat("Stragglers", count(outcomes.stragglers), member_list("Stragglers", "left behind")))
             } @else {
-                (stat("Pending", count(unsettled_members(&migration)), member_list("Pending", "see why")))
+                (stat("Pending", count(pending_members(&migration)), member_list("Pending", "see why")))
             }
             (pace(&migration))
         }
@@ -167,6 +172,7 @@ fn settings(migration: &v1::Migration, spec: &v1::MigrationSpec) -> Markup {
         @if ramp.devices_per_minute > 0 { (fact("Rate limit", format!("{} a minute", count(ramp.devices_per_minute.into())))) }
         @if !ramp.nudge_method.is_empty() { (fact("Nudge method", &ramp.nudge_method)) }
         @if !ramp.nudge_property.is_empty() { (fact("Nudge property", &ramp.nudge_property)) }
+        @if migration.disconnect_seconds > 0 { (fact("Disconnect", text::duration(migration.disconnect_seconds.into()))) }
         @if spec.source_lost { (fact("Source lost", "Devices register as new, with their initial twin")) }
         @if spec.cordon_source { (fact("Source", "Cordoned by this migration")) }
         @if migration.without_lever > 0 { (fact("Without DPS control", text::counted(migration.without_lever, "member"))) }

@@ -1,31 +1,32 @@
 //! The buttons of a migration, and what each of them does.
 
+use berth_json::format::text;
 use berth_json::migration::{is_cut_over, is_listed, number, wave_members};
-use berth_json::next_steps::{pending_members, uncordon_command};
-use berth_json::progress::Progress;
-use berth_ops::action::{Action, Context, next_wave};
+use berth_json::next_steps::{can_follow, pending_members, should_follow, uncordon_command};
+use berth_ops::action::{Action, Context, NudgeInput, RollbackInput, next_wave};
 use berth_proto::method::STAGE_MIGRATION;
 use berth_proto::v1;
 use http::StatusCode;
 use maud::{Markup, html};
-use v1::MigrationVerb as Verb;
+use v1::{MigrationPhase as Phase, MigrationVerb as Verb};
 
-use super::action::{Change, Done, Proposal, Query};
-use super::text::{counted, utc, words};
-use super::widgets::{self, migration_link};
+use super::action::{Change, Done, Proposal, Query, nudge_fields};
+use super::text::{count, counted, utc, words};
+use super::widgets::{self, Tone, migration_link};
 use super::{Visit, migration};
 use crate::problem::Problem;
 use crate::rpc::path;
 use crate::staging;
 
-/// Each verb's name in a link, its label, its button's class and its call.
-const VERBS: [(Verb, &str, &str, &str, &str); 10] = [
+/// Each verb's name in a link, its label, its button's class and its call. The nudge has no verb of its own.
+const VERBS: [(Verb, &str, &str, &str, &str); 11] = [
     (Verb::Stage, "stage", "Stage", "primary", STAGE_MIGRATION),
     (Verb::Seal, "seal", "Seal", "", path::<v1::SealMigrationRequest>()),
     (Verb::Start, "start", "Start", "primary", path::<v1::StartMigrationRequest>()),
     (Verb::Release, "release", "Release next wave", "primary", path::<v1::ReleaseWaveRequest>()),
     (Verb::Resume, "resume", "Resume", "primary", path::<v1::ResumeMigrationRequest>()),
     (Verb::Pause, "pause", "Pause", "", path::<v1::PauseMigrationRequest>()),
+    (Verb::Unspecified, "nudge", "Set nudge", "", path::<v1::SetNudgeRequest>()),
     (Verb::Complete, "complete", "Complete", "", path::<v1::CompleteMigrationRequest>()),
     (Verb::Cancel, "cancel", "Cancel", "danger", path::<v1::CancelMigrationRequest>()),
     (Verb::RollBack, "rollback", "Roll back", "danger", path::<v1::RollBackMigrationRequest>()),
@@ -44,11 +45,18 @@ fn last_change(migration: &v1::Migration) -> u64 {
 pub(super) fn buttons(migration: &v1::Migration) -> Markup {
     let seen = last_change(migration).to_string();
     // Listed members are staged when the console creates the migration.
-    let applies = |verb: Verb| {
-        migration.next_steps.contains(&verb.into()) && !(verb == Verb::Stage && is_listed(migration))
+    let applies = |verb: Verb| match verb {
+        Verb::Unspecified => {
+            pending_members(migration) > 0
+                && !matches!(migration.phase(), Phase::Completing | Phase::Cancelling)
+        }
+        Verb::RollBack if can_follow(migration) => true,
+        _ => migration.next_steps.contains(&verb.into()) && !(verb == Verb::Stage && is_listed(migration)),
     };
-    html! { @for (_, name, label, class, _) in VERBS.into_iter().filter(|(verb, ..)| applies(*verb)) {
-        (widgets::action(label, class, &[("do", name), ("id", number(&migration.name)), ("seen", &seen)]))
+    html! { @for (verb, name, label, class, _) in VERBS.into_iter().filter(|(verb, ..)| applies(*verb)) {
+        @let query = [("do", name), ("id", number(&migration.name)), ("seen", &seen), ("follow", "true")];
+        @let follows = verb == Verb::RollBack && (should_follow(migration) || can_follow(migration));
+        (widgets::action(label, class, &query[..3 + usize::from(follows)]))
     } }
 }
 
@@ -63,13 +71,23 @@ pub(super) async fn propose(
         return Ok(None);
     };
     let migration = migration::read(visit).await?;
-    let (action, effect, options) = describe(verb, &migration, query);
+    let (action, mut effect, options) = describe(verb, &migration, query);
     let back = migration_link(&migration.name);
     let run = async {
         let Change { request_id, reason, dry_run } = change;
         let context =
             Context { name: migration.name.clone(), request_id, reason, dry_run, expected_revision: 0 };
         check_unchanged(&migration, query.seen)?;
+        if let Some(Action::RollBack(input)) = action.as_ref().filter(|_| dry_run)
+            && let Ok(plan) = input.plan(&visit.rpc, &migration.name).await
+        {
+            let summary = format!(
+                "To return: {}. Unreachable at first: {}.",
+                counted(plan.devices, "device"),
+                count(plan.unreachable)
+            );
+            effect = html! { (effect) p { (summary) } (widgets::messages(Tone::Warning, "Before you roll back", &plan.warnings)) };
+        }
         match action {
             Some(action) => action.run(&visit.rpc, context).await?,
             None => Box::pin(staging::stage(&visit.rpc, context.into_staging(), None)).await?.0,
@@ -110,8 +128,28 @@ fn describe(
         ),
     };
     let mut options = None;
+    let nudge = NudgeInput {
+        method: text(query.nudge.trim()),
+        property: text(query.nudge_property.trim()),
+        disconnect_seconds: query.disconnect,
+    };
+    let seconds = query.disconnect.map(|seconds| seconds.to_string()).unwrap_or_default();
+    let hint = "Disables each identity for 10 to 1,800 seconds instead. Run berth drill first.";
+    let nudge_options =
+        html! { (nudge_fields(query)) (widgets::field("disconnect", "Disconnect", &seconds, hint)) };
     let (action, effect) = match verb {
-        Verb::Stage | Verb::Unspecified => (
+        Verb::Unspecified => {
+            options = Some(nudge_options);
+            let effect = match nudge == NudgeInput::default() {
+                true => "Berth stops nudging. Choose an option above to set a nudge.".to_owned(),
+                false => format!(
+                    "Berth nudges the members that have not moved: now {}.",
+                    count(pending_members(migration))
+                ),
+            };
+            (Some(Action::SetNudge(nudge)), effect)
+        }
+        Verb::Stage => (
             None,
             "The leader selects the members and reserves capacity for them. No device moves yet.".to_owned(),
         ),
@@ -139,17 +177,27 @@ fn describe(
             (Some(Action::Cancel), "The migration ends and releases its reserved capacity.".to_owned())
         }
         Verb::RollBack => {
-            let label = "Switch all mappings back now, without waiting for devices to register";
-            options = (!is_cut_over(migration)).then(|| widgets::checkbox("now", label, query.now));
-            let moved = counted(Progress::of(migration).switched, "device");
-            let effect = match is_cut_over(migration) || query.now {
-                true => format!(
-                    "Lookups switch back to the source for {moved}, and Berth restores the enrollments. Azure does not \
-                     confirm that the devices return, so start a sweep afterwards."
+            let (name, label, is_set) = match is_cut_over(migration) || can_follow(migration) {
+                true => ("follow", "Let lookups follow each device home", query.follow),
+                false => (
+                    "now",
+                    "Switch all mappings back now, without waiting for devices to register",
+                    query.now,
                 ),
-                false => format!("All members return to their source hubs, including {moved} at the target."),
             };
-            (Some(Action::RollBack { at_once: query.now }), effect)
+            options = Some(html! { (widgets::checkbox(name, label, is_set)) (nudge_options) });
+            let effect = match is_cut_over(migration) && !query.follow || query.now {
+                true => "Lookups switch back to the source now, and Berth restores the enrollments.",
+                false => "All members return to their source hubs. Each lookup follows its device.",
+            };
+            (
+                Some(Action::RollBack(RollbackInput {
+                    now: query.now,
+                    follow: query.follow,
+                    nudge: Some(nudge),
+                })),
+                effect.to_owned(),
+            )
         }
         Verb::Complete => {
             let (pending, allowed) = (pending_members(migration), query.stragglers.unwrap_or(0));

@@ -3,7 +3,7 @@
 use berth_json::format::each;
 use berth_json::migration::number;
 use berth_json::names;
-use berth_json::progress::Progress;
+use berth_json::progress::{Progress, Returns};
 use berth_proto::v1;
 use maud::{Markup, html};
 use serde::Deserialize;
@@ -71,7 +71,12 @@ pub(super) fn table_of(migrations: &[v1::Migration]) -> Markup {
             &html! { a href=(migration_link(&entry.name)) { (title(entry)) } small { "Created " (time(entry.history.first())) } },
             &html! { (phase_badge(entry)) @if phase_start.is_some() { small { (time(phase_start)) } } },
             &route(entry),
-            &html! { div.meter { (migration::bar(entry, progress, &entry.waves)) (percent(progress.confirmed, progress.members)) "%" } },
+            &html! {
+                @if let Some(returns) = Returns::of(entry) { (returns.to_string()) } @else {
+                    div.meter { (migration::bar(entry, progress, &entry.waves)) (percent(progress.confirmed, progress.members)) "%" }
+                }
+                @if entry.unreachable > 0 { small { (count(entry.unreachable)) " unreachable" } }
+            },
             &format!("{} of {}", count(progress.switched), count(progress.members)),
         ])
     });

@@ -24,7 +24,7 @@ impl Staging<'_> {
     ) -> Result<(), Failure> {
         let started = Instant::now();
         let start = v1::PlanMigrationStart { spec: Some(spec.clone()), ..Default::default() };
-        let response = match plan::request(self.client, start, Some(self.ids)).await {
+        let response = match plan::request(self.client, start, None, Some(self.ids)).await {
             Ok((response, _)) => response,
             Err(error @ berth_client::Error::Unavailable { .. }) => return Err(error.into()),
             // A list may be too long to plan and still be valid. Creation reports an invalid spec.

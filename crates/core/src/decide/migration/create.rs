@@ -8,8 +8,8 @@ use super::super::assign::check_open;
 use super::history_entry;
 use crate::migration::{
     LATE_SECONDS_MAX, MIGRATION_NAME_BYTES_MAX, MIGRATIONS_MAX, MigrationChange, MigrationHead,
-    MigrationSpec, Mode, NUDGE_BYTES_MAX, Nudge, OPEN_MIGRATIONS_MAX, Phase, Population, ROUTES_BYTES_MAX,
-    ROUTES_MAX, Ramp, SHARE_PARTS, Selector, Target, TrafficState, WAVES_MAX, WaveSize, validate_steps,
+    MigrationSpec, Mode, Nudge, OPEN_MIGRATIONS_MAX, Phase, Population, ROUTES_BYTES_MAX, ROUTES_MAX, Ramp,
+    SHARE_PARTS, Selector, Target, TrafficState, WAVES_MAX, WaveSize, validate_steps,
 };
 use crate::{
     Delta, Hub, ObjectKind, Outcome, PlaceState, Proposal, Rejection, Revision, RouteKey, Timestamp,
@@ -200,21 +200,7 @@ fn check_ramp(spec: &MigrationSpec) -> Result<(), Rejection> {
             "the abort rule has no threshold; set a share of failed or late devices",
         ));
     }
-    let is_name = |name: &str| {
-        (1..=NUDGE_BYTES_MAX).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic())
-    };
-    let problem = match &ramp.nudge {
-        Some(Nudge::Method(name)) if !is_name(name) => "method name must have",
-        // IoT Hub does not allow these characters in twin keys.
-        Some(Nudge::Property(name)) if !is_name(name) || name.contains(['.', '$', '#']) => {
-            "property name must not contain `.`, `$` or `#`, and must have"
-        }
-        _ => return Ok(()),
-    };
-    Err(invalid_spec(
-        spec,
-        format!("the nudge {problem} 1 to {NUDGE_BYTES_MAX} printable ASCII characters without spaces"),
-    ))
+    ramp.nudge.as_ref().and_then(Nudge::problem).map_or(Ok(()), |problem| Err(invalid_spec(spec, problem)))
 }
 
 /// Checks that the target exists and accepts new devices.

@@ -168,6 +168,7 @@ impl<V: View> StepContext<'_, V> {
         let phase = self.migration.head.paused_in.unwrap_or(self.phase());
         let level = self.view.feature_level();
         let is_allowed = match update.event {
+            MemberEvent::Settled if level >= 6 && phase.is_terminal() => return self.find_stragglers(update),
             _ if matches!(phase, Phase::Moving | Phase::Settling | Phase::RollingBack) => true,
             MemberEvent::Instructed | MemberEvent::Arrived => self.migration.accepts_early_moves(level),
             MemberEvent::Unsettled => level >= 5 && !phase.is_terminal(),
@@ -210,6 +211,21 @@ impl<V: View> StepContext<'_, V> {
         self.accept(draft, Vec::new())
     }
 
+    /// Stops counting stragglers as unreachable. Their epochs do not matter, because any later write has the same effect.
+    fn find_stragglers(&self, update: &MemberUpdate) -> DecideResult {
+        let mut draft = self.draft();
+        for device in BTreeSet::from_iter(update.members.iter().map(|(device, _)| device)) {
+            if let Some(outcome) = self.view.member_outcome(self.no(), device)
+                && self.migration.is_unreachable_outcome(outcome)
+            {
+                draft.ledger.find_straggler(self.no(), device, outcome);
+                draft.members += 1;
+            }
+        }
+        draft.skipped = update.members.len() as u32 - draft.members;
+        self.accept(draft, Vec::new())
+    }
+
     /// Returns the mapping after the event, or `None` if the event is stale, repeated or not applicable.
     fn apply_event(
         &self,
@@ -226,11 +242,13 @@ impl<V: View> StepContext<'_, V> {
         let is_at_target = before.hub == Some(member.target);
         let is_level_5 = self.view.feature_level() >= 5;
         let is_released = member.wave.0 < self.migration.head.released;
+        let follows = self.migration.head.follows_devices;
         // Otherwise only flips move the member.
-        let moves_singly = self.migration.spec.mode == Mode::Handover || is_level_5 && !is_released;
+        let moves_singly =
+            self.migration.spec.mode == Mode::Handover || is_level_5 && !is_released || follows;
         let is_rolling_back = self.phase() == Phase::RollingBack;
-        let is_immediate_rollback = moves_singly && self.migration.is_immediate_rollback()
-            || is_rolling_back && self.migration.head.returns_at_once;
+        let is_immediate_rollback =
+            self.migration.is_immediate_rollback() && (moves_singly || self.migration.head.returns_at_once);
         let moves_to = match update.event {
             MemberEvent::Instructed if !member.is_instructed && (is_released || is_level_5) => {
                 member.is_instructed = true;
@@ -276,8 +294,9 @@ impl<V: View> StepContext<'_, V> {
             _ => return None,
         };
         if let Some(hub) = moves_to {
-            // An arrival is based on the DPS record, so it also settles the member.
-            member.is_settled = update.event == MemberEvent::Arrived;
+            // A move that is based on the DPS record also settles the member.
+            member.is_settled =
+                update.event == MemberEvent::Arrived || follows && update.evidence.is_observer();
             after.origin = if hub == member.target { Origin::Migrated } else { member.source_origin };
             after.hub = Some(hub);
             if update.evidence.is_observer() && after.status.awaits_registration() {
@@ -343,6 +362,11 @@ impl<V: View> StepContext<'_, V> {
     pub(super) fn forget(&self) -> DecideResult {
         if !self.phase().is_terminal() {
             return Err(self.wrong_phase("forgotten", "only an ended migration can be forgotten"));
+        }
+        if self.migration.may_have_disabled(self.now) {
+            let advice =
+                "the leader still checks that no device was left disabled; retry ten minutes after its end";
+            return Err(self.wrong_phase("forgotten", advice));
         }
         let mut draft = self.draft();
         let Some(last) = self.migration.head.chunks.checked_sub(1).map(ChunkNo) else {

@@ -3,7 +3,7 @@
 use super::super::DecideResult;
 use super::super::assign::check_open;
 use super::{StepContext, StepDraft};
-use crate::migration::{MigrationSpec, Mode, Phase, Target};
+use crate::migration::{MigrationSpec, Mode, Phase, Rollback, Target};
 use crate::{Rejection, Route, RouteKey, StampNo, TopologyChange, View, WaveNo};
 
 impl<'v, V: View> StepContext<'v, V> {
@@ -167,11 +167,17 @@ impl<'v, V: View> StepContext<'v, V> {
         }
     }
 
-    /// Starts a rollback. A cut-over flips its waves back now. Handover members return individually.
-    pub(super) fn roll_back(&self, at_once: bool) -> DecideResult {
-        let phase = self.migration.head.paused_in.unwrap_or(self.phase());
-        match phase {
+    /// Starts a rollback. A cut-over flips its waves back now, unless lookups are to follow the devices. Handover members
+    /// return individually.
+    pub(super) fn roll_back(&self, rollback: &Rollback) -> DecideResult {
+        if rollback.at_once && rollback.follows {
+            return Err(self.invalid("lookups cannot both return at once and follow the devices".to_owned()));
+        }
+        let head = &self.migration.head;
+        match head.paused_in.unwrap_or(self.phase()) {
             Phase::Moving | Phase::Settling => {}
+            Phase::RollingBack
+                if rollback.follows && self.migration.is_immediate_rollback() && !head.leaves_stragglers => {}
             Phase::Planned | Phase::Staging | Phase::Staged => {
                 return Err(self.wrong_phase("rolled back", "nothing was moved yet: cancel it instead"));
             }
@@ -179,15 +185,19 @@ impl<'v, V: View> StepContext<'v, V> {
         }
         let mut draft = self.draft();
         self.enter(&mut draft, Phase::RollingBack);
+        if rollback.nudge.is_some() {
+            self.replace_nudge(&mut draft, rollback.nudge.as_ref())?;
+        }
         let mut switched = Vec::new();
         if let Some(head) = draft.ledger.head(self.no()) {
-            head.returns_at_once = at_once;
+            head.returns_at_once |= rollback.at_once;
+            head.follows_devices = rollback.follows;
             switched = std::mem::take(&mut head.switched_routes);
         }
         self.restore_routes(&mut draft, switched);
         self.clear_traffic_errors(&mut draft);
         for (wave, at) in self.migration.waves.iter().zip(0u16..) {
-            if wave.state.flips % 2 == 1 {
+            if wave.state.flips % 2 == 1 && !rollback.follows {
                 draft.ledger.flip(self.no(), WaveNo(at), self.now);
             }
         }

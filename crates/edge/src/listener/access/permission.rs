@@ -56,6 +56,9 @@ const TABLE: &[(&str, Permission, &[&str])] = &[
         "ResumeMigration", "CancelMigration", "RollBackMigration", "CompleteMigration", "ForgetMigration", "Evacuate",
     ]),
 
+    ("MoveService", Needs(Viewer), &["PlanRollback", "PlanWithNudge"]),
+    ("MoveService", Needs(Operator), &["SetNudge", "StartRollback"]),
+
     // The gateway calls ReconcileDevice after it enables a device. As with a report, Azure decides the result.
     ("ReconcileService", Needs(Report), &["GrantOperations", "ReconcileDevice"]),
     ("ReconcileService", Needs(Viewer), &["ListDrift", "GetSweep", "GetBudget"]),

@@ -77,13 +77,17 @@ impl Counts {
                     None => {
                         let mapping = snapshot.device(device)?;
                         // A removed device may have had any scope.
-                        let any_dps =
-                            || snapshot.topology().scopes().any(|scope| !scope.service_host.is_empty());
+                        let any_dps = || snapshot.topology().has_dps();
                         let had_dps =
                             mapping.map_or_else(any_dps, |mapping| has_dps(snapshot, device, &mapping));
                         *without_dps += u64::from(!had_dps);
                     }
-                    Some(outcome) => *unsettled += u64::from(outcome == MemberOutcome::Straggler),
+                    Some(outcome) => {
+                        *unsettled += u64::from(matches!(
+                            outcome,
+                            MemberOutcome::Straggler | MemberOutcome::StragglerFound
+                        ))
+                    }
                 }
             }
         }

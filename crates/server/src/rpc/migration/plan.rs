@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use berth_consensus::directory::data_loss;
 use berth_core::limits::QuotaConfig;
-use berth_core::migration::{MigrationSpec, Population};
+use berth_core::migration::{MigrationSpec, Nudge, Population};
 use berth_core::plan::{PLAN_ENROLLMENTS_MAX, PLAN_LISTED_MAX, Plan, Planner};
 use berth_core::{DeviceId, Mapping, MigrationNo, Rejection, View};
 use berth_migrate::chunk_members;
@@ -16,7 +16,9 @@ use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::plan_migration_request::Message;
 use berth_store::machine::{RowDamage, Snapshot, ViewQuery};
-use tonic::{Status, Streaming};
+use futures_util::StreamExt;
+use futures_util::stream::BoxStream;
+use tonic::Status;
 
 use super::basis::basis;
 use super::preflight::obstacles;
@@ -32,13 +34,13 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of devices scanned between cancellation points.
 const STEP_DEVICES: usize = 20_000;
 
+/// The messages of a plan. The first can come with a nudge that replaces the spec's.
+type PlanMessages = BoxStream<'static, Result<(v1::PlanMigrationRequest, Option<Nudge>), Status>>;
+
 impl Api {
-    pub(super) async fn plan(
-        &self,
-        mut messages: Streaming<v1::PlanMigrationRequest>,
-    ) -> Result<v1::PlanMigrationResponse, Status> {
-        let first = next_message(&mut messages, START_TIMEOUT).await?;
-        let Some(Message::Start(start)) = first.and_then(|first| first.message) else {
+    pub(super) async fn plan(&self, mut messages: PlanMessages) -> Result<v1::PlanMigrationResponse, Status> {
+        let (first, nudge) = next_message(&mut messages, START_TIMEOUT).await?.unwrap_or_default();
+        let Some(Message::Start(start)) = first.message else {
             return Err(
                 ApiError::invalid("start", "is missing; it must be the first message of a plan").into()
             );
@@ -51,7 +53,9 @@ impl Api {
         if !start.migration.is_empty() {
             return Ok(self.plan_remaining(&start.migration, consistency).await?);
         }
-        let spec = migration_spec_from("", start.spec)?;
+        let requested = migration_spec_from("", start.spec)?;
+        let mut spec = requested.clone();
+        spec.ramp.nudge = nudge.or(spec.ramp.nudge);
         if start.enrollments_max > 0 {
             self.learn_registrations().await;
         }
@@ -71,7 +75,7 @@ impl Api {
         let plan = snapshot.view(FinishPlan(planner)).map_err(|damage| data_loss(&damage))?;
         let token = PlanToken {
             revision: snapshot.revision().0,
-            inputs_hash: basis(&snapshot, &spec)?,
+            inputs_hash: basis(&snapshot, &requested)?,
             members: plan.members,
             digest: plan.digest,
             duration_ms: plan.duration_ms,
@@ -146,11 +150,11 @@ fn add_unsettled(
 }
 
 async fn next_message(
-    messages: &mut Streaming<v1::PlanMigrationRequest>,
+    messages: &mut PlanMessages,
     timeout: Duration,
-) -> Result<Option<v1::PlanMigrationRequest>, Status> {
-    match tokio::time::timeout(timeout, messages.message()).await {
-        Ok(message) => message,
+) -> Result<Option<(v1::PlanMigrationRequest, Option<Nudge>)>, Status> {
+    match tokio::time::timeout(timeout, messages.next()).await {
+        Ok(message) => message.transpose(),
         Err(_) => {
             let waiting_for = "waiting for the next message of the plan".to_owned();
             Err(ApiError::DeadlineExceeded { waiting_for }.into())
@@ -192,9 +196,9 @@ fn scan_step(snapshot: &Snapshot, mut planner: Planner, from: u32) -> Result<(Pl
 async fn add_listed(
     snapshot: &Snapshot,
     mut planner: Planner,
-    mut messages: Streaming<v1::PlanMigrationRequest>,
+    mut messages: PlanMessages,
 ) -> Result<Planner, Status> {
-    while let Some(message) = next_message(&mut messages, CHUNK_TIMEOUT).await? {
+    while let Some((message, _)) = next_message(&mut messages, CHUNK_TIMEOUT).await? {
         let Some(Message::Chunk(chunk)) = message.message else {
             return Err(ApiError::invalid(
                 "message",

@@ -1,9 +1,10 @@
-//! Reports members for which lookups return a hub at which Azure has not seen the device.
+//! Reports devices that calls cannot reach: those that Azure has not seen at their mapped hub, and disabled ones.
 
 use std::time::{Duration, SystemTime};
 
 use berth_core::migration::{Migration, Phase};
 use berth_proto::v1::Condition;
+use berth_reconcile::Reconciler;
 use berth_store::machine::Snapshot;
 
 use super::conditions::warning;
@@ -11,19 +12,47 @@ use super::conditions::warning;
 /// Time after a cut-over in which a nudged device normally registers and is confirmed.
 const GRACE: Duration = Duration::from_secs(30);
 
-pub(super) fn conditions(snapshot: &Snapshot) -> impl Iterator<Item = Condition> {
+/// Maximum number of `DEVICES_DISABLED` conditions.
+const HUBS_MAX: usize = 20;
+
+pub(super) fn migration_conditions(snapshot: &Snapshot) -> impl Iterator<Item = Condition> {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    // Without DPS, Azure confirms nothing, and members of early waves stay unsettled until the last one.
-    let has_dps = snapshot.topology().scopes().any(|scope| !scope.service_host.is_empty());
-    snapshot
-        .migrations()
-        .open()
-        .filter(move |_| has_dps)
-        .filter_map(move |migration| condition(migration, now))
+    snapshot.migrations().iter().filter_map(move |migration| {
+        let (no, devices) = (migration.head.no.0, migration.unreachable(snapshot.topology()));
+        (devices > 0).then(|| {
+            overdue_cut_over(migration, now).unwrap_or_else(|| {
+                let problem = format!("migration {no} has {devices} unreachable devices: Azure has not seen them at the hub that lookups return");
+                let fix = format!("read the cause in `berth migrate status {no}`, then make the devices register again");
+                warning("DEVICES_UNREACHABLE", &no.to_string(), problem, &fix)
+            })
+        })
+    })
+}
+
+/// Returns the conditions that follow from the leader's memory. A follower has none.
+pub(super) fn leader_conditions(reconciler: &Reconciler) -> Vec<Condition> {
+    let elsewhere = reconciler.devices_elsewhere();
+    let unreachable = elsewhere.first().map(|first| {
+        let problem = format!("{} devices are unreachable, such as `{first}`: DPS has them on another hub than lookups return", elsewhere.len());
+        let fix = "list them with `berth reconcile drift`, then make them register again or use `berth reconcile resolve`";
+        warning("DEVICES_UNREACHABLE", "", problem, fix)
+    });
+    let snapshot = reconciler.directory.newest();
+    let disabled = reconciler.disconnect_problems().into_iter().take(HUBS_MAX).filter_map(|(no, cause)| {
+        let hub = snapshot.topology().hub(no)?.name.as_str();
+        let problem = format!("the disconnect nudge may have left devices disabled at hub {hub}; {cause}");
+        Some(warning(
+            "DEVICES_DISABLED",
+            hub,
+            problem,
+            "run `berth doctor`, and follow the runbook BerthDevicesDisabled",
+        ))
+    });
+    unreachable.into_iter().chain(disabled).collect()
 }
 
 /// `now` is the time since the Unix epoch. Only a cut-over flips waves.
-fn condition(migration: &Migration, now: Duration) -> Option<Condition> {
+fn overdue_cut_over(migration: &Migration, now: Duration) -> Option<Condition> {
     let overdue = migration.waves.iter().filter(|wave| {
         wave.state.flips % 2 == 1
             && now.saturating_sub(Duration::from_millis(wave.state.flipped_at.0)) >= GRACE
@@ -34,7 +63,7 @@ fn condition(migration: &Migration, now: Duration) -> Option<Condition> {
     (members > 0 && matches!(phase, Phase::Moving | Phase::Paused | Phase::Settling)).then(|| {
         let problem = format!(
             "migration {no} has switched lookups to a hub at which Azure has not seen {members} of its members, so \
-             calls to them fail"
+             they are unreachable and calls to them fail"
         );
         let fix = format!(
             "read the cause in `berth migrate status {no}`, then make the devices register again or roll it back"
@@ -82,8 +111,10 @@ mod tests {
 
     #[test]
     fn unsettled_members_are_reported_after_the_grace_period() {
-        assert_eq!(condition(&evacuation(3, 5), GRACE / 2), None);
-        assert!(condition(&evacuation(3, 5), GRACE).unwrap().problem.contains("not seen 3 of its members"));
-        assert_eq!(condition(&evacuation(0, 8), GRACE), None);
+        assert_eq!(overdue_cut_over(&evacuation(3, 5), GRACE / 2), None);
+        assert!(
+            overdue_cut_over(&evacuation(3, 5), GRACE).unwrap().problem.contains("not seen 3 of its members")
+        );
+        assert_eq!(overdue_cut_over(&evacuation(0, 8), GRACE), None);
     }
 }

@@ -1,0 +1,120 @@
+//! The nudge flags, and `berth migrate nudge`.
+
+use std::num::NonZeroU32;
+
+use berth_client::{ApiError, Client, v1};
+use berth_core::Rejection;
+use berth_core::migration::{LEVEL_6_NEEDED, Nudge};
+use berth_json::migration::number;
+use berth_ops::action::{Action, Context, NudgeInput};
+use clap::builder::NonEmptyStringValueParser;
+use clap::{ArgGroup, Args};
+
+use super::actions::StepArgs;
+use crate::failure::Failure;
+use crate::parse;
+
+const NUDGE: &str = "Nudges";
+const DISCONNECT_HELP: &str = "Disable each identity for this time (10s to 30m), so that any firmware registers again; run \
+                               `berth drill` first";
+
+/// Flags that make devices register again.
+#[derive(Debug, Args)]
+#[group(multiple = false)]
+pub(super) struct NudgeArgs {
+    /// Direct method that asks each device to re-register after its enrollment update
+    #[arg(long, value_name = "METHOD", help_heading = NUDGE)]
+    pub(super) nudge: Option<String>,
+    /// Nudge through this desired twin property instead; offline devices receive it when they reconnect
+    #[arg(long, value_name = "PROPERTY", help_heading = NUDGE)]
+    pub(super) nudge_property: Option<String>,
+    #[arg(long, value_name = "TIME", value_parser = seconds, help = DISCONNECT_HELP, help_heading = NUDGE)]
+    disconnect: Option<NonZeroU32>,
+}
+
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("kind").required(true).args(["method", "property", "disconnect", "off"])))]
+pub(super) struct SetNudgeArgs {
+    #[command(flatten)]
+    step: StepArgs,
+    /// Call this direct method
+    #[arg(long, alias = "nudge", value_parser = NonEmptyStringValueParser::new())]
+    method: Option<String>,
+    /// Set this desired twin property; offline devices receive it when they reconnect
+    #[arg(long, alias = "nudge-property", value_parser = NonEmptyStringValueParser::new())]
+    property: Option<String>,
+    #[arg(long, value_name = "TIME", value_parser = seconds, help = DISCONNECT_HELP)]
+    disconnect: Option<NonZeroU32>,
+    /// Stop nudging, and enable the devices that are disconnected
+    #[arg(long)]
+    off: bool,
+}
+
+fn seconds(text: &str) -> Result<NonZeroU32, String> {
+    let seconds = u32::try_from(parse::duration(text)?.as_secs()).unwrap_or(u32::MAX);
+    match (Nudge::Disconnect(seconds).problem(), NonZeroU32::new(seconds)) {
+        (None, Some(seconds)) => Ok(seconds),
+        (problem, _) => Err(problem.unwrap_or_default()),
+    }
+}
+
+impl SetNudgeArgs {
+    pub(super) fn into_action(self) -> (StepArgs, Action) {
+        let Self { step, method, property, disconnect: disconnect_seconds, .. } = self;
+        (step, Action::SetNudge(NudgeInput { method, property, disconnect_seconds }))
+    }
+}
+
+impl NudgeArgs {
+    pub(super) fn into_input(self) -> NudgeInput {
+        NudgeInput { method: self.nudge, property: self.nudge_property, disconnect_seconds: self.disconnect }
+    }
+
+    pub(super) fn disconnect(&self) -> Option<Disconnect> {
+        self.disconnect.map(Disconnect)
+    }
+}
+
+/// The disconnect nudge of a new migration. A spec cannot hold it, so it is set right after the creation.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Disconnect(NonZeroU32);
+
+impl Disconnect {
+    pub(super) fn input(self) -> NudgeInput {
+        NudgeInput { disconnect_seconds: Some(self.0), ..NudgeInput::default() }
+    }
+
+    pub(super) fn flag(self) -> String {
+        format!("--disconnect {}s", self.0)
+    }
+
+    /// Fails before a migration is created that could not get the nudge.
+    pub(super) async fn check(self, client: &Client) -> Result<(), Failure> {
+        match client.status(v1::StatusRequest {}).await?.feature_level {
+            6.. => Ok(()),
+            level => {
+                Err(Failure::refused(format!("the cluster has feature level {level}; {LEVEL_6_NEEDED}")))
+            }
+        }
+    }
+
+    /// Sets the nudge, and updates `migration`. An empty migration may have ended already.
+    pub(super) async fn set(self, client: &Client, migration: &mut v1::Migration) -> Result<(), Failure> {
+        let context = Context { name: migration.name.clone(), ..Context::default() };
+        match Action::SetNudge(self.input()).run(client, context).await {
+            Ok(outcome) => *migration = outcome.migration.unwrap_or_default(),
+            Err(error)
+                if matches!(error.api_error(), Some(ApiError::Rejected(Rejection::WrongPhase { .. }))) => {}
+            Err(error) => {
+                let (failure, no) = (Failure::from(error), number(&migration.name));
+                let message = format!(
+                    "migration {no} has no nudge yet: {}; run `berth migrate nudge {no} {}`",
+                    failure.message,
+                    self.flag()
+                );
+                return Err(Failure { message, ..failure });
+            }
+        }
+        Ok(())
+    }
+}

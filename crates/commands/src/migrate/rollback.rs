@@ -1,0 +1,74 @@
+//! `berth migrate rollback`: shows what a rollback will do to the devices, and starts it.
+
+use berth_client::Client;
+use berth_json::migration::{RollbackPlan, number};
+use berth_ops::action::{Action, Context, RollbackInput};
+use clap::Args;
+
+use super::actions::{self, StepArgs};
+use super::nudge::NudgeArgs;
+use super::plan::text::format_millis;
+use super::{next, warnings};
+use crate::failure::Failure;
+use crate::prompt;
+use crate::screen::{Format, Screen};
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+A handover's lookups follow each device home. A cut-over's lookups return at once, unless you pass --follow.
+Devices that are still on the target are then unreachable until they register again.
+On a terminal, the command shows its plan and asks for confirmation.")]
+pub(super) struct RollBackArgs {
+    #[command(flatten)]
+    step: StepArgs,
+    /// Switch all mappings to the source immediately, without waiting for devices to re-register
+    #[arg(long)]
+    now: bool,
+    /// Switch each mapping when its device is back at the source; also corrects a rollback that switched them all
+    #[arg(long, conflicts_with = "now")]
+    follow: bool,
+    /// Do not ask for confirmation on a terminal
+    #[arg(long, short)]
+    yes: bool,
+    #[command(flatten)]
+    nudge: NudgeArgs,
+}
+
+pub(super) async fn run(client: &Client, args: RollBackArgs, screen: &mut Screen) -> Result<u8, Failure> {
+    let (step, name) = (&args.step, args.step.migration.name.as_str());
+    let input = RollbackInput { now: args.now, follow: args.follow, nudge: Some(args.nudge.into_input()) };
+    // A retry under the same request ID must not fail because its first attempt has changed the phase.
+    if step.write.request_id.is_empty() {
+        let context = Context {
+            dry_run: true,
+            expected_revision: step.if_revision,
+            ..actions::context(name, &step.write)
+        };
+        if let Err(error) = Action::RollBack(input.clone()).run(client, context).await {
+            return Err(next::explain(client, name, error).await);
+        }
+    }
+    // A failed plan must not block a rollback.
+    match input.plan(client, name).await {
+        Ok(plan) => print_plan(plan, screen),
+        Err(error) => {
+            warnings::report(vec![format!("could not predict the effects of the rollback: {error}")], screen)
+        }
+    }
+    if !step.write.dry_run && prompt::should_ask(args.yes, screen) {
+        prompt::confirm(&format!("Roll back migration {} now?", number(name)), "rollback", screen).await?;
+    }
+    actions::run(client, args.step, Action::RollBack(input), screen).await
+}
+
+/// Uses stderr, because scripts read the result from the first line of stdout.
+fn print_plan(plan: RollbackPlan, screen: &mut Screen) {
+    screen.attach("plan", serde_json::json!(plan));
+    let time = plan.takes_ms.map(|ms| format!(", in about {}", format_millis(ms))).unwrap_or_default();
+    if screen.format == Format::Table {
+        let (devices, unreachable) = (plan.devices, plan.unreachable);
+        screen
+            .print_note(&format!("Devices to return: {devices}{time}. Unreachable at first: {unreachable}."));
+    }
+    warnings::report(plan.warnings, screen);
+}

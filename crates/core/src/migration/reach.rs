@@ -1,0 +1,86 @@
+//! Counts the members that lookups may send to the wrong hub.
+//!
+//! **Lookups name the hub where Azure last saw the device. Otherwise the device counts as unreachable, until Azure shows
+//! it there.** A mapping that follows its device keeps this rule by itself. A cut-over and an immediate rollback switch
+//! lookups without evidence, so their members count from the switch until Azure confirms them.
+
+use super::{Member, MemberOutcome, Migration, Mode, Nudge, Phase};
+use crate::{HubNo, Topology};
+
+/// The options of a rollback.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Rollback {
+    /// Map all members to the source now. A cut-over does that by default.
+    pub at_once: bool,
+    /// Let each mapping return with its device. A handover does that by default.
+    pub follows: bool,
+    /// Replaces the migration's nudge.
+    pub nudge: Option<Nudge>,
+}
+
+impl Migration {
+    /// Returns true if the migration has changed lookups without evidence from Azure.
+    pub fn has_switched_lookups(&self) -> bool {
+        self.spec.mode == Mode::CutOver || self.head.returns_at_once
+    }
+
+    /// Returns true during a rollback that changes lookups first, wherever the devices are.
+    pub fn is_immediate_rollback(&self) -> bool {
+        self.head.phase == Phase::RollingBack && self.has_switched_lookups() && !self.head.follows_devices
+    }
+
+    /// Returns true if a member that is mapped to `hub` counts as unreachable.
+    pub fn is_unreachable(&self, member: &Member, hub: HubNo) -> bool {
+        // A member that was never instructed has not left its source.
+        let may_have_left = self.head.phase == Phase::RollingBack && member.is_instructed;
+        // An immediate rollback ignores what Azure says about a member whose mapping it has yet to reset.
+        self.has_switched_lookups() && !member.is_settled && (hub == member.target || may_have_left)
+            || self.is_immediate_rollback() && hub == member.target
+    }
+
+    /// Returns true if a former member with this outcome counts as unreachable.
+    pub fn is_unreachable_outcome(&self, outcome: MemberOutcome) -> bool {
+        match self.head.phase {
+            Phase::Completing | Phase::Completed => {
+                self.spec.mode == Mode::CutOver && outcome == MemberOutcome::Straggler
+            }
+            _ => self.has_switched_lookups() && outcome == MemberOutcome::StragglerAway,
+        }
+    }
+
+    /// Counts the former members that count as unreachable.
+    pub fn unreachable_stragglers(&self) -> u64 {
+        let outcomes =
+            MemberOutcome::STRAGGLERS.iter().filter(|outcome| self.is_unreachable_outcome(**outcome));
+        outcomes.map(|outcome| self.head.outcomes.count(*outcome)).sum()
+    }
+
+    /// Counts the current and former members that count as unreachable. Without DPS, Azure confirms nothing, so none does.
+    pub fn unreachable(&self, topology: &Topology) -> u64 {
+        if !self.has_switched_lookups() || !topology.has_dps() {
+            return 0;
+        }
+        let tally = self.tally();
+        let away = if self.head.phase == Phase::RollingBack { tally.unconfirmed_at_source() } else { 0 };
+        let confirmed = if self.is_immediate_rollback() { 0 } else { tally.settled() };
+        tally.at_target() - confirmed + away + self.unreachable_stragglers()
+    }
+
+    /// Returns true if the rollback maps a member at the target to its source without evidence.
+    ///
+    /// Lookups follow a member of a cut-over only if Azure has confirmed it at the target. Most others never left.
+    pub fn returns_without_evidence(&self, member: &Member) -> bool {
+        let is_confirmed = member.is_settled && member.is_instructed;
+        self.is_immediate_rollback() || self.spec.mode == Mode::CutOver && !is_confirmed
+    }
+
+    /// Counts the members at the target for which [`Self::returns_without_evidence`] holds.
+    pub(super) fn returning_without_evidence(&self) -> u64 {
+        let tally = self.tally();
+        match self.spec.mode {
+            _ if self.is_immediate_rollback() => tally.at_target(),
+            Mode::CutOver => tally.at_target() - (tally.settled() - tally.settled_uninstructed()),
+            Mode::Handover => 0,
+        }
+    }
+}

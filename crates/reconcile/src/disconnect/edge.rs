@@ -1,0 +1,89 @@
+//! Holds back the devices that a move would harm.
+//!
+//! The IoT Edge runtime removes all containers when its hub changes, and DPS moves neither modules nor parent
+//! relationships. A device is safe to move only if deployments at its destination will rebuild it.
+
+use berth_azure::hub::Service;
+use berth_core::Hub;
+use serde_json::Value;
+
+use super::registry::{Identities, is_complete};
+use crate::azure::authority::classify_error;
+use crate::outcome::QueryResult;
+use crate::reconciler::Reconciler;
+use crate::state::budget::BudgetKey;
+
+/// A hub allows 20 calls a minute for configurations.
+const DEPLOYMENTS_TTL_MS: u64 = 60_000;
+
+const NO_KEYS: &str = "it is not disconnected, because the hub returned its identity without keys; give the hub credential RegistryWrite";
+const HAS_PARENT: &str =
+    "it is not disconnected, because it has an IoT Edge parent; move the hierarchy yourself";
+const HAS_CHILDREN: &str =
+    "it is not disconnected, because it has IoT Edge children; move the hierarchy yourself";
+const SET_BY_HAND: &str = "it is not disconnected, because no deployment sets its IoT Edge modules, and a move would remove them; create a deployment at both hubs";
+const NO_DEPLOYMENT: &str = "it is not disconnected, because its destination lacks one of its IoT Edge deployments; copy them with `az iot hub state migrate --aspects configurations`";
+
+impl Reconciler {
+    /// Returns the reason why the identity that was just read at `old` must not be disabled, if any.
+    pub(super) async fn disconnect_obstacle(
+        &self,
+        term: u64,
+        identities: &Identities<'_>,
+        old: &Hub,
+        new: &Hub,
+    ) -> QueryResult<Option<&'static str>> {
+        let Some(identity) = identities.old().filter(|identity| is_complete(identity)) else {
+            return Ok(Some(NO_KEYS));
+        };
+        let is_edge = identity.capabilities.as_ref().is_some_and(|capabilities| capabilities.iot_edge);
+        let scope = identity.device_scope.as_ref().filter(|scope| !scope.is_empty());
+        // The scope of a device that does not run IoT Edge is that of its parent.
+        if identity.parent_scopes.iter().flatten().next().is_some() || !is_edge && scope.is_some() {
+            return Ok(Some(HAS_PARENT));
+        }
+        if !is_edge {
+            return Ok(None);
+        }
+        if let Some(scope) = scope {
+            // The search for markers needs the rest of this budget.
+            self.query_gate(term, old).wait_for_spare(1).await?;
+            let condition = format!("array_contains(parentScopes, '{}')", scope.replace('\'', "''"));
+            let children = self.query_devices(term, old, &condition, None).await?;
+            if !children.rows.is_empty() || children.malformed > 0 || children.next.is_some() {
+                return Ok(Some(HAS_CHILDREN));
+            }
+        }
+        let gate =
+            self.gate(term, old.name.as_str(), (BudgetKey::HubTwins(old.no), self.quotas.twin_rate(old)));
+        let path = ["twins", identities.id.as_str(), "modules", "$edgeAgent"];
+        let read = |service: Service| async move {
+            service.read::<Value>("get module twin", &path, "a module twin").await.map_err(classify_error)
+        };
+        let twin = self.read_hub((gate, old), "get module twin", read).await?;
+        let configurations = twin["configurations"].as_object().into_iter().flatten();
+        let applied = Vec::from_iter(
+            configurations.filter(|(_, entry)| entry["status"] == "Applied").map(|(id, _)| id),
+        );
+        if applied.is_empty() {
+            return Ok(Some(SET_BY_HAND));
+        }
+        let deployments = self.deployments(term, new).await?;
+        Ok(applied.iter().any(|id| !deployments.contains(id)).then_some(NO_DEPLOYMENT))
+    }
+
+    async fn deployments(&self, term: u64, hub: &Hub) -> QueryResult<Vec<String>> {
+        let now_ms = self.clock.now_ms();
+        let cached =
+            self.with_term(term, |state| state.disconnects.hub(hub.no).deployments.clone()).flatten();
+        if let Some((_, ids)) = cached.filter(|(at_ms, _)| now_ms.saturating_sub(*at_ms) < DEPLOYMENTS_TTL_MS)
+        {
+            return Ok(ids);
+        }
+        let read =
+            |service: Service| async move { service.configuration_ids().await.map_err(classify_error) };
+        let ids = self.read_hub((self.query_gate(term, hub), hub), "list configurations", read).await?;
+        self.with_term(term, |state| state.disconnects.hub(hub.no).deployments = Some((now_ms, ids.clone())));
+        Ok(ids)
+    }
+}

@@ -1,0 +1,185 @@
+//! Finds and enables the identities that a disconnect has left disabled.
+//!
+//! That happens if a leader dies during a wait, a release fails, or a write lands after its call has timed out. Each hub
+//! has its own task, so a hub that is down delays no other.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use berth_azure::hub::MOVE_MARKER;
+use berth_core::disconnect::Disconnect;
+use berth_core::migration::Migration;
+use berth_core::reconcile::{Drift, DriftClass, DriftSide, ObservedIdentity};
+use berth_core::{DeviceId, Hub, HubNo, PlaceState, Status, Timestamp};
+use futures_util::future::BoxFuture;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::CHECK_INTERVAL;
+use super::registry::Identities;
+use crate::leader::while_leading;
+use crate::outcome::{FailureCause, QueryResult};
+use crate::reconciler::{Reconciler, directory_side};
+use crate::state::drifts::DriftAspect;
+
+const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// Maximum pages of one search.
+const PAGES_MAX: usize = 100;
+/// Time that a shutdown waits for releases. The next leader does the rest.
+const SHUTDOWN_WAIT_MAX: Duration = Duration::from_secs(5);
+
+impl Reconciler {
+    /// Releases identities while this node is the leader. Never returns.
+    pub fn watch_disconnects(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            while_leading(&self.raft, &self.directory, |term| self.start_hub_tasks(term)).await;
+        })
+    }
+
+    /// Ends all waits, and gives their releases a moment to finish.
+    pub async fn release_before_shutdown(&self) {
+        self.with_current_term(|state| state.disconnects.is_stopping = true);
+        let deadline = Instant::now() + SHUTDOWN_WAIT_MAX;
+        while self.disabled_devices() > 0 && Instant::now() < deadline {
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    pub(crate) fn disabled_devices(&self) -> u64 {
+        self.with_current_term(|state| state.disconnects.disabled() as u64).unwrap_or_default()
+    }
+
+    /// Returns each hub at which devices may stay disabled, with the cause. A follower knows none.
+    pub fn disconnect_problems(&self) -> Vec<(HubNo, String)> {
+        let problems = self.with_current_term(|state| {
+            let problems = state.disconnects.hubs.iter().filter_map(|(no, hub)| {
+                let problem = match (hub.arrived_disabled.first(), &hub.failure) {
+                    (Some(first), _) => {
+                        format!("{} arrived disabled, such as `{first}`", hub.arrived_disabled.len())
+                    }
+                    (None, failure) => {
+                        format!("the leader cannot find or enable them: {}", failure.as_ref()?.problem)
+                    }
+                };
+                Some((*no, problem))
+            });
+            problems.collect()
+        });
+        problems.unwrap_or_default()
+    }
+
+    async fn start_hub_tasks(&self, term: u64) {
+        let (mut tasks, mut served) = (JoinSet::new(), BTreeSet::new());
+        loop {
+            let mut hubs = self.hubs_of(|migration| migration.head.trial.is_some());
+            self.with_term(term, |state| hubs.extend(state.disconnects.hubs.keys()));
+            for hub in hubs.into_iter().filter(|hub| served.insert(*hub)) {
+                tasks.spawn(self.clone().tend_hub(term, hub));
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    fn hubs_of(&self, filter: impl Fn(&Migration) -> bool) -> BTreeSet<HubNo> {
+        let snapshot = self.directory.newest();
+        let waves = snapshot
+            .migrations()
+            .iter()
+            .filter(|migration| filter(migration))
+            .flat_map(|migration| &migration.waves);
+        waves.flat_map(|wave| wave.pairs.keys()).flat_map(|(source, target)| [*source, *target]).collect()
+    }
+
+    /// Every term searches the hub once, even long after its migrations have ended: the cluster may have been down since.
+    async fn tend_hub(self, term: u64, no: HubNo) {
+        let mut searched: Option<Instant> = None;
+        loop {
+            sleep(self.fence.remaining_delay(term).unwrap_or_default().max(CHECK_INTERVAL)).await;
+            let hub = self.directory.newest().topology().hub(no).cloned();
+            let Some(hub) = hub else {
+                self.with_term(term, |state| state.disconnects.hubs.remove(&no));
+                continue;
+            };
+            let is_watched = || {
+                let now = Timestamp(self.clock.now_ms());
+                self.with_term(term, |state| !state.disconnects.hub(no).arrived_disabled.is_empty())
+                    == Some(true)
+                    || self.hubs_of(|migration| migration.may_have_disabled(now)).contains(&no)
+            };
+            let is_due = hub.state != PlaceState::Offline
+                && searched.is_none_or(|at| at.elapsed() >= SEARCH_INTERVAL && is_watched());
+            let search = if is_due { self.search_markers(term, &hub).await } else { Ok(()) };
+            if is_due {
+                searched = search.is_ok().then(Instant::now);
+            }
+            let result =
+                self.release_marked(term, &hub).await.and(self.finish_trials(term, &hub).await).and(search);
+            let failure = result.err();
+            let delay = if failure.is_some() { RETRY_DELAY } else { Duration::ZERO };
+            self.with_term(term, |state| state.disconnects.hub(no).failure = failure);
+            sleep(delay).await;
+        }
+    }
+
+    async fn search_markers(&self, term: u64, hub: &Hub) -> QueryResult<()> {
+        let (condition, mut cursor) = (format!("statusReason = '{MOVE_MARKER}'"), None);
+        for _ in 0..PAGES_MAX {
+            let page = self.query_devices(term, hub, &condition, cursor.as_ref()).await?;
+            self.with_term(term, |state| {
+                page.rows.iter().for_each(|device| state.disconnects.add_marked(hub.no, device))
+            });
+            cursor = page.next;
+            if cursor.is_none() {
+                break;
+            }
+        }
+        let arrived = self.with_term(term, |state| state.disconnects.hub(hub.no).arrived_disabled.clone());
+        for device in arrived.unwrap_or_default() {
+            if self.get_identity(term, hub, &device).await? != ObservedIdentity::Disabled {
+                self.with_term(term, |state| state.disconnects.hub(hub.no).arrived_disabled.remove(&device));
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads each identity before it writes, because a query can be out of date. A refused write does not stop the others.
+    async fn release_marked(&self, term: u64, hub: &Hub) -> QueryResult<()> {
+        let devices = self.with_term(term, |state| state.disconnects.hub(hub.no).marked.clone());
+        let mut failure = None;
+        for device in devices.unwrap_or_default() {
+            match self.release(term, hub, &device).await {
+                Ok(true) => {
+                    _ = self.with_term(term, |state| state.disconnects.hub(hub.no).marked.remove(&device))
+                }
+                Ok(false) => {}
+                Err(error) if error.cause == FailureCause::Unavailable => return Err(error),
+                Err(error) => failure = Some(error),
+            }
+        }
+        failure.map_or(Ok(()), Err)
+    }
+
+    /// Returns true if the identity no longer has the marker.
+    async fn release(&self, term: u64, hub: &Hub, device: &DeviceId) -> QueryResult<bool> {
+        let (mut machine, mut identities) =
+            (Disconnect::release(), Identities::new(self, term, device, hub, hub)?);
+        while let Some(step) = machine.step() {
+            machine.observe(identities.perform(step).await?);
+        }
+        if machine.left_disabled.is_some() {
+            self.list_disabled(term, device);
+        }
+        Ok(machine.unreleased.is_empty())
+    }
+
+    /// Lists a device that someone else has disabled during its disconnect.
+    pub(super) fn list_disabled(&self, term: u64, device: &DeviceId) {
+        let Ok(Some(mapping)) = self.mapping(device) else { return };
+        let (ours, status) = (directory_side(&self.directory.newest(), &mapping), Some(Status::Disabled));
+        if ours.status != status {
+            let drift = Drift { class: DriftClass::Disabled, ours, theirs: DriftSide { hub: None, status } };
+            self.record_drift(term, device, DriftAspect::Main, &drift, mapping.scope);
+        }
+    }
+}

@@ -1,0 +1,164 @@
+//! Keeps asking Azure about unreachable devices that no open migration checks, so that their count can fall.
+//!
+//! These are the stragglers of ended migrations, and the devices whose drift entry says that they are on another hub.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, HashMap};
+use std::time::Duration;
+
+use berth_core::migration::Migration;
+use berth_core::reconcile::{NoHubReason, VerifyTrigger};
+use berth_core::{Backoff, DeviceId, Epoch, Mapping, MemberEvent, MigrationNo};
+use berth_store::machine::Snapshot;
+use futures_util::future::BoxFuture;
+use tokio::time::Instant;
+
+use crate::gate::DPS_OPERATIONS;
+use crate::leader::while_leading;
+use crate::outcome::{FailureCause, Finding, QueryResult};
+use crate::reconciler::{Reconciler, dps_address, feature_level};
+use crate::state::drifts::DriftAspect;
+
+const ROUND_INTERVAL: Duration = Duration::from_secs(2);
+/// Delays between the checks of one device. Some devices never register again.
+const CHECK_DELAYS: Backoff = Backoff::new(Duration::from_secs(30), Duration::from_secs(3_600));
+
+/// The schedule of one device's checks.
+#[derive(Clone, Copy)]
+struct Schedule {
+    due: Instant,
+    delays: Backoff,
+    /// The epoch after the last check, and whether drift was listed. A change of either makes a straggler due.
+    seen: Option<(Option<Epoch>, bool)>,
+}
+
+impl Reconciler {
+    /// Counts the unreachable devices. On a follower, the count lacks those that only the drift list shows.
+    pub(crate) fn unreachable_devices(&self) -> u64 {
+        let snapshot = self.directory.newest();
+        let counted =
+            snapshot.migrations().iter().map(|migration| migration.unreachable(snapshot.topology()));
+        counted.sum::<u64>() + self.devices_elsewhere().len() as u64
+    }
+
+    /// Returns the devices that DPS has on another hub than lookups return, and that no migration counts.
+    pub fn devices_elsewhere(&self) -> Vec<DeviceId> {
+        let devices = self.with_current_drifts(None, |list, snapshot| {
+            let ended = Vec::from_iter(
+                snapshot.migrations().iter().filter(|ended| ended.unreachable_stragglers() > 0),
+            );
+            let entries = list.after(None).filter(|((device, aspect), entry)| {
+                *aspect == DriftAspect::Main
+                    && entry.drift.is_elsewhere()
+                    && !is_counted(snapshot, &ended, device)
+            });
+            entries.map(|((device, _), _)| device.clone()).collect()
+        });
+        devices.unwrap_or_default()
+    }
+
+    /// Checks unreachable devices while this node is the leader. Never returns.
+    pub fn watch_unreachable(self) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            while_leading(&self.raft, &self.directory, |term| self.check_unreachable(term)).await;
+        })
+    }
+
+    async fn check_unreachable(&self, term: u64) {
+        let (mut stragglers, mut schedules) = (BTreeMap::new(), HashMap::<_, Schedule>::new());
+        loop {
+            tokio::time::sleep(ROUND_INTERVAL).await;
+            self.update_stragglers(&mut stragglers).await;
+            let of_migrations = stragglers
+                .iter()
+                .flat_map(|(no, devices)| devices.iter().map(|device| (Some(*no), device.clone())));
+            let all = Vec::from_iter(
+                of_migrations.chain(self.devices_elsewhere().into_iter().map(|device| (None, device))),
+            );
+            let mut previous = std::mem::take(&mut schedules);
+            for key in all {
+                let (migration, device) = &key;
+                let first = Schedule {
+                    due: Instant::now() + CHECK_DELAYS.delay(0),
+                    delays: CHECK_DELAYS,
+                    seen: None,
+                };
+                let mut schedule = previous.remove(&key).unwrap_or(first);
+                let before = self.listed_state(device);
+                if schedule.due <= Instant::now() || migration.is_some() && schedule.seen != before {
+                    if self.is_found(term, device).await == Ok(true)
+                        && let Some(no) = *migration
+                        && self
+                            .record_move(no, (device, Epoch(0)), MemberEvent::Settled, VerifyTrigger::Sweep)
+                            .await
+                            .is_ok()
+                    {
+                        stragglers.entry(no).or_default().retain(|other| other != device);
+                    }
+                    schedule.due = Instant::now() + schedule.delays.next_delay();
+                    // If the check has repaired the mapping, the next round must confirm it.
+                    schedule.seen = before
+                        .zip(self.listed_state(device))
+                        .map(|((epoch, _), (_, is_listed))| (epoch, is_listed));
+                }
+                schedules.insert(key, schedule);
+            }
+        }
+    }
+
+    /// Lists the unreachable stragglers of each ended migration. An older cluster could not record that one was found.
+    async fn update_stragglers(&self, stragglers: &mut BTreeMap<MigrationNo, Vec<DeviceId>>) {
+        let snapshot = self.directory.newest();
+        let ended = snapshot.migrations().iter().filter(|migration| {
+            migration.head.phase.is_terminal()
+                && migration.unreachable_stragglers() > 0
+                && feature_level(&snapshot) >= 6
+        });
+        let ended: BTreeMap<_, _> =
+            ended.map(|migration| (migration.head.no, migration.head.chunks)).collect();
+        drop(snapshot);
+        stragglers.retain(|no, devices| ended.contains_key(no) && !devices.is_empty());
+        for (no, chunks) in ended {
+            if let Entry::Vacant(entry) = stragglers.entry(no) {
+                let found = self
+                    .scan_chunks(no, chunks, |_, ended, _, outcome| Ok(ended.is_unreachable_outcome(outcome)))
+                    .await;
+                entry.insert(found.into_iter().map(|(device, _)| device).collect());
+            }
+        }
+    }
+
+    fn listed_state(&self, device: &DeviceId) -> Option<(Option<Epoch>, bool)> {
+        let is_listed =
+            self.with_current_term(|state| state.drifts.get(device, DriftAspect::Main).is_some())?;
+        Some((self.mapping(device).ok()?.map(|mapping| mapping.epoch), is_listed))
+    }
+
+    /// Returns true if Azure shows the device at its mapped hub, or can never do so.
+    async fn is_found(&self, term: u64, device: &DeviceId) -> QueryResult<bool> {
+        let Some(mapping) = self.mapping(device)? else { return Ok(true) };
+        let scope = dps_address(&self.directory.newest(), device, &mapping).map(|(scope, _)| scope.clone());
+        let Ok(scope) = scope else { return Ok(true) };
+        self.dps_gate(term, &scope).wait_for_spare(DPS_OPERATIONS).await?;
+        Ok(matches!(
+            self.verify_now(device, mapping.epoch).await.finding,
+            // The hub is queried only if DPS agrees with the mapping.
+            Finding::Confirmed
+                | Finding::NotVerified { cause: FailureCause::NoHubAccess, .. }
+                | Finding::Negative { kind: NoHubReason::Disabled, .. }
+        ))
+    }
+}
+
+/// Returns true if an open migration, or one of `ended`, counts the device as unreachable.
+fn is_counted(snapshot: &Snapshot, ended: &[&Migration], device: &DeviceId) -> bool {
+    let as_member = |mapping: Mapping| {
+        let member = mapping.member?;
+        Some(snapshot.migrations().get(member.migration)?.is_unreachable(&member, mapping.hub?))
+    };
+    let as_straggler = |migration: &&Migration| {
+        let outcome = snapshot.member_outcome(migration.head.no, device).ok().flatten();
+        outcome.is_some_and(|outcome| migration.is_unreachable_outcome(outcome))
+    };
+    snapshot.device(device).ok().flatten().and_then(as_member) == Some(true) || ended.iter().any(as_straggler)
+}

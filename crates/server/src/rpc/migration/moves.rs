@@ -1,0 +1,82 @@
+//! `MoveService`: nudges, and rollbacks with options.
+
+use std::time::Duration;
+
+use berth_core::MigrationAction;
+use berth_core::plan::plan_rollback;
+use berth_proto::convert::duration_message;
+use berth_proto::nudge::{nudge_from, rollback_from};
+use berth_proto::v1;
+use berth_proto::v1::move_service_server::MoveService;
+use futures_util::StreamExt;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::{parse_migration_name, unknown_migration};
+use crate::rpc::Api;
+use crate::rpc::common::{WriteContext, request_actor};
+
+#[tonic::async_trait]
+impl MoveService for Api {
+    async fn set_nudge(
+        &self,
+        request: Request<v1::SetNudgeRequest>,
+    ) -> Result<Response<v1::SetNudgeResponse>, Status> {
+        let (actor, request) = (request_actor(&request), request.into_inner());
+        let write = WriteContext::parse(actor, &request.request_id, &request.reason, request.validate_only)?;
+        let (action, mut response) =
+            (MigrationAction::SetNudge(nudge_from(request.nudge)?), v1::SetNudgeResponse::default());
+        let (header, migration) =
+            self.propose_step(&write, &request.name, request.expected_revision, action).await?;
+        (response.header, response.migration) = (Some(header), migration);
+        Ok(Response::new(response))
+    }
+
+    async fn start_rollback(
+        &self,
+        request: Request<v1::StartRollbackRequest>,
+    ) -> Result<Response<v1::StartRollbackResponse>, Status> {
+        let (actor, request) = (request_actor(&request), request.into_inner());
+        let write = WriteContext::parse(actor, &request.request_id, &request.reason, request.validate_only)?;
+        let action = match rollback_from(request.options)? {
+            // Every feature level has this form.
+            plain if !plain.follows && plain.nudge.is_none() => {
+                MigrationAction::RollBack { at_once: plain.at_once }
+            }
+            rollback => MigrationAction::Return(rollback),
+        };
+        let (header, migration) =
+            self.propose_step(&write, &request.name, request.expected_revision, action).await?;
+        let mut response = v1::StartRollbackResponse::default();
+        (response.header, response.migration) = (Some(header), migration);
+        Ok(Response::new(response))
+    }
+
+    async fn plan_rollback(
+        &self,
+        request: Request<v1::PlanRollbackRequest>,
+    ) -> Result<Response<v1::PlanRollbackResponse>, Status> {
+        let request = request.into_inner();
+        let (no, rollback) = (parse_migration_name(&request.name)?, rollback_from(request.options)?);
+        let fresh = self.directory.barrier().await?;
+        let (topology, migrations) = (fresh.snapshot.topology(), fresh.snapshot.migrations());
+        let migration = migrations.get(no).ok_or_else(|| unknown_migration(no))?;
+        let plan = plan_rollback((topology, migrations), migration, self.reconciler.quotas(), &rollback);
+        let mut response = v1::PlanRollbackResponse::default();
+        response.header = Some(self.header(&fresh));
+        response.takes = plan.duration_ms.map(|ms| duration_message(Duration::from_millis(ms)));
+        (response.devices, response.unreachable, response.warnings) =
+            (plan.devices, plan.unreachable, plan.warnings);
+        Ok(Response::new(response))
+    }
+
+    async fn plan_with_nudge(
+        &self,
+        request: Request<Streaming<v1::PlanWithNudgeRequest>>,
+    ) -> Result<Response<v1::PlanMigrationResponse>, Status> {
+        let messages = request.into_inner().map(|message| {
+            let message = message?;
+            Ok((message.plan.unwrap_or_default(), nudge_from(message.nudge)?))
+        });
+        Ok(Response::new(self.plan(messages.boxed()).await?))
+    }
+}
