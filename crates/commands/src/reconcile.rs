@@ -1,19 +1,18 @@
 //! `berth reconcile`: finds and resolves differences between the directory and Azure.
 
+mod resolve;
 mod sweep;
 
 use berth_client::v1;
-use berth_json::reconcile::{AzureBudget, Drift, Reconciled, Resolved, describe_end};
+use berth_json::reconcile::{AzureBudget, Drift, Reconciled};
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use crate::device::WriteArgs;
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
 use crate::options::GlobalArgs;
 use crate::parse;
-use crate::present;
 use crate::screen::{Format, Screen};
-use crate::table::{Column, cell};
+use crate::table::{Cell, Column, cell};
 
 /// Maximum number of rows per page.
 const PAGE_SIZE: u32 = 1_000;
@@ -36,8 +35,8 @@ to both Berth and Azure.")]
     Sweep(sweep::SweepArgs),
     /// List devices whose mapping differs from Azure
     Drift(DriftArgs),
-    /// Resolve a device's drift
-    Resolve(ResolveArgs),
+    /// Resolve the drift of a device, a class or a migration
+    Resolve(resolve::ResolveArgs),
     /// Show the budgets for Azure API calls
     Budget(BudgetArgs),
     /// End the hold on Azure writes after a restore, without waiting for a sweep
@@ -74,30 +73,6 @@ struct DriftArgs {
 }
 
 #[derive(Debug, Args)]
-struct ResolveArgs {
-    /// Device ID
-    id: String,
-    #[command(flatten)]
-    resolution: ResolutionArgs,
-    #[command(flatten)]
-    write: WriteArgs,
-}
-
-#[derive(Debug, Args)]
-#[group(required = true, multiple = false)]
-struct ResolutionArgs {
-    /// Update the directory to match Azure
-    #[arg(long)]
-    adopt: bool,
-    /// Update the device's individual enrollment to match the directory
-    #[arg(long)]
-    enforce: bool,
-    /// Remove the drift entry; it returns if the drift is detected again
-    #[arg(long)]
-    dismiss: bool,
-}
-
-#[derive(Debug, Args)]
 struct BudgetArgs {
     /// Only this scope
     #[arg(long, conflicts_with = "hub")]
@@ -113,7 +88,13 @@ const DEVICE_COLUMNS: [Column<Reconciled>; 7] = [
     Column::new("HUB", |result| cell(&result.mapping.as_ref()?.hub)),
     Column::new("STATUS", |result| cell(&result.mapping.as_ref()?.status)),
     Column::new("EPOCH", |result| cell(&result.mapping.as_ref()?.epoch)),
-    Column::new("DRIFT", |result| cell(&result.drift.as_ref()?.class)),
+    Column::new("DRIFT", |result| {
+        let describe = |drift: &Drift| match azure_hub(drift).filter(|_| drift.second_identity) {
+            Some(hub) => format!("{} ({hub})", drift.class.as_str()),
+            None => drift.class.as_str().to_owned(),
+        };
+        cell(&Vec::from_iter(result.drift.iter().chain(&result.others).map(describe)))
+    }),
     Column::new("PROBLEM", |result| cell(&result.problem)),
 ];
 
@@ -122,7 +103,7 @@ const DRIFT_COLUMNS: [Column<Drift>; 8] = [
     Column::new("CLASS", |drift| cell(&drift.class)),
     Column::new("BERTH HUB", |drift| cell(&drift.ours.hub)),
     Column::new("BERTH STATUS", |drift| cell(&drift.ours.status)),
-    Column::new("AZURE HUB", |drift| cell(&drift.theirs.hub)),
+    Column::new("AZURE HUB", azure_hub),
     Column::new("AZURE STATUS", |drift| cell(&drift.theirs.status)),
     Column::new("SINCE", |drift| cell(&drift.since)),
     Column::new("SCOPE", |drift| cell(&drift.scope)),
@@ -138,12 +119,20 @@ const BUDGET_COLUMNS: [Column<AzureBudget>; 7] = [
     Column::new("READ-THROUGH", |budget| cell(&budget.read_through_per_minute)),
 ];
 
+fn azure_hub(drift: &Drift) -> Cell {
+    drift
+        .theirs
+        .hub
+        .as_ref()
+        .map(|hub| if drift.second_identity { format!("also on {hub}") } else { hub.clone() })
+}
+
 pub async fn run(common: &GlobalArgs, args: ReconcileArgs, screen: &mut Screen) -> Result<u8, Failure> {
     match args.command {
         ReconcileCommand::Device(args) => device(common, args, screen).await,
         ReconcileCommand::Sweep(args) => sweep::run(common, args, screen).await,
         ReconcileCommand::Drift(args) => drift(common, args, screen).await,
-        ReconcileCommand::Resolve(args) => resolve(common, args, screen).await,
+        ReconcileCommand::Resolve(args) => resolve::run(common, args, screen).await,
         ReconcileCommand::Budget(args) => budget(common, args, screen).await,
         ReconcileCommand::Resume(args) => resume(common, args, screen).await,
     }
@@ -207,28 +196,6 @@ async fn drift(common: &GlobalArgs, args: DriftArgs, screen: &mut Screen) -> Res
             return Ok(EXIT_DONE);
         }
     }
-}
-
-async fn resolve(common: &GlobalArgs, args: ResolveArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let resolution = match (args.resolution.adopt, args.resolution.enforce) {
-        (true, _) => v1::DriftResolution::Adopt,
-        (false, true) => v1::DriftResolution::Enforce,
-        (false, false) => v1::DriftResolution::Dismiss,
-    };
-    let request = v1::ResolveDriftRequest {
-        request_id: args.write.request_id,
-        reason: args.write.reason,
-        validate_only: args.write.dry_run,
-        device_id: args.id.clone(),
-        how: resolution.into(),
-    };
-    let response = common.client()?.resolve_drift(request).await?;
-    present::print_warnings(&response.warnings, screen);
-    let outcome = describe_end(response.end());
-    let suffix = if args.write.dry_run { " (dry run)" } else { "" };
-    let text = format!("{}: {outcome}, epoch {}{suffix}", args.id, response.epoch);
-    screen.print_result(&text, &Resolved::new(&args.id, args.write.dry_run, &response))?;
-    Ok(EXIT_DONE)
 }
 
 async fn budget(common: &GlobalArgs, args: BudgetArgs, screen: &mut Screen) -> Result<u8, Failure> {

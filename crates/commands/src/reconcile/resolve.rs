@@ -1,0 +1,154 @@
+//! `berth reconcile resolve`: resolves the drift of one device, or of all devices of a class or a migration.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use berth_client::{ApiError, Client, Error, v1};
+use berth_json::reconcile::{Resolved, describe_end};
+use clap::{ArgGroup, Args};
+
+use super::PAGE_SIZE;
+use crate::device::WriteArgs;
+use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
+use crate::options::GlobalArgs;
+use crate::screen::{Format, Screen};
+use crate::{parse, present, prompt};
+
+/// Attempts per device while the Azure budget is spent.
+const ATTEMPTS_MAX: u32 = 10;
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+
+#[derive(Debug, Args)]
+#[command(
+    group(ArgGroup::new("devices").required(true).multiple(true).args(["id", "class", "migration"])),
+    after_help = "With --class or --migration, the exit code is 1 if a device could not be resolved. Repeat the command to continue."
+)]
+pub(super) struct ResolveArgs {
+    /// Device ID
+    #[arg(conflicts_with_all = ["class", "migration"])]
+    id: Option<String>,
+    /// Resolve all listed drift of this class, such as pending or wrong-hub
+    #[arg(long, value_parser = parse::drift, conflicts_with = "request_id")]
+    class: Option<v1::DriftClass>,
+    /// Resolve the listed drift of this migration's current and former members
+    #[arg(long, value_parser = parse::migration, conflicts_with = "request_id")]
+    migration: Option<String>,
+    #[command(flatten)]
+    resolution: ResolutionArgs,
+    /// Do not ask for confirmation on a terminal
+    #[arg(long, short)]
+    yes: bool,
+    #[command(flatten)]
+    write: WriteArgs,
+}
+
+#[derive(Debug, Args)]
+#[group(required = true, multiple = false)]
+struct ResolutionArgs {
+    /// Update the directory to match Azure
+    #[arg(long)]
+    adopt: bool,
+    /// Update the device's individual enrollment to match the directory
+    #[arg(long)]
+    enforce: bool,
+    /// Remove the drift entry; it returns if the drift is detected again
+    #[arg(long)]
+    dismiss: bool,
+}
+
+pub(super) async fn run(common: &GlobalArgs, args: ResolveArgs, screen: &mut Screen) -> Result<u8, Failure> {
+    let resolution = match (args.resolution.adopt, args.resolution.enforce) {
+        (true, _) => v1::DriftResolution::Adopt,
+        (false, true) => v1::DriftResolution::Enforce,
+        (false, false) => v1::DriftResolution::Dismiss,
+    };
+    let (client, WriteArgs { reason, request_id, dry_run }) = (common.client()?, args.write);
+    let request = |device_id: &str| v1::ResolveDriftRequest {
+        request_id: request_id.clone(),
+        reason: reason.clone(),
+        validate_only: dry_run,
+        device_id: device_id.to_owned(),
+        how: resolution.into(),
+    };
+    let describe = |id: &str, response: &v1::ResolveDriftResponse| {
+        let suffix = if dry_run { " (dry run)" } else { "" };
+        format!("{id}: {}, epoch {}{suffix}", describe_end(response.end()), response.epoch)
+    };
+    if let Some(id) = &args.id {
+        let response = client.resolve_drift(request(id)).await?;
+        present::print_warnings(&response.warnings, screen);
+        screen.print_result(&describe(id, &response), &Resolved::new(id, dry_run, &response))?;
+        return Ok(EXIT_DONE);
+    }
+    let devices = select(&client, args.class, args.migration).await?;
+    if devices.is_empty() {
+        screen.print_note(
+            "No such drift is recorded. `berth reconcile sweep` compares all devices with Azure.",
+        );
+    } else if !dry_run && prompt::should_ask(args.yes, screen) {
+        prompt::confirm(&format!("Resolve the drift of {} devices?", devices.len()), "change", screen)
+            .await?;
+    }
+    let mut resolved = Vec::new();
+    for id in &devices {
+        match resolve_within_budget(&client, request(id)).await {
+            Ok(response) => {
+                present::print_warnings(&response.warnings, screen);
+                screen.print_text(&describe(id, &response))?;
+                resolved.push(Resolved::new(id, dry_run, &response));
+            }
+            Err(error) if error.api_error().is_none() => return Err(error.into()),
+            Err(error) => screen.print_diagnostic(&format!("{id}: {error}")),
+        }
+    }
+    if screen.format != Format::Table {
+        screen.print_list(&[], &resolved)?;
+    }
+    Ok(if resolved.len() == devices.len() { EXIT_DONE } else { EXIT_REFUSED })
+}
+
+/// The size of the drift list bounds the result.
+async fn select(
+    client: &Client,
+    class: Option<v1::DriftClass>,
+    migration: Option<String>,
+) -> Result<BTreeSet<String>, Error> {
+    let mut request = v1::ListDriftRequest {
+        class: class.unwrap_or_default().into(),
+        page_size: PAGE_SIZE,
+        ..Default::default()
+    };
+    let mut devices = BTreeSet::new();
+    loop {
+        let page = client.list_drift(request.clone()).await?;
+        devices.extend(page.drifts.into_iter().map(|drift| drift.device_id));
+        request.page_token = page.next_page_token;
+        if request.page_token.is_empty() {
+            break;
+        }
+    }
+    let Some(parent) = migration else { return Ok(devices) };
+    let (mut pages, mut members) =
+        (client.members(v1::ListMembersRequest { parent, ..Default::default() }), BTreeSet::new());
+    while let Some(page) = pages.next().await? {
+        members.extend(page.members.iter().filter_map(|member| devices.take(&member.device_id)));
+    }
+    Ok(members)
+}
+
+/// These errors come before any write, so a retry needs no request ID.
+async fn resolve_within_budget(
+    client: &Client,
+    request: v1::ResolveDriftRequest,
+) -> Result<v1::ResolveDriftResponse, Error> {
+    for _ in 1..ATTEMPTS_MAX {
+        let result = client.resolve_drift(request.clone()).await;
+        match result.as_ref().err().and_then(Error::api_error) {
+            Some(ApiError::BudgetSpent { retry_after, .. }) => {
+                tokio::time::sleep(RETRY_DELAY_MAX.min(*retry_after)).await
+            }
+            _ => return result,
+        }
+    }
+    client.resolve_drift(request).await
+}
