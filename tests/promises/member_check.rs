@@ -2,12 +2,14 @@
 //!
 //! Each run first injects faults, operator commands, outside writes and a restore, and checks safety after every step.
 //! It then stops the faults, checks progress, ends the migration and compares the enrollments with the directory.
+//! Some devices ignore nudges, and some never register again.
 //! `BERTH_SEED=N` replays one run, and `BERTH_RUNS=N` sets the number of runs.
 //!
 //! The model assumes what the write fence provides: DPS never applies a write after its call has ended.
 
 mod cluster;
 mod device;
+mod disconnect;
 mod leader;
 mod properties;
 mod simulation;

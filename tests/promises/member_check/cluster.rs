@@ -2,7 +2,7 @@
 
 use berth_core::member_check::{MoveDirection, MoveState};
 use berth_core::migration::{
-    MemberOutcome, Migration, MigrationSpec, Mode, Population, Ramp, Selector, Target, WaveSize,
+    MemberOutcome, Migration, MigrationSpec, Mode, Nudge, Population, Ramp, Selector, Target, WaveSize,
     pause_after_restore,
 };
 use berth_core::model::Model;
@@ -101,7 +101,7 @@ impl Cluster {
             cordons_source: is_evacuation,
             overcommits: true,
             is_automatic: is_evacuation,
-            ramp: Ramp::default(),
+            ramp: Ramp { nudge: Some(Nudge::Method("reprovision".to_owned())), ..Ramp::default() },
             planned: None,
             is_source_lost: is_evacuation,
         };

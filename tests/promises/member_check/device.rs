@@ -4,6 +4,7 @@ use berth_core::member_check::EnrollmentPolicy;
 use berth_core::reconcile::ObservedRegistration;
 
 use super::cluster::{SOURCE, TARGET, THIRD, device_id};
+use super::disconnect::Identities;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EnrollmentKind {
@@ -14,6 +15,15 @@ pub enum EnrollmentKind {
     KeepsHub,
     ThirdHub,
     RefusesWrites,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Firmware {
+    HandlesNudges,
+    /// Registers again only if its hub refuses it.
+    IgnoresNudges,
+    /// Never registers again once the faults have stopped, and rarely before.
+    Stays,
 }
 
 #[derive(Debug)]
@@ -33,13 +43,17 @@ pub struct Device {
     /// The hub chosen for a registration in progress.
     pub assigning: Option<&'static str>,
     pub is_nudged: bool,
+    pub firmware: Firmware,
+    pub identities: Identities,
+    /// A write outside the migration has changed its mapped hub.
+    pub was_reassigned: bool,
     pub has_reached_target: bool,
     /// At a restore, the device was on the target, but no enrollment showed that. An immediate rollback can miss it.
     pub has_untraced_move: bool,
 }
 
 impl Device {
-    pub fn new(index: usize, kind: EnrollmentKind) -> Self {
+    pub fn new(index: usize, kind: EnrollmentKind, firmware: Firmware, identities: Identities) -> Self {
         Self {
             index,
             kind,
@@ -53,6 +67,9 @@ impl Device {
             has_failed: false,
             assigning: None,
             is_nudged: false,
+            firmware,
+            identities,
+            was_reassigned: false,
             has_reached_target: false,
             has_untraced_move: false,
         }
@@ -68,6 +85,7 @@ impl Device {
         self.has_failed = is_source_down && (hub == SOURCE || self.has_record && self.hub == SOURCE);
         self.record_etag += 1;
         if !self.has_failed {
+            self.identities.follow_move(self.hub, hub);
             (self.hub, self.has_record) = (hub, true);
             self.has_reached_target |= hub == TARGET;
         }

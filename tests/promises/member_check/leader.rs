@@ -8,14 +8,15 @@ use berth_core::member_check::{
     CachedEnrollment, CheckAction, CheckFailure, CheckObservation, CheckRequest, LeaderKnowledge,
     MemberCheck, MoveDirection, MoveState, PollResult,
 };
-use berth_core::migration::MemberOutcome;
+use berth_core::migration::{MemberOutcome, Nudge};
 use berth_core::reconcile::{
     EnrollmentVerdict, Verdict, VerifyTrigger, event_after_restore, judge_enrollment, judge_removed_member,
 };
 use berth_core::{Command, Epoch, HubNo, MemberEvent, Timestamp};
 
 use super::cluster::{DEVICES, SOURCE, TARGET};
-use super::device::EnrollmentKind;
+use super::device::{EnrollmentKind, Firmware};
+use super::disconnect::RunningDisconnect;
 use super::simulation::Simulation;
 
 /// The leader's memory of one device. A leader change clears it.
@@ -29,7 +30,7 @@ pub struct LeaderMemory {
     report: Option<(Epoch, Verdict)>,
     /// A nudge that waits for its next attempt.
     nudge: Option<(Epoch, HubNo)>,
-    finished_nudge: Option<(Epoch, HubNo)>,
+    pub disconnect: Option<RunningDisconnect>,
     pub reason: Option<String>,
     pub has_hook: bool,
     pub is_drift: bool,
@@ -54,7 +55,7 @@ fn failed(failure: CheckFailure) -> CheckObservation {
 }
 
 impl Simulation {
-    fn judge(&self, index: usize, trigger: VerifyTrigger) -> Verdict {
+    pub fn judge(&self, index: usize, trigger: VerifyTrigger) -> Verdict {
         self.cluster.judge(index, &self.devices[index].registration(), trigger)
     }
 
@@ -130,6 +131,13 @@ impl Simulation {
         }
     }
 
+    /// Stops counting a straggler that Azure shows at its mapped hub.
+    pub fn find_straggler(&mut self, index: usize) {
+        if self.phase().is_terminal() && self.judge(index, VerifyTrigger::Sweep) == Verdict::Confirmed {
+            self.cluster.record(index, Epoch(0), MemberEvent::Settled);
+        }
+    }
+
     /// Makes the next attempt of a waiting nudge. Its attempts outlast a registration in progress.
     pub fn deliver_nudge(&mut self, index: usize) {
         if self.devices[index].assigning.is_some() {
@@ -141,8 +149,9 @@ impl Simulation {
             self.trace.push(format!("d{index}: nudged at {}", self.cluster.hub_name(hub)));
             let device = &mut self.devices[index];
             let is_connected = device.hub != SOURCE || !self.is_source_down;
-            device.is_nudged |= is_connected && device.hub == self.cluster.hub_name(hub);
-            self.leader[index].finished_nudge = Some((epoch, hub));
+            device.is_nudged |= device.firmware == Firmware::HandlesNudges
+                && is_connected
+                && device.hub == self.cluster.hub_name(hub);
         }
     }
 
@@ -183,7 +192,6 @@ impl Simulation {
             enrollment: cached
                 .map(|(_, cached, at)| (cached, Duration::from_millis(self.cluster.now.0 - at.0))),
             has_hook: memory.has_hook,
-            owes_nudge: memory.finished_nudge != Some((epoch, state.target)),
         };
         let (machine, actions) = MemberCheck::start(state, known);
         let check = RunningCheck { machine, state, epoch, etag: 0, reply: None };
@@ -306,9 +314,23 @@ impl Simulation {
                 CheckAction::Cache(enrollment) => self.cache(index, check, enrollment),
                 CheckAction::Record(event) => self.leader[index].queued = Some((check.epoch, event)),
                 CheckAction::ShowReason(reason) => self.leader[index].reason = reason,
-                CheckAction::Nudge { hub, .. } => {
+                CheckAction::Nudge { hub, is_directed, .. } => {
                     assert_ne!(check.state.direction, MoveDirection::Paused, "nudged during a pause");
-                    self.leader[index].nudge = Some((check.epoch, hub));
+                    match self.cluster.migration().nudge() {
+                        Some(Nudge::Disconnect(_)) if is_directed => {
+                            // Some enrollments that Berth cannot write already name the source.
+                            let device = &self.devices[index];
+                            let is_sent_home =
+                                check.state.direction.is_rollback() && device.enrolled_hub == SOURCE;
+                            assert!(
+                                device.is_movable() || is_sent_home,
+                                "disconnected a device that DPS will not move"
+                            );
+                            self.start_disconnect(index, hub);
+                        }
+                        Some(Nudge::Disconnect(_)) | None => {}
+                        Some(_) => self.leader[index].nudge = Some((check.epoch, hub)),
+                    }
                 }
                 // The other actions affect only scheduling and the history.
                 _ => {}

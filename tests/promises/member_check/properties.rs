@@ -1,16 +1,24 @@
 //! The properties that every run must have.
 
+use berth_core::MemberEvent;
 use berth_core::member_check::MoveDirection;
-use berth_core::migration::{MemberOutcome, Phase};
+use berth_core::migration::{MemberOutcome, Nudge, Phase};
+use berth_core::reconcile::{ObservedRegistration, Verdict, VerifyTrigger};
 
-use super::cluster::{MigrationKind, SOURCE, TARGET, THIRD};
-use super::device::EnrollmentKind;
+use super::cluster::{DEVICES, MigrationKind, SOURCE, TARGET, THIRD};
+use super::device::{EnrollmentKind, Firmware};
 use super::simulation::Simulation;
 
 impl Simulation {
     /// Holds after every step, except while a restored directory is out of date.
     pub fn assert_safety(&self) {
+        let counted = (0..DEVICES).filter(|index| self.is_counted(*index)).count();
+        assert_eq!(self.cluster.migration().unreachable(&self.cluster.model.topology), counted as u64);
         for (index, device) in self.devices.iter().enumerate().filter(|_| !self.is_on_hold) {
+            self.assert_reachable_or_counted(index);
+            // Any leader must know where to search for markers.
+            let is_known = self.cluster.migration().head.trial.is_some() || self.is_restored;
+            assert!(is_known || !device.identities.has_marker(), "d{index}: disabled in silence");
             let Some(member) = self.cluster.mapping(index).and_then(|mapping| mapping.member) else {
                 continue;
             };
@@ -28,27 +36,97 @@ impl Simulation {
                 && self.cluster.pending(index).is_none()
             {
                 let is_on_target = device.assigning.unwrap_or(device.hub) == TARGET;
-                assert!(!is_on_target, "d{index}: rolled back while the device is on the target");
+                assert!(
+                    !is_on_target || device.has_untraced_move,
+                    "d{index}: rolled back while the device is on the target"
+                );
             }
         }
     }
 
+    fn is_counted(&self, index: usize) -> bool {
+        let (migration, mapping) = (self.cluster.migration(), self.cluster.mapping(index));
+        let member = mapping.and_then(|mapping| mapping.member.zip(mapping.hub));
+        member.is_some_and(|(member, hub)| migration.is_unreachable(&member, hub))
+            || self.cluster.outcome(index).is_some_and(|outcome| migration.is_unreachable_outcome(outcome))
+    }
+
+    /// Lookups name the hub where Azure last saw the device, or the migration counts the device as unreachable.
+    ///
+    /// A device can move at any moment, so it is enough if the report of the first failed call repairs the mapping.
+    fn assert_reachable_or_counted(&self, index: usize) {
+        let device = &self.devices[index];
+        let is_registered = matches!(device.registration(), ObservedRegistration::Assigned { .. });
+        if self.cluster.hub(index).is_none_or(|hub| hub == device.hub)
+            || !is_registered
+            || self.is_counted(index)
+        {
+            return;
+        }
+        // The migration cannot know about these devices. The report lists drift instead, which also counts.
+        let member = self.cluster.mapping(index).and_then(|mapping| mapping.member);
+        let has_left_target = device.has_reached_target
+            && self.phase() != Phase::RollingBack
+            && (self.kind == MigrationKind::Handover || member.is_none_or(|member| member.is_settled))
+            && self.cluster.hub(index) == Some(TARGET);
+        let is_beyond_migration = device.was_reassigned
+            || has_left_target
+            || device.has_untraced_move
+            || self.cluster.outcome(index).is_some_and(MemberOutcome::is_unconfirmed);
+        let verdict = self.judge(index, VerifyTrigger::Report);
+        let is_handled = match &verdict {
+            Verdict::Moved(MemberEvent::Arrived | MemberEvent::Returned) | Verdict::Write(_) => true,
+            Verdict::Moved(MemberEvent::Instructed) => is_beyond_migration,
+            Verdict::Drift(drift) => is_beyond_migration && drift.is_elsewhere(),
+            _ => false,
+        };
+        assert!(
+            is_handled,
+            "d{index}: on {}, but lookups name another hub and nothing counts it: {verdict:?}, {member:?}",
+            device.hub
+        );
+    }
+
     /// Holds once the faults have stopped for a while.
     pub fn assert_progress(&self) {
-        assert!(!matches!(self.phase(), Phase::RollingBack | Phase::Cancelling), "the rollback did not end");
-        let is_immediate =
-            self.kind != MigrationKind::Handover || self.cluster.migration().head.returns_at_once;
+        let migration = self.cluster.migration();
+        let is_pending = (0..DEVICES).any(|index| self.cluster.pending(index).is_some());
+        assert!(
+            is_pending || !matches!(self.phase(), Phase::RollingBack | Phase::Cancelling),
+            "the rollback did not end"
+        );
         // No nudge reaches a member that was moved to a third hub after the backup.
         for (index, device) in self.devices.iter().enumerate().filter(|(_, device)| device.hub != THIRD) {
+            let is_prompted = match migration.nudge() {
+                // A new leader disconnects members of a group only after DPS has called the hook.
+                Some(Nudge::Disconnect(_)) => {
+                    device.firmware != Firmware::Stays
+                        && !device.was_ever_disabled
+                        && (device.kind != EnrollmentKind::GroupWithHook || self.leader[index].has_hook)
+                }
+                _ => device.firmware == Firmware::HandlesNudges,
+            };
             if self.cluster.pending(index).is_some() {
-                assert!(!device.is_movable(), "d{index}: did not settle");
-                assert!(self.leader[index].reason.is_some(), "d{index}: blocked without a reason");
+                assert!(!device.is_movable() || !is_prompted, "d{index}: did not settle");
+                assert!(
+                    device.is_movable() || self.leader[index].reason.is_some(),
+                    "d{index}: blocked without a reason"
+                );
             }
-            // Berth does not nudge a device whose enrollment is disabled.
             let has_returned = self.phase() == Phase::RolledBack && self.cluster.outcome(index).is_none();
-            if has_returned && !device.was_ever_disabled && !(is_immediate && device.has_untraced_move) {
+            if has_returned && !device.has_untraced_move {
                 assert_eq!(device.hub, SOURCE, "d{index}: rolled back, but stranded");
             }
+        }
+    }
+
+    /// After a migration, no identity stays disabled by Berth, and no device that is at its hub counts as unreachable.
+    pub fn assert_nothing_is_left(&self) {
+        for (index, device) in self.devices.iter().enumerate() {
+            assert!(!device.identities.has_marker(), "d{index}: left disabled: {:?}", device.identities);
+            let is_confirmed = self.cluster.model.feature_level >= 6
+                && self.judge(index, VerifyTrigger::Sweep) == Verdict::Confirmed;
+            assert!(!is_confirmed || !self.is_counted(index), "d{index}: confirmed, but still counted");
         }
     }
 

@@ -1,13 +1,16 @@
 //! The schedule of faults, operator commands and registrations.
 
-use berth_core::migration::{MemberOutcome, NextStep, Phase, next_step};
+use berth_core::migration::{MemberOutcome, NextStep, Nudge, Phase, Rollback, next_step};
 use berth_core::model::Model;
+use berth_core::reconcile::ObservedIdentity;
 use berth_core::{
-    Assign, Command, Labels, MemberEvent, MigrationAction, Precondition, Remove, Status, WaveNo,
+    Assign, Command, EvidenceSource, Labels, MemberEvent, MemberUpdate, MigrationAction, Precondition,
+    Remove, Status, WaveNo,
 };
 
 use super::cluster::{Cluster, DEVICES, HUBS, MigrationKind, SOURCE, TARGET, assignment, device_id, import};
-use super::device::{Device, EnrollmentKind};
+use super::device::{Device, EnrollmentKind, Firmware};
+use super::disconnect::Identities;
 use super::leader::LeaderMemory;
 
 /// SplitMix64.
@@ -31,7 +34,7 @@ pub struct Simulation {
     backup: Option<Model>,
     /// True from a restore until its sweep.
     pub is_on_hold: bool,
-    is_restored: bool,
+    pub is_restored: bool,
     pub is_source_down: bool,
     has_faults: bool,
     pub trace: Vec<String>,
@@ -44,11 +47,14 @@ impl Simulation {
         let mut random = Random(seed);
         let kind =
             [CutOver, CutOver, Evacuation, Evacuation].get(random.below(8)).copied().unwrap_or(Handover);
-        let level = if kind == Evacuation { 5 } else { [1, 2, 5, 5, 5, 5][random.below(6)] };
+        let level = [1, 2, 5, 6, 6, 6, 6, 6][random.below(8)].max(if kind == Evacuation { 5 } else { 1 });
         let waves = [1, 2][random.below(2)];
         let devices = std::array::from_fn(|index| {
             let special = [GroupWithHook, GroupWithHook, GroupWithoutHook, KeepsHub, ThirdHub, RefusesWrites];
-            Device::new(index, special.get(random.below(15)).copied().unwrap_or(Individual))
+            let kind = special.get(random.below(15)).copied().unwrap_or(Individual);
+            let firmware = [Firmware::Stays, Firmware::IgnoresNudges].get(random.below(5)).copied();
+            let identities = Identities::new(random.below(2) == 0, random.below(2) == 0);
+            Device::new(index, kind, firmware.unwrap_or(Firmware::HandlesNudges), identities)
         });
         Self {
             trace: vec![format!("{kind:?} in {waves} waves at level {level} of {devices:?}")],
@@ -96,12 +102,13 @@ impl Simulation {
         self.assert_progress();
         self.end_migration();
         self.assert_one_rule();
+        self.assert_nothing_is_left();
     }
 
     fn random_step(&mut self, has_writes: bool) {
         let index = self.random.below(DEVICES);
         self.cluster.now.0 += 500;
-        match self.random.below(240) {
+        match self.random.below(290) {
             0..2 => self.command(MigrationAction::Pause),
             2..10 => self.command(MigrationAction::Resume),
             10..16 => self.command(MigrationAction::Release(WaveNo(1))),
@@ -115,13 +122,23 @@ impl Simulation {
             30..38 => self.run_driver(index),
             38..46 => self.start_report(index),
             46..56 => self.finish_report(index),
-            56..74 => self.register(index),
+            56..74 if self.devices[index].firmware != Firmware::Stays || self.random.below(4) == 0 => {
+                self.register(index)
+            }
             74..84 => self.deliver_nudge(index),
             84..88 if has_writes => self.write_outside(index),
             88..94 if self.is_on_hold => self.sweep(),
             94..96 if self.is_restored => self.undo(),
             96..99 => self.check_former_member(index),
             99 if self.kind == MigrationKind::Evacuation => self.is_source_down ^= true,
+            100..106 => {
+                let nudge = (self.random.below(8) > 0).then_some(Nudge::Disconnect(10));
+                self.command(MigrationAction::SetNudge(nudge));
+            }
+            106..108 => self.toggle_revocation(index),
+            108..110 if self.phase() == Phase::RollingBack => self.undo(),
+            110..113 => self.find_straggler(index),
+            113..150 => self.run_disconnect(index),
             _ => self.run_leader(index),
         }
     }
@@ -137,19 +154,28 @@ impl Simulation {
         }
         // No device can return to a hub that is down.
         self.is_source_down &= !matches!(self.phase(), Phase::RollingBack | Phase::RolledBack);
+        if self.cluster.migration().nudge().is_none() {
+            self.command(MigrationAction::SetNudge(Some(Nudge::Method("reprovision".to_owned()))));
+        }
         self.command(MigrationAction::Resume);
         self.command(MigrationAction::Start { accepts_no_lever: true });
         self.command(MigrationAction::Release(WaveNo(1)));
-        for (round, index) in (0..70).flat_map(|round| (0..DEVICES).map(move |index| (round, index))) {
+        for (round, index) in (0..80).flat_map(|round| (0..DEVICES).map(move |index| (round, index))) {
             self.cluster.now.0 += 1_000;
             self.finish_report(index);
             self.run_driver(index);
             self.run_leader(index);
             self.deliver_nudge(index);
-            // A device now registers only if it was nudged, or from time to time while it is offline.
+            self.run_disconnect(index);
+            // A device now registers only if it was nudged or disconnected, or from time to time while it is offline.
             let device = &self.devices[index];
             let is_offline = device.has_failed || self.is_source_down && device.hub == SOURCE;
-            if device.assigning.is_none() && (device.is_nudged || is_offline && round % 16 == 0) {
+            let is_prompted =
+                device.is_nudged || device.identities.at(device.hub) == ObservedIdentity::Marked;
+            if device.assigning.is_none()
+                && device.firmware != Firmware::Stays
+                && (is_prompted || is_offline && round % 16 == 0)
+            {
                 self.register(index);
             }
             self.devices[index].finish_registration(self.is_source_down);
@@ -160,11 +186,15 @@ impl Simulation {
     /// Ends the migration despite any stragglers. A new leader then checks the former members.
     fn end_migration(&mut self) {
         self.command(MigrationAction::Complete { stragglers_max: 2 });
-        (0..3).for_each(|_| self.run_driver(0));
+        (0..5).for_each(|round| self.run_driver(round % DEVICES));
         assert!(self.phase().is_terminal(), "the migration is still {}", self.phase());
         self.change_leader();
         // A repair changes the epoch, which causes a second check.
         (0..2 * DEVICES).for_each(|index| self.check_former_member(index % DEVICES));
+        (0..DEVICES).for_each(|index| self.find_straggler(index));
+        self.assert_safety();
+        self.is_source_down = false;
+        (0..8 * DEVICES).for_each(|index| self.run_disconnect(index % DEVICES));
     }
 
     pub fn inject_fault(&mut self) -> bool {
@@ -178,7 +208,10 @@ impl Simulation {
     }
 
     fn undo(&mut self) {
-        let at_once = self.random.below(3) == 0;
+        let (at_once, follows) = [(true, false), (false, false), (false, true)][self.random.below(3)];
+        let nudge = (self.random.below(4) == 0).then_some(Nudge::Disconnect(10));
+        self.command(MigrationAction::Return(Rollback { at_once, follows, nudge }));
+        // Below feature level 6, only this form is accepted.
         self.command(MigrationAction::RollBack { at_once });
         self.command(MigrationAction::Cancel);
     }
@@ -219,6 +252,8 @@ impl Simulation {
         self.trace.push(format!("d{index}: {command:?}"));
         let before = self.cluster.mapping(index);
         let _ = self.cluster.propose(command);
+        self.devices[index].was_reassigned |=
+            before.as_ref().map(|before| before.hub) != self.cluster.mapping(index).map(|after| after.hub);
         if let Some((before, after)) = before.zip(self.cluster.mapping(index)) {
             let must_stay = before.hub == after.hub && self.cluster.model.feature_level >= 5;
             assert!(
@@ -232,7 +267,12 @@ impl Simulation {
     fn run_driver(&mut self, index: usize) {
         match (next_step(self.cluster.migration(), self.cluster.now), self.cluster.epoch(index)) {
             (NextStep::ReturnAtOnce, Some(epoch)) => {
-                self.cluster.record(index, epoch, MemberEvent::Returned);
+                let member = self.cluster.mapping(index).and_then(|mapping| mapping.member);
+                if member.is_some_and(|member| self.cluster.migration().returns_without_evidence(&member)) {
+                    let (event, evidence) = (MemberEvent::Returned, EvidenceSource::Operator);
+                    let members = vec![(device_id(index), epoch)];
+                    self.command(MigrationAction::UpdateMembers(MemberUpdate { event, evidence, members }));
+                }
             }
             (NextStep::Propose(action @ (MigrationAction::Finalize { .. } | MigrationAction::Finish)), _)
                 if !self.is_on_hold =>
