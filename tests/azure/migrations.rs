@@ -3,6 +3,7 @@
 //! A cut-over changes the mappings first and the enrollments afterwards. A handover changes the enrollments
 //! first, and each mapping after its device has registered at the target.
 
+mod disconnects;
 mod evacuations;
 mod faults;
 mod former_members;
@@ -13,6 +14,7 @@ mod nudges;
 mod plans;
 mod registration_ids;
 mod retries;
+mod returns;
 
 use std::time::Duration;
 
@@ -205,7 +207,10 @@ impl MigrationTest {
             let page = self.migrations.clone().list_members(request.clone()).await.unwrap().into_inner();
             page.members.into_iter().find(|member| member.hindrance.contains(text))
         });
-        found.await.unwrap_or_else(|| panic!("no member shows `{text}`")).device_id
+        match found.await {
+            Some(member) => member.device_id,
+            None => panic!("no member shows `{text}`: {:?}", self.migrations.list_members(request).await),
+        }
     }
 
     /// Restarts the node, so that a new term begins.
@@ -537,17 +542,20 @@ async fn disabled_reprovisioning_does_not_block_rollback() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn immediate_rollback_does_not_wait_for_devices() {
+async fn immediate_rollback_switches_lookups_before_devices_return() {
     let mut test = MigrationTest::start().await;
     test.start_handover(v1::MigrationSpec::default()).await;
     test.wait_for_enrollments(HUBS[1]).await;
     test.register(HUBS[1], 20).await;
     test.wait_for_settled(20).await;
     test.roll_back(true).await;
+    test.wait_for_enrollments(HUBS[0]).await;
+    test.wait_for_reason("DPS has not seen it there").await;
+    test.assert_all_on(HUBS[0]).await;
+    assert_eq!(test.get().await.phase(), v1::MigrationPhase::RollingBack);
+    test.register(HUBS[0], 20).await;
     let done = test.wait_for_phase(v1::MigrationPhase::RolledBack).await;
     assert_eq!(done.outcomes.unwrap().rolled_back, u64::from(DEVICES));
-    test.assert_all_on(HUBS[0]).await;
-    test.wait_for_enrollments(HUBS[0]).await;
     test.stop().await;
 }
 

@@ -170,6 +170,17 @@ impl TestBed {
         Self::from_config(config, None).await
     }
 
+    /// Like [`Self::real_time`], with changes to the emulator's configuration.
+    pub(super) async fn configured_in_real_time(
+        fleet: &str,
+        factor: u32,
+        edit: impl FnOnce(&mut Config),
+    ) -> Self {
+        let mut config = emulator_config(fleet);
+        edit(&mut config);
+        Self::from_config(config, Some(factor)).await
+    }
+
     async fn from_config(config: Config, factor: Option<u32>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let clock = Arc::new(WallClock::new());

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use berth_azure::id::HostName;
+use berth_azure::{Client, Credential, Endpoints, KeySource, System, Transport, hub};
 use berth_emulator::{Command, Config, Emulator, RunningEmulator, SystemRandomness, WallClock};
 use berth_proto::v1;
 use tempfile::TempDir;
@@ -32,6 +34,11 @@ pub fn device(no: u64) -> String {
 impl Azure {
     /// Starts the emulator and waits until all devices are connected to the first hub.
     pub async fn start(hubs: &[String], devices: u64) -> Self {
+        Self::start_fleet(hubs, devices, "[fleets.back_off]\nstart_spread_ms = 1000\nmax_ms = 20000").await
+    }
+
+    /// Like [`Self::start`]. `fleet` is TOML for the fleet's other settings.
+    pub async fn start_fleet(hubs: &[String], devices: u64, fleet: &str) -> Self {
         let policy = format!("primary_key = \"{KEY}\"\n");
         let mut text = format!("listen_http = \"127.0.0.1:0\"\n[throttle]\nfactor = {QUOTA_FACTOR}.0\n");
         for hub in hubs {
@@ -42,7 +49,7 @@ impl Azure {
         text += &format!(
             "[[dps]]\nid_scope = \"{SCOPE}\"\nhost = \"{DPS}\"\nallocation = \"static\"\nassigning_ms = 0\n\
              hubs = [{}]\n[[dps.policies]]\nname = \"provisioningserviceowner\"\n{policy}\
-             [[fleets]]\nid_scope = \"{SCOPE}\"\ndevices = {devices}\nprefix = \"sim-\"\n[fleets.back_off]\nstart_spread_ms = 1000\nmax_ms = 20000\n",
+             [[fleets]]\nid_scope = \"{SCOPE}\"\ndevices = {devices}\nprefix = \"sim-\"\n{fleet}\n",
             linked.join(", ")
         );
         let config = Config::from_toml(&text).unwrap();
@@ -90,6 +97,16 @@ impl Azure {
             hosts.join(", "),
             credentials.join(", ")
         )
+    }
+
+    /// Returns a client that calls a hub directly. [`Self::node_config`] must have written its credential.
+    pub fn hub(&self, name: &str) -> hub::Service {
+        let (host, address) = (HostName::new(name).unwrap(), self.running.http_address().unwrap());
+        let endpoints =
+            Endpoints::public().plain_at(host.clone(), HostName::new(&address.to_string()).unwrap());
+        let client = Client::new(Transport::new(endpoints).unwrap(), Arc::new(System::new()));
+        let credential = Credential::connection_string(KeySource::File(self.secrets_dir.path().join(name)));
+        hub::Service::new(client, host, credential.unwrap())
     }
 
     /// Returns the topology entry for the emulated DPS.
