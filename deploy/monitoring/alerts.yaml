@@ -195,6 +195,24 @@ groups:
           summary: "Migration {{ $labels.migration }} has switched {{ $value }} devices that Azure has not seen at their target."
           description: "Calls to them fail. Run `berth migrate status {{ $labels.migration }}` to see why."
 
+      - alert: BerthDevicesUnreachable
+        expr: |
+          max by (cluster) (berth_unreachable_devices) > 0
+          and on (cluster) berth_condition{kind="DEVICES_UNREACHABLE"}
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "Azure has not seen {{ $value }} devices at the hub that lookups return."
+          description: "Calls to them fail. Run `berth status` to see the migration or the drift that counts them."
+
+      - alert: BerthDevicesDisabled
+        expr: max by (cluster) (berth_condition{kind="DEVICES_DISABLED"}) > 0
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "The disconnect nudge may have left devices disabled."
+          description: "They cannot connect. Run `berth status` to see the hub and the cause."
+
       - alert: BerthDrift
         expr: max by (cluster) (sum without (class) (berth_reconcile_drift)) / max by (cluster) (berth_store_devices) > 0.001
         for: 1h
