@@ -1,7 +1,7 @@
 //! Evacuates two hubs and kills the leader after staging has begun.
 //!
 //! The imported devices, which exist only in the directory, must all switch at one revision. The simulated fleet must
-//! register at its target while its hub is down.
+//! register at its target while its hub is down, and come home when that hub returns.
 
 use std::time::Instant;
 
@@ -9,6 +9,7 @@ use berth_client::{Client, v1};
 use berth_commands::failure::Failure;
 use berth_commands::progress::{rate, round_rate};
 use berth_emulator::Command;
+use berth_ops::action::{Action, Context, NudgeInput, RollbackInput};
 use v1::MigrationPhase as Phase;
 
 use super::handover::list_revisions;
@@ -68,13 +69,31 @@ pub(super) async fn run(
     steps.pass(round_rate(rate(population, elapsed.as_secs_f64())), "lookups switched/s")?;
 
     steps.begin("Call the evacuated fleet through the gateways");
-    complete(cluster, &fleet_evacuation).await?;
+    wait_for_migration(cluster, &fleet_evacuation, has_settled).await?;
     for id in &fleet {
         wait_for_azure("the fleet connects to its target", async || azure.is_reachable(TEST_HUB, id).await)
             .await?;
     }
     gateways.call_each(&fleet).await?;
+    steps.pass(fleet.len() as u64, "devices")?;
+
+    steps.begin("Bring the fleet home when its hub returns, and call it");
     outage(false).await?;
+    let nudge = NudgeInput { method: Some("reprovision".to_owned()), ..NudgeInput::default() };
+    let context =
+        Context { name: fleet_evacuation.clone(), reason: reason("the hub is back"), ..Context::default() };
+    Action::RollBack(RollbackInput { now: false, follow: true, nudge: Some(nudge) })
+        .run(cluster, context)
+        .await?;
+    let home =
+        wait_for_migration(cluster, &fleet_evacuation, |migration| migration.phase() == Phase::RolledBack)
+            .await?;
+    check(home.not_returned == Some(0), || format!("some devices have not returned: {home:?}"))?;
+    for id in &fleet {
+        wait_for_azure("the fleet connects to its source", async || azure.is_reachable(PROD_HUB, id).await)
+            .await?;
+    }
+    gateways.call_each(&fleet).await?;
     steps.pass(fleet.len() as u64, "devices")
 }
 
@@ -90,12 +109,13 @@ async fn evacuate(cluster: &Client, source: &str, target: &str) -> Result<String
     Ok(cluster.evacuate(request).await?.migration.unwrap_or_default().name)
 }
 
+fn has_settled(migration: &v1::Migration) -> bool {
+    let settled = migration.members.map_or(0, |members| members.settled);
+    migration.phase() == Phase::Settling && settled == migration.population
+}
+
 /// Completes an evacuation once all members have settled, instead of keeping it open for a rollback.
 async fn complete(cluster: &Client, name: &str) -> Result<v1::Migration, Failure> {
-    let has_settled = |migration: &v1::Migration| {
-        let settled = migration.members.map_or(0, |members| members.settled);
-        migration.phase() == Phase::Settling && settled == migration.population
-    };
     wait_for_migration(cluster, name, has_settled).await?;
     let reason = reason("the hub is lost");
     let request = v1::CompleteMigrationRequest { name: name.to_owned(), reason, ..Default::default() };
