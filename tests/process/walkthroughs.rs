@@ -38,8 +38,61 @@ fn fleet_page_prints_documented_output() {
     check_page("fleet.md");
 }
 
+/// Runs the section once for each way home. Each time, the rehearsal of the fleet page first loses its hub.
+#[test]
+fn hub_returns_as_documented() {
+    let (fleet, page) = (read_page("fleet.md"), read_page("migrations.md"));
+    let blocks = |text: &str| {
+        Vec::from_iter(
+            text.split("```sh\n").skip(1).map(|block| block.split("```").next().unwrap().to_owned()),
+        )
+    };
+    let set_up =
+        blocks(&fleet).into_iter().take(5).filter(|block| !block.contains("berth drill")).collect::<String>();
+    let section = page.split("## When the hub returns").nth(1).unwrap().split("\n## ").next().unwrap();
+    let [save, roll_back, hand_over, check] = <[String; 4]>::try_from(blocks(section)).unwrap();
+    let ways = [roll_back, hand_over].map(|way| {
+        let steps = format!("{save}{way}{check}")
+            .replace("HUB_NAME", "prod-1")
+            .replace("HUB", "prod-1.azure-devices.net");
+        let script = format!("{set_up}{OUTAGE}{}{AT_HOME}", steps.replace("METHOD", "reprovision"));
+        std::thread::spawn(move || run(&script))
+    });
+    for output in ways.map(|way| way.join().unwrap()) {
+        for text in
+            ["also on prod-1", "twins that survived an outage", "No drift is recorded", "saved 20 twins"]
+        {
+            assert!(output.contains(text), "`{text}` is missing from:\n{output}");
+        }
+    }
+}
+
+/// Evacuates the first hub and brings it back. `az` is replaced by the request that it sends.
+const OUTAGE: &str = r#"
+az() {
+    token=$(curl -fsS -H "X-IDENTITY-HEADER: $IDENTITY_HEADER" "$IDENTITY_ENDPOINT?api-version=2019-08-01&resource=https://iothubs.azure.net" | jq -r .access_token)
+    curl -fsS -H "Host: $5.azure-devices.net" -H "Authorization: Bearer $token" -H 'Content-Type: application/json' \
+        -d "{\"query\": \"$7\"}" 'http://127.0.0.1:8080/devices/query?api-version=2021-04-12'
+}
+berth emulator outage prod-1.azure-devices.net on
+berth evacuate prod-1.azure-devices.net --to prod-2 --source-lost --reason outage --watch
+berth emulator outage prod-1.azure-devices.net off
+berth reconcile sweep --hub prod-1.azure-devices.net --watch || true
+berth reconcile drift
+"#;
+const AT_HOME: &str = r#"
+echo "saved $(jq length twins.json) twins"
+until berth emulator status | grep prod-1.azure-devices.net | grep -q connected=20; do sleep 0.5; done
+[ "$(berth device list --hub prod-1.azure-devices.net --output jsonl | wc -l)" -eq 20 ]
+kill $SERVER $EMULATOR && wait
+"#;
+
+fn read_page(name: &str) -> String {
+    fs::read_to_string(format!("{ROOT}/docs/{name}")).unwrap()
+}
+
 fn check_page(name: &str) {
-    let page = fs::read_to_string(format!("{ROOT}/docs/{name}")).unwrap();
+    let page = read_page(name);
     let (mut script, mut expected) = (String::new(), Vec::new());
     for block in page.split("```").skip(1).step_by(2) {
         match block.split_once('\n').unwrap() {
