@@ -1,7 +1,7 @@
 //! Data directories of earlier versions open with all their contents. See `tests/formats`.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use berth_server::config::Settings;
@@ -44,9 +44,13 @@ fn assert_preserved(old: &Value, new: &Value, path: &str) {
     }
 }
 
+fn fixture(format: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("formats").join(format)
+}
+
 /// Opens a copy of a fixture and compares its contents. Returns the copy.
 async fn open_and_compare(format: &str) -> tempfile::TempDir {
-    let fixture = Path::new(env!("CARGO_MANIFEST_DIR")).join("formats").join(format);
+    let fixture = fixture(format);
     let dir = tempfile::tempdir().unwrap();
     copy_dir(&fixture.join("data"), dir.path());
     fs::write(dir.path().join("MOVED"), "").unwrap();
@@ -65,13 +69,22 @@ async fn open_and_compare(format: &str) -> tempfile::TempDir {
     dir
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn format_5_opens_with_all_its_data() {
-    let dir = open_and_compare("5").await;
+async fn compare_with_history(format: &str) {
+    let dir = open_and_compare(format).await;
     let node = start(dir.path()).await;
-    let old = rows(include_str!("../formats/5/history.jsonl"));
+    let old = rows(&fs::read_to_string(fixture(format).join("history.jsonl")).unwrap());
     assert_preserved(&old, &rows(&berth(&node, "watch --from-oldest --stop-at-head").unwrap()), "history");
     node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn format_6_opens_with_all_its_data() {
+    compare_with_history("6").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn format_5_opens_with_all_its_data() {
+    compare_with_history("5").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
