@@ -17,15 +17,15 @@ use crate::moves::HUBS;
 use crate::secure_clients::{self, HUB, KillOnDrop};
 
 /// A running agent or gateway.
-struct Service {
+pub struct Service {
     process: KillOnDrop,
     log: PathBuf,
-    address: String,
+    pub address: String,
     headers: String,
 }
 
 impl Service {
-    async fn start(cluster: &Cluster, name: &str, flags: &str) -> Self {
+    pub async fn start(cluster: &Cluster, name: &str, flags: &str) -> Self {
         let log = cluster.path(&format!("{name}.log"));
         let endpoints = Vec::from_iter(cluster.endpoints().iter().map(ToString::to_string)).join(",");
         let mut command = Command::new(binary());
@@ -65,7 +65,7 @@ impl Service {
 }
 
 /// HTTP/1.0 gets a body without chunks.
-fn send(address: &str, request: &str, headers: &str, body: &str) -> (u16, String) {
+pub fn send(address: &str, request: &str, headers: &str, body: &str) -> (u16, String) {
     let (mut stream, mut response) = (TcpStream::connect(address).unwrap(), String::new());
     let request = format!("{request} HTTP/1.0\r\n{headers}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     stream.write_all(request.as_bytes()).unwrap();

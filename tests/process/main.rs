@@ -75,6 +75,7 @@ mod membership;
 mod monitoring;
 mod moves;
 mod network;
+mod outage;
 mod output;
 mod power_loss;
 mod progress;

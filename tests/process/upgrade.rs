@@ -39,7 +39,13 @@ async fn rolling_upgrade_under_load_loses_nothing() {
             if old_level < 4 {
                 assert_routing_is_refused(&cluster);
             }
-            assert_lost_source_is_refused(&cluster);
+            if old_level < 5 {
+                assert_lost_source_is_refused(&cluster);
+            }
+            // Through a new node, an old leader refuses the unknown call.
+            for command in ["migrate nudge 1 --disconnect 60s", "migrate rollback 1 --follow"] {
+                cluster.cli(0).fail(command);
+            }
             assert_eq!(member_hubs(&old_cli), ["a.example", "b.example"]);
         }
         if node == 0 {
@@ -49,7 +55,9 @@ async fn rolling_upgrade_under_load_loses_nothing() {
     }
     finish_and_verify(&cluster, load, "rolling upgrade", seed).await;
 
-    assert!(cluster.cli(0).fail("history m1").contains("feature level 5"));
+    assert!(old_level >= 5 || cluster.cli(0).fail("history m1").contains("feature level 5"));
+    assert!(cluster.cli(0).fail("migrate nudge 1 --off").contains("feature level 6"));
+    let earlier = ["m1", "m2"].map(|id| if old_level < 5 { 0 } else { change_count(&cluster.cli(0), id) });
 
     tokio::time::timeout(LEVEL_TIMEOUT, wait_for_level(&cluster))
         .await
@@ -64,13 +72,18 @@ async fn rolling_upgrade_under_load_loses_nothing() {
     wait_for_members(&old_cli, ["a.example", "a.example"]).await;
     for node in 0..3 {
         assert_eq!(cluster.cli(node).json("lookup m1 --routing")["routing"]["telemetry"], URL);
-        let changes =
-            ["m1", "m2"].map(|id| cluster.cli(node).json(&format!("history {id}"))["changes"].clone());
+        let changes = ["m1", "m2"].map(|id| change_count(&cluster.cli(node), id));
         // Two changes of labels, and the second wave.
-        assert_eq!(changes.iter().map(|list| list.as_array().unwrap().len()).sum::<usize>(), 3);
+        assert_eq!(changes.iter().sum::<usize>(), earlier.iter().sum::<usize>() + 3);
         cluster.recount(node).await;
     }
+    cluster.cli(0).ok("migrate rollback 1 --follow --nudge reprovision");
+    wait_for_members(&old_cli, ["b.example", "b.example"]).await;
     cluster.assert_equal_digests().await;
+}
+
+fn change_count(cli: &Cli, id: &str) -> usize {
+    cli.json(&format!("history {id}"))["changes"].as_array().unwrap().len()
 }
 
 /// Stops the old node n3 until the upgraded leader n1 has purged the entries that it lacks.

@@ -1,0 +1,222 @@
+//! Devices that ignore nudges, under leader kills. `BERTH_OUTAGE=N` sets the size of the fleet.
+
+use std::fs;
+
+use berth_azure::IfMatch;
+use berth_azure::hub::{ConnectionState, Identity, MOVE_MARKER, TwinChange};
+use berth_azure::id::DeviceId;
+use berth_emulator::Command;
+use berth_tests::azure::{Azure, device};
+use berth_tests::process::{Cli, Cluster, ClusterOptions, eventually};
+use serde_json::{Value, json};
+
+use crate::agent::{Service, send};
+use crate::common::binary;
+use crate::handover::populate;
+use crate::hold::run;
+use crate::moves::HUBS;
+use crate::secure_clients::plain_gateway_config;
+
+const FLEET: &str = "ignores_nudges = true\n[fleets.back_off]\nstart_spread_ms = 500\nfirst_ms = 500\nmax_ms = 4000\nhub_attempts = 1";
+
+struct Fleet {
+    azure: Azure,
+    cluster: Cluster,
+    ids: Vec<DeviceId>,
+}
+
+impl Fleet {
+    async fn start(nodes: usize, devices: u64, fleet: &str) -> Self {
+        let azure = Azure::start_fleet(&[HUBS[0], HUBS[1]].map(str::to_owned), devices, fleet).await;
+        let options = ClusterOptions { extra_config: azure.node_config(), ..ClusterOptions::default() };
+        let cluster = Cluster::start(binary(), nodes, options);
+        cluster.wait_all_ready().await;
+        populate(&cluster, &azure, devices).await;
+        Self { azure, cluster, ids: (0..devices).map(|no| DeviceId::new(&device(no)).unwrap()).collect() }
+    }
+
+    async fn identities(&self, hub: usize) -> Vec<Identity> {
+        let (hub, mut found) = (self.azure.hub(HUBS[hub]), Vec::new());
+        for id in &self.ids {
+            found.extend(hub.identity(id).await.ok());
+        }
+        found
+    }
+
+    async fn marked(&self) -> usize {
+        let all = self.identities(0).await.into_iter().chain(self.identities(1).await);
+        all.filter(|identity| identity.status_reason.as_deref() == Some(MOVE_MARKER)).count()
+    }
+
+    async fn wait_for_markers(&self, has_any: bool) {
+        let reached = eventually(|| async { ((self.marked().await > 0) == has_any).then_some(()) });
+        assert!(reached.await.is_some(), "{}\n{}", self.status(), self.cluster.logs());
+    }
+
+    async fn tag(&self, hub: usize, id: &DeviceId, tags: Value) {
+        let change = TwinChange { tags: Some(tags), desired: None };
+        self.azure.hub(HUBS[hub]).patch_twin(id, &change, &IfMatch::Any).await.unwrap();
+    }
+
+    async fn kill_leader(&mut self) {
+        let leader = self.cluster.leader().await;
+        self.cluster.kill(leader);
+        self.cluster.spawn(leader);
+        self.cluster.wait_all_ready().await;
+    }
+
+    fn status(&self) -> Value {
+        run(&self.cluster, "migrate status 1")
+    }
+
+    /// Returns the device's open connection, if it has one.
+    async fn connection(&self, id: &DeviceId) -> Option<String> {
+        for hub in &HUBS[..2] {
+            if let Ok(identity) = self.azure.hub(hub).attempts(1).identity(id).await
+                && identity.connection_state == Some(ConnectionState::Connected)
+            {
+                return Some(format!("{hub} since {:?}", identity.connection_state_updated_time));
+            }
+        }
+        None
+    }
+
+    /// Calls the devices in turn until `is_done`, and kills the leader once `is_midway`. A device that stays connected
+    /// during a call must answer it, unless the migration counts devices as unreachable.
+    async fn call_until(
+        &mut self,
+        call: &impl Fn(&DeviceId) -> (u16, String),
+        is_midway: impl Fn(&Value) -> bool,
+        is_done: impl Fn(&Value) -> bool,
+    ) {
+        let (ids, mut has_killed, started) = (self.ids.clone(), false, std::time::Instant::now());
+        for group in ids.chunks(10).cycle() {
+            let status = self.status();
+            assert!(started.elapsed().as_secs() < 900, "{status}\n{}", self.cluster.logs());
+            if !has_killed && is_midway(&status) {
+                self.kill_leader().await;
+                has_killed = true;
+            } else if has_killed && is_done(&status) {
+                return;
+            }
+            for id in group {
+                let (before, (code, body)) = (self.connection(id).await, call(id));
+                let is_offline = code == 200 || before.is_none() || before != self.connection(id).await;
+                assert!(
+                    is_offline || status["unreachable"] != 0,
+                    "{id} at {before:?}: {code} {body}\n{status}"
+                );
+            }
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fleet_leaves_a_lost_hub_for_its_standby_and_comes_home() {
+    let devices = std::env::var("BERTH_OUTAGE").map_or(40, |count| count.parse().unwrap());
+    let mut fleet = Fleet::start(3, devices, FLEET).await;
+    let keys = Vec::from_iter(fleet.identities(0).await.into_iter().map(|identity| identity.authentication));
+    for id in &fleet.ids {
+        fleet.azure.hub(HUBS[1]).put_identity(&Identity::new(id.clone()), &IfMatch::Absent).await.unwrap();
+        for hub in 0..2 {
+            fleet.tag(hub, id, json!({ "owner": id.as_str() })).await;
+        }
+    }
+    let config = fleet.cluster.path("gateway.toml");
+    fs::write(&config, plain_gateway_config(&fleet.cluster, &fleet.azure)).unwrap();
+    let gateway = Service::start(&fleet.cluster, "gateway", &format!("--config {}", config.display())).await;
+    let token = Cli::new(binary()).ok(&format!("gateway token --config {}", config.display()));
+    let headers = format!("Host: localhost\r\nAuthorization: {}", token.trim());
+    let call = |id: &DeviceId| {
+        send(
+            &gateway.address,
+            &format!("POST /twins/{id}/methods?api-version=2021-04-12"),
+            &headers,
+            r#"{"methodName":"ping"}"#,
+        )
+    };
+    let outage = |out| Command::Outage { service: HUBS[0].to_owned(), out };
+
+    fleet.azure.running().command(outage(true)).await.unwrap();
+    run(&fleet.cluster, &format!("evacuate {} --to {} --source-lost --reason outage", HUBS[0], HUBS[1]));
+    let confirmed = |status: &Value| status["progress"]["confirmed"].as_u64().unwrap();
+    fleet.call_until(&call, |status| status["unreachable"] != 0, |status| confirmed(status) == devices).await;
+    fleet.azure.wait_until(|status| status["hubs"][1]["connected"] == devices).await;
+    fleet.tag(1, &fleet.ids[1], json!({ "during": "outage" })).await;
+
+    fleet.azure.running().command(outage(false)).await.unwrap();
+    assert!(fleet.status()["next_steps"].to_string().contains("berth migrate rollback 1 --follow"));
+    let rollback = run(&fleet.cluster, "migrate rollback 1 --follow --disconnect 10s");
+    assert_eq!(
+        (&rollback["plan"]["devices"], &rollback["plan"]["unreachable"]),
+        (&json!(devices), &json!(0))
+    );
+    assert!(rollback["warnings"].to_string().contains("twins that survived"), "{rollback}");
+    let is_midway = |status: &Value| status["rollback"]["returned"].as_u64() > Some(2);
+    fleet.call_until(&call, is_midway, |status| status["phase"] == "ROLLED_BACK").await;
+
+    fleet.azure.wait_until(|status| status["hubs"][0]["connected"] == devices).await;
+    assert_eq!(fleet.status()["rollback"], json!({ "members": devices, "returned": devices }));
+    let home = fleet.identities(0).await;
+    assert!(home.iter().map(|identity| &identity.authentication).eq(&keys), "a key has changed");
+    for (no, id) in fleet.ids.iter().enumerate() {
+        let tags = fleet.azure.hub(HUBS[0]).twin(id).await.unwrap().tags.unwrap();
+        assert_eq!(
+            (tags["owner"].as_str(), tags["during"].as_str()),
+            (Some(id.as_str()), (no == 1).then_some("outage"))
+        );
+        assert_eq!(call(id).0, 200, "{id}");
+    }
+    let backup = fleet.cluster.path("backup");
+    run(&fleet.cluster, &format!("backup --out {}", backup.display()));
+    let key =
+        keys[0].as_ref().unwrap().symmetric_key.as_ref().unwrap().primary_key.as_ref().unwrap().expose();
+    let logs = (0..3).map(|node| fleet.cluster.log(node));
+    assert!(
+        logs.chain([String::from_utf8_lossy(&fs::read(backup).unwrap()).into()])
+            .all(|text| !text.contains(key))
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_marker_outlives_a_kill_a_removal_or_a_restore() {
+    // These devices take minutes to register again, so only Berth can end their disconnects.
+    let slow =
+        "ignores_nudges = true\n[fleets.back_off]\nstart_spread_ms = 1\nfirst_ms = 600000\nmax_ms = 600000";
+    let mut fleet = Fleet::start(1, 3, slow).await;
+    let backup = fleet.cluster.path("backup");
+    run(&fleet.cluster, &format!("backup --out {}", backup.display()));
+    run(
+        &fleet.cluster,
+        &format!("migrate create {} --to {} --disconnect 30m --automatic", device(0), HUBS[1]),
+    );
+    fleet.wait_for_markers(true).await;
+    run(&fleet.cluster, &format!("device remove {}", device(0)));
+    fleet.wait_for_markers(false).await;
+
+    run(
+        &fleet.cluster,
+        &format!("migrate create {} --to {} --disconnect 30m --automatic", device(1), HUBS[1]),
+    );
+    fleet.wait_for_markers(true).await;
+    // The outage keeps this leader from releasing the device, and the pause keeps the next from disabling it again.
+    fleet.azure.running().command(Command::Outage { service: HUBS[0].to_owned(), out: true }).await.unwrap();
+    run(&fleet.cluster, "migrate pause 2");
+    fleet.cluster.kill(0);
+    fleet.azure.running().command(Command::Outage { service: HUBS[0].to_owned(), out: false }).await.unwrap();
+    assert_eq!(fleet.marked().await, 1);
+    fleet.cluster.spawn(0);
+    fleet.wait_for_markers(false).await;
+
+    run(&fleet.cluster, "migrate resume 2");
+    fleet.wait_for_markers(true).await;
+    fleet.cluster.kill(0);
+    let data = &fleet.cluster.nodes()[0].data_dir;
+    fs::remove_dir_all(data).unwrap();
+    run(
+        &fleet.cluster,
+        &format!("restore {} --data-dir {} --node-name n1", backup.display(), data.display()),
+    );
+    fleet.cluster.spawn(0);
+    fleet.wait_for_markers(false).await;
+}
