@@ -511,7 +511,9 @@ fn moves_cover_phases_outcomes_and_rejections() {
     ];
     let rejections = rejections.map(|name| format!("refused {name}"));
     let ends = ["COMPLETED", "ROLLED_BACK", "CANCELLED"].map(str::to_owned);
-    let outcomes = MemberOutcome::ALL.iter().map(|outcome| format!("{outcome:?}"));
+    // No member leaves with this outcome. `member_check` covers the step that sets it later.
+    let outcomes = MemberOutcome::ALL.iter().filter(|outcome| **outcome != MemberOutcome::StragglerFound);
+    let outcomes = outcomes.map(|outcome| format!("{outcome:?}"));
     let online = ["came online", "taken over", "cancel rolled back"].map(str::to_owned);
     for expected in rejections.into_iter().chain(ends).chain(outcomes).chain(online) {
         assert!(
