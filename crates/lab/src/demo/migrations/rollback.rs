@@ -107,6 +107,13 @@ pub(super) async fn run(
     recorder.acknowledge(rollback_at);
     nodes.restart(leader.index).await?;
     nodes.wait_ready(cluster).await?;
+    for id in &canary {
+        wait_for_azure("the canary's enrollments are restored", async || {
+            azure.is_enrolled_for(id, TEST_HUB).await
+        })
+        .await?;
+        azure.nudge(PROD_HUB, id).await?;
+    }
     let done = wait_for_migration(cluster, &name, |migration| migration.phase() == Phase::RolledBack).await?;
     tokio::time::sleep(LOAD_MARGIN).await;
     let flip_at = |id: &str| if waves.get(id) == Some(&0) { canary_at } else { rest_at };
@@ -118,11 +125,6 @@ pub(super) async fn run(
     })?;
     check_restored(&before, &get_mappings(cluster, &untouched).await?, rollback_at)?;
     check_outcomes(cluster, &done, removed, moved).await?;
-    for id in &canary {
-        let is_enrolled = azure.is_enrolled_for(id, TEST_HUB).await?;
-        check(is_enrolled, || format!("the enrollment of {id} was not restored"))?;
-        azure.nudge(PROD_HUB, id).await?;
-    }
     for id in &untouched {
         wait_for_azure("all devices respond in test again", async || azure.is_reachable(TEST_HUB, id).await)
             .await?;
