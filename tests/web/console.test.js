@@ -368,7 +368,7 @@ test('a migration runs by keyboard', async (t) => {
   const { spec, members } = await cluster.json('migrate status 2');
   assert.deepEqual([spec.mode, spec.target.hub, members.arrived + members.settled], ['CUT_OVER', HUBS.other, 3]);
   await confirm(page, 'Roll back', press);
-  await sees(page, 'Azure does not confirm that the devices returned');
+  await sees(page, /\d of 3 returned/);
   assert.match((await cluster.json('migrate status 2')).phase, /^ROLL/);
 });
 

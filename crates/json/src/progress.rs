@@ -95,7 +95,7 @@ pub fn caveats(migration: &v1::Migration) -> Vec<String> {
         (
             // An older node does not report `unreachable`.
             migration.members.filter(|_| is_cut_over(migration)).map_or(0, |members| members.arrived).max(migration.unreachable),
-            "unreachable: switched in lookups, but not confirmed by Azure; calls to such a device fail until it registers again"
+            "switched in lookups, but not confirmed by Azure; calls to such a device fail until it registers again"
                 .to_owned(),
         ),
         (
