@@ -250,6 +250,18 @@ impl ShadowModel {
                     assert_eq!(memberships.count(), 1, "{device} is in two migrations");
                 }
             }
+            // After the end, this event finds the stragglers that count as unreachable.
+            MigrationAction::UpdateMembers(update) if self.ended.contains_key(&no) => {
+                assert_eq!(update.event, MemberEvent::Settled);
+                let migration = before.migrations.get(no).unwrap();
+                for (device, _) in &update.members {
+                    if let Some(tracked) = self.members.get_mut(&(no, device.clone()))
+                        && tracked.outcome.is_some_and(|outcome| migration.is_unreachable_outcome(outcome))
+                    {
+                        tracked.outcome = Some(MemberOutcome::StragglerFound);
+                    }
+                }
+            }
             // A rollback keeps a status change, so update the expected status.
             MigrationAction::UpdateMembers(update) => {
                 for device in &update.members {
@@ -511,7 +523,7 @@ fn moves_cover_phases_outcomes_and_rejections() {
     ];
     let rejections = rejections.map(|name| format!("refused {name}"));
     let ends = ["COMPLETED", "ROLLED_BACK", "CANCELLED"].map(str::to_owned);
-    // No member leaves with this outcome. `member_check` covers the step that sets it later.
+    // The step that sets this outcome is rare here. `member_check` covers it.
     let outcomes = MemberOutcome::ALL.iter().filter(|outcome| **outcome != MemberOutcome::StragglerFound);
     let outcomes = outcomes.map(|outcome| format!("{outcome:?}"));
     let online = ["came online", "taken over", "cancel rolled back"].map(str::to_owned);
