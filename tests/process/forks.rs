@@ -53,7 +53,8 @@ impl Scene {
         self.cluster.wait_all_ready().await;
         self.network.cut(deposed, reverted);
         self.network.cut(deposed, witness);
-        for device in DEVICE..5 {
+        // The first write may be forwarded to the deposed leader, which gets it when the link heals. `DEVICE` comes last.
+        for device in (DEVICE..5).rev() {
             write(&self.caller, witness, device, NEW_HUB).await;
         }
         eventually(|| async { self.hub_at(witness).await.filter(|hub| *hub == NEW_HUB) }).await.unwrap();
