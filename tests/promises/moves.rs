@@ -255,7 +255,9 @@ impl ShadowModel {
                 assert_eq!(update.event, MemberEvent::Settled);
                 let migration = before.migrations.get(no).unwrap();
                 for (device, _) in &update.members {
-                    if let Some(tracked) = self.members.get_mut(&(no, device.clone()))
+                    // `Forget` deletes the stored outcomes in several steps.
+                    if before.member_outcome(no, device).is_some()
+                        && let Some(tracked) = self.members.get_mut(&(no, device.clone()))
                         && tracked.outcome.is_some_and(|outcome| migration.is_unreachable_outcome(outcome))
                     {
                         tracked.outcome = Some(MemberOutcome::StragglerFound);
