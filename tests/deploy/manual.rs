@@ -50,10 +50,11 @@ fn links_lead_to_existing_files_and_headings() {
 }
 
 #[test]
-fn readme_links_to_every_page() {
-    let readme = read("README.md");
+fn index_links_to_every_page() {
+    let index = read("docs/README.md");
     for page in [pages("docs"), pages("docs/reference")].concat() {
-        assert!(readme.contains(&format!("]({page})")), "README.md does not link to {page}");
+        let link = page.strip_prefix("docs/").unwrap();
+        assert!(link == "README.md" || index.contains(&format!("]({link})")), "the index omits {page}");
     }
 }
 
