@@ -190,7 +190,10 @@ impl Access<'_> {
             ServiceKind::Hub => ("hubs with tokens", "a read cannot prove the right to nudge devices"),
             ServiceKind::ResourceManager => ("Traffic Manager", "access to profiles was not tested"),
         };
-        let fix = "migrate one test device before the first real migration; see `berth migrate plan --help`";
+        let fix = match self.service {
+            ServiceKind::Dps => "run a drill, which moves a temporary device; see `berth drill --help`",
+            _ => "a drill does not test this, so migrate one test device; see `berth migrate plan --help`",
+        };
         Some(Subject(subject.to_owned()).unverified("WRITE_ACCESS", message, fix))
     }
 
