@@ -1,10 +1,12 @@
 //! The IoT Hub service API: identities, twins, queries and direct methods.
 
+mod configuration;
 mod identity;
 mod method;
 mod service;
 mod twin;
 
+pub use configuration::Configuration;
 pub use identity::{
     Authentication, AuthenticationKind, ConnectionState, DeviceCapabilities, DeviceStatus, Identity,
     SymmetricKeys,

@@ -3,7 +3,7 @@
 //! - [`dps::Service`] manages enrollments and registration states. [`dps::Device`] registers as a device.
 //! - [`hub::Service`] covers identities, twins, queries and direct methods.
 //! - [`traffic_manager::Service`] reads and updates Traffic Manager endpoints.
-//! - [`resources::Service`] lists DPS instances with their linked hubs.
+//! - [`resources::Service`] reads the settings of hubs and DPS instances.
 //! - A [`Client`] holds the shared connection pool ([`Transport`]) and clock ([`ClientClock`]).
 //! - A [`CredentialLoader`] loads a [`Credential`] from a file, an environment variable or a Microsoft Entra
 //!   identity.

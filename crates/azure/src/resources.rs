@@ -1,17 +1,25 @@
-//! Lists DPS instances through Resource Manager. The DPS service API exposes neither the ID scope nor the linked hubs.
+//! Reads hubs and DPS instances through Resource Manager. Their service APIs expose no tiers, routes, ID scopes or links.
+
+mod hub;
 
 use std::sync::Arc;
 
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+pub use hub::*;
 
 use crate::client::{Client, HostClient, Request, path};
 use crate::credential::Credential;
-use crate::error::{AzureError, ResourceKind};
+use crate::error::{AzureError, ResourceKind, redact};
 use crate::id::HostName;
+use crate::transport::BODY_BYTES_MAX;
 
 const SUBSCRIPTIONS_API_VERSION: &str = "2022-12-01";
 const DPS_API_VERSION: &str = "2022-12-12";
+const HUB_API_VERSION: &str = "2023-06-30";
+const PAGES_MAX: usize = 1_000;
 
 /// A read-only Resource Manager client. Listings contain only the resources that the credential may read.
 #[derive(Debug, Clone)]
@@ -33,6 +41,8 @@ pub struct Subscription {
 
 #[derive(Debug, Deserialize)]
 pub struct DpsResource {
+    #[serde(default)]
+    pub id: String,
     pub properties: DpsProperties,
 }
 
@@ -47,8 +57,11 @@ pub struct DpsProperties {
 
 /// A hub link. Its connection string is deliberately not read.
 #[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct LinkedHub {
     pub name: HostName,
+    /// DPS assigns no device to the hub if this is `Some(false)`.
+    pub apply_allocation_policy: Option<bool>,
 }
 
 impl Service {
@@ -66,10 +79,70 @@ impl Service {
         self.list(path(&segments, DPS_API_VERSION)).await
     }
 
+    pub async fn hubs(&self, subscription: &str) -> Result<ResourcePage<HubResource>, AzureError> {
+        let segments = ["subscriptions", subscription, "providers", "Microsoft.Devices", "IotHubs"];
+        self.list(path(&segments, HUB_API_VERSION)).await
+    }
+
+    /// Reads the hub with this [`HubResource::id`].
+    pub async fn hub(&self, id: &str) -> Result<HubResource, AzureError> {
+        self.get("get hub resource", hub_path(id, &[])).await
+    }
+
+    /// Lists the consumer groups of a hub's built-in endpoint.
+    pub async fn consumer_groups(&self, id: &str) -> Result<Vec<ConsumerGroup>, AzureError> {
+        self.all(self.list(hub_path(id, &["eventHubEndpoints", "events", "ConsumerGroups"])).await?).await
+    }
+
+    pub async fn endpoint_health(&self, id: &str) -> Result<Vec<EndpointHealth>, AzureError> {
+        self.all(self.list(hub_path(id, &["routingEndpointsHealth"])).await?).await
+    }
+
+    pub async fn quota_metrics(&self, id: &str) -> Result<Vec<QuotaMetric>, AzureError> {
+        self.all(self.list(hub_path(id, &["quotaMetrics"])).await?).await
+    }
+
+    /// Returns the items of `page` and of all later pages. It never returns part of a listing.
+    pub async fn all<T: DeserializeOwned>(&self, mut page: ResourcePage<T>) -> Result<Vec<T>, AzureError> {
+        let mut items = Vec::new();
+        for _ in 0..PAGES_MAX {
+            items.append(&mut page.value);
+            if page.next_link.as_ref().is_none_or(String::is_empty) {
+                return Ok(items);
+            }
+            let Some(path) = page.next_path() else { break };
+            page = self.list(path).await?;
+        }
+        let problem = format!("`nextLink` is not an HTTPS URL, or leads to more than {PAGES_MAX} pages");
+        Err(AzureError::invalid("list resources", problem))
+    }
+
     /// Reads the page at a path from [`ResourcePage::next_path`].
     pub async fn list<T: DeserializeOwned>(&self, path: String) -> Result<ResourcePage<T>, AzureError> {
-        self.0.send(Request::get("list resources", ResourceKind::Other, path)).await?.json("a resource list")
+        self.get("list resources", path).await
     }
+
+    async fn get<T: DeserializeOwned>(&self, operation: &'static str, path: String) -> Result<T, AzureError> {
+        let request = Request::get(operation, ResourceKind::Other, path).response_bytes_max(BODY_BYTES_MAX);
+        let reply = self.0.send(request).await?;
+        let mut json = reply.json("resources")?;
+        remove_nulls(&mut json);
+        T::deserialize(json)
+            .map_err(|error| reply.invalid_response("resources", redact(&error.to_string(), 160)))
+    }
+}
+
+fn hub_path(id: &str, rest: &[&str]) -> String {
+    path(&Vec::from_iter(id.split('/').skip(1).chain(rest.iter().copied())), HUB_API_VERSION)
+}
+
+/// Azure omits an unset field in some responses, and sends `null` in others.
+fn remove_nulls(json: &mut Value) {
+    if let Value::Object(fields) = json {
+        fields.retain(|_, value| !value.is_null());
+        fields.values_mut().for_each(remove_nulls);
+    }
+    json.as_array_mut().into_iter().flatten().for_each(remove_nulls);
 }
 
 impl<T> ResourcePage<T> {

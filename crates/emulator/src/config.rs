@@ -166,6 +166,9 @@ pub struct HubConfig {
     /// Configurations and IoT Edge deployments in Azure's JSON format. The hub lists them unchanged.
     #[serde(default)]
     pub configurations: Vec<serde_json::Value>,
+    /// Fields that replace those of the default description in Resource Manager.
+    #[serde(default)]
+    pub resource: serde_json::Map<String, serde_json::Value>,
 }
 
 /// Tier of an IoT hub (IoT Hub, quotas and throttling).
@@ -211,6 +214,9 @@ pub struct DpsConfig {
     /// Time for which the old hub keeps a moved device, if `moving` is `both`. Default 0.
     #[serde(default)]
     pub overlap_ms: u64,
+    /// Fields that replace those of the default description in Resource Manager.
+    #[serde(default)]
+    pub resource: serde_json::Map<String, serde_json::Value>,
 }
 
 /// A hub that a DPS instance is linked to.

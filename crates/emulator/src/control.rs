@@ -100,6 +100,8 @@ pub enum Command {
     },
     /// Moves a device to another linked hub immediately. This simulates a change made outside Berth.
     Place { dps: String, registration_id: String, hub: String },
+    /// Changes Resource Manager's description of a hub or a DPS instance, like `resource` in the configuration.
+    Resource { host: String, resource: serde_json::Map<String, Value> },
     /// Clears all injected failures, outages, latencies and stale reads.
     ClearFaults,
     /// Returns call counts by operation and status.
@@ -333,6 +335,11 @@ impl Command {
                 Command::DisconnectAll { hub } => {
                     let index = hub_index(&hub)?;
                     Ok(json!({ "disconnected": world.hubs[index].disconnect_all(now) }))
+                }
+                Command::Resource { host, resource } => {
+                    let found = world.resources.iter_mut().find(|old| old.host.eq_ignore_ascii_case(&host));
+                    found.ok_or_else(|| unknown(&host))?.update(resource);
+                    Ok(Value::Null)
                 }
                 Command::ClearFaults => {
                     world.faults.clear();

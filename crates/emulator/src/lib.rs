@@ -23,7 +23,7 @@
 //! - MQTT, and AMQP for devices.
 //! - TPM and X.509 attestation. Such enrollments are stored, but devices cannot register with them.
 //! - Jobs, changes to configurations, and file upload notifications.
-//! - ARM resources other than Traffic Manager profiles and endpoints.
+//! - Writes to ARM resources other than Traffic Manager profiles and endpoints.
 //!
 //! # Control
 //!

@@ -19,6 +19,7 @@ mod page;
 mod query;
 mod register;
 mod registration;
+pub(crate) mod resources;
 mod seed;
 mod stale;
 mod state_file;
@@ -79,6 +80,7 @@ pub(crate) struct World {
     pub(crate) dps: Vec<Dps>,
     pub(crate) hubs: Vec<Hub>,
     pub(crate) profiles: Vec<Profile>,
+    pub(crate) resources: Vec<resources::Resource>,
     pub(crate) throttle: Throttle,
     pub(crate) faults: Faults,
     pub(crate) message_log: MessageLog,
@@ -142,6 +144,7 @@ impl World {
             dps,
             hubs,
             profiles,
+            resources: resources::Resource::all(config),
             throttle,
             faults: Faults::default(),
             message_log,

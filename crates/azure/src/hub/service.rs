@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use futures_util::stream::Stream;
 use http::{Method, Response};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::API_VERSION;
 use super::identity::Identity;
 use super::method::{MethodCall, MethodResponse};
 use super::twin::{Twin, TwinChange};
+use super::{API_VERSION, Configuration};
 use crate::client::{
     Client, EtagFormat, HostClient, IfMatch, Page, Query, Relay, RelayError, RelayedBody, Request,
     RetryPolicy, check_id, impl_call_options, pages, path,
@@ -21,7 +21,7 @@ use crate::credential::Credential;
 use crate::error::{AzureError, ResourceKind};
 use crate::id::{DeviceId, HostName};
 use crate::secret::Secret;
-use crate::transport::AmqpStream;
+use crate::transport::{AmqpStream, BODY_BYTES_MAX};
 
 /// A client for one hub. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -125,17 +125,15 @@ impl Service {
         self.host_client.send(request).await?.json_checked("a twin", |twin: &Twin| twin.check(id))
     }
 
-    /// Returns the IDs of the hub's configurations and IoT Edge deployments. A hub has at most 100.
-    ///
-    /// The content is dropped, because a deployment can hold registry passwords.
+    /// Returns the hub's configurations and IoT Edge deployments. A hub has at most 100.
+    pub async fn configurations(&self) -> Result<Vec<Configuration>, AzureError> {
+        let url_path = path(&["configurations"], API_VERSION);
+        let request = Request::get("list configurations", ResourceKind::Device, url_path);
+        self.host_client.send(request.response_bytes_max(BODY_BYTES_MAX)).await?.json("configurations")
+    }
+
     pub async fn configuration_ids(&self) -> Result<Vec<String>, AzureError> {
-        #[derive(Deserialize)]
-        struct Configuration {
-            id: String,
-        }
-        let all: Vec<Configuration> =
-            self.read("list configurations", &["configurations"], "configurations").await?;
-        Ok(all.into_iter().map(|configuration| configuration.id).collect())
+        Ok(self.configurations().await?.into_iter().map(|configuration| configuration.id).collect())
     }
 
     /// Invokes a direct method.

@@ -1,4 +1,4 @@
-//! Azure Resource Manager (ARM): Traffic Manager profiles and endpoints, and the list of DPS instances.
+//! Azure Resource Manager (ARM): Traffic Manager profiles and endpoints, and reads of hubs and DPS instances.
 
 use http::Method;
 use serde_json::{Value, json};
@@ -6,14 +6,11 @@ use serde_json::{Value, json};
 use super::request::ApiRequest;
 use super::response::ApiResponse;
 use super::{ARM_HOSTS, EmulatorService};
+use crate::world::resources::SUBSCRIPTION;
 use crate::world::{ArmApiError, World};
 
-/// The subscription that contains all DPS instances.
-const DPS_SUBSCRIPTION: &str = "00000000-0000-0000-0000-000000000000";
 /// Small, so that clients must follow `nextLink`.
-const DPS_PAGE_ITEMS: usize = 2;
-const LIST_SUBSCRIPTIONS: &str = "arm.subscription.list";
-const LIST_DPS: &str = "arm.dps.list";
+const PAGE_ITEMS: usize = 2;
 
 /// Case-insensitive path segments between the resource group and the profile name.
 const PROVIDER: [&str; 3] = ["providers", "microsoft.network", "trafficmanagerprofiles"];
@@ -31,12 +28,8 @@ pub(super) struct ArmOperation {
 pub(super) fn route(request: &ApiRequest) -> Option<ArmOperation> {
     let path: Vec<&str> = request.path.iter().map(String::as_str).collect();
     let is = |text: &str, literal: &str| text.eq_ignore_ascii_case(literal);
-    let dps_path =
-        format!("subscriptions/{DPS_SUBSCRIPTION}/providers/Microsoft.Devices/provisioningServices");
-    for (name, listed) in [(LIST_SUBSCRIPTIONS, "subscriptions"), (LIST_DPS, dps_path.as_str())] {
-        if request.method == Method::GET && is(&path.join("/"), listed) {
-            return Some(ArmOperation { name, ..ArmOperation::default() });
-        }
+    if let Some(name) = read_name(request) {
+        return Some(ArmOperation { name, ..ArmOperation::default() });
     }
     let [a, subscription, b, group, c, d, e, profile, rest @ ..] = path.as_slice() else { return None };
     let provider = is(c, PROVIDER[0]) && is(d, PROVIDER[1]) && is(e, PROVIDER[2]);
@@ -76,14 +69,49 @@ pub(super) fn handle(
     execute(service, operation, request).unwrap_or_else(|error| ApiResponse::arm_error(&error))
 }
 
-fn dps_page(world: &World, url: &str, skip: usize) -> Value {
-    let instances = world.dps.iter().skip(skip).take(DPS_PAGE_ITEMS).map(|dps| {
-        let hubs: Vec<_> = dps.linked_hosts.iter().map(|host| json!({ "name": &**host })).collect();
-        json!({ "properties": { "idScope": dps.id_scope, "serviceOperationsHostName": dps.host, "iotHubs": hubs } })
-    });
-    let next = skip.saturating_add(DPS_PAGE_ITEMS);
-    let link = (next < world.dps.len()).then(|| format!("{url}&skip={next}"));
-    json!({ "value": instances.collect::<Vec<_>>(), "nextLink": link })
+/// Returns the operation's name if the request reads subscriptions, hubs or DPS instances.
+fn read_name(request: &ApiRequest) -> Option<&'static str> {
+    let path = Vec::from_iter(request.path.iter().map(|segment| segment.to_ascii_lowercase()));
+    let name = match &Vec::from_iter(path.iter().map(String::as_str))[..] {
+        ["subscriptions"] => "arm.subscription.list",
+        ["subscriptions", _, "providers", "microsoft.devices", "provisioningservices"] => "arm.dps.list",
+        ["subscriptions", _, "providers", "microsoft.devices", "iothubs"] => "arm.hub.list",
+        [_, _, _, _, _, _, "iothubs", _, rest @ ..] => match rest {
+            [] => "arm.hub.get",
+            ["eventhubendpoints", "events", "consumergroups"] => "arm.hub.groups",
+            ["routingendpointshealth"] => "arm.hub.health",
+            ["quotametrics"] => "arm.hub.quota",
+            _ => return None,
+        },
+        _ => return None,
+    };
+    (request.method == Method::GET).then_some(name)
+}
+
+/// Answers a request that [`read_name`] accepts. Returns `None` if the hub or subscription does not exist.
+fn read(world: &World, path: &[String], url: &str, skip: usize) -> Option<Value> {
+    let is = str::eq_ignore_ascii_case;
+    let mut resources = world.resources.iter().map(|resource| (resource.id(), &resource.json));
+    let subscriptions = resources.clone().filter_map(|(id, _)| id.get(1).copied()).chain([SUBSCRIPTION]);
+    let subscriptions = std::collections::BTreeSet::from_iter(subscriptions);
+    let items: Vec<Value> = match path {
+        [_] => subscriptions.iter().map(|id| json!({ "subscriptionId": id })).collect(),
+        [_, subscription, _, _, kind] => {
+            subscriptions.iter().find(|id| is(id, subscription))?;
+            let is_listed = |id: &[&str]| id.len() == 8 && is(id[1], subscription) && is(id[6], kind);
+            resources.filter(|(id, _)| is_listed(id)).map(|(_, json)| json.clone()).collect()
+        }
+        _ => {
+            let (wanted, rest) = path.split_at_checked(8)?;
+            let (_, hub) = resources.find(|(id, _)| is(&id.join("/"), &wanted.join("/")))?;
+            let Some(list) = rest.last() else { return Some(hub.clone()) };
+            let list = hub.as_object()?.iter().rfind(|(name, _)| is(name, list));
+            list.and_then(|(_, items)| items.as_array().cloned()).unwrap_or_default()
+        }
+    };
+    let next = skip.saturating_add(PAGE_ITEMS);
+    let link = (next < items.len()).then(|| format!("{url}&skip={next}"));
+    Some(json!({ "value": Vec::from_iter(items.iter().skip(skip).take(PAGE_ITEMS)), "nextLink": link }))
 }
 
 fn execute(
@@ -111,13 +139,12 @@ fn execute(
             format!("The api-version '{version}' is missing or invalid."),
         ));
     }
-    if operation.name == LIST_SUBSCRIPTIONS {
-        return Ok(ApiResponse::json(200, &json!({ "value": [{ "subscriptionId": DPS_SUBSCRIPTION }] })));
-    }
-    if operation.name == LIST_DPS {
-        let url = format!("https://{host}/{}?api-version={version}", request.path.join("/"));
+    if read_name(request).is_some() {
+        let path = request.path.join("/");
+        let url = format!("https://{host}/{path}?api-version={version}");
         let skip = request.parameter("skip").and_then(|text| text.parse().ok()).unwrap_or(0);
-        return Ok(ApiResponse::json(200, &service.with_world(|world, _| dps_page(world, &url, skip))));
+        let json = service.with_world(|world, _| read(world, &request.path, &url, skip));
+        return Ok(ApiResponse::json(200, &json.ok_or_else(|| ArmApiError::not_found(&path))?));
     }
     let body = || request.object().map_err(|error| ArmApiError::new(400, "InvalidRequestContent", error.0));
     service.with_world(|world, _| {
