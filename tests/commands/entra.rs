@@ -289,7 +289,7 @@ fn plan_uses_the_quota_of_each_scope_and_hub() {
     assert_eq!(rates("HUB_REGISTRY"), [100, 300]);
     assert!(plan["warnings"].to_string().contains("bulk enrollment update as one"), "{plan}");
 
-    let line = "migrate plan --all --to-hub b.azure-devices.net --nudge reprovision";
+    let line = "migrate plan --all --to-hub b.azure-devices.net --nudge reprovision --verbose";
     let text = berth_at(&deployment.endpoint, &line.split(' ').collect::<Vec<_>>()).out;
     assert!(text.contains("Note: the estimate counts") && !text.contains("Warning:"), "{text}");
 }

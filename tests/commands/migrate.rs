@@ -89,7 +89,7 @@ fn status_explains_why_members_wait() {
     let waiting = &status(&bed, "1")["waiting"][0];
     assert_eq!(waiting["members"], 2);
     assert!(waiting["reason"].as_str().unwrap().contains("scope"), "{waiting}");
-    assert!(bed.berth(&["migrate", "status", "1"]).out.contains("WAITING BECAUSE"));
+    assert!(bed.berth(&["migrate", "status", "1", "-v"]).out.contains("WAITING BECAUSE"));
 }
 
 #[test]
@@ -158,7 +158,7 @@ fn cut_over_moves_devices_wave_by_wave() {
     bed.assert_fails(1, &["migrate", "start", "1"], &["is MOVING", "cannot be started", next]);
     bed.assert_fails(1, &["migrate", "release", "1", "--wave", "2"], &["wave 2", "the next one is 1"]);
     assert_eq!(bed.json(&["migrate", "pause", "1"])["phase"], "PAUSED");
-    let watched = bed.berth(&["migrate", "watch", "1"]);
+    let watched = bed.berth(&["migrate", "watch", "1", "--verbose"]);
     assert_eq!(watched.code, 1, "a pause ends it: {}", watched.err);
     assert!(watched.out.contains("PAUSED") && watched.out.contains("50 of 300 switched"), "{}", watched.out);
     bed.assert_fails(1, &["migrate", "release", "1", "--wave", "1"], &["is PAUSED"]);
@@ -194,7 +194,7 @@ fn cut_over_moves_devices_wave_by_wave() {
     let reasons: Vec<_> =
         done["history"].as_array().unwrap().iter().map(|change| &change["reason"]).collect();
     assert!(reasons.contains(&&json!("all is well")), "{reasons:?}");
-    let status_text = bed.berth(&["migrate", "status", "1"]).out;
+    let status_text = bed.berth(&["migrate", "status", "1", "--verbose"]).out;
     for fragment in [
         "to production",
         "hub=h1.example",
@@ -509,13 +509,23 @@ fn evacuation_checks_capacity_and_runs_automatically() {
         "--reason",
         "its region is down",
         "--dry-run",
+        "--verbose",
     ]);
     assert_eq!(dry_run.code, 0, "{}", dry_run.err);
     for fragment in ["h1.example would be cordoned", "members      120", "RESERVE AT", "h3.example"] {
         assert!(dry_run.out.contains(fragment), "no `{fragment}` in: {}", dry_run.out);
     }
-    let args =
-        ["evacuate", "h1.example", "--to", "prod-1", "--reason", "its region is down", "--watch", "--yes"];
+    let args = [
+        "evacuate",
+        "h1.example",
+        "--to",
+        "prod-1",
+        "--reason",
+        "its region is down",
+        "--watch",
+        "--yes",
+        "-v",
+    ];
     let output = bed.berth(&args);
     assert_eq!(output.code, 0, "{}", output.err);
     assert!(output.out.contains("SETTLING") && output.out.contains("settled=120"), "{}", output.out);

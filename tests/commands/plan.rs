@@ -37,7 +37,7 @@ fn plan_reports_estimates_and_writes_nothing() {
         (&json!("HUB_CONNECTIONS"), &json!("h2.example"))
     );
     assert_eq!(plan["obstacles"], json!([]));
-    let report = bed.berth(&args);
+    let report = bed.berth(&[&args[..], &["--verbose"]].concat());
     assert_eq!(report.code, 0, "{}", report.err);
     for fragment in [
         "population   300",
@@ -114,4 +114,71 @@ fn plan_with_obstacle_exits_with_error() {
     );
     let no_selector = bed.berth(&["migrate", "plan", "--cut-over", "--to-hub", "h2.example"]);
     assert!(no_selector.code == 2 && no_selector.err.contains("required"), "{}", no_selector.err);
+}
+
+#[test]
+fn many_waves_and_hubs_take_ten_lines() {
+    let bed = bed_with_devices(300);
+    let brief = |line: &str| {
+        let output = bed.berth(&Vec::from_iter(line.split(' ')));
+        let lines = output.out.lines().filter(|line| !line.starts_with("Warning: ")).count();
+        assert!(output.code == 0 && lines <= 10, "{line}: {}{}", output.out, output.err);
+        output.out
+    };
+    bed.json(&["hub", "update", "h1.example", "--soft", "300"]);
+    for no in 0..12 {
+        bed.json(&["hub", "create", &format!("x{no}.example"), "--stamp", "prod-1", "--soft", "40"]);
+    }
+    for hub in ["h2.example", "h3.example"] {
+        bed.json(&["hub", "cordon", hub]);
+    }
+    assert!(brief("balance --empty h1.example").contains("--verbose lists all moves"));
+    brief("evacuate test-1 --to prod-1 --reason test --dry-run");
+    let spec = format!("--cut-over --from test-1 --to prod-1{}", " --wave 5".repeat(30));
+    let plan = brief(&format!("migrate plan {spec}"));
+    assert!(plan.contains("Next: berth migrate run") && !plan.contains("--plan"), "{plan}");
+    for step in [&format!("create {spec}"), "stage 1", "start 1", "pause 1", "rollback 1 --yes"] {
+        brief(&format!("migrate {step}"));
+        brief("migrate status 1");
+    }
+}
+
+#[test]
+fn automatic_moves_suggest_watch_and_rollback() {
+    let bed = bed_with_devices(3);
+    for line in [
+        "migrate create d0 --to prod-1 --cut-over --automatic",
+        "evacuate test-1 --to prod-1 --reason test --yes",
+    ] {
+        let out = bed.berth(&Vec::from_iter(line.split(' '))).out;
+        assert!(out.contains("migrate rollback") && !out.contains("migrate cancel"), "{out}");
+    }
+}
+
+#[test]
+fn run_fails_without_azure() {
+    let bed = bed_with_devices(3);
+    let run = |rest: &[&str]| bed.berth(&[&["migrate", "run", "--yes", "--to", "h2.example"], rest].concat());
+    run(&["d0"]).assert_exit(1, &["--accept-no-lever"]);
+    run(&["--from", "h3.example"]).assert_exit(1, &["no devices"]);
+    run(&["d0", "--cut-over", "--dry-run"]).assert_exit(0, &[]);
+    assert_eq!(bed.json(&["migrate", "list"]), json!([]));
+    run(&["d0", "--cut-over"]).assert_exit(1, &["confirmed only 0 of 1"]);
+}
+
+#[test]
+fn short_help_has_at_most_twelve_own_flags() {
+    let mut root = berth::full_command();
+    root.build();
+    let find = |name| root.find_subcommand(name).unwrap();
+    for command in find("migrate").get_subcommands().chain([find("evacuate"), find("balance")]) {
+        let own = command.get_arguments().filter(|arg| !arg.is_global_set());
+        let own = Vec::from_iter(own.filter_map(|arg| Some(format!("--{}", arg.get_long()?))));
+        let count = |help: String| {
+            let rows = help.lines().filter_map(|line| line.get(6..)?.split(' ').next());
+            rows.filter(|word| own.iter().any(|flag| flag == word)).count()
+        };
+        assert!(count(command.clone().render_help().to_string()) <= 12, "{command}");
+        assert_eq!(count(command.clone().render_long_help().to_string()), own.len(), "{command}");
+    }
 }

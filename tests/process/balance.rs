@@ -38,7 +38,7 @@ async fn wait_for_phase(cli: &Cli, phase: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn uneven_hubs_are_balanced_once() {
     let (_cluster, cli) = start(Some(1_000)).await;
-    let text = cli.ok("balance");
+    let text = cli.ok("balance --verbose");
     assert!(text.contains("a.example -> c.example: 163 devices, 2 s, -1.63 EUR per month"), "{text}");
     assert!(text.contains("the source is at 95.0% and the target is at 38.0%"), "{text}");
     assert!(cli.run("balance --create --cut-over --rate 5").err.contains("a cut-over has no rate"));

@@ -90,7 +90,8 @@ async fn restored_migrations_are_paused_and_undo_moves_made_after_the_backup() {
     azure.wait_until(|status| status["dps"][0]["rewrites"] == 2 * DEVICES).await;
     azure.place_devices([1, 3, 5].map(|no| (device(no), HUBS[0].to_owned())).to_vec()).await;
     for (no, members) in [(1, 4), (2, 2)] {
-        wait_for_output(&cluster, &format!("migrate status {no}"), &format!("rolled_back={members}")).await;
+        wait_for_output(&cluster, &format!("migrate status {no} -v"), &format!("rolled_back={members}"))
+            .await;
     }
     let rows = run(&cluster, &format!("lookup {}", list(0..DEVICES)));
     assert!(rows.as_array().unwrap().iter().all(|row| row["hub"] == HUBS[0]), "{rows}");

@@ -53,7 +53,7 @@ async fn stored_and_quoted_text_is_escaped() {
             "--actor",
             &text,
         ][..],
-        &["migrate", "status", "1"],
+        &["migrate", "status", "1", "--verbose"],
         &["migrate", "status", "1", "--output", "json"],
         &["migrate", "list"],
         &["device", "get", "d1"],

@@ -104,3 +104,24 @@ async fn command_from_device_move_really_moves_the_device() {
     azure.wait_until(|status| status["hubs"][1]["connected"] == 1).await;
     assert_eq!(cli.json(&format!("device assign {id} --label ring=1"))["mapping_only"], Value::Null);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn run_succeeds_only_if_azure_confirms_all_devices() {
+    let (azure, cluster) = start().await;
+    let (cli, [source, target]) = (cluster.cli(0), HUBS);
+    let canary = format!("migrate run {} --to {target} --nudge reprovision", device(0));
+    let moved = cli.json(&canary);
+    assert_eq!((&moved["phase"], &moved["plan"]["members"]), (&json!("SETTLING"), &json!(1)));
+    azure.wait_until(|status| status["hubs"][1]["connected"] == 1).await;
+    assert_says(&cli.run(&canary).err, &["`berth migrate status 1"]);
+
+    // Without a nudge, the other devices stay where they are.
+    let other = cluster.cli(0);
+    let rest = std::thread::spawn(move || {
+        other.run(&format!("migrate run --from {source} --to {target} --cut-over"))
+    });
+    let complete = || async { (cli.run("migrate complete 2 --stragglers 3").code == Some(0)).then_some(()) };
+    eventually(complete).await.unwrap();
+    let output = rest.join().unwrap();
+    assert!(output.code == Some(1) && output.err.contains("confirmed only 0 of 3"), "{output:?}");
+}

@@ -28,6 +28,7 @@ berth import devices.csv --dry-run
 berth import export.txt --hub prod-1.azure-devices.net --scope 0ne00112233
 berth export --stamp prod-1 --out devices.csv
 berth undo --from 2h --by alice
+berth migrate run meter-17 meter-18 --to prod-2 --nudge reprovision
 berth migrate plan --from test-1 --to prod-1 --wave 5% --nudge reprovision
 berth migrate create meter-17 meter-18 --to prod-2.azure-devices.net
 berth migrate create --from test-1 --to prod-1 --wave 5% --nudge reprovision --automatic
@@ -44,6 +45,26 @@ berth server --data-dir /var/lib/berth
 berth server --config /etc/berth/berth.toml
 berth gateway --config /etc/berth/gateway.toml
 berth backup --out fleet.backup";
+
+/// The flags that `-h` shows if a command with this prefix has more than ten. `--help` shows all.
+const COMMON_FLAGS: [(&str, &str); 3] = [
+    ("berth migrate ", "ids-file from to cut-over wave automatic nudge seal dry-run yes verbose"),
+    ("berth evacuate ", "to reason source-lost nudge disconnect overcommit watch dry-run yes verbose"),
+    ("berth balance ", "empty tolerance across label within create cut-over automatic nudge verbose"),
+];
+
+fn with_short_help(mut command: Command, path: &str) -> Command {
+    let is_long = command.get_arguments().filter_map(clap::Arg::get_long).count() > 10;
+    let common = COMMON_FLAGS.iter().find(|(prefix, _)| is_long && path.starts_with(prefix));
+    let Some((_, common)) = common else { return command };
+    if command.get_groups().any(|group| group.get_id() == "population") {
+        command = command.override_usage(format!("{path}[OPTIONS] --to <HUB|STAMP> <ID...|SELECTOR>"));
+    }
+    command.mut_args(|arg| {
+        let is_rare = arg.get_long().is_some_and(|long| common.split(' ').all(|flag| flag != long));
+        arg.hide_short_help(is_rare)
+    })
+}
 
 /// Lists the commands under the headings of their groups. clap itself has only one heading for commands.
 pub(crate) fn with_groups(root: Command) -> Command {
@@ -68,7 +89,7 @@ pub(crate) fn with_groups(root: Command) -> Command {
     ))
 }
 
-/// Adds the examples to the help of all commands below `parent`, whose full name is `path`.
+/// Adds the examples to the help of all commands below `parent`, whose full name is `path`, and shortens `-h`.
 pub(crate) fn with_examples(parent: Command, path: &str) -> Command {
     parent.mut_subcommands(|mut command| {
         let path = format!("{path}{} ", command.get_name());
@@ -80,7 +101,7 @@ pub(crate) fn with_examples(parent: Command, path: &str) -> Command {
             let notes = command.get_after_help().map(|notes| format!("{notes}\n\n")).unwrap_or_default();
             command = command.after_help(format!("{notes}Examples:\n  {}", lines.join("\n  ")));
         }
-        with_examples(command, &path)
+        with_examples(with_short_help(command, &path), &path)
     })
 }
 

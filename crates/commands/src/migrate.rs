@@ -13,6 +13,7 @@ mod plan;
 mod ramp;
 mod render;
 mod rollback;
+mod run;
 mod spec;
 mod stage;
 mod traffic;
@@ -27,6 +28,7 @@ use crate::failure::Failure;
 use crate::options::GlobalArgs;
 use crate::parse;
 use crate::screen::Screen;
+use watch::Goal;
 
 pub(crate) use evacuate::resolve_place;
 pub use evacuate::{EvacuateArgs, run as evacuate};
@@ -40,6 +42,8 @@ pub struct MigrateArgs {
 
 #[derive(Debug, Subcommand)]
 enum MigrateCommand {
+    /// Move devices: plan, create, start and watch a migration
+    Run(Box<run::RunArgs>),
     /// Preview a migration: members, conflicts, duration and cost
     Plan(Box<plan::PlanArgs>),
     /// Create a migration; with device IDs, also stage and seal it
@@ -88,6 +92,9 @@ struct WatchArgs {
     /// Exit with 1 unless Azure has confirmed every member at its target
     #[arg(long)]
     require_confirmed: bool,
+    /// Show all settings, waves and history at the end
+    #[arg(long, short)]
+    verbose: bool,
 }
 
 /// Identifies a migration.
@@ -101,14 +108,16 @@ struct NameArgs {
 pub async fn run(common: &GlobalArgs, args: MigrateArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
     let (step, action) = match args.command {
+        MigrateCommand::Run(args) => return run::run(&client, *args, screen).await,
         MigrateCommand::Plan(args) => return plan::run(&client, *args, screen).await,
-        MigrateCommand::Create(args) => return create::run(&client, *args, screen).await,
+        MigrateCommand::Create(args) => return create::run(&client, *args, None, screen).await,
         MigrateCommand::Stage(args) => return stage::run(&client, args, screen).await,
         MigrateCommand::List(args) => return inspect::list(&client, args, screen).await,
         MigrateCommand::Status(args) => return inspect::status(&client, args, screen).await,
         MigrateCommand::Members(args) => return inspect::members(&client, args, screen).await,
         MigrateCommand::Watch(args) => {
-            return watch::run(&client, args.migration.name, args.require_confirmed, screen).await;
+            let goal = if args.require_confirmed { Goal::ConfirmedEnd } else { Goal::End };
+            return watch::run(&client, &args.migration.name, goal, args.verbose, screen).await;
         }
         MigrateCommand::Seal(step) => (step, Action::Seal),
         MigrateCommand::Start(args) => (args.step, Action::Start { accept_no_lever: args.accept_no_lever }),

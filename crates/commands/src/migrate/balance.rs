@@ -24,6 +24,7 @@ use crate::{parse, present};
 
 /// Staging millions of devices outlasts the usual timeout. This is the server's maximum for the call.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(300);
+const BRIEF_ROWS: usize = 6;
 
 const HUB_COLUMNS: [Column<v1::BalanceHub>; 6] = [
     Column::new("HUB", |hub| cell(&hub.hub)),
@@ -67,6 +68,9 @@ pub struct BalanceArgs {
     /// Reason to record with the migrations [default: each move's reason]
     #[arg(long, requires = "create")]
     reason: Option<String>,
+    /// Show all hubs and moves, and the reason for each move
+    #[arg(long, short)]
+    verbose: bool,
     #[command(flatten)]
     ramp: RampArgs,
 }
@@ -112,7 +116,7 @@ pub async fn run(common: &GlobalArgs, args: BalanceArgs, screen: &mut Screen) ->
         }
     }
     if screen.format == Format::Table {
-        print_plan(&plan, screen)?;
+        print_plan(&plan, args.verbose, screen)?;
         screen.print_text(&conclusion(&plan, args.empty.is_some(), args.automatic))?;
     } else {
         screen.print_object(&balance_json(header.as_ref(), &plan))?;
@@ -180,18 +184,29 @@ fn total_devices(plan: &v1::BalancePlan) -> u64 {
     plan.moves.iter().map(|planned| planned.devices).sum()
 }
 
-fn print_plan(plan: &v1::BalancePlan, screen: &mut Screen) -> io::Result<()> {
+fn print_plan(plan: &v1::BalancePlan, verbose: bool, screen: &mut Screen) -> io::Result<()> {
     let columns = if plan.moves.is_empty() { &HUB_COLUMNS[..4] } else { &HUB_COLUMNS };
-    screen.print_table(columns, &plan.hubs)?;
-    screen.print_text("")?;
-    for v1::BalanceMove { migration, from, to, devices, takes, costs, reason, .. } in &plan.moves {
+    // A small plan fits in ten lines with all its details.
+    let verbose = verbose || plan.hubs.len() + 2 * plan.moves.len() <= BRIEF_ROWS;
+    if verbose {
+        screen.print_table(columns, &plan.hubs)?;
+        screen.print_text("")?;
+    }
+    let (shown, hidden) =
+        plan.moves.split_at_checked(BRIEF_ROWS).filter(|_| !verbose).unwrap_or((&plan.moves, &[]));
+    for v1::BalanceMove { migration, from, to, devices, takes, costs, reason, .. } in shown {
         let prefix = match render::number(migration) {
             "" => String::new(),
             number => format!("Migration {number}: "),
         };
         let effects = describe_effects(*devices, *takes, costs);
         screen.print_text(&format!("{prefix}{from} -> {to}: {effects}"))?;
-        screen.print_text(&format!("  {reason}"))?;
+        if verbose {
+            screen.print_text(&format!("  {reason}"))?;
+        }
+    }
+    if !hidden.is_empty() {
+        screen.print_text(&format!("and {} more; --verbose lists all moves", hidden.len()))?;
     }
     if plan.moves.len() > 1 {
         let effects = describe_effects(total_devices(plan), plan.takes, &plan.costs);

@@ -2,17 +2,20 @@
 
 use berth_client::{Client, v1};
 use berth_json::migration::done;
+use berth_json::plan::ENROLLMENTS_MAX;
 use berth_ops::action::accepts_members;
 use clap::Args;
 
 use super::ids::IdList;
+use super::run::Run;
 use super::spec::SpecArgs;
 use super::stage::{OnError, Staging};
-use super::{actions, warnings};
+use super::{actions, plan, warnings};
 use crate::device::WriteArgs;
 use crate::failure::Failure;
 use crate::prompt;
-use crate::screen::Screen;
+use crate::screen::{Format, Screen};
+use crate::signals::Signals;
 
 /// Flags of `berth migrate create`.
 #[derive(Debug, Args)]
@@ -33,14 +36,20 @@ pub(super) struct CreateArgs {
     /// Action if a listed device is rejected
     #[arg(long, default_value = "stop")]
     on_error: OnError,
-    /// Do not ask for confirmation on a terminal if the move overwrites twins that survived an outage
+    /// Do not ask for confirmation on a terminal
     #[arg(long, short)]
     yes: bool,
     #[command(flatten)]
     write: WriteArgs,
 }
 
-pub(super) async fn run(client: &Client, args: CreateArgs, screen: &mut Screen) -> Result<u8, Failure> {
+/// `run` is set for `berth migrate run`.
+pub(super) async fn run(
+    client: &Client,
+    args: CreateArgs,
+    mut run: Option<Run>,
+    screen: &mut Screen,
+) -> Result<u8, Failure> {
     let (dry_run, on_error, write) = (args.write.dry_run, args.on_error, args.write);
     let disconnect = args.spec.ramp.nudge.disconnect();
     if let Some(disconnect) = disconnect {
@@ -48,25 +57,35 @@ pub(super) async fn run(client: &Client, args: CreateArgs, screen: &mut Screen) 
     }
     let (spec, listed) = args.spec.into_spec(client, screen).await?;
     if let Some(ids) = listed.as_ref().filter(|_| dry_run || on_error == OnError::Stop) {
-        validate_ids(ids, dry_run, screen)?;
+        validate_ids(ids, dry_run && run.is_none(), screen)?;
     }
     let mut warnings = warnings::check(client, spec.clone(), listed.as_ref()).await?;
     // A retry under the same request ID would find its devices in its own migration.
     if let Some(ids) = &listed
-        && !dry_run
+        && (!dry_run || run.is_some())
         && on_error == OnError::Stop
         && write.request_id.is_empty()
     {
         let staging = Staging { client, name: "", ids, on_error, write: &write, is_new: true };
         staging.preflight(&spec, screen).await?;
     }
+    if let Some(run) = &mut run {
+        let (spec_copy, enrollments_max) = (Some(spec.clone()), ENROLLMENTS_MAX);
+        let start = v1::PlanMigrationStart { spec: spec_copy, enrollments_max, ..Default::default() };
+        let plan = plan::document(client, start, disconnect, listed.as_ref()).await?;
+        run.review(&spec, &plan, screen)?;
+        warnings.retain(|warning| screen.format != Format::Table || !plan.warnings.contains(warning));
+    }
     if !dry_run
         && prompt::should_ask(args.yes, screen)
-        && warnings.iter().any(|warning| warnings::loses_twins(warning))
+        && (run.is_some() || warnings.iter().any(|warning| warnings::loses_twins(warning)))
     {
         warnings::report(std::mem::take(&mut warnings), screen);
-        prompt::confirm("Create the migration?", "migration", screen).await?;
+        let question = if run.is_some() { "Move the devices now?" } else { "Create the migration?" };
+        prompt::confirm(question, "migration", screen).await?;
     }
+    // From here on, `run` must name the migration when it is interrupted.
+    let run = run.filter(|_| !dry_run).map(|run| Signals::new().map(|signals| (run, signals))).transpose()?;
     let request = v1::CreateMigrationRequest {
         request_id: write.request_id.clone(),
         reason: write.reason.clone(),
@@ -81,18 +100,26 @@ pub(super) async fn run(client: &Client, args: CreateArgs, screen: &mut Screen) 
     }
     warnings::report(warnings, screen);
     let (header, migration) = (response.header.as_ref(), response.migration.as_ref());
-    match (migration, listed) {
+    let staging =
+        migration.filter(|found| accepts_members(found)).zip(listed.as_ref()).map(|(found, ids)| Staging {
+            client,
+            name: &found.name,
+            ids,
+            on_error,
+            write: &write,
+            is_new: found.population == 0,
+        });
+    if let Some(((run, signals), migration)) = run.zip(migration) {
+        return run.follow(client, migration, staging, &write, signals, screen).await;
+    }
+    match (migration, staging) {
         // A retry with the same request ID returns the first outcome, but that migration may have been
         // deleted.
         (None, _) if !dry_run => Err(Failure::refused(
             "the migration created with this request ID no longer exists, because its devices were \
              rejected or it was deleted; omit --request-id or use a new one",
         )),
-        (Some(migration), Some(ids)) if accepts_members(migration) => {
-            let (name, is_new) = (migration.name.as_str(), migration.population == 0);
-            let staging = Staging { client, name, ids: &ids, on_error, write: &write, is_new };
-            staging.run(true, screen).await
-        }
+        (_, Some(staging)) => staging.run(true, screen).await,
         (migration, _) => {
             let name = migration.map_or("the migration", |migration| &migration.name);
             actions::print_result(name, done::CREATED, dry_run, header, migration, screen)
@@ -102,19 +129,8 @@ pub(super) async fn run(client: &Client, args: CreateArgs, screen: &mut Screen) 
 
 /// Rejects malformed IDs before anything is written.
 fn validate_ids(ids: &IdList, dry_run: bool, screen: &mut Screen) -> Result<(), Failure> {
-    let mut invalid = 0_u64;
-    let valid = ids.scan(|line| {
-        invalid += 1;
-        screen.print_note(&format!("{}: {}", ids.location(line.line), line.problem));
-    })?;
-    let source = ids.source_name();
-    if invalid > 0 {
-        return Err(Failure::refused(format!(
-            "{invalid} of {} lines in {source} are not valid device IDs, so nothing was written; fix \
-             them, or skip them with --on-error continue",
-            invalid + valid
-        )));
-    }
+    let advice = ", so nothing was written; fix them, or skip them with --on-error continue";
+    let (valid, source) = (ids.validate(advice, screen)?, ids.source_name());
     if valid == 0 {
         return Err(Failure::refused(format!("{source} lists no devices; write one ID per line")));
     }

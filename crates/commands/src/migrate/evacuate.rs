@@ -68,6 +68,9 @@ pub struct EvacuateArgs {
     /// Show progress until the evacuation ends
     #[arg(long, conflicts_with = "dry_run")]
     watch: bool,
+    /// Show the plan of a dry run, or the final status, in full
+    #[arg(long, short)]
+    verbose: bool,
 }
 
 pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -> Result<u8, Failure> {
@@ -114,7 +117,8 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
             "{} would be cordoned, and all its devices would be cut over in one revision:",
             args.source
         ))?;
-        let code = plan::report(&client, start, disconnect, None, |_, _| None, screen).await?;
+        let plan = plan::document(&client, start, disconnect, None).await?;
+        let code = plan::print(v1::MigrationMode::CutOver, &plan, args.verbose, screen)?;
         note.iter().try_for_each(|note| screen.print_text(note))?;
         return Ok(code);
     }
@@ -148,7 +152,7 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
             screen.print_note(&format!("Evacuating {} with {name}", args.source));
             note.iter().for_each(|note| screen.print_note(note));
         }
-        return watch::run(&client, name, false, screen).await;
+        return watch::run(&client, &name, watch::Goal::End, args.verbose, screen).await;
     }
     let code = actions::print_result(&name, done::EVACUATING, false, header, migration, screen)?;
     // The evacuation of an empty source completes immediately.

@@ -183,6 +183,18 @@ impl IdList {
         Ok(valid)
     }
 
+    /// Counts the IDs. If any are malformed, prints them and fails with `advice`.
+    pub(super) fn validate(&self, advice: &str, screen: &mut Screen) -> Result<u64, Failure> {
+        let mut invalid = 0_u64;
+        let valid = self.scan(|line| {
+            invalid += 1;
+            screen.print_note(&format!("{}: {}", self.location(line.line), line.problem));
+        })?;
+        let (total, source) = (invalid + valid, self.source_name());
+        let problem = format!("{invalid} of {total} lines in {source} are not valid device IDs{advice}");
+        if invalid == 0 { Ok(valid) } else { Err(Failure::refused(problem)) }
+    }
+
     /// Returns the number of valid IDs.
     pub(super) fn count(&self) -> Option<u64> {
         match &self.source {

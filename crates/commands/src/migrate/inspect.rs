@@ -20,6 +20,9 @@ const MEMBERS_PAGE_SIZE: u32 = 5_000;
 pub(super) struct StatusArgs {
     #[command(flatten)]
     migration: NameArgs,
+    /// Show all settings, waves, history and reasons for waiting
+    #[arg(long, short)]
+    verbose: bool,
     #[command(flatten)]
     read: ReadArgs,
 }
@@ -94,7 +97,7 @@ pub(super) async fn status(client: &Client, args: StatusArgs, screen: &mut Scree
     let mut waiting = waiting::reasons(client, &migration, args.read.consistency).await;
     waiting.iter_mut().for_each(|group| group.reason = screen.stderr().with_flags(&group.reason));
     if screen.format == Format::Table {
-        render::print_status(&migration, &waiting, screen)?;
+        render::print_status(&migration, &waiting, args.verbose, screen)?;
         return Ok(EXIT_DONE);
     }
     screen.print_object(&MigrationStatus::new(&migration, waiting, &response.header))?;

@@ -43,8 +43,18 @@ pub(super) fn straggler_hint(migration: &v1::Migration) -> Option<String> {
         .map(|(members, hint)| format!("{members} members {state}; {hint}"))
 }
 
+/// Prints the commands after a change. An automatic migration starts before anyone could cancel it.
 pub(super) fn print(migration: &v1::Migration, screen: &mut Screen) -> Result<(), Failure> {
-    for (at, step) in steps(migration).iter().enumerate() {
+    let is_automatic = migration.spec.as_ref().is_some_and(|spec| spec.automatic);
+    if is_automatic && is_progressing(migration) && migration.next_steps.contains(&Verb::Cancel.into()) {
+        let no = number(&migration.name);
+        return print_steps(&["watch", "rollback"].map(|verb| format!("berth migrate {verb} {no}")), screen);
+    }
+    print_steps(&steps(migration), screen)
+}
+
+pub(super) fn print_steps(steps: &[String], screen: &mut Screen) -> Result<(), Failure> {
+    for (at, step) in steps.iter().enumerate() {
         screen.print_text(&format!("{}: {step}", if at == 0 { "Next" } else { "  or" }))?;
     }
     Ok(())

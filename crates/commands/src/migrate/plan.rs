@@ -10,6 +10,7 @@ use berth_text::shell;
 use clap::Args;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
+use v1::MigrationMode as Mode;
 use v1::migration_place::Place;
 use v1::migration_spec::Population;
 
@@ -36,6 +37,9 @@ pub(super) struct PlanArgs {
     /// Number of enrollments to sample, to check that DPS can assign members to the target (at most 50)
     #[arg(long, value_name = "N", default_value_t = ENROLLMENTS_MAX, value_parser = clap::value_parser!(u32).range(..=i64::from(ENROLLMENTS_MAX)))]
     enrollments: u32,
+    /// Show all waves, hubs, limits and notes, and the plan token
+    #[arg(long, short)]
+    verbose: bool,
     #[command(flatten)]
     read: ReadArgs,
 }
@@ -44,17 +48,18 @@ pub(super) async fn run(client: &Client, args: PlanArgs, screen: &mut Screen) ->
     let disconnect = args.spec.ramp.nudge.disconnect();
     let (spec, listed) = args.spec.into_spec(client, screen).await?;
     if let Some(ids) = &listed {
-        validate_ids(ids, screen)?;
+        ids.validate("; fix them and plan again", screen)?;
     }
-    let next =
-        |plan: &v1::MigrationPlan, token: &str| command_line(&spec, disconnect, listed.as_ref(), plan, token);
     let start = v1::PlanMigrationStart {
         spec: Some(spec.clone()),
         consistency: Some(args.read.consistency),
         enrollments_max: args.enrollments,
         ..Default::default()
     };
-    report(client, start, disconnect, listed.as_ref(), next, screen).await
+    let mut plan = document(client, start, disconnect, listed.as_ref()).await?;
+    let is_full = args.verbose || screen.format != Format::Table;
+    plan.next_steps.extend(command_line(&spec, disconnect, listed.as_ref(), &plan, is_full));
+    print(spec.mode(), &plan, args.verbose, screen)
 }
 
 /// Requests a plan. Also returns the line numbers of the listed devices.
@@ -86,16 +91,13 @@ pub(super) async fn request(
     Ok((response?, line_index.into_inner()))
 }
 
-/// Requests and prints a plan. `next` builds the command that creates the migration.
-pub(super) async fn report(
+/// Requests a plan, and converts it for output.
+pub(super) async fn document(
     client: &Client,
     start: v1::PlanMigrationStart,
     disconnect: Option<Disconnect>,
     listed: Option<&IdList>,
-    next: impl FnOnce(&v1::MigrationPlan, &str) -> Option<String>,
-    screen: &mut Screen,
-) -> Result<u8, Failure> {
-    let mode = start.spec.as_ref().map_or(v1::MigrationMode::Unspecified, v1::MigrationSpec::mode);
+) -> Result<Plan, Failure> {
     let (response, line_index) = request(client, start, disconnect, listed).await?;
     let plan =
         response.plan.as_ref().ok_or_else(|| Failure::refused("invalid response: the plan is missing"))?;
@@ -106,13 +108,21 @@ pub(super) async fn report(
     let context = PlanContext {
         line: &|ordinal| listed.map(|_| line_index.line(ordinal)).filter(|line| *line > 0),
         capacity: &capacity,
-        next_steps: next(plan, &response.plan_token).into_iter().collect(),
+        next_steps: Vec::new(),
     };
-    let document = Plan::new(plan, &response, context);
+    Ok(Plan::new(plan, &response, context))
+}
+
+/// Returns true if the start needs `--accept-no-lever`.
+pub(super) fn lacks_lever(plan: &Plan) -> bool {
+    plan.warnings.iter().any(|warning| warning.ends_with("you must accept members with no lever"))
+}
+
+pub(super) fn print(mode: Mode, plan: &Plan, verbose: bool, screen: &mut Screen) -> Result<u8, Failure> {
     if screen.format == Format::Table {
-        text::print(mode, &document, screen)?;
+        text::print(mode, plan, verbose, screen)?;
     } else {
-        screen.print_object(&document)?;
+        screen.print_object(plan)?;
     }
     Ok(if plan.obstacles.is_empty() { EXIT_DONE } else { EXIT_REFUSED })
 }
@@ -134,37 +144,20 @@ pub(super) fn describe_limit(limit: &v1::PlannedLimit) -> String {
     format!("limited by {}{resource} to {} per minute", present::plan_limit(limit.kind), limit.per_minute)
 }
 
-/// Rejects malformed IDs before the request is sent.
-fn validate_ids(ids: &IdList, screen: &mut Screen) -> Result<(), Failure> {
-    let mut invalid = 0_u64;
-    let valid = ids.scan(|line| {
-        invalid += 1;
-        screen.print_note(&format!("{}: {}", ids.location(line.line), line.problem));
-    })?;
-    if invalid > 0 {
-        let (total, source) = (invalid + valid, ids.source_name());
-        let problem = format!(
-            "{invalid} of {total} lines in {source} are not valid device IDs; fix them and plan again"
-        );
-        return Err(Failure::refused(problem));
-    }
-    Ok(())
-}
-
-/// Builds the `migrate create` command for a plan. Returns `None` if the plan has obstacles.
+/// Builds the command that carries out a plan. Returns `None` if the plan has obstacles.
 fn command_line(
     spec: &v1::MigrationSpec,
     disconnect: Option<Disconnect>,
     ids: Option<&IdList>,
-    plan: &v1::MigrationPlan,
-    token: &str,
+    plan: &Plan,
+    with_token: bool,
 ) -> Option<String> {
     if !plan.obstacles.is_empty() {
         return None;
     }
-    let mut words = vec!["berth migrate create".to_owned()];
-    words
-        .push(if spec.mode() == v1::MigrationMode::CutOver { "--cut-over" } else { "--handover" }.to_owned());
+    let verb = if with_token || lacks_lever(plan) { "create" } else { "run" };
+    let mut words = vec![format!("berth migrate {verb}")];
+    words.push(if spec.mode() == Mode::CutOver { "--cut-over" } else { "--handover" }.to_owned());
     let mut flag = |flag: &str, value: &str| {
         if !value.is_empty() {
             words.push(shell::option(flag, value));
@@ -193,15 +186,13 @@ fn command_line(
     spec.waves.iter().for_each(|size| flag("--wave", &render::size(size)));
     spec.routes.iter().for_each(|key| flag("--route", key));
     spec.traffic.iter().for_each(|step| flag("--traffic", &traffic::format_step(step)));
-    flag("--plan", token);
+    flag("--plan", plan.plan_token.as_deref().filter(|_| with_token).unwrap_or_default());
     if let Some(ramp) = &spec.ramp {
         ramp::flags(ramp).iter().for_each(|(name, value)| flag(name, value));
     }
     let is_all = matches!(&spec.population, Some(Population::Selector(selector)) if selector.everything);
-    let has_rejections = plan
-        .conflicts
-        .iter()
-        .any(|conflict| conflict.excludes && conflict.class() != v1::PlanConflictClass::Repeated);
+    let has_rejections =
+        plan.conflicts.iter().any(|conflict| conflict.excludes && conflict.class.as_str() != "REPEATED");
     for (word, is_set) in [
         ("--all", is_all),
         ("--cordon-source", spec.cordon_source),
@@ -252,20 +243,22 @@ mod tests {
             ..Default::default()
         };
         let spec = v1::MigrationSpec {
-            mode: v1::MigrationMode::CutOver.into(),
+            mode: Mode::CutOver.into(),
             population: Some(Population::Selector(selector)),
             target: Some(v1::MigrationPlace { place: Some(Place::Stamp("prod-1".to_owned())) }),
             waves: vec![v1::WaveSize { size: Some(v1::wave_size::Size::BasisPoints(500)) }],
             cordon_source: true,
             ..Default::default()
         };
-        let mut plan = v1::MigrationPlan { members: 1, ..Default::default() };
+        let context = PlanContext { line: &|_| None, capacity: &Default::default(), next_steps: Vec::new() };
+        let mut plan = Plan::new(&Default::default(), &Default::default(), context);
+        plan.plan_token = Some("01ab".to_owned());
         assert_eq!(
-            command_line(&spec, None, None, &plan, "01ab").unwrap(),
+            command_line(&spec, None, None, &plan, true).unwrap(),
             "berth migrate create --cut-over --hub h1.example --label 'ring=2 b' --status assigned --percent 0.5% \
              --to-stamp prod-1 --wave 5% --plan 01ab --cordon-source"
         );
-        plan.obstacles.push(v1::ItemError::default());
-        assert_eq!(command_line(&spec, None, None, &plan, "01ab"), None);
+        plan.obstacles.push(String::new());
+        assert_eq!(command_line(&spec, None, None, &plan, true), None);
     }
 }

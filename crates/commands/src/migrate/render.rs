@@ -49,33 +49,60 @@ fn bar(Progress { members: total, confirmed: done, .. }: Progress) -> String {
     format!("{}{} {done} of {total}", chars(full, "#"), chars(BAR_CHARS - full, "."))
 }
 
-/// Prints a migration's summary, waves, history, waiting reasons and next steps.
+/// Prints a migration's summary and next steps. `verbose` adds its settings, waves, history and waiting reasons.
 pub(super) fn print_status(
     migration: &v1::Migration,
     waiting: &[Waiting],
+    verbose: bool,
     screen: &mut Screen,
 ) -> Result<(), Failure> {
     let document = Migration::new(migration);
-    let mut fields = summary(&document);
-    fields.push((
-        "waiting for",
-        next::awaited_command(migration)
-            .map(|command| screen.stderr().with_flags(&format!("an operator to run `{command}`"))),
-    ));
-    fields.extend(migration.traffic.iter().map(|endpoint| ("traffic", Some(traffic::line(endpoint)))));
+    let mut fields = if verbose { summary(&document) } else { brief(&document) };
+    let operator = next::awaited_command(migration)
+        .map(|command| screen.stderr().with_flags(&format!("an operator to run `{command}`")));
+    fields.push(("waiting for", operator.or(super::waiting::describe(migration, waiting))));
+    let endpoints = Vec::from_iter(migration.traffic.iter().map(traffic::line));
+    let lines = endpoints.chunks(if verbose { 1 } else { usize::MAX });
+    fields.extend(lines.map(|line| ("traffic", Some(line.join("; ")))));
     screen.print_fields(LABEL_WIDTH, &fields)?;
-    // The waves show the way to the target.
-    if document.rollback.is_none() {
-        screen.print_section(&WAVE_COLUMNS, &document.waves)?;
+    if verbose {
+        // The waves show the way to the target.
+        if document.rollback.is_none() {
+            screen.print_section(&WAVE_COLUMNS, &document.waves)?;
+        }
+        screen.print_section(&HISTORY_COLUMNS, &document.history)?;
+        screen.print_section(&super::waiting::COLUMNS, waiting)?;
     }
-    screen.print_text("")?;
-    screen.print_table(&HISTORY_COLUMNS, &document.history)?;
-    screen.print_section(&super::waiting::COLUMNS, waiting)?;
-    document.caveats.iter().try_for_each(|caveat| screen.print_text(&format!("Note: {caveat}")))?;
+    document.caveats.iter().try_for_each(|caveat| screen.print_text(&format!("Warning: {caveat}")))?;
     if let Some(hint) = next::straggler_hint(migration) {
         screen.print_text(&hint)?;
     }
-    next::print(migration, screen)
+    next::print_steps(&document.next_steps, screen)
+}
+
+fn brief(migration: &Migration) -> Vec<(&'static str, Cell)> {
+    let spec = migration.spec.as_ref();
+    let target = spec.and_then(|spec| Some(format!("{} to {}", spec.mode, spec.target.as_ref()?.name())));
+    let name = [cell(&migration.name), cell(&migration.display_name), target];
+    let (waves, released) = (migration.waves.len(), migration.waves.iter().filter(|w| w.released).count());
+    let progress =
+        [Some(devices(migration)), (waves > 1).then(|| format!("{released} of {waves} waves released"))];
+    // An abort rule or an operator has stopped the move.
+    let is_stopped = matches!(migration.phase.as_str(), "PAUSED" | "ROLLING_BACK" | "CANCELLED");
+    vec![
+        ("migration", cell(&Vec::from_iter(name.iter().flatten()))),
+        ("phase", cell(&migration.phase)),
+        ("reason", migration.history.last().filter(|_| is_stopped).and_then(|change| cell(&change.reason))),
+        ("devices", cell(&Vec::from_iter(progress.iter().flatten()))),
+    ]
+}
+
+fn devices(migration: &Migration) -> String {
+    let Progress { members, confirmed, .. } = migration.progress;
+    match migration.rollback {
+        Some(returns) => returns.to_string(),
+        None => format!("{confirmed} of {members} confirmed by Azure at the target"),
+    }
 }
 
 fn summary(migration: &Migration) -> Vec<(&'static str, Cell)> {
@@ -85,11 +112,7 @@ fn summary(migration: &Migration) -> Vec<(&'static str, Cell)> {
     let stragglers = migration.stragglers.as_ref().map(|count| {
         json!({ "not_instructed": count.not_told, "not_arrived": count.not_come, "not_settled": count.not_agreed })
     });
-    let Progress { members, switched, confirmed, .. } = migration.progress;
-    let devices = match migration.rollback {
-        Some(returns) => returns.to_string(),
-        None => format!("{confirmed} of {members} confirmed by Azure at the target"),
-    };
+    let Progress { members, switched, .. } = migration.progress;
     vec![
         ("migration", cell(&migration.name)),
         ("name", cell(&migration.display_name)),
@@ -104,7 +127,7 @@ fn summary(migration: &Migration) -> Vec<(&'static str, Cell)> {
         ("old routes", cell(&migration.turned_routes)),
         ("total members", cell(&migration.population)),
         ("lookups", Some(format!("{switched} of {members} switched to the target"))),
-        ("devices", Some(devices)),
+        ("devices", Some(devices(migration))),
         ("unreachable", cell(&nonzero(migration.unreachable))),
         ("no lever", cell(&nonzero(migration.without_lever))),
         ("member phases", counts(json!(migration.members))),

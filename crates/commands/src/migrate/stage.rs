@@ -89,7 +89,7 @@ pub(super) async fn run(client: &Client, args: StageArgs, screen: &mut Screen) -
 }
 
 /// Asks the leader to select the members, and waits briefly for it to finish.
-async fn stage_selected(
+pub(super) async fn stage_selected(
     client: &Client,
     name: &str,
     write: &WriteArgs,

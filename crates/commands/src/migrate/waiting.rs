@@ -1,6 +1,7 @@
 //! Samples the pending members of a migration.
 
 use berth_client::{Client, v1};
+use berth_json::migration::number;
 use berth_json::waiting::{Sample, Waiting};
 
 use crate::table::{Column, cell};
@@ -23,4 +24,12 @@ pub(super) async fn reasons(
         && sample.add(&page)
     {}
     sample.finish()
+}
+
+/// Describes the most frequent reason.
+pub(super) fn describe(migration: &v1::Migration, waiting: &[Waiting]) -> Option<String> {
+    let Waiting { example, members, reason } = waiting.first()?;
+    let nudge = format!("with `berth migrate nudge {} --method METHOD", number(&migration.name));
+    let others = if *members > 1 { " and others" } else { "" };
+    Some(format!("{example}{others}: {}", reason.replace("with `berth migrate nudge", &nudge)))
 }

@@ -9,31 +9,58 @@ use berth_text::terminal::escape;
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget};
 
 use super::next::awaited_command;
-use super::{actions, next, plan, render, traffic};
+use super::{actions, next, plan, render, traffic, waiting};
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
 use crate::present;
 use crate::progress::{LineThrottle, ProgressMeter, bar_style};
 use crate::screen::{Format, Screen, stderr_is_terminal};
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of polls after which the command stops waiting for automatic completion.
 const IDLE_POLLS_MAX: u32 = 5;
+/// Number of polls without progress after which the command explains the wait.
+const STALLED_POLLS: u32 = 15;
+
+/// The state in which the command succeeds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Goal {
+    End,
+    ConfirmedEnd,
+    /// Azure has confirmed all members. The migration may still be open.
+    Confirmed,
+}
 
 pub(super) async fn run(
     client: &Client,
-    name: String,
-    requires_confirmed: bool,
+    name: &str,
+    goal: Goal,
+    verbose: bool,
     screen: &mut Screen,
 ) -> Result<u8, Failure> {
     let mut view = WatchView::new();
-    let mut idle_polls = 0;
+    let (mut idle_polls, mut stalled_polls, mut counts, mut explained) = (0, 0, None, None);
+    let is_open_goal = |migration: &_| goal == Goal::Confirmed && is_settled(migration);
     let migration = loop {
-        let migration = actions::read(client, &name).await?;
+        let migration = actions::read(client, name).await?;
         // The bottleneck rarely changes while members move.
         if !std::mem::replace(&mut view.limit_fetched, is_moving(&migration)) && view.limit_fetched {
-            view.limit = plan::bottleneck(client, &name).await;
+            view.limit = plan::bottleneck(client, name).await;
+        }
+        if is_open_goal(&migration) && !awaits_auto_completion(&migration) {
+            break migration;
         }
         view.update(&migration, Instant::now(), screen);
+        let is_stalled = std::mem::replace(&mut counts, migration.members) == migration.members;
+        stalled_polls = if is_stalled { stalled_polls % STALLED_POLLS + 1 } else { 0 };
+        if stalled_polls == STALLED_POLLS {
+            let reasons = waiting::reasons(client, &migration, v1::Consistency::default()).await;
+            if let Some(reason) = waiting::describe(&migration, &reasons)
+                && explained.replace(reason.clone()).as_ref() != Some(&reason)
+            {
+                view.say(&format!("Waiting for {reason}"), screen);
+                next::straggler_hint(&migration).iter().for_each(|hint| view.say(hint, screen));
+            }
+        }
         idle_polls = if awaits_auto_completion(&migration) { idle_polls + 1 } else { 0 };
         if has_stopped(&migration) || idle_polls == IDLE_POLLS_MAX {
             break migration;
@@ -42,11 +69,13 @@ pub(super) async fn run(
     };
     view.clear();
     if screen.format == Format::Table {
-        render::print_status(&migration, &[], screen)?;
+        render::print_status(&migration, &[], verbose, screen)?;
     } else {
         screen.print_object(&Migration::new(&migration))?;
     }
-    let is_done = migration.phase() == v1::MigrationPhase::Completed || awaits_auto_completion(&migration);
+    let is_done = migration.phase() == v1::MigrationPhase::Completed
+        || awaits_auto_completion(&migration)
+        || is_open_goal(&migration);
     let progress = Progress::of(&migration);
     let falls_short = is_done && !progress.is_all_confirmed();
     if falls_short {
@@ -55,15 +84,16 @@ pub(super) async fn run(
             progress.confirmed, progress.members
         ));
     }
-    Ok(if is_done && !(falls_short && requires_confirmed) { EXIT_DONE } else { EXIT_REFUSED })
+    Ok(if is_done && !(falls_short && goal != Goal::End) { EXIT_DONE } else { EXIT_REFUSED })
 }
 
 /// Returns true if only automatic completion remains. The leader defers it to leave time for a rollback.
 fn awaits_auto_completion(migration: &v1::Migration) -> bool {
-    let is_automatic = migration.spec.as_ref().is_some_and(|spec| spec.automatic);
-    is_automatic
-        && migration.phase() == v1::MigrationPhase::Settling
-        && next::unsettled_members(migration) == 0
+    migration.spec.as_ref().is_some_and(|spec| spec.automatic) && is_settled(migration)
+}
+
+fn is_settled(migration: &v1::Migration) -> bool {
+    migration.phase() == v1::MigrationPhase::Settling && next::unsettled_members(migration) == 0
 }
 
 fn has_stopped(migration: &v1::Migration) -> bool {
@@ -155,13 +185,16 @@ impl WatchView {
         }
         let awaited_command = awaited_command(migration);
         if let Some(command) = awaited_command.as_ref().filter(|_| awaited_command != self.last_awaited) {
-            let message = format!("{} is waiting for `{command}`", migration.name);
-            match &self.bars {
-                Some(bars) => bars.println(&screen.stderr().with_flags(&message)),
-                None => screen.print_note(&message),
-            }
+            self.say(&format!("{} is waiting for `{command}`", migration.name), screen);
         }
         self.last_awaited = awaited_command;
+    }
+
+    fn say(&self, message: &str, screen: &mut Screen) {
+        match &self.bars {
+            Some(bars) => bars.all.suspend(|| screen.print_note(message)),
+            None => screen.print_note(message),
+        }
     }
 
     fn clear(&self) {
@@ -184,7 +217,7 @@ fn line(migration: &v1::Migration, meter: &ProgressMeter) -> String {
         })
         .collect();
     if !waves.is_empty() && shows_arrivals(migration) {
-        line.push_str(&format!("; {}", waves.join(", ")));
+        line.push_str(&format!("; {}", waves[waves.len().saturating_sub(2)..].join(", ")));
     }
     // An arrived member of a cut-over has switched only in lookups.
     let members = migration.members.unwrap_or_default();
@@ -267,11 +300,6 @@ impl WaveBars {
                 false => "not released".to_owned(),
             });
         }
-    }
-
-    fn println(&self, line: &str) {
-        // A failed write to stderr cannot be reported.
-        let _ = self.all.println(escape(line));
     }
 
     fn clear(&self) {

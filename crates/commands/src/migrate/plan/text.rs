@@ -1,8 +1,9 @@
 //! Prints a plan as text and tables.
 
+use std::collections::BTreeSet;
 use std::io;
 
-use berth_client::v1;
+use berth_client::v1::MigrationMode as Mode;
 use berth_json::names;
 use berth_json::plan::{
     Conflict, CostChange, EnrollmentSample, HubPair, Limit, Plan, PlannedWave, Reservation, SampledDevice,
@@ -46,7 +47,7 @@ const LIMIT_COLUMNS: [Column<Limit>; 5] = [
     Column::new("DURATION", |limit| Some(format_millis(limit.takes_ms))),
 ];
 
-pub(super) fn print(mode: v1::MigrationMode, plan: &Plan, screen: &mut Screen) -> io::Result<()> {
+fn print_tables(mode: Mode, plan: &Plan, screen: &mut Screen) -> io::Result<()> {
     print_summary(mode, plan, screen)?;
     screen.print_section(&WAVE_COLUMNS, &plan.waves)?;
     screen.print_section(&PAIR_COLUMNS, &plan.pairs)?;
@@ -58,10 +59,22 @@ pub(super) fn print(mode: v1::MigrationMode, plan: &Plan, screen: &mut Screen) -
         screen.print_text(&format!("Bottleneck: {} at {}", tightest.kind, resource(tightest)))?;
         tightest.arithmetic.iter().try_for_each(|line| screen.print_text(&format!("  {line}")))?;
     }
-    screen.print_text("")?;
+    screen.print_text("")
+}
+
+pub(super) fn print(mode: Mode, plan: &Plan, verbose: bool, screen: &mut Screen) -> io::Result<()> {
+    let (mut notes, mut warnings) = plan.notes_and_warnings();
+    if verbose {
+        print_tables(mode, plan, screen)?;
+    } else {
+        screen.print_fields(LABEL_WIDTH, &brief(mode, plan))?;
+        notes.clear();
+        warnings.extend(plan.conflicts.iter().map(describe_conflict));
+        let failed = plan.enrollments.iter().filter(|sample| sample.trouble.is_some());
+        warnings.extend(failed.map(|sample| format!("enrollments: {}", describe_enrollments(sample))));
+    }
     let unreachable =
         plan.unreachable.as_ref().map(|unreachable| unreachable.notes.clone()).unwrap_or_default();
-    let (notes, warnings) = plan.notes_and_warnings();
     for (label, lines) in [
         ("Note", &notes),
         ("Warning", &warnings),
@@ -74,9 +87,37 @@ pub(super) fn print(mode: v1::MigrationMode, plan: &Plan, screen: &mut Screen) -
     Ok(())
 }
 
-fn print_summary(mode: v1::MigrationMode, plan: &Plan, screen: &mut Screen) -> io::Result<()> {
+fn brief(mode: Mode, plan: &Plan) -> [(&'static str, Cell); 7] {
+    let hubs = |hub: fn(&HubPair) -> &String| match BTreeSet::from_iter(plan.pairs.iter().map(hub)) {
+        hubs if hubs.len() > 2 => Some(format!("{} and {} more hubs", hubs.first()?, hubs.len() - 1)),
+        hubs => cell(&hubs),
+    };
+    let waves = if plan.waves.len() > 1 { format!(" in {} waves", plan.waves.len()) } else { String::new() };
+    let limit =
+        plan.limits.first().map(|limit| format!(", limited by {} at {}", limit.kind, resource(limit)));
+    let queued = plan.enrollments.as_ref().filter(|sample| sample.messages > Some(0));
+    [
+        ("devices", Some(format!("{}, by {}{waves}", plan.members, names::migration_mode(mode.into())))),
+        ("from", hubs(|pair| &pair.from)),
+        ("to", hubs(|pair| &pair.to)),
+        ("duration", Some(format_millis(plan.takes_ms) + &limit.unwrap_or_default())),
+        ("cost", plan.costs.first().and(describe_costs(plan))),
+        ("messages", queued.and_then(describe_messages)),
+        ("traffic", cell(&Vec::from_iter(plan.traffic.iter().map(|step| &step.written)))),
+    ]
+}
+
+fn describe_conflict(conflict: &Conflict) -> String {
+    let (class, devices) = (conflict.class.as_str(), estimated_devices(conflict).unwrap_or_default());
+    let verb = if conflict.excludes { "excludes" } else { "affects" };
+    let sample = conflict.samples.first().map(|device| format!(", such as {}", example(device)));
+    let hint = if class == "IN_MIGRATION" { "; see `berth migrate list --open`" } else { "" };
+    format!("{class} {verb} {devices} of the devices{}{hint}", sample.unwrap_or_default())
+}
+
+fn print_summary(mode: Mode, plan: &Plan, screen: &mut Screen) -> io::Result<()> {
     let mut duration = format_millis(plan.takes_ms);
-    if mode == v1::MigrationMode::CutOver {
+    if mode == Mode::CutOver {
         duration = format!("each wave switches lookups in one revision; updating Azure takes {duration}");
     }
     let mut fields = vec![

@@ -74,7 +74,7 @@ fn rejection_reason(
     if let Some(active) = &mapping.r#move {
         let number = render::number(&active.migration);
         return Some(format!(
-            "device `{device}` is in migration {number} already; wait for it to end or cancel it"
+            "device `{device}` is in migration {number} already; `berth migrate status {number}` shows how to continue or end it"
         ));
     }
     if mapping.hub.is_empty() {
