@@ -1,5 +1,6 @@
 //! Authentication with a shared access signature or a Microsoft Entra bearer token.
 
+mod azure_cli;
 mod connection_string;
 mod hubs;
 mod identity;

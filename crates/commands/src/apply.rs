@@ -4,7 +4,8 @@ mod parts;
 
 use std::path::PathBuf;
 
-use berth_client::v1;
+use berth_client::{Client, v1};
+use berth_core::HubName;
 use berth_json::common::{CapacityWarning, Header};
 use berth_json::format::{amount, each};
 use clap::Args;
@@ -14,7 +15,8 @@ use crate::failure::{EXIT_DONE, Failure};
 use crate::options::GlobalArgs;
 use crate::present;
 use crate::screen::{Format, Screen};
-use crate::topology_file;
+use crate::topology::object_names;
+use crate::topology_file::{self, Conditional, Desired};
 
 const UNSET: &str = "(unset)";
 
@@ -42,7 +44,7 @@ pub struct ApplyArgs {
 }
 
 pub async fn run(common: &GlobalArgs, args: ApplyArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let desired = topology_file::read_file(&args.file)?;
+    let (desired, conditional) = topology_file::read_file(&args.file)?;
     if args.prune && !args.allow_empty && desired.0 == v1::DesiredTopology::default() {
         return Err(Failure::refused(format!(
             "{} is empty, so --prune would delete the whole topology; add --allow-empty to confirm",
@@ -57,6 +59,7 @@ pub async fn run(common: &GlobalArgs, args: ApplyArgs, screen: &mut Screen) -> R
         prune: args.prune,
     };
     let client = common.client()?;
+    let desired = resolve(&client, (desired, conditional), args.prune).await?;
     let (response, writes) = if parts::fits_one_request(&desired) {
         let request = v1::ApplyRequest { desired: Some(desired.0), ..request };
         (client.apply_with_routing(request, desired.1).await?, 1)
@@ -87,6 +90,31 @@ pub async fn run(common: &GlobalArgs, args: ApplyArgs, screen: &mut Screen) -> R
         (_, false) => format!("{count} objects changed at revision {revision}."),
     })?;
     Ok(EXIT_DONE)
+}
+
+/// Adds the conditional fields that apply to this cluster.
+async fn resolve(client: &Client, file: (Desired, Conditional), prune: bool) -> Result<Desired, Failure> {
+    let ((mut desired, routing), mut fields) = file;
+    if !fields.initial_labels.is_empty() {
+        for name in object_names(client, v1::TopologyKind::Stamp).await? {
+            fields.initial_labels.remove(&name);
+        }
+    }
+    for stamp in desired.stamps.iter_mut().filter(|stamp| stamp.labels.is_none()) {
+        stamp.labels = fields.initial_labels.remove(&stamp.name);
+    }
+    let mut hubs = Vec::from_iter(desired.hubs.iter().map(|hub| hub.name.clone()));
+    if !fields.linked_if_present.is_empty() && !prune {
+        hubs.extend(object_names(client, v1::TopologyKind::Hub).await?);
+    }
+    let hubs = Vec::from_iter(hubs.iter().flat_map(|name| HubName::parse(name)));
+    for scope in &mut desired.scopes {
+        let links = fields.linked_if_present.get(&scope.name).into_iter().flatten();
+        for link in links.filter(|link| hubs.iter().any(|hub| hub.same_hub(link))) {
+            scope.linked_hubs.get_or_insert_default().hubs.push(link.to_string());
+        }
+    }
+    Ok((desired, routing))
 }
 
 fn print_change(change: &v1::TopologyChange, screen: &mut Screen) -> Result<(), Failure> {

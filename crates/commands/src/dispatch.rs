@@ -9,8 +9,8 @@ use crate::options::GlobalArgs;
 use crate::screen::Screen;
 use crate::topology::{self, ObjectArgs};
 use crate::{
-    apply, cluster, cost, device, doctor, drill, export, history, import, lookup, migrate, placement,
-    reconcile, report, undo, watch, whoami,
+    apply, cluster, cost, device, discover, doctor, drill, export, history, import, lookup, migrate,
+    placement, reconcile, report, undo, watch, whoami,
 };
 
 #[derive(Debug, Subcommand)]
@@ -42,6 +42,8 @@ pub enum ClientCommand {
     Undo(Box<undo::UndoArgs>),
     /// Export a consistent snapshot of the devices
     Export(export::ExportArgs),
+    /// Print the hubs and DPS instances of Azure subscriptions as a topology file
+    Discover(discover::DiscoverArgs),
     /// Apply a topology file, atomically up to 10,000 objects
     Apply(apply::ApplyArgs),
     /// Manage stamps
@@ -97,6 +99,7 @@ impl ClientCommand {
                 Self::Import(args) => import::run(common, args, screen).await,
                 Self::Undo(args) => undo::run(common, *args, screen).await,
                 Self::Export(args) => export::run(common, args, screen).await,
+                Self::Discover(args) => discover::run(args, screen).await,
                 Self::Apply(args) => apply::run(common, args, screen).await,
                 Self::Stamp(args) => topology::run(common, args, screen).await,
                 Self::Hub(args) => topology::run(common, args, screen).await,

@@ -8,11 +8,8 @@ mod report;
 mod steps;
 
 use std::cell::Cell;
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use berth_azure::Cloud;
-use berth_azure::id::HostName;
 use berth_client::{Client, v1};
 use berth_core::HubName;
 use clap::Args;
@@ -61,15 +58,8 @@ pub struct DrillArgs {
     /// Only remove what the drill with this name has left behind
     #[arg(long, value_name = "NAME", value_parser = drill_name)]
     clean: Option<String>,
-    /// Azure cloud: public, government or china
-    #[arg(long, env = "BERTH_CLOUD", value_name = "CLOUD", default_value = "public", value_parser = crate::parse::cloud)]
-    cloud: Cloud,
-    /// Connect to this address for every Azure host, such as an emulator's
-    #[arg(long, value_name = "ADDR")]
-    all_at: Option<HostName>,
-    /// PEM file with additional root certificates for Azure's hosts
-    #[arg(long, value_name = "FILE")]
-    authority_file: Option<PathBuf>,
+    #[command(flatten)]
+    azure: crate::azure_args::AzureArgs,
     /// Time limit for each wait for the cluster
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = parse::duration)]
     time_limit: Duration,

@@ -4,11 +4,13 @@
 
 mod apply;
 pub mod atomic_file;
+mod azure_args;
 mod cluster;
 mod connect_notice;
 mod cost;
 pub mod device;
 mod device_list;
+mod discover;
 mod dispatch;
 mod doctor;
 mod drill;

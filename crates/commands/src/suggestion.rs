@@ -5,7 +5,7 @@
 use serde_json::Value;
 
 /// Commands that call no cluster.
-const LOCAL: &str = "server,certs,access,restore,recover,emulator,demo,backup keygen,backup verify";
+const LOCAL: &str = "server,certs,access,restore,recover,emulator,demo,discover,backup keygen,backup verify";
 /// JSON fields that Berth words. Any other field may hold a user's text.
 const ADVICE: &str =
     "command undo_command next_steps fix problem problems warning warnings caveats notes message hindrance";

@@ -21,11 +21,18 @@ use crate::text::{Input, count_lines, has_extension, open};
 /// The objects of a file, and the routing endpoints of the hubs that set them.
 pub type Desired = (v1::DesiredTopology, BTreeMap<String, v1::Routing>);
 
+/// The fields whose effect depends on the objects that the cluster has, by stamp or scope name.
+#[derive(Default)]
+pub(crate) struct Conditional {
+    pub initial_labels: BTreeMap<String, v1::DesiredLabels>,
+    pub linked_if_present: BTreeMap<String, Vec<berth_core::HubName>>,
+}
+
 /// Reads and parses a file. `-` is stdin.
-pub(crate) fn read_file(path: &Path) -> Result<Desired, Failure> {
+pub(crate) fn read_file(path: &Path) -> Result<(Desired, Conditional), Failure> {
     let text = Input::new(open(path)?, None).and_then(read_text);
     let text = text.map_err(|error| Failure::file("read", path, &error))?;
-    read(&path.display().to_string(), &text).map_err(Failure::refused)
+    read_all(&path.display().to_string(), &text).map_err(Failure::refused)
 }
 
 fn read_text(mut input: Input) -> io::Result<String> {
@@ -46,6 +53,10 @@ fn read_text(mut input: Input) -> io::Result<String> {
 
 /// Parses `text`. The file name `name` selects the format and appears in errors.
 pub fn read(name: &str, text: &str) -> Result<Desired, String> {
+    Ok(read_all(name, text)?.0)
+}
+
+fn read_all(name: &str, text: &str) -> Result<(Desired, Conditional), String> {
     parse(Path::new(name), text).map_err(|Problem { line, message }| {
         // YAML notices a broken key only on the next line.
         let nearby = text.lines().take(line).skip(line.saturating_sub(2));
@@ -54,7 +65,7 @@ pub fn read(name: &str, text: &str) -> Result<Desired, String> {
     })
 }
 
-fn parse(path: &Path, text: &str) -> Parsed<Desired> {
+fn parse(path: &Path, text: &str) -> Parsed<(Desired, Conditional)> {
     // The YAML parser would take this for the end of the file.
     if let Some(offset) = memchr::memchr(0, text.as_bytes()) {
         let line = tree::Lines::new(text).at(offset);
@@ -69,7 +80,7 @@ fn parse(path: &Path, text: &str) -> Parsed<Desired> {
     } else {
         vec![toml::parse(text)?]
     };
-    let mut desired = Desired::default();
+    let mut desired = Default::default();
     documents.iter().try_for_each(|document| entries::add(document, &mut desired))?;
     Ok(desired)
 }

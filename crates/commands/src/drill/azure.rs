@@ -1,7 +1,5 @@
 //! The drill's calls to Azure. None names or changes another device.
 
-use std::sync::Arc;
-
 use berth_azure::dps::{
     self, AllocationPolicy, Attestation, Capabilities, IndividualEnrollment, InitialProperties, InitialTwin,
     ProvisioningStatus, RegistrationState, RegistrationStatus, ReprovisionPolicy,
@@ -9,8 +7,7 @@ use berth_azure::dps::{
 use berth_azure::hub::{self, DeviceStatus, Identity, MOVE_MARKER, TwinChange};
 use berth_azure::id::{DeviceId, HostName, IdError, IdScope, RegistrationId};
 use berth_azure::{
-    AzureError, Client, CredentialLoader, CredentialRef, DeviceKey, Endpoints, IfMatch, Missing, Query,
-    Secret, SharedKey, System, Transport, Unknown,
+    AzureError, Client, CredentialLoader, DeviceKey, IfMatch, Missing, Query, Secret, SharedKey, Unknown,
 };
 use berth_client::v1;
 use berth_core::{HubEndpoint, HubName};
@@ -18,6 +15,7 @@ use futures_util::TryStreamExt as _;
 use serde_json::json;
 
 use super::DrillArgs;
+use crate::azure_args::reference;
 use crate::failure::Failure;
 
 /// The twin tag by which the drill recognizes a twin.
@@ -59,14 +57,7 @@ impl Azure {
                 scope.name
             )));
         }
-        let unusable = |error: berth_azure::EndpointError| Failure::refused(error.to_string());
-        let authority = args.authority_file.as_deref();
-        let endpoints =
-            Endpoints::configured(authority, args.all_at.as_ref(), &[].into(), false).map_err(unusable)?;
-        let clock = Arc::new(System::new());
-        let client = Client::new(Transport::new(endpoints.clone()).map_err(unusable)?, clock.clone());
-        let loader = CredentialLoader::new(args.cloud, endpoints, clock);
-
+        let (client, loader) = args.azure.client()?;
         let host = HostName::new(&scope.service_host)?;
         let credential = loader.dps(&reference("--dps-credential", &args.dps_credential)?, &host).await?;
         let hub = |name| hub_client(&client, &loader, name, args);
@@ -248,11 +239,6 @@ pub(super) fn lacks_twins(error: &AzureError) -> bool {
     error.code() == Some(NOT_IN_TIER)
 }
 
-/// Not a clap value parser, because clap would echo a misplaced secret.
-fn reference(flag: &str, text: &str) -> Result<CredentialRef, Failure> {
-    CredentialRef::parse(text).map_err(|problem| Failure::usage(format!("{flag}: {problem}")))
-}
-
 /// Uses the connection string that names the hub, or else a token.
 async fn hub_client(
     client: &Client,
@@ -273,7 +259,7 @@ async fn hub_client(
         Failure::usage(format!("no connection string is for hub `{name}`; add a --hub-credential for it"))
     })?;
     // Unlike a connection string, a token is not bound to a host.
-    let suffix = args.cloud.hub_suffix();
+    let suffix = args.azure.cloud.hub_suffix();
     if credential.host().is_none() && !host.as_str().ends_with(suffix) {
         return Err(Failure::usage(format!(
             "a token is sent only to *{suffix}, not to `{name}`; correct the name, set --cloud, or use a connection string"

@@ -16,13 +16,13 @@ use crate::table::limit;
 const REREADS_MAX: usize = 5;
 const HEADING: &str = "# Berth topology. Apply it with `berth apply -f FILE`.\n";
 
-/// The entries of a topology file. Empty fields are explicit, so that `apply` resets them.
+/// The entries of a topology file. An export has explicit empty fields, so that `apply` resets them.
 #[derive(PartialEq, Serialize)]
 pub(crate) struct TopologyExport {
-    stamps: Vec<Value>,
-    hubs: Vec<Value>,
-    scopes: Vec<Value>,
-    routes: Vec<Value>,
+    pub stamps: Vec<Value>,
+    pub hubs: Vec<Value>,
+    pub scopes: Vec<Value>,
+    pub routes: Vec<Value>,
 }
 
 impl TopologyExport {
@@ -147,7 +147,7 @@ fn capacity_entry(capacity: &Capacity) -> Value {
 }
 
 /// TOML has no null.
-fn without_nulls(mut entry: Value) -> Value {
+pub(crate) fn without_nulls(mut entry: Value) -> Value {
     if let Some(fields) = entry.as_object_mut() {
         fields.retain(|_, value| !value.is_null());
     }

@@ -5,10 +5,10 @@ use std::rc::Rc;
 
 use berth_client::v1;
 use berth_core::secret::{looks_secret, redact};
-use berth_core::{SECRET_PROBLEM, Topology};
+use berth_core::{HubName, SECRET_PROBLEM, Topology};
 
-use super::Desired;
 use super::tree::{Kind, Node, Parsed, Problem, Value, problem};
+use super::{Conditional, Desired};
 use crate::parse;
 
 /// Above this, a float does not hold every whole number.
@@ -25,7 +25,10 @@ struct Field<'a> {
 struct Fields<'a>(&'a Node);
 
 /// Adds the objects of one document.
-pub(super) fn add(root: &Node, (topology, routing): &mut Desired) -> Parsed<()> {
+pub(super) fn add(
+    root: &Node,
+    ((topology, routing), conditional): &mut (Desired, Conditional),
+) -> Parsed<()> {
     match root.value {
         Value::Null => return Ok(()),
         Value::Table(_) => {}
@@ -38,13 +41,13 @@ pub(super) fn add(root: &Node, (topology, routing): &mut Desired) -> Parsed<()> 
     }
     let file = Field { key: "", node: root }.fields(&["stamps", "hubs", "scopes", "routes"])?;
     for entry in file.objects("stamps", topology.stamps.len(), Topology::STAMPS_MAX)? {
-        topology.stamps.push(stamp(entry)?);
+        topology.stamps.push(stamp(entry, conditional)?);
     }
     for entry in file.objects("hubs", topology.hubs.len(), Topology::HUBS_MAX)? {
         topology.hubs.push(hub(entry, routing)?);
     }
     for entry in file.objects("scopes", topology.scopes.len(), Topology::SCOPES_MAX)? {
-        topology.scopes.push(scope(entry)?);
+        topology.scopes.push(scope(entry, conditional)?);
     }
     for entry in file.objects("routes", topology.routes.len(), Topology::ROUTES_MAX)? {
         let route = entry.fields(&["key", "stamp"])?;
@@ -54,8 +57,12 @@ pub(super) fn add(root: &Node, (topology, routing): &mut Desired) -> Parsed<()> 
     Ok(())
 }
 
-fn stamp(entry: Field<'_>) -> Parsed<v1::DesiredStamp> {
-    let stamp = entry.fields(&["name", "state", "labels", "capacity", "app_endpoint", "cost"])?;
+fn stamp(entry: Field<'_>, conditional: &mut Conditional) -> Parsed<v1::DesiredStamp> {
+    let stamp =
+        entry.fields(&["name", "state", "labels", "capacity", "app_endpoint", "cost", "initial_labels"])?;
+    if let Some(labels) = stamp.optional("initial_labels", labels)? {
+        conditional.initial_labels.insert(stamp.required("name")?.text()?, labels);
+    }
     Ok(v1::DesiredStamp {
         name: stamp.required("name")?.text()?,
         state: stamp.optional("state", |state| state.parse(parse::accept_state))?.map(i32::from),
@@ -83,10 +90,15 @@ fn hub(entry: Field<'_>, routing: &mut BTreeMap<String, v1::Routing>) -> Parsed<
     })
 }
 
-fn scope(entry: Field<'_>) -> Parsed<v1::DesiredScope> {
+fn scope(entry: Field<'_>, conditional: &mut Conditional) -> Parsed<v1::DesiredScope> {
     let known =
         ["name", "service_host", "credential_ref", "linked_hubs", "budget_percent", "repair", "read_through"];
-    let scope = entry.fields(&known)?;
+    let scope = entry.fields(&[&known[..], &["linked_if_present"]].concat())?;
+    if let Some(hubs) = scope.optional("linked_if_present", Field::items)? {
+        scope.required("linked_hubs")?;
+        let hubs = hubs.map(|hub| hub.parse(|name| HubName::parse(name).map_err(|error| error.to_string())));
+        conditional.linked_if_present.insert(scope.required("name")?.text()?, hubs.collect::<Parsed<_>>()?);
+    }
     let linked_hubs = scope.optional("linked_hubs", |hubs| hubs.items()?.map(Field::text).collect())?;
     Ok(v1::DesiredScope {
         name: scope.required("name")?.text()?,

@@ -1,0 +1,226 @@
+//! `berth discover` and the reads of Resource Manager, against the emulator. A script stands in for the Azure CLI.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::sync::Arc;
+
+use berth_azure::id::HostName;
+use berth_azure::{
+    Client, Cloud, CredentialLoader, CredentialRef, Endpoints, System, Transport, hub, resources,
+};
+use berth_emulator::{Config, Emulator, RunningEmulator, SystemRandomness, WallClock};
+use berth_tests::process::Cli;
+use serde_json::{Value, json};
+use tokio::runtime::Runtime;
+
+use super::{CANARY, TestBed};
+
+const FIRST: &str = "00000000-0000-0000-0000-000000000000";
+const SECOND: &str = "00000000-0000-0000-0000-00000000000b";
+/// The token is the scope that was requested.
+const AZ: &str = r#"#!/bin/sh
+echo "{\"accessToken\": \"$6\", \"expires_on\": 4000000000, \"tokenType\": \"Bearer\"}"
+"#;
+
+struct Site {
+    emulator: RunningEmulator,
+    runtime: Runtime,
+    bed: TestBed,
+    cli: Cli,
+    discover: String,
+}
+
+fn host(name: &str) -> String {
+    format!("{name}.azure-devices.net")
+}
+
+fn hub_in(name: &str, subscription: &str, group: &str) -> Value {
+    let id = format!(
+        "/subscriptions/{subscription}/resourceGroups/{group}/providers/Microsoft.Devices/IotHubs/{name}"
+    );
+    json!({ "host": host(name), "resource": { "id": id } })
+}
+
+fn dps(scope: &str, hubs: &[&str]) -> Value {
+    let hubs: Value = hubs.iter().map(|name| json!({ "host": host(name) })).collect();
+    json!({ "id_scope": scope, "host": format!("{scope}.azure-devices-provisioning.net"), "hubs": hubs })
+}
+
+impl Site {
+    fn start(hubs: &[Value], dps: &[Value]) -> Self {
+        let bearers = [Cloud::Public, Cloud::Government, Cloud::China].map(|cloud| {
+            let audience = format!("https://{}", cloud.arm_host());
+            json!({ "token": format!("{audience}/.default"), "audience": audience, "read_only": true })
+        });
+        let bearers = [&bearers[..], &[json!({ "token": "reader", "read_only": true })]].concat();
+        let config: Config =
+            serde_json::from_value(json!({ "hubs": hubs, "dps": dps, "bearers": bearers })).unwrap();
+        let (runtime, bed) = (Runtime::new().unwrap(), TestBed::new());
+        let emulator = Emulator::start(config, Arc::new(WallClock::new()), Arc::new(SystemRandomness));
+        let emulator = runtime.block_on(emulator).unwrap();
+        std::fs::set_permissions(bed.file("az", AZ), std::fs::Permissions::from_mode(0o700)).unwrap();
+        let cli = Cli::new(env!("CARGO_BIN_EXE_berth_under_test")).env("PATH", bed.node.dir());
+        let (address, ca) = (emulator.https_address(), bed.file("ca.pem", emulator.ca_pem()));
+        let discover = format!("discover --all-at {address} --authority-file {ca} --subscription {FIRST}");
+        Self { emulator, runtime, bed, cli, discover }
+    }
+
+    fn control(&self, command: Value) -> Value {
+        self.runtime.block_on(self.emulator.command(serde_json::from_value(command).unwrap())).unwrap()
+    }
+
+    /// Discovers and applies the topology. Returns the number of changes and the warnings.
+    fn apply(&self, flags: &str) -> (usize, String) {
+        let output = self.cli.run(&format!("{} {flags}", self.discover));
+        assert!(output.code == Some(0) && !format!("{output:?}").contains(CANARY), "{output:?}");
+        let applied = self.bed.json(&["apply", "-f", &self.bed.file("topology.toml", &output.out)]);
+        (applied["changes"].as_array().unwrap().len(), output.err)
+    }
+
+    fn json(&self, line: &str) -> Value {
+        self.bed.json(&Vec::from_iter(line.split(' ')))
+    }
+
+    fn hub(&self, name: &str) -> Value {
+        self.json(&format!("hub get {}", host(name)))
+    }
+}
+
+#[test]
+fn second_apply_keeps_what_an_operator_has_set() {
+    let mut hubs = [("a", FIRST), ("b", FIRST), ("c", FIRST), ("far", SECOND)].map(|(n, s)| hub_in(n, s, n));
+    (hubs[0]["tier"], hubs[1]["tier"], hubs[1]["units"]) = (json!("F1"), json!("B2"), json!(3));
+    let site =
+        Site::start(&hubs, &[dps("0ne1", &["a", "a.device", "far"]), dps("0ne2", &["a"]), dps("0ne3", &[])]);
+    let (changes, warnings) = site.apply("--dps-credential env:DPS");
+    assert!(changes == 9 && warnings.contains("0ne1 links far.azure-devices.net"), "{changes} {warnings}");
+    assert_eq!(
+        json!([site.hub("a")["tier"], site.hub("b")["tier"], site.hub("b")["units"]]),
+        json!(["F1", "B2", 3])
+    );
+    assert_eq!(site.json("stamp get a")["labels"], json!({ "region": "westeurope" }));
+    assert_eq!(site.json("scope get 0ne1")["credential_ref"], "env:DPS");
+    assert_eq!(site.apply(&format!("--subscription {SECOND},{FIRST}")).0, 3);
+    let edits = json!({
+        "stamps": [{
+            "name": "a", "state": "cordoned", "labels": { "ring": 1 }, "capacity": { "soft": 5 },
+            "cost": { "currency": "EUR", "fixed_per_month": 1, "per_device_month": 2 },
+        }],
+        "hubs": [{ "name": host("b"), "state": "offline", "capacity": { "hard": 7 } }],
+        "scopes": [{ "name": "0ne1", "budget_percent": 9, "repair": "enforce", "read_through": true }],
+    });
+    site.bed.json(&["apply", "-f", &site.bed.file("edits.json", &edits.to_string())]);
+    assert_eq!((site.apply("").0, site.apply("--output json").0), (0, 0));
+    assert_eq!(site.json("scope get 0ne1")["linked_hubs"], json!([host("a"), host("far")]));
+    site.json(&format!("apply --prune -f {}/topology.toml", site.bed.node.dir().display()));
+    assert_eq!(site.json("scope get 0ne1")["linked_hubs"], json!([host("a")]));
+    site.control(json!({ "command": "resource", "host": host("c"), "resource": { "sku": { "name": "S3", "capacity": 2 } } }));
+    assert_eq!(site.apply("").0, 1);
+}
+
+#[test]
+fn each_resource_group_or_tag_value_is_one_stamp() {
+    let long = "x".repeat(90);
+    let groups = ["Prod", "PROD", "rg(1)", "rg)1(", "東京", &long, "same"];
+    let mut hubs =
+        Vec::from_iter(groups.iter().enumerate().map(|(n, group)| hub_in(&format!("h{n}"), FIRST, group)));
+    hubs.push(hub_in("h7", SECOND, "Same"));
+    hubs[1]["resource"]["location"] = json!("eastus");
+    for (index, value) in [(0, ""), (1, &format!("SharedAccessKey={CANARY}")), (6, "Blue"), (7, "blue ")] {
+        hubs[index]["resource"]["tags"] = json!({ "Stamp": value });
+    }
+    let site = Site::start(&hubs, &[]);
+    assert_eq!(site.apply(&format!("--subscription {SECOND}")).0, 8 + 7);
+    assert_eq!(site.hub("h2")["stamp"], "rg-1-9be8c1a8");
+    assert_eq!(site.json("stamp get prod")["labels"], json!({}), "the stamp spans two regions");
+    let (changes, warnings) = site.apply(&format!("--subscription {SECOND} --stamp-tag stamp"));
+    assert_eq!((changes, warnings.matches("no usable tag").count()), (3, 6), "{warnings}");
+    assert_eq!(site.hub("h7")["stamp"], "blue");
+}
+
+#[test]
+fn every_omission_has_a_warning() {
+    let mut hubs = ["a", "new"].map(|name| hub_in(name, FIRST, "g"));
+    let queues = (0..8)
+        .map(|n| json!({ "name": format!("q{n}"), "endpointUri": "sb://bus.example", "entityPath": "q" }));
+    let keyed = format!("Endpoint=sb://ns.example:5671/;SharedAccessKey={CANARY};EntityPath=t");
+    hubs[0]["resource"]["sku"] = json!({ "name": "GEN2" });
+    hubs[0]["resource"]["properties"]["routing"] = json!({
+        "routes": [{ "isEnabled": true, "condition": null, "endpointNames": ["used"] }],
+        "endpoints": {
+            "eventHubs": [{ "name": "used", "connectionString": keyed }],
+            "serviceBusQueues": Value::from_iter(queues),
+            "serviceBusTopics": null,
+            "storageContainers": [{ "name": "blobs", "connectionString": format!("AccountKey={CANARY}") }],
+        },
+    });
+    hubs[1]["resource"]["properties"] = Value::Null;
+    let site = Site::start(&hubs, &[]);
+    let warnings = site.apply("").1;
+    for omitted in ["GEN2", "IotHubs/new", "`blobs`", "`q6`", "`q7`"] {
+        assert!(warnings.contains(omitted), "{omitted}: {warnings}");
+    }
+    let routing = &site.hub("a")["routing"];
+    let urls = ["sb://ns.example/t", "sb://bus.example/q", "sb://emulated.servicebus.windows.net/a"];
+    assert_eq!([&routing["used"], &routing["q0"], &routing["events"]].map(Value::as_str), urls.map(Some));
+}
+
+#[test]
+fn output_is_complete_or_empty() {
+    let site = Site::start(&[hub_in("a", SECOND, "g")], &[]);
+    for cloud in ["public", "government", "china"] {
+        assert!(site.apply(&format!("--cloud {cloud}")).1.contains("has no hub"));
+    }
+    let answer = |operation: &str, status: u16, link: Option<&str>| {
+        let body = link.map(|link| json!({ "value": [], "nextLink": link }).to_string());
+        site.control(json!({ "command": "fail_next", "fault": { "operation": operation, "status": status, "body": body } }));
+    };
+    let fails = |cause: &str| {
+        let output = site.cli.run(&site.discover);
+        assert!(output.code == Some(1) && output.out.is_empty() && output.err.contains(cause), "{output:?}");
+    };
+    // The emulator serves this path only at Resource Manager's host.
+    let link = format!(
+        "https://{}/subscriptions/{SECOND}/providers/Microsoft.Devices/IotHubs?api-version=2023-06-30",
+        host("a")
+    );
+    answer("arm.hub.list", 200, Some(&link));
+    answer("arm.hub.list", 429, None);
+    assert_eq!(site.apply("").0, 2);
+    answer("arm.hub.list", 200, Some("page-2"));
+    fails("nextLink");
+    answer("arm.hub.list", 200, Some(&link));
+    answer("arm.dps.list", 403, None);
+    fails("Reader role");
+    std::fs::remove_file(site.bed.node.dir().join("az")).unwrap();
+    fails("az login");
+}
+
+#[test]
+fn hub_details_are_read() {
+    let mut hub = hub_in("a", FIRST, "rg(1)");
+    hub["resource"]["ConsumerGroups"] = json!([{ "name": "a" }, { "name": "b" }, { "name": "c" }]);
+    hub["resource"]["routingEndpointsHealth"] = json!([{ "endpointId": "1", "healthStatus": "dead" }]);
+    let site = Site::start(std::slice::from_ref(&hub), &[]);
+    site.runtime.block_on(async {
+        let address = HostName::new(&site.emulator.https_address().to_string()).unwrap();
+        let endpoints =
+            Endpoints::public().all_at(address).trust_pem(site.emulator.ca_pem().as_bytes()).unwrap();
+        let client = Client::new(Transport::new(endpoints.clone()).unwrap(), Arc::new(System::new()));
+        let token = CredentialRef::parse(&format!("file:{}", site.bed.file("token", "reader"))).unwrap();
+        let token =
+            CredentialLoader::new(Cloud::Public, endpoints, Arc::new(System::new())).resource_manager(&token);
+        let arm = resources::Service::new(client, HostName::new(Cloud::Public.arm_host()).unwrap(), token);
+        let id = hub["resource"]["id"].as_str().unwrap();
+        assert!(arm.hub(id).await.unwrap().properties.routing.fallback_route.unwrap().is_enabled);
+        assert_eq!(arm.consumer_groups(id).await.unwrap().len(), 3);
+        assert_eq!(arm.endpoint_health(id).await.unwrap()[0].health_status, "dead");
+        assert_eq!(arm.quota_metrics(id).await.unwrap()[0].max_value, 400_000);
+    });
+    let [one, equal, other] =
+        [r#"{"m":{"a":1,"b":2}}"#, r#"{"m":{"b":2,"a":1},"d":{}}"#, r#"{"m":{"a":2,"b":2}}"#].map(
+            |content| {
+                serde_json::from_str::<hub::Configuration>(&format!(r#"{{"content":{content}}}"#)).unwrap()
+            },
+        );
+    assert!(one == equal && one != other);
+}
