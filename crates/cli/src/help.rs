@@ -6,7 +6,7 @@ use clap::Command;
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Find and change devices", &["lookup", "device", "history", "watch", "import", "export", "undo"]),
     ("Move devices", &["migrate", "evacuate", "balance"]),
-    ("Manage the topology", &["apply", "stamp", "hub", "scope", "route", "capacity", "cost", "suggest"]),
+    ("Manage the topology", &["discover", "apply", "stamp", "hub", "scope", "route", "capacity", "cost", "suggest"]),
     ("Check the cluster and Azure", &["status", "console", "doctor", "reconcile", "report", "drill"]),
     ("Run services", &["server", "gateway", "agent"]),
     ("Administer the cluster", &["cluster", "backup", "restore", "recover", "certs", "access", "whoami"]),
@@ -36,6 +36,7 @@ berth migrate status 17
 berth migrate watch 17 --require-confirmed
 berth evacuate prod-1 --to prod-2 --source-lost --reason outage --dry-run
 berth balance --empty prod-1.azure-devices.net
+berth discover --subscription 00000000-0000-0000-0000-000000000000 --dps-credential managed-identity
 berth apply -f topology.toml --dry-run
 berth capacity --stamp prod-1
 berth status --endpoints berth-1:7400,berth-2:7400 --tls /etc/berth/tls
