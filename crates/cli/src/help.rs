@@ -6,7 +6,10 @@ use clap::Command;
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Find and change devices", &["lookup", "device", "history", "watch", "import", "export", "undo"]),
     ("Move devices", &["migrate", "evacuate", "balance"]),
-    ("Manage the topology", &["discover", "apply", "stamp", "hub", "scope", "route", "capacity", "cost", "suggest"]),
+    (
+        "Manage the topology",
+        &["discover", "apply", "stamp", "hub", "scope", "route", "capacity", "cost", "suggest"],
+    ),
     ("Check the cluster and Azure", &["status", "console", "doctor", "reconcile", "report", "drill"]),
     ("Run services", &["server", "gateway", "agent"]),
     ("Administer the cluster", &["cluster", "backup", "restore", "recover", "certs", "access", "whoami"]),
