@@ -111,7 +111,7 @@ fn invalid_positions_name_the_value_and_the_range() {
             (2, "999999", "does not exist yet"),
             (2, "2999-01-01", "in the future"),
             (1, "2001-01-01", "HISTORY_TRIMMED"),
-            (1, "3 days ago", "before the history"),
+            (1, "3 days ago", "the cluster did not exist yet"),
         ] {
             bed.assert_fails(code, &[&command[..], &[value]].concat(), &[value, problem, "revision "]);
         }

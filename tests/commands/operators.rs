@@ -222,6 +222,19 @@ fn evacuation_rollback_warns_about_cordon() {
 }
 
 #[test]
+fn closed_target_names_the_command_that_opens_it() {
+    let bed = bed_with_devices(1);
+    for (kind, name) in [("hub", "h2.example"), ("stamp", "prod-1")] {
+        value(&bed, &format!("{kind} cordon {name}"));
+        let command = format!("{kind} uncordon {name}");
+        for line in ["migrate plan d0 --to h2.example", "device assign d0 --hub h2.example"] {
+            run(&bed, line).assert_exit(1, &[&format!("run `berth {command}")]);
+        }
+        value(&bed, &command);
+    }
+}
+
+#[test]
 fn tables_explain_empty_and_long_results() {
     let bed = bed_with_devices(5_001);
     run(&bed, "reconcile drift").assert_exit(0, &["No drift"]);

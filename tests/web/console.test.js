@@ -489,6 +489,56 @@ test('an evacuation shows its plan first', async (t) => {
   await audit(page, 'all-migrations');
 });
 
+test('pages show a wait for the operator, a finished rollback, a cordon and the size of a sweep', async (t) => {
+  const small = new Cluster();
+  t.after(() => small.stop());
+  await small.startFleet({ nodes: 1, devices: 3 });
+  await small.berth('reconcile sweep --watch');
+  const home = `http://${small.address(0)}/console/`;
+  const page = await open(t, '', `${home}drift`);
+  assert.match(await page.locator('main').innerText(), /Devices compared\s+3\n/);
+
+  await small.berth(`migrate create --hub ${HUBS.test} --to ${HUBS.prod} --wave 1`);
+  await small.berth('migrate stage 1');
+  await eventually('the migration starts', () => small.json('migrate start 1'));
+  const member = await eventually('a member is instructed', async () => (await small.json('migrate members 1 --phase instructed'))[0]);
+  await page.goto(`${home}migrations/1`);
+  await sees(page, 'Time left');
+  assert.doesNotMatch(await page.locator('main').innerText(), /Waiting for an operator/);
+  await small.berth(`emulator place ${DPS} ${member.device_id} ${HUBS.prod}`);
+  await sees(page, 'Waiting for an operator');
+  assert.doesNotMatch(await page.locator('main').innerText(), /Time left/);
+  await small.berth(`hub cordon ${HUBS.other}`);
+  await page.goto(home);
+  await sees(page, 'Waiting for an operator');
+  await sees(page, `hub ${HUBS.other} is now Cordoned`);
+  assert.equal(await page.locator('.history .badge').count(), 1, 'older entries show no state');
+  await audit(page, 'waiting');
+
+  await small.berth('migrate rollback 1');
+  await small.berth(`emulator place ${DPS} ${member.device_id} ${HUBS.test}`);
+  await page.goto(`${home}migrations/1/`);
+  await waitFor(page.locator('.meter', { hasText: '1 of 1 returned' }));
+});
+
+test('a name leads to its page, in the search and in a path', async (t) => {
+  const page = await open(t, 'vera', base);
+  await find(page, 'PROD-1.');
+  await click(page, HUBS.prod);
+  await sees(page, 'Hub in stamp');
+  const device = "a:b%c#1'";
+  for (const [path, title, status] of [
+    [`hubs/${HUBS.prod}`, HUBS.prod, 200],
+    [`devices/${encodeURIComponent(device)}`, device, 200],
+    ['migrations/', 'Migrations', 200],
+    ['no/such/page', 'Not found', 404],
+  ]) {
+    const response = await page.goto(base + path);
+    assert.deepEqual([await page.locator('h1').textContent(), response?.status(), new URL('.', page.url()).href], [title, status, base]);
+  }
+  await sees(page, 'no/such/page');
+});
+
 test('a page reports the loss of its node or of the quorum, and recovers', async (t) => {
   const page = await open(t, 'vera', `${base}cluster`);
   const observer = await open(t, 'vera', `https://${cluster.address(1)}/console/cluster`);

@@ -95,6 +95,11 @@ impl From<berth_client::Error> for Failure {
                 }
                 // The status code would only repeat the message's prefix.
                 Some(ApiError::Foreign { message, .. }) if error.is_access_denied() => message.clone(),
+                // Migrations store the rejection's text, so only the displayed advice changes.
+                Some(ApiError::Rejected(berth_core::Rejection::Closed { kind, name, .. })) => {
+                    let advice = format!("run `berth {kind} uncordon {}`", berth_text::shell::operand(name));
+                    error.to_string().replace("make it ACTIVE", &advice)
+                }
                 _ => error.to_string(),
             },
         };

@@ -39,6 +39,6 @@ pub(crate) async fn run(
 }
 
 pub(crate) fn client(addresses: &[String]) -> Result<Client, Failure> {
-    let options = Options { deadline: TIMEOUT, ..Options::default() };
+    let options = Options { deadline: TIMEOUT, actor: "operator".to_owned(), ..Options::default() };
     Ok(Client::connect(addresses, options)?)
 }

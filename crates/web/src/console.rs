@@ -125,6 +125,9 @@ pub(crate) async fn serve(request: Request<Body>, rpc: Rpc) -> Response<Content>
         set_header(&mut response, ALLOW, "GET".to_owned());
         return response;
     }
+    if let Some(location) = text::unnest(name) {
+        return redirect(location);
+    }
     if let Some(asset) = assets::serve(name, &parts.headers) {
         return asset;
     }
@@ -171,7 +174,8 @@ async fn render(name: &str, visit: &Visit) -> (Section, Result<View, Problem>) {
         "cluster" => (Section::Cluster, Ok(cluster::show(&visit.overview.status))),
         "action" => (Section::None, Box::pin(action::serve(visit)).await),
         _ => {
-            let detail = format!("the console has no page `{name}`");
+            let path = visit.uri.query().filter(|_| name == "not-found").unwrap_or(name);
+            let detail = format!("the console has no page `{path}`");
             (Section::None, Err(Problem::new(StatusCode::NOT_FOUND, "PATH_UNKNOWN", detail)))
         }
     }

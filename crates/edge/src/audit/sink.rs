@@ -2,9 +2,11 @@
 
 use std::fmt;
 use std::fs::{self, File, Metadata};
-use std::io::{self, Write};
+use std::io::{self, IsTerminal, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+
+use serde_json::Value;
 
 use super::line::TARGET;
 
@@ -16,7 +18,7 @@ pub struct AuditFileError {
 }
 
 pub(super) enum Sink {
-    /// The node's log. Lines bypass the subscriber, which cannot nest JSON or report a failed write.
+    /// The node's log. JSON lines bypass the subscriber, which cannot nest JSON or report a failed write.
     Stderr,
     File {
         path: PathBuf,
@@ -38,6 +40,12 @@ impl Sink {
 
     /// Appends complete lines. Reopens the file first if it was renamed or deleted.
     pub(super) fn write(&mut self, lines: &[u8]) -> io::Result<()> {
+        if matches!(self, Self::Stderr) && io::stderr().is_terminal() {
+            for line in serde_json::Deserializer::from_slice(lines).into_iter::<Value>().flatten() {
+                tracing::info!(target: TARGET, "{}", plain(&line["fields"]));
+            }
+            return Ok(());
+        }
         let Self::File { path, file } = self else { return io::stderr().write_all(lines) };
         let identity = |metadata: &Metadata| (metadata.dev(), metadata.ino());
         let mut before = file.metadata()?;
@@ -61,6 +69,19 @@ impl fmt::Display for Sink {
     }
 }
 
+/// Formats the fields that have a value like those of other log lines.
+fn plain(value: &Value) -> String {
+    let field = |(key, value): (_, &Value)| (!value.is_null()).then(|| format!("{key}={}", plain(value)));
+    match value {
+        Value::Object(map) => format!("({})", Vec::from_iter(map.iter().filter_map(field)).join(" ")),
+        Value::Array(items) => Vec::from_iter(items.iter().map(plain)).join(","),
+        _ => value.to_string(),
+    }
+}
+
 fn open_for_append(path: &Path) -> io::Result<File> {
     File::options().append(true).create(true).mode(0o640).open(path)
 }
+
+#[cfg(test)]
+mod tests;

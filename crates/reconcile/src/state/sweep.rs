@@ -9,8 +9,6 @@ use tokio::sync::{Notify, watch};
 
 /// Maximum number of problems in a report.
 const PROBLEMS_MAX: usize = 32;
-/// Expected reads per suspect, for the time estimate.
-const READS_PER_SUSPECT: u64 = 2;
 
 /// A DPS instance or hub that a sweep lists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -74,7 +72,7 @@ impl SweepPlan {
     }
 }
 
-fn time_for_calls_ms(calls: u64, per_minute: u64) -> u64 {
+pub(crate) fn time_for_calls_ms(calls: u64, per_minute: u64) -> u64 {
     calls.saturating_mul(60_000) / per_minute.max(1)
 }
 
@@ -120,13 +118,18 @@ pub struct SweepReport {
     /// Listings ignored because a sample contradicted them.
     pub distrusted: u64,
     pub problems: Vec<String>,
-    pub(crate) left_ms: u64,
+    /// Estimated time for the remaining pages.
+    pub(crate) listing_ms: u64,
+    /// Estimated time for the waiting suspects.
+    pub(crate) verifying_ms: u64,
+    /// The last time at which no suspect waited, and the number finished since.
+    pub(crate) pace: (u64, u64),
 }
 
 impl SweepReport {
     /// Returns the estimated remaining time of a running sweep.
     pub fn remaining_ms(&self) -> Option<u64> {
-        (self.state == SweepState::Running).then_some(self.left_ms)
+        (self.state == SweepState::Running).then_some(self.listing_ms + self.verifying_ms)
     }
 
     pub fn drift_total(&self) -> u64 {
@@ -148,19 +151,21 @@ impl SweepReport {
     }
 
     pub(crate) fn end(&mut self, state: SweepState, now_ms: u64) {
-        (self.state, self.phase, self.ended_ms, self.left_ms) = (state, SweepPhase::Ended, Some(now_ms), 0);
+        (self.state, self.phase, self.ended_ms) = (state, SweepPhase::Ended, Some(now_ms));
         self.waiting = 0;
     }
 
-    /// Updates the time estimate from each target's remaining pages and pages per minute.
-    pub(crate) fn update_estimate(
-        &mut self,
-        targets: impl Iterator<Item = (u64, u64)>,
-        reads_per_minute: u64,
-    ) {
-        let pages_ms =
-            targets.map(|(pages, per_minute)| time_for_calls_ms(pages, per_minute)).max().unwrap_or(0);
-        self.left_ms = pages_ms + time_for_calls_ms(self.waiting * READS_PER_SUSPECT, reads_per_minute);
+    pub(crate) fn add_suspects(&mut self, count: u64, now_ms: u64) {
+        if self.waiting == 0 {
+            self.pace = (now_ms, 0);
+        }
+        self.waiting += count;
+    }
+
+    /// Estimates from the measured pace, because each kind of suspect uses different quotas.
+    pub(crate) fn finish_suspect(&mut self, now_ms: u64) {
+        (self.waiting, self.pace.1) = (self.waiting.saturating_sub(1), self.pace.1 + 1);
+        self.verifying_ms = now_ms.saturating_sub(self.pace.0).saturating_mul(self.waiting) / self.pace.1;
     }
 }
 
@@ -208,3 +213,6 @@ impl SweepControl {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -11,7 +11,9 @@ use parking_lot::Mutex;
 use super::compare::{Suspect, compare_unlisted};
 use super::names::{HASHES_MAX, ListedNames, hash};
 use crate::reconciler::{Reconciler, feature_level};
-use crate::state::sweep::{SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState, SweepTarget};
+use crate::state::sweep::{
+    SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState, SweepTarget, time_for_calls_ms,
+};
 
 /// Maximum concurrent listings. Each target has its own budget.
 const TARGETS_MAX: usize = 16;
@@ -171,7 +173,7 @@ impl SweepRun {
         if listed.is_empty() {
             return Ok(());
         }
-        self.update_report(|report| report.phase = SweepPhase::Walking);
+        self.update_report(|report| (report.phase, report.walked) = (SweepPhase::Walking, 0));
         let mut listed = self.drop_untrusted(plans, listed, start_revision).await?;
         let mut page = 0;
         loop {
@@ -225,8 +227,8 @@ impl SweepRun {
         if let Some((pages, _)) = expected.get_mut(&target) {
             *pages = pages.saturating_sub(1);
         }
-        let reads = expected.values().map(|(_, per_minute)| *per_minute).min().unwrap_or(1);
-        self.update_report(|report| report.update_estimate(expected.values().copied(), reads));
+        let longest = expected.values().map(|(pages, rate)| time_for_calls_ms(*pages, *rate)).max();
+        self.update_report(|report| report.listing_ms = longest.unwrap_or(0));
     }
 
     /// Returns true the first time that this sweep encounters the device.

@@ -22,10 +22,11 @@ const CONCURRENCY_MAX: usize = 8;
 
 impl SweepRun {
     pub(super) async fn verify_suspects(&self, suspects: Vec<Suspect>) -> Result<(), SweepError> {
-        self.update_report(|report| report.waiting += suspects.len() as u64);
+        let clock = &self.reconciler.clock;
+        self.update_report(|report| report.add_suspects(suspects.len() as u64, clock.now_ms()));
         let verifications = stream::iter(suspects).map(|suspect| async move {
             let result = self.verify_suspect(suspect).await;
-            self.update_report(|report| report.waiting = report.waiting.saturating_sub(1));
+            self.update_report(|report| report.finish_suspect(clock.now_ms()));
             match result {
                 Err(SweepError::Aborted) => Err(SweepError::Aborted),
                 Err(SweepError::Skipped(problem)) => {

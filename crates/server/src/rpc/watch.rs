@@ -175,6 +175,10 @@ fn position_error(position: &str, error: HistoryError) -> ApiError {
                 "the history needs feature level 5; retry ten minutes after the last node is upgraded";
             return ApiError::with_reason(Code::FailedPrecondition, ErrorReason::FeatureLevelTooLow, message);
         }
+        HistoryError::Trimmed(oldest) if oldest.revision == 0 => format!(
+            "{position} is before the history, because the cluster did not exist yet; start at {} or later",
+            describe(&oldest)
+        ),
         HistoryError::Trimmed(oldest) => format!(
             "{position} is before the history, whose oldest position is {}; start there or later",
             describe(&oldest)

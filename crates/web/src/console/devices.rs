@@ -113,6 +113,7 @@ pub(super) async fn list(visit: &Visit) -> Result<View, Problem> {
     let (found, places) = (read(visit, &query).await, queries::capacity(&visit.rpc, "").await?);
     let content = html! {
         (heading(None, "Devices", html! {}, html! {}))
+        (super::fleet::named(&places, &query.search.to_lowercase()))
         section.card {
             form.inline action="devices" {
                 (widgets::field("search", "Part of an ID", &query.search, ""))
@@ -173,7 +174,7 @@ fn results(visit: &Visit, query: &Query, found: &Found) -> Markup {
         } @else if !is_whole {
             (empty("No match in this part of the directory", html! {}))
         } @else if is_search {
-            (empty("No match", html! { p { "Berth searched the device IDs and registration IDs, ignoring case. It did not query Azure." } }))
+            (empty("No device matches", html! { p { "Berth searched the device IDs and registration IDs, ignoring case. It did not query Azure." } }))
         } @else {
             (empty("No devices", html! { p { "Change the filter, or load devices with " code { "berth import" } "." } }))
         }

@@ -22,7 +22,7 @@ use crate::queries;
 
 /// Usage in percent of the hard limit at which a bar becomes a warning.
 const NEARLY_FULL_PERCENT: u64 = 90;
-/// Maximum number of conditions and of migrations on the overview.
+/// Maximum number of conditions and of migrations on the overview, and of places in a search.
 const HIGHLIGHTS_MAX: usize = 3;
 const COLUMNS: [&str; 6] = ["Name", "State", "Usage", "#Devices", "#Reserved", "#Limit"];
 
@@ -46,7 +46,7 @@ pub(super) async fn overview(visit: &Visit) -> Result<View, Problem> {
     let revision = places.header.as_ref().map_or(0, |header| header.revision);
     let changes = match timeline::is_shown(visit, revision) {
         true => timeline::unchanged(),
-        false => Box::pin(recent::card(visit, revision)).await,
+        false => Box::pin(recent::card(visit, revision, &places)).await,
     };
     let (tone, health) = cluster::health(status);
     let reachable = status.nodes.iter().filter(|node| !node.unreachable).count();
@@ -108,6 +108,16 @@ fn places_table(visit: &Visit, places: &v1::GetCapacityResponse, query: &Query) 
             (widgets::next_page(visit, &next))
         }
     }
+}
+
+/// Lists the first stamps and hubs whose name contains `part`, if there are any.
+pub(super) fn named(places: &v1::GetCapacityResponse, part: &str) -> Markup {
+    let found = places.stamps.iter().chain(&places.hubs).filter(|place| place.name.contains(part));
+    let rows = Vec::from_iter(found.take(HIGHLIGHTS_MAX).map(|place| Row { class: None, ..row(place) }));
+    html! { @if !part.is_empty() && !rows.is_empty() { section.card {
+        div.toolbar { h2 { "Matching stamps and hubs" } a href=(link("./", &[("filter", part)])) { "Show all matches" } }
+        (table("Capacity", &COLUMNS, rows))
+    } } }
 }
 
 fn row(usage: &v1::Usage) -> Row {

@@ -120,8 +120,8 @@ fn top_bar(Frame { overview, session, .. }: Frame) -> Markup {
         header.top {
             @if overview.is_some() {
                 form role="search" action="device" {
-                    input type="search" name="id" aria-label="Device ID or registration ID" required
-                        placeholder="Device ID, or part of one" autocomplete="off" spellcheck="false";
+                    input type="search" name="id" aria-label="Device ID or registration ID, hub or stamp" required
+                        placeholder="Device, hub or stamp" autocomplete="off" spellcheck="false";
                     button { "Find" }
                 }
             }

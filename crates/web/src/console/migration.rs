@@ -1,7 +1,7 @@
 //! The page of one migration.
 
 use berth_json::migration::{Place, format_traffic_step, is_cut_over, number, selector};
-use berth_json::next_steps::{pending_members, unsettled_members};
+use berth_json::next_steps::{is_progressing, pending_members, unsettled_members};
 use berth_json::progress::{Progress, Returns, caveats};
 use berth_json::{format, names, parse};
 use berth_proto::v1;
@@ -34,6 +34,16 @@ pub(super) fn title(migration: &v1::Migration) -> String {
     match migration.display_name.as_str() {
         "" => format!("Migration {}", number(&migration.name)),
         name => format!("#{} {name}", number(&migration.name)),
+    }
+}
+
+/// Returns true if only an operator can advance the migration.
+pub(super) fn is_waiting(migration: &v1::Migration) -> bool {
+    match migration.phase() {
+        _ if is_progressing(migration) => false,
+        Phase::Moving => migration.next_steps.contains(&v1::MigrationVerb::Release.into()),
+        Phase::Settling => migration.spec.as_ref().is_some_and(|spec| !spec.automatic),
+        phase => matches!(phase, Phase::Planned | Phase::Staging | Phase::Staged | Phase::Paused),
     }
 }
 
@@ -88,10 +98,10 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
             (stat("Lookups switched", count(progress.switched), member_list("All", "to the target")))
             @if outcomes.stragglers > 0 {
                 (stat("Stragglers", count(outcomes.stragglers), member_list("Stragglers", "left behind")))
-            } @else {
+            } @else if pending_members(&migration) > 0 {
                 (stat("Pending", count(pending_members(&migration)), member_list("Pending", "see why")))
             }
-            (pace(&migration))
+            @if matches!(migration.phase(), Phase::Moving | Phase::Settling) && !is_waiting(&migration) { (pace(&migration)) }
         }
         (card("Waves", waves(&migration)))
         div.columns {
@@ -111,9 +121,8 @@ fn pace(migration: &v1::Migration) -> Markup {
         .and_then(|change| change.time);
     let (seconds, done) = (started.map_or(0, text::seconds_since), Progress::of(migration).confirmed);
     let pending = unsettled_members(migration);
-    let is_running = matches!(migration.phase(), Phase::Moving | Phase::Settling);
-    if !is_running || seconds < PACE_SECONDS_MIN || done == 0 || pending == 0 {
-        return stat("Time left", "–", if is_running { "no estimate" } else { "not moving" });
+    if seconds < PACE_SECONDS_MIN || done == 0 || pending == 0 {
+        return stat("Time left", "–", "no estimate");
     }
     let left = text::duration(pending.saturating_mul(seconds) / done);
     stat("Time left", left, format!("at {} a minute so far", count(done * 60 / seconds)))
@@ -134,11 +143,15 @@ fn waves(migration: &v1::Migration) -> Markup {
         let (progress, members) = (Progress::of_wave(migration, wave), wave.members.unwrap_or_default());
         let (tone, state) =
             if wave.released { (Tone::Busy, "Released") } else { (Tone::Neutral, "Not released") };
-        let bar = bar(migration, progress, std::slice::from_ref(wave));
+        // Returns are counted for the whole migration, so a wave's are known only once all are back.
+        let (bar, done, place) = match wave.released && migration.not_returned == Some(0) {
+            true => (widgets::bar(Tone::Good, 1, 0, 1), progress.members, " returned"),
+            false => (bar(migration, progress, std::slice::from_ref(wave)), progress.confirmed, " moved"),
+        };
         row(&[
             &format!("Wave {index}"),
             &widgets::badge(tone, state),
-            &html! { div.meter { (bar) (count(progress.confirmed)) " of " (count(progress.members)) } },
+            &html! { div.meter { (bar) (count(done)) " of " (count(progress.members)) (place) } },
             &count(progress.switched),
             &count(members.staged),
             &count(members.instructed),

@@ -8,7 +8,7 @@ use maud::{Markup, html};
 use v1::watch_request::Start;
 
 use super::text::{count, counted, seconds_between, sentence_case};
-use super::widgets::object;
+use super::widgets::{object, state_badge};
 use super::{Visit, timeline};
 
 /// The number of revisions that are read. It bounds the work of a page view.
@@ -92,7 +92,8 @@ fn add(entries: &mut Vec<Entry>, mut message: v1::WatchResponse) {
     entries.push(entry);
 }
 
-pub(super) async fn card(visit: &Visit, revision: u64) -> Markup {
+pub(super) async fn card(visit: &Visit, revision: u64, places: &v1::GetCapacityResponse) -> Markup {
+    let mut places = Vec::from_iter(places.stamps.iter().chain(&places.hubs));
     let start = Some(Start::Last(REVISIONS_MAX));
     let request = v1::WatchRequest { start, summarize: true, ..Default::default() };
     let mut entries = Vec::new();
@@ -102,13 +103,14 @@ pub(super) async fn card(visit: &Visit, revision: u64) -> Markup {
         Err(line) => timeline::note(line),
         Ok(_) if entries.is_empty() => timeline::note(html! { "The history holds no changes yet." }),
         Ok(_) => html! { ol.history { @for entry in entries.iter().rev().take(ENTRIES_MAX) {
-            (timeline::entry(describe(entry), &entry.change, entry.revisions))
+            (timeline::entry(describe(entry, &mut places), &entry.change, entry.revisions))
         } } },
     };
     timeline::versioned(version, super::widgets::card("Recent changes", content))
 }
 
-fn describe(entry: &Entry) -> Markup {
+/// The history records no states, so the newest entry of a stamp or hub takes its current state out of `places`.
+fn describe(entry: &Entry, places: &mut Vec<&v1::Usage>) -> Markup {
     html! {
         @for wave in &entry.waves { p {
             strong {
@@ -125,6 +127,9 @@ fn describe(entry: &Entry) -> Markup {
             @for (index, event) in entry.objects.iter().enumerate() {
                 @if index > 0 { ", " }
                 (names::object(event.kind).to_lowercase()) " " (event.name) @if event.deleted { " (deleted)" }
+                @for place in places.extract_if(.., |place| place.kind == event.kind && place.name == event.name) {
+                    @if entry.object_count == 1 || place.state() != v1::AcceptState::Active { " is now " (state_badge(place.state())) }
+                }
             }
             @if entry.object_count > NAMES_MAX { " and " (count((entry.object_count - NAMES_MAX) as u64)) " more" }
         } }
@@ -169,7 +174,7 @@ mod tests {
             add(&mut entries, message);
         }
         let text = |html: String| html.split(['<', '>']).step_by(2).collect();
-        entries.iter().map(|entry| text(describe(entry).into_string())).collect()
+        entries.iter().map(|entry| text(describe(entry, &mut Vec::new()).into_string())).collect()
     }
 
     #[test]

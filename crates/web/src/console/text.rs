@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::time::SystemTime;
 
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use prost_types::Timestamp;
 
 pub(super) const QUERY_VALUE: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
@@ -14,6 +14,18 @@ pub(super) fn link(page: &str, query: &[(&str, &str)]) -> String {
     let pairs: Vec<_> =
         pairs.map(|(key, value)| format!("{key}={}", utf8_percent_encode(value, QUERY_VALUE))).collect();
     if pairs.is_empty() { page.to_owned() } else { format!("{page}?{}", pairs.join("&")) }
+}
+
+/// Returns the page for a nested path, such as the resource name `migrations/5`. Relative links fail at such a path.
+pub(super) fn unnest(path: &str) -> Option<String> {
+    let (first, rest) = path.split_once('/')?;
+    let id = percent_decode_str(rest.trim_end_matches('/')).decode_utf8_lossy();
+    let page = match first.trim_end_matches('s') {
+        _ if id.is_empty() => first.to_owned(),
+        page @ ("migration" | "device" | "hub" | "stamp") => link(page, &[("id", &id)]),
+        _ => format!("not-found?{path}"),
+    };
+    Some("../".repeat(path.matches('/').count()) + &page)
 }
 
 /// Adds thousands separators.

@@ -57,7 +57,8 @@ pub(super) fn phase_badge(migration: &v1::Migration) -> Markup {
         Paused | RollingBack | Cancelling => Tone::Warning,
         Unspecified | Planned | Staged | RolledBack | Cancelled => Tone::Neutral,
     };
-    badge(tone, &words(names::migration_phase(phase.into())))
+    let phase = badge(tone, &words(names::migration_phase(phase.into())));
+    html! { (phase) @if super::migration::is_waiting(migration) { " " (badge(Tone::Warning, "Waiting for an operator")) } }
 }
 
 /// The top of a page. `parent` is the label and link of the page above it.

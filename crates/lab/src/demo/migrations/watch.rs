@@ -96,5 +96,5 @@ async fn read_history(cluster: &Client, id: &str) -> Result<BTreeMap<u64, String
 }
 
 fn format_row([revision, from, to, actor, reason]: [&str; 5]) -> String {
-    format!("    {revision:8}  {from:15}  {to:15}  {actor:9}  {reason}").trim_end().to_owned()
+    format!("    {revision:8}  {from:15}  {to:15}  {actor:10}  {reason}").trim_end().to_owned()
 }
