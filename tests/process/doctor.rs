@@ -1,5 +1,7 @@
 //! `berth doctor` against the Azure emulator.
 
+mod target;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::sync::Arc;
@@ -17,14 +19,20 @@ const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 const WRONG_KEY: &str = "d3Jvbmcta2V5LXdyb25nLWtleS13cm9uZy1rZXk=";
 const TOKEN: &str = "example-access-token";
 /// The only operations that may reach Azure. The deletion names a record that does not exist.
-const READS: [&str; 9] = [
+const READS: [&str; 15] = [
     "arm.dps.list",
+    "arm.hub.get",
+    "arm.hub.groups",
+    "arm.hub.health",
+    "arm.hub.list",
+    "arm.hub.quota",
     "arm.subscription.list",
     "dps.enrollment.attestation",
     "dps.enrollment.query",
     "dps.group.query",
     "dps.registration.delete",
     "dps.registration.get",
+    "hub.configuration.list",
     "hub.identity.get",
     "hub.twin.get",
 ];
@@ -46,6 +54,10 @@ struct Subscription {
 
 impl Subscription {
     async fn start(names: &[impl AsRef<str>], clock: impl Clock) -> Self {
+        Self::start_with(names, clock, |_| ()).await
+    }
+
+    async fn start_with(names: &[impl AsRef<str>], clock: impl Clock, configure: fn(&mut Config)) -> Self {
         let hubs: Vec<_> = names.iter().map(|name| hub(name.as_ref())).collect();
         let policies = |right| {
             format!(
@@ -62,7 +74,8 @@ impl Subscription {
             text += &format!("[[dps]]\nid_scope = '0ne0000000{no}'\nhost = '{}'\n", dps(no));
             text += &format!("hubs = [{{ host = '{link}' }}]\n{}", policies("EnrollmentRead"));
         }
-        let config = Config::from_toml(&text).unwrap();
+        let mut config = Config::from_toml(&text).unwrap();
+        configure(&mut config);
         let emulator = Emulator::start(config, Arc::new(clock), Arc::new(SystemRandomness)).await.unwrap();
         let azure = Self { emulator, dir: TempDir::new().unwrap(), hubs };
         fs::write(azure.path("ca"), azure.emulator.ca_pem()).unwrap();
@@ -128,10 +141,14 @@ impl Subscription {
     }
 }
 
-/// Runs a command at the first node. Fails if its output or a log contains a secret.
 fn berth(cluster: &Cluster, args: &str) -> (i32, String) {
+    berth_at(cluster, 0, args)
+}
+
+/// Runs a command at one node. Fails if its output or a log contains a secret.
+fn berth_at(cluster: &Cluster, node: usize, args: &str) -> (i32, String) {
     let mut command = std::process::Command::new(binary());
-    command.args(["--timeout", "60s", "--endpoints", &cluster.endpoints()[0].to_string()]);
+    command.args(["--timeout", "60s", "--endpoints", &cluster.endpoints()[node].to_string()]);
     let output = command.args(args.split(' ')).output().unwrap();
     let [out, err] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
     eprint!("{err}");

@@ -29,6 +29,7 @@ goldens! {
         header: None,
         plan: Some(v1::MigrationPlan {
             unreachable: None,
+target_checks: Vec::new(),
             population: 300,
             members: 2,
             conflicts: vec![v1::PlanConflict {

@@ -7,7 +7,7 @@ use berth_client::v1::{Check, CheckStatus};
 use berth_client::{Client, v1};
 use berth_proto::convert::duration_message;
 use clap::Args;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, EXIT_UNAVAILABLE, Failure};
 use crate::options::GlobalArgs;
@@ -57,7 +57,7 @@ pub async fn run(common: &GlobalArgs, args: DoctorArgs, screen: &mut Screen) -> 
             count(CheckStatus::Ok)
         ))?;
     } else {
-        let checks: Vec<_> = checks.iter().map(check_json).collect();
+        let checks: Vec<_> = checks.iter().map(berth_json::plan::Check::new).collect();
         screen.print_object(&json!({ "ok": problems + unfinished == 0, "checks": checks }))?;
     }
     Ok(match (problems, unfinished) {
@@ -147,16 +147,4 @@ fn print_checks(checks: &[Check], similar_max: usize, screen: &mut Screen) -> io
 
 fn status_name(check: &Check) -> &'static str {
     check.status().as_str_name().trim_start_matches("CHECK_STATUS_")
-}
-
-fn check_json(check: &Check) -> Value {
-    json!({
-        "status": status_name(check),
-        "kind": check.kind,
-        "subject": check.subject,
-        "nodes": check.nodes,
-        "message": check.message,
-        "detail": check.detail,
-        "fix": check.fix,
-    })
 }

@@ -16,6 +16,7 @@ mod rollback;
 mod run;
 mod spec;
 mod stage;
+mod target;
 mod traffic;
 mod waiting;
 mod warnings;

@@ -14,8 +14,11 @@ use crate::names::Name;
 /// Maximum number of enrollments that a plan samples.
 pub const ENROLLMENTS_MAX: u32 = 50;
 
+/// Marks the note that the cluster has no credential for the target check.
+pub const UNCHECKED_NOTE: &str = "[NOT_CONFIGURED]";
 /// Identify the warnings that only state an assumption of the plan, or something that Berth corrects itself.
-const NOTES: [&str; 4] = [
+const NOTES: [&str; 5] = [
+    UNCHECKED_NOTE,
     "the plan detects ",
     "the estimate counts ",
     "the estimate does not include ",
@@ -61,6 +64,8 @@ documents! {
         without_cost: Option<Vec<String>> = (!plan.costs.is_empty()).then(|| unpriced_stamps(plan, context.capacity)),
         traffic: Vec<PlannedTraffic> = each(&plan.traffic, PlannedTraffic::new),
         warnings: Vec<String> = plan.warnings.clone(),
+        /// Whether the target can serve the devices. `warnings` repeats the results that are not OK.
+        target_checks: Vec<Check> = each(&plan.target_checks, Check::new),
         /// Problems that prevent the migration.
         obstacles: Vec<String> = each(&plan.obstacles, |error| ApiError::from(error.clone()).to_string()),
         /// Pass it when creating the migration, to detect a stale plan.
@@ -103,6 +108,17 @@ documents! {
         hubs_read: u32 = sample.hubs_read,
         /// Estimated number of queued messages that would be lost.
         messages: Option<u64> = (sample.hubs_read > 0).then_some(sample.messages),
+    }
+
+    /// A result of a target check or of the doctor.
+    Check(check: &v1::Check) {
+        status: Name<v1::CheckStatus> = Name::new(check.status),
+        kind: String = check.kind.clone(),
+        subject: String = check.subject.clone(),
+        nodes: Vec<String> = check.nodes.clone(),
+        message: String = check.message.clone(),
+        detail: String = check.detail.clone(),
+        fix: String = check.fix.clone(),
     }
 
     HubPair(pair: &v1::PlannedPair) {

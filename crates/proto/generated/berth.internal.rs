@@ -1560,7 +1560,7 @@ pub struct FetchSnapshotRequest {}
 /// Request for `Forward`.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ForwardRequest {
-    #[prost(oneof = "forward_request::Call", tags = "1, 2, 3, 5, 6, 7, 12, 30")]
+    #[prost(oneof = "forward_request::Call", tags = "1, 2, 3, 5, 6, 7, 12, 13, 30")]
     pub call: ::core::option::Option<forward_request::Call>,
 }
 /// Nested message and enum types in `ForwardRequest`.
@@ -1588,6 +1588,9 @@ pub mod forward_request {
         /// Tests the receiver's access to Azure. The leader sends this call to the other nodes.
         #[prost(message, tag = "12")]
         Probe(super::ProbeRequest),
+        /// Checks the targets of a plan.
+        #[prost(message, tag = "13")]
+        CheckTargets(super::CheckTargets),
         /// Tells the receiver which back-offs to observe if it becomes the leader. The response is empty.
         #[prost(message, tag = "30")]
         BackOffs(super::BackOffs),
@@ -1672,7 +1675,7 @@ pub struct ForwardResponse {
     /// Set if the leader currently cannot verify any report for the scope.
     #[prost(message, optional, tag = "6")]
     pub no_leave: ::core::option::Option<NoLeave>,
-    #[prost(oneof = "forward_response::Answer", tags = "1, 2, 5, 7, 8, 12")]
+    #[prost(oneof = "forward_response::Answer", tags = "1, 2, 5, 7, 8, 12, 13")]
     pub answer: ::core::option::Option<forward_response::Answer>,
 }
 /// Nested message and enum types in `ForwardResponse`.
@@ -1697,7 +1700,20 @@ pub mod forward_response {
         /// Result of a probe.
         #[prost(message, tag = "12")]
         Probe(super::ProbeResult),
+        /// Results of a target check.
+        #[prost(message, tag = "13")]
+        TargetsChecked(super::super::v1::DiagnoseResponse),
     }
+}
+/// Checks that the targets of a plan can serve its devices.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CheckTargets {
+    /// The moves. A target whose sources are not known has an empty `from`.
+    #[prost(message, repeated, tag = "1")]
+    pub pairs: ::prost::alloc::vec::Vec<super::v1::PlannedPair>,
+    /// Shortens the time limit.
+    #[prost(bool, tag = "2")]
+    pub is_evacuation: bool,
 }
 /// Samples enrollments for a migration plan.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -9020,6 +9020,10 @@ pub struct MigrationPlan {
     /// Devices that cannot be called after a cut-over. Unset for a handover, and if `PlanMigrationStart.migration` is set.
     #[prost(message, optional, tag = "14")]
     pub unreachable: ::core::option::Option<PlannedUnreachable>,
+    /// Whether the target hubs can serve the devices, most severe result first. `warnings` repeats those that are not OK.
+    /// Empty if there is no target hub, if `PlanMigrationStart.migration` is set, or if the server predates the check.
+    #[prost(message, repeated, tag = "15")]
+    pub target_checks: ::prost::alloc::vec::Vec<Check>,
 }
 /// The time between a cut-over, when lookups return the target, and each device's registration there.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -11309,6 +11313,9 @@ pub struct BalancePlan {
     /// Remarks that explain the plan.
     #[prost(string, repeated, tag = "10")]
     pub notes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// See `MigrationPlan.target_checks`. Only `PlanBalance` sets it, and only if there are moves.
+    #[prost(message, repeated, tag = "11")]
+    pub target_checks: ::prost::alloc::vec::Vec<Check>,
 }
 /// A number of devices that move from one hub to another.
 #[derive(Clone, PartialEq, ::prost::Message)]

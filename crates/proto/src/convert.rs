@@ -9,6 +9,7 @@ mod migration;
 mod packed;
 mod provenance;
 mod routing;
+mod target_check;
 mod topology;
 
 use std::fmt::Display;
@@ -34,6 +35,7 @@ pub use migration::{
 pub use packed::{PackedIds, PackedIdsError, pack_ids};
 pub use provenance::{attach_provenance, take_provenance};
 pub use routing::{desired_edit_with_routing, routing_messages};
+pub use target_check::{target_not_checked, target_warning};
 pub use topology::{
     ExpectedPatch, change_message, cost_message, desired_edit, hub_message, hub_update, new_hub, new_route,
     new_scope, new_stamp, route_message, route_update, scope_message, scope_update, stamp_message,

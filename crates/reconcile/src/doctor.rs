@@ -5,11 +5,15 @@
 
 mod check;
 mod explain;
+mod findings;
 mod links;
 mod probe;
 mod secrets;
+mod survey;
+mod target;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use berth_azure::EndpointError;
@@ -18,9 +22,9 @@ use berth_core::{Hub, HubName, PlaceState, Scope, ScopeName, Topology};
 use berth_proto::error::ApiError;
 use berth_proto::internal::probe_request::Target;
 use berth_proto::internal::{self as peer, ProbeRequest, ProbeResult};
-use berth_proto::v1::Check;
-use futures_util::future::BoxFuture;
-use futures_util::future::join_all;
+use berth_proto::v1::{Check, CheckStatus};
+use futures_util::future::{BoxFuture, join_all};
+use futures_util::{StreamExt, stream};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
@@ -32,6 +36,7 @@ use crate::{AzureConfig, LiveHubCredentials};
 use check::Subject;
 use links::ScopeLinks;
 use probe::{DPS_CALLS, MISSING_CREDENTIAL, Prober, single};
+use survey::{Survey, SurveyCache};
 
 /// Maximum services that are probed at once. 200 hubs that never respond take four rounds of 11 s.
 const CONCURRENCY_MAX: usize = 64;
@@ -46,12 +51,14 @@ pub struct Doctor {
     reconciler: Reconciler,
     prober: Prober,
     running: Mutex<()>,
+    surveys: parking_lot::Mutex<Option<Arc<SurveyCache>>>,
 }
 
 /// One run on the leader.
 struct Diagnosis<'a> {
     doctor: &'a Doctor,
     topology: &'a Topology,
+    survey: Result<Survey<'a>, String>,
     term: u64,
     deadline: Instant,
     nodes: Vec<MemberStatus>,
@@ -65,7 +72,8 @@ impl Doctor {
         config: &AzureConfig,
         hubs: LiveHubCredentials,
     ) -> Result<Self, EndpointError> {
-        Ok(Self { reconciler, prober: Prober::new(config, hubs)?, running: Mutex::default() })
+        let (running, surveys) = Default::default();
+        Ok(Self { reconciler, prober: Prober::new(config, hubs)?, running, surveys })
     }
 
     /// Runs all checks on all nodes. Fails on a follower.
@@ -80,9 +88,12 @@ impl Doctor {
                 return Ok(vec![check]);
             };
             let snapshot = directory.barrier().await?.snapshot;
+            // Cached IDs or tokens could hide a change.
+            self.surveys.lock().take();
             let mut diagnosis = Diagnosis {
                 doctor: self,
                 topology: snapshot.topology(),
+                survey: Survey::new(self, term, deadline),
                 term,
                 deadline,
                 nodes: Vec::new(),
@@ -90,8 +101,12 @@ impl Doctor {
                 starting: Mutex::default(),
             };
             let nodes = diagnosis.check_nodes().await;
-            let (scopes, hubs) = tokio::join!(diagnosis.check_scopes(), diagnosis.check_hubs());
-            Ok(check::merge([secrets::check(snapshot.topology()), nodes, scopes, hubs].concat()))
+            let (scopes, hubs, settings) = tokio::join!(
+                diagnosis.check_scopes(),
+                diagnosis.check_hubs(),
+                diagnosis.check_hub_settings()
+            );
+            Ok(check::merge([secrets::check(snapshot.topology()), nodes, scopes, hubs, settings].concat()))
         })
     }
 
@@ -150,19 +165,18 @@ impl Diagnosis<'_> {
         // The results of a probe quote the host and the reference.
         let scopes = self.topology.scopes().filter(|scope| scope.redacted() == **scope);
         let (scopes, hostless): (Vec<_>, Vec<_>) = scopes.partition(|scope| has_dps(scope));
-        let mut instances = Vec::new();
-        let search =
-            timeout_at(self.deadline, links::find_instances(&self.doctor.prober, &scopes, &mut instances));
-        let (search, results) =
-            tokio::join!(search, join_all(scopes.iter().map(|scope| self.probe_scope(scope))));
+        let (instances, results) = tokio::join!(
+            join_all(scopes.iter().map(|scope| async { self.survey.as_ref()?.instances(scope).await })),
+            join_all(scopes.iter().map(|scope| self.probe_scope(scope)))
+        );
         let mut checks = Vec::new();
-        for (scope, result) in scopes.iter().zip(results) {
+        for ((scope, result), instances) in scopes.iter().zip(results).zip(instances) {
             let (links, sample) = (ScopeLinks::new(self.topology, scope), &result.enrollment_hubs);
-            checks.extend(links.compare(&instances).unwrap_or_else(|| match &search {
-                Ok(Ok(())) => links.compare_sample(sample, "azure.arm_credential sees no such DPS instance"),
-                Ok(Err(error)) => links.compare_sample(sample, &error.to_string()),
-                Err(_) => vec![Subject::new("scope", &scope.name).timed_out()],
-            }));
+            let unlisted = || "Resource Manager does not list it".to_owned();
+            checks.extend(match instances.and_then(|all| links.compare(&all).ok_or_else(unlisted)) {
+                Err(cause) if cause == survey::LATE => vec![Subject::new("scope", &scope.name).timed_out()],
+                compared => compared.unwrap_or_else(|cause| links.compare_sample(sample, &cause)),
+            });
             checks.extend(result.checks);
         }
         checks.extend(hostless.into_iter().map(|scope| {
@@ -191,6 +205,22 @@ impl Diagnosis<'_> {
             "to use Azure, run `berth scope create ID_SCOPE --service-host HOST --credential-ref file:PATH` and set \
              [azure.hub_credentials]",
         )]
+    }
+
+    async fn check_hub_settings(&self) -> Vec<Check> {
+        let Ok(survey) = &self.survey else { return Vec::new() };
+        let hubs = self.topology.hubs().filter(|hub| hub.state != PlaceState::Offline);
+        let checks = Vec::from_iter(hubs.map(|hub| async move {
+            let (facts, mut checks) = Box::pin(survey.hub(hub, false)).await;
+            // The Reader role is optional, so a failed read does not change the exit code.
+            checks.iter_mut().for_each(|check| check.set_status(CheckStatus::Unverified));
+            let findings =
+                facts.iter().flat_map(|facts| [facts.check_delivery(), facts.compare_topology(hub)]);
+            checks.extend(findings.flatten());
+            checks
+        }));
+        // A short queue leaves room for the reads of plans.
+        stream::iter(checks).buffer_unordered(4).concat().await
     }
 
     async fn probe_scope(&self, scope: &Scope) -> ProbeResult {

@@ -23,7 +23,7 @@
 //! | `former` | Checks the enrollments of devices that have left a migration |
 //! | `unreachable` | Counts and checks the devices that are not at their mapped hub |
 //! | `sweep` | Compares all devices |
-//! | `doctor` | Tests the credentials of all nodes, within the leader's budgets |
+//! | `doctor` | Tests the credentials of all nodes, within the leader's budgets. Checks the targets of a plan. |
 //! | `hold` | Ends the Azure hold after a restore |
 //! | `clock` | Resets the log's clock after a jump |
 //! | [`hook`] | Tells DPS the hub of a registering device |

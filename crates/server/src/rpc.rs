@@ -29,6 +29,7 @@ mod routes;
 mod routing;
 mod scan;
 mod sweep;
+mod target_check;
 mod topology;
 mod unary;
 mod walk;
@@ -154,6 +155,10 @@ impl Api {
             }
             Some(peer::forward_request::Call::ReadHindrances(request)) => {
                 peer::forward_response::Answer::HindrancesRead(self.read_block_reasons(&request)?)
+            }
+            Some(peer::forward_request::Call::CheckTargets(request)) => {
+                let checks = self.doctor.check_targets(request).await;
+                peer::forward_response::Answer::TargetsChecked(berth_proto::v1::DiagnoseResponse { checks })
             }
             Some(peer::forward_request::Call::Probe(request)) => {
                 peer::forward_response::Answer::Probe(self.doctor.probe(request).await?)

@@ -150,8 +150,8 @@ impl Azure {
                 Ok(hub)
             }
             _ => Err(Failure::refused(format!(
-                "the device's registration ended as `{}` (code {}); check that the hubs are up and that DPS can \
-                 access them",
+                "the device's registration ended as `{}` (code {}); check that the hubs are up, that DPS can \
+                 access them, and that no link has applyAllocationPolicy set to false",
                 operation.status,
                 // DPS's message is omitted, because the client does not redact it.
                 state.and_then(|state| state.error_code).unwrap_or_default()

@@ -108,7 +108,7 @@ pub(super) const EXISTING_KEYS: Assumption = Assumption {
 pub(super) const CONFIGURATION_RIGHT: Assumption = Assumption {
     name: "configuration-right",
     text: "The hub credential may list configurations.",
-    consequence: "With this credential, --disconnect holds every IoT Edge device.",
+    consequence: "With this credential, --disconnect holds every IoT Edge device, and plans cannot compare configurations.",
 };
 
 const CHECKED: [Assumption; 19] = [
@@ -134,7 +134,7 @@ const CHECKED: [Assumption; 19] = [
 ];
 
 /// The name and text of each assumption that no drill checks, and the reason.
-const UNCHECKED: [[&str; 3]; 7] = [
+const UNCHECKED: [[&str; 3]; 9] = [
     [
         "hub-down",
         "Without a registration record, a device can register while its old hub is down.",
@@ -170,6 +170,8 @@ const UNCHECKED: [[&str; 3]; 7] = [
         "An import job generates omitted keys, and X.509 devices can use their copies.",
         "the drill starts no job",
     ],
+    ["hub-resource", "Reader may read a hub's settings and TotalMessages quota.", "the doctor checks this"],
+    ["fallback", "A hub without a fallbackRoute drops unrouted messages.", "the drill reads no telemetry"],
 ];
 
 enum Finding {

@@ -15,12 +15,12 @@ use serde_json::{Value, json};
 use super::evacuate::resolve_place;
 use super::plan::text::{format_cost, format_millis};
 use super::ramp::RampArgs;
-use super::render;
+use super::{render, target, warnings};
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, EXIT_UNAVAILABLE, Failure};
 use crate::options::GlobalArgs;
 use crate::screen::{Format, Screen};
 use crate::table::{Column, cell};
-use crate::{parse, present};
+use crate::{parse, present, prompt};
 
 /// Staging millions of devices outlasts the usual timeout. This is the server's maximum for the call.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -68,6 +68,12 @@ pub struct BalanceArgs {
     /// Reason to record with the migrations [default: each move's reason]
     #[arg(long, requires = "create")]
     reason: Option<String>,
+    /// Fail if a target hub drops telemetry, or if the target check cannot finish
+    #[arg(long, requires = "create")]
+    require_target: bool,
+    /// Do not ask for confirmation on a terminal
+    #[arg(long, short, requires = "create")]
+    yes: bool,
     /// Show all hubs and moves, and the reason for each move
     #[arg(long, short)]
     verbose: bool,
@@ -95,18 +101,23 @@ pub async fn run(common: &GlobalArgs, args: BalanceArgs, screen: &mut Screen) ->
         labels: args.labels.into_iter().collect(),
         within: Some(duration_message(args.within)),
     });
+    let preview =
+        client.plan_balance(v1::PlanBalanceRequest { spec: spec.clone(), consistency: None }).await?;
+    let plan = preview.plan.unwrap_or_default();
+    let asks = !plan.moves.is_empty() && target::needs_consent(&plan.target_checks, args.require_target)?;
+    warnings::report(target::warnings(&plan.target_checks), screen);
     let (header, plan) = if args.create {
+        if asks && prompt::should_ask(args.yes, screen) {
+            prompt::confirm("Create the migrations?", "plan", screen).await?;
+        }
         let mode = if args.cut_over { v1::MigrationMode::CutOver } else { v1::MigrationMode::Handover };
         let reason = args.reason.unwrap_or_default();
         let request =
             v1::CreateBalanceRequest { spec, reason, mode: mode.into(), ramp, automatic: args.automatic };
-        // An unreachable cluster must fail within the usual timeout.
-        client.status(v1::StatusRequest {}).await?;
         let response = client.with_deadline(CREATE_TIMEOUT).create_balance(request).await.map_err(explain)?;
         (response.header, response.plan.unwrap_or_default())
     } else {
-        let response = client.plan_balance(v1::PlanBalanceRequest { spec, consistency: None }).await?;
-        (response.header, response.plan.unwrap_or_default())
+        (preview.header, plan)
     };
     for planned in plan.moves.iter().filter(|planned| !planned.migration.is_empty()) {
         if let Some(disconnect) = disconnect {

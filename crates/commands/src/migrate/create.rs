@@ -10,7 +10,7 @@ use super::ids::IdList;
 use super::run::Run;
 use super::spec::SpecArgs;
 use super::stage::{OnError, Staging};
-use super::{actions, plan, warnings};
+use super::{actions, plan, target, warnings};
 use crate::device::WriteArgs;
 use crate::failure::Failure;
 use crate::prompt;
@@ -36,6 +36,9 @@ pub(super) struct CreateArgs {
     /// Action if a listed device is rejected
     #[arg(long, default_value = "stop")]
     on_error: OnError,
+    /// Fail if a target hub drops telemetry, or if the target check cannot finish
+    #[arg(long)]
+    require_target: bool,
     /// Do not ask for confirmation on a terminal
     #[arg(long, short)]
     yes: bool,
@@ -59,26 +62,42 @@ pub(super) async fn run(
     if let Some(ids) = listed.as_ref().filter(|_| dry_run || on_error == OnError::Stop) {
         validate_ids(ids, dry_run && run.is_none(), screen)?;
     }
-    let mut warnings = warnings::check(client, spec.clone(), listed.as_ref()).await?;
+    // A plan has a long timeout, but an unreachable cluster must fail within the usual one.
+    berth_ops::read::capacity(client, v1::GetCapacityRequest::default()).await?;
+    let enrollments_max = if run.is_some() { ENROLLMENTS_MAX } else { 0 };
+    let start = v1::PlanMigrationStart { spec: Some(spec.clone()), enrollments_max, ..Default::default() };
+    let planned = plan::request(client, start, disconnect, listed.as_ref()).await;
+    let (mut warnings, checks) = match planned {
+        Ok((ref response, _)) => response
+            .plan
+            .as_ref()
+            .map(|plan| (warnings::warnings(plan), &plan.target_checks[..]))
+            .unwrap_or_default(),
+        Err(error) if args.require_target => return Err(error.into()),
+        // A list may be too long to plan and still be valid. Creation reports an invalid spec.
+        Err(ref error) => {
+            (vec![format!("the target and its device limit were not checked: {error}")], &[][..])
+        }
+    };
+    let asks = target::needs_consent(checks, args.require_target)? || run.is_some();
     // A retry under the same request ID would find its devices in its own migration.
     if let Some(ids) = &listed
+        && let Ok((response, _)) = &planned
         && (!dry_run || run.is_some())
         && on_error == OnError::Stop
         && write.request_id.is_empty()
     {
         let staging = Staging { client, name: "", ids, on_error, write: &write, is_new: true };
-        staging.preflight(&spec, screen).await?;
+        staging.preflight(&spec, response.clone(), screen).await?;
     }
     if let Some(run) = &mut run {
-        let (spec_copy, enrollments_max) = (Some(spec.clone()), ENROLLMENTS_MAX);
-        let start = v1::PlanMigrationStart { spec: spec_copy, enrollments_max, ..Default::default() };
-        let plan = plan::document(client, start, disconnect, listed.as_ref()).await?;
+        let plan = plan::describe(client, planned?, listed.as_ref()).await?;
         run.review(&spec, &plan, screen)?;
         warnings.retain(|warning| screen.format != Format::Table || !plan.warnings.contains(warning));
     }
     if !dry_run
         && prompt::should_ask(args.yes, screen)
-        && (run.is_some() || warnings.iter().any(|warning| warnings::loses_twins(warning)))
+        && (asks || warnings.iter().any(|warning| warnings::loses_twins(warning)))
     {
         warnings::report(std::mem::take(&mut warnings), screen);
         let question = if run.is_some() { "Move the devices now?" } else { "Create the migration?" };

@@ -98,7 +98,14 @@ pub(super) async fn document(
     disconnect: Option<Disconnect>,
     listed: Option<&IdList>,
 ) -> Result<Plan, Failure> {
-    let (response, line_index) = request(client, start, disconnect, listed).await?;
+    describe(client, request(client, start, disconnect, listed).await?, listed).await
+}
+
+pub(super) async fn describe(
+    client: &Client,
+    (response, line_index): (v1::PlanMigrationResponse, Arc<LineIndex>),
+    listed: Option<&IdList>,
+) -> Result<Plan, Failure> {
     let plan =
         response.plan.as_ref().ok_or_else(|| Failure::refused("invalid response: the plan is missing"))?;
     let capacity = match plan.costs.is_empty() {

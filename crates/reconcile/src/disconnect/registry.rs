@@ -118,7 +118,7 @@ pub(super) fn is_complete(identity: &Identity) -> bool {
 }
 
 impl Reconciler {
-    pub(super) fn query_gate<'a>(&'a self, term: u64, hub: &'a Hub) -> AzureGate<'a> {
+    pub(crate) fn query_gate<'a>(&'a self, term: u64, hub: &'a Hub) -> AzureGate<'a> {
         self.gate(term, hub.name.as_str(), (BudgetKey::HubQueries(hub.no), self.quotas.query_rate(hub)))
     }
 

@@ -33,6 +33,10 @@ impl Subject {
         self.check(CheckStatus::Incomplete, "NOT_CHECKED", message, fix)
     }
 
+    pub fn skipped(&self, message: &str, fix: &str) -> Check {
+        self.unverified("NOT_CHECKED", message, fix)
+    }
+
     pub fn timed_out(&self) -> Check {
         self.incomplete(
             "the time limit ended the check",
@@ -55,6 +59,16 @@ impl Subject {
 /// Returns the Azure resource name, which is the first label of its host name.
 pub fn resource_name(host: &str) -> &str {
     host.split('.').next().unwrap_or(host)
+}
+
+/// Lists five names and counts the rest. Returns `None` if there are none.
+pub fn names<'a>(all: impl IntoIterator<Item = &'a str>) -> Option<String> {
+    let all = Vec::from_iter(std::collections::BTreeSet::from_iter(all));
+    match all.len() {
+        0 => None,
+        1..=5 => Some(all.join(", ")),
+        count => Some(format!("{} and {} more", all[..5].join(", "), count - 5)),
+    }
 }
 
 /// Sorts checks by severity, and combines those that differ only in node and detail.

@@ -1,62 +1,12 @@
 //! Compares each scope's ID and linked hubs with Azure.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
-use berth_azure::AzureError;
-use berth_azure::resources::{DpsProperties, ResourcePage, Service};
-use berth_core::{HubName, Scope, Topology};
+use berth_azure::resources::DpsProperties;
+use berth_core::{Hub, HubName, PlaceState, Scope, Topology};
 use berth_proto::v1::Check;
-use serde::de::DeserializeOwned;
 
 use super::check::{Subject, resource_name};
-use super::probe::{Prober, SetupError};
-
-/// Limits Resource Manager reads to 120 per minute.
-const CALL_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum pages of one listing.
-const PAGES_MAX: usize = 20;
-
-/// Searches the visible subscriptions until every scope's instance is in `found`. Returns the last error.
-pub async fn find_instances(
-    prober: &Prober,
-    scopes: &[&Scope],
-    found: &mut Vec<DpsProperties>,
-) -> Result<(), SetupError> {
-    if scopes.is_empty() {
-        return Ok(());
-    }
-    let reference = prober.config.arm_credential.as_ref().ok_or("azure.arm_credential is not set")?;
-    let (service, _) = prober.resource_manager(reference)?;
-    let mut result = Ok(());
-    for subscription in all_pages(&service, service.subscriptions().await).await? {
-        tokio::time::sleep(CALL_INTERVAL).await;
-        match all_pages(&service, service.dps_instances(&subscription.subscription_id).await).await {
-            Ok(instances) => found.extend(instances.into_iter().map(|instance| instance.properties)),
-            Err(error) if error.is_retryable() => return Err(error.into()),
-            Err(error) => result = Err(error.into()),
-        }
-        if scopes.iter().all(|scope| found.iter().any(|instance| has_host(instance, scope))) {
-            break;
-        }
-    }
-    result
-}
-
-async fn all_pages<T: DeserializeOwned>(
-    service: &Service,
-    first: Result<ResourcePage<T>, AzureError>,
-) -> Result<Vec<T>, AzureError> {
-    let (mut page, mut items) = (first?, Vec::new());
-    for _ in 1..PAGES_MAX {
-        let Some(path) = page.next_path() else { break };
-        items.append(&mut page.value);
-        tokio::time::sleep(CALL_INTERVAL).await;
-        page = service.list(path).await?;
-    }
-    items.append(&mut page.value);
-    Ok(items)
-}
 
 fn has_host(instance: &DpsProperties, scope: &Scope) -> bool {
     let host = instance.service_operations_host_name.as_ref();
@@ -115,10 +65,25 @@ impl<'a> ScopeLinks<'a> {
                 &format!("`az iot dps linked-hub create --dps-name {dps} --hub-name {hub_name}`"),
             )
         }));
+        checks.extend(self.unallocated(instance, &|hub| hub.state == PlaceState::Active));
         if checks.is_empty() {
             checks.push(self.subject.ok("LINKS", "the ID scope and the linked hubs match DPS"));
         }
         Some(checks)
+    }
+
+    /// Warns about the selected hubs to which DPS assigns no device, if `instance` is the scope's.
+    pub fn unallocated(&self, instance: &DpsProperties, selects: &dyn Fn(&Hub) -> bool) -> Vec<Check> {
+        let links = instance.iot_hubs.iter().flatten().filter(|_| has_host(instance, self.scope));
+        let checks = links.filter(|link| link.apply_allocation_policy == Some(false)).filter_map(|link| {
+            let (dps, host) = (resource_name(&self.scope.service_host), link.name.as_str());
+            let hub = self.topology.resolve_hub(&HubName::parse(host).ok()?).filter(|hub| selects(hub))?;
+            let message = format!("DPS assigns no device to {}: applyAllocationPolicy is false", hub.name);
+            let flags = format!("--dps-name {dps} --linked-hub {host} --apply-allocation-policy true");
+            let fix = format!("`az iot dps linked-hub update {flags}`");
+            Some(self.subject.warning("LINK_NOT_ALLOCATED", &message, &fix))
+        });
+        checks.collect()
     }
 
     /// Compares the scope with the hubs that some enrollments name. `cause` explains the lack of better data.

@@ -30,8 +30,10 @@ impl Api {
         let message = request.spec.unwrap_or_default();
         let (fresh, spec) =
             self.directory.find(consistency, |snapshot| parse_spec(snapshot, &message)).await?;
-        let plan = self.run_planner(&fresh.snapshot, spec).await?;
-        Ok(v1::PlanBalanceResponse { header: Some(self.header(&fresh)), plan: Some(plan_message(&plan)) })
+        let mut plan = plan_message(&self.run_planner(&fresh.snapshot, spec).await?);
+        let pair = |v1::BalanceMove { from, to, devices, .. }| v1::PlannedPair { from, to, devices };
+        plan.target_checks = self.check_targets(plan.moves.iter().cloned().map(pair).collect(), false).await;
+        Ok(v1::PlanBalanceResponse { header: Some(self.header(&fresh)), plan: Some(plan) })
     }
 
     async fn run_planner(&self, snapshot: &Snapshot, spec: BalanceSpec) -> Result<BalancePlan, ApiError> {
@@ -142,5 +144,6 @@ fn plan_message(plan: &BalancePlan) -> v1::BalancePlan {
         missing_seats: plan.missing_seats,
         problems: plan.problems.clone(),
         notes: plan.notes.clone(),
+        target_checks: Vec::new(),
     }
 }

@@ -35,6 +35,8 @@ struct Form {
     automatic: bool,
     /// Only the form that creates the migration has this.
     plan_token: String,
+    #[serde(skip_serializing)]
+    drop_telemetry: bool,
 }
 
 impl Form {
@@ -136,6 +138,13 @@ pub(super) async fn serve(visit: &Visit) -> Result<View, Problem> {
 
 /// Returns the name of the new migration. Listed devices are staged, except those that the plan showed as excluded.
 async fn create(visit: &Visit, form: &Form, change: &Change) -> Result<String, Problem> {
+    if !form.drop_telemetry
+        && queries::plan(&visit.rpc, form.spec()?, &form.ids(), None)
+            .await
+            .is_ok_and(|plan| drops_telemetry(&plan))
+    {
+        return Err(Problem::invalid("target", "it drops telemetry; repair it, or accept the loss below"));
+    }
     let Change { request_id, reason, .. } = change.clone();
     let request = v1::CreateMigrationRequest {
         request_id: request_id.clone(),
@@ -153,6 +162,10 @@ async fn create(visit: &Visit, form: &Form, change: &Change) -> Result<String, P
         staging::stage(&visit.rpc, start, Some(&form.ids())).await?;
     }
     Ok(migration.name)
+}
+
+fn drops_telemetry(plan: &Plan) -> bool {
+    plan.target_checks.iter().any(|check| check.kind == "TELEMETRY_DROPPED")
 }
 
 fn fields(form: &Form, places: &v1::GetCapacityResponse) -> Markup {
@@ -199,6 +212,7 @@ fn result(visit: &Visit, planned: &Plan, form: &Form, change: &Change) -> Markup
                 @for (name, value) in values.as_object().into_iter().flatten() {
                     input type="hidden" name=(name) value=(value.as_str().map_or_else(|| value.to_string(), str::to_owned));
                 }
+                @if drops_telemetry(planned) { (checkbox("drop_telemetry", "Use the target although it drops the devices' telemetry", false)) }
                 (confirm_fields(change, "Create the migration", "primary", "migrations"))
             } }))
         }

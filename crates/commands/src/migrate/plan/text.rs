@@ -68,7 +68,7 @@ pub(super) fn print(mode: Mode, plan: &Plan, verbose: bool, screen: &mut Screen)
         print_tables(mode, plan, screen)?;
     } else {
         screen.print_fields(LABEL_WIDTH, &brief(mode, plan))?;
-        notes.clear();
+        notes.retain(|note| note.contains(berth_json::plan::UNCHECKED_NOTE));
         warnings.extend(plan.conflicts.iter().map(describe_conflict));
         let failed = plan.enrollments.iter().filter(|sample| sample.trouble.is_some());
         warnings.extend(failed.map(|sample| format!("enrollments: {}", describe_enrollments(sample))));

@@ -12,7 +12,7 @@ use v1::migration_place::Place;
 
 use super::{StageSummary, Staging};
 use crate::failure::Failure;
-use crate::migrate::{mappings, plan, render};
+use crate::migrate::{mappings, render};
 use crate::screen::Screen;
 
 impl Staging<'_> {
@@ -20,16 +20,10 @@ impl Staging<'_> {
     pub(in crate::migrate) async fn preflight(
         &self,
         spec: &v1::MigrationSpec,
+        response: v1::PlanMigrationResponse,
         screen: &mut Screen,
     ) -> Result<(), Failure> {
         let started = Instant::now();
-        let start = v1::PlanMigrationStart { spec: Some(spec.clone()), ..Default::default() };
-        let response = match plan::request(self.client, start, None, Some(self.ids)).await {
-            Ok((response, _)) => response,
-            Err(error @ berth_client::Error::Unavailable { .. }) => return Err(error.into()),
-            // A list may be too long to plan and still be valid. Creation reports an invalid spec.
-            Err(_) => return Ok(()),
-        };
         let plan = response.plan.unwrap_or_default();
         if !plan
             .conflicts

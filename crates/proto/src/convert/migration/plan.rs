@@ -25,6 +25,7 @@ pub fn plan_message(plan: &Plan) -> v1::MigrationPlan {
         ttl: planned.ttl_seconds.map(seconds_message),
     };
     v1::MigrationPlan {
+        target_checks: Vec::new(),
         population: plan.candidates,
         members: plan.members,
         conflicts: plan.conflicts.iter().map(conflict_message).collect(),

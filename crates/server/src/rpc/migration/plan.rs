@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use berth_consensus::directory::data_loss;
 use berth_core::limits::QuotaConfig;
-use berth_core::migration::{MigrationSpec, Nudge, Population};
+use berth_core::migration::{MigrationSpec, Nudge, Population, Target};
 use berth_core::plan::{PLAN_ENROLLMENTS_MAX, PLAN_LISTED_MAX, Plan, Planner};
-use berth_core::{DeviceId, Mapping, MigrationNo, Rejection, View};
+use berth_core::{DeviceId, Mapping, MigrationNo, PlaceState, Rejection, View};
 use berth_edge::listener::Allowance;
 use berth_edge::scan_pool;
 use berth_migrate::chunk_members;
 use berth_proto::PlanToken;
 use berth_proto::convert::{
-    Consistency, PackedIds, duration_message, migration_no, migration_spec_from, plan_message,
+    Consistency, PackedIds, duration_message, migration_no, migration_spec_from, plan_message, target_warning,
 };
 use berth_proto::error::ApiError;
 use berth_proto::v1;
@@ -96,10 +96,25 @@ impl Api {
         };
         let (header, mut message) = (self.header(&fresh), plan_message(&plan));
         message.obstacles = obstacles(&snapshot, &spec, &plan)?.into_iter().map(Into::into).collect();
+        let mut pairs = message.pairs.clone();
+        if pairs.is_empty() {
+            // Members can be staged later.
+            let hubs = snapshot.topology().hubs().filter(|hub| match &spec.target {
+                Target::Hub(name) => hub.name == *name,
+                Target::Stamp(name) => {
+                    hub.state == PlaceState::Active
+                        && snapshot.topology().stamp(hub.stamp).is_some_and(|stamp| stamp.name == *name)
+                }
+            });
+            pairs.extend(hubs.map(|hub| v1::PlannedPair { to: hub.name.to_string(), ..Default::default() }));
+        }
         // Release the snapshot before querying Azure.
         drop((fresh, snapshot));
         let sample = self.add_enrollments(&plan.enrollment_sample, start.enrollments_max, &mut message);
-        let ((), mut azure) = tokio::join!(sample, self.probe_sources(&spec));
+        let checks = Box::pin(self.check_targets(pairs, spec.is_evacuation()));
+        let ((), mut azure, checks) = tokio::join!(sample, self.probe_sources(&spec), checks);
+        message.warnings.extend(checks.iter().filter_map(target_warning));
+        message.target_checks = checks;
         let sampled = message.conflicts.iter().filter(|conflict| conflict.found > 0);
         azure.blocked = sampled.map(|conflict| conflict.devices).sum();
         let unreachable = plan.unreachable(&spec, self.directory.newest().topology(), quotas, &azure);

@@ -1,0 +1,81 @@
+//! Checks that the targets of a move can serve its devices.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use berth_core::{Hub, HubName, PlaceState};
+use berth_proto::convert::target_not_checked;
+use berth_proto::internal::CheckTargets;
+use berth_proto::v1::Check;
+use futures_util::future::{BoxFuture, join_all};
+use tokio::time::Instant;
+
+use super::check::{Subject, merge, names};
+use super::links::ScopeLinks;
+use super::survey::{GRANT_READER, Survey};
+use super::{Doctor, has_dps};
+
+const HUBS_MAX: usize = 16;
+
+impl Doctor {
+    /// Returns at least one result.
+    pub fn check_targets(&self, request: CheckTargets) -> BoxFuture<'_, Vec<Check>> {
+        let check = async move {
+            let term = self.reconciler.leading_term().ok_or("the leadership changed")?;
+            // The check runs beside a plan's sample or an evacuation's probe, and has the same limit.
+            let deadline = Instant::now() + Duration::from_secs(if request.is_evacuation { 2 } else { 4 });
+            let checks = self.survey_targets(&Survey::new(self, term, deadline)?, &request).await;
+            self.reconciler.leading_term().filter(|now| *now == term).ok_or("the leadership changed")?;
+            Ok(merge(checks))
+        };
+        Box::pin(async { check.await.unwrap_or_else(|cause: String| vec![target_not_checked(&cause)]) })
+    }
+
+    async fn survey_targets(&self, survey: &Survey<'_>, request: &CheckTargets) -> Vec<Check> {
+        let (snapshot, pairs) = (self.reconciler.directory.newest(), &request.pairs);
+        let (topology, subject, mut seen) =
+            (snapshot.topology(), Subject("target".to_owned()), BTreeSet::new());
+        let find = |name: &String| topology.resolve_hub(&HubName::parse(name).ok()?);
+        let is_target = |hub: &Hub| pairs.iter().any(|pair| pair.to == hub.name.as_str());
+        let is_offline = |hub: &Hub| {
+            let stamp = topology.stamp(hub.stamp).map_or(hub.state, |stamp| stamp.state);
+            [hub.state, stamp].contains(&PlaceState::Offline) && !is_target(hub)
+        };
+        let all = pairs.iter().map(|pair| &pair.to).chain(pairs.iter().map(|pair| &pair.from));
+        let (mut skipped, mut hubs): (Vec<_>, Vec<_>) =
+            all.filter_map(find).filter(|hub| seen.insert(hub.no)).partition(|hub| is_offline(hub));
+        skipped.extend(hubs.split_off(HUBS_MAX.min(hubs.len())));
+        let mut checks = Vec::from_iter(names(skipped.iter().map(|hub| hub.name.as_str())).map(|names| {
+            let message = format!("{names} not checked: a plan reads {HUBS_MAX} hubs, and no offline source");
+            let report =
+                if skipped.iter().any(|hub| is_target(hub)) { Subject::incomplete } else { Subject::skipped };
+            report(&subject, &message, "compare them yourself, or plan a smaller move")
+        }));
+
+        let targets = Vec::from_iter(hubs.iter().filter(|hub| is_target(hub)).map(|hub| hub.no));
+        let scopes =
+            topology.scopes().filter(|scope| scope.linked_hubs.iter().any(|no| targets.contains(no)));
+        let scopes = Vec::from_iter(scopes.filter(|scope| has_dps(scope)));
+        let (reads, instances) = tokio::join!(
+            join_all(hubs.iter().map(|hub| survey.hub(hub, true))),
+            join_all(scopes.iter().map(|scope| survey.instances(scope))),
+        );
+        for (scope, instances) in scopes.iter().zip(instances) {
+            let links = ScopeLinks::new(topology, scope);
+            checks.extend(instances.iter().flatten().flat_map(|dps| links.unallocated(dps, &is_target)));
+            let gap = instances.err().map(|cause| format!("links not checked: {cause}"));
+            checks.extend(gap.map(|gap| Subject::new("scope", &scope.name).skipped(&gap, GRANT_READER)));
+        }
+        let facts = || reads.iter().filter_map(|(facts, _)| facts.as_ref());
+        for target in facts().filter(|facts| find(&facts.name).is_some_and(is_target)) {
+            let sources = pairs.iter().filter(|pair| pair.to == target.name).filter_map(|pair| {
+                let devices = snapshot.hub_seats(find(&pair.from)?.no).devices.max(1);
+                Some((facts().find(|facts| facts.name == pair.from)?, pair.devices as f64 / devices as f64))
+            });
+            checks.extend(target.check_delivery());
+            checks.extend(target.compare_sources(&Vec::from_iter(sources), self.reconciler.clock.now_ms()));
+        }
+        checks.extend(reads.into_iter().flat_map(|(_, gaps)| gaps));
+        if checks.is_empty() { vec![subject.ok("TARGET", "the check found nothing")] } else { checks }
+    }
+}

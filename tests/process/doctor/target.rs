@@ -1,0 +1,252 @@
+//! The check of a move's target, in plans, commands, the console and the doctor.
+
+use std::io::{Read, Write};
+use std::process::Stdio;
+
+use super::*;
+
+const DROPPED: &str = "TELEMETRY_DROPPED";
+const MOVE: &str = "--hub old.azure-devices.net --to-hub new.azure-devices.net";
+
+/// A hub whose names, addresses and white space differ from those of every other hub.
+fn resource(name: &str) -> Value {
+    let endpoint = format!("Endpoint=sb://{name}.example:5671/;SharedAccessKey={KEY};EntityPath=data");
+    let condition = format!("a{}= 1", " ".repeat(name.len()));
+    json!({
+        "sku": { "name": "S1", "capacity": 1 },
+        "properties": {
+            "routing": {
+                "endpoints": { "eventHubs": [{ "id": "1", "name": name, "connectionString": endpoint }] },
+                "routes": [{
+                    "name": name, "source": "DeviceMessages", "condition": condition, "endpointNames": [name], "isEnabled": true,
+                }],
+                "enrichments": [{ "key": "site", "value": name }],
+            },
+            "storageEndpoints": { "$default": { "containerName": name, "connectionString": format!("AccountKey={KEY}") } },
+            "disableDeviceSAS": null, "disableModuleSAS": null, "minTlsVersion": null, "publicNetworkAccess": null,
+        },
+        "ConsumerGroups": [{ "name": "billing" }],
+        "routingEndpointsHealth": [{ "endpointId": "1", "healthStatus": "unknown" }],
+        "quotaMetrics": [{ "name": "TotalMessages", "currentValue": 0, "maxValue": 400_000 }],
+    })
+}
+
+impl Subscription {
+    async fn control(&self, command: Value) {
+        self.emulator.command(serde_json::from_value(command).unwrap()).await.unwrap();
+    }
+
+    /// Resets a hub's description, and changes one field.
+    async fn plant(&self, name: &str, pointer: &str, value: Value) {
+        let mut resource = resource(name);
+        *resource.pointer_mut(pointer).unwrap() = value;
+        self.control(json!({ "command": "resource", "host": hub(name), "resource": resource })).await;
+    }
+
+    async fn set_route(&self, is_enabled: bool) {
+        self.plant("new", "/properties/routing/routes/0/isEnabled", json!(is_enabled)).await;
+    }
+}
+
+/// Starts the hubs `old`, which has one device, `new` and `others`. The deployment of `edited` differs.
+async fn start(nodes: usize, others: &[&str]) -> (Subscription, Cluster) {
+    let configure = |config: &mut Config| {
+        for hub in &mut config.hubs {
+            let name = hub.host.split('.').next().unwrap();
+            let content =
+                json!({ "modulesContent": { "password": if name == "edited" { WRONG_KEY } else { KEY } } });
+            hub.configurations = vec![json!({ "id": "edge", "etag": name, "content": content })];
+            hub.resource = serde_json::from_value(resource(name)).unwrap();
+        }
+    };
+    let azure =
+        Subscription::start_with(&[&["new", "old"], others].concat(), WallClock::new(), configure).await;
+    let settings = azure.arm_setting() + "quota_factor = 100";
+    let cluster = azure.cluster(nodes, &settings, &[azure.scope(1, 1, &["new"])]).await;
+    change(&cluster, &format!("device assign d --hub {}", hub("old")));
+    (azure, cluster)
+}
+
+fn kinds(cluster: &Cluster, target: &str) -> Vec<String> {
+    let (code, out) = berth(cluster, &format!("migrate plan d --to-hub {} --json", hub(target)));
+    assert_eq!(code, 0, "{out}");
+    let plan: Value = serde_json::from_str(&out).unwrap();
+    plan["target_checks"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|check| check["kind"].as_str().unwrap().into())
+        .collect()
+}
+
+/// Plans again if a loaded machine has exceeded the check's time limit.
+async fn findings(cluster: &Cluster, target: &str) -> Vec<String> {
+    let is_complete = |kinds: &Vec<String>| kinds.iter().all(|kind| kind != "NOT_CHECKED");
+    eventually(|| async { Some(kinds(cluster, target)).filter(is_complete) }).await.unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_finding_appears_alone() {
+    let (azure, cluster) = start(1, &["equal", "edited"]).await;
+    assert_eq!(findings(&cluster, "equal").await, ["TARGET"]);
+    assert_eq!(findings(&cluster, "edited").await, ["CONFIGURATION_DIFFERS"]);
+    for (kind, pointer, value) in [
+        (DROPPED, "/properties/routing/routes/0/isEnabled", json!(false)),
+        (DROPPED, "/properties/routing/routes/0/source", json!("TwinChangeEvents")),
+        ("ENDPOINT_UNHEALTHY", "/routingEndpointsHealth/0/healthStatus", json!("dead")),
+        ("ROUTE_MISSING", "/properties/routing/routes/0/condition", json!("a = 2")),
+        ("ROUTE_MISSING", "/properties/routing/routes/0/endpointNames/0", json!("events")),
+        ("ROUTE_MISSING", "/properties/routing/enrichments", json!(null)),
+        ("CONSUMER_GROUP_MISSING", "/ConsumerGroups", json!([])),
+        ("DEVICE_ACCESS", "/properties/disableDeviceSAS", json!(true)),
+        ("DEVICE_ACCESS", "/properties/disableModuleSAS", json!(true)),
+        ("DEVICE_ACCESS", "/properties/minTlsVersion", json!("1.2")),
+        ("DEVICE_ACCESS", "/properties/publicNetworkAccess", json!("Disabled")),
+        ("FEATURE_MISSING", "/sku/name", json!("B1")),
+        ("FEATURE_MISSING", "/properties/storageEndpoints/$default/containerName", json!("")),
+        ("TARGET", "/sku/capacity", json!(2)),
+    ] {
+        azure.plant("new", pointer, value).await;
+        assert_eq!(findings(&cluster, "new").await, [kind], "{pointer}");
+    }
+    let links =
+        json!({ "iotHubs": [{ "name": "new.device.azure-devices.net", "applyAllocationPolicy": false }] });
+    azure
+        .control(json!({ "command": "resource", "host": dps(1), "resource": { "properties": links } }))
+        .await;
+    assert_eq!(findings(&cluster, "new").await, ["LINK_NOT_ALLOCATED"]);
+
+    azure.plant("edited", "/properties/routing/routes", json!([])).await;
+    azure.plant("equal", "/quotaMetrics/0/name", json!("Other")).await;
+    let entry = |name| json!({ "name": hub(name), "stamp": "s", "tier": "S1", "units": 1, "routing": { "data": "sb://new.example/data" } });
+    fs::write(azure.path("hubs.json"), json!({ "hubs": [entry("old"), entry("new")] }).to_string()).unwrap();
+    change(&cluster, &format!("apply -f {}", azure.path("hubs.json")));
+    let report = Report::run(&cluster, "60s");
+    report.assert("PROBLEM", &["TELEMETRY_DROPPED hub edited"]);
+    let warnings = [
+        "UNRESTRICTED_CREDENTIALS setting azure.allowed_credentials",
+        "ROUTING_DIFFERS hub old",
+        "TIER_DIFFERS hub new",
+        "LINK_NOT_ALLOCATED scope 0ne00000001",
+    ];
+    report.assert("WARNING", &warnings);
+    assert!(report.with_status("UNVERIFIED").contains("NOT_CHECKED hub equal"));
+    let fix = report.find("TIER_DIFFERS").unwrap()["fix"].as_str().unwrap();
+    change(&cluster, fix.trim_matches('`').strip_prefix("berth ").unwrap());
+    change(&cluster, &format!("hub cordon {}", hub("new")));
+    Report::run(&cluster, "60s").assert("WARNING", &warnings[..2]);
+    azure.assert_only_reads();
+}
+
+/// Runs a command on a terminal, and answers no.
+fn decline(cluster: &Cluster, args: &str) -> String {
+    let mut script = std::process::Command::new("script");
+    script.args([
+        "-qec",
+        &format!("\"$PROGRAM\" --endpoints {} {args}", cluster.endpoints()[0]),
+        "/dev/null",
+    ]);
+    let mut child =
+        script.env("PROGRAM", binary()).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut input = child.stdin.take().unwrap();
+    input.write_all(b"n\n").unwrap();
+    String::from_utf8(child.wait_with_output().unwrap().stdout).unwrap()
+}
+
+fn submit_form(cluster: &Cluster, fields: &str) -> String {
+    let (host, body) =
+        (cluster.endpoints()[0].to_string(), format!("device_ids=d&to=hub:{}{fields}", hub("new")));
+    let mut stream = std::net::TcpStream::connect(&host).unwrap();
+    let request = format!(
+        "POST /console/new-migration HTTP/1.1\r\nHost: {host}\r\nOrigin: http://{host}\r\nConnection: close\r\n\
+         Content-Type: application/x-www-form-urlencoded\r\nContent-Length: {}\r\n\r\n{body}",
+        body.len()
+    );
+    stream.write_all(request.as_bytes()).unwrap();
+    let mut page = String::new();
+    stream.read_to_string(&mut page).unwrap();
+    page
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn dropped_telemetry_needs_a_decision() {
+    let (azure, cluster) = start(1, &[]).await;
+    azure.set_route(false).await;
+    assert_eq!(findings(&cluster, "new").await, [DROPPED]);
+    for command in [
+        format!("migrate create {MOVE}"),
+        format!("migrate run d --to-hub {} --accept-no-lever", hub("new")),
+        format!("balance --create --empty {}", hub("old")),
+    ] {
+        assert_eq!(berth(&cluster, &format!("{command} --require-target --yes")).0, 1, "{command}");
+        let text = decline(&cluster, &command);
+        println!("{text}");
+        assert_eq!([DROPPED, "[y/N]", "nothing has changed"].map(|part| text.matches(part).count()), [1; 3]);
+    }
+    let page = submit_form(&cluster, "");
+    assert!(page.contains(DROPPED) && page.contains("name=\"drop_telemetry\""), "{page}");
+    let token = page.split_once("name=\"plan_token\" value=\"").unwrap().1.split_once('"').unwrap().0;
+    assert!(submit_form(&cluster, &format!("&plan_token={token}")).starts_with("HTTP/1.1 400"));
+    assert_eq!(berth(&cluster, "migrate status 1").0, 3);
+    assert!(
+        submit_form(&cluster, &format!("&plan_token={token}&drop_telemetry=true"))
+            .starts_with("HTTP/1.1 303")
+    );
+
+    azure.set_route(true).await;
+    change(&cluster, &format!("migrate create {MOVE} --require-target"));
+    azure.set_route(false).await;
+    for command in [
+        format!("migrate create {MOVE}"),
+        format!("evacuate {} --to {} --reason test", hub("old"), hub("new")),
+    ] {
+        let (code, out) = berth(&cluster, &format!("{command} --json"));
+        assert!(code == 0 && (out.contains(DROPPED) || out.contains("in time")), "{out}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_read_stops_only_a_required_check() {
+    let (azure, mut cluster) = start(3, &[]).await;
+    let fail = |operation, status| json!({ "command": "fail_next", "fault": { "operation": operation, "status": status, "code": 0, "count": 999 } });
+    let silence = json!({ "command": "latency", "operation": "arm.hub.get", "ms": 60_000 });
+    for fault in [fail("arm", 403), fail("arm.hub.health", 429), silence] {
+        azure.control(json!({ "command": "clear_faults" })).await;
+        azure.control(fault).await;
+        let create = |flag| berth(&cluster, &format!("migrate create {MOVE} {flag}"));
+        std::thread::scope(|scope| {
+            scope.spawn(|| assert_eq!(create("--require-target").0, 1));
+            let (code, out) = create("--json");
+            assert!(code == 0 && out.contains("not checked"), "{out}");
+        });
+    }
+    azure.control(json!({ "command": "clear_faults" })).await;
+
+    // A follower forwards the check. A local plan also works without the leader.
+    let leader = cluster.leader().await;
+    let (follower, plan) =
+        ((leader + 1) % 3, format!("migrate plan {MOVE} --enrollments 0 --consistency local"));
+    let shows = async |cluster: &Cluster, text| {
+        let is_shown = |(code, out): &(i32, String)| *code == 0 && out.contains(text);
+        eventually(|| async { Some(berth_at(cluster, follower, &plan)).filter(is_shown) }).await.unwrap();
+    };
+    azure.set_route(false).await;
+    shows(&cluster, DROPPED).await;
+    cluster.kill((leader + 2) % 3);
+    cluster.kill(leader);
+    shows(&cluster, "target: not checked").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn second_plan_reads_only_its_own_hubs() {
+    let names = Vec::from_iter((2..200).map(|no| format!("h{no}")));
+    for others in [Vec::new(), names.iter().map(String::as_str).collect()] {
+        let (azure, cluster) = start(1, &others).await;
+        let calls = || azure.emulator.calls().values().sum::<u64>();
+        findings(&cluster, "new").await;
+        let before = calls();
+        assert_eq!(kinds(&cluster, "new"), ["TARGET"]);
+        // Four for each hub, and two pages of DPS instances.
+        assert_eq!(calls() - before, 10);
+    }
+}
