@@ -73,16 +73,19 @@ pub async fn compare(title: &str, shape: Shape, rounds: u32, targets: &[Target],
         rate(target, shape, WARM_UP).await;
     }
     let results = run_rounds(targets.len(), rounds, async |index| {
-        let cpu_time = || cpu_times.get(index).map(|read| read()).unwrap_or_default();
-        let (before, started) = (cpu_time(), Instant::now());
+        let servers = || cpu_times.get(index).map(|read| read()).unwrap_or_default();
+        let client = || berth_tests::process::cpu_time(std::process::id());
+        let (before, started) = ((servers(), client()), Instant::now());
         let rate = rate(&targets[index], shape, ROUND).await;
-        [rate, 1e9 * (cpu_time() - before).div_duration_f64(started.elapsed()) / rate]
+        let per_device = |time: Duration| 1e9 * time.div_duration_f64(started.elapsed()) / rate;
+        [rate, per_device(servers() - before.0), per_device(client() - before.1)]
     })
     .await;
     let names = Vec::from_iter(targets.iter().map(|target| target.name));
     report("/s", title, &names, &results, 0);
     if !cpu_times.is_empty() {
         report(" ns", "  the servers' CPU time per device", &names, &results, 1);
+        report(" ns", "  the client's CPU time per device", &names, &results, 2);
     }
 }
 
