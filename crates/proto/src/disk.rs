@@ -31,7 +31,7 @@ pub use object::{
     encode_route, encode_scope, encode_stamp,
 };
 pub use reply::{REPLY_BYTES_MAX, decode_reply, disk_outcome, encode_reply};
-pub use row::{Location, MAPPING_BYTES_MAX, decode_location, decode_mapping, encode_mapping};
+pub use row::{MAPPING_BYTES_MAX, decode_mapping, encode_mapping};
 
 /// An encoding or decoding error. `type_name` describes the value, such as "device row".
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -30,7 +30,7 @@ pub use hold::AzureHold;
 pub use image::{CheckpointSummary, Image, ImageLoader};
 pub use level::{FIRST_LEVEL, FeatureLevels, UnsupportedLevel};
 pub use meta::{ClusterIdentity, MachineMeta, NodeRecord};
-pub use reader::{BatchRow, DirectoryReader, MachinePosition, RecountError, Snapshot, ViewQuery};
+pub use reader::{DirectoryReader, MachinePosition, RecountError, Snapshot, ViewQuery};
 pub use restore::{RestoreError, RestoreOptions, Restored};
 pub use samples::{StateSample, StateSamples};
 pub use state::{CheckpointBuilder, InstallError, Machine, MachineOptions, OpenError, OpenReport};

@@ -15,7 +15,7 @@ use berth_core::{
 use berth_proto::disk::encode_proposal;
 use berth_store::disk::{self, DataDir, OpenOptions};
 use berth_store::log::{LogStore, PurgeGate};
-use berth_store::machine::{BatchRow, Machine, MachineOptions, Snapshot};
+use berth_store::machine::{Machine, MachineOptions, Snapshot};
 use berth_store::pages::{HashKey, Pages, TableId, page_hash};
 use berth_store::payload::{Genesis, Payload};
 use berth_store::raft::{BerthConfig, Entry, EntryPayload, Vote, log_id};
@@ -234,12 +234,8 @@ fn new_replica() -> (tokio::runtime::Runtime, Replica, tempfile::TempDir) {
 fn current_side(snapshot: &Snapshot) -> usize {
     let ids: Vec<DeviceId> = (0..DEVICES).map(device).collect();
     let mut counts = [0u32; 2];
-    let count = |row: BatchRow<'_>| {
-        let hub = match row {
-            BatchRow::Assigned(location) => location.hub,
-            BatchRow::Other(mapping) => mapping.unwrap().hub.unwrap(),
-        };
-        let hub = snapshot.topology().hub(hub).unwrap();
+    let count = |mapping: Option<&berth_core::Mapping>| {
+        let hub = snapshot.topology().hub(mapping.unwrap().hub.unwrap()).unwrap();
         counts[usize::from(hub.name.as_str() == SIDES[1].1)] += 1;
     };
     snapshot.devices(ids.iter().map(DeviceIdRef::from), count).unwrap();

@@ -73,9 +73,6 @@ proptest! {
         let mut bytes = Vec::new();
         encode_mapping(&mapping, &mut bytes).unwrap();
         prop_assert!(bytes.len() <= MAPPING_BYTES_MAX);
-        let is_plain = mapping.status == berth_core::Status::Assigned && mapping.member.is_none();
-        let location = berth_proto::disk::decode_location(&bytes).map(|found| (found.hub, found.epoch, found.revision));
-        prop_assert_eq!(location, mapping.hub.filter(|_| is_plain).map(|hub| (hub, mapping.epoch, mapping.revision)));
         prop_assert_eq!(decode_mapping(&bytes).unwrap(), mapping);
     }
 

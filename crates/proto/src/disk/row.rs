@@ -105,31 +105,6 @@ fn put_member(out: &mut Vec<u8>, member: &Member) -> Result<(), CodecError> {
     Ok(())
 }
 
-/// The fields that a batch lookup returns for a device with a usable hub.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Location {
-    pub hub: HubNo,
-    pub epoch: Epoch,
-    pub revision: Revision,
-}
-
-/// Reads an assigned device that is in no migration. Returns `None` for any other row.
-///
-/// The remaining fields are not validated. A node has decoded each row in full when it loaded or wrote it.
-#[inline]
-pub fn decode_location(bytes: &[u8]) -> Option<Location> {
-    let row = bytes.first_chunk::<21>()?;
-    let field =
-        |at: usize, bits: u32| Some(u64::from_le_bytes(*row[at..].first_chunk()?) & ((1 << bits) - 1));
-    let hub = field(2, 24)? as u32;
-    let is_plain = row[0] & (7 | HAS_MEMBER) == Status::Assigned as u8 && row[1] >> 4 == 0 && hub != NO_HUB;
-    is_plain.then_some(Location {
-        hub: HubNo(hub),
-        revision: Revision(field(5, 48)?),
-        epoch: Epoch(field(11, 48)?),
-    })
-}
-
 /// Decodes exactly one mapping. Trailing bytes are an error.
 pub fn decode_mapping(bytes: &[u8]) -> Result<Mapping, CodecError> {
     let mut reader = ByteReader::new(TYPE_NAME, bytes);

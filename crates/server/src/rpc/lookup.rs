@@ -11,7 +11,6 @@ use berth_edge::listener::LookupLimit;
 use berth_proto::convert::{
     Consistency, PackedIds, duration_message, mapping_evidence_message, state_message, status_message,
 };
-use berth_proto::disk::Location;
 use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
 use berth_proto::v1::lookup_request::Device;
@@ -23,7 +22,7 @@ use berth_proto::v1::{
     LookupResponse, LookupResult, LookupRouteRequest, LookupRouteResponse, LookupStreamRequest,
     LookupStreamResponse, Negative, NegativeKind, ReportRequest, ReportResponse,
 };
-use berth_store::machine::{BatchRow, Snapshot};
+use berth_store::machine::Snapshot;
 use foldhash::HashMap;
 use futures_util::{Stream, StreamExt};
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -430,13 +429,7 @@ impl<'a> BatchBuilder<'a> {
     /// Drains `ids` and appends their results.
     fn add(&mut self, ids: &mut Vec<DeviceIdRef<'_>>) -> Result<(), ApiError> {
         let snapshot = self.snapshot;
-        let added = snapshot.devices(ids.drain(..), |row| match row {
-            BatchRow::Assigned(Location { hub, epoch, revision }) => {
-                self.moves.push(&mut self.response, snapshot, None);
-                self.push_columns(Some(hub), epoch.0, revision.0);
-            }
-            BatchRow::Other(mapping) => self.push(mapping),
-        });
+        let added = snapshot.devices(ids.drain(..), |mapping| self.push(mapping));
         added.map_err(|damage| data_loss(&damage))
     }
 
@@ -450,10 +443,6 @@ impl<'a> BatchBuilder<'a> {
         }
         self.moves.push(&mut self.response, self.snapshot, mapping.filter(|_| hub.is_some()));
         let (epoch, revision) = mapping.map_or((0, 0), |mapping| (mapping.epoch.0, mapping.revision.0));
-        self.push_columns(hub, epoch, revision);
-    }
-
-    fn push_columns(&mut self, hub: Option<HubNo>, epoch: u64, revision: u64) {
         let number =
             hub.map_or(0, |hub| self.hub_numbers.get(&hub).copied().unwrap_or_else(|| self.add_hub(hub)));
         self.response.hub_numbers.push(number);

@@ -7,7 +7,6 @@ use berth_core::{
     ChunkNo, DeviceId, DeviceIdRef, HubNo, LabelSetNo, Labels, Mapping, MigrationNo, RegistrationId,
     Revision, ScopeNo, Seats, StampNo, Topology, View,
 };
-use berth_proto::disk::{Location, decode_location};
 use tokio::sync::watch;
 
 use super::checkpoint;
@@ -59,15 +58,6 @@ impl DirectoryReader {
 #[derive(Clone)]
 pub struct Snapshot {
     pub(super) root: Arc<Root<MachineMeta>>,
-}
-
-/// One result of [`Snapshot::devices`].
-#[derive(Debug, Clone, Copy)]
-pub enum BatchRow<'a> {
-    /// The usual case: the device is assigned and in no migration.
-    Assigned(Location),
-    /// `None` if the device is unknown.
-    Other(Option<&'a Mapping>),
 }
 
 /// A query on a [`View`]. This is a trait because a closure cannot be generic over the view type.
@@ -125,7 +115,7 @@ impl Snapshot {
     pub fn devices<'a>(
         &self,
         ids: impl IntoIterator<Item = DeviceIdRef<'a>>,
-        mut visit: impl FnMut(BatchRow<'_>),
+        mut visit: impl FnMut(Option<&Mapping>),
     ) -> Result<(), RowDamage> {
         let hash_key = self.root.hash_key();
         let hashed_ids: Vec<(u64, &[u8])> = ids
@@ -139,11 +129,8 @@ impl Snapshot {
             if damage.is_some() {
                 return;
             }
-            if let Some(location) = value.and_then(decode_location) {
-                return visit(BatchRow::Assigned(location));
-            }
             match value.map(|row| view::decode_device(migrations, row)).transpose() {
-                Ok(mapping) => visit(BatchRow::Other(mapping.as_ref())),
+                Ok(mapping) => visit(mapping.as_ref()),
                 Err(error) => damage = Some(error),
             }
         });
