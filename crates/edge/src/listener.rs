@@ -38,7 +38,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, Either};
+use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, TryFutureExt};
 use http::{Request, Response};
 use hyper::body::Incoming;
@@ -61,7 +61,7 @@ pub use registry::ListenerLimits;
 pub use secure::Acceptor;
 pub use secure::{Listener, ListenerSecurity, WebHandler};
 pub use send::meter_data;
-pub use services::{BoxedService, Services};
+pub use services::{Route, Services};
 pub use share::Holder;
 pub use stream::MaybeTls;
 
@@ -71,7 +71,6 @@ use connection::{ConnectionKind, Lifetime};
 use limit_metrics::LimitCollector;
 use receive::DecodePools;
 use rpc_metrics::RpcMetrics;
-use services::{DispatchFuture, Dispatcher};
 
 /// Maximum number of connections to the peer port. Each peer opens up to eight.
 const PEER_CONNECTIONS_MAX: usize = 256;
@@ -96,23 +95,14 @@ pub struct ClientEdge {
 }
 
 impl ClientEdge {
-    /// Builds the stack over `lookups`, a generated server, and `rest`. Without `upstream`, no call is forwarded.
-    pub fn new<H>(
+    /// Builds the stack over `services`. Without `upstream`, no call is forwarded.
+    pub fn new(
         limits: &Limits,
         metrics: &MetricsRegistry,
-        lookups: H,
-        rest: Services,
+        services: Services,
         access: Arc<AccessControl>,
         upstream: Option<Arc<dyn Upstream>>,
-    ) -> Self
-    where
-        H: Service<Request<Body>, Response = Response<Body>, Error = Infallible>
-            + Clone
-            + Send
-            + Sync
-            + 'static,
-        H::Future: Send + 'static,
-    {
+    ) -> Self {
         let class_limits = ClassLimits::new(limits);
         let limits = ListenerLimits {
             connections: ConcurrencyLimit::new(limits.connections),
@@ -125,11 +115,7 @@ impl ClientEdge {
             budget: Arc::clone(&limits.budget),
         });
         let rpc = RpcMetrics::register(metrics);
-        let router = Arc::new(CallRouter {
-            services: Dispatcher::new(lookups, rest),
-            pools: DecodePools::new(),
-            upstream,
-        });
+        let router = Arc::new(CallRouter { services, pools: DecodePools::new(), upstream });
         let pools = Arc::clone(&router.pools);
         // The inner layers see a unary request only after it has arrived completely.
         let inner = ServiceBuilder::new()
@@ -190,32 +176,28 @@ impl ClientEdge {
 }
 
 /// Sends a call to the leader or to a local service.
-struct CallRouter<H> {
-    services: Dispatcher<H>,
+struct CallRouter {
+    services: Services,
     pools: Arc<DecodePools>,
     upstream: Option<Arc<dyn Upstream>>,
 }
 
-impl<H> CallRouter<H>
-where
-    H: Service<Request<Body>, Response = Response<Body>, Error = Infallible> + Clone + Send + Sync + 'static,
-    H::Future: Send + 'static,
-{
-    fn route(self: &Arc<Self>, mut call: Call<Body>) -> Either<DispatchFuture<H::Future>, ResponseFuture> {
+impl CallRouter {
+    fn route(self: &Arc<Self>, mut call: Call<Body>) -> ResponseFuture {
         let Some(upstream) = self.upstream.as_ref().filter(|_| call.method.leader_only) else {
-            return Either::Left(self.local(call));
+            return self.local(call);
         };
         let (router, upstream) = (Arc::clone(self), Arc::clone(upstream));
-        Either::Right(Box::pin(async move {
+        Box::pin(async move {
             match forward::forward(upstream.as_ref(), &mut call).await {
                 Some(response) => Ok(response),
                 None => router.local(call).await,
             }
-        }))
+        })
     }
 
-    fn local(&self, call: Call<Body>) -> DispatchFuture<H::Future> {
-        self.services.clone().call(self.pools.admit_stream(call))
+    fn local(&self, call: Call<Body>) -> ResponseFuture {
+        self.services.call(self.pools.admit_stream(call))
     }
 }
 

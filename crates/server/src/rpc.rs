@@ -17,7 +17,6 @@ mod fleet;
 mod import;
 mod list;
 mod lookup;
-mod lookup_router;
 mod migration;
 mod moves;
 mod names;
@@ -44,7 +43,6 @@ use berth_proto::v1;
 use tokio::task::JoinSet;
 
 pub use cluster::ClusterApi;
-pub use lookup_router::LookupRouter;
 pub use routes::services;
 
 use berth_consensus::directory::Directory;
@@ -170,10 +168,6 @@ impl Api {
             None => return Err(ApiError::invalid("call", "is not supported by this version")),
         };
         Ok(peer::ForwardResponse { answer: Some(response), no_leave: None })
-    }
-
-    pub fn lookup_service(&self) -> LookupRouter {
-        LookupRouter(Arc::new(self.clone()))
     }
 }
 

@@ -315,7 +315,6 @@ impl Node {
         let clients = listener::ClientEdge::new(
             &config.limits,
             &metrics.registry,
-            api.lookup_service(),
             routes.with_audit(audit.clone()),
             access,
             upstream,
@@ -426,7 +425,7 @@ impl Node {
     }
 }
 
-/// Builds all gRPC services except lookups.
+/// Builds all gRPC services.
 fn routes(api: &Arc<Api>, cluster: ClusterApi, health: &Health) -> Result<listener::Services, StartError> {
     let (v1, v1alpha) = health::reflection().map_err(|e| StartError::Reflection(e.to_string()))?;
     Ok(rpc::services(api, &Arc::new(cluster)).with(health.service()).with(v1).with(v1alpha))

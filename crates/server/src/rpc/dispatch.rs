@@ -3,11 +3,9 @@
 //! A generated server compiles tonic's whole call path once for each method. Here all unary methods share one copy,
 //! which works on encoded messages.
 
-use std::collections::HashMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 
-use berth_edge::listener::{BoxedService, ResponseFuture, full_body};
+use berth_edge::listener::{Route, full_body};
 use berth_proto::RawCodec;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -26,8 +24,6 @@ type Reply<'a, R> = BoxFuture<'a, Result<Response<R>, Status>>;
 /// A method of a generated service trait.
 type Handler<S, Q, R> = for<'a> fn(&'a S, Request<Q>) -> Reply<'a, R>;
 type EncodedHandler = Arc<dyn Fn(Request<Bytes>) -> Reply<'static, Bytes> + Send + Sync>;
-type Route =
-    Box<dyn Fn(http::Request<Body>, SizeLimits) -> BoxFuture<'static, http::Response<Body>> + Send + Sync>;
 
 /// Maximum sizes of one message, in bytes.
 #[derive(Clone, Copy)]
@@ -41,16 +37,12 @@ pub(super) struct MethodRouter {
     name: &'static str,
     limits: SizeLimits,
     /// By request path.
-    routes: HashMap<String, Route>,
+    routes: Vec<(String, Route)>,
 }
 
 impl MethodRouter {
     pub(super) fn new(name: &'static str, limits: SizeLimits) -> Self {
-        Self { name, limits, routes: HashMap::new() }
-    }
-
-    pub(super) fn name(&self) -> &'static str {
-        self.name
+        Self { name, limits, routes: Vec::new() }
     }
 
     pub(super) fn unary<S, Q, R>(self, method: &str, state: &Arc<S>, handler: Handler<S, Q, R>) -> Self
@@ -84,13 +76,13 @@ impl MethodRouter {
         R: Message + 'static,
         O: Stream<Item = Result<R, Status>> + Send + 'static,
     {
-        let call = bind(state, handler);
+        let (call, limits) = (bind(state, handler), self.limits);
         self.add(
             method,
-            Box::new(move |request, limits| {
+            Arc::new(move |request| {
                 let service = service_fn(call.clone());
                 Box::pin(async move {
-                    grpc(ProstCodec::default(), limits).server_streaming(service, request).await
+                    Ok(grpc(ProstCodec::default(), limits).server_streaming(service, request).await)
                 })
             }),
         )
@@ -107,13 +99,13 @@ impl MethodRouter {
         Q: Message + Default + 'static,
         R: Message + 'static,
     {
-        let call = bind(state, handler);
+        let (call, limits) = (bind(state, handler), self.limits);
         self.add(
             method,
-            Box::new(move |request, limits| {
+            Arc::new(move |request| {
                 let service = service_fn(call.clone());
                 Box::pin(async move {
-                    grpc(ProstCodec::default(), limits).client_streaming(service, request).await
+                    Ok(grpc(ProstCodec::default(), limits).client_streaming(service, request).await)
                 })
             }),
         )
@@ -131,42 +123,36 @@ impl MethodRouter {
         R: Message + 'static,
         O: Stream<Item = Result<R, Status>> + Send + 'static,
     {
-        let call = bind(state, handler);
+        let (call, limits) = (bind(state, handler), self.limits);
         self.add(
             method,
-            Box::new(move |request, limits| {
+            Arc::new(move |request| {
                 let service = service_fn(call.clone());
-                Box::pin(async move { grpc(ProstCodec::default(), limits).streaming(service, request).await })
+                Box::pin(
+                    async move { Ok(grpc(ProstCodec::default(), limits).streaming(service, request).await) },
+                )
             }),
         )
     }
 
-    pub(super) fn into_service(self) -> BoxedService {
-        let router = Arc::new(self);
-        BoxedService::new(service_fn(move |request| router.call(request)))
-    }
-
-    fn call(&self, request: http::Request<Body>) -> ResponseFuture {
-        match self.routes.get(request.uri().path()) {
-            Some(route) => route(request, self.limits).map(Ok::<_, Infallible>).boxed(),
-            // Clients recognize a method of a later release by the empty message.
-            None => std::future::ready(Ok(Status::unimplemented("").into_http())).boxed(),
-        }
+    pub(super) fn into_routes(self) -> Vec<(String, Route)> {
+        self.routes
     }
 
     fn add_encoded(self, method: &str, handler: EncodedHandler) -> Self {
+        let limits = self.limits;
         self.add(
             method,
-            Box::new(move |mut request, limits| {
+            Arc::new(move |mut request| {
                 let body = unary::take_body(&mut request);
                 if let Some(payload) = unary::payload(request.headers(), &body, limits.request) {
                     let reply = handler(Request::from_http(request.map(|_| body.slice_ref(payload))));
-                    return Box::pin(reply.map(move |reply| respond(reply, limits.response)));
+                    return Box::pin(reply.map(move |reply| Ok(respond(reply, limits.response))));
                 }
                 let handler = Arc::clone(&handler);
                 let service = service_fn(move |request| handler(request));
                 Box::pin(async move {
-                    grpc(RawCodec, limits).unary(service, request.map(|_| full_body(body))).await
+                    Ok(grpc(RawCodec, limits).unary(service, request.map(|_| full_body(body))).await)
                 })
             }),
         )
@@ -177,7 +163,7 @@ impl MethodRouter {
         for (initial, rest) in method.split('_').filter_map(|word| word.split_at_checked(1)) {
             path.extend([&initial.to_ascii_uppercase(), rest]);
         }
-        self.routes.insert(path, route);
+        self.routes.push((path, route));
         self
     }
 }

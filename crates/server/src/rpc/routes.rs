@@ -1,4 +1,4 @@
-//! Lists the methods of every public service except `LookupService`, with their message size limits.
+//! Lists the methods of every public service, with their message size limits.
 
 use std::sync::Arc;
 
@@ -9,6 +9,7 @@ use berth_proto::v1::device_service_server::DeviceService;
 use berth_proto::v1::doctor_service_server::DoctorService;
 use berth_proto::v1::drift_service_server::DriftService;
 use berth_proto::v1::fleet_service_server::FleetService;
+use berth_proto::v1::lookup_service_server::LookupService;
 use berth_proto::v1::migration_service_server::MigrationService;
 use berth_proto::v1::move_service_server::MoveService;
 use berth_proto::v1::reconcile_service_server::ReconcileService;
@@ -25,6 +26,8 @@ const DEFAULT: SizeLimits = SizeLimits { request: 4 * 1024 * 1024, response: usi
 /// For services whose requests are no larger than a single lookup.
 const SMALL: SizeLimits = SizeLimits { request: LOOKUP_BYTES_MAX, ..DEFAULT };
 const RECONCILE: SizeLimits = SizeLimits { response: RESPONSE_BYTES_MAX, ..SMALL };
+/// 10,000 IDs of 128 bytes take 1.3 MB.
+const BATCH: SizeLimits = SizeLimits { request: 2 * 1024 * 1024, ..RECONCILE };
 const BULK: SizeLimits = SizeLimits { request: REQUEST_BYTES_MAX, response: RESPONSE_BYTES_MAX };
 /// An edit that prunes can report every object.
 const TOPOLOGY: SizeLimits = SizeLimits { response: berth_proto::method::PAGE_BYTES_MAX, ..BULK };
@@ -39,13 +42,18 @@ macro_rules! service {
 
 /// Returns the services. The test `each_rpc_admits_exactly_its_roles` fails if the list lacks a method of the protos.
 pub fn services(api: &Arc<Api>, cluster: &Arc<ClusterApi>) -> Services {
-    let add =
-        |services: Services, router: MethodRouter| services.with_name(router.name(), router.into_service());
-    routers(api, cluster).into_iter().fold(Services::new(), add)
+    routers(api, cluster).into_iter().flat_map(MethodRouter::into_routes).collect()
 }
 
 fn routers(api: &Arc<Api>, cluster: &Arc<ClusterApi>) -> Vec<MethodRouter> {
     vec![
+        service!(api, LookupService, RECONCILE {
+            unary: lookup, lookup_route, report;
+            streaming: lookup_stream;
+        }),
+        service!(api, LookupService, BATCH {
+            unary: batch_lookup;
+        }),
         service!(api, AccessService, SMALL {
             unary: who_am_i;
         }),

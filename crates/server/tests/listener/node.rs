@@ -57,7 +57,7 @@ impl TestListener {
         let metrics = Metrics::new(SystemTime::UNIX_EPOCH);
         let release = Arc::new(Semaphore::new(0));
         let lookups = LookupServiceServer::new(MockLookups(Arc::clone(&release)));
-        let rest = Services::new().with(Health::new().service());
+        let services = Services::default().with(lookups).with(Health::new().service());
         let (stop, stopped) = oneshot::channel();
         let counted = Arc::clone(&metrics);
         let server = tokio::spawn(async move {
@@ -69,7 +69,7 @@ impl TestListener {
             };
             let security = ListenerSecurity { web: Some(Arc::new(Web::default())), ..Default::default() };
             let listener = Listener::new(listener, security);
-            ClientEdge::new(&limits, &counted.registry, lookups, rest, access, None)
+            ClientEdge::new(&limits, &counted.registry, services, access, None)
                 .serve(listener, Box::pin(stopped))
                 .await;
         });
