@@ -2,18 +2,25 @@
 //!
 //! A *barrier* obtains a log position that a quorum confirmed after the reads arrived. A node may serve the
 //! reads once it has applied that position. The leader confirms the position itself, and other nodes request
-//! it from the leader. A lone read runs its own barrier. Other reads queue, and those that arrive while the queue's
-//! barrier is in flight share the next one. On slow links, barriers overlap, so a read waits for little more than one
-//! round trip.
+//! it from the leader. A read is confirmed in one of three modes:
+//!
+//! | Mode | When | How |
+//! |---|---|---|
+//! | Lone | No other reads are arriving | The read runs its own barrier, which saves two task switches. |
+//! | Queued | Under load | The reads that arrive during one barrier share the next. |
+//! | Overlapped | On slow links | The next barrier starts before the last one ends, so a read waits for about one round trip. |
+//!
+//! In every mode, a barrier starts after all of its reads have arrived.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use berth_store::raft::{BerthNode, LogId};
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 use crate::metrics::WorkMetrics;
@@ -71,7 +78,8 @@ pub trait ReadBarrier: Send + Sync + 'static {
     fn confirm(&self) -> BoxFuture<'_, Result<(LogId, Role), ReadError>>;
 }
 
-type ReadWaiter = oneshot::Sender<Result<ReadPoint, ReadError>>;
+type ReadResult = Result<ReadPoint, ReadError>;
+type ReadWaiter = oneshot::Sender<ReadResult>;
 
 /// A handle to the barrier task. Clones share its queue.
 #[derive(Clone)]
@@ -115,7 +123,7 @@ impl ReadIndex {
             let mut tasks = JoinSet::new();
             tokio::select! {
                 biased;
-                () = run(&shared, queue, &mut tasks) => {}
+                () = serve_queue(&shared, queue, &mut tasks) => {}
                 () = stop => {}
             }
             // A barrier keeps the data directory locked.
@@ -125,15 +133,22 @@ impl ReadIndex {
     }
 
     /// Waits until the local state can serve a linearizable read that starts now.
-    pub async fn confirm(&self) -> Result<ReadPoint, ReadError> {
-        let shared = &*self.shared;
-        if !shared.is_busy.load(Ordering::Relaxed)
+    pub async fn confirm(&self) -> ReadResult {
+        if !self.shared.is_busy.load(Ordering::Relaxed)
             && !self.waiters.is_closed()
-            && let Ok(_permit) = shared.lone_permit.try_acquire()
+            && let Ok(_permit) = self.shared.lone_permit.try_acquire()
         {
             // Boxing keeps the futures of queued reads small.
-            return Box::pin(async { shared.complete(shared.run_barrier(1).await?).await }).await;
+            return Box::pin(self.confirm_lone()).await;
         }
+        self.confirm_queued().await
+    }
+
+    async fn confirm_lone(&self) -> ReadResult {
+        self.shared.complete(self.shared.run_barrier(1).await?).await
+    }
+
+    async fn confirm_queued(&self) -> ReadResult {
         let (waiter, receiver) = oneshot::channel();
         self.waiters.try_send(waiter).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => ReadError::Overloaded,
@@ -152,7 +167,7 @@ impl ReadIndex {
 
 impl ReadState {
     /// Confirms the `reads` that have arrived by now. The position may not be applied yet.
-    async fn run_barrier(&self, reads: usize) -> Result<ReadPoint, ReadError> {
+    async fn run_barrier(&self, reads: usize) -> ReadResult {
         let sent_at = Instant::now();
         let (log_id, role) = self.barrier.confirm().await?;
         *self.last_duration.lock() = sent_at.elapsed();
@@ -161,7 +176,7 @@ impl ReadState {
     }
 
     /// Waits until the position is applied.
-    async fn complete(&self, point: ReadPoint) -> Result<ReadPoint, ReadError> {
+    async fn complete(&self, point: ReadPoint) -> ReadResult {
         if !self.is_applied(&point) && !wait_for_applied(self.applied.clone(), point.log_id).await {
             return Err(ReadError::Behind { index: point.log_id.index() });
         }
@@ -175,59 +190,72 @@ impl ReadState {
     }
 }
 
-async fn run(shared: &Arc<ReadState>, mut queue: mpsc::Receiver<ReadWaiter>, tasks: &mut JoinSet<()>) {
+/// Runs one barrier after the other for the queued reads. Whatever would delay the next barrier moves to `tasks`.
+async fn serve_queue(state: &Arc<ReadState>, mut queue: mpsc::Receiver<ReadWaiter>, tasks: &mut JoinSet<()>) {
     let permits = Arc::new(Semaphore::new(BARRIERS_MAX));
-    let mut batch = Vec::new();
-    while let Ok(permit) = Arc::clone(&permits).acquire_owned().await
-        && (!batch.is_empty() || queue.recv_many(&mut batch, READ_WAITERS_MAX).await > 0)
-    {
-        if shared.is_busy.swap(true, Ordering::Relaxed) {
-            // Let the calls that have already arrived join this barrier.
-            tokio::task::yield_now().await;
-        }
-        while tasks.try_join_next().is_some() {}
-        let mut waiters = std::mem::take(&mut batch);
-        let free = READ_WAITERS_MAX - waiters.len();
-        waiters.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(free));
-        let (reads, state) = (waiters.len(), Arc::clone(shared));
-        let overlap_at =
-            Instant::now() + (*shared.last_duration.lock() / OVERLAP_SHARE).clamp(OVERLAP_MIN, OVERLAP_MAX);
-        let mut barrier = Box::pin(async move {
-            let _permit = permit;
-            state.run_barrier(reads).await
-        });
-        // A short timer can wake another thread, so it starts only when a read is waiting.
-        let overlap = async {
-            queue.recv_many(&mut batch, READ_WAITERS_MAX).await;
-            tokio::time::sleep_until(overlap_at.into()).await;
-        };
+    let mut arrived = Vec::new();
+    while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
+        let Some(waiters) = next_reads(state, &mut queue, std::mem::take(&mut arrived)).await else { return };
+        let reads = waiters.len();
+        let mut barrier = Box::pin(queued_barrier(Arc::clone(state), reads, permit));
         let confirmed = tokio::select! {
             biased;
             confirmed = &mut barrier => Some(confirmed),
-            () = overlap => None,
+            () = overlap_is_due(state, &mut queue, &mut arrived) => None,
         };
-        shared.is_busy.store(reads > 1 || !batch.is_empty(), Ordering::Relaxed);
-        let must_wait = confirmed
-            .as_ref()
-            .is_none_or(|point| point.as_ref().is_ok_and(|point| !shared.is_applied(point)));
-        let state = Arc::clone(shared);
-        let finish = async move {
-            let confirmed = match confirmed {
-                Some(confirmed) => confirmed,
-                None => barrier.await,
-            };
-            notify_waiters(waiters, &async { state.complete(confirmed?).await }.await);
-        };
-        if must_wait {
-            // The next barrier can start meanwhile.
-            tasks.spawn(finish);
-        } else {
-            finish.await;
+        state.is_busy.store(reads > 1 || !arrived.is_empty(), Ordering::Relaxed);
+        let state = Arc::clone(state);
+        match confirmed {
+            // Overlapped: the barrier is still in flight.
+            None => _ = tasks.spawn(barrier.then(|confirmed| answer(state, waiters, confirmed))),
+            Some(Ok(point)) if !state.is_applied(&point) => {
+                _ = tasks.spawn(answer(state, waiters, Ok(point)))
+            }
+            Some(confirmed) => answer(state, waiters, confirmed).await,
         }
+        while tasks.try_join_next().is_some() {}
     }
 }
 
-fn notify_waiters(waiters: Vec<ReadWaiter>, result: &Result<ReadPoint, ReadError>) {
+/// Adds the queued reads to `waiters`, and waits for one if there is none. Returns `None` if the queue is closed.
+async fn next_reads(
+    state: &ReadState,
+    queue: &mut mpsc::Receiver<ReadWaiter>,
+    mut waiters: Vec<ReadWaiter>,
+) -> Option<Vec<ReadWaiter>> {
+    if waiters.is_empty() {
+        waiters.push(queue.recv().await?);
+    }
+    if state.is_busy.swap(true, Ordering::Relaxed) {
+        // Let the calls that have already arrived join this barrier.
+        tokio::task::yield_now().await;
+    }
+    let free = READ_WAITERS_MAX - waiters.len();
+    waiters.extend(std::iter::from_fn(|| queue.try_recv().ok()).take(free));
+    Some(waiters)
+}
+
+async fn queued_barrier(state: Arc<ReadState>, reads: usize, _permit: OwnedSemaphorePermit) -> ReadResult {
+    state.run_barrier(reads).await
+}
+
+/// Completes once a later read has arrived and the current barrier has run for its share of a round trip.
+async fn overlap_is_due(
+    state: &ReadState,
+    queue: &mut mpsc::Receiver<ReadWaiter>,
+    arrived: &mut Vec<ReadWaiter>,
+) {
+    let due = Instant::now() + (*state.last_duration.lock() / OVERLAP_SHARE).clamp(OVERLAP_MIN, OVERLAP_MAX);
+    // A short timer can wake another thread, so it starts only when a read is waiting.
+    queue.recv_many(arrived, READ_WAITERS_MAX).await;
+    tokio::time::sleep_until(due.into()).await;
+}
+
+/// Answers the reads of a barrier once its position is applied.
+async fn answer(state: Arc<ReadState>, waiters: Vec<ReadWaiter>, mut result: ReadResult) {
+    if let Ok(point) = result {
+        result = state.complete(point).await;
+    }
     for waiter in waiters {
         // The reader may have cancelled.
         let _ = waiter.send(result.clone());
