@@ -207,22 +207,14 @@ impl Directory {
 
     /// Performs a linearizable read: confirms the read index with a quorum and waits until it is applied.
     pub async fn barrier(&self) -> Result<FreshSnapshot, ApiError> {
-        #[cfg(berth_break = "read_index")]
-        {
-            self.inner.serving.on_barrier(self.inner.serving.installs());
-            Ok(self.read_local())
-        }
-        #[cfg(not(berth_break = "read_index"))]
-        {
-            let installs = self.inner.serving.installs();
-            let point = self.inner.raft.confirm_read().await;
-            // Reads continue during a graceful shutdown, but not after a removal or a fatal error.
-            self.inner.serving.check_not_failed()?;
-            let point = point.map_err(|e| self.read_error(e))?;
-            self.inner.serving.on_barrier(installs);
-            let snapshot = self.inner.reader.snapshot();
-            Ok(FreshSnapshot { snapshot, age_bound: point.sent_at.elapsed(), role: point.role })
-        }
+        let installs = self.inner.serving.installs();
+        let point = self.inner.raft.confirm_read().await;
+        // Reads continue during a graceful shutdown, but not after a removal or a fatal error.
+        self.inner.serving.check_not_failed()?;
+        let point = point.map_err(|e| self.read_error(e))?;
+        self.inner.serving.on_barrier(installs);
+        let snapshot = self.inner.reader.snapshot();
+        Ok(FreshSnapshot { snapshot, age_bound: point.sent_at.elapsed(), role: point.role })
     }
 
     /// Returns the latest local snapshot and its staleness bound.

@@ -15,7 +15,6 @@ mod adaptor;
 mod assemble;
 mod barrier;
 pub mod bootstrap;
-mod broken;
 pub mod dial;
 mod discovery;
 pub mod disk_space;

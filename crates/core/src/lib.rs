@@ -9,8 +9,6 @@
 pub mod allocation;
 mod backoff;
 pub mod balance;
-#[doc(hidden)]
-pub mod broken;
 pub mod capacity;
 mod command;
 pub mod cost;

@@ -29,7 +29,6 @@ pub use state::{
 };
 pub use steps::{CheckAction, CheckFailure, CheckObservation, CheckRequest, PollResult};
 
-use crate::broken::is_broken;
 use crate::reconcile::{ASSIGNING_TTL_MS, DriftClass, NoHubReason, ObservedRegistration, Verdict};
 use crate::{HubName, MemberEvent, Status, Topology};
 
@@ -161,8 +160,7 @@ impl MemberCheck {
             (_, Some(reason)) => self.block(reason),
             _ if member.needs_instruction() => self.accept_enrollment(),
             // A disabled enrollment does not show the device's hub.
-            _ if self.is_disabled && !member.is_back_at_source() => self.send(CheckRequest::Poll),
-            _ if self.is_disabled && !is_broken("check_disabled") => self.send(CheckRequest::Poll),
+            _ if self.is_disabled => self.send(CheckRequest::Poll),
             _ if member.is_back_at_source() && member.is_unreachable && *verdict != Verdict::Confirmed => {
                 self.send(CheckRequest::Poll)
             }
@@ -215,7 +213,7 @@ impl MemberCheck {
 
     fn on_prepared(&mut self) {
         self.show(None);
-        if self.member.needs_instruction() && !is_broken("check_write_first") {
+        if self.member.needs_instruction() {
             // The record precedes the write, because a rollback restores only the enrollments of instructed members.
             self.emit(CheckAction::CountStart);
             self.send(CheckRequest::Record(MemberEvent::Instructed));
@@ -254,9 +252,7 @@ impl MemberCheck {
             PollResult::NoHub(NoHubReason::Enrolling) => Some(REGISTERING),
             PollResult::Drift(drift) if drift.theirs.status == Some(Status::Failed) => Some(failed),
             PollResult::Drift(drift) if drift.class != DriftClass::Pending => Some(DRIFT),
-            _ if is_forward_at_target && self.is_group_without_hook() && !is_broken("check_silent") => {
-                Some(GROUP_WITHOUT_HOOK)
-            }
+            _ if is_forward_at_target && self.is_group_without_hook() => Some(GROUP_WITHOUT_HOOK),
             _ => None,
         };
         match self.enrollment {
@@ -271,10 +267,10 @@ impl MemberCheck {
     /// Handles the poll that must show the device at its source, after its enrollment was restored.
     fn on_return_poll(&mut self, result: &PollResult, may_be_stale: bool) {
         match result {
-            _ if may_be_stale && !is_broken("check_stale_poll") => self.defer(RETRY_DELAY),
+            _ if may_be_stale => self.defer(RETRY_DELAY),
             // The registration in progress may end at the target.
             PollResult::NoHub(NoHubReason::Enrolling) => self.defer(Duration::from_millis(ASSIGNING_TTL_MS)),
-            _ if !self.member.is_unreachable || is_broken("check_return") => self.accept_enrollment(),
+            _ if !self.member.is_unreachable => self.accept_enrollment(),
             // Without a record, the device has not registered at the target.
             PollResult::Confirmed | PollResult::NoHub(NoHubReason::Unassigned | NoHubReason::Unknown) => {
                 self.accept_enrollment();

@@ -60,7 +60,6 @@ use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::raft::linearizable_read::LinearizerOption;
 use parking_lot::Mutex;
 
-use super::broken::is_broken;
 use super::heartbeats::is_quorum;
 use super::machine::Raft;
 use super::network::{BarrierStreams, PeerLinks, READ_INDEX_TIMEOUT, no_response};
@@ -140,8 +139,7 @@ impl RaftBarrier {
     /// Returns a read index if this node leads in `term`, and forms a quorum with `follower`, which is in that term.
     pub(super) fn confirm_with(&self, follower: u64, term: u64) -> Option<LogId> {
         let (own_term, index) = self.local_index()?;
-        let is_same_term = term == own_term || is_broken("barrier_term");
-        (is_same_term && (self.is_quorum_with(follower) || is_broken("barrier_quorum"))).then_some(index)
+        (term == own_term && self.is_quorum_with(follower)).then_some(index)
     }
 
     fn is_quorum_with(&self, peer: u64) -> bool {
@@ -155,11 +153,11 @@ impl RaftBarrier {
     /// Returns the term and the read index if this node leads and has applied an entry of its term.
     fn local_index(&self) -> Option<(u64, LogId)> {
         let leadership = Leadership::from_raft(self.id, &self.raft);
-        let term = leadership.filter(|known| known.leader == self.id || is_broken("read_role"))?.term;
+        let term = leadership.filter(|known| known.leader == self.id)?.term;
         // The samples are never behind the state that readers see.
         let applied = self.links.detector().applied()?;
-        let sent = self.links.sent_commit().filter(|_| !is_broken("read_applied"));
-        let is_own_term = applied.committed_leader_id().term == term || is_broken("read_term");
+        let sent = self.links.sent_commit();
+        let is_own_term = applied.committed_leader_id().term == term;
         (is_own_term && self.term() == term).then(|| (term, sent.map_or(applied, |sent| sent.max(applied))))
     }
 

@@ -163,7 +163,7 @@ impl VoteGuard {
     }
 
     fn is_active(&self) -> bool {
-        !cfg!(berth_break = "vote_guard") && self.reads.fresh_as_of().is_none()
+        self.reads.fresh_as_of().is_none()
     }
 
     async fn poll_voter(&self, links: &PeerLinks, voter: u64, addr: &str) {

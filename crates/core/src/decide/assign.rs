@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use super::DecideResult;
 use super::ledger::{Ledger, bump, nonzero};
-use crate::broken::{is_broken, replica_diverges};
 use crate::migration::{Member, MemberOutcome};
 use crate::{
     Assign, BATCH_DEVICES_MAX, CASE_VARIANTS_MAX, Delta, DeviceId, Epoch, Evidence, EvidenceSource, HubName,
@@ -163,7 +162,6 @@ impl<'v, V: View> AssignBatch<'v, V> {
             }
             (Some(m), ChangeKind::Moved) => (m.epoch.next(), new_origin, new_evidence),
             (Some(m), _) => (m.epoch, m.origin, m.evidence),
-            (None, _) if replica_diverges() => (Epoch(self.revision.0), Origin::Placed, new_evidence),
             (None, _) => (Epoch(self.revision.0), new_origin, new_evidence),
         };
         if kind != ChangeKind::Unchanged {
@@ -419,7 +417,7 @@ pub(super) fn check_precondition(
             let (kind, name) = (ObjectKind::Device, device.to_string());
             Err(Rejection::EtagMismatch { kind, name, expected, actual: m.revision })
         }
-        (Precondition::Epoch(expected), Some(m)) if m.epoch != expected && !is_broken("epoch_check") => {
+        (Precondition::Epoch(expected), Some(m)) if m.epoch != expected => {
             Err(Rejection::EpochMismatch { device: device.to_string(), expected, actual: m.epoch })
         }
         (Precondition::Epoch(_) | Precondition::UnchangedSince(_), Some(_)) => Ok(()),

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use crate::broken::is_broken;
 use crate::migration::{Member, MemberOutcome, MigrationChange, MigrationHead, PairCounts, Wave, WaveState};
 use crate::{
     Capacity, Delta, DeviceId, HubNo, Mapping, MigrationNo, ObjectKind, Rejection, Revision, Seats,
@@ -145,9 +144,6 @@ impl<'v, V: View> Ledger<'v, V> {
     fn record_outcome(&mut self, no: MigrationNo, device: &DeviceId, outcome: MemberOutcome) {
         let Some(head) = self.head(no) else { return };
         head.outcomes.add(outcome);
-        if is_broken("outcome_twice") {
-            head.outcomes.add(outcome);
-        }
         if head.phase.usual_outcome() != Some(outcome) {
             self.outcomes.push((no, device.clone(), outcome));
         }
@@ -182,10 +178,8 @@ impl<'v, V: View> Ledger<'v, V> {
             let arrivals = signed(active.at_target()) - signed(counts.active.at_target());
             self.add_devices(source, -arrivals);
             self.add_devices(target, arrivals);
-            if !is_broken("flip_seats") {
-                self.reserve(target, source, -arrivals);
-                self.reserve(source, target, arrivals);
-            }
+            self.reserve(target, source, -arrivals);
+            self.reserve(source, target, arrivals);
             self.pairs.insert((no, wave_no, source, target), PairCounts { active, ..*counts });
         }
         let state = WaveState {

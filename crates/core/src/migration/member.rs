@@ -1,7 +1,6 @@
 //! The migration state of one device, and counters over members.
 
 use super::{Mode, WaveState};
-use crate::broken::is_broken;
 use crate::{Epoch, Evidence, EvidenceSource, HubNo, Mapping, MigrationNo, Origin, WaveNo};
 
 /// The migration state stored in a member's mapping.
@@ -56,19 +55,15 @@ impl Mapping {
         let was_at_target = self.hub == Some(member.target);
         // A member that arrived before its wave was released is not moved by the first flip.
         let moves = pending_flips - u16::from(was_at_target && member.flips_seen == 0);
-        let skip_flip = is_broken("flip_hub") || is_broken("flip_half") && self.epoch.0.is_multiple_of(2);
-        let is_at_target = was_at_target ^ (moves % 2 == 1 && !skip_flip);
+        let is_at_target = was_at_target ^ (moves % 2 == 1);
         member.flips_seen = wave.flips;
         member.is_settled = false;
         if moves == 0 {
             return self;
         }
         self.hub = Some(if is_at_target { member.target } else { member.source });
-        let is_at_source = !is_at_target && !is_broken("return_home");
-        self.origin = if is_at_source { member.source_origin } else { Origin::Migrated };
-        if !is_broken("flip_epoch") {
-            self.epoch = Epoch(self.epoch.0.saturating_add(moves.into()));
-        }
+        self.origin = if is_at_target { Origin::Migrated } else { member.source_origin };
+        self.epoch = Epoch(self.epoch.0.saturating_add(moves.into()));
         self.revision = wave.flipped_revision;
         self.evidence = Evidence { source: EvidenceSource::Operator, at: wave.flipped_at };
         self

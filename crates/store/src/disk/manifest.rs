@@ -82,7 +82,7 @@ impl Manifest {
     pub fn decode(bytes: &[u8]) -> Result<Self, ManifestError> {
         let wrong_length = ManifestError::WrongLength { bytes: bytes.len() };
         let (body, crc) = bytes.split_last_chunk::<4>().ok_or(wrong_length.clone())?;
-        let is_intact = cfg!(berth_break = "skip_crc") || crc32c::crc32c(body) == u32::from_le_bytes(*crc);
+        let is_intact = crc32c::crc32c(body) == u32::from_le_bytes(*crc);
         if !is_intact {
             return Err(ManifestError::Checksum { bytes: bytes.len() });
         }

@@ -45,8 +45,7 @@ pub(crate) fn seal(key: PartKey, object: &[u8], mut put: impl FnMut(PartKey, Vec
 pub(crate) fn open(key: PartKey, value: &[u8]) -> Result<(usize, &[u8]), SealError> {
     let (sealed, crc) =
         value.split_last_chunk::<CRC_BYTES>().ok_or(SealError::Short { bytes: value.len() })?;
-    let is_intact = cfg!(berth_break = "skip_crc")
-        || crc32c::crc32c_append(crc32c::crc32c(&key.encode()), sealed) == u32::from_le_bytes(*crc);
+    let is_intact = crc32c::crc32c_append(crc32c::crc32c(&key.encode()), sealed) == u32::from_le_bytes(*crc);
     if !is_intact {
         return Err(SealError::Checksum { bytes: value.len() });
     }

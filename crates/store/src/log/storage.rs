@@ -21,8 +21,6 @@ use crate::raft::{BerthConfig, Entry, EntryPayload, LeaderId, LogId, Vote, log_i
 /// Maximum payload bytes per read, unless a single entry is larger. A batch fits in a peer message and bounds
 /// the memory that apply needs outside the cache.
 const READ_BYTES_MAX: usize = 1024 * 1024;
-/// Flushes always sync, except in the build that tests this safeguard.
-const SYNCED: bool = !cfg!(berth_break = "no_sync");
 
 /// A cloneable read handle to the log.
 #[derive(Clone)]
@@ -75,13 +73,8 @@ impl RaftLogStorage<BerthConfig> for LogStore {
         let mut log = self.log.write();
         let entries =
             entries.into_iter().map(|entry| (term_and_index(&entry.log_id), StoredPayload(entry.payload)));
-        #[cfg(berth_break = "ack_before_sync")]
-        let callback = {
-            callback.io_completed(Ok(()));
-            IOFlushed::noop()
-        };
         let callback = FlushCallback::Append(callback, Instant::now(), Arc::clone(&self.sync_observer));
-        let result = log.append(entries).and_then(|_| log.flush(SYNCED, Some(callback)));
+        let result = log.append(entries).and_then(|_| log.flush(true, Some(callback)));
         drop(log);
         self.map_to_first_error(result)
     }
@@ -120,7 +113,7 @@ impl LogStore {
     ) -> io::Result<oneshot::Receiver<io::Result<()>>> {
         let (sender, synced) = oneshot::channel();
         let mut log = self.log.write();
-        let result = write(&mut log).and_then(|()| log.flush(SYNCED, Some(FlushCallback::Waiter(sender))));
+        let result = write(&mut log).and_then(|()| log.flush(true, Some(FlushCallback::Waiter(sender))));
         drop(log);
         self.map_to_first_error(result).map(|()| synced)
     }

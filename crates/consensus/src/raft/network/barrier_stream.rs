@@ -15,7 +15,6 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{Client, PeerLinks};
-use crate::raft::broken::is_broken;
 use crate::raft::dial::lazy_channel;
 use crate::raft::heartbeats::HeartbeatAcks;
 
@@ -120,7 +119,7 @@ async fn read_responses(
     {
         match waiter {
             Waiter::Ack { vote, sent_at } if response.confirmed => {
-                acks.record(peer, vote, if is_broken("barrier_time") { Instant::now() } else { sent_at });
+                acks.record(peer, vote, sent_at);
             }
             // A voter in an earlier term confirms the next regular heartbeat.
             Waiter::Ack { .. } => {}

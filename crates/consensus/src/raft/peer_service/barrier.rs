@@ -9,7 +9,6 @@ use tonic::metadata::MetadataMap;
 
 use super::RaftHandles;
 use crate::metrics::WorkMetrics;
-use crate::raft::broken::is_broken;
 use crate::raft::network::PeerLinks;
 use crate::raft::wire;
 
@@ -26,15 +25,12 @@ impl BarrierResponder {
     /// Never waits. An error ends the stream.
     pub(super) fn respond(&self, request: &pb::BarrierRequest) -> Result<pb::BarrierResponse, Status> {
         let (&pb::BarrierRequest { sequence, term, .. }, detector) = (request, self.links.detector());
-        if !is_broken("barrier_envelope") {
-            self.links.identity_store().check(&self.metadata, self.links.view().as_ref())?;
-        }
+        self.links.identity_store().check(&self.metadata, self.links.view().as_ref())?;
         detector.check_peer(self.caller)?;
         if !request.wants_index {
             let vote = Vote::new_committed(term, self.caller);
-            let is_allowed =
-                self.handles.check_leader(detector, &vote, []).is_ok() || is_broken("barrier_guard");
-            let is_current = term == self.handles.barrier.term() || is_broken("barrier_term");
+            let is_allowed = self.handles.check_leader(detector, &vote, []).is_ok();
+            let is_current = term == self.handles.barrier.term();
             return Ok(pb::BarrierResponse { sequence, confirmed: is_allowed && is_current, index: None });
         }
         // A removed node is part of no quorum. It learns of its removal from the unary call.

@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::super::DecideResult;
 use super::super::assign::check_open;
 use super::StepContext;
-use crate::broken::is_broken;
 use crate::migration::{
     Chunk, HUB_PAIRS_MAX, Member, MemberOutcome, MigrationChange, Mode, Phase, Population, device_digest,
     is_without_lever,
@@ -108,7 +107,7 @@ impl<V: View> StepContext<'_, V> {
         let Some(mut mapping) = self.view.device(device) else {
             return Err(Rejection::DeviceUnknown { device: device.to_string() });
         };
-        let previous = mapping.member.filter(|_| !is_broken("two_moves"));
+        let previous = mapping.member;
         if let Some(member) =
             previous.filter(|member| !self.view.migrations().can_take_over(member, migration))
         {
@@ -236,7 +235,7 @@ impl<V: View> StepContext<'_, V> {
     ) -> Option<Mapping> {
         let mut after = before.clone();
         let member = after.member.as_mut().filter(|member| member.migration == self.no())?;
-        if before.epoch != epoch && !is_broken("note_epoch") {
+        if before.epoch != epoch {
             return None;
         }
         let is_at_target = before.hub == Some(member.target);
@@ -265,9 +264,7 @@ impl<V: View> StepContext<'_, V> {
             }
             // The mapping follows the device, even during a rollback. Only an immediate rollback ignores
             // arrivals.
-            MemberEvent::Arrived
-                if moves_singly && (!is_at_target || is_broken("arrive_twice")) && !is_immediate_rollback =>
-            {
+            MemberEvent::Arrived if moves_singly && !is_at_target && !is_immediate_rollback => {
                 // A rollback must restore the enrollment, even if another tool has changed it.
                 let route = (member.target, Mode::Handover);
                 member.is_instructed |=

@@ -1,6 +1,5 @@
 //! Builds the record of a command or a restore.
 
-use berth_core::broken::is_broken;
 use berth_core::history::{Cause, HISTORY_LEVEL, OWN_ACTOR};
 use berth_core::migration::{MigrationChange, Wave};
 use berth_core::{
@@ -49,11 +48,7 @@ pub(in crate::machine) fn record_command(
     for (id, after) in &delta.devices {
         let id = keys::device(id);
         let stored = if only_creates { None } else { stored_device(working, id)? };
-        let before =
-            stored.map(|stored| match is_broken("defer_takeover") && is_takeover(&stored, after.as_ref()) {
-                true => Groups::default().add_pending(meta, id, stored),
-                false => record.defer_flips(meta, id, stored),
-            });
+        let before = stored.map(|stored| record.defer_flips(meta, id, stored));
         record.groups.add(meta, FlipRef::default(), id, before.as_ref(), after.as_ref());
     }
     for change in &delta.migrations {
@@ -79,11 +74,6 @@ pub(in crate::machine) fn record_command(
     }
     let at = (outcome.revision(), meta.log_time);
     record.append(working, meta, at, &delta.label_sets)
-}
-
-fn is_takeover(before: &Mapping, after: Option<&Mapping>) -> bool {
-    let next = after.and_then(|after| after.member);
-    before.member.zip(next).is_some_and(|(old, new)| old.migration != new.migration)
 }
 
 /// A record, or a part of one.
@@ -115,9 +105,7 @@ impl Record {
         id: &[u8],
         stored: Mapping,
     ) -> Mapping {
-        let mut lost = Groups::default();
-        let is_lost = is_broken("defer_restore") && self.change.is_some();
-        if is_lost { &mut lost } else { &mut self.groups }.add_pending(meta, id, stored)
+        self.groups.add_pending(meta, id, stored)
     }
 
     /// Appends as many rows as the record needs. An empty record needs none.

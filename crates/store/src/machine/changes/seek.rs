@@ -89,8 +89,7 @@ pub(super) fn seek(snapshot: &Snapshot, start: Start) -> Result<(u64, Revision),
             }
         }
     }
-    let skipped = low + u64::from(berth_core::broken::is_broken("resume_skips"));
-    Ok((skipped.min(log.next_row), revision))
+    Ok((low.min(log.next_row), revision))
 }
 
 fn revision_before_last(snapshot: &Snapshot, log: &ChangeLog, count: u64) -> Result<Revision, RowDamage> {
