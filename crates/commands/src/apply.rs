@@ -103,6 +103,14 @@ async fn resolve(client: &Client, file: (Desired, Conditional), prune: bool) -> 
     for stamp in desired.stamps.iter_mut().filter(|stamp| stamp.labels.is_none()) {
         stamp.labels = fields.initial_labels.remove(&stamp.name);
     }
+    if !fields.initial_credentials.is_empty() {
+        for name in object_names(client, v1::TopologyKind::Scope).await? {
+            fields.initial_credentials.remove(&name.to_lowercase());
+        }
+    }
+    for scope in desired.scopes.iter_mut().filter(|scope| scope.credential_ref.is_none()) {
+        scope.credential_ref = fields.initial_credentials.remove(&scope.name.to_lowercase());
+    }
     let mut hubs = Vec::from_iter(desired.hubs.iter().map(|hub| hub.name.clone()));
     if !fields.linked_if_present.is_empty() && !prune {
         hubs.extend(object_names(client, v1::TopologyKind::Hub).await?);

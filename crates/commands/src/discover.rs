@@ -28,7 +28,7 @@ pub struct DiscoverArgs {
     /// Tag that names each hub's stamp [default: the hub's resource group]
     #[arg(long, value_name = "TAG", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     stamp_tag: Option<String>,
-    /// Credential with which the nodes call DPS, such as managed-identity; written to each scope
+    /// Credential with which the nodes call DPS [default: managed-identity, for new scopes only]
     #[arg(long, value_name = "REF")]
     dps_credential: Option<String>,
     /// Read as managed-identity, workload-identity, token-file:PATH or env:NAME [default: the user of `az login`]
@@ -66,9 +66,6 @@ pub async fn run(args: DiscoverArgs, screen: &mut Screen) -> Result<u8, Failure>
         instances.extend(its_instances);
     }
     let topology = entries::topology(&args, &hubs, &instances, &mut warnings);
-    if !instances.is_empty() && args.dps_credential.is_none() {
-        warnings.insert("a new scope cannot call DPS unless you add --dps-credential".to_owned());
-    }
     if screen.format == Format::Table {
         let text = topology.to_toml().map_err(|error| Failure::refused(error.to_string()))?;
         screen.stdout().write_all(text.as_bytes())?;

@@ -25,6 +25,7 @@ pub type Desired = (v1::DesiredTopology, BTreeMap<String, v1::Routing>);
 #[derive(Default)]
 pub(crate) struct Conditional {
     pub initial_labels: BTreeMap<String, v1::DesiredLabels>,
+    pub initial_credentials: BTreeMap<String, String>,
     pub linked_if_present: BTreeMap<String, Vec<berth_core::HubName>>,
 }
 

@@ -45,6 +45,7 @@ pub(super) fn topology(
         warnings.extend(others.iter().map(|hub| format!("scope {name} links {hub}; add its --subscription")));
         let entry = json!({
             "name": name, "service_host": host.as_str(), "credential_ref": args.dps_credential,
+            "initial_credential_ref": args.dps_credential.is_none().then_some("managed-identity"),
             "linked_hubs": found, "linked_if_present": (!others.is_empty()).then_some(others),
         });
         scopes.insert(name, without_nulls(entry));

@@ -93,7 +93,10 @@ fn hub(entry: Field<'_>, routing: &mut BTreeMap<String, v1::Routing>) -> Parsed<
 fn scope(entry: Field<'_>, conditional: &mut Conditional) -> Parsed<v1::DesiredScope> {
     let known =
         ["name", "service_host", "credential_ref", "linked_hubs", "budget_percent", "repair", "read_through"];
-    let scope = entry.fields(&[&known[..], &["linked_if_present"]].concat())?;
+    let scope = entry.fields(&[&known[..], &["initial_credential_ref", "linked_if_present"]].concat())?;
+    if let Some(reference) = scope.optional("initial_credential_ref", Field::text)? {
+        conditional.initial_credentials.insert(scope.required("name")?.text()?.to_lowercase(), reference);
+    }
     if let Some(hubs) = scope.optional("linked_if_present", Field::items)? {
         scope.required("linked_hubs")?;
         let hubs = hubs.map(|hub| hub.parse(|name| HubName::parse(name).map_err(|error| error.to_string())));
