@@ -4,4 +4,5 @@
 mod convert;
 mod disk;
 mod error;
+mod method;
 mod token;

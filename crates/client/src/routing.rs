@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use berth_proto::error::ApiError;
-use berth_proto::method::{BATCH_LOOKUP_WITH_ROUTING, Kind, LOOKUP_WITH_ROUTING};
+use berth_proto::method::{BATCH_LOOKUP_WITH_ROUTING, LOOKUP_WITH_ROUTING};
 use berth_proto::v1;
 use tonic::Code;
 
@@ -23,7 +23,7 @@ impl Client {
         request: v1::LookupRequest,
     ) -> Result<v1::LookupWithRoutingResponse, Error> {
         let request = Request::unary::<v1::LookupWithRoutingResponse>(&LOOKUP_WITH_ROUTING, request);
-        self.dispatch(Kind::Lookup, request).await.map_err(explain_old_node)?.downcast()
+        self.dispatch(LOOKUP_WITH_ROUTING.kind, request).await.map_err(explain_old_node)?.downcast()
     }
 
     /// Like [`Client::batch_lookup`], with the routing endpoints of each hub at the same revision.
@@ -33,7 +33,7 @@ impl Client {
     ) -> Result<v1::BatchLookupWithRoutingResponse, Error> {
         let request =
             Request::unary::<v1::BatchLookupWithRoutingResponse>(&BATCH_LOOKUP_WITH_ROUTING, request);
-        self.dispatch(Kind::Lookup, request).await.map_err(explain_old_node)?.downcast()
+        self.dispatch(BATCH_LOOKUP_WITH_ROUTING.kind, request).await.map_err(explain_old_node)?.downcast()
     }
 
     /// Like [`Client::apply`], and replaces the routing endpoints of the hubs in `routing` in the same revision.

@@ -52,7 +52,7 @@ pub use body_timeout::{DecodePermit, StreamActivity};
 pub use budget::{Account, Budget, Charge, WaitsFor};
 pub use forward::{LeaderRoute, ProxyTarget, REJECTION_KEY, Upstream, is_peer_rejection};
 pub use limit::{Allowance, ClassLimits, ConcurrencyLimit, ConcurrencyPermit, Limits, LookupLimit};
-pub use method::{CallClass, Method, MethodTable};
+pub use method::{CallClass, Method};
 pub use origin::FORWARDED_FOR;
 pub use protocol::Http2Settings;
 pub use receive::REQUEST_BYTES_MAX;
@@ -170,7 +170,7 @@ impl ClientEdge {
             connections: ConcurrencyLimit::new(limits.connections),
             budget: Budget::new(limits.buffer_bytes),
         });
-        let method = MethodTable::global().find("/example");
+        let method = Method::find("/example");
         RpcMetrics::register(metrics).record(method, tonic::Code::Ok, Duration::ZERO);
     }
 }

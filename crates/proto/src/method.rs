@@ -1,55 +1,56 @@
-//! The methods of `berth.v1`, as their callers see them. The client and the HTTP API share this table.
+//! Every method of the client port, with its properties. The client, the HTTP API and the server share this table.
+
+mod properties;
 
 use std::any::Any;
+use std::time::Duration;
 
 use prost::Message;
 
 use crate::v1;
+pub use properties::{CallClass, Kind, MethodInfo, Permission, Role, SizeLimits};
 
-/// gRPC's default limit for a received message.
-const MESSAGE_BYTES_MAX: usize = 4 << 20;
-/// Maximum size of a batch lookup's response. 10,000 rows take far less.
-const BATCH_RESPONSE_BYTES_MAX: usize = 8 << 20;
+/// gRPC's default limit for a received message. It fits 10,000 results that each name a different hub.
+pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
 /// Maximum size of a page, report or export message. It fits 10,000 devices with all their labels.
 pub const PAGE_BYTES_MAX: usize = 32 << 20;
 
-/// Determines where a client sends a call, and when it may retry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    /// Any node serves it, and a retry is safe.
-    Read,
-    /// A read that is also sent to a second node if the first is slow.
-    Lookup,
-    /// Only the leader serves it, and a retry is safe.
-    Leader,
-    /// The leader applies it once for each request ID.
-    Write,
-    /// Only the leader serves it. It has no request ID, so a retry is safe only if the attempt had no effect.
-    Admin,
-}
+const DEFAULT: SizeLimits = SizeLimits { request: MESSAGE_BYTES_MAX, response: usize::MAX };
+/// The request fits an ID and a token.
+const SMALL: SizeLimits = SizeLimits { request: 64 << 10, ..DEFAULT };
+const SINGLE: SizeLimits = SizeLimits { response: MESSAGE_BYTES_MAX, ..SMALL };
+/// 10,000 IDs of 128 bytes take 1.3 MB.
+const BATCH: SizeLimits = SizeLimits { request: 2 << 20, ..SINGLE };
+const BULK: SizeLimits = SizeLimits { response: MESSAGE_BYTES_MAX, ..DEFAULT };
+/// An edit that prunes can report every object.
+const TOPOLOGY: SizeLimits = SizeLimits { response: PAGE_BYTES_MAX, ..DEFAULT };
 
-/// Describes a unary method.
-#[derive(Debug, Clone, Copy)]
-pub struct MethodInfo {
-    pub path: &'static str,
-    pub kind: Kind,
-    /// Identifies the call in traces, for example `LookupRequest`.
-    pub request_type: &'static str,
-    pub request_bytes_max: usize,
-    pub response_bytes_max: usize,
-}
+/// For streams that stay open through quiet periods. Others hold pinned pages or a share of the disk.
+const LONG_IDLE: Option<Duration> = Some(Duration::from_secs(900));
 
-impl MethodInfo {
-    const fn new(path: &'static str, kind: Kind, request_type: &'static str) -> Self {
-        Self {
-            path,
-            kind,
-            request_type,
-            request_bytes_max: usize::MAX,
-            response_bytes_max: MESSAGE_BYTES_MAX,
-        }
-    }
-}
+const UNKNOWN: MethodInfo = MethodInfo {
+    path: "/other",
+    request_type: "",
+    kind: Kind::Read,
+    class: CallClass::Standard,
+    permission: None,
+    client_streams: false,
+    server_streams: false,
+    is_lookup: false,
+    leader_only: false,
+    mutates: false,
+    audited: false,
+    weight: 1,
+    idle_max: None,
+    server_limits: DEFAULT,
+    request_bytes_max: usize::MAX,
+    response_bytes_max: MESSAGE_BYTES_MAX,
+};
+// The profiles. Each row starts from one of them.
+const ANY_NODE: MethodInfo = MethodInfo { idle_max: Some(Duration::from_secs(60)), ..UNKNOWN };
+const LOOKUP: MethodInfo = MethodInfo { is_lookup: true, ..ANY_NODE };
+const LEADER: MethodInfo = MethodInfo { leader_only: true, ..ANY_NODE };
+const MUTATES: MethodInfo = MethodInfo { mutates: true, audited: true, ..LEADER };
 
 /// A request message and the unary method that takes it.
 pub trait Method: Message + Clone + 'static {
@@ -102,136 +103,188 @@ macro_rules! write_fields {
 }
 
 macro_rules! methods {
-    ($($service:ident {$(
-        $kind:ident $method:ident($request:ident) -> $response:ident $({ $limit:ident: $bytes:expr })? $([$header:ident])?;
+    ($($service:literal {$(
+        $kind:ident $class:ident $permission:ident $(($($role:ident),+))? $profile:ident $limits:ident
+        $method:ident $(($request:ident) -> $response:ident $([$header:ident])?)? $({ $($field:ident: $value:expr),+ })?;
     )+})+) => {
-        $($(
+        /// All methods. The first row stands for unknown ones.
+        pub static TABLE: &[MethodInfo] = &[UNKNOWN, $($(MethodInfo {
+            path: concat!("/", $service, "/", stringify!($method)),
+            kind: Kind::$kind,
+            class: CallClass::$class,
+            permission: Some(Permission::$permission $(($(Role::$role),+))?),
+            server_limits: $limits,
+            $(request_type: stringify!($request),)?
+            $($($field: $value,)+)?
+            ..$profile
+        },)+)+];
+
+        $($($(
             impl Method for v1::$request {
-                const INFO: MethodInfo = MethodInfo {
-                    $($limit: $bytes,)?
-                    ..MethodInfo::new(
-                        concat!("/berth.v1.", stringify!($service), "/", stringify!($method)),
-                        Kind::$kind,
-                        stringify!($request),
-                    )
-                };
+                const INFO: MethodInfo = row(concat!("/", $service, "/", stringify!($method)));
                 type Response = v1::$response;
 
                 write_fields!($kind);
             }
 
             has_header!($response $($header)?);
-        )+)+
-
-        #[cfg(test)]
-        const TABLE: &[(MethodInfo, &str)] = &[$($((<v1::$request as Method>::INFO, stringify!($response)),)+)+];
+        )?)+)+
     };
 }
 
+// Columns: client kind, class, permission, profile, the server's size limits, method, and differences from the profile.
+// A row that names its messages also implements `Method`.
 methods! {
-    AccessService {
-        Read WhoAmI(WhoAmIRequest) -> WhoAmIResponse [no_header];
+    "berth.v1.AccessService" {
+        Read Standard AnyCaller ANY_NODE SMALL WhoAmI(WhoAmIRequest) -> WhoAmIResponse [no_header];
     }
-    ClusterService {
-        Read Status(StatusRequest) -> StatusResponse;
-        Admin AddLearner(AddLearnerRequest) -> AddLearnerResponse;
-        Admin Promote(PromoteRequest) -> PromoteResponse;
-        Admin RemoveNode(RemoveNodeRequest) -> RemoveNodeResponse;
-        Admin TransferLeader(TransferLeaderRequest) -> TransferLeaderResponse;
-        Read Digest(DigestRequest) -> DigestResponse;
+    "berth.v1.ClusterService" {
+        // Clients discover the nodes through it.
+        Read  Admin  Needs(Lookup) ANY_NODE DEFAULT Status(StatusRequest) -> StatusResponse;
+        Admin Admin  Needs(Admin)  MUTATES  DEFAULT AddLearner(AddLearnerRequest) -> AddLearnerResponse;
+        Admin Admin  Needs(Admin)  MUTATES  DEFAULT Promote(PromoteRequest) -> PromoteResponse;
+        Admin Admin  Needs(Admin)  MUTATES  DEFAULT RemoveNode(RemoveNodeRequest) -> RemoveNodeResponse;
+        Admin Admin  Needs(Admin)  MUTATES  DEFAULT TransferLeader(TransferLeaderRequest) -> TransferLeaderResponse;
+        Read  Admin  Needs(Viewer) ANY_NODE DEFAULT Digest(DigestRequest) -> DigestResponse;
+        Read  Backup Needs(Viewer) ANY_NODE DEFAULT Backup { server_streams: true, audited: true };
     }
-    DeviceService {
-        Write Assign(AssignRequest) -> AssignResponse;
-        Write BatchAssign(BatchAssignRequest) -> BatchAssignResponse { request_bytes_max: MESSAGE_BYTES_MAX };
-        Read Get(GetRequest) -> GetResponse;
-        Read List(ListRequest) -> ListResponse { response_bytes_max: PAGE_BYTES_MAX };
-        Write Remove(RemoveRequest) -> RemoveResponse;
+    "berth.v1.DeviceService" {
+        Write Writes  Needs(Operator) MUTATES  BULK Assign(AssignRequest) -> AssignResponse;
+        Write Writes  Needs(Operator) MUTATES  BULK BatchAssign(BatchAssignRequest) -> BatchAssignResponse
+            { request_bytes_max: MESSAGE_BYTES_MAX };
+        Read  Lookups NeedsEither(Report, Viewer) ANY_NODE BULK Get(GetRequest) -> GetResponse;
+        Read  Bulk    Needs(Viewer)   ANY_NODE BULK List(ListRequest) -> ListResponse { response_bytes_max: PAGE_BYTES_MAX };
+        Write Writes  Needs(Operator) MUTATES  BULK Remove(RemoveRequest) -> RemoveResponse;
+        Read  Bulk    Needs(Viewer)   ANY_NODE BULK Export { server_streams: true, audited: true };
+        Write Bulk    Needs(Operator) MUTATES  BULK Import { client_streams: true, server_streams: true };
     }
-    DoctorService {
-        Admin Diagnose(DiagnoseRequest) -> DiagnoseResponse [no_header];
+    "berth.v1.DoctorService" {
+        Admin Admin Needs(Viewer) LEADER DEFAULT Diagnose(DiagnoseRequest) -> DiagnoseResponse [no_header];
     }
-    DriftService {
-        Leader GetDriftSummary(GetDriftSummaryRequest) -> GetDriftSummaryResponse;
+    "berth.v1.DriftService" {
+        Leader Lookups Needs(Viewer) LEADER SMALL GetDriftSummary(GetDriftSummaryRequest) -> GetDriftSummaryResponse;
     }
-    FleetService {
-        Leader PlanBalance(PlanBalanceRequest) -> PlanBalanceResponse { response_bytes_max: PAGE_BYTES_MAX };
-        Admin CreateBalance(CreateBalanceRequest) -> CreateBalanceResponse { response_bytes_max: PAGE_BYTES_MAX };
-        Leader GetCost(GetCostRequest) -> GetCostResponse { response_bytes_max: PAGE_BYTES_MAX };
+    "berth.v1.FleetService" {
+        Leader Bulk Needs(Viewer)   ANY_NODE SMALL PlanBalance(PlanBalanceRequest) -> PlanBalanceResponse
+            { response_bytes_max: PAGE_BYTES_MAX };
+        Admin  Bulk Needs(Operator) MUTATES  SMALL CreateBalance(CreateBalanceRequest) -> CreateBalanceResponse
+            { response_bytes_max: PAGE_BYTES_MAX };
+        Leader Bulk Needs(Viewer)   ANY_NODE SMALL GetCost(GetCostRequest) -> GetCostResponse { response_bytes_max: PAGE_BYTES_MAX };
     }
-    LookupService {
-        Lookup Lookup(LookupRequest) -> LookupResponse;
-        Lookup BatchLookup(BatchLookupRequest) -> BatchLookupResponse { response_bytes_max: BATCH_RESPONSE_BYTES_MAX };
-        Lookup LookupRoute(LookupRouteRequest) -> LookupRouteResponse;
-        Read Report(ReportRequest) -> ReportResponse;
+    "berth.v1.LookupService" {
+        Lookup Lookups Needs(Lookup) LOOKUP   SINGLE Lookup(LookupRequest) -> LookupResponse;
+        Lookup Lookups Needs(Lookup) LOOKUP   SINGLE LookupRoute(LookupRouteRequest) -> LookupRouteResponse;
+        // It may wait for Azure, so it takes no lookup permit. Only the repairs that follow it are audited.
+        Read   Writes  Needs(Report) ANY_NODE SINGLE Report(ReportRequest) -> ReportResponse;
+        Read   Streams Needs(Lookup) LOOKUP   SINGLE LookupStream { client_streams: true, server_streams: true, idle_max: LONG_IDLE };
+        // 10,000 results take about 400 KiB, while one takes a few hundred bytes.
+        Lookup Lookups Needs(Lookup) LOOKUP   BATCH  BatchLookup(BatchLookupRequest) -> BatchLookupResponse
+            { weight: 16, response_bytes_max: 8 << 20 };
     }
-    MigrationService {
-        Write CreateMigration(CreateMigrationRequest) -> CreateMigrationResponse;
-        Read GetMigration(GetMigrationRequest) -> GetMigrationResponse;
-        Read ListMigrations(ListMigrationsRequest) -> ListMigrationsResponse;
-        Write SealMigration(SealMigrationRequest) -> SealMigrationResponse;
-        Write StartMigration(StartMigrationRequest) -> StartMigrationResponse;
-        Write ReleaseWave(ReleaseWaveRequest) -> ReleaseWaveResponse;
-        Write PauseMigration(PauseMigrationRequest) -> PauseMigrationResponse;
-        Write ResumeMigration(ResumeMigrationRequest) -> ResumeMigrationResponse;
-        Write CancelMigration(CancelMigrationRequest) -> CancelMigrationResponse;
-        Write RollBackMigration(RollBackMigrationRequest) -> RollBackMigrationResponse;
-        Write CompleteMigration(CompleteMigrationRequest) -> CompleteMigrationResponse;
-        Write ForgetMigration(ForgetMigrationRequest) -> ForgetMigrationResponse;
-        Write Evacuate(EvacuateRequest) -> EvacuateResponse;
-        Read ListMembers(ListMembersRequest) -> ListMembersResponse { response_bytes_max: PAGE_BYTES_MAX };
+    "berth.v1.MigrationService" {
+        Write Writes  Needs(Operator) MUTATES  BULK CreateMigration(CreateMigrationRequest) -> CreateMigrationResponse;
+        Read  Lookups Needs(Viewer)   ANY_NODE BULK GetMigration(GetMigrationRequest) -> GetMigrationResponse;
+        Read  Lookups Needs(Viewer)   ANY_NODE BULK ListMigrations(ListMigrationsRequest) -> ListMigrationsResponse;
+        Write Writes  Needs(Operator) MUTATES  BULK SealMigration(SealMigrationRequest) -> SealMigrationResponse;
+        Write Writes  Needs(Operator) MUTATES  BULK StartMigration(StartMigrationRequest) -> StartMigrationResponse;
+        Write Writes  Needs(Operator) MUTATES  BULK ReleaseWave(ReleaseWaveRequest) -> ReleaseWaveResponse;
+        Write Writes  Needs(Operator) MUTATES  BULK PauseMigration(PauseMigrationRequest) -> PauseMigrationResponse;
+        Write Writes  Needs(Operator) MUTATES  BULK ResumeMigration(ResumeMigrationRequest) -> ResumeMigrationResponse;
+        Write Writes  Needs(Operator) MUTATES  BULK CancelMigration(CancelMigrationRequest) -> CancelMigrationResponse;
+        Write Writes  Needs(Operator) MUTATES  BULK RollBackMigration(RollBackMigrationRequest) -> RollBackMigrationResponse;
+        Write Writes  Needs(Operator) MUTATES  BULK CompleteMigration(CompleteMigrationRequest) -> CompleteMigrationResponse;
+        Write Writes  Needs(Operator) MUTATES  BULK ForgetMigration(ForgetMigrationRequest) -> ForgetMigrationResponse;
+        Write Writes  Needs(Operator) MUTATES  BULK Evacuate(EvacuateRequest) -> EvacuateResponse;
+        Read  Bulk    Needs(Viewer)   ANY_NODE BULK ListMembers(ListMembersRequest) -> ListMembersResponse
+            { response_bytes_max: PAGE_BYTES_MAX };
+        Read  Streams Needs(Viewer)   ANY_NODE BULK WatchMigration { server_streams: true, idle_max: LONG_IDLE };
+        Read  Bulk    Needs(Viewer)   ANY_NODE BULK PlanMigration { client_streams: true };
+        Write Bulk    Needs(Operator) MUTATES  BULK StageMigration { client_streams: true, server_streams: true };
     }
-    MoveService {
-        Write SetNudge(SetNudgeRequest) -> SetNudgeResponse;
-        Write StartRollback(StartRollbackRequest) -> StartRollbackResponse;
-        Read PlanRollback(PlanRollbackRequest) -> PlanRollbackResponse;
+    "berth.v1.MoveService" {
+        Write Writes  Needs(Operator) MUTATES  BULK SetNudge(SetNudgeRequest) -> SetNudgeResponse;
+        Write Writes  Needs(Operator) MUTATES  BULK StartRollback(StartRollbackRequest) -> StartRollbackResponse;
+        Read  Lookups Needs(Viewer)   ANY_NODE BULK PlanRollback(PlanRollbackRequest) -> PlanRollbackResponse;
+        Read  Bulk    Needs(Viewer)   ANY_NODE BULK PlanWithNudge { client_streams: true };
     }
-    ReconcileService {
-        Leader ReconcileDevice(ReconcileDeviceRequest) -> ReconcileDeviceResponse;
-        Leader ListDrift(ListDriftRequest) -> ListDriftResponse;
-        Write ResolveDrift(ResolveDriftRequest) -> ResolveDriftResponse;
-        Write StartSweep(StartSweepRequest) -> StartSweepResponse;
-        Leader GetSweep(GetSweepRequest) -> GetSweepResponse;
-        Leader CancelSweep(CancelSweepRequest) -> CancelSweepResponse;
-        Leader ResumeAzureWrites(ResumeAzureWritesRequest) -> ResumeAzureWritesResponse;
-        Leader GetBudget(GetBudgetRequest) -> GetBudgetResponse;
-        Leader GrantOperations(GrantOperationsRequest) -> GrantOperationsResponse;
+    "berth.v1.ReconcileService" {
+        // The gateway calls it after it enables a device. As with a report, Azure decides the result.
+        Leader Writes  Needs(Report)   LEADER  SINGLE ReconcileDevice(ReconcileDeviceRequest) -> ReconcileDeviceResponse
+            { audited: true };
+        Leader Lookups Needs(Viewer)   LEADER  SINGLE ListDrift(ListDriftRequest) -> ListDriftResponse;
+        Write  Writes  Needs(Operator) MUTATES SINGLE ResolveDrift(ResolveDriftRequest) -> ResolveDriftResponse;
+        Write  Writes  Needs(Operator) MUTATES SINGLE StartSweep(StartSweepRequest) -> StartSweepResponse;
+        Leader Lookups Needs(Viewer)   LEADER  SINGLE GetSweep(GetSweepRequest) -> GetSweepResponse;
+        Leader Writes  Needs(Operator) LEADER  SINGLE CancelSweep(CancelSweepRequest) -> CancelSweepResponse { audited: true };
+        Leader Writes  Needs(Operator) LEADER  SINGLE ResumeAzureWrites(ResumeAzureWritesRequest) -> ResumeAzureWritesResponse
+            { audited: true };
+        Leader Lookups Needs(Viewer)   LEADER  SINGLE GetBudget(GetBudgetRequest) -> GetBudgetResponse;
+        // Front-ends call it too often for the audit log.
+        Leader Writes  Needs(Report)   LEADER  SINGLE GrantOperations(GrantOperationsRequest) -> GrantOperationsResponse;
     }
-    RemovalService {
-        Write BatchRemove(BatchRemoveRequest) -> BatchRemoveResponse;
+    "berth.v1.RemovalService" {
+        Write Writes Needs(Operator) MUTATES BULK BatchRemove(BatchRemoveRequest) -> BatchRemoveResponse;
     }
-    TopologyService {
-        Write CreateStamp(CreateStampRequest) -> CreateStampResponse;
-        Read GetStamp(GetStampRequest) -> GetStampResponse;
-        Read ListStamps(ListStampsRequest) -> ListStampsResponse;
-        Write UpdateStamp(UpdateStampRequest) -> UpdateStampResponse;
-        Write DeleteStamp(DeleteStampRequest) -> DeleteStampResponse;
-        Write CreateHub(CreateHubRequest) -> CreateHubResponse;
-        Read GetHub(GetHubRequest) -> GetHubResponse;
-        Read ListHubs(ListHubsRequest) -> ListHubsResponse;
-        Write UpdateHub(UpdateHubRequest) -> UpdateHubResponse;
-        Write DeleteHub(DeleteHubRequest) -> DeleteHubResponse;
-        Write CreateScope(CreateScopeRequest) -> CreateScopeResponse;
-        Read GetScope(GetScopeRequest) -> GetScopeResponse;
-        Read ListScopes(ListScopesRequest) -> ListScopesResponse;
-        Write UpdateScope(UpdateScopeRequest) -> UpdateScopeResponse;
-        Write DeleteScope(DeleteScopeRequest) -> DeleteScopeResponse;
-        Write CreateRoute(CreateRouteRequest) -> CreateRouteResponse;
-        Read GetRoute(GetRouteRequest) -> GetRouteResponse;
-        Read ListRoutes(ListRoutesRequest) -> ListRoutesResponse;
-        Write UpdateRoute(UpdateRouteRequest) -> UpdateRouteResponse;
-        Write DeleteRoute(DeleteRouteRequest) -> DeleteRouteResponse;
-        Write Apply(ApplyRequest) -> ApplyResponse { response_bytes_max: PAGE_BYTES_MAX };
-        Write SetState(SetStateRequest) -> SetStateResponse;
-        Read GetCapacity(GetCapacityRequest) -> GetCapacityResponse;
-        Read SuggestPlacement(SuggestPlacementRequest) -> SuggestPlacementResponse;
+    "berth.v1.RoutingService" {
+        Lookup Lookups Needs(Lookup)   ANY_NODE TOPOLOGY LookupWithRouting { request_type: "LookupRequest" };
+        Lookup Lookups Needs(Lookup)   ANY_NODE TOPOLOGY BatchLookupWithRouting { weight: 16, request_type: "BatchLookupRequest" };
+        Write  Writes  Needs(Topology) MUTATES  TOPOLOGY ApplyWithRouting
+            { request_type: "ApplyWithRoutingRequest", response_bytes_max: PAGE_BYTES_MAX };
+    }
+    "berth.v1.TopologyService" {
+        Write Writes  Needs(Topology) MUTATES  TOPOLOGY CreateStamp(CreateStampRequest) -> CreateStampResponse;
+        Read  Lookups Needs(Viewer)   ANY_NODE TOPOLOGY GetStamp(GetStampRequest) -> GetStampResponse;
+        Read  Lookups Needs(Viewer)   ANY_NODE TOPOLOGY ListStamps(ListStampsRequest) -> ListStampsResponse;
+        Write Writes  Needs(Topology) MUTATES  TOPOLOGY UpdateStamp(UpdateStampRequest) -> UpdateStampResponse;
+        Write Writes  Needs(Topology) MUTATES  TOPOLOGY DeleteStamp(DeleteStampRequest) -> DeleteStampResponse;
+        Write Writes  Needs(Topology) MUTATES  TOPOLOGY CreateHub(CreateHubRequest) -> CreateHubResponse;
+        Read  Lookups Needs(Viewer)   ANY_NODE TOPOLOGY GetHub(GetHubRequest) -> GetHubResponse;
+        Read  Lookups Needs(Viewer)   ANY_NODE TOPOLOGY ListHubs(ListHubsRequest) -> ListHubsResponse;
+        Write Writes  Needs(Topology) MUTATES  TOPOLOGY UpdateHub(UpdateHubRequest) -> UpdateHubResponse;
+        Write Writes  Needs(Topology) MUTATES  TOPOLOGY DeleteHub(DeleteHubRequest) -> DeleteHubResponse;
+        Write Writes  Needs(Topology) MUTATES  TOPOLOGY CreateScope(CreateScopeRequest) -> CreateScopeResponse;
+        Read  Lookups Needs(Viewer)   ANY_NODE TOPOLOGY GetScope(GetScopeRequest) -> GetScopeResponse;
+        Read  Lookups Needs(Viewer)   ANY_NODE TOPOLOGY ListScopes(ListScopesRequest) -> ListScopesResponse;
+        Write Writes  Needs(Topology) MUTATES  TOPOLOGY UpdateScope(UpdateScopeRequest) -> UpdateScopeResponse;
+        Write Writes  Needs(Topology) MUTATES  TOPOLOGY DeleteScope(DeleteScopeRequest) -> DeleteScopeResponse;
+        Write Writes  Needs(Topology) MUTATES  TOPOLOGY CreateRoute(CreateRouteRequest) -> CreateRouteResponse;
+        Read  Lookups Needs(Viewer)   ANY_NODE TOPOLOGY GetRoute(GetRouteRequest) -> GetRouteResponse;
+        Read  Lookups Needs(Viewer)   ANY_NODE TOPOLOGY ListRoutes(ListRoutesRequest) -> ListRoutesResponse;
+        Write Writes  Needs(Topology) MUTATES  TOPOLOGY UpdateRoute(UpdateRouteRequest) -> UpdateRouteResponse;
+        Write Writes  Needs(Topology) MUTATES  TOPOLOGY DeleteRoute(DeleteRouteRequest) -> DeleteRouteResponse;
+        Write Writes  Needs(Topology) MUTATES  TOPOLOGY Apply(ApplyRequest) -> ApplyResponse { response_bytes_max: PAGE_BYTES_MAX };
+        Write Writes  Needs(Operator) MUTATES  TOPOLOGY SetState(SetStateRequest) -> SetStateResponse;
+        Read  Lookups NeedsEither(Report, Viewer) ANY_NODE TOPOLOGY GetCapacity(GetCapacityRequest) -> GetCapacityResponse;
+        Read  Lookups Needs(Viewer)   ANY_NODE TOPOLOGY SuggestPlacement(SuggestPlacementRequest) -> SuggestPlacementResponse;
+    }
+    "berth.v1.WatchService" {
+        Read Streams Needs(Viewer) ANY_NODE BULK Watch { server_streams: true, audited: true, idle_max: None };
+    }
+    "grpc.health.v1.Health" {
+        Read Standard Public ANY_NODE DEFAULT Check;
+        Read Streams  Public ANY_NODE DEFAULT Watch { server_streams: true, idle_max: None };
+    }
+    "grpc.reflection.v1.ServerReflection" {
+        Read Standard Public ANY_NODE DEFAULT ServerReflectionInfo { client_streams: true, server_streams: true };
+    }
+    "grpc.reflection.v1alpha.ServerReflection" {
+        Read Standard Public ANY_NODE DEFAULT ServerReflectionInfo { client_streams: true, server_streams: true };
     }
 }
 
+/// Finds a row at compile time. An unknown path fails the build.
+const fn row(path: &str) -> MethodInfo {
+    let mut index = 0;
+    // `==` is not available in constants.
+    while !TABLE[index].path.eq_ignore_ascii_case(path) {
+        index += 1;
+    }
+    TABLE[index]
+}
+
 // These methods share their request messages with the plain lookups.
-pub const LOOKUP_WITH_ROUTING: MethodInfo =
-    MethodInfo::new("/berth.v1.RoutingService/LookupWithRouting", Kind::Lookup, "LookupRequest");
-pub const BATCH_LOOKUP_WITH_ROUTING: MethodInfo =
-    MethodInfo::new("/berth.v1.RoutingService/BatchLookupWithRouting", Kind::Lookup, "BatchLookupRequest");
+pub const LOOKUP_WITH_ROUTING: MethodInfo = row("/berth.v1.RoutingService/LookupWithRouting");
+pub const BATCH_LOOKUP_WITH_ROUTING: MethodInfo = row("/berth.v1.RoutingService/BatchLookupWithRouting");
 
 // Paths of the streaming methods that are called without a generated client.
 pub const PLAN_MIGRATION: &str = "/berth.v1.MigrationService/PlanMigration";
@@ -240,10 +293,7 @@ pub const WATCH: &str = "/berth.v1.WatchService/Watch";
 pub const WATCH_MIGRATION: &str = "/berth.v1.MigrationService/WatchMigration";
 
 impl Method for v1::ApplyWithRoutingRequest {
-    const INFO: MethodInfo = MethodInfo {
-        response_bytes_max: PAGE_BYTES_MAX,
-        ..MethodInfo::new("/berth.v1.RoutingService/ApplyWithRouting", Kind::Write, "ApplyWithRoutingRequest")
-    };
+    const INFO: MethodInfo = row("/berth.v1.RoutingService/ApplyWithRouting");
     type Response = v1::ApplyResponse;
 
     fn write_fields(&mut self) -> Option<(&mut String, bool)> {
@@ -267,32 +317,3 @@ has_header!(PlanMigrationResponse);
 
 /// Each message of a stream has its own header.
 impl<R: 'static> HasHeader for tonic::Streaming<R> {}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn table_lists_every_unary_method() {
-        let routing = [
-            (LOOKUP_WITH_ROUTING, "LookupWithRoutingResponse"),
-            (BATCH_LOOKUP_WITH_ROUTING, "BatchLookupWithRoutingResponse"),
-            (v1::ApplyWithRoutingRequest::INFO, "ApplyResponse"),
-        ];
-        let mut listed = Vec::from_iter(TABLE.iter().chain(&routing).map(|(info, response)| {
-            format!("{} .berth.v1.{} .berth.v1.{response}", info.path, info.request_type)
-        }));
-        let files = prost_types::FileDescriptorSet::decode(crate::FILE_DESCRIPTOR_SET).unwrap().file;
-        let mut defined = Vec::new();
-        for service in files.iter().filter(|file| file.package() == "berth.v1").flat_map(|file| &file.service)
-        {
-            for method in service.method.iter().filter(|m| !m.client_streaming() && !m.server_streaming()) {
-                let path = format!("/berth.v1.{}/{}", service.name(), method.name());
-                defined.push(format!("{path} {} {}", method.input_type(), method.output_type()));
-            }
-        }
-        listed.sort();
-        defined.sort();
-        assert_eq!(listed, defined);
-    }
-}

@@ -51,11 +51,6 @@ use berth_reconcile::hook::Allocator;
 use berth_reconcile::{Doctor, Reconciler};
 use replies::LocalReplies;
 
-/// Request size limit for a single lookup: an ID, a token and headroom for future fields.
-const LOOKUP_BYTES_MAX: usize = 64 * 1024;
-/// Fits 10,000 results that each name a different hub.
-const RESPONSE_BYTES_MAX: usize = 4 * 1024 * 1024;
-
 /// Implements all public services except `ClusterService`.
 #[derive(Clone)]
 pub struct Api {

@@ -2,9 +2,12 @@
 
 use std::fmt;
 use std::net::SocketAddr;
-use std::str::FromStr;
 use std::sync::Arc;
 use std::time::SystemTime;
+
+use berth_proto::method::Permission;
+pub use berth_proto::method::Role;
+use berth_text::named_enum;
 
 /// An authenticated or anonymous caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,41 +38,6 @@ impl Caller {
     }
 }
 
-/// Defines an enum and the conversions to and from its names.
-macro_rules! named_enum {
-    ($kind:ident { $($variant:ident = $name:literal),+ $(,)? }) => {
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-        pub enum $kind {
-            $($variant),+
-        }
-
-        impl $kind {
-            pub const ALL: [Self; [$($name),+].len()] = [$(Self::$variant),+];
-
-            pub const fn as_str(self) -> &'static str {
-                match self {
-                    $(Self::$variant => $name),+
-                }
-            }
-        }
-
-        impl fmt::Display for $kind {
-            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(self.as_str())
-            }
-        }
-
-        impl FromStr for $kind {
-            type Err = String;
-
-            fn from_str(name: &str) -> Result<Self, String> {
-                let found = Self::ALL.into_iter().find(|value| value.as_str() == name);
-                found.ok_or_else(|| format!("expected one of {}", [$($name),+].join(", ")))
-            }
-        }
-    };
-}
-
 named_enum!(CredentialKind {
     None = "none",
     Certificate = "certificate",
@@ -79,19 +47,8 @@ named_enum!(CredentialKind {
     Kubernetes = "kubernetes",
 });
 
-named_enum!(Role {
-    Lookup = "lookup",
-    Report = "report",
-    Viewer = "viewer",
-    Operator = "operator",
-    Topology = "topology",
-    Admin = "admin",
-});
-
-impl Role {
-    const fn bit(self) -> u8 {
-        1 << self as u8
-    }
+const fn bit(role: Role) -> u8 {
+    1 << role as u8
 }
 
 /// A set of granted roles.
@@ -103,16 +60,24 @@ impl Roles {
     pub const fn allows(self, role: Role) -> bool {
         let including = match role {
             Role::Lookup => u8::MAX,
-            Role::Report => Role::Operator.bit(),
-            Role::Viewer => Role::Operator.bit() | Role::Topology.bit(),
+            Role::Report => bit(Role::Operator),
+            Role::Viewer => bit(Role::Operator) | bit(Role::Topology),
             Role::Operator | Role::Topology | Role::Admin => 0,
         };
-        self.0 & (role.bit() | including | Role::Admin.bit()) != 0
+        self.0 & (bit(role) | including | bit(Role::Admin)) != 0
+    }
+
+    pub fn satisfy(self, permission: Permission) -> bool {
+        match permission {
+            Permission::Public | Permission::AnyCaller => true,
+            Permission::Needs(role) => self.allows(role),
+            Permission::NeedsEither(first, second) => self.allows(first) || self.allows(second),
+        }
     }
 
     /// Returns the granted roles, without those that they include.
     pub fn iter(self) -> impl Iterator<Item = Role> {
-        Role::ALL.into_iter().filter(move |role| self.0 & role.bit() != 0)
+        Role::ALL.into_iter().filter(move |role| self.0 & bit(*role) != 0)
     }
 
     pub const fn is_empty(self) -> bool {
@@ -122,13 +87,13 @@ impl Roles {
 
 impl From<Role> for Roles {
     fn from(role: Role) -> Self {
-        Self(role.bit())
+        Self(bit(role))
     }
 }
 
 impl FromIterator<Role> for Roles {
     fn from_iter<I: IntoIterator<Item = Role>>(roles: I) -> Self {
-        Self(roles.into_iter().fold(0, |bits, role| bits | role.bit()))
+        Self(roles.into_iter().fold(0, |bits, role| bits | bit(role)))
     }
 }
 

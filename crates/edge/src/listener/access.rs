@@ -1,12 +1,11 @@
 //! Authorizes every call before its body is read and before it counts against a concurrency limit.
 //!
-//! [`Permission`] states who may call a method. [`AccessControl`] identifies the caller, and the connection's
+//! The method table states who may call a method. [`AccessControl`] identifies the caller, and the connection's
 //! [`Session`] caches the result. Inner layers find an `Arc<Caller>` and its `SocketAddr` in the request
 //! extensions, except on unary lookups.
 
 mod control;
 mod insecure;
-mod permission;
 mod probe;
 mod refusal;
 mod session;
@@ -25,7 +24,6 @@ use tonic::body::Body;
 use tower::{Layer, Service};
 
 pub use control::AccessControl;
-pub(super) use permission::Permission;
 pub use probe::{Probe, WebRefusal};
 pub(super) use session::Session;
 
@@ -78,7 +76,7 @@ where
     fn call(&mut self, mut call: Call<B>) -> Self::Future {
         if call.request.extensions().get::<Probe>().is_none() && self.control.admits_unidentified(&call) {
             // Anyone can open health watches, so they must leave permits for callers with roles.
-            if call.method.streams && self.control.requires_tls() {
+            if call.method.streams() && self.control.requires_tls() {
                 call.request.extensions_mut().insert(LowPriority);
             }
             return Either::Left(self.inner.call(call));
@@ -123,7 +121,7 @@ impl<S> AccessService<S> {
             call.request.extensions_mut().insert(revocation.clone());
         }
         // An extension costs an allocation.
-        if !call.method.is_lookup() || call.method.streams {
+        if !call.method.is_lookup || call.method.streams() {
             call.request.extensions_mut().insert(caller);
             call.request.extensions_mut().insert(call.account.remote());
         }

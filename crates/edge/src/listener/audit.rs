@@ -10,21 +10,8 @@ use tonic::{Code, Status};
 
 use super::ResponseFuture;
 use super::call::Call;
-use super::method::{CallClass, Method};
 use crate::access::Caller;
 use crate::audit::{AuditLog, AuditResult, AuditedCall, CallInfo};
-
-/// New write and admin methods are audited by default.
-pub(super) fn is_audited(method: Method) -> bool {
-    match method.name() {
-        "berth.v1.DeviceService/Export"
-        | "berth.v1.WatchService/Watch"
-        | "berth.v1.ClusterService/Backup" => true,
-        // Front-ends call these as often as lookups. The repairs that follow a report have their own lines.
-        "berth.v1.LookupService/Report" | "berth.v1.ReconcileService/GrantOperations" => false,
-        _ => method.mutates || method.class == CallClass::Writes,
-    }
-}
 
 pub(super) fn run(
     log: &AuditLog,
@@ -32,7 +19,7 @@ pub(super) fn run(
     service: impl FnOnce(Request<Body>) -> ResponseFuture,
 ) -> ResponseFuture {
     let Call { method, account, mut request, .. } = call;
-    if !is_audited(method) {
+    if !method.audited {
         return service(request);
     }
     let caller = request.extensions().get::<Arc<Caller>>().map(|caller| &**caller);
@@ -44,7 +31,7 @@ pub(super) fn run(
         let Ok(response) = response.await;
         match Status::from_header_map(response.headers()) {
             Some(status) => audited.finish(result_of(&status)),
-            None if method.streams => return Ok(response.map(|body| observe_trailers(body, audited))),
+            None if method.streams() => return Ok(response.map(|body| observe_trailers(body, audited))),
             None => audited.finish(AuditResult::Ok),
         }
         Ok(response)

@@ -207,7 +207,6 @@ mod tests {
     use berth_proto::error::ApiError;
 
     use super::*;
-    use crate::listener::MethodTable;
 
     struct DropSignal(Option<tokio::sync::oneshot::Sender<()>>);
 
@@ -217,8 +216,13 @@ mod tests {
         }
     }
 
+    fn with_idle_timeout(method: Method, idle: Duration) -> Method {
+        let info = berth_proto::method::MethodInfo { idle_max: Some(idle), ..*method };
+        Method { info: Box::leak(Box::new(info)), ..method }
+    }
+
     fn export_method(idle: Duration) -> Method {
-        Method { idle_max: Some(idle), ..MethodTable::global().find("/berth.v1.DeviceService/Export") }
+        with_idle_timeout(Method::find("/berth.v1.DeviceService/Export"), idle)
     }
 
     /// Returns a stream that stalls after one frame, and a receiver that fires when the stream is dropped.
@@ -286,7 +290,7 @@ mod tests {
     }
 
     fn import_method(idle: Duration) -> Method {
-        Method { idle_max: Some(idle), ..MethodTable::global().find("/berth.v1.DeviceService/Import") }
+        with_idle_timeout(Method::find("/berth.v1.DeviceService/Import"), idle)
     }
 
     async fn final_error(body: Body) -> ApiError {

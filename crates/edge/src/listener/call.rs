@@ -6,7 +6,7 @@ use http::Request;
 use tokio::time::Instant;
 
 use super::budget::Account;
-use super::method::{Method, MethodTable};
+use super::method::Method;
 use super::send::Backlog;
 
 /// A request and the context that all layers share.
@@ -27,10 +27,10 @@ pub struct Call<B> {
 impl<B> Call<B> {
     /// Classifies a request that has just arrived.
     pub fn new(request: Request<B>, account: Arc<Account>) -> Self {
-        let method = MethodTable::global().find(request.uri().path());
+        let method = Method::find(request.uri().path());
         let arrived = Instant::now();
         account.record_call(arrived);
-        let backlog = (method.client_streams && !method.is_upload).then(Arc::default);
+        let backlog = (method.client_streams && !method.is_upload()).then(Arc::default);
         Self { method, arrived, account, backlog, cost: 0, request }
     }
 }

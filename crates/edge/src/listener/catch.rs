@@ -99,7 +99,7 @@ pin_project! {
 
 impl CatchBody {
     fn wrap(response: Response<Body>, method: Method) -> Response<Body> {
-        if !method.streams || response.body().is_end_stream() {
+        if !method.streams() || response.body().is_end_stream() {
             return response;
         }
         response.map(|inner| Body::new(Self { inner: Some(inner), method }))

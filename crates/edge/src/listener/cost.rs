@@ -215,10 +215,9 @@ mod tests {
     use berth_proto::v1;
 
     use super::*;
-    use crate::listener::MethodTable;
 
     fn cost(method: &str, message: &[u8]) -> Result<usize, ApiError> {
-        let method = MethodTable::global().find(&format!("/berth.v1.{method}"));
+        let method = Method::find(&format!("/berth.v1.{method}"));
         estimate(method, message).map_err(ApiError::from)
     }
 

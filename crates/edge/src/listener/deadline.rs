@@ -58,18 +58,18 @@ where
             Ok(requested) => requested,
             Err(status) => return DeadlineFuture::Rejected { status: Some(*status) },
         };
-        let timeout = if method.is_upload {
+        let timeout = if method.is_upload() {
             // The response may follow millions of input rows. The handler enforces its own idle timeout.
             let max = method.class.deadline_max();
             requested.map_or(max, |requested| requested.min(max))
-        } else if method.streams {
+        } else if method.streams() {
             let max = method.idle_max.unwrap_or(HEADERS_TIMEOUT);
             requested.map_or(max, |requested| requested.min(max))
         } else {
             requested.unwrap_or(method.class.deadline_default()).min(method.class.deadline_max())
         };
         let deadline = call.arrived + timeout;
-        let activity = (method.mutates && method.streams).then(StreamActivity::default);
+        let activity = (method.mutates && method.streams()).then(StreamActivity::default);
         if let Some(activity) = &activity {
             call.request.extensions_mut().insert(activity.clone());
         }

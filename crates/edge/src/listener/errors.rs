@@ -18,13 +18,13 @@ const QUOTED_BYTES_MAX: usize = 32;
 
 /// The call's class is at its concurrency limit.
 pub(super) fn overloaded(class: CallClass, limit: u64) -> ApiError {
-    let what = format!("this node is busy with calls of class `{}`", class.name());
+    let what = format!("this node is busy with calls of class `{}`", class.as_str());
     ApiError::Overloaded { what, limit, retry_after: RETRY_AFTER }
 }
 
 /// The caller has used up its share of a class.
 pub(super) fn share_used(class: CallClass, holder: &Holder, limit: u64) -> ApiError {
-    let what = format!("{holder} has used its share of the calls of class `{}`", class.name());
+    let what = format!("{holder} has used its share of the calls of class `{}`", class.as_str());
     ApiError::Overloaded { what, limit, retry_after: RETRY_AFTER }
 }
 

@@ -109,7 +109,7 @@ pub(super) async fn forward(upstream: &dyn Upstream, call: &mut Call<Body>) -> O
         return None;
     }
     let method = call.method;
-    let route = upstream.route(method.streams)?;
+    let route = upstream.route(method.streams())?;
     let deadline = deadline::requested_timeout(call.request.headers())
         .ok()
         .flatten()
@@ -161,7 +161,7 @@ async fn exchange(
     let (method, uri) = (call.method, call.request.uri().clone());
     let headers = forwarded_headers(&call.request, call.account.remote(), &route.envelope);
 
-    if !method.streams {
+    if !method.streams() {
         let message = std::mem::take(call.request.body_mut()).collect().await?.to_bytes();
         *call.request.body_mut() = full_body(message.clone());
         let Some(response) = send(route, uri, headers, deadline, full_body(message)).await? else {

@@ -196,7 +196,8 @@ impl ClassLimits {
 
     /// Acquires the permits of a call.
     fn admit<B>(&self, call: &mut Call<B>) -> Result<ConcurrencyPermit, Box<ApiError>> {
-        let (Method { class, weight, streams, .. }, extensions) = (call.method, call.request.extensions());
+        let (class, weight, streams) = (call.method.class, call.method.weight, call.method.streams());
+        let extensions = call.request.extensions();
         let (limiter, shares) = &self.0[class as usize];
         let overloaded = || Box::new(errors::overloaded(class, limiter.limit()));
         if streams && extensions.get::<LowPriority>().is_some() && 2 * limiter.used() >= limiter.limit() {
@@ -280,7 +281,7 @@ where
         match self.project() {
             LimitFutureProjection::Admitted { inner, permit, method } => inner.poll(cx).map_ok(|response| {
                 // A stream holds its permit until it ends. The buffer budget covers unsent unary responses.
-                match permit.take().filter(|_| method.streams) {
+                match permit.take().filter(|_| method.streams()) {
                     Some(permit) => ObservedBody::wrap(response, permit),
                     None => response,
                 }

@@ -30,7 +30,7 @@ impl LimitCollector {
     ) -> Result<(), fmt::Error> {
         let mut family = encoder.encode_descriptor(name, help, None, kind)?;
         for class in CallClass::ALL {
-            let labels = [("class", class.name())];
+            let labels = [("class", class.as_str())];
             let encoder = family.encode_family(&labels)?;
             let value = value(self.class_limits.get(class));
             match kind {

@@ -87,7 +87,7 @@ where
         let this = self.project();
         this.inner.poll(cx).map_ok(|response| {
             let Some(timer) = this.guard.0.take() else { return response };
-            if timer.method.streams {
+            if timer.method.streams() {
                 return ObservedBody::wrap(response, timer);
             }
             // A unary response with a message always ends with OK.

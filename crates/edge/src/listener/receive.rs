@@ -26,7 +26,7 @@ use super::send::Backlog;
 /// Size of the gRPC message prefix: a compression flag and a length.
 pub const PREFIX_BYTES: usize = 5;
 /// Maximum encoded size of a request message. Some services have a lower limit.
-pub const REQUEST_BYTES_MAX: usize = 4 * 1024 * 1024;
+pub const REQUEST_BYTES_MAX: usize = berth_proto::method::MESSAGE_BYTES_MAX;
 /// Estimated memory of a call that waits for its message.
 const CALL_BYTES: usize = 6 * 1024;
 /// Estimated memory of a header, excluding its name and value.
@@ -81,7 +81,7 @@ impl DecodePools {
     pub(super) fn admit_stream(self: &Arc<Self>, mut call: Call<Body>) -> Call<Body> {
         let method = call.method;
         // Lookup streams have small messages without repeated fields.
-        if !method.client_streams || method.hot {
+        if !method.client_streams || method.is_lookup {
             return call;
         }
         let pools = Arc::clone(self);

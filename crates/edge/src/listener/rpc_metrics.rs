@@ -10,7 +10,7 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::registry::Unit;
 use tonic::Code;
 
-use super::method::{Method, MethodTable};
+use super::method::Method;
 use crate::metrics::{Histogram, MetricsRegistry};
 
 /// Number of gRPC status codes.
@@ -47,7 +47,7 @@ struct RpcCollector(Arc<RpcMetrics>);
 
 impl RpcMetrics {
     pub(super) fn register(metrics: &MetricsRegistry) -> Arc<Self> {
-        let rows = MethodTable::global().names().map(|_| [const { OnceLock::new() }; CODES]).collect();
+        let rows = Method::all().map(|_| [const { OnceLock::new() }; CODES]).collect();
         let rpc = Arc::new(Self { rows });
         metrics.register_collector(RpcCollector(Arc::clone(&rpc)));
         rpc
@@ -56,7 +56,7 @@ impl RpcMetrics {
     pub fn record(&self, method: Method, code: Code, duration: Duration) {
         let cell = usize::try_from(i32::from(code))
             .ok()
-            .and_then(|code| self.rows.get(usize::from(method.index)).and_then(|row| row.get(code)));
+            .and_then(|code| self.rows.get(method.index).and_then(|row| row.get(code)));
         if let Some(cell) = cell {
             let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
             cell.get_or_init(|| Histogram::new(&BOUNDS_NS, 1e-9)).observe(nanos);
@@ -72,7 +72,7 @@ impl Collector for RpcCollector {
             Some(&Unit::Seconds),
             MetricType::Histogram,
         )?;
-        for (row, method) in self.0.rows.iter().zip(MethodTable::global().names()) {
+        for (row, method) in self.0.rows.iter().zip(Method::all().map(Method::name)) {
             for (code, cell) in row.iter().enumerate() {
                 let Some(histogram) = cell.get() else { continue };
                 let labels = [("rpc_method", method), ("rpc_response_status_code", code_name(code))];

@@ -20,7 +20,7 @@ use tonic::{Code, Status};
 use super::accept::AcceptedConnection;
 use super::connection::{self, ConnectionKind, Lifetime};
 use super::stream::MaybeTls;
-use super::{Account, Handler, MethodTable, REJECTION_KEY, ResponseFuture, errors};
+use super::{Account, Handler, Method, REJECTION_KEY, ResponseFuture, errors};
 use crate::audit::{AuditLog, CallInfo};
 
 /// The first byte of a TLS connection. HTTP starts with a letter.
@@ -219,7 +219,7 @@ impl Acceptor {
         }
         let audit = self.security.audit.clone();
         Arc::new(move |request, account| {
-            let method = MethodTable::global().find(request.uri().path());
+            let method = Method::find(request.uri().path());
             audit.refusal(CallInfo::new(None, account.remote(), method.name(), request.headers()), &status);
             std::future::ready(Ok(errors::response(status.clone()))).boxed()
         })

@@ -60,7 +60,7 @@ pub(super) fn meter(
         return inner;
     }
     let is_bidirectional = backlog.is_some();
-    let active = method.streams.then(|| account.charge(FRAME_BYTES, WaitsFor::Server));
+    let active = method.streams().then(|| account.charge(FRAME_BYTES, WaitsFor::Server));
     let body = MeteredBody { inner, method, account, backlog, _active: active };
     if is_bidirectional { drive(body) } else { Body::new(body) }
 }
@@ -103,9 +103,9 @@ impl MeteredBody {
     fn charge(&self, data: Bytes) -> Result<Bytes, Status> {
         // The encoder doubles its buffer as it grows.
         let bytes =
-            data.len().next_power_of_two() + if self.method.streams { FRAME_BYTES } else { RESPONSE_BYTES };
+            data.len().next_power_of_two() + if self.method.streams() { FRAME_BYTES } else { RESPONSE_BYTES };
         // Only a unary read can still be refused: the client must learn the outcome of a write.
-        let charge = if self.method.streams || self.method.mutates {
+        let charge = if self.method.streams() || self.method.mutates {
             self.account.charge(bytes, WaitsFor::Client)
         } else {
             self.account.try_charge(bytes)?

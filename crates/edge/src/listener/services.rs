@@ -58,7 +58,7 @@ impl Services {
             return response;
         }
         Box::pin(
-            response.map_ok(move |response| response.map(|body| scan_pool::encode(body, !method.streams))),
+            response.map_ok(move |response| response.map(|body| scan_pool::encode(body, !method.streams()))),
         )
     }
 

@@ -105,11 +105,11 @@ where
         let polled = this.inner.poll(cx);
         drop(entered);
         polled.map_ok(|response| {
-            if this.span.is_none() && !this.method.streams && header_code(&response) == Code::Ok {
+            if this.span.is_none() && !this.method.streams() && header_code(&response) == Code::Ok {
                 return response;
             }
             let logger = CallLogger { span: this.span.clone(), method: *this.method, arrived: *this.arrived };
-            if this.method.streams && !response.headers().contains_key(Status::GRPC_STATUS) {
+            if this.method.streams() && !response.headers().contains_key(Status::GRPC_STATUS) {
                 return ObservedBody::wrap(response, logger);
             }
             let status = response.extensions().get::<Status>();

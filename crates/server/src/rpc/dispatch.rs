@@ -5,8 +5,9 @@
 
 use std::sync::Arc;
 
-use berth_edge::listener::{Route, full_body};
+use berth_edge::listener::{Method, Route, full_body};
 use berth_proto::RawCodec;
+use berth_proto::method::SizeLimits;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, Stream};
@@ -25,148 +26,75 @@ type Reply<'a, R> = BoxFuture<'a, Result<Response<R>, Status>>;
 type Handler<S, Q, R> = for<'a> fn(&'a S, Request<Q>) -> Reply<'a, R>;
 type EncodedHandler = Arc<dyn Fn(Request<Bytes>) -> Reply<'static, Bytes> + Send + Sync>;
 
-/// Maximum sizes of one message, in bytes.
-#[derive(Clone, Copy)]
-pub(super) struct SizeLimits {
-    pub(super) request: usize,
-    pub(super) response: usize,
+/// Finds a method by its Rust name, such as `batch_assign` for `BatchAssign`.
+pub(super) fn find(service: &str, method: &str) -> Method {
+    let mut path = format!("/berth.v1.{service}/");
+    for (initial, rest) in method.split('_').filter_map(|word| word.split_at_checked(1)) {
+        path.extend([&initial.to_ascii_uppercase(), rest]);
+    }
+    Method::find(&path)
 }
 
-/// The methods of one service. Each is added under its Rust name, such as `batch_assign` for `BatchAssign`.
-pub(super) struct MethodRouter {
-    name: &'static str,
-    limits: SizeLimits,
-    /// By request path.
-    routes: Vec<(String, Route)>,
+pub(super) fn unary<S, Q, R>(limits: SizeLimits, state: &Arc<S>, handler: Handler<S, Q, R>) -> Route
+where
+    S: Send + Sync + 'static,
+    Q: Message + Default + 'static,
+    R: Message + 'static,
+{
+    let state = Arc::clone(state);
+    let encoded: EncodedHandler = Arc::new(move |request| {
+        let state = Arc::clone(&state);
+        Box::pin(async move {
+            let (metadata, extensions, bytes) = request.into_parts();
+            let message = Q::decode(bytes).map_err(decode_error)?;
+            let response = handler(&state, Request::from_parts(metadata, extensions, message)).await?;
+            Ok(response.map(|message| message.encode_to_vec().into()))
+        })
+    });
+    encoded_route(limits, encoded)
 }
 
-impl MethodRouter {
-    pub(super) fn new(name: &'static str, limits: SizeLimits) -> Self {
-        Self { name, limits, routes: Vec::new() }
-    }
-
-    pub(super) fn unary<S, Q, R>(self, method: &str, state: &Arc<S>, handler: Handler<S, Q, R>) -> Self
-    where
-        S: Send + Sync + 'static,
-        Q: Message + Default + 'static,
-        R: Message + 'static,
-    {
-        let state = Arc::clone(state);
-        let encoded: EncodedHandler = Arc::new(move |request| {
-            let state = Arc::clone(&state);
-            Box::pin(async move {
-                let (metadata, extensions, bytes) = request.into_parts();
-                let message = Q::decode(bytes).map_err(decode_error)?;
-                let response = handler(&state, Request::from_parts(metadata, extensions, message)).await?;
-                Ok(response.map(|message| message.encode_to_vec().into()))
-            })
-        });
-        self.add_encoded(method, encoded)
-    }
-
-    pub(super) fn server_streaming<S, Q, R, O>(
-        self,
-        method: &str,
-        state: &Arc<S>,
-        handler: Handler<S, Q, O>,
-    ) -> Self
-    where
-        S: Send + Sync + 'static,
-        Q: Message + Default + 'static,
-        R: Message + 'static,
-        O: Stream<Item = Result<R, Status>> + Send + 'static,
-    {
-        let (call, limits) = (bind(state, handler), self.limits);
-        self.add(
-            method,
-            Arc::new(move |request| {
-                let service = service_fn(call.clone());
-                Box::pin(async move {
-                    Ok(grpc(ProstCodec::default(), limits).server_streaming(service, request).await)
-                })
-            }),
-        )
-    }
-
-    pub(super) fn client_streaming<S, Q, R>(
-        self,
-        method: &str,
-        state: &Arc<S>,
-        handler: Handler<S, Streaming<Q>, R>,
-    ) -> Self
-    where
-        S: Send + Sync + 'static,
-        Q: Message + Default + 'static,
-        R: Message + 'static,
-    {
-        let (call, limits) = (bind(state, handler), self.limits);
-        self.add(
-            method,
-            Arc::new(move |request| {
-                let service = service_fn(call.clone());
-                Box::pin(async move {
-                    Ok(grpc(ProstCodec::default(), limits).client_streaming(service, request).await)
-                })
-            }),
-        )
-    }
-
-    pub(super) fn streaming<S, Q, R, O>(
-        self,
-        method: &str,
-        state: &Arc<S>,
-        handler: Handler<S, Streaming<Q>, O>,
-    ) -> Self
-    where
-        S: Send + Sync + 'static,
-        Q: Message + Default + 'static,
-        R: Message + 'static,
-        O: Stream<Item = Result<R, Status>> + Send + 'static,
-    {
-        let (call, limits) = (bind(state, handler), self.limits);
-        self.add(
-            method,
-            Arc::new(move |request| {
-                let service = service_fn(call.clone());
-                Box::pin(
-                    async move { Ok(grpc(ProstCodec::default(), limits).streaming(service, request).await) },
-                )
-            }),
-        )
-    }
-
-    pub(super) fn into_routes(self) -> Vec<(String, Route)> {
-        self.routes
-    }
-
-    fn add_encoded(self, method: &str, handler: EncodedHandler) -> Self {
-        let limits = self.limits;
-        self.add(
-            method,
-            Arc::new(move |mut request| {
-                let body = unary::take_body(&mut request);
-                if let Some(payload) = unary::payload(request.headers(), &body, limits.request) {
-                    let reply = handler(Request::from_http(request.map(|_| body.slice_ref(payload))));
-                    return Box::pin(reply.map(move |reply| Ok(respond(reply, limits.response))));
-                }
-                let handler = Arc::clone(&handler);
-                let service = service_fn(move |request| handler(request));
-                Box::pin(async move {
-                    Ok(grpc(RawCodec, limits).unary(service, request.map(|_| full_body(body))).await)
-                })
-            }),
-        )
-    }
-
-    fn add(mut self, method: &str, route: Route) -> Self {
-        let mut path = format!("/{}/", self.name);
-        for (initial, rest) in method.split('_').filter_map(|word| word.split_at_checked(1)) {
-            path.extend([&initial.to_ascii_uppercase(), rest]);
+fn encoded_route(limits: SizeLimits, handler: EncodedHandler) -> Route {
+    Arc::new(move |mut request| {
+        let body = unary::take_body(&mut request);
+        if let Some(payload) = unary::payload(request.headers(), &body, limits.request) {
+            let reply = handler(Request::from_http(request.map(|_| body.slice_ref(payload))));
+            return Box::pin(reply.map(move |reply| Ok(respond(reply, limits.response))));
         }
-        self.routes.push((path, route));
-        self
-    }
+        let handler = Arc::clone(&handler);
+        let service = service_fn(move |request| handler(request));
+        Box::pin(
+            async move { Ok(grpc(RawCodec, limits).unary(service, request.map(|_| full_body(body))).await) },
+        )
+    })
 }
+
+/// Defines a function that routes calls through the method of [`Grpc`] with the same name.
+macro_rules! stream_route {
+    ($shape:ident: $input:ty => $output:ty $(where $stream:ident: Stream)?) => {
+        pub(super) fn $shape<S, Q, R, $($stream)?>(
+            limits: SizeLimits,
+            state: &Arc<S>,
+            handler: Handler<S, $input, $output>,
+        ) -> Route
+        where
+            S: Send + Sync + 'static,
+            Q: Message + Default + 'static,
+            R: Message + 'static,
+            $($stream: Stream<Item = Result<R, Status>> + Send + 'static,)?
+        {
+            let call = bind(state, handler);
+            Arc::new(move |request| {
+                let service = service_fn(call.clone());
+                Box::pin(async move { Ok(grpc(ProstCodec::default(), limits).$shape(service, request).await) })
+            })
+        }
+    };
+}
+
+stream_route!(server_streaming: Q => O where O: Stream);
+stream_route!(client_streaming: Streaming<Q> => R);
+stream_route!(streaming: Streaming<Q> => O where O: Stream);
 
 fn respond(reply: Result<Response<Bytes>, Status>, bytes_max: usize) -> http::Response<Body> {
     let (metadata, message, _) = match reply {

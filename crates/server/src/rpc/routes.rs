@@ -1,8 +1,8 @@
-//! Lists the methods of every public service, with their message size limits.
+//! Binds each public method to its handler. Its properties are in [`berth_proto::method`].
 
 use std::sync::Arc;
 
-use berth_edge::listener::{REQUEST_BYTES_MAX, Services};
+use berth_edge::listener::Services;
 use berth_proto::v1::access_service_server::AccessService;
 use berth_proto::v1::cluster_service_server::ClusterService;
 use berth_proto::v1::device_service_server::DeviceService;
@@ -18,64 +18,48 @@ use berth_proto::v1::routing_service_server::RoutingService;
 use berth_proto::v1::topology_service_server::TopologyService;
 use berth_proto::v1::watch_service_server::WatchService;
 
-use super::dispatch::{MethodRouter, SizeLimits};
-use super::{Api, ClusterApi, LOOKUP_BYTES_MAX, RESPONSE_BYTES_MAX};
-
-/// gRPC's usual limits.
-const DEFAULT: SizeLimits = SizeLimits { request: 4 * 1024 * 1024, response: usize::MAX };
-/// For services whose requests are no larger than a single lookup.
-const SMALL: SizeLimits = SizeLimits { request: LOOKUP_BYTES_MAX, ..DEFAULT };
-const RECONCILE: SizeLimits = SizeLimits { response: RESPONSE_BYTES_MAX, ..SMALL };
-/// 10,000 IDs of 128 bytes take 1.3 MB.
-const BATCH: SizeLimits = SizeLimits { request: 2 * 1024 * 1024, ..RECONCILE };
-const BULK: SizeLimits = SizeLimits { request: REQUEST_BYTES_MAX, response: RESPONSE_BYTES_MAX };
-/// An edit that prunes can report every object.
-const TOPOLOGY: SizeLimits = SizeLimits { response: berth_proto::method::PAGE_BYTES_MAX, ..BULK };
+use super::{Api, ClusterApi, dispatch};
 
 /// Routes the methods of a generated service trait to its implementation in `$state`.
 macro_rules! service {
-    ($state:ident, $service:ident, $limits:ident { $($kind:ident: $($method:ident),+;)+ }) => {
-        MethodRouter::new(concat!("berth.v1.", stringify!($service)), $limits)
-            $($(.$kind(stringify!($method), $state, |state, request| $service::$method(state, request)))+)+
+    ($state:ident, $service:ident { $($shape:ident: $($method:ident),+;)+ }) => {
+        vec![$($({
+            let method = dispatch::find(stringify!($service), stringify!($method));
+            let route = dispatch::$shape(method.server_limits, $state, |state, request| $service::$method(state, request));
+            (method.path.to_owned(), route)
+        },)+)+]
     };
 }
 
 /// Returns the services. The test `each_rpc_admits_exactly_its_roles` fails if the list lacks a method of the protos.
 pub fn services(api: &Arc<Api>, cluster: &Arc<ClusterApi>) -> Services {
-    routers(api, cluster).into_iter().flat_map(MethodRouter::into_routes).collect()
-}
-
-fn routers(api: &Arc<Api>, cluster: &Arc<ClusterApi>) -> Vec<MethodRouter> {
-    vec![
-        service!(api, LookupService, RECONCILE {
-            unary: lookup, lookup_route, report;
+    let services = [
+        service!(api, LookupService {
+            unary: lookup, batch_lookup, lookup_route, report;
             streaming: lookup_stream;
         }),
-        service!(api, LookupService, BATCH {
-            unary: batch_lookup;
-        }),
-        service!(api, AccessService, SMALL {
+        service!(api, AccessService {
             unary: who_am_i;
         }),
-        service!(cluster, ClusterService, DEFAULT {
+        service!(cluster, ClusterService {
             unary: status, add_learner, promote, remove_node, transfer_leader, digest;
             server_streaming: backup;
         }),
-        service!(api, DeviceService, BULK {
+        service!(api, DeviceService {
             unary: assign, batch_assign, get, list, remove;
             server_streaming: export;
             streaming: import;
         }),
-        service!(api, DoctorService, DEFAULT {
+        service!(api, DoctorService {
             unary: diagnose;
         }),
-        service!(api, DriftService, SMALL {
+        service!(api, DriftService {
             unary: get_drift_summary;
         }),
-        service!(api, FleetService, SMALL {
+        service!(api, FleetService {
             unary: plan_balance, create_balance, get_cost;
         }),
-        service!(api, MigrationService, BULK {
+        service!(api, MigrationService {
             unary: create_migration, get_migration, list_migrations, seal_migration, start_migration,
                 release_wave, pause_migration, resume_migration, cancel_migration, roll_back_migration,
                 complete_migration, forget_migration, evacuate, list_members;
@@ -83,28 +67,29 @@ fn routers(api: &Arc<Api>, cluster: &Arc<ClusterApi>) -> Vec<MethodRouter> {
             client_streaming: plan_migration;
             streaming: stage_migration;
         }),
-        service!(api, MoveService, BULK {
+        service!(api, MoveService {
             unary: set_nudge, start_rollback, plan_rollback;
             client_streaming: plan_with_nudge;
         }),
-        service!(api, ReconcileService, RECONCILE {
+        service!(api, ReconcileService {
             unary: reconcile_device, list_drift, resolve_drift, start_sweep, get_sweep, cancel_sweep,
                 resume_azure_writes, get_budget, grant_operations;
         }),
-        service!(api, RemovalService, BULK {
+        service!(api, RemovalService {
             unary: batch_remove;
         }),
-        service!(api, RoutingService, TOPOLOGY {
+        service!(api, RoutingService {
             unary: lookup_with_routing, batch_lookup_with_routing, apply_with_routing;
         }),
-        service!(api, TopologyService, TOPOLOGY {
+        service!(api, TopologyService {
             unary: create_stamp, get_stamp, list_stamps, update_stamp, delete_stamp, create_hub, get_hub,
                 list_hubs, update_hub, delete_hub, create_scope, get_scope, list_scopes, update_scope,
                 delete_scope, create_route, get_route, list_routes, update_route, delete_route, apply,
                 set_state, get_capacity, suggest_placement;
         }),
-        service!(api, WatchService, BULK {
+        service!(api, WatchService {
             server_streaming: watch;
         }),
-    ]
+    ];
+    services.into_iter().flatten().collect()
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use berth_auth::tls::Tls;
 use berth_auth::token::bearer;
+use berth_proto::method::Permission;
 use berth_proto::v1;
 use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderValue};
@@ -12,7 +13,6 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::insecure::{InsecureCallers, Source};
-use super::permission::Permission;
 use super::session::lifetime;
 use super::{Probe, TOKEN_HEADERS, refusal};
 use crate::access::{Authenticator, Caller, Credential, Origin, Role};
@@ -82,7 +82,7 @@ impl AccessControl {
             self.track_insecure(call, false);
             return true;
         }
-        call.method.is_lookup() && !self.checks_roles && self.mode == v1::TlsMode::Off
+        call.method.is_lookup && !self.checks_roles && self.mode == v1::TlsMode::Off
     }
 
     /// Returns the caller if a peer has identified it or the session has cached it. Does not allocate.
@@ -146,7 +146,7 @@ impl AccessControl {
     /// For a stream, returns a future that completes when the caller's token expires or its role is removed.
     pub(super) fn watch_stream<B>(self: &Arc<Self>, call: &Call<B>) -> Option<BoxFuture<'static, Status>> {
         // The follower watches a forwarded stream, because only it has the credential.
-        if !call.method.streams || !self.checks_roles || is_forwarded(&call.request) {
+        if !call.method.streams() || !self.checks_roles || is_forwarded(&call.request) {
             return None;
         }
         let (control, method) = (Arc::clone(self), call.method);
@@ -174,7 +174,7 @@ impl AccessControl {
         headers: &HeaderMap,
     ) -> Result<(), Status> {
         let status = match method.permission {
-            Some(permission) if permission.allows(caller.roles) => return Ok(()),
+            Some(permission) if caller.roles.satisfy(permission) => return Ok(()),
             Some(permission) => {
                 refusal::missing_role(caller, method, permission, self.authenticator.digest().is_some())
             }
@@ -214,7 +214,7 @@ impl AccessControl {
         if listings[usize::from(is_anonymous)].get().is_some() {
             return;
         }
-        let lacks_role = |permission: Permission| !permission.allows(self.authenticator.anonymous().roles);
+        let lacks_role = |permission: Permission| !self.authenticator.anonymous().roles.satisfy(permission);
         let anonymous = is_anonymous && call.method.permission.is_some_and(lacks_role);
         if plain || anonymous {
             let source = Source { ip: call.account.remote().ip().to_canonical(), plain, anonymous };

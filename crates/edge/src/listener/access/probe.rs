@@ -6,7 +6,6 @@ use serde_json::json;
 
 use crate::access::Caller;
 use crate::audit::{AuditLog, AuditResult, CallInfo};
-use crate::listener::audit::is_audited;
 use crate::listener::call::Call;
 
 /// A request extension that ends its call in the access layer. The result is OK unless that layer refuses the caller.
@@ -33,7 +32,7 @@ impl Probe {
     /// As with gRPC, an invalid read has no line.
     pub(super) fn record<B>(&self, log: &AuditLog, caller: &Caller, call: &Call<B>) {
         let Some(WebRefusal { request, result, is_forbidden }) = &self.refusal else { return };
-        if *is_forbidden || is_audited(call.method) {
+        if *is_forbidden || call.method.audited {
             let info = CallInfo::new(
                 Some(caller),
                 call.account.remote(),

@@ -3,10 +3,10 @@
 use berth_auth::token::TokenError;
 use berth_auth::token::entra::GROUPS_OMITTED;
 use berth_proto::error::ApiError;
+use berth_proto::method::Permission;
 use berth_proto::v1::ErrorReason;
 use tonic::{Code, Status};
 
-use super::permission::Permission;
 use crate::access::Caller;
 use crate::listener::method::Method;
 
