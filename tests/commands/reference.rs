@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use berth_server::config::{Config, Settings};
 use berth_server::metrics::Metrics;
+use berth_server::monitor::ConditionKind;
 use clap::{Arg, Command};
 
 const UPDATE: &str = "BERTH_UPDATE_DOCS=1 cargo test --workspace --test commands reference::";
@@ -264,4 +265,13 @@ fn errors_page_is_current() {
 #[test]
 fn openapi_document_is_current() {
     check_file("openapi.json", &format!("{:#}\n", berth_web::openapi()));
+}
+
+#[test]
+fn runbook_lists_every_condition() {
+    let page = fs::read_to_string(repo_path("docs/reference/runbooks.md")).unwrap();
+    let section = page.split("\n## ").find(|section| section.starts_with("Conditions")).unwrap();
+    let cells = section.lines().filter_map(|row| row.split('|').nth(1));
+    let listed = Vec::from_iter(cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)));
+    assert_eq!(listed, ConditionKind::ALL.map(ConditionKind::as_str));
 }

@@ -4,10 +4,12 @@
 //! names are part of Berth's stable API, but this Rust API is internal.
 
 /// Defines documents. Each field has a type and the expression that the document's `new` function assigns to it.
+///
+/// An optional `let` destructures an argument, so that the compiler reports a field that the document omits.
 macro_rules! documents {
     ($(
         $(#[$meta:meta])*
-        $name:ident($($argument:ident: $kind:ty),*) {
+        $name:ident($($argument:ident: $kind:ty),*) $(let $parts:pat = $whole:ident)? {
             $($(#[$field_meta:meta])* $field:ident: $field_kind:ty = $value:expr,)+
         }
     )+) => {$(
@@ -19,6 +21,7 @@ macro_rules! documents {
 
         impl $name {
             pub fn new($($argument: $kind),*) -> Self {
+                $(let $parts = $whole;)?
                 Self { $($field: $value,)+ }
             }
         }

@@ -35,15 +35,16 @@ documents! {
     }
 
     /// An IoT hub.
-    Hub(hub: &v1::Hub, routing: &BTreeMap<String, v1::Routing>) {
-        name: String = hub.name.clone(),
-        stamp: String = hub.stamp.clone(),
-        state: Name<v1::AcceptState> = Name::new(hub.state),
-        capacity: Capacity = Capacity::new(hub.capacity),
-        tier: Option<Name<v1::HubTier>> = Name::optional(hub.tier),
-        units: Option<u32> = nonzero(hub.units),
-        routing: Endpoints = endpoints(&hub.name, routing),
-        revision: u64 = hub.revision,
+    Hub(hub: &v1::Hub, routing: &BTreeMap<String, v1::Routing>)
+    let v1::Hub { name, stamp, state, capacity, tier, units, revision } = hub {
+        name: String = name.clone(),
+        stamp: String = stamp.clone(),
+        state: Name<v1::AcceptState> = Name::new(*state),
+        capacity: Capacity = Capacity::new(*capacity),
+        tier: Option<Name<v1::HubTier>> = Name::optional(*tier),
+        units: Option<u32> = nonzero(*units),
+        routing: Endpoints = endpoints(name, routing),
+        revision: u64 = *revision,
     }
 
     /// A DPS instance, named by its ID scope.

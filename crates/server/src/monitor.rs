@@ -4,11 +4,12 @@
 //! quorum, because every node polls its peers itself.
 
 pub(crate) mod certificates;
-mod conditions;
+pub(crate) mod conditions;
 mod devices;
 pub(crate) mod disk;
 mod fleet;
 mod journal;
+mod kind;
 mod peers;
 mod replication;
 mod security;
@@ -23,6 +24,7 @@ use berth_reconcile::Reconciler;
 use berth_store::machine::MachineHandle;
 use parking_lot::Mutex;
 
+pub use self::kind::ConditionKind;
 use crate::backup::state::ScheduleState;
 use crate::metrics::{MonitorMetrics, Observation};
 use certificates::Certificates;

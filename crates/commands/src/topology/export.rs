@@ -108,14 +108,15 @@ fn stamp_entry(stamp: &Stamp) -> Value {
 }
 
 fn hub_entry(hub: &Hub) -> Value {
+    let Hub { name, stamp, state, capacity, tier, units, routing, revision: _ } = hub;
     without_nulls(json!({
-        "name": hub.name,
-        "stamp": hub.stamp,
-        "state": hub.state.as_str().to_ascii_lowercase(),
-        "capacity": capacity_entry(&hub.capacity),
-        "tier": hub.tier.map(|tier| tier.as_str().to_ascii_lowercase()),
-        "units": hub.units.unwrap_or(0),
-        "routing": hub.routing,
+        "name": name,
+        "stamp": stamp,
+        "state": state.as_str().to_ascii_lowercase(),
+        "capacity": capacity_entry(capacity),
+        "tier": tier.map(|tier| tier.as_str().to_ascii_lowercase()),
+        "units": units.unwrap_or(0),
+        "routing": routing,
     }))
 }
 

@@ -139,9 +139,7 @@ pub fn hub_update(
     mask: Option<prost_types::FieldMask>,
     revision: u64,
 ) -> Result<ExpectedPatch, ApiError> {
-    const FIELDS: &[&str] =
-        &["stamp", "state", "capacity", "capacity.soft", "capacity.hard", "tier", "units"];
-    let mask = UpdateMask::parse(mask, FIELDS)?;
+    let mask = UpdateMask::parse(mask, HUB_PATHS)?;
     let desired = desired_hub(required("hub", message)?, &mask);
     build_patch(update_precondition(revision), |violations| {
         hub_patch(violations, "hub", desired).map(ObjectPatch::Hub)
@@ -293,15 +291,18 @@ fn desired_stamp(stamp: v1::Stamp, mask: &UpdateMask) -> v1::DesiredStamp {
     }
 }
 
+const HUB_PATHS: &[&str] = &["stamp", "state", "capacity", "capacity.soft", "capacity.hard", "tier", "units"];
+
 fn desired_hub(hub: v1::Hub, mask: &UpdateMask) -> v1::DesiredHub {
-    let stamp = mask.includes("stamp", !hub.stamp.is_empty());
+    // A new field also needs its path in `HUB_PATHS`.
+    let v1::Hub { name, stamp, state, capacity, tier, units, revision: _ } = hub;
     v1::DesiredHub {
-        name: hub.name,
-        stamp: stamp.then_some(hub.stamp),
-        state: mask.includes("state", hub.state != 0).then_some(hub.state),
-        capacity: desired_capacity(mask, hub.capacity),
-        tier: mask.includes("tier", hub.tier != 0).then_some(hub.tier),
-        units: mask.includes("units", hub.units != 0).then_some(hub.units),
+        name,
+        stamp: mask.includes("stamp", !stamp.is_empty()).then_some(stamp),
+        state: mask.includes("state", state != 0).then_some(state),
+        capacity: desired_capacity(mask, capacity),
+        tier: mask.includes("tier", tier != 0).then_some(tier),
+        units: mask.includes("units", units != 0).then_some(units),
     }
 }
 

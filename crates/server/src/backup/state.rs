@@ -12,6 +12,9 @@ use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 
+use crate::monitor::ConditionKind;
+use crate::monitor::conditions::warning;
+
 /// Time to finish a backup, and for followers to see it, before it counts as overdue.
 const GRACE: Duration = Duration::from_secs(900);
 
@@ -66,24 +69,18 @@ impl ScheduleState {
         let overdue_for = self.age().map_or(self.started.elapsed(), |age| age.saturating_sub(self.interval));
         let (kind, problem, fix) = match &self.observed.lock().error {
             Some(error) => (
-                "BACKUP_FAILING",
+                ConditionKind::BackupFailing,
                 format!("Scheduled backups to {} fail: {error}.", self.target),
                 "Check the target and the [backup] settings. The node retries automatically.",
             ),
             None if overdue_for > GRACE => (
-                "BACKUP_OVERDUE",
+                ConditionKind::BackupOverdue,
                 format!("The scheduled backup to {} is overdue.", self.target),
                 "Read the leader's status and log. All nodes must use the same target.",
             ),
             None => return None,
         };
-        Some(v1::Condition {
-            kind: kind.into(),
-            subject: String::new(),
-            critical: false,
-            problem,
-            fix: fix.into(),
-        })
+        Some(warning(kind, "", problem, fix))
     }
 }
 

@@ -3,6 +3,7 @@
 use berth_auth::tls::Tls;
 use berth_proto::v1::{CertificateStatus, Condition, NodeSecurity};
 
+use super::ConditionKind;
 use super::conditions::warning;
 
 const DAY: i64 = 86_400;
@@ -40,7 +41,7 @@ pub(super) fn conditions(node: &str, status: &NodeSecurity) -> Vec<Condition> {
     });
     let invalid = (!status.tls_problems.is_empty()).then(|| {
         let problem = format!("node {node} keeps its previous TLS files: {}", status.tls_problems.join("; "));
-        warning("TLS_FILES_INVALID", node, problem, "correct the files before the node restarts")
+        warning(ConditionKind::TlsFilesInvalid, node, problem, "correct the files before the node restarts")
     });
     expiring.chain(invalid).collect()
 }
@@ -61,7 +62,7 @@ fn expiry(node: &str, of: &str, left: i64, lifetime: i64) -> Option<Condition> {
     let problem = format!("the {of} certificate of {node} {when}");
     Some(Condition {
         critical: left < 0,
-        ..warning("CERTIFICATE_EXPIRING", &format!("{node}/{of}"), problem, fix)
+        ..warning(ConditionKind::CertificateExpiring, &format!("{node}/{of}"), problem, fix)
     })
 }
 

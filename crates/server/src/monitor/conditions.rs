@@ -8,6 +8,7 @@ use berth_proto::v1::{Condition, PlaceFill};
 use berth_store::machine::AzureHold;
 use berth_text::shell;
 
+use super::ConditionKind;
 use crate::metrics::NodeHealth;
 
 const CLOCK_OFFSET_MAX_MS: u64 = 2_000;
@@ -15,9 +16,9 @@ const FILL_PERCENT_MAX: u64 = 90;
 /// Maximum number of `PLACE_FULL` conditions for hubs, and for stamps.
 const FULL_PLACES_MAX: usize = 20;
 
-pub(super) fn warning(kind: &str, subject: &str, problem: String, fix: &str) -> Condition {
+pub(crate) fn warning(kind: ConditionKind, subject: &str, problem: String, fix: &str) -> Condition {
     Condition {
-        kind: kind.to_owned(),
+        kind: kind.to_string(),
         subject: subject.to_owned(),
         critical: false,
         problem,
@@ -37,14 +38,14 @@ pub(super) fn no_quorum(nodes: &[NodeHealth]) -> Option<Condition> {
     (voters > 0 && reachable < needed).then(|| {
         let problem = format!("no quorum: this node reaches {reachable} of {voters} voters and needs {needed}");
         let fix = "start the missing voters or repair the network; if their data is lost, see `berth recover --help`";
-        Condition { critical: true, ..warning("NO_QUORUM", "", problem, fix) }
+        Condition { critical: true, ..warning(ConditionKind::NoQuorum, "", problem, fix) }
     })
 }
 
 pub(super) fn not_ready(node: &NodeHealth, age: Duration) -> Condition {
     let problem = format!("no quorum has confirmed the state of node {} for {} s", node.name, age.as_secs());
     let fix = "wait if the node is catching up; otherwise check its link to the leader and the voters' disks";
-    Condition { critical: true, ..warning("NODE_NOT_READY", &node.name, problem, fix) }
+    Condition { critical: true, ..warning(ConditionKind::NodeNotReady, &node.name, problem, fix) }
 }
 
 pub(super) fn unreachable(node: &NodeHealth, has_quorum: bool) -> Option<Condition> {
@@ -55,7 +56,7 @@ pub(super) fn unreachable(node: &NodeHealth, has_quorum: bool) -> Option<Conditi
         let node = shell::operand(name);
         fix += &format!("; if its data is lost, run `berth cluster remove {node}` and add a new node");
     }
-    Some(warning("NODE_UNREACHABLE", name, problem, &fix))
+    Some(warning(ConditionKind::NodeUnreachable, name, problem, &fix))
 }
 
 pub(super) fn stalled(node: &NodeHealth, leader: Option<u64>) -> Option<Condition> {
@@ -64,7 +65,10 @@ pub(super) fn stalled(node: &NodeHealth, leader: Option<u64>) -> Option<Conditio
         let problem =
             format!("node {name} takes part in Raft, but its threads that serve clients are blocked");
         let fix = format!("check the mounts and the disk of {name}, then restart it");
-        Condition { critical: Some(node.id) == leader, ..warning("NODE_STALLED", name, problem, &fix) }
+        Condition {
+            critical: Some(node.id) == leader,
+            ..warning(ConditionKind::NodeStalled, name, problem, &fix)
+        }
     })
 }
 
@@ -77,7 +81,7 @@ pub(super) fn lacks_space(nodes: &[NodeHealth], leader: Option<u64>) -> bool {
 
 pub(super) fn low_disk(node: &NodeHealth, writes_fail: bool) -> Option<Condition> {
     let (free, needed) = node.space.filter(|(free, needed)| free / 2 < *needed)?;
-    let kind = if free < needed { "DISK_FULL" } else { "DISK_LOW" };
+    let kind = if free < needed { ConditionKind::DiskFull } else { ConditionKind::DiskLow };
     let problem = format!(
         "node {} has {} MiB of free disk space; writes need {} MiB",
         node.name,
@@ -91,7 +95,7 @@ pub(super) fn low_disk(node: &NodeHealth, writes_fail: bool) -> Option<Condition
 pub(super) fn entries_lost(node: &NodeHealth) -> Condition {
     let problem = format!("node {} lost log entries that it had acknowledged", node.name);
     let fix = "check that its disk honors fsync and was not restored from a copy, then replace the node";
-    warning("ENTRIES_LOST", &node.name, problem, fix)
+    warning(ConditionKind::EntriesLost, &node.name, problem, fix)
 }
 
 pub(super) fn clock_skew(node: &NodeHealth, local_name: &str) -> Option<Condition> {
@@ -100,7 +104,12 @@ pub(super) fn clock_skew(node: &NodeHealth, local_name: &str) -> Option<Conditio
     let direction = if offset > 0 { "ahead of" } else { "behind" };
     let problem =
         format!("the clock of node {} is {seconds} s {direction} the clock of {local_name}", node.name);
-    Some(warning("CLOCK_SKEW", &node.name, problem, "check the time synchronization (NTP) of both machines"))
+    Some(warning(
+        ConditionKind::ClockSkew,
+        &node.name,
+        problem,
+        "check the time synchronization (NTP) of both machines",
+    ))
 }
 
 pub(super) fn full_places(places: &[PlaceFill]) -> impl Iterator<Item = Condition> {
@@ -117,7 +126,7 @@ pub(super) fn full_places(places: &[PlaceFill]) -> impl Iterator<Item = Conditio
                 "move devices with `berth migrate create {source} --percent 20 --to TARGET`, or raise its \
                  hard capacity if Azure's limits allow"
             );
-            warning("PLACE_FULL", name, problem, &fix)
+            warning(ConditionKind::PlaceFull, name, problem, &fix)
         })
     })
 }
@@ -126,7 +135,7 @@ pub(super) fn paused(migration: &Migration) -> Option<Condition> {
     (migration.head.phase == Phase::Paused).then(|| {
         let no = migration.head.no.0;
         let fix = format!("read the reason in `berth migrate status {no}`, then resume it or roll it back");
-        warning("MIGRATION_PAUSED", &no.to_string(), format!("migration {no} is paused"), &fix)
+        warning(ConditionKind::MigrationPaused, &no.to_string(), format!("migration {no} is paused"), &fix)
     })
 }
 
@@ -141,7 +150,7 @@ pub(super) fn short_history(
         let problem =
             format!("the history is full at {mib} MiB and covers {minutes} min, less than {hours} h");
         let fix = "check the audit log for unexpected writes, or raise `store.history_mib` on every node";
-        warning("HISTORY_SHORT", "", problem, fix)
+        warning(ConditionKind::HistoryShort, "", problem, fix)
     })
 }
 
@@ -156,7 +165,7 @@ pub(super) fn azure_hold(hold: AzureHold) -> Condition {
             "the hold is permanent; to replace the original, restore its backup without --as-new-cluster",
         ),
     };
-    warning("AZURE_HOLD", "", problem.to_owned(), fix)
+    warning(ConditionKind::AzureHold, "", problem.to_owned(), fix)
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use berth_proto::v1::Condition;
 use berth_reconcile::Reconciler;
 use berth_store::machine::Snapshot;
 
+use super::ConditionKind;
 use super::conditions::warning;
 
 /// Time after a cut-over in which a nudged device normally registers and is confirmed.
@@ -23,7 +24,7 @@ pub(super) fn migration_conditions(snapshot: &Snapshot) -> impl Iterator<Item = 
             overdue_cut_over(migration, now).unwrap_or_else(|| {
                 let problem = format!("migration {no} has {devices} unreachable devices: Azure has not seen them at the hub that lookups return");
                 let fix = format!("read the cause in `berth migrate status {no}`, then make the devices register again");
-                warning("DEVICES_UNREACHABLE", &no.to_string(), problem, &fix)
+                warning(ConditionKind::DevicesUnreachable, &no.to_string(), problem, &fix)
             })
         })
     })
@@ -35,14 +36,14 @@ pub(super) fn leader_conditions(reconciler: &Reconciler) -> Vec<Condition> {
     let unreachable = elsewhere.first().map(|first| {
         let problem = format!("{} devices are unreachable, such as `{first}`: DPS has them on another hub than lookups return", elsewhere.len());
         let fix = "list them with `berth reconcile drift`, then make them register again or use `berth reconcile resolve`";
-        warning("DEVICES_UNREACHABLE", "", problem, fix)
+        warning(ConditionKind::DevicesUnreachable, "", problem, fix)
     });
     let snapshot = reconciler.directory.newest();
     let disabled = reconciler.disconnect_problems().into_iter().take(HUBS_MAX).filter_map(|(no, cause)| {
         let hub = snapshot.topology().hub(no)?.name.as_str();
         let problem = format!("the disconnect nudge may have left devices disabled at hub {hub}; {cause}");
         Some(warning(
-            "DEVICES_DISABLED",
+            ConditionKind::DevicesDisabled,
             hub,
             problem,
             "run `berth doctor`, and follow the runbook BerthDevicesDisabled",
@@ -68,7 +69,7 @@ fn overdue_cut_over(migration: &Migration, now: Duration) -> Option<Condition> {
         let fix = format!(
             "read the cause in `berth migrate status {no}`, then make the devices register again or roll it back"
         );
-        warning("MIGRATION_UNCONFIRMED", &no.to_string(), problem, &fix)
+        warning(ConditionKind::MigrationUnconfirmed, &no.to_string(), problem, &fix)
     })
 }
 

@@ -4,6 +4,7 @@ use berth_consensus::raft::Divergence;
 use berth_proto::v1::Condition;
 use berth_text::shell;
 
+use super::ConditionKind;
 use super::conditions::{no_quorum, warning};
 use crate::metrics::NodeHealth;
 
@@ -16,12 +17,12 @@ pub(super) fn diverged(nodes: &[NodeHealth], found: &Divergence) -> Vec<Conditio
             let evidence = evidence.map_or_else(String::new, |evidence| format!(": {evidence}"));
             let problem = format!("node {name} has stopped serving because the history has forked{evidence}");
             let fix = "keep every data directory, and compare the histories as the runbook BerthHistoryForked describes";
-            ("HISTORY_FORKED", problem, fix)
+            (ConditionKind::HistoryForked, problem, fix)
         } else {
             let index = found.digests.get(&node.id).filter(|_| found.fork.is_none())?;
             let problem = format!("nodes {local} and {name} have different digests at log index {index}");
             let fix = "keep every data directory, and compare the replicas as the runbook BerthReplicasDiffer describes";
-            ("REPLICAS_DIFFER", problem, fix)
+            (ConditionKind::ReplicasDiffer, problem, fix)
         };
         Some(Condition { critical: true, ..warning(kind, name, problem, fix) })
     };
@@ -40,13 +41,13 @@ pub(super) fn elections(nodes: &[NodeHealth], blocking_voter: Option<u64>) -> Ve
             "start {name} or repair its links; if it is lost, restart this node, which gives up the entries that only \
              {name} has"
         );
-        Condition { critical: true, ..warning("ELECTION_BLOCKED", name, problem, &fix) }
+        Condition { critical: true, ..warning(ConditionKind::ElectionBlocked, name, problem, &fix) }
     });
     let isolated = nodes.iter().filter(|node| node.is_isolated).map(|node| {
         let name = &node.name;
         let problem = format!("node {name} responds, but cannot reach a majority of the voters");
         warning(
-            "NODE_ISOLATED",
+            ConditionKind::NodeIsolated,
             name,
             problem,
             &format!("let {name} connect to the peer ports of the other nodes"),
@@ -70,7 +71,7 @@ pub(super) fn too_few_voters(nodes: &[NodeHealth], expected: usize) -> Option<Co
                 "add a node; to keep a smaller cluster, take the removed nodes out of --bootstrap".to_owned()
             }
         };
-        warning("TOO_FEW_VOTERS", "", problem, &fix)
+        warning(ConditionKind::TooFewVoters, "", problem, &fix)
     })
 }
 

@@ -2,6 +2,7 @@
 
 use berth_proto::v1::{Condition, NodeSecurity, TlsMode};
 
+use super::ConditionKind;
 use super::conditions::warning;
 use crate::metrics::NodeHealth;
 
@@ -25,7 +26,7 @@ fn role_files_differ(nodes: &[(&str, &NodeSecurity)]) -> Option<Condition> {
             digest => format!("{name} has {digest}"),
         });
         let problem = format!("the nodes use different role files: {}", Vec::from_iter(digests).join(", "));
-        warning("ROLE_FILES_DIFFER", "", problem, "copy the same role file to every node")
+        warning(ConditionKind::RoleFilesDiffer, "", problem, "copy the same role file to every node")
     })
 }
 
@@ -34,7 +35,7 @@ fn roles_not_enforced(name: &str, node: &NodeSecurity) -> Option<Condition> {
         let problem =
             format!("node {name} has a role file, but callers without credentials have full access");
         warning(
-            "ROLES_NOT_ENFORCED",
+            ConditionKind::RolesNotEnforced,
             name,
             problem,
             "set `tls`, and remove `insecure` once no caller needs it",
@@ -46,6 +47,6 @@ fn access_problems(name: &str, node: &NodeSecurity) -> Option<Condition> {
     (!node.access_problems.is_empty()).then(|| {
         let problem = format!("node {name}: {}", node.access_problems.join("; "));
         let fix = "run `berth access check FILE --fetch-keys` on the node";
-        warning("ACCESS_DEGRADED", name, problem, fix)
+        warning(ConditionKind::AccessDegraded, name, problem, fix)
     })
 }

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use berth_edge::listener::{self, BoundPort, ListenError, Listener, ListenerSecurity};
 use berth_proto::error::ApiError;
-use berth_proto::v1::Condition;
 use futures_util::FutureExt;
 use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
@@ -15,6 +14,8 @@ use tokio::time::timeout;
 
 use crate::health::{Health, Readiness};
 use crate::metrics::{MonitorMetrics, Observation};
+use crate::monitor::ConditionKind;
+use crate::monitor::conditions::warning;
 
 /// Shorter waits are part of a normal start and are not reported.
 const INTERVAL: Duration = Duration::from_millis(500);
@@ -61,8 +62,7 @@ impl StartupReporter<'_> {
 
     fn report(&self) {
         self.health.set_read(Readiness::NotReady(describe(&self.reason)));
-        let waiting =
-            |problem| Condition { kind: "BOOTSTRAP_WAITING".to_owned(), problem, ..Condition::default() };
+        let waiting = |problem| warning(ConditionKind::BootstrapWaiting, "", problem, "");
         let conditions = Vec::from_iter(self.reason.borrow().clone().map(waiting));
         self.metrics.publish(Observation { conditions, ..Observation::default() });
     }

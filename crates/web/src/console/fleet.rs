@@ -247,9 +247,9 @@ pub(super) async fn place(visit: &Visit, kind: v1::TopologyKind) -> Result<View,
             (fact("Soft limit", capacity.soft.map_or("Not set".to_owned(), count)))
             (fact("Hard limit", or_unlimited(hard_limit(usage))))
             @if !is_stamp { (fact("Azure's limit", count(HUB_DEVICES_MAX))) }
-            @if let Some(hub) = hub {
-                (fact("Tier", if hub.tier == 0 { "Not set" } else { names::tier(hub.tier) }))
-                (fact("Units", if hub.units == 0 { "Not set".to_owned() } else { count(hub.units.into()) }))
+            @if let Some(v1::Hub { tier, units, name: _, stamp: _, state: _, capacity: _, revision: _ }) = hub {
+                (fact("Tier", if tier == 0 { "Not set" } else { names::tier(tier) }))
+                (fact("Units", if units == 0 { "Not set".to_owned() } else { count(units.into()) }))
             }
             @if let Some(cost) = usage.cost.as_ref().filter(|_| usage.total_micros_per_month > 0) {
                 (fact("Cost per month", format!("{} {}", amount(usage.total_micros_per_month), cost.currency)))

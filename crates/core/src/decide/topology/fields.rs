@@ -80,17 +80,15 @@ pub(super) fn stamp_fields(stamp: &Stamp) -> Fields {
 }
 
 pub(super) fn hub_fields(topology: &Topology, hub: &Hub) -> Fields {
+    let Hub { no: _, name: _, stamp, state, capacity, tier, units, routing, revision: _ } = hub;
     vec![
-        ("stamp", topology.stamp(hub.stamp).map_or_else(String::new, |s| s.name.to_string())),
-        ("state", hub.state.to_string()),
-        ("capacity.soft", format_limit(hub.capacity.soft)),
-        ("capacity.hard", format_limit(hub.capacity.hard)),
-        ("tier", hub.tier.to_string()),
-        ("units", hub.units.to_string()),
-        (
-            "routing",
-            hub.routing.iter().map(|(name, url)| format!("{name}={url}")).collect::<Vec<_>>().join(","),
-        ),
+        ("stamp", topology.stamp(*stamp).map_or_else(String::new, |s| s.name.to_string())),
+        ("state", state.to_string()),
+        ("capacity.soft", format_limit(capacity.soft)),
+        ("capacity.hard", format_limit(capacity.hard)),
+        ("tier", tier.to_string()),
+        ("units", units.to_string()),
+        ("routing", routing.iter().map(|(name, url)| format!("{name}={url}")).collect::<Vec<_>>().join(",")),
     ]
 }
 
