@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use berth_client::Resolver;
 use berth_edge::accept_loop;
-use berth_gateway::buffers::{Buffers, with_small_reads};
-use berth_gateway::resolution::{self, ResolverCollector};
+use berth_frontend::buffers::{Buffers, with_small_reads};
+use berth_frontend::resolution::{self, ResolverCollector};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use hyper::server::conn::http1;

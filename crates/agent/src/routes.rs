@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use berth_client::{Attempt, Call, RetriesEnded};
-use berth_gateway::buffers::BodyError;
+use berth_frontend::buffers::BodyError;
 use berth_web::AllowedHosts;
 use berth_web::parts::{self, BODY_BYTES_MAX, Problem};
 use bytes::Bytes;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_client::{Watch, v1};
-use berth_gateway::buffers::Charge;
+use berth_frontend::buffers::Charge;
 use berth_proto::method::WATCH;
 use berth_web::{AllowedHosts, Reservation, Transport};
 use bytes::{BufMut, Bytes};

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use berth_azure::blocking::{FILE_TIMEOUT, SharedReads};
+use berth_io::blocking::{FILE_TIMEOUT, SharedReads};
 use parking_lot::{Mutex, RwLock};
 use rustls::pki_types::{CertificateDer, DnsName, ServerName, UnixTime};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -148,8 +148,7 @@ impl Tls {
         IO: AsyncRead + AsyncWrite + Unpin,
     {
         let config = self.current().server(protocol).ok_or_else(unsupported)?;
-        let stream =
-            Box::pin(TlsAcceptor::from(config).accept(io)).await.map_err(berth_azure::tls::reword)?;
+        let stream = Box::pin(TlsAcceptor::from(config).accept(io)).await.map_err(berth_io::tls::reword)?;
         let (generation, verified_at, expected) = (self.generation(), UnixTime::now(), Expected::Client);
         let chain = stream.get_ref().1.peer_certificates().filter(|chain| !chain.is_empty());
         let identity = chain.map(|chain| self.verify(chain, &expected, verified_at)).transpose();

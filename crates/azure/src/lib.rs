@@ -36,7 +36,6 @@
 //!
 //! The crate does not implement certificate-based registration, modules, jobs or cloud-to-device messages.
 
-pub mod blocking;
 mod client;
 mod clock;
 mod cloud;
@@ -49,12 +48,11 @@ mod json;
 pub mod resources;
 mod secret;
 pub mod storage;
-pub mod text;
 mod timestamp;
-pub mod tls;
 pub mod traffic_manager;
 mod transport;
 
+pub use berth_io::text::PEM_BYTES_MAX;
 pub use client::{
     ATTEMPT_MAX, ATTEMPTS, ATTEMPTS_MAX, Budget, BudgetExhausted, CONTINUATION_BYTES_MAX, Client,
     Continuation, IfMatch, MalformedRow, Outgoing, PAGE_ITEMS_MAX, PAGES_MAX, Page, Permit, Query,
@@ -76,7 +74,6 @@ pub use json::Unknown;
 pub use secret::{
     CredentialError, KEY_BYTES_MAX, KEY_BYTES_MIN, KeyError, KeySource, SECRET_BYTES_MAX, Secret, SharedKey,
 };
-pub use text::PEM_BYTES_MAX;
 pub use timestamp::{Timestamp, TimestampError};
 pub use transport::{
     AmqpStream, BODY_BYTES_MAX, ByteStream, CONNECTIONS_PER_HOST, ERROR_BYTES_MAX, EXTRA_AUTHORITIES_MAX,

@@ -275,8 +275,8 @@ fn format_error_chain(error: &(dyn std::error::Error + 'static)) -> String {
     let mut message = error.to_string();
     let mut source = error.source();
     while let Some(cause) = source {
-        let tls = cause.downcast_ref().and_then(crate::tls::cause);
-        let cause_message = tls.map_or_else(|| cause.to_string(), crate::tls::describe);
+        let tls = cause.downcast_ref().and_then(berth_io::tls::cause);
+        let cause_message = tls.map_or_else(|| cause.to_string(), berth_io::tls::describe);
         if !message.ends_with(&cause_message) {
             message.push_str(": ");
             message.push_str(&cause_message);

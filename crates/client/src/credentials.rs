@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use berth_auth::tls::{DEFAULT_NODE_NAME, Tls};
-use berth_azure::blocking::SharedReads;
 use berth_azure::{CredentialError, KeySource, Secret};
+use berth_io::blocking::SharedReads;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Shared};
 use http::HeaderValue;

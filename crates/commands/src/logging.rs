@@ -44,6 +44,7 @@ const TARGETS: &[&str] = &[
     "berth_consensus",
     "berth_edge",
     "berth_emulator",
+    "berth_frontend",
     "berth_gateway",
     "berth_lab",
     "berth_migrate",
@@ -63,8 +64,9 @@ const TARGETS: &[&str] = &[
     "tower",
 ];
 
-/// Modules of the node that a filter can also name under `berth_server`: that name, and the module's own.
+/// Modules that a filter can also name under the crate that uses them: that name, and the module's own.
 const ALIASES: &[(&str, &str)] = &[
+    ("berth_gateway", "berth_frontend"),
     ("berth_server", "berth_consensus"),
     ("berth_server", "berth_edge"),
     ("berth_server", "berth_migrate"),

@@ -48,7 +48,7 @@ pub fn read_file(path: &Path) -> Result<String, Failure> {
 
 /// Reads a file that holds a key or a token. `-` is stdin.
 pub fn read_secret(path: &Path) -> Result<berth_azure::Secret, Failure> {
-    let text = berth_azure::text::read(&mut open(path)?, berth_azure::SECRET_BYTES_MAX);
+    let text = berth_io::text::read(&mut open(path)?, berth_azure::SECRET_BYTES_MAX);
     text.map_err(|e| Failure::file("read", path, &e))
 }
 

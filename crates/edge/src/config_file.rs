@@ -10,7 +10,7 @@ const TABLES_MAX: usize = 100_000;
 
 /// Reads a configuration file as text, and normalizes its line endings.
 pub fn read_text(path: &Path) -> std::io::Result<String> {
-    Ok(berth_azure::text::read(&mut std::fs::File::open(path)?, FILE_BYTES_MAX)?.expose().to_owned())
+    Ok(berth_io::text::read(&mut std::fs::File::open(path)?, FILE_BYTES_MAX)?.expose().to_owned())
 }
 
 /// Parses TOML. An error names the line, the setting and the expected type, but never a value.

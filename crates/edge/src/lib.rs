@@ -12,5 +12,3 @@ pub mod metrics;
 pub mod reload;
 pub mod scan_pool;
 mod trace_context;
-
-pub use berth_azure::blocking::resolve;

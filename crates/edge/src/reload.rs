@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_azure::blocking::{FILE_TIMEOUT, SharedReads, check_regular};
 use berth_azure::{CredentialLoader, HubCredentials, LoadedHubCredentials};
+use berth_io::blocking::{FILE_TIMEOUT, SharedReads, check_regular};
 use futures_util::future::BoxFuture;
 
 use crate::config_file::read_text;

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use berth_client::{ApiError, in_trace};
+use berth_frontend::buffers::{BodyError, Buffers};
 use http::{HeaderMap, Request, Response};
 use hyper::body::Incoming;
 use tokio::sync::Semaphore;
 use tracing::Instrument as _;
 
 use crate::body::{Payload, ResponseBody};
-use crate::buffers::{BodyError, Buffers};
 use crate::config::GatewayLimits;
 use crate::device::method_timeout;
 use crate::error::{ErrorFormat, GatewayError, HubErrorCode, SHED_RETRY_AFTER};

@@ -9,7 +9,6 @@
 //! configurations, which belong to one hub.
 
 mod body;
-pub mod buffers;
 mod bulk;
 pub mod config;
 mod device;
@@ -30,7 +29,6 @@ mod policy;
 mod probes;
 mod proxy;
 mod refusals;
-pub mod resolution;
 mod route;
 mod run;
 mod start_error;

@@ -188,7 +188,7 @@ where
     });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(BUFFER_BYTES_MAX);
-    let stream = crate::buffers::with_small_reads(stream);
+    let stream = berth_frontend::buffers::with_small_reads(stream);
     let mut connection = std::pin::pin!(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
     let mut auth_timer = std::pin::pin!(tokio::time::sleep(timeouts.authentication));
     let (mut is_anonymous, mut is_stopping) = (true, false);

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use berth_auth::tls::{Tls, Validity};
 use berth_client::Resolver;
+use berth_frontend::resolution::ResolverCollector;
 use http::StatusCode;
 use parking_lot::Mutex;
 use prometheus_client::encoding::text::encode;
@@ -18,7 +19,6 @@ use prometheus_client::registry::{Registry, Unit};
 use tokio::sync::OwnedSemaphorePermit;
 
 use crate::messages::MessageMetrics;
-use crate::resolution::ResolverCollector;
 use crate::route::Operation;
 
 /// Histogram buckets in seconds. They reach 100 s because direct methods can be slow.

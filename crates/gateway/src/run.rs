@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use berth_auth::tls::Tls;
 use berth_client::{Client, Options, Resolver, ResolverOptions, Source};
+use berth_frontend::resolution;
 use futures_util::future::{BoxFuture, OptionFuture};
 use http_body_util::{Either, Full};
 use prometheus_client::metrics::gauge::Gauge;
@@ -24,7 +25,6 @@ use crate::placement::Creations;
 use crate::policy::Authorizer;
 use crate::probes::{ProbeHandler, Readiness};
 use crate::proxy::Proxy;
-use crate::resolution;
 use crate::start_error::StartError;
 
 /// Connection limit of the metrics and probe listener.

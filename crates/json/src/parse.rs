@@ -5,17 +5,18 @@ use std::time::Duration;
 use berth_proto::v1;
 use v1::consistency::Level;
 
-/// Parses a duration such as `250ms`, `10s`, `2m` or `1h`.
+/// Parses a duration such as `250ms`, `10s`, `2m`, `1h` or `30d`. Settings use it too.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
+    let digits = text.find(char::is_alphabetic).unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
-    let invalid = || format!("`{text}` is not a duration; use a number and ms, s, m or h, such as 10s");
+    let invalid = || format!("`{text}` is not a duration; use a number and ms, s, m, h or d, such as 10s");
     let number: u64 = number.parse().map_err(|_| invalid())?;
     let unit_ms: u64 = match unit {
         "ms" => 1,
         "s" => 1_000,
         "m" => 60_000,
         "h" => 3_600_000,
+        "d" => 86_400_000,
         _ => return Err(invalid()),
     };
     number.checked_mul(unit_ms).map(Duration::from_millis).ok_or_else(invalid)
@@ -126,6 +127,7 @@ mod tests {
     fn durations_need_a_unit() {
         assert_eq!(duration("250ms"), Ok(Duration::from_millis(250)));
         assert_eq!(duration("2m"), Ok(Duration::from_secs(120)));
+        assert_eq!(duration("+1d"), duration("24h"));
         for invalid in ["", "10", "s", "1.5s", "-1s", "99999999999999999999h", "18446744073709551615h"] {
             assert!(duration(invalid).unwrap_err().contains(&format!("`{invalid}`")), "{invalid}");
         }

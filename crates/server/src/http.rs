@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_auth::tls::Protocol;
-use berth_azure::blocking::SharedReads;
 use berth_edge::audit::{AuditLog, CallInfo};
 use berth_edge::listener::accept::{AcceptedConnection, accept};
 use berth_edge::listener::{
     self, Acceptor, Budget, ConcurrencyLimit, Listener, ListenerLimits, MaybeTls, WaitsFor,
 };
+use berth_io::blocking::SharedReads;
 use berth_proto::error::ApiError;
 use berth_proto::v1::ErrorReason;
 use berth_reconcile::hook::{self, Hook};

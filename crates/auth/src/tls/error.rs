@@ -3,8 +3,8 @@
 use std::io;
 use std::path::PathBuf;
 
-use berth_azure::text::display_name;
-use berth_azure::tls::{cause, certificate_problem, reword};
+use berth_io::text::display_name;
+use berth_io::tls::{cause, certificate_problem, reword};
 
 use super::verify::Expected;
 

@@ -4,9 +4,9 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use berth_azure::blocking::check_regular;
-use berth_azure::tls::{DAMAGED_PEM, parse_certificates};
-use berth_azure::{Secret, text};
+use berth_io::blocking::check_regular;
+use berth_io::tls::{DAMAGED_PEM, parse_certificates};
+use berth_io::{Secret, text};
 use ring::digest;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};

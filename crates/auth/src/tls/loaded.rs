@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_azure::tls::certificate_problem;
+use berth_io::tls::certificate_problem;
 use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};

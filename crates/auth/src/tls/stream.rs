@@ -62,7 +62,7 @@ impl<IO: AsyncRead + AsyncWrite + Unpin> AsyncRead for TlsStream<IO> {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         self.check_trust()?;
-        Pin::new(&mut self.inner).poll_read(cx, buf).map_err(berth_azure::tls::reword)
+        Pin::new(&mut self.inner).poll_read(cx, buf).map_err(berth_io::tls::reword)
     }
 }
 

@@ -176,7 +176,7 @@ async fn chain_loads_in_any_order() {
     let dir = issuer.issue(NODE, ServerAuth);
     write(&dir, CA_FILE, root.0.pem());
     let parts = [read(&dir, CERTIFICATE_FILE), issuer.0.pem(), root.0.pem()];
-    let expected = berth_azure::tls::parse_certificates(&parts.concat()).unwrap();
+    let expected = berth_io::tls::parse_certificates(&parts.concat()).unwrap();
     for order in [[0, 1, 2], [2, 1, 0], [1, 0, 2], [0, 2, 1]] {
         write(&dir, CERTIFICATE_FILE, order.map(|index| parts[index].as_str()).concat());
         assert_eq!(handshake(&client(&dir), &node(&dir)).await.unwrap().0.peer_chain(), expected);

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use berth_azure::CredentialError;
+use berth_io::CredentialError;
 use jsonwebtoken::Algorithm;
 use parking_lot::RwLock;
 use tokio::sync::{Mutex, OwnedMutexGuard};

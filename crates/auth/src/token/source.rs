@@ -5,9 +5,10 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
-use berth_azure::blocking::{FILE_TIMEOUT, SharedReads, check_regular};
 use berth_azure::id::HostName;
-use berth_azure::{CredentialError, Endpoints, KeySource, Secret, Transport};
+use berth_azure::{Endpoints, Transport};
+use berth_io::blocking::{FILE_TIMEOUT, SharedReads, check_regular};
+use berth_io::{CredentialError, KeySource, Secret};
 use http::Uri;
 use jsonwebtoken::jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyAlgorithm, PublicKeyUse};
 use jsonwebtoken::{Algorithm, DecodingKey};

@@ -1,10 +1,10 @@
 //! Parses the connection string of a shared access policy.
 
+use berth_io::text::{CONNECTION_STRING, secret_kind};
 use serde::Deserialize;
 
 use crate::id::HostName;
 use crate::secret::{CredentialError, KeySource, Secret, SharedKey};
-use crate::text::{CONNECTION_STRING, secret_kind};
 
 /// Azure's connection strings have three parts.
 const PARTS_MAX: usize = 16;

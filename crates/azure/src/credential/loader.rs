@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, Weak};
 
+use berth_io::{OTHER_HOST, UNTRUSTED_HOST};
 use parking_lot::Mutex;
 
 use super::identity::IdentitySource;
@@ -12,16 +13,6 @@ use crate::cloud::Cloud;
 use crate::id::HostName;
 use crate::secret::CredentialError;
 use crate::transport::Endpoints;
-
-const OTHER_HOST: &str = "is for host";
-const UNTRUSTED_HOST: &str = "tokens are sent only to";
-
-impl CredentialError {
-    /// Returns `true` if a [`CredentialLoader`] refused the credential because of the host.
-    pub fn is_for_other_host(&self) -> bool {
-        self.problem.starts_with(OTHER_HOST) || self.problem.starts_with(UNTRUSTED_HOST)
-    }
-}
 
 /// Loads credentials. Loading reads files and the environment, but sends no request.
 pub struct CredentialLoader {

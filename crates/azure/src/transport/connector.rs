@@ -201,7 +201,7 @@ impl ConnectorState {
             HttpScheme::Tls => {
                 let expected = ServerName::try_from(host.name().to_owned()).map_err(io::Error::other)?;
                 let tls = tls.connect(expected, socket).await;
-                let tls = tls.map_err(crate::tls::reword).map_err(|error| {
+                let tls = tls.map_err(berth_io::tls::reword).map_err(|error| {
                     io::Error::new(
                         error.kind(),
                         format!("{TLS_PREFIX}{} at {name}:{port}: {error}", host.name()),
@@ -214,7 +214,7 @@ impl ConnectorState {
 }
 
 pub(super) async fn connect_tcp(name: &str, port: u16) -> io::Result<TcpStream> {
-    let addresses = crate::blocking::resolve(&format!("{name}:{port}"))
+    let addresses = berth_io::blocking::resolve(&format!("{name}:{port}"))
         .await
         .map_err(|error| io::Error::new(error.kind(), format!("{DNS_PREFIX}{name}:{port}: {error}")))?;
     TcpStream::connect(addresses.as_slice())

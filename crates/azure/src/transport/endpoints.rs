@@ -5,11 +5,11 @@ use std::io::Read;
 use std::net::Ipv4Addr;
 use std::path::Path;
 
+use berth_io::{text, tls};
 use rustls::RootCertStore;
 use rustls::pki_types::CertificateDer;
 
 use crate::id::HostName;
-use crate::{text, tls};
 
 pub const EXTRA_AUTHORITIES_MAX: usize = 64;
 /// Maximum number of per-host address overrides.

@@ -47,7 +47,7 @@ pub struct TcpDial;
 impl Dial for TcpDial {
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn PeerIo>>> {
         Box::pin(async move {
-            let stream = TcpStream::connect(berth_edge::resolve(&addr).await?.as_slice()).await?;
+            let stream = TcpStream::connect(berth_io::blocking::resolve(&addr).await?.as_slice()).await?;
             // Nagle's algorithm would delay small messages by 40 ms.
             stream.set_nodelay(true)?;
             Ok(Box::new(stream) as Box<dyn PeerIo>)

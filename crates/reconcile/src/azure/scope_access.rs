@@ -6,8 +6,8 @@
 use std::mem::discriminant;
 use std::path::{Component, Path, PathBuf};
 
-use berth_azure::blocking::{FILE_TIMEOUT, SharedReads};
 use berth_azure::{CredentialRef, KeySource};
+use berth_io::blocking::{FILE_TIMEOUT, SharedReads};
 
 static FOLDER_CHECKS: SharedReads<bool> = SharedReads::new(FILE_TIMEOUT);
 

@@ -166,14 +166,7 @@ fn parse_sweep_interval(text: Option<&str>) -> Result<Option<Duration>, ConfigEr
     if text == "0" {
         return Ok(None);
     }
-    let digits = text.bytes().take_while(u8::is_ascii_digit).count();
-    let (number, unit) = text.split_at(digits);
-    let seconds = match (number.parse::<u64>(), unit) {
-        (Ok(hours), "h") => hours.checked_mul(3_600),
-        (Ok(minutes), "m") => minutes.checked_mul(60),
-        _ => None,
-    };
-    match seconds.map(Duration::from_secs).filter(|interval| SWEEP_INTERVAL_RANGE.contains(interval)) {
+    match berth_json::parse::duration(text).ok().filter(|interval| SWEEP_INTERVAL_RANGE.contains(interval)) {
         Some(interval) => Ok(Some(interval)),
         None => Err(invalid_value(
             "azure.sweep_every",

@@ -50,10 +50,8 @@ impl BackupSettings {
 }
 
 fn parse_duration(setting: &'static str, text: &str) -> Result<Duration, ConfigError> {
-    [('s', 1), ('m', 60), ('h', 3_600), ('d', DAY_SECONDS)]
-        .into_iter()
-        .find_map(|(unit, seconds)| text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(seconds))
-        .filter(|seconds| (1..=36_500 * DAY_SECONDS).contains(seconds))
-        .map(Duration::from_secs)
+    berth_json::parse::duration(text)
+        .ok()
+        .filter(|duration| (1..=36_500 * DAY_SECONDS).contains(&duration.as_secs()))
         .ok_or_else(|| invalid_value(setting, text, "expected 1s to 36500d, such as 15m, 24h or 30d"))
 }

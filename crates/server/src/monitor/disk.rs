@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use berth_azure::blocking::{FILE_TIMEOUT, SharedReads};
+use berth_io::blocking::{FILE_TIMEOUT, SharedReads};
 use berth_store::disk::FreeSpace;
 use berth_store::log::LogStore;
 use parking_lot::Mutex;

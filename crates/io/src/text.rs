@@ -3,14 +3,15 @@
 use std::io::{self, Read};
 use std::path::Path;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use zeroize::Zeroizing;
 
-use crate::secret::{SECRET_BYTES_MAX, Secret, SharedKey};
+use crate::secret::{KEY_BYTES_MAX, KEY_BYTES_MIN, SECRET_BYTES_MAX, Secret};
 
 /// Maximum size of a PEM file.
 pub const PEM_BYTES_MAX: u64 = 1_024 * 1_024;
 
-pub(crate) const CONNECTION_STRING: &str = "a connection string";
+pub const CONNECTION_STRING: &str = "a connection string";
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Reads UTF-8 or UTF-16. The result has no byte order marks, and every line end is LF. Blocking.
@@ -81,7 +82,7 @@ fn is_line_start(text: &str) -> bool {
 }
 
 /// Names the kind of secret in `text`, if it is a common one.
-pub(crate) fn secret_kind(text: &str) -> Option<&'static str> {
+pub fn secret_kind(text: &str) -> Option<&'static str> {
     const MARKERS: [(&str, &str); 6] = [
         ("Endpoint=sb://", "an Event Hubs or Service Bus connection string"),
         ("AccountKey=", "a storage connection string"),
@@ -97,9 +98,13 @@ pub(crate) fn secret_kind(text: &str) -> Option<&'static str> {
         // A JSON Web Token starts with the Base64 of `{"`.
         None if is_static_token || text.starts_with("eyJ") => Some("an access token"),
         // A path can be valid Base64, but does not end in padding.
-        None => (text.ends_with('=') && SharedKey::decode(&Secret::new(text.to_owned())).is_ok())
-            .then_some("a key"),
+        None => (text.ends_with('=') && is_key(text)).then_some("a key"),
     }
+}
+
+fn is_key(text: &str) -> bool {
+    let key = BASE64_STANDARD.decode(text.trim()).map(Zeroizing::new);
+    key.is_ok_and(|key| (KEY_BYTES_MIN..=KEY_BYTES_MAX).contains(&key.len()))
 }
 
 /// Returns a path or a variable's name for a message, unless it is a secret that was passed by mistake.

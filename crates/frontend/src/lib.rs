@@ -1,0 +1,4 @@
+//! The parts that the gateway and the agent share.
+
+pub mod buffers;
+pub mod resolution;
