@@ -41,7 +41,7 @@ const BREAKS: [(Configure, &[&str]); 17] = [
 ];
 
 #[test]
-fn drill_reports_each_assumption_and_cleans_up() {
+fn drill_runs_and_cleans_up_in_each_environment() {
     let case = |name, configure: Configure, test: fn(&Site)| Case {
         name,
         configure: Box::new(configure),
@@ -49,7 +49,7 @@ fn drill_reports_each_assumption_and_cleans_up() {
     };
     let link_device_names: Configure =
         |c| c.dps[0].hubs.iter_mut().for_each(|hub| hub.host = hub.host.replacen('.', ".device.", 1));
-    let mut cases = vec![
+    let cases = [
         case("default", |_| (), confirms_assumptions_and_names_no_other_device),
         case("tokens", link_device_names, works_with_tokens_and_device_host_names),
         case(
@@ -68,12 +68,16 @@ fn drill_reports_each_assumption_and_cleans_up() {
         case("signals", |c| c.dps[0].assigning_ms = 1_000, signal_at_each_step_leaves_nothing),
         case("remains", |c| c.dps[0].assigning_ms = 1_000, remains_are_listed_and_cleaned),
     ];
-    cases.extend(BREAKS.map(|(configure, broken)| Case {
+    site::run_all(&cases);
+}
+
+#[test]
+fn drill_reports_each_broken_assumption() {
+    site::run_all(&BREAKS.map(|(configure, broken)| Case {
         name: broken[0],
         configure: Box::new(configure),
         test: Box::new(move |site| reports_difference(site, broken)),
     }));
-    site::run_all(&cases);
 }
 
 /// Returns the JSON report's assumptions that have this status.

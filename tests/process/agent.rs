@@ -216,7 +216,9 @@ async fn gateway_reads_through_dps_and_its_file_during_an_outage() {
 
     let gateway = Service::start(&cluster, "gateway", &flags).await;
     assert_twin(&gateway, 0);
-    probe(&gateway, "/metrics", &|_, text| !text.contains("dps_operations_left 0\n")).await;
+    let has_grant =
+        |line: &str| line.strip_prefix("berth_gateway_dps_operations_left ").is_some_and(|left| left != "0");
+    probe(&gateway, "/metrics", &|_, text| text.lines().any(has_grant)).await;
     cluster.kill(0);
     assert_twin(&gateway, 1);
     probe(&gateway, "/metrics", &|_, text| text.contains("resolutions_total{source=\"dps\"} 1\n")).await;

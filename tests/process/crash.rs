@@ -141,7 +141,8 @@ async fn run_scenario(cluster: &mut Cluster, scenario: KillScenario, random: &mu
                 let status = cluster.status(leader).await?;
                 (status.checkpoint_index > before + 100).then_some(())
             })
-            .await;
+            .await
+            .expect("the leader writes further checkpoints");
             cluster.spawn(follower);
             1 + kill_repeatedly(cluster, follower, 2, 50..600, random).await
         }
@@ -151,7 +152,8 @@ async fn run_scenario(cluster: &mut Cluster, scenario: KillScenario, random: &mu
                 let status = cluster.status(leader).await?;
                 (status.checkpoint_index != before).then_some(())
             })
-            .await;
+            .await
+            .expect("the leader completes a checkpoint");
             // Checkpoints run back to back in this test, so the next one is in progress.
             common::random_sleep(random, 0..1_000).await;
             cluster.kill(leader);

@@ -46,8 +46,8 @@ impl Scene {
 
     /// Cuts off the leader and moves `DEVICE` to `NEW_HUB`. Then reverts a follower and lets it reach only that leader.
     ///
-    /// Returns the deposed leader, the reverted node and the node that has the write.
-    async fn revert_follower(&mut self) -> [usize; 3] {
+    /// Returns the deposed leader, the reverted node and the node that has the write, and the time of the restart.
+    async fn revert_follower(&mut self) -> ([usize; 3], Instant) {
         let snapshot = tempfile::tempdir().unwrap();
         let [deposed, reverted, witness] = self.roles().await;
         self.cluster.kill(reverted);
@@ -65,13 +65,14 @@ impl Scene {
         copy_dir(snapshot.path(), &self.cluster.nodes()[reverted].data_dir);
         self.network.cut(reverted, witness);
         self.cluster.clear_log(reverted);
+        let restarted = Instant::now();
         self.cluster.spawn(reverted);
         self.network.join(reverted, deposed);
         // The node's wait for the voters begins just after this line.
         eventually(|| async { self.cluster.log(reverted).contains("opened the pages").then_some(()) })
             .await
             .unwrap();
-        [deposed, reverted, witness]
+        ([deposed, reverted, witness], restarted)
     }
 
     async fn hub_at(&self, node: usize) -> Option<u32> {
@@ -110,7 +111,7 @@ async fn write(caller: &Caller, node: usize, device: u32, hub: u32) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reverted_node_gives_deposed_leader_no_quorum() {
     let mut scene = Scene::start().await;
-    let [deposed, ..] = scene.revert_follower().await;
+    let ([deposed, ..], _) = scene.revert_follower().await;
     let attempts = async {
         loop {
             assert_eq!(scene.hub_at(deposed).await, None, "the deposed leader served a lookup");
@@ -121,6 +122,7 @@ async fn reverted_node_gives_deposed_leader_no_quorum() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
+    // The network must heal before the guard ends. The next test checks the full duration.
     let _ = tokio::time::timeout(GUARD / 2, attempts).await;
     scene.network.heal();
     for node in 0..3 {
@@ -132,9 +134,18 @@ async fn reverted_node_gives_deposed_leader_no_quorum() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fork_after_long_partition_stops_all_nodes_until_one_history_is_chosen() {
     let mut scene = Scene::start().await;
-    let [deposed, reverted, witness] = scene.revert_follower().await;
-    // The two cannot tell the silent voter from a dead one, and go on without it.
-    write(&scene.caller, deposed, 9, OLD_HUB).await;
+    let ([deposed, reverted, witness], restarted) = scene.revert_follower().await;
+    // The two cannot tell the silent voter from a dead one, and go on without it. Load can only lengthen their wait.
+    let first_write = async {
+        write(&scene.caller, deposed, 9, OLD_HUB).await;
+        restarted.elapsed()
+    };
+    let first_lookup = async {
+        eventually(|| scene.hub_at(deposed)).await.unwrap();
+        restarted.elapsed()
+    };
+    let waits = tokio::join!(first_write, first_lookup);
+    assert!(waits.0.min(waits.1) >= GUARD, "the deposed leader had a quorum after {waits:?}");
     eventually(|| scene.hub_at(reverted)).await.unwrap();
     scene.network.heal();
     for node in 0..3 {

@@ -91,12 +91,13 @@ pub fn run_all(cases: &[Case]) {
     berth_at(&node.endpoint(), &["apply", "-f", topology.to_str().unwrap()]).assert_exit(0, &[]);
     sites.iter_mut().for_each(|site| site.endpoint = node.endpoint());
     std::thread::scope(|threads| {
-        for (site, Case { name, test, .. }) in sites.iter().zip(cases) {
-            std::thread::Builder::new()
-                .name((*name).to_owned())
-                .spawn_scoped(threads, || test(site))
-                .unwrap();
-        }
+        let running = Vec::from_iter(sites.iter().zip(cases).map(|(site, Case { name, test, .. })| {
+            let thread = std::thread::Builder::new().name((*name).to_owned());
+            (name, thread.spawn_scoped(threads, || test(site)).unwrap())
+        }));
+        let failed =
+            Vec::from_iter(running.into_iter().filter_map(|(name, case)| case.join().err().map(|_| name)));
+        assert!(failed.is_empty(), "these cases failed: {failed:?}");
     });
     assert_eq!(sites[0].berth("migrate list"), json!([]));
     assert_eq!(sites[0].berth("reconcile drift"), json!([]));

@@ -46,7 +46,7 @@ async fn ends_with_alarm(seed: u64, reverts: bool) -> bool {
         let extra_ms = if random.random_bool(0.3) { random.random_range(0..800) } else { 5_000 };
         let (first, count) = (1 + phase * WRITES_MAX, random.random_range(WRITES_MIN..WRITES_MAX));
         let writes = async {
-            eventually(|| scene.hub_at(pair[0])).await;
+            eventually(|| scene.hub_at(pair[0])).await.expect("the pair serves lookups");
             for device in first..first + count {
                 write(&scene.caller, pair[0], device, NEW_HUB).await;
             }

@@ -8,6 +8,7 @@ use tokio::sync::Semaphore;
 
 use super::*;
 use crate::metrics::WorkMetrics;
+use crate::raft::tests::until;
 
 /// The timestamp and commands of each entry.
 type RecordedEntries = Arc<Mutex<Vec<(u64, Vec<Vec<u8>>)>>>;
@@ -64,19 +65,13 @@ fn propose(
     tokio::spawn(async move { grouper.propose(command.into()).await })
 }
 
-async fn wait_until(mut condition: impl FnMut() -> bool) {
-    while !condition() {
-        tokio::task::yield_now().await;
-    }
-}
-
 #[tokio::test]
 async fn queued_commands_share_entry_and_get_own_results() {
     let (grouper, replicator) = start(0);
     let first = propose(&grouper, b"first".to_vec());
-    wait_until(|| replicator.entries.lock().len() == 1).await;
+    until("the entries are proposed", || replicator.entries.lock().len() == 1).await;
     let rest: Vec<_> = (0..600).map(|n| propose(&grouper, format!("c{n}").into_bytes())).collect();
-    wait_until(|| replicator.entries.lock().len() >= 2).await;
+    until("the entries are proposed", || replicator.entries.lock().len() >= 2).await;
     replicator.permits.add_permits(100);
     assert_eq!(first.await.unwrap().unwrap().result, result_for(b"first"));
     for (n, proposal) in rest.into_iter().enumerate() {
@@ -85,7 +80,7 @@ async fn queued_commands_share_entry_and_get_own_results() {
     let entries = replicator.entries.lock().clone();
     assert!(entries.len() <= 5, "601 commands took {} entries", entries.len());
     assert!(entries.iter().all(|(stamp_ms, _)| *stamp_ms == 5), "entries carry the leader's clock");
-    wait_until(|| grouper.in_flight() == (0, 0)).await;
+    until("the queue is empty", || grouper.in_flight() == (0, 0)).await;
 }
 
 #[tokio::test]
@@ -111,7 +106,7 @@ async fn entries_respect_size_limits() {
 async fn excess_commands_are_rejected_immediately() {
     let (grouper, replicator) = start(0);
     let waiting: Vec<_> = (0..IN_FLIGHT_COMMANDS_MAX).map(|_| propose(&grouper, b"w".to_vec())).collect();
-    wait_until(|| grouper.in_flight().0 == IN_FLIGHT_COMMANDS_MAX).await;
+    until("the commands are queued", || grouper.in_flight().0 == IN_FLIGHT_COMMANDS_MAX).await;
     assert_eq!(grouper.propose(Bytes::from_static(b"x")).await.unwrap_err(), WriteError::Overloaded);
     replicator.permits.add_permits(10_000);
     for proposal in waiting {
@@ -121,7 +116,7 @@ async fn excess_commands_are_rejected_immediately() {
     let heavy = vec![0; COMMAND_BYTES_MAX];
     let waiting: Vec<_> =
         (0..IN_FLIGHT_BYTES_MAX / COMMAND_BYTES_MAX).map(|_| propose(&grouper, heavy.clone())).collect();
-    wait_until(|| grouper.in_flight().0 == waiting.len()).await;
+    until("the commands are queued", || grouper.in_flight().0 == waiting.len()).await;
     assert_eq!(grouper.propose(heavy.into()).await.unwrap_err(), WriteError::Overloaded);
 }
 
@@ -131,7 +126,7 @@ async fn command_behind_stuck_entries_is_rejected_unsent() {
     let mut stuck = Vec::new();
     for entries in 1..=IN_FLIGHT_ENTRIES_MAX {
         stuck.push(propose(&grouper, vec![0; PIPELINE_BYTES]));
-        wait_until(|| replicator.entries.lock().len() == entries).await;
+        until("the entries are proposed", || replicator.entries.lock().len() == entries).await;
     }
     assert_eq!(grouper.propose(Bytes::from_static(b"late")).await.unwrap_err(), WriteError::NoQuorum);
     assert_eq!(replicator.entries.lock().len(), IN_FLIGHT_ENTRIES_MAX, "the command was not sent");
@@ -147,16 +142,16 @@ async fn cancelled_command_is_not_sent() {
     let mut stuck = Vec::new();
     for entries in 1..=IN_FLIGHT_ENTRIES_MAX {
         stuck.push(propose(&grouper, vec![0; PIPELINE_BYTES]));
-        wait_until(|| replicator.entries.lock().len() == entries).await;
+        until("the entries are proposed", || replicator.entries.lock().len() == entries).await;
     }
     let cancelled = propose(&grouper, b"cancelled".to_vec());
-    wait_until(|| grouper.in_flight().0 == IN_FLIGHT_ENTRIES_MAX + 1).await;
+    until("the commands are queued", || grouper.in_flight().0 == IN_FLIGHT_ENTRIES_MAX + 1).await;
     cancelled.abort();
     let _ = cancelled.await;
     replicator.permits.add_permits(10);
     for proposal in stuck {
         proposal.await.unwrap().unwrap();
     }
-    wait_until(|| grouper.in_flight().0 == 0).await;
+    until("the queue is empty", || grouper.in_flight().0 == 0).await;
     assert_eq!(replicator.entries.lock().len(), IN_FLIGHT_ENTRIES_MAX);
 }

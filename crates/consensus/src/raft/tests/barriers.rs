@@ -120,15 +120,20 @@ async fn response_confirms_only_earlier_reads() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_voter_confirms_nothing_until_it_has_the_reports() {
-    let (mut cluster, [leader, follower, other], term) = start().await;
-    cluster.take(follower).crash().await;
-    for voter in [leader, other] {
-        cluster.faults.cut(&cluster.storages[follower].name, &cluster.storages[voter].addr);
+    // The guard ignores a voter after three seconds of silence, so a slower attempt proves nothing.
+    for _ in 0..10 {
+        let (mut cluster, [leader, follower, other], term) = start().await;
+        cluster.take(follower).crash().await;
+        for voter in [leader, other] {
+            cluster.faults.cut(&cluster.storages[follower].name, &cluster.storages[voter].addr);
+        }
+        let restarted = Instant::now();
+        cluster.restart(follower).await;
+        let confirmed = Caller::new(cluster.node(leader), &cluster, follower).is_confirmed(term, false).await;
+        if restarted.elapsed() < Duration::from_secs(3) {
+            assert_eq!(confirmed, Some(false), "the node ignored its vote guard");
+            return;
+        }
     }
-    let restarted = Instant::now();
-    cluster.restart(follower).await;
-    let confirmed = Caller::new(cluster.node(leader), &cluster, follower).is_confirmed(term, false).await;
-    // The guard ignores a voter after three seconds of silence.
-    let has_waited = restarted.elapsed() >= Duration::from_secs(3);
-    assert!(confirmed == Some(false) || has_waited, "the node ignored its vote guard");
+    panic!("no restart finished while the guard was active");
 }
