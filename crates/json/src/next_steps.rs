@@ -41,6 +41,23 @@ pub fn is_progressing(migration: &v1::Migration) -> bool {
     }
 }
 
+/// Returns the command that the migration is waiting for, if it needs an operator.
+pub fn awaited_command(migration: &v1::Migration) -> Option<String> {
+    let is_automatic = migration.spec.as_ref().is_some_and(|spec| spec.automatic);
+    let verb = match migration.phase() {
+        Phase::Planned if !is_automatic || is_listed(migration) => "stage",
+        Phase::Staging if is_listed(migration) => "seal",
+        Phase::Staged if !is_automatic => "start",
+        Phase::Moving if is_progressing(migration) => return None,
+        Phase::Moving if migration.next_steps.contains(&Verb::Release.into()) => "release",
+        Phase::Settling if !is_automatic && unsettled_members(migration) == 0 => "complete",
+        Phase::Paused => "resume",
+        _ => return None,
+    };
+    let has_verb = |line: &String| line.starts_with(&format!("berth migrate {verb} "));
+    steps(migration).into_iter().find(has_verb)
+}
+
 /// Does not require all members, because some devices never register again.
 fn is_wave_ready(wave: &v1::MigrationWave) -> bool {
     let (total, arrived) = wave_members(wave);

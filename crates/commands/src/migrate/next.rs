@@ -2,8 +2,8 @@
 
 use berth_client::{ApiError, Client, Error, v1};
 use berth_core::Rejection;
-use berth_json::migration::{is_listed, number};
-pub(super) use berth_json::next_steps::{is_progressing, steps, unsettled_members};
+use berth_json::migration::number;
+pub(super) use berth_json::next_steps::{awaited_command, is_progressing, steps, unsettled_members};
 use berth_json::next_steps::{pending_members, uncordon_command};
 use v1::{MigrationPhase as Phase, MigrationVerb as Verb};
 
@@ -58,23 +58,6 @@ pub(super) fn print_steps(steps: &[String], screen: &mut Screen) -> Result<(), F
         screen.print_text(&format!("{}: {step}", if at == 0 { "Next" } else { "  or" }))?;
     }
     Ok(())
-}
-
-/// Returns the command that the migration is waiting for, if it needs an operator.
-pub(super) fn awaited_command(migration: &v1::Migration) -> Option<String> {
-    let is_automatic = migration.spec.as_ref().is_some_and(|spec| spec.automatic);
-    let verb = match migration.phase() {
-        Phase::Planned if !is_automatic || is_listed(migration) => "stage",
-        Phase::Staging if is_listed(migration) => "seal",
-        Phase::Staged if !is_automatic => "start",
-        Phase::Moving if is_progressing(migration) => return None,
-        Phase::Moving if migration.next_steps.contains(&Verb::Release.into()) => "release",
-        Phase::Settling if !is_automatic && unsettled_members(migration) == 0 => "complete",
-        Phase::Paused => "resume",
-        _ => return None,
-    };
-    let has_verb = |line: &String| line.starts_with(&format!("berth migrate {verb} "));
-    steps(migration).into_iter().find(has_verb)
 }
 
 /// Describes a suggested command.

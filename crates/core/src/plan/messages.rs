@@ -52,8 +52,8 @@ impl Planner {
         if members > 0 && self.spec.ramp.nudge.is_none() && !self.spec.is_evacuation() {
             warnings.push(
                 "connected devices stay on their old hub until they register again, and the estimate \
-                 assumes that they do so immediately; to prompt them, add a nudge, now or later with \
-                 `berth migrate nudge`"
+                 assumes that they do so immediately; to prompt them, add a nudge, such as \
+                 `--nudge METHOD` or `--disconnect 60s`"
                     .to_owned(),
             );
         }

@@ -1,7 +1,7 @@
 //! The page of one migration.
 
 use berth_json::migration::{Place, format_traffic_step, is_cut_over, number, selector};
-use berth_json::next_steps::{is_progressing, pending_members, unsettled_members};
+use berth_json::next_steps::{awaited_command, pending_members, unsettled_members};
 use berth_json::progress::{Progress, Returns, caveats};
 use berth_json::{format, names, parse};
 use berth_proto::v1;
@@ -34,16 +34,6 @@ pub(super) fn title(migration: &v1::Migration) -> String {
     match migration.display_name.as_str() {
         "" => format!("Migration {}", number(&migration.name)),
         name => format!("#{} {name}", number(&migration.name)),
-    }
-}
-
-/// Returns true if only an operator can advance the migration.
-pub(super) fn is_waiting(migration: &v1::Migration) -> bool {
-    match migration.phase() {
-        _ if is_progressing(migration) => false,
-        Phase::Moving => migration.next_steps.contains(&v1::MigrationVerb::Release.into()),
-        Phase::Settling => migration.spec.as_ref().is_some_and(|spec| !spec.automatic),
-        phase => matches!(phase, Phase::Planned | Phase::Staging | Phase::Staged | Phase::Paused),
     }
 }
 
@@ -101,7 +91,7 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
             } @else if pending_members(&migration) > 0 {
                 (stat("Pending", count(pending_members(&migration)), member_list("Pending", "see why")))
             }
-            @if matches!(migration.phase(), Phase::Moving | Phase::Settling) && !is_waiting(&migration) { (pace(&migration)) }
+            @if matches!(migration.phase(), Phase::Moving | Phase::Settling) && awaited_command(&migration).is_none() { (pace(&migration)) }
         }
         (card("Waves", waves(&migration)))
         div.columns {

@@ -2,6 +2,7 @@
 
 use berth_json::migration::number;
 use berth_json::names;
+use berth_json::next_steps::awaited_command;
 use berth_json::progress::Progress;
 use berth_proto::v1;
 use maud::{Markup, Render, html};
@@ -58,7 +59,7 @@ pub(super) fn phase_badge(migration: &v1::Migration) -> Markup {
         Unspecified | Planned | Staged | RolledBack | Cancelled => Tone::Neutral,
     };
     let phase = badge(tone, &words(names::migration_phase(phase.into())));
-    html! { (phase) @if super::migration::is_waiting(migration) { " " (badge(Tone::Warning, "Waiting for an operator")) } }
+    html! { (phase) @if awaited_command(migration).is_some() { " " (badge(Tone::Warning, "Waiting for an operator")) } }
 }
 
 /// The top of a page. `parent` is the label and link of the page above it.
