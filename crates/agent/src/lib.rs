@@ -2,6 +2,8 @@
 //! and retry rules.
 //!
 //! The agent keeps no state for a call. Each response carries the call's history as an opaque `attempt`.
+//!
+//! It can therefore restart in the middle of a call, and the clients in `deploy/clients` hold no retry rule.
 
 mod documents;
 mod errors;

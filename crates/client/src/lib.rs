@@ -15,6 +15,8 @@
 //! # Ok(())
 //! # }
 //! ```
+//!
+//! Clones of a client share one retry budget. TLS and tokens also cover leader hints and discovered nodes.
 
 #![warn(missing_docs)]
 

@@ -1,6 +1,15 @@
 //! The `berth` commands that call a cluster, and the options, output and errors that all commands share.
 //!
 //! The `berth` crate builds the command tree from this crate and `berth-lab`. This API is internal and unstable.
+//!
+//! Every command reads device lists through `device_list`. `detect` picks the layout, and `limits` bounds each record.
+//! `suspects` examines each ID in one pass and reports the doubtful ones when the list ends. It only warns, because any
+//! valid ID can be a real device.
+//!
+//! `undo` decides from the history which devices return, and makes each write conditional on the revision that it has
+//! read.
+//!
+//! `drill` and `discover` call Azure themselves. A drill finds what to remove by its name alone, so it keeps no state.
 
 mod apply;
 pub mod atomic_file;

@@ -5,6 +5,14 @@
 //!
 //! This crate uses no clock, randomness, I/O, threads or unordered iteration. Every replica therefore
 //! computes the same [`Decision`] for the same command and state.
+//!
+//! The log also keeps rejected commands, so `topology/secrets` refuses secrets before a command is proposed. Its rules
+//! are heuristics (`secret`). They stay outside `decide`, so they can change without a feature level.
+//!
+//! `plan` applies the staging rules to one snapshot. It samples the members with the lowest hashes, so all nodes pick
+//! the same sample. The leader checks the plan token just before it creates the migration. The token therefore catches
+//! stale plans, while staging protects against races. `plan/targets` and `balance/shortlist` keep the target hubs in
+//! order, so no step of a plan visits them all.
 
 pub mod allocation;
 mod backoff;

@@ -2,6 +2,14 @@
 //!
 //! [`listener`] runs the ports and their layers. They use [`access`] to identify callers, [`audit`] to record them and
 //! [`metrics`] to count them.
+//!
+//! Except for lookups, `listener/share` limits each caller to half of a class and of the memory that streams keep.
+//! `listener/budget` does so for buffers. Scans and their encoding run on `scan_pool`.
+//!
+//! The node verifies a client's chain after the TLS handshake, so that it can explain a refusal in gRPC. After a
+//! reload, each stream verifies its peer again, and unchanged token issuers keep their cached keys.
+//!
+//! A handler that spawns a task passes its audit scope on with `audit::inherit`.
 
 pub mod accept_loop;
 pub mod access;

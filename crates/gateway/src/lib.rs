@@ -7,6 +7,14 @@
 //!
 //! The gateway relays cloud-to-device messages over AMQP in the same way. It does not serve jobs or
 //! configurations, which belong to one hub.
+//!
+//! `handler` routes, limits and authenticates each request, and drops the headers that `headers` does not list. It
+//! buffers the body, because a retry may go to another hub. `device` calls `with_device`, and `fleet` merges the
+//! responses of all online hubs. Writes never use a fallback mapping. Continuation tokens are stateless.
+//!
+//! `hub_connection` keeps one `amqp/client` connection per hub and sends the current token every minute. The client
+//! never resends a message, and reports "not sent" only if the message can no longer leave. `feedback` holds at most
+//! one waiting batch per hub link, and passes each settlement back to that link.
 
 mod body;
 mod bulk;

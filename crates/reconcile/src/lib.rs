@@ -27,6 +27,17 @@
 //! | `hold` | Ends the Azure hold after a restore |
 //! | `clock` | Resets the log's clock after a jump |
 //! | [`hook`] | Tells DPS the hub of a registering device |
+//!
+//! - **Budgets.** Every DPS and hub call passes `AzureGate`. Concurrent reports about one registration share a query.
+//!   Background work leaves half of each token bucket for reports. When a budget is exhausted, followers briefly answer
+//!   most reports themselves, so a flood of reports costs about as much as lookups.
+//! - **Read-through** queries every scope that allows it, because a device promoted from test to production exists in
+//!   both. The latest registration wins.
+//! - **Sweeps** (`sweep`) keep only hashes of Azure's listings, which bounds memory. If a listing lacks many devices,
+//!   the sweep checks a sample before it trusts that listing.
+//! - **The hook** (`hook`) checks the secret before it reads the body. It commits a placement before it responds, so
+//!   repeated calls get the same hub. The scope is in the URL because the body does not identify the DPS instance.
+//! - **Disconnects** have one durable state, a marker in the identity's status reason, so any leader can release them.
 
 mod azure;
 mod back_off;

@@ -2,6 +2,17 @@
 //!
 //! Both only make `berth.v1` calls through a [`Transport`], with the caller's credentials. On a node, those calls pass
 //! the same layers as gRPC calls from the network, so roles, limits, metrics and audit records are the same.
+//!
+//! Each write route and console action names the call that it intends. If a request fails before that call, `rpc` sends
+//! a probe, which `edge/listener/access` authorizes and records but does not run.
+//!
+//! `api/router` registers each route once, with typed inputs and a typed reply. `api/openapi` derives the OpenAPI
+//! document from those types. Replies are the documents in `json`, which `commands` also prints.
+//!
+//! `console` renders pages with `maud`, which escapes all text. A GET of `action` runs the change with `validate_only`,
+//! and a POST to the same address applies it. `crates/web/assets/console.js` only reloads the marked parts of a page.
+//! `console/session` turns the sign-in cookie into an `Authorization` header, so the layers below see an ordinary
+//! token.
 
 mod api;
 mod console;
