@@ -7,7 +7,7 @@ use super::ledger::{Ledger, bump, nonzero};
 use crate::migration::{Member, MemberOutcome};
 use crate::{
     Assign, BATCH_DEVICES_MAX, CASE_VARIANTS_MAX, Delta, DeviceId, Epoch, Evidence, EvidenceSource, HubName,
-    HubNo, ItemRejection, LabelSetNo, Labels, Mapping, ObjectKind, Origin, Outcome, PlaceState, Precondition,
+    HubNo, ItemRejection, LabelSetNo, Labels, Mapping, ObjectKind, Outcome, PlaceState, Precondition,
     Registration, RegistrationId, Rejection, Revision, ScopeNo, SoftLimit, Status, Timestamp, View,
 };
 
