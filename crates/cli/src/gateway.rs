@@ -144,7 +144,7 @@ pub(crate) async fn run(
     };
     tracing::info!(signal, "stopping");
     notifier.stopping();
-    crate::service::stop(gateway.shutdown()).await?;
+    crate::service::stop(std::time::Duration::ZERO, gateway.shutdown()).await?;
     tracing::info!("stopped");
     Ok(EXIT_DONE)
 }

@@ -196,7 +196,7 @@ pub(crate) async fn run(
             notifier.stopping();
             let stalled = node.stalled();
             tokio::select! {
-                stopped = service::stop(node.shutdown()) => stopped?,
+                stopped = service::stop(node.extra_stop_time(), node.shutdown()) => stopped?,
                 () = stalled => return Err(failure(&"the node is stalled, so it exits without a graceful stop")),
             }
             tracing::info!("stopped");
@@ -207,7 +207,7 @@ pub(crate) async fn run(
             let message = cause.to_string();
             // Halt without a graceful shutdown, which would write to a disk that may have failed.
             // The cause matters more than a halt that times out.
-            let _ = service::stop(node.halt()).await;
+            let _ = service::stop(std::time::Duration::ZERO, node.halt()).await;
             Err(Failure::refused(message))
         }
     }

@@ -42,15 +42,16 @@ pub(crate) async fn start<T: Send + 'static>(
 }
 
 /// Runs `stop` for a limited time. The limit does not use the runtime's timers, which stop if its threads block.
-pub(crate) async fn stop(stop: BoxFuture<'static, ()>) -> Result<(), Failure> {
+pub(crate) async fn stop(extra_time: Duration, stop: BoxFuture<'static, ()>) -> Result<(), Failure> {
+    let limit = STOP_TIMEOUT + extra_time;
     let (timer, expired) = oneshot::channel::<()>();
     std::thread::spawn(move || {
-        std::thread::sleep(STOP_TIMEOUT);
+        std::thread::sleep(limit);
         drop(timer);
     });
     tokio::select! {
         () = stop => Ok(()),
-        _ = expired => Err(Failure::refused(format!("the graceful stop took over {} s", STOP_TIMEOUT.as_secs()))),
+        _ = expired => Err(Failure::refused(format!("the graceful stop took over {} s", limit.as_secs()))),
     }
 }
 

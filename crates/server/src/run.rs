@@ -59,6 +59,8 @@ use crate::rpc::{self, Api, ClusterApi};
 
 /// Time limit for the checkpoint at shutdown. Skipping it is safe, because the log has the same data.
 const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The limit grows by a second for this much data. That covers a running checkpoint and the final one.
+const FINAL_CHECKPOINT_BYTES_PER_SECOND: u64 = 8 << 20;
 
 /// A running node.
 pub struct Node {
@@ -417,9 +419,14 @@ impl Node {
         })
     }
 
+    /// Returns the time that the size of the directory adds to the limit of [`Self::shutdown`].
+    pub fn extra_stop_time(&self) -> Duration {
+        Duration::from_secs(self.machine.reader().snapshot().live_bytes() / FINAL_CHECKPOINT_BYTES_PER_SECOND)
+    }
+
     async fn final_checkpoint(&self) {
         let done = checkpoint_all(&self.machine, || self.raft.checkpoint());
-        if tokio::time::timeout(FINAL_CHECKPOINT_TIMEOUT, done).await.is_err() {
+        if tokio::time::timeout(FINAL_CHECKPOINT_TIMEOUT + self.extra_stop_time(), done).await.is_err() {
             tracing::warn!("the final checkpoint timed out; the next start will replay the log");
         }
     }

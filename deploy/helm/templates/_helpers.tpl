@@ -172,7 +172,7 @@ spec:
   automountServiceAccountToken: {{ eq .component "node" }}
   # Service links would add variables to Berth's own BERTH_ prefix.
   enableServiceLinks: false
-  terminationGracePeriodSeconds: 90
+  terminationGracePeriodSeconds: 600
   securityContext:
     runAsNonRoot: true
     runAsUser: 65532
