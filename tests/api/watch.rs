@@ -108,7 +108,7 @@ async fn stalled_consumer_learns_that_its_position_was_trimmed() {
     let labels = (0..8).map(|key| (format!("{key:063}"), "v".repeat(63))).collect();
     let labels = Some(v1::LabelSet { labels });
     for batch in 0..4 {
-        let ids: Vec<_> = (0..5_000).map(|no| format!("{batch}-{no:0100}")).collect();
+        let ids: Vec<_> = (0..5_000).map(|no| format!("{no:x<100}-{batch}")).collect();
         let packed_device_ids = berth_client::pack_ids(&ids).unwrap().into();
         let (hub, labels) = (HUB_1.to_owned(), labels.clone());
         let packed = vec![v1::PackedAssignment { hub, packed_device_ids, labels, ..Default::default() }];

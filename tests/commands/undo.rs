@@ -193,7 +193,7 @@ fn import_that_overflows_the_history_warns() {
     run_json(&bed, 0, "berth hub create h.example --stamp s");
     let is_short = || run(&bed, "berth cluster status --json").out.contains("HISTORY_SHORT");
     assert!(!is_short());
-    let file = bed.file("ids.txt", &String::from_iter((0..8_100).map(|no| format!("d{no:0127}\n"))));
+    let file = bed.file("ids.txt", &String::from_iter((0..8_300).map(|no| format!("d{no:x<127}\n"))));
     let output = bed.berth(&["import", &file, "--hub", "h.example"]);
     output.assert_exit(0, &["no command can undo", "store.history_mib"]);
     assert!(!output.out.contains("berth undo") && is_short());

@@ -9,6 +9,7 @@
 
 mod expand;
 mod groups;
+mod prefixes;
 mod record;
 mod rows;
 mod seek;

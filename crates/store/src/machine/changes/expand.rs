@@ -124,7 +124,7 @@ impl OneDevice {
     }
 
     pub(super) fn may_be_in(&self, row: &StoredRow<'_>) -> bool {
-        self.id.find(row.body()).is_some()
+        row.may_name(&self.id)
     }
 
     pub(super) fn moves_by(

@@ -133,7 +133,8 @@ impl Record {
             packer.add_group(group)?;
         }
         let Some(log) = &mut meta.changes else { return Ok(()) };
-        packer.rows.iter().try_for_each(|row| rows::append(working, log, at, row))
+        let may_code = meta.cluster.is_some_and(|cluster| cluster.feature_level >= rows::FRONT_CODING_LEVEL);
+        packer.rows.into_iter().try_for_each(|row| rows::append(working, log, at, row, may_code))
     }
 }
 

@@ -8,8 +8,10 @@
 
 use berth_core::{Revision, Timestamp};
 use berth_proto::internal::{ChangeLog, ChangeRow};
+use memchr::memmem::Finder;
 use prost::Message;
 
+use super::prefixes;
 use crate::machine::meta::MachineMeta;
 use crate::machine::view::{RowDamage, RowSource};
 use crate::machine::writer::{ApplyError, put, remove};
@@ -30,6 +32,11 @@ const HAS_CAUSE: u8 = 1;
 /// The row has a flip or a restore, which concern devices that it does not name.
 const IS_IMPLICIT: u8 = 1 << 1;
 const HAS_DEFERRED: u8 = 1 << 2;
+/// The devices of all groups are front-coded.
+const IS_FRONT_CODED: u8 = 1 << 3;
+pub(super) const FRONT_CODING_LEVEL: u32 = 6;
+/// A row with fewer bytes of devices stays plain, so that a search need not decode it.
+const FRONT_CODING_BYTES_MIN: usize = 256;
 
 pub(in crate::machine) fn row_hash(key: &HashKey, row_key: &[u8]) -> u64 {
     let number = row_key.try_into().map_or(0, u64::from_be_bytes);
@@ -68,12 +75,23 @@ impl<'a> StoredRow<'a> {
         self.flags & HAS_DEFERRED != 0
     }
 
-    pub(super) fn body(&self) -> &[u8] {
-        &self.bytes[HEAD_BYTES..]
+    /// Returns false only if the row does not name the device.
+    pub(super) fn may_name(&self, id: &Finder<'_>) -> bool {
+        if self.flags & IS_FRONT_CODED == 0 {
+            return id.find(&self.bytes[HEAD_BYTES..]).is_some();
+        }
+        self.decode().map_or(true, |row| row.groups.iter().any(|group| id.find(&group.devices).is_some()))
     }
 
     pub(super) fn decode(&self) -> Result<ChangeRow, RowDamage> {
-        ChangeRow::decode(self.body()).map_err(|error| RowDamage::new(TABLE, error))
+        let mut row =
+            ChangeRow::decode(&self.bytes[HEAD_BYTES..]).map_err(|error| RowDamage::new(TABLE, error))?;
+        for group in row.groups.iter_mut().filter(|_| self.flags & IS_FRONT_CODED != 0) {
+            let packed = prefixes::decode(&group.devices);
+            group.devices =
+                packed.ok_or_else(|| RowDamage::new(TABLE, "a coded device is incomplete"))?.into();
+        }
+        Ok(row)
     }
 }
 
@@ -81,15 +99,18 @@ pub(super) fn append(
     working: &mut WorkingSet<'_, MachineMeta>,
     log: &mut ChangeLog,
     (revision, time): (Revision, Timestamp),
-    row: &ChangeRow,
+    mut row: ChangeRow,
+    may_front_code: bool,
 ) -> Result<(), ApplyError> {
+    let is_front_coded = may_front_code && front_code(&mut row)?;
     let flag = |is_set: bool, bit: u8| if is_set { bit } else { 0 };
     let is_restore = row.change.as_ref().is_some_and(|change| change.restored_from.is_some());
     let mut value = Vec::with_capacity(HEAD_BYTES + row.encoded_len());
     value.push(
         flag(row.change.is_some(), HAS_CAUSE)
             | flag(is_restore || !row.waves.is_empty(), IS_IMPLICIT)
-            | flag(row.groups.iter().any(|group| group.flip > 0), HAS_DEFERRED),
+            | flag(row.groups.iter().any(|group| group.flip > 0), HAS_DEFERRED)
+            | flag(is_front_coded, IS_FRONT_CODED),
     );
     value.extend(revision.0.to_le_bytes());
     value.extend(time.0.to_le_bytes());
@@ -98,6 +119,22 @@ pub(super) fn append(
     log.next_row += 1;
     log.bytes += value.len() as u64 + ROW_OVERHEAD_BYTES;
     Ok(())
+}
+
+/// Front-codes the row's devices and returns true if that makes them smaller.
+fn front_code(row: &mut ChangeRow) -> Result<bool, RowDamage> {
+    if row.groups.iter().map(|group| group.devices.len()).sum::<usize>() < FRONT_CODING_BYTES_MIN {
+        return Ok(false);
+    }
+    let mut coded = row.clone();
+    for group in &mut coded.groups {
+        group.devices = prefixes::encode(&group.devices)?.into();
+    }
+    let is_smaller = coded.encoded_len() < row.encoded_len();
+    if is_smaller {
+        *row = coded;
+    }
+    Ok(is_smaller)
 }
 
 /// Deletes the oldest rows while the log exceeds `bytes_max`. Readers ignore the rest of a partly deleted record.
