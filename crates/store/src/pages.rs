@@ -36,6 +36,7 @@
 
 mod address;
 mod contents;
+mod defragment;
 mod digest;
 mod layout;
 mod root;

@@ -151,6 +151,8 @@ impl RaftNode {
                 Builder::new_multi_thread()
                     .worker_threads(THREADS)
                     .thread_name("berth-raft")
+                    // The allocator releases the free memory of a thread when it ends.
+                    .thread_keep_alive(std::time::Duration::from_secs(1))
                     .enable_all()
                     .build()?,
             ));

@@ -51,10 +51,12 @@ impl CheckpointWriter {
         let (sender, outcome) = oneshot::channel();
         let job: Job = Box::new(move |checkpointer| {
             let state = CapturedState::new(&root, &meta);
+            let defragment = root.defragmenter();
             drop(root);
             let result = checkpointer.write(state);
             // The checkpoint is valid even if the caller no longer waits for it.
             let _ = sender.send(result);
+            defragment();
         });
         match self.jobs.try_send(job) {
             // If the writer is dead, dropping the job closes the result channel.

@@ -141,6 +141,17 @@ impl Slot {
         self.0.load_full()
     }
 
+    /// Replaces the newest version with a copy, unless the writer replaces it first. Returns the copy's address.
+    pub(crate) fn relocate(&self) -> Option<usize> {
+        let current = self.newest();
+        // The writer would unlink an older version only from the original.
+        let page = current.as_ref().filter(|page| page.header.header.previous.lock().is_none())?;
+        let copy = new_version(version_of(page), None, &page.slice);
+        let address = copy.as_ptr().addr();
+        self.0.compare_and_swap(&current, Some(copy));
+        Some(address)
+    }
+
     pub(crate) fn put(&self, page: PageVersion) {
         self.0.store(Some(page));
     }

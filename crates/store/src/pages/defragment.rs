@@ -1,0 +1,38 @@
+//! Moves pages out of sparsely used memory, so that the allocator can return it to the system.
+//!
+//! A growing page passes through the allocator's size classes and leaves a gap in each. After a bulk change or a
+//! start, the gaps take half as much memory as the pages.
+
+use std::collections::HashSet;
+
+use super::root::Root;
+
+/// The allocator keeps objects of one size in aligned blocks of this size, and frees only whole blocks.
+const BLOCK_BYTES: usize = 64 << 10;
+const SPARSE_BYTES_MAX: usize = BLOCK_BYTES * 3 / 4;
+
+impl<M> Root<M> {
+    /// Copies the pages of sparse blocks, the emptiest first. It changes no contents, and any thread may call it.
+    pub(crate) fn defragmenter(&self) -> impl FnOnce() + Send + use<M> {
+        let tables = self.tables.clone();
+        move || {
+            let slots = tables
+                .iter()
+                .flat_map(|table| (0..table.size.pages).filter_map(|page| table.slots.slot(page)));
+            let mut pages = Vec::from_iter(slots.filter_map(|slot| {
+                slot.newest().map(|page| (page.as_ptr().addr() / BLOCK_BYTES, page.slice.len(), slot))
+            }));
+            pages.sort_unstable_by_key(|(block, ..)| *block);
+            let blocks = pages.chunk_by(|a, b| a.0 == b.0);
+            let blocks = blocks.map(|pages| (pages.iter().map(|(_, bytes, _)| bytes).sum::<usize>(), pages));
+            let mut sparse = Vec::from_iter(blocks.filter(|(bytes, _)| *bytes <= SPARSE_BYTES_MAX));
+            sparse.sort_unstable_by_key(|(bytes, _)| *bytes);
+            let mut refilled = HashSet::new();
+            for (block, _, slot) in sparse.into_iter().flat_map(|(_, pages)| pages) {
+                if !refilled.contains(block) {
+                    refilled.extend(slot.relocate().map(|address| address / BLOCK_BYTES));
+                }
+            }
+        }
+    }
+}
