@@ -192,7 +192,9 @@ text_id! {
             let problem = "is not a host name: parts between dots need 1 to 63 characters and neither start nor end with -";
             return Err(IdError::new("hub name", text, problem));
         }
-        Ok(text.to_ascii_lowercase().into())
+        let mut name = Arc::<str>::from(text);
+        Arc::make_mut(&mut name).make_ascii_lowercase();
+        Ok(name)
     }
 }
 text_id! {
@@ -307,12 +309,10 @@ impl RequestId {
 
 impl fmt::Display for RequestId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (i, byte) in self.0.iter().enumerate() {
-            if matches!(i, 4 | 6 | 8 | 10) {
-                f.write_str("-")?;
-            }
-            write!(f, "{byte:02x}")?;
+        let (mut text, mut digits) = (*b"00000000-0000-0000-0000-000000000000", u128::from_be_bytes(self.0));
+        for digit in text.iter_mut().rev().filter(|digit| **digit != b'-') {
+            (*digit, digits) = (b"0123456789abcdef"[digits as usize % 16], digits / 16);
         }
-        Ok(())
+        f.write_str(str::from_utf8(&text).unwrap_or_default())
     }
 }

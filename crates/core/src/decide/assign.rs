@@ -94,7 +94,7 @@ impl<'v, V: View> AssignBatch<'v, V> {
             view,
             revision,
             now,
-            devices: Vec::new(),
+            devices: Vec::with_capacity(1),
             registrations: Vec::new(),
             ledger: Ledger::new(view, revision),
             scope_devices: BTreeMap::new(),

@@ -64,7 +64,7 @@ const CONDITION_UNCHANGED: u8 = 3;
 ///
 /// Fails if a batch or chunk has more than [`BATCH_DEVICES_MAX`] devices, or if a string is too long.
 pub fn encode_proposal(proposal: &Proposal) -> Result<Bytes, CodecError> {
-    let mut out = Vec::with_capacity(64);
+    let mut out = Vec::with_capacity(128);
     out.push(FORMAT);
     out.push(match &proposal.command {
         Command::Assign(_) => KIND_ASSIGN,
@@ -245,6 +245,10 @@ fn put_assigns(out: &mut Vec<u8>, assigns: &[Assign]) -> Result<(), CodecError> 
         // Consecutive items usually share a shape, which saves the map lookup.
         let number = match last {
             Some((last_shape, number)) if last_shape == shape => number,
+            _ if assigns.len() == 1 => {
+                shapes = vec![shape];
+                0
+            }
             _ => *numbers.entry(shape).or_insert_with(|| {
                 shapes.push(shape);
                 shapes.len() as u64 - 1
@@ -328,7 +332,7 @@ fn take_shape(reader: &mut ByteReader<'_>) -> Result<OwnedShape, CodecError> {
 
 fn take_assigns(reader: &mut ByteReader<'_>) -> Result<Vec<Assign>, CodecError> {
     let shape_count = reader.count(BATCH_DEVICES_MAX)?;
-    let mut shapes = Vec::new();
+    let mut shapes = Vec::with_capacity(1);
     for _ in 0..shape_count {
         shapes.push(take_shape(reader)?);
     }

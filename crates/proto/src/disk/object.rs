@@ -15,7 +15,8 @@ pub(super) const FORMAT: u8 = 1;
 pub(super) fn encode_versioned(message: &impl Message) -> Vec<u8> {
     let mut out = Vec::with_capacity(message.encoded_len() + 1);
     out.push(FORMAT);
-    out.extend_from_slice(&message.encode_to_vec());
+    // A vector never lacks room.
+    let _ = message.encode(&mut out);
     out
 }
 

@@ -29,9 +29,7 @@ pub fn encode_reply(reply: &Reply) -> Vec<u8> {
     let bytes_max = REPLY_BYTES_MAX - HASH_BYTES - 1;
     truncate_lists(bytes_max / ENTRY_BYTES_MIN, &mut disk);
     while disk.encoded_len() > bytes_max && drop_last_entry(&mut disk) {}
-    let mut out = reply.payload_hash.to_le_bytes().to_vec();
-    out.extend_from_slice(&encode_versioned(&disk));
-    out
+    [&reply.payload_hash.to_le_bytes()[..], &encode_versioned(&disk)].concat()
 }
 
 pub fn decode_reply(bytes: &[u8]) -> Result<Reply, CodecError> {

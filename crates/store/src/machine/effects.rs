@@ -23,7 +23,9 @@ pub(super) fn find(before: &impl View, command: &Command, outcome: &Outcome, del
     let mut effects = Effects::default();
     match outcome {
         Outcome::Assigned { moved: true, created: false, .. } | Outcome::BatchAssigned { moved: 1.., .. } => {
-            for (id, new) in &delta.devices {
+            // The counters already show whether a single device has changed its hub.
+            let has_moved = delta.devices.len() == 1 && !delta.hub_devices.is_empty();
+            for (id, new) in delta.devices.iter().filter(|_| !has_moved) {
                 if let Some((old, new)) = before.device(id).zip(new.as_ref()) {
                     effects.status_changes += u32::from(old.hub == new.hub && old.status != new.status);
                 }

@@ -290,7 +290,7 @@ fn write_delta(
     delta: &Delta,
     revision: Revision,
 ) -> Result<(), ApplyError> {
-    let mut value = Vec::new();
+    let mut value = Vec::with_capacity(disk::MAPPING_BYTES_MAX);
     for group in delta.devices.chunks(PREFETCH_ROWS) {
         let hashes = device_hashes(working, group.iter().map(|(id, _)| id));
         if group.len() > 1 {

@@ -52,7 +52,7 @@ impl Groups {
         let Some(epoch) = after.or(before).map(|m| m.epoch.0).filter(|_| key.1 != key.2 || old != new) else {
             return;
         };
-        let (base, packed) = self.0.entry(key).or_insert((epoch, Vec::new()));
+        let (base, packed) = self.0.entry(key).or_insert_with(|| (epoch, Vec::with_capacity(id.len() + 2)));
         let texts: &[&[u8]] = if old.is_empty() && new.is_empty() { &[id] } else { &[&[], old, new, id] };
         for text in texts {
             packed.push(text.len() as u8);
@@ -114,7 +114,9 @@ impl Groups {
                 let (before, after) = (before.map(state), after.map(state));
                 ChangeGroup { before, after, devices: packed.into(), base_epoch, migration, wave, flip }
             });
-        groups.collect()
+        let mut resolved = Vec::with_capacity(groups.len());
+        resolved.extend(groups);
+        resolved
     }
 }
 

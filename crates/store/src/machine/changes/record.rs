@@ -116,7 +116,7 @@ impl Record {
         at: (Revision, Timestamp),
         new_labels: &[(LabelSetNo, Option<Labels>)],
     ) -> Result<(), ApplyError> {
-        let mut packer = Packer::default();
+        let mut packer = Packer { rows: Vec::with_capacity(1), room: 0 };
         if let Some(change) = self.change {
             let row = packer.row_with_room(change.encoded_len());
             row.change = Some(change);
@@ -139,7 +139,6 @@ impl Record {
 }
 
 /// Distributes items over rows.
-#[derive(Default)]
 struct Packer {
     rows: Vec<ChangeRow>,
     /// Free bytes in the last row.
@@ -157,7 +156,8 @@ impl Packer {
 
     fn make_room(&mut self, bytes: usize) {
         if self.room < bytes + FRAMING_BYTES {
-            self.rows.push(ChangeRow::default());
+            // Most records have one row with one group.
+            self.rows.push(ChangeRow { groups: Vec::with_capacity(1), ..ChangeRow::default() });
             self.room = BODY_BYTES_MAX;
         }
     }
