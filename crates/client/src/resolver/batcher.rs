@@ -14,6 +14,7 @@ use std::time::Duration;
 use berth_proto::v1;
 use berth_proto::v1::consistency::Level;
 use parking_lot::Mutex;
+use smol_str::SmolStr;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -72,7 +73,7 @@ struct BatcherState {
 
 #[derive(Debug)]
 pub(super) struct Waiter {
-    pub(super) device_id: String,
+    pub(super) device_id: SmolStr,
     pub(super) consistency: Option<v1::Consistency>,
     pub(super) deadline: Instant,
     pub(super) trace: Option<TraceContext>,
@@ -86,7 +87,6 @@ pub(super) enum QueuedResult {
     Row {
         batch: Arc<BatchResult>,
         index: usize,
-        device_id: String,
     },
 }
 
@@ -173,6 +173,9 @@ impl Batcher {
         deadline: Instant,
     ) -> Dispatch {
         let class = ReadClass::for_consistency(consistency);
+        // All callers share the lock, so prepare the waiter first.
+        let (reply, receiver) = oneshot::channel();
+        let (device_id, trace) = (SmolStr::new(device_id), trace::current());
         let mut state = shared.batchers.get(class).state.lock();
         let has_slot = state.has_slot(class);
         if has_slot && state.queue.is_empty() {
@@ -190,8 +193,6 @@ impl Batcher {
         if state.queue.is_empty() {
             state.runtime = Some(Handle::current());
         }
-        let (reply, receiver) = oneshot::channel();
-        let (device_id, trace) = (device_id.to_owned(), trace::current());
         state.queue.push_back(Waiter {
             device_id,
             consistency: consistency.cloned(),
@@ -302,8 +303,8 @@ impl BatcherState {
                 self.queue.iter().take(BATCH_MAX).take_while(|waiter| waiter.consistency == consistency);
             let count = compatible.count();
             // Skip cancelled callers.
-            let waiters: Vec<_> =
-                self.queue.drain(..count).filter(|waiter| !waiter.reply.is_closed()).collect();
+            let mut waiters = Vec::from_iter(self.queue.drain(..count));
+            waiters.retain(|waiter| !waiter.reply.is_closed());
             if !waiters.is_empty() {
                 return waiters;
             }
@@ -366,7 +367,7 @@ mod tests {
 
     fn waiter() -> Waiter {
         let (reply, deadline) = (oneshot::channel().0, Instant::now());
-        Waiter { device_id: "d-1".to_owned(), consistency: None, deadline, trace: None, reply }
+        Waiter { device_id: "d-1".into(), consistency: None, deadline, trace: None, reply }
     }
 
     #[test]

@@ -66,6 +66,12 @@ impl LevelBreaker {
         self.breaker.admit(Instant::now()) == Admission::Allow
     }
 
+    /// Begins a call if the breaker admits it.
+    pub(super) fn admit(&self, now: Instant, deadline: Instant) -> Option<PendingCall> {
+        let is_admitted = self.breaker.admit(now) == Admission::Allow;
+        is_admitted.then(|| self.breaker.begin_call(now, deadline.saturating_duration_since(now)))
+    }
+
     pub(super) fn start_fallbacks(&self) {
         if !self.uses_fallbacks.swap(true, Ordering::Relaxed) {
             tracing::warn!("the cluster did not answer in time or has no quorum; lookups now use fallbacks");

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use berth_azure::KeySource;
-use berth_proto::v1::AcceptState;
+use berth_proto::v1::{AcceptState, BatchLookupResponse};
 use foldhash::HashMap;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::options::ResolverError;
-use super::response::{NoHub, Resolved, Source};
+use super::response::{NoHub, Resolved, Source, age_bound, table_entry};
 use crate::session::ReadPosition;
 use file::CacheFile;
 
@@ -113,7 +113,6 @@ struct CacheShard {
     incarnation: Incarnation,
     newer: HashMap<SmolStr, CacheEntry>,
     older: HashMap<SmolStr, CacheEntry>,
-    locations: HashMap<Box<str>, Arc<CachedHub>>,
     /// The newest revision seen. Only the first shard updates it.
     revision: u64,
     /// The file lacks new or refreshed entries.
@@ -125,6 +124,7 @@ struct CacheShard {
 #[derive(Debug)]
 pub(super) struct LastKnownCache {
     shards: Vec<Mutex<CacheShard>>,
+    locations: Mutex<HashMap<Box<str>, Arc<CachedHub>>>,
     /// Fingerprint of the last recorded position. It avoids locking when the position is unchanged.
     fingerprint: AtomicU64,
     opened_at: Instant,
@@ -163,7 +163,8 @@ impl LastKnownCache {
             |_| Mutex::new(CacheShard { incarnation, revision, has_changes, ..CacheShard::default() });
         let shards = (0..shards).map(shard).collect();
         let (fingerprint, age_max) = (AtomicU64::new(0), options.age_max);
-        let cache = Self { shards, fingerprint, opened_at, devices_max, age_max, file };
+        let cache =
+            Self { shards, locations: Mutex::default(), fingerprint, opened_at, devices_max, age_max, file };
         // Refill both generations only up to capacity, so that restarts cannot grow the cache. The file
         // stores newer entries last.
         for (device_id, entry) in devices.into_iter().rev() {
@@ -178,11 +179,11 @@ impl LastKnownCache {
         Ok(cache)
     }
 
-    /// Returns the hub names in recent results. Names can repeat.
+    /// Returns the hub names in recent results.
     pub(super) fn hubs(&self) -> impl Iterator<Item = String> {
-        self.shards.iter().flat_map(|shard| {
-            shard.lock().locations.values().map(|location| location.hub.clone()).collect::<Vec<_>>()
-        })
+        let locations = self.locations.lock();
+        let used = locations.values().filter(|location| Arc::strong_count(location) > 1);
+        Vec::from_iter(used.map(|location| location.hub.clone())).into_iter()
     }
 
     fn shard_for(&self, device_id: &str) -> &Mutex<CacheShard> {
@@ -222,9 +223,57 @@ impl LastKnownCache {
         let mut shard = self.shard_for(device_id).lock();
         match result {
             _ if read.position.is_some_and(|position| shard.incarnation.supersedes(position)) => {}
-            Ok(found) => shard.record_found(found, read, self.devices_max),
+            Ok(found) => {
+                let location = Some(self.intern_hub(&found.hub, &found.stamp, found.hub_state));
+                let read_ms = read.now_ms.saturating_sub(millis(found.age));
+                let entry = CacheEntry { location, epoch: found.epoch, revision: found.revision, read_ms };
+                shard.record_found(device_id, entry, read, self.devices_max);
+            }
             Err(no_hub) => shard.record_no_hub(no_hub, read),
         }
+    }
+
+    /// Records a whole batch on one thread, which keeps the locks and the hubs in one CPU's cache.
+    pub(super) fn record_batch(&self, read: ReadContext, ids: &[&str], batch: &BatchLookupResponse) {
+        if self.devices_max == 0 {
+            return;
+        }
+        let hubs =
+            Vec::from_iter(batch.hubs.iter().map(|hub| self.intern_hub(&hub.hub, &hub.stamp, hub.state())));
+        let read_ms = read.now_ms.saturating_sub(millis(age_bound(batch.header.as_ref())));
+        let rows = ids.iter().zip(&batch.hub_numbers).zip(batch.epochs.iter().zip(&batch.revisions));
+        for ((id, number), (&epoch, &revision)) in rows {
+            let (mut shard, location) =
+                (self.shard_for(id).lock(), table_entry(&hubs, Some(number)).cloned());
+            if location.is_some()
+                && !read.position.is_some_and(|position| shard.incarnation.supersedes(position))
+            {
+                shard.record_found(
+                    id,
+                    CacheEntry { location, epoch, revision, read_ms },
+                    read,
+                    self.devices_max,
+                );
+            }
+        }
+        for row in &batch.negatives {
+            if let Some((id, negative)) = ids.get(row.index as usize).zip(row.negative.as_ref()) {
+                self.record(read, Err(&NoHub::from_proto(id, negative)));
+            }
+        }
+    }
+
+    fn intern_hub(&self, hub: &str, stamp: &str, state: AcceptState) -> Arc<CachedHub> {
+        let mut locations = self.locations.lock();
+        if let Some(known) = locations.get(hub).filter(|known| known.stamp == stamp && known.state == state) {
+            return Arc::clone(known);
+        }
+        if locations.len() == locations.capacity() {
+            locations.retain(|_, location| Arc::strong_count(location) > 1);
+        }
+        let location = Arc::new(CachedHub { hub: hub.to_owned(), stamp: stamp.to_owned(), state });
+        locations.insert(hub.into(), Arc::clone(&location));
+        location
     }
 
     /// Records the newest revision. Clears the cache if the cluster incarnation has changed.
@@ -342,17 +391,16 @@ impl CacheShard {
         }
     }
 
-    fn record_found(&mut self, found: &Resolved, read: ReadContext, devices_max: usize) {
-        let read_ms = read.now_ms.saturating_sub(millis(found.age));
-        if let Some(cached) = self.newer.get_mut(found.device_id.as_str()) {
-            let is_same = cached.epoch == found.epoch;
-            if is_same && cached.location.as_ref().is_some_and(|location| location.matches(found)) {
-                cached.read_ms = cached.read_ms.max(read_ms);
+    fn record_found(&mut self, device_id: &str, found: CacheEntry, read: ReadContext, devices_max: usize) {
+        let cached = match self.newer.get_mut(device_id) {
+            Some(cached) if cached.epoch == found.epoch && cached.location == found.location => {
+                cached.read_ms = cached.read_ms.max(found.read_ms);
                 self.has_additions = true;
                 return;
             }
-        }
-        let cached = self.entry(&found.device_id);
+            Some(cached) => Some(&*cached),
+            None => self.older.get(device_id),
+        };
         // Epochs never fall, so a lower one marks a delayed response. A device can regain its hub at the same
         // epoch, so for an entry without a hub compare revisions too.
         let is_older = |cached: &CacheEntry| {
@@ -363,9 +411,7 @@ impl CacheShard {
         }
         self.has_changes |= cached.is_some_and(|cached| cached.epoch != found.epoch);
         self.has_additions = true;
-        let location = Some(self.intern_hub(found));
-        let entry = CacheEntry { location, epoch: found.epoch, revision: found.revision, read_ms };
-        self.put(found.device_id.as_str().into(), entry, devices_max);
+        self.put(device_id.into(), found, devices_max);
     }
 
     fn record_no_hub(&mut self, no_hub: &NoHub, read: ReadContext) {
@@ -386,27 +432,8 @@ impl CacheShard {
         if self.newer.len() >= devices_max.div_ceil(2) && !self.newer.contains_key(&device_id) {
             std::mem::swap(&mut self.newer, &mut self.older);
             self.newer.clear();
-            self.locations.retain(|_, location| Arc::strong_count(location) > 1);
         }
         self.newer.insert(device_id, entry);
-    }
-
-    fn intern_hub(&mut self, found: &Resolved) -> Arc<CachedHub> {
-        if let Some(location) = self.locations.get(found.hub.as_str())
-            && location.matches(found)
-        {
-            return Arc::clone(location);
-        }
-        let (hub, stamp) = (found.hub.clone(), found.stamp.clone());
-        let location = Arc::new(CachedHub { hub, stamp, state: found.hub_state });
-        self.locations.insert(found.hub.as_str().into(), Arc::clone(&location));
-        location
-    }
-}
-
-impl CachedHub {
-    fn matches(&self, found: &Resolved) -> bool {
-        self.hub == found.hub && self.stamp == found.stamp && self.state == found.hub_state
     }
 }
 

@@ -13,14 +13,22 @@ use tokio::time::{Instant, sleep_until};
 use tonic::Code;
 
 use super::ResolverState;
-use super::breakers::BOUNDED_READ_TIMEOUT;
+use super::breakers::{BOUNDED_READ_TIMEOUT, LevelBreaker};
 use super::probe::ProbeGuard;
 use super::response::{self, NoHub, ResolveError, Resolved, Source};
+use crate::breaker::PendingCall;
 use crate::error::Error;
 use crate::options::bounded;
 
 /// The cluster gets at least this much of a short deadline. It covers a hedge, which avoids one hung node.
 const PATIENCE_MIN: Duration = Duration::from_millis(120);
+
+struct Request<'a> {
+    device_id: &'a str,
+    consistency: Option<&'a v1::Consistency>,
+    deadline: Instant,
+    last_resort: Source,
+}
 
 impl ResolverState {
     pub(super) async fn resolve(
@@ -38,21 +46,48 @@ impl ResolverState {
         let breaker =
             self.breakers.for_consistency(consistency).filter(|_| last_resort > Source::Linearizable);
         let Some(breaker) = breaker else { return self.lookup(device_id, consistency, deadline).await };
-        let probe = ProbeGuard(self, consistency);
+        let (probe, now) = (ProbeGuard(self, consistency), Instant::now());
+        let fallback_at = deadline.min(now + self.options.patience);
+        let pending = breaker.admit(now, fallback_at);
+        let request = Request { device_id, consistency, deadline, last_resort };
+        let first = match pending {
+            Some(_) if self.race_after(now, deadline).is_none() => {
+                match self.lookup(device_id, consistency, fallback_at).await {
+                    Err(ResolveError::Failed(error)) if error.is_outage() => Some(Box::new(error)),
+                    result => {
+                        probe.disarm();
+                        return result;
+                    }
+                }
+            }
+            _ => None,
+        };
+        // Boxing the rare path keeps the future of every other lookup small.
+        Box::pin(self.fall_back(request, breaker, probe, pending, first)).await
+    }
+
+    /// Continues a lookup that has failed with `error`, has a short deadline, or has no `pending` call because its
+    /// breaker is open.
+    async fn fall_back(
+        self: &Arc<Self>,
+        Request { device_id, consistency, deadline, last_resort }: Request<'_>,
+        breaker: &LevelBreaker,
+        probe: ProbeGuard<'_>,
+        pending: Option<PendingCall>,
+        error: Option<Box<Error>>,
+    ) -> Result<Resolved, ResolveError> {
         let fallbacks = || self.try_fallbacks(device_id, consistency, deadline, last_resort).boxed();
-        let (mut first, mut fallback, mut timed_out_call) = (None, None, None);
-        if breaker.admits() {
-            let fallback_at = self.fallback_deadline(deadline);
-            let pending = breaker.begin_call(fallback_at);
-            let lookup = pin!(self.lookup(device_id, consistency, fallback_at));
+        let (mut first, mut fallback) = (error.map(|error| Err((*error).into())), None);
+        if let Some(pending) = pending.filter(|_| first.is_none()) {
+            let lookup = pin!(self.lookup(device_id, consistency, pending.started() + pending.timeout()));
             (first, fallback) = self.race(lookup, fallbacks, pending.started(), deadline).await;
             if let Some(result) = first.take_if(|result| outage_error(result).is_none()) {
                 probe.disarm();
                 return result;
             }
-            let error = first.as_ref().and_then(outage_error);
-            timed_out_call = error.filter(|error| may_wait_for_azure(consistency, error)).map(|_| pending);
         }
+        let error = first.as_ref().and_then(outage_error);
+        let timed_out_call = error.filter(|error| may_wait_for_azure(consistency, error)).and(pending);
         if fallback.is_none() {
             fallback = fallbacks().await;
         }
@@ -81,15 +116,17 @@ impl ResolverState {
         started: Instant,
         deadline: Instant,
     ) -> (Option<Result<T, E>>, Option<Result<T, E>>) {
-        let wait = (deadline.saturating_duration_since(started) * 3 / 5).max(PATIENCE_MIN);
-        if wait >= self.options.patience {
-            return (Some(lookup.await), None);
-        }
+        let Some(wait) = self.race_after(started, deadline) else { return (Some(lookup.await), None) };
         match select(lookup, Box::pin(sleep_until(started + wait).then(|()| fallbacks()))).await {
             Either::Left((result, _)) => (Some(result), None),
             Either::Right((found @ Some(Ok(_)), _)) => (None, found),
             Either::Right((fallback, lookup)) => (Some(lookup.await), fallback),
         }
+    }
+
+    fn race_after(&self, started: Instant, deadline: Instant) -> Option<Duration> {
+        let wait = (deadline.saturating_duration_since(started) * 3 / 5).max(PATIENCE_MIN);
+        (wait < self.options.patience).then_some(wait)
     }
 
     /// Tries each fallback source up to `last_resort`.

@@ -36,6 +36,12 @@ pub(super) struct BatchResult {
     read: ReadContext,
 }
 
+impl BatchResult {
+    fn row(&self, index: usize, device_id: &str) -> Result<Result<Resolved, NoHub>, Error> {
+        response::decode_row(&self.response, index, device_id.to_owned(), self.source)
+    }
+}
+
 impl ResolverState {
     /// Looks up one device through the batcher.
     pub(super) async fn lookup(
@@ -64,12 +70,10 @@ impl ResolverState {
             }
         };
         let no_hub = match result {
-            Ok(Ok(QueuedResult::Row { batch, index, device_id })) => {
-                match self.take_row(&batch, index, device_id)? {
-                    Err(no_hub) if no_hub.confirmed => no_hub,
-                    row => return row.map_err(ResolveError::NoHub),
-                }
-            }
+            Ok(Ok(QueuedResult::Row { batch, index })) => match batch.row(index, device_id)? {
+                Err(no_hub) if no_hub.confirmed => no_hub,
+                row => return row.map_err(ResolveError::NoHub),
+            },
             Ok(Ok(QueuedResult::Done(result))) => return *result,
             // The batch's runtime shut down, or the deadline passed.
             Ok(Err(_)) | Err(_) => return Err(queue_timeout().into()),
@@ -83,18 +87,6 @@ impl ResolverState {
             }
         })
         .await
-    }
-
-    /// Decodes and caches one result of a batch.
-    fn take_row(
-        &self,
-        batch: &BatchResult,
-        index: usize,
-        device_id: String,
-    ) -> Result<Result<Resolved, NoHub>, Error> {
-        let row = response::decode_row(&batch.response, index, device_id, batch.source)?;
-        self.cache.record(batch.read, row.as_ref());
-        Ok(row)
     }
 
     async fn lookup_single(
@@ -146,10 +138,13 @@ impl ResolverState {
         self.counters.shared_devices.fetch_add(waiters.len() as u64, Ordering::Relaxed);
         let ids: Vec<&str> = waiters.iter().map(|waiter| waiter.device_id.as_str()).collect();
         let batch = self.send_batch(&self.client, &ids, consistency.as_ref(), deadline).await.map(Arc::new);
+        if let Ok(batch) = &batch {
+            self.cache.record_batch(batch.read, &ids, &batch.response);
+        }
         self.batchers.hold(consistency.as_ref());
-        for (index, Waiter { device_id, reply, .. }) in waiters.into_iter().enumerate() {
+        for (index, Waiter { reply, .. }) in waiters.into_iter().enumerate() {
             let _ = reply.send(match &batch {
-                Ok(batch) => QueuedResult::Row { batch: Arc::clone(batch), index, device_id },
+                Ok(batch) => QueuedResult::Row { batch: Arc::clone(batch), index },
                 Err(error) => QueuedResult::Done(Box::new(Err(error.clone().into()))),
             });
         }
@@ -163,11 +158,8 @@ impl ResolverState {
         deadline: Instant,
     ) -> Result<Vec<Result<Resolved, NoHub>>, Error> {
         let batch = self.send_batch(&self.client, device_ids, consistency, deadline).await?;
-        device_ids
-            .iter()
-            .enumerate()
-            .map(|(index, id)| self.take_row(&batch, index, (*id).to_owned()))
-            .collect()
+        self.cache.record_batch(batch.read, device_ids, &batch.response);
+        device_ids.iter().enumerate().map(|(index, id)| batch.row(index, id)).collect()
     }
 
     pub(super) async fn send_batch(

@@ -220,7 +220,7 @@ pub(super) fn decode_row(
 }
 
 /// Returns the entry with a 1-based number. 0 means no entry.
-fn table_entry<'a, T>(table: &'a [T], number: Option<&u32>) -> Option<&'a T> {
+pub(super) fn table_entry<'a, T>(table: &'a [T], number: Option<&u32>) -> Option<&'a T> {
     table.get((*number? as usize).checked_sub(1)?)
 }
 
