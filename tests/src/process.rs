@@ -307,7 +307,7 @@ impl Cluster {
         None
     }
 
-    fn signal(&self, index: usize, signal: Signal) {
+    pub fn signal(&self, index: usize, signal: Signal) {
         let node = &self.nodes[index];
         let pid = i32::try_from(self.pid(index)).ok().and_then(Pid::from_raw).expect("a process ID");
         kill_process(pid, signal).unwrap_or_else(|error| panic!("cannot signal {}: {error}", node.name));

@@ -1,6 +1,6 @@
 //! Runs the same work on Berth, on other builds of it, and on another system.
 
-use crate::Measurement::{self, Batch, Memory, Resolver, Single, Unary, Writes};
+use crate::Measurement::{self, Batch, Bulk, Memory, Resolver, Single, Unary, Writes};
 use crate::directory::Directory;
 use crate::etcd::Etcd;
 use crate::load::{self, BATCH, CpuTime, ONE_CALLER, SETTLE, Shape, Target, UNARY};
@@ -10,23 +10,25 @@ use crate::{Build, Options};
 const WITHOUT_IDS: &str = "writes without request IDs";
 
 /// Writes come last, because they change the hubs that the reads expect and slow down etcd's reads.
-const RATES: [(Measurement, &str, Shape); 6] = [
+const RATES: [(Measurement, &str, Shape); 7] = [
     (Single, "lookups, one caller", ONE_CALLER),
     (Unary, "lookups, 4 x 64 callers", UNARY),
     (Batch, "devices in batches of 128, 4 x 8 callers", BATCH),
     (Resolver, "Resolver, 256 callers", UNARY),
+    (Bulk, "", BATCH),
     (Writes, "writes, 4 x 64 callers", UNARY),
     (Writes, WITHOUT_IDS, UNARY),
 ];
 
 /// Starts only the systems that the selected measurements need.
 pub async fn run(builds: &[Build], options: &Options) {
-    if !options.includes_any(&[Memory, Single, Unary, Batch, Resolver, Writes]) {
+    if !options.includes_any(&[Memory, Single, Unary, Batch, Resolver, Bulk, Writes]) {
         return;
     }
     let &Options { devices, rounds, .. } = options;
     eprintln!("loading {devices} devices");
-    let etcd = if options.includes_any(&[Single, Writes]) { Some(Etcd::start(devices).await) } else { None };
+    let etcd =
+        if options.includes_any(&[Single, Bulk, Writes]) { Some(Etcd::start(devices).await) } else { None };
     let redis = if options.includes_any(&[Memory, Batch, Resolver]) {
         Some(Redis::start(devices).await)
     } else {
@@ -50,6 +52,10 @@ pub async fn run(builds: &[Build], options: &Options) {
     }
 
     for (measurement, title, shape) in RATES.into_iter().filter(|row| options.includes(row.0)) {
+        if measurement == Bulk {
+            crate::disruption::bulk(&directories[0], etcd.as_ref().unwrap(), options).await;
+            continue;
+        }
         let (mut targets, mut cpu_times) = (Vec::new(), Vec::<CpuTime>::new());
         for (build, directory) in builds.iter().zip(&directories) {
             let call = match measurement {

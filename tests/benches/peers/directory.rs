@@ -16,7 +16,7 @@ use prost::Message;
 use crate::fleet;
 use crate::load::{self, Call};
 
-const LOOKUP: &str = "/berth.v1.LookupService/Lookup";
+pub const LOOKUP: &str = "/berth.v1.LookupService/Lookup";
 
 pub struct Directory {
     pub cluster: Cluster,
@@ -116,6 +116,24 @@ impl Directory {
             let found = resolver.resolve(&fleet::device_id(devices[0])).await.unwrap();
             assert_eq!(found.source, Source::Linearizable);
             fleet::assert_hub(devices[0], found.hub.as_bytes());
+        })
+    }
+
+    /// Gives the devices of a call a new label in one write.
+    pub async fn relabel(&self) -> Call {
+        let leader = self.cluster.endpoints()[self.cluster.leader().await];
+        load::call_on(load::channels(leader).await, async |channel, mut devices| {
+            devices.sort_unstable();
+            devices.dedup();
+            let packed = vec![v1::PackedAssignment {
+                packed_device_ids: berth_proto::convert::pack_ids(devices.into_iter().map(fleet::device_id)),
+                labels: Some(v1::LabelSet {
+                    labels: [("n".to_owned(), rand::random::<u8>().to_string())].into(),
+                }),
+                ..Default::default()
+            }];
+            let request = v1::BatchAssignRequest { packed, ..Default::default() }.encode_to_vec();
+            load::unary::<()>(channel, "/berth.v1.DeviceService/BatchAssign", request).await;
         })
     }
 

@@ -17,12 +17,12 @@ use crate::server::{Server, free_addresses};
 const NODES: usize = 3;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Ranges are linearizable by default.
-const RANGE: &str = "/etcdserverpb.KV/Range";
+pub const RANGE: &str = "/etcdserverpb.KV/Range";
 
 pub struct Etcd {
-    clients: Vec<SocketAddr>,
+    pub clients: Vec<SocketAddr>,
     peers: Vec<SocketAddr>,
-    servers: Vec<Server>,
+    pub servers: Vec<Server>,
     dir: TempDir,
 }
 
@@ -79,33 +79,44 @@ impl Etcd {
         let mut clients = free_addresses(2 * NODES);
         let mut etcd = Self { peers: clients.split_off(NODES), clients, servers: Vec::new(), dir };
         etcd.spawn();
-        let put_all = load::call_on(load::channels(etcd.leader().await).await, async |channel, devices| {
-            let puts = devices.into_iter().map(|device| RequestOp { put: Some(put_request(device, device)) });
-            let request = TxnRequest { success: puts.collect() };
-            load::unary::<()>(channel, "/etcdserverpb.KV/Txn", request.encode_to_vec()).await;
-        });
-        load::fill(put_all, devices).await;
+        load::fill(etcd.put_all().await, devices).await;
         etcd.restart().await;
         etcd
     }
 
+    /// Writes the devices of a call in one transaction.
+    pub async fn put_all(&self) -> Call {
+        load::call_on(load::channels(self.leader().await).await, async |channel, devices| {
+            let puts = devices.into_iter().map(|device| RequestOp { put: Some(put_request(device, device)) });
+            let request = TxnRequest { success: puts.collect() };
+            load::unary::<()>(channel, "/etcdserverpb.KV/Txn", request.encode_to_vec()).await;
+        })
+    }
+
+    /// Starts a node that was removed from `servers`.
+    pub async fn revive(&mut self, node: usize) {
+        self.servers.insert(node, self.spawn_node(node));
+        self.wait_healthy().await;
+    }
+
     fn spawn(&mut self) {
-        let Self { clients, peers, dir, .. } = &*self;
+        self.servers = (0..NODES).map(|node| self.spawn_node(node)).collect();
+    }
+
+    fn spawn_node(&self, n: usize) -> Server {
+        let Self { clients, peers, dir, .. } = self;
         let members: Vec<_> = (0..NODES).map(|n| format!("n{n}=http://{}", peers[n])).collect();
-        let spawn = |n: usize| {
-            Server::spawn(
-                Command::new("etcd")
-                    .arg(format!("--name=n{n}"))
-                    .arg(format!("--data-dir={}/n{n}", dir.path().display()))
-                    .arg(format!("--listen-client-urls=http://{}", clients[n]))
-                    .arg(format!("--advertise-client-urls=http://{}", clients[n]))
-                    .arg(format!("--listen-peer-urls=http://{}", peers[n]))
-                    .arg(format!("--initial-advertise-peer-urls=http://{}", peers[n]))
-                    .arg(format!("--initial-cluster={}", members.join(",")))
-                    .stderr(Stdio::null()),
-            )
-        };
-        self.servers = (0..NODES).map(spawn).collect();
+        Server::spawn(
+            Command::new("etcd")
+                .arg(format!("--name=n{n}"))
+                .arg(format!("--data-dir={}/n{n}", dir.path().display()))
+                .arg(format!("--listen-client-urls=http://{}", clients[n]))
+                .arg(format!("--advertise-client-urls=http://{}", clients[n]))
+                .arg(format!("--listen-peer-urls=http://{}", peers[n]))
+                .arg(format!("--initial-advertise-peer-urls=http://{}", peers[n]))
+                .arg(format!("--initial-cluster={}", members.join(",")))
+                .stderr(Stdio::null()),
+        )
     }
 
     /// After heavy writes, etcd 3.4 serves reads at less than half of its usual rate until it restarts.
@@ -125,7 +136,7 @@ impl Etcd {
         }
     }
 
-    async fn leader(&self) -> SocketAddr {
+    pub async fn leader(&self) -> SocketAddr {
         let mut nodes = self.clients.iter().copied().cycle();
         let leader = eventually(|| {
             let node = nodes.next().unwrap();

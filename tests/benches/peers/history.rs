@@ -16,26 +16,37 @@ use crate::{fleet, load};
 
 const MIB: f64 = 1_048_576.0;
 
-pub async fn run(binary: &str, options: &crate::Options) {
+/// Returns a filled cluster, the address of its leader and a client of it.
+async fn start(binary: &str, options: &crate::Options) -> (Directory, String, Client) {
     let directory = Directory::start(binary, 3, None).await;
     directory.import(0..options.devices).await;
     tokio::time::sleep(load::SETTLE).await;
     let leader = directory.cluster.endpoints()[directory.cluster.leader().await].to_string();
     let client = Client::connect(&[&leader], Options::default()).unwrap();
     let client = client.with_deadline(Duration::from_secs(60));
+    (directory, leader, client)
+}
+
+pub async fn watches(build: &crate::Build, options: &crate::Options) {
+    let (_directory, leader, client) = start(&build.binary, options).await;
+    print!("{}, ", build.name);
+    let title =
+        "lookups at 1,000 writes per second: 99th percentile, with 100 streams of which 50 are stalled";
+    load::interleave(" µs", title, &["streams", "none"], options.rounds, async |index| {
+        let _streams = Streams::open(&leader, [100, 0][index], 50).await;
+        lookup_tail(&client).await
+    })
+    .await;
+}
+
+pub async fn run(binary: &str, options: &crate::Options) {
+    let (directory, leader, client) = start(binary, options).await;
     let (rounds, streams) =
         (options.rounds, |with: bool, stalled| Streams::open(&leader, if with { 100 } else { 0 }, stalled));
 
     let title = "median delay from a write's response to its event, and of a linearizable lookup";
     load::interleave(" µs", title, &["event", "lookup"], rounds, async |index| {
         latency(&client, index == 0).await
-    })
-    .await;
-    let title =
-        "lookups at 1,000 writes per second: 99th percentile, with 100 streams of which 50 are stalled";
-    load::interleave(" µs", title, &["streams", "none"], rounds, async |index| {
-        let _streams = streams(index == 0, 50).await;
-        lookup_tail(&client).await
     })
     .await;
 

@@ -1,11 +1,11 @@
-//! Runs the load generator of `berth bench` on several systems in turn.
+//! Runs one load generator on several systems in turn.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use berth_client::Channel;
 use berth_lab::bench::raw;
-use berth_lab::bench::round::{Round, median};
+use berth_lab::bench::round::median;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
@@ -13,6 +13,7 @@ use http::uri::PathAndQuery;
 use prost::Message;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
+use tokio::task::JoinSet;
 
 pub const CONNECTIONS: usize = 4;
 /// Time for the servers to finish their background work after loading.
@@ -142,21 +143,22 @@ pub fn report<const N: usize>(
 
 /// Returns the devices per second of one round.
 pub async fn rate(target: &Target, shape: Shape, duration: Duration) -> f64 {
-    let round = Round::run(shape.callers, &|caller, mut meter| {
+    let (started, mut callers) = (Instant::now(), JoinSet::new());
+    for caller in 0..shape.callers {
         let (call, devices) = (Arc::clone(&target.call), target.devices);
-        let mut random = SmallRng::seed_from_u64(rand::random());
-        Box::pin(async move {
-            while meter.elapsed() < duration {
+        let (mut random, mut calls) = (SmallRng::seed_from_u64(rand::random()), 0);
+        // A latency histogram for each caller would take a tenth of the CPU time of the fastest clients.
+        callers.spawn(async move {
+            while started.elapsed() < duration {
                 let chosen = (0..shape.devices_per_call).map(|_| random.random_range(0..devices));
                 call(caller, chosen.collect()).await;
-                meter.record(Ok(()));
+                calls += 1;
             }
-            meter
-        })
-    })
-    .await;
-    assert_eq!(round.first_error, None, "{}", target.name);
-    round.rate() * shape.devices_per_call as f64
+            calls
+        });
+    }
+    let calls: usize = callers.join_all().await.into_iter().sum();
+    (calls * shape.devices_per_call) as f64 / started.elapsed().as_secs_f64()
 }
 
 /// Passes each of the first `devices` devices to `call` once, in batches.

@@ -5,7 +5,7 @@
 //! cargo bench -p berth-tests --bench peers -- unary batch   # selected ones
 //! ```
 //!
-//! `etcd` and `redis-server` must be on `PATH`. All servers use loopback TCP and a temporary directory.
+//! `etcd` and the `redis-server` of Redis 8 must be on `PATH`. All servers use loopback TCP and a temporary directory.
 //! `BERTH_BINARY` selects another build of Berth. Cargo's `--no-default-features` then skips the link of this one.
 #![allow(
     clippy::unwrap_used,
@@ -19,6 +19,7 @@
 mod agent;
 mod compare;
 mod directory;
+mod disruption;
 mod etcd;
 mod fleet;
 mod history;
@@ -70,6 +71,12 @@ enum Measurement {
     Agent,
     /// Concurrent writes, against etcd
     Writes,
+    /// Lookup latency during a bulk write, against etcd
+    Bulk,
+    /// Time from the death of the leader to the next lookup, against etcd
+    Failover,
+    /// Lookup latency with 100 watch streams, against none
+    Watches,
     /// Imports into new clusters, against the baseline
     Import,
     /// Lookup latency when the nodes are 20 ms apart
@@ -127,6 +134,12 @@ async fn main() {
     compare::run(&builds, &options).await;
     if builds.len() > 1 && options.includes(Measurement::Import) {
         compare::imports(&builds, &options).await;
+    }
+    if options.includes(Measurement::Failover) {
+        disruption::failover(&binary, options.rounds).await;
+    }
+    for build in builds.iter().filter(|_| options.includes(Measurement::Watches)) {
+        history::watches(build, &options).await;
     }
     if options.includes(Measurement::Agent) {
         agent::run(&binary, &options).await;

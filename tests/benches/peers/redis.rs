@@ -33,6 +33,9 @@ struct PendingReply {
 
 impl Redis {
     pub async fn start(devices: u64) -> Self {
+        let version = Command::new("redis-server").arg("--version").output().expect("redis-server on PATH");
+        let version = String::from_utf8_lossy(&version.stdout);
+        assert!(version.contains(" v=8."), "install Redis 8 as docs/performance.md shows; this is {version}");
         let address = free_addresses(1)[0];
         let server = Server::spawn(
             Command::new("redis-server")

@@ -9,6 +9,8 @@ use crate::directory::Directory;
 use crate::load::{self, ONE_CALLER, Target, UNARY};
 use crate::{Build, Options};
 
+/// The last checkpoint of a huge node can outlast one wait for its exit.
+const STOP_WAITS: usize = 5;
 const LEARNERS: usize = 3;
 const LEARNER_ROUND: Duration = Duration::from_secs(5);
 /// Devices per file, which limits the disk space that an import needs.
@@ -98,30 +100,27 @@ async fn start_all(cluster: &mut Cluster) -> f64 {
     started.elapsed().as_secs_f64()
 }
 
-/// Compares one node that has a hundred times the devices with one that has the usual number.
+/// Imports a hundred and ten times the devices into one node each. Stops each node at the end of its import, and starts it.
 pub async fn huge(binary: &str, options: &Options) {
-    let (mut targets, mut directories) = (Vec::new(), Vec::new());
-    for (name, devices) in [("huge", 100 * options.devices), ("usual", options.devices)] {
-        let directory = Directory::start(binary, 1, None).await;
-        let mut first_time = None;
+    let (mut targets, mut directories, mut starts) = (Vec::new(), Vec::new(), Vec::new());
+    for (name, devices) in [("huge", 100 * options.devices), ("large", 10 * options.devices)] {
+        let mut directory = Directory::start(binary, 1, None).await;
         for first in (0..devices).step_by(FILE_DEVICES_MAX as usize) {
             let end = devices.min(first + FILE_DEVICES_MAX);
             let time = directory.import(first..end).await;
-            let ratio = first_time.get_or_insert(time).div_duration_f64(time);
-            println!(
-                "up to {end} devices in {time:.0?}, {ratio:.2} of the first rate: {}",
-                directory.memory()
-            );
+            println!("up to {end} devices in {time:.1?}: {}", directory.memory());
         }
+        let (cluster, stopping) = (&mut directory.cluster, Instant::now());
+        cluster.signal(0, rustix::process::Signal::TERM);
+        assert!((0..STOP_WAITS).find_map(|_| cluster.wait_for_exit(0)).expect("the node exits").success());
+        let (stop, start) = (stopping.elapsed(), start_all(cluster).await);
+        println!("stop in {stop:.1?}, start in {start:.1} s: {}", directory.memory());
+        starts.push(start / devices as f64);
         targets.push(Target { name, devices, call: directory.lookup().await });
         directories.push(directory);
     }
+    println!("start per device, huge / large: {:.2}", starts[0] / starts[1]);
     load::compare("lookups on one node, 4 x 64 callers", UNARY, options.rounds, &targets, &[]).await;
-    let directory = &mut directories[0];
-    println!("after the lookups: {}", directory.memory());
-    assert!(directory.cluster.stop(0).success());
-    let seconds = start_all(&mut directory.cluster).await;
-    println!("after a restart of {seconds:.0} s: {}", directory.memory());
 }
 
 /// Adds learners one by one. One caller per learner is the worst case, because no lookups share a read barrier.

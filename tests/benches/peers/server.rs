@@ -13,7 +13,7 @@ impl Server {
     pub fn spawn(command: &mut Command) -> Self {
         let child = command.spawn().unwrap_or_else(|error| {
             let program = command.get_program().display();
-            panic!("cannot start {program}: {error}; on Debian, install etcd-server and redis-server")
+            panic!("cannot start {program}: {error}; docs/performance.md shows how to install it")
         });
         Self(child)
     }
