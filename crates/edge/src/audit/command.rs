@@ -20,38 +20,8 @@ use super::migration::{describe_endpoint, describe_nudge, describe_spec, describ
 pub(super) struct Subject<'a> {
     pub(super) action: &'static str,
     pub(super) object: String,
-    pub(super) details: Details<'a>,
+    pub(super) details: Value,
     pub(super) devices: Vec<DeviceGroup<'a>>,
-}
-
-#[derive(Serialize)]
-#[serde(untagged)]
-pub(super) enum Details<'a> {
-    Any(Value),
-    /// The most frequent command has a type, because building a `Value` takes half of the time for a line.
-    Assign(AssignDetails<'a>),
-}
-
-/// The fields are sorted, like those of a `Value`. Counts instead of booleans give each field one type in all lines,
-/// which log indexes require.
-#[derive(Default, Serialize)]
-pub(super) struct AssignDetails<'a> {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    created: Option<u8>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    epoch: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    hub: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    labels: Option<BTreeMap<String, String>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    moved: Option<u32>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    registration_id: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    scope: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    status_changed: Option<u32>,
 }
 
 /// Devices that a command treats alike.
@@ -74,7 +44,7 @@ struct Destination<'a> {
 
 impl<'a> Subject<'a> {
     pub(super) fn new(action: &'static str, object: String, details: Value) -> Self {
-        Self { action, object, details: Details::Any(details), devices: Vec::new() }
+        Self { action, object, details, devices: Vec::new() }
     }
 
     fn with_devices(self, devices: impl IntoIterator<Item = (Destination<'a>, &'a DeviceId)>) -> Self {
@@ -110,14 +80,7 @@ pub(super) fn describe<'a>(
     // A retry has only an outcome, which counts a status change as a move.
     let names_status = subject.devices.iter().any(|group| group.destination.status.is_some());
     let status_changes = effects.map(|effects| effects.status_changes).or((!names_status).then_some(0));
-    if let (Details::Assign(details), Some(Outcome::Assigned { epoch, created, moved, .. })) =
-        (&mut subject.details, outcome)
-    {
-        (details.epoch, details.created) = (Some(epoch.0), Some(u8::from(*created)));
-        details.moved = hub_changes(u32::from(*moved && !*created), status_changes);
-        details.status_changed = status_changes;
-    }
-    if let Details::Any(Value::Object(details)) = &mut subject.details {
+    if let Value::Object(details) = &mut subject.details {
         for part in
             [effects.map(describe_effects), outcome.map(|outcome| describe_outcome(outcome, status_changes))]
         {
@@ -133,21 +96,14 @@ pub(super) fn describe<'a>(
 fn describe_command(command: &Command) -> Subject<'_> {
     match command {
         Command::Assign(assign) => {
-            let details = Details::Assign(AssignDetails {
-                hub: assign.hub.as_ref().map(HubName::as_str),
-                labels: assign.labels.as_ref().map(labels_message),
-                scope: assign.scope.as_ref().map(|scope| scope.as_str()),
-                registration_id: assign.registration.as_ref().map(|id| id.as_str()),
-                ..AssignDetails::default()
+            let details = json!({
+                "hub": assign.hub.as_ref().map(HubName::as_str),
+                "labels": assign.labels.as_ref().map(labels_message),
+                "scope": assign.scope.as_ref().map(ToString::to_string),
+                "registration_id": assign.registration.as_ref().map(ToString::to_string),
             });
-            let (destination, device) = assignment(assign);
-            let devices = vec![DeviceGroup { destination, ids: vec![device.as_str()] }];
-            Subject {
-                action: "device.assign",
-                object: ["devices/", device.as_str()].concat(),
-                details,
-                devices,
-            }
+            Subject::new("device.assign", format!("devices/{}", assign.device), details)
+                .with_devices([assignment(assign)])
         }
         Command::BatchAssign(assigns) => {
             Subject::new("device.assign", "devices".to_owned(), json!({ "count": assigns.len() }))
@@ -263,18 +219,18 @@ fn describe_effects(CommandEffects { topology, traffic, status_changes: _ }: &Co
         .map_or_else(|| json!({ "diff": diff }), |step| json!({ "traffic": [describe_endpoint(step)] }))
 }
 
-fn hub_changes(moved: u32, status_changes: Option<u32>) -> Option<u32> {
-    status_changes.map(|changes| moved.saturating_sub(changes))
-}
-
 fn describe_outcome(outcome: &Outcome, status_changes: Option<u32>) -> Value {
+    let hub_changes = |moved: u32| status_changes.map(|changes| moved.saturating_sub(changes));
     match outcome {
-        // See `AssignDetails`.
-        Outcome::Assigned { .. } => Value::Null,
+        // Counts instead of booleans give these fields one type in all lines, which log indexes require.
+        Outcome::Assigned { epoch, created, moved, .. } => {
+            let moved = hub_changes(u32::from(*moved && !*created));
+            json!({ "epoch": epoch.0, "created": u8::from(*created), "moved": moved, "status_changed": status_changes })
+        }
         Outcome::BatchAssigned { created, moved, touched, unchanged, .. } => {
             json!({
                 "created": created,
-                "moved": hub_changes(*moved, status_changes),
+                "moved": hub_changes(*moved),
                 "status_changed": status_changes,
                 "touched": touched,
                 "unchanged": unchanged,

@@ -7,13 +7,12 @@ use berth_azure::Timestamp;
 use berth_proto::disk::decode_proposal;
 use berth_text::terminal::escape;
 use serde::Serialize;
+use serde_json::Value;
 
-use super::command::{self, Details, DeviceGroup, Subject};
+use super::command::{self, DeviceGroup, Subject};
 use super::{AuditResult, Record};
 
 pub(super) const TARGET: &str = "berth::audit";
-/// Fits the line of one device.
-const LINE_BYTES: usize = 1_024;
 
 #[derive(Serialize)]
 struct AuditLine<'a> {
@@ -41,7 +40,7 @@ struct AuditFields<'a> {
     result: &'a str,
     error: Option<&'a str>,
     revision: Option<u64>,
-    details: &'a Details<'a>,
+    details: &'a Value,
     devices: &'a [DeviceGroup<'a>],
 }
 
@@ -90,9 +89,7 @@ pub(super) fn append(text: &mut String, node: &str, time: SystemTime, record: &R
         fields,
     };
     // These types always serialize.
-    let mut json = Vec::with_capacity(LINE_BYTES);
-    let _ = serde_json::to_writer(&mut json, &line);
-    text.push_str(&escape(str::from_utf8(&json).unwrap_or_default()));
+    text.push_str(&escape(&serde_json::to_string(&line).unwrap_or_default()));
     text.push('\n');
 }
 
