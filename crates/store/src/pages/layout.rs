@@ -163,10 +163,11 @@ pub(crate) struct RowBounds {
 }
 
 impl RowBounds {
-    /// Prefetches the row by reading its first and last bytes, which can be in different cache lines.
-    pub(crate) fn prefetch(self, page: &[u8]) -> u8 {
-        let byte = |offset: usize| page.get(offset).copied().unwrap_or_default();
-        byte(self.start) ^ byte(self.end.wrapping_sub(1))
+    /// The first and the last byte of a row can be in different cache lines.
+    pub(crate) fn prefetch(self, page: &[u8]) {
+        for offset in [self.start, self.end.wrapping_sub(1)] {
+            super::slot::prefetch(page.as_ptr().wrapping_add(offset));
+        }
     }
 
     /// Reads the key length to locate the value.

@@ -2,7 +2,7 @@
 
 use super::address::page_of;
 use super::layout::{self, PageDamage, RowCursor, RowLocation};
-use super::slot::{GROUP_PAGES, PageGuard, PageVersion, Slot, SlotArray};
+use super::slot::{GROUP_PAGES, PageGuard, PageVersion, SlotArray};
 use super::{HashKey, RowHash, TableId, row_digest};
 use std::ops::Deref;
 
@@ -92,38 +92,23 @@ impl<M> Root<M> {
     /// overlaps those misses.
     pub fn get_all(&self, table: TableId, keys: &[(u64, &[u8])], mut visit: impl FnMut(Option<&[u8]>)) {
         let TableRoot { slots, size } = &self.tables[table.index()];
+        let page = |hash| self.page(table, page_of(hash, size.pages));
         for group in keys.chunks(GROUP_PAGES) {
-            // Run each step for the whole group before the next step uses the loaded memory.
-            let group_slots = map_group(|nth| slots.slot(page_of(group.get(nth)?.0, size.pages)));
-            let guards = group_slots.map(|slot| slot.map(Slot::load));
-            std::hint::black_box(guards.iter().flatten().fold(0, |sum, guard| sum ^ guard.prefetch()));
-            let pages = guards.map(|guard| guard?.at(self.version));
-            let mut scans = map_group(|nth| {
-                let page = pages[nth].as_ref()?.bytes();
-                let mut cursor = RowCursor::with_fingerprint(page, group.get(nth)?.0);
-                let first = cursor.next_bounds(page)?;
-                Some((cursor, first))
+            slots.prefetch(group.iter().map(|(hash, _)| page_of(*hash, size.pages)));
+            // Each step loads the page again, because `arc-swap` lends a thread only eight pages cheaply.
+            let likely_rows: [_; GROUP_PAGES] = std::array::from_fn(|nth| {
+                let hash = group.get(nth)?.0;
+                let page = page(hash)?;
+                let row = RowCursor::with_fingerprint(page.bytes(), hash).next_bounds(page.bytes());
+                row.inspect(|row| row.prefetch(page.bytes()))
             });
-            let prefetched = scans.iter().zip(&pages).fold(0, |prefetched, (scan, page)| {
-                let row = scan.as_ref().zip(page.as_ref());
-                prefetched ^ row.map_or(0, |((_, first), page)| first.prefetch(page.bytes()))
-            });
-            // Prevent the compiler from removing the prefetch reads.
-            std::hint::black_box(prefetched);
-            for (nth, (_, key)) in group.iter().enumerate() {
-                let found =
-                    scans[nth].take().zip(pages[nth].as_ref()).and_then(|((mut cursor, first), page)| {
-                        let page = page.bytes();
-                        let mut next = first.read(page);
-                        while let Some(location) = next {
-                            match key_value(page, location) {
-                                Some((row_key, value)) if row_key == *key => return Some(value),
-                                _ => next = cursor.next(page),
-                            }
-                        }
-                        None
-                    });
-                visit(found);
+            for (&(hash, key), row) in group.iter().zip(likely_rows) {
+                let page = page(hash);
+                let bytes = page.as_ref().map_or(&[][..], PageGuard::bytes);
+                let likely =
+                    row.and_then(|row| key_value(bytes, row.read(bytes)?)).filter(|row| row.0 == key);
+                let found = likely.or_else(|| key_value(bytes, layout::find(bytes, hash, key)?));
+                visit(found.map(|(_, value)| value));
             }
         }
     }
@@ -328,10 +313,6 @@ pub(crate) fn page_digest(table: TableId, bytes: &[u8]) -> Result<(u64, u128), P
 pub(crate) fn digest_at(table: TableId, bytes: &[u8], location: RowLocation) -> u128 {
     let key_value = bytes.get(location.start + 1..location.end).unwrap_or_default();
     row_digest(table, location.value - location.start - 1, key_value)
-}
-
-fn map_group<T>(f: impl FnMut(usize) -> Option<T>) -> [Option<T>; GROUP_PAGES] {
-    std::array::from_fn(f)
 }
 
 fn key_value(bytes: &[u8], location: RowLocation) -> Option<(&[u8], &[u8])> {

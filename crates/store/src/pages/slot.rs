@@ -14,9 +14,8 @@ pub(crate) const CHUNK_SLOTS: usize = 1_024;
 
 /// Room for further rows in a draft that has been resized.
 const SPARE_BYTES: usize = 512;
-/// Pages whose cache misses overlap. `arc-swap` lets a thread hold up to eight pages without updating a shared
-/// reference count.
-pub(crate) const GROUP_PAGES: usize = 6;
+/// Pages whose cache misses overlap.
+pub(crate) const GROUP_PAGES: usize = 32;
 
 /// One immutable version of a page: a single allocation, one pointer wide.
 pub(crate) type PageVersion = ThinArc<VersionHeader, u8>;
@@ -128,12 +127,17 @@ impl Slot {
 
     /// The newest page version that is visible to a root of `version`.
     pub(crate) fn at(&self, version: u64) -> Option<PageGuard> {
-        self.load().at(version)
-    }
-
-    /// Loads the pointer without dereferencing it, which defers the cache miss.
-    pub(crate) fn load(&self) -> SlotGuard {
-        SlotGuard(self.0.load())
+        let newest = self.0.load();
+        let page = newest.as_ref()?;
+        if version_of(page) <= version {
+            return Some(PageGuard::Newest(newest));
+        }
+        let mut older = page.header.header.previous.lock().clone()?;
+        while version_of(&older) > version {
+            let next = older.header.header.previous.lock().clone()?;
+            older = next;
+        }
+        Some(PageGuard::Older(older))
     }
 
     /// The newest version, regardless of visibility. Only for the writer.
@@ -154,32 +158,6 @@ impl Slot {
 
     pub(crate) fn put(&self, page: PageVersion) {
         self.0.store(Some(page));
-    }
-}
-
-/// A loaded slot whose page has not been dereferenced yet.
-pub(crate) struct SlotGuard(Guard<Option<PageVersion>>);
-
-impl SlotGuard {
-    /// Reads the cache lines that usually hold the newest version's header, fingerprints and lengths.
-    pub(crate) fn prefetch(&self) -> u8 {
-        let page: &[u8] = self.0.as_ref().map_or(&[], |page| &page.slice);
-        [0, 64, 128].into_iter().fold(0, |sum, offset| sum ^ page.get(offset).copied().unwrap_or_default())
-    }
-
-    /// The newest page version that is visible to a root of `version`.
-    pub(crate) fn at(self, version: u64) -> Option<PageGuard> {
-        let newest = self.0;
-        let page = newest.as_ref()?;
-        if version_of(page) <= version {
-            return Some(PageGuard::Newest(newest));
-        }
-        let mut older = page.header.header.previous.lock().clone()?;
-        while version_of(&older) > version {
-            let next = older.header.header.previous.lock().clone()?;
-            older = next;
-        }
-        Some(PageGuard::Older(older))
     }
 }
 
@@ -233,12 +211,12 @@ impl SlotArray {
         self.chunks.get(page / CHUNK_SLOTS)?.get(page % CHUNK_SLOTS)
     }
 
-    /// Loads the start of each page into the CPU cache.
-    pub(crate) fn prefetch(&self, pages: impl Iterator<Item = u32>) {
-        let mut slots = pages.filter_map(|page| self.slot(page)).peekable();
-        while slots.peek().is_some() {
-            let guards: [_; GROUP_PAGES] = std::array::from_fn(|_| slots.next().map(Slot::load));
-            std::hint::black_box(guards.iter().flatten().fold(0, |sum, guard| sum ^ guard.prefetch()));
+    /// Starts to load the cache lines that usually hold each page's header, fingerprints and lengths.
+    pub(crate) fn prefetch(&self, pages: impl Iterator<Item = u32> + Clone) {
+        let slots = pages.filter_map(|page| self.slot(page));
+        slots.clone().for_each(|slot| prefetch(slot));
+        for start in slots.filter_map(|slot| Some(slot.0.load().as_ref()?.as_ptr())) {
+            [0, 64, 128].into_iter().for_each(|offset| prefetch(start.wrapping_byte_add(offset)));
         }
     }
 
@@ -251,4 +229,9 @@ impl SlotArray {
             self.chunks = Arc::new(grown);
         }
     }
+}
+
+/// Starts to load a cache line, and does not wait for it.
+pub(crate) fn prefetch<T>(address: *const T) {
+    branches::prefetch_read_data::<T, 0>(address);
 }
