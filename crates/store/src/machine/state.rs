@@ -195,7 +195,6 @@ impl Machine {
         let meta = load_meta(&opened, options.replies_max)?;
         let OpenedStore { contents, generation, source, checkpointer, .. } = opened;
         let writer = EntryApplier::new(Pages::from_contents(contents, meta.clone()), options.feature_level);
-        writer.pages.root().defragmenter()();
         let disk = checkpointer.disk();
         let shared = MachineShared::new(Arc::clone(dir), disk, writer, position(&meta, 0));
         if generation > 0 {

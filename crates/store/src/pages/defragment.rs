@@ -1,7 +1,7 @@
 //! Moves pages out of sparsely used memory, so that the allocator can return it to the system.
 //!
-//! A growing page passes through the allocator's size classes and leaves a gap in each. After a bulk change or a
-//! start, the gaps take half as much memory as the pages.
+//! A growing page passes through the allocator's size classes and leaves a gap in each. After a bulk change,
+//! the gaps take half as much memory as the pages.
 
 use std::collections::HashSet;
 
@@ -10,9 +10,11 @@ use super::root::Root;
 /// The allocator keeps objects of one size in aligned blocks of this size, and frees only whole blocks.
 const BLOCK_BYTES: usize = 64 << 10;
 const SPARSE_BYTES_MAX: usize = BLOCK_BYTES * 3 / 4;
+/// The allocator frees the originals only later, so this limits the extra memory to about 128 MiB.
+const MOVED_PAGES_MAX: usize = 65_536;
 
 impl<M> Root<M> {
-    /// Copies the pages of sparse blocks, the emptiest first. It changes no contents, and any thread may call it.
+    /// Returns a job that copies the pages of sparse blocks, the emptiest first. It holds no root, and can run on any thread.
     pub(crate) fn defragmenter(&self) -> impl FnOnce() + Send + use<M> {
         let tables = self.tables.clone();
         move || {
@@ -28,7 +30,7 @@ impl<M> Root<M> {
             let mut sparse = Vec::from_iter(blocks.filter(|(bytes, _)| *bytes <= SPARSE_BYTES_MAX));
             sparse.sort_unstable_by_key(|(bytes, _)| *bytes);
             let mut refilled = HashSet::new();
-            for (block, _, slot) in sparse.into_iter().flat_map(|(_, pages)| pages) {
+            for (block, _, slot) in sparse.into_iter().flat_map(|(_, pages)| pages).take(MOVED_PAGES_MAX) {
                 if !refilled.contains(block) {
                     refilled.extend(slot.relocate().map(|address| address / BLOCK_BYTES));
                 }

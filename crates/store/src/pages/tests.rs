@@ -384,3 +384,24 @@ fn detached_page_outlives_its_root_and_retains_nothing_else() {
     let rows = Vec::from_iter(detached.iter().flat_map(|(_, _, page)| page.rows()));
     assert_eq!(rows, [(&b"d"[..], &b"old"[..])]);
 }
+
+#[test]
+fn defragmenting_beside_the_writer_changes_no_root() {
+    let mut pages = Pages::new(HashKey([3; 16]), |key, _, row| page_hash(key, row), ());
+    for round in 0..100_u8 {
+        let old = std::sync::Arc::clone(pages.root());
+        let defragmenter = std::thread::spawn(old.defragmenter());
+        let mut working = pages.working();
+        for key in (0..20).map(|row| [round % 50, row]) {
+            working
+                .put(TableId::Devices, working.hash_of(TableId::Devices, &key), &key, &[round; 60])
+                .unwrap();
+        }
+        let new = working.publish(());
+        defragmenter.join().unwrap();
+        assert_eq!([old.recompute_digest(), new.recompute_digest()], [old.digest(), new.digest()]);
+        drop(old);
+        pages.release();
+        assert_eq!(pages.old_version_count(), 0);
+    }
+}
