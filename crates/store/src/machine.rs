@@ -13,7 +13,6 @@ mod labels;
 mod level;
 mod lineage;
 mod meta;
-mod prefetch;
 mod reader;
 mod recount;
 mod restore;

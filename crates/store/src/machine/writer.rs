@@ -13,7 +13,6 @@ use super::keys::{self, MigrationRow, ObjectRow};
 use super::level::{FIRST_LEVEL, FeatureLevels, UnsupportedLevel};
 use super::lineage::LINEAGE_LEVEL;
 use super::meta::{ClusterIdentity, MachineMeta, NodeRecord};
-use super::prefetch::{PREFETCH_ROWS, ReadAhead, device_hashes, prefetch_entry};
 use super::samples::{StateSample, StateSamples};
 use super::view::{RowDamage, RowSource, RowView, piece_count};
 use super::{changes, clock};
@@ -154,17 +153,9 @@ fn apply_entry(
                 Frame::Commands { stamp_ms, commands } => {
                     meta.log_time = meta.log_time.max(Timestamp(stamp_ms));
                     applied.results.reserve(commands.len());
-                    let decode = |(command, bytes)| {
-                        disk::decode_proposal(bytes).map_err(|source| ApplyError::Command {
-                            index,
-                            command,
-                            source,
-                        })
-                    };
-                    let proposals: Vec<_> =
-                        commands.into_iter().enumerate().map(decode).collect::<Result<_, _>>()?;
-                    prefetch_entry(working, &proposals);
-                    for (command, proposal) in proposals.into_iter().enumerate() {
+                    for (command, bytes) in commands.into_iter().enumerate() {
+                        let proposal = disk::decode_proposal(bytes)
+                            .map_err(|source| ApplyError::Command { index, command, source })?;
                         let revision = meta.revision;
                         let (result, effects) = apply_proposal(working, meta, &proposal)?;
                         applied.effects.extend((effects != Effects::default()).then_some((command, effects)));
@@ -221,8 +212,7 @@ fn apply_proposal(
 ) -> Result<(CommandResult, Effects), ApplyError> {
     clock::requeue_future_replies(working, meta)?;
     let revision = meta.revision.next();
-    let rows = ReadAhead::new(working, &proposal.command);
-    let row_view = RowView::new(&rows, meta);
+    let row_view = RowView::new(working, meta);
     let decision = decide(&row_view, proposal, revision, meta.log_time);
     let effects = match &decision {
         Decision::Accepted { outcome, delta } => effects::find(&row_view, &proposal.command, outcome, delta),
@@ -291,20 +281,14 @@ fn write_delta(
     revision: Revision,
 ) -> Result<(), ApplyError> {
     let mut value = Vec::with_capacity(disk::MAPPING_BYTES_MAX);
-    for group in delta.devices.chunks(PREFETCH_ROWS) {
-        let hashes = device_hashes(working, group.iter().map(|(id, _)| id));
-        if group.len() > 1 {
-            working.prefetch(TableId::Devices, &hashes);
-        }
-        for ((id, mapping), hash) in group.iter().zip(hashes) {
-            let Some(mapping) = mapping else {
-                working.remove(TableId::Devices, hash, keys::device(id));
-                continue;
-            };
-            value.clear();
-            disk::encode_mapping(mapping, &mut value).map_err(|e| RowDamage::new(TableId::Devices, e))?;
-            working.put(TableId::Devices, hash, keys::device(id), &value)?;
-        }
+    for (id, mapping) in &delta.devices {
+        let Some(mapping) = mapping else {
+            remove(working, TableId::Devices, keys::device(id));
+            continue;
+        };
+        value.clear();
+        disk::encode_mapping(mapping, &mut value).map_err(|e| RowDamage::new(TableId::Devices, e))?;
+        put(working, TableId::Devices, keys::device(id), &value)?;
     }
     for (scope, id, device) in &delta.registrations {
         let key = keys::registration(*scope, id);

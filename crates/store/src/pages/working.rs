@@ -76,14 +76,6 @@ impl<'a, M> WorkingSet<'a, M> {
         Candidates::new(self.page_bytes(table, hash), hash)
     }
 
-    /// Overlaps the cache misses of the pages that these hashes select.
-    pub fn prefetch(&self, table: TableId, hashes: &[u64]) {
-        let pages = || hashes.iter().map(|hash| self.pages.page_number(table, *hash));
-        let overlay = &self.pages.overlay.tables[table.index()];
-        std::hint::black_box(pages().filter_map(|page| overlay.position(page)).count());
-        self.pages.newest.tables[table.index()].slots.prefetch(pages());
-    }
-
     /// Sets the value of `key` and returns true if it existed. `hash` must come from [`WorkingSet::hash_of`].
     ///
     /// Fails without changing any row if the key, value or page exceeds its limit.
