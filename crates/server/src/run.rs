@@ -305,7 +305,7 @@ impl Node {
             monitor,
             backups,
         );
-        let routes = routes(&api, cluster, &health)?;
+        let routes = routes(&api, cluster, &health);
         let link: Arc<dyn listener::Upstream> = Arc::new(upstream::LeaderLink {
             raft: Arc::clone(&raft),
             identity_store: storage.identity_store,
@@ -433,9 +433,13 @@ impl Node {
 }
 
 /// Builds all gRPC services.
-fn routes(api: &Arc<Api>, cluster: ClusterApi, health: &Health) -> Result<listener::Services, StartError> {
-    let (v1, v1alpha) = health::reflection().map_err(|e| StartError::Reflection(e.to_string()))?;
-    Ok(rpc::services(api, &Arc::new(cluster)).with(health.service()).with(v1).with(v1alpha))
+fn routes(api: &Arc<Api>, cluster: ClusterApi, health: &Health) -> listener::Services {
+    let health = health.service();
+    // Reflection keeps megabytes of descriptors, and most nodes never need it.
+    rpc::services(api, &Arc::new(cluster))
+        .with(|| Some(health))
+        .with(|| Some(health::reflection().ok()?.0))
+        .with(|| Some(health::reflection().ok()?.1))
 }
 
 fn local_addr(listener: &TcpListener) -> Result<SocketAddr, StartError> {

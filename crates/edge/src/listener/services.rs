@@ -1,7 +1,7 @@
 //! Dispatches a call by its request path. Exact names need no general HTTP router.
 
 use std::convert::Infallible;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 
 use foldhash::HashMap;
 use futures_util::TryFutureExt;
@@ -34,14 +34,19 @@ impl FromIterator<(String, Route)> for Services {
 }
 
 impl Services {
-    /// Adds a generated server.
+    /// Adds a generated server. `build` runs at its first call.
     #[must_use]
-    pub fn with<S>(mut self, service: S) -> Self
+    pub fn with<S>(mut self, build: impl FnOnce() -> Option<S> + Send + 'static) -> Self
     where
         S: Service<Request<Body>, Response = Response<Body>, Error = Infallible, Future = ResponseFuture>,
         S: NamedService + Clone + Send + Sync + 'static,
     {
-        self.routes.insert(format!("/{}/", S::NAME), Arc::new(move |request| service.clone().call(request)));
+        let service = LazyLock::new(build);
+        let route = move |request| match service.clone() {
+            Some(mut service) => service.call(request),
+            None => refuse(errors::no_such_service()),
+        };
+        self.routes.insert(format!("/{}/", S::NAME), Arc::new(route));
         self
     }
 
@@ -70,7 +75,10 @@ impl Services {
         }
         // Clients recognize a method of a later release by the empty message.
         let is_known = service().len() > 1 && self.routes.keys().any(|known| known.starts_with(service()));
-        let status = if is_known { Status::unimplemented("") } else { errors::no_such_service() };
-        Box::pin(std::future::ready(Ok(errors::response(status))))
+        refuse(if is_known { Status::unimplemented("") } else { errors::no_such_service() })
     }
+}
+
+fn refuse(status: Status) -> ResponseFuture {
+    Box::pin(std::future::ready(Ok(errors::response(status))))
 }

@@ -117,8 +117,6 @@ pub enum StartError {
     /// Only [`Node::check`](super::Node::check) returns this.
     #[error("the credential in `{setting}` is unusable: {source}")]
     Credential { setting: &'static str, source: berth_azure::CredentialError },
-    #[error("the reflection service cannot be built: {0}")]
-    Reflection(String),
 }
 
 /// An opened data directory.

@@ -57,7 +57,7 @@ impl TestListener {
         let metrics = Metrics::new(SystemTime::UNIX_EPOCH);
         let release = Arc::new(Semaphore::new(0));
         let lookups = LookupServiceServer::new(MockLookups(Arc::clone(&release)));
-        let services = Services::default().with(lookups).with(Health::new().service());
+        let services = Services::default().with(|| Some(lookups)).with(|| Some(Health::new().service()));
         let (stop, stopped) = oneshot::channel();
         let counted = Arc::clone(&metrics);
         let server = tokio::spawn(async move {
