@@ -29,7 +29,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const IDLE_TICK: Duration = Duration::from_millis(500);
 /// After a change, a stream waits about this long for each other stream. It then sends many changes at once, and leaves
 /// the CPU to lookups and to the write's response.
-const PAUSE_PER_STREAM: Duration = Duration::from_micros(500);
+const PAUSE_PER_STREAM: Duration = Duration::from_micros(1_500);
+/// Up to this many other streams, a stream neither waits nor leaves the serving threads.
+const FEW_STREAMS: u32 = 2;
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
 pub type Responses = BoxStream<'static, Result<WatchResponse, Status>>;
@@ -106,7 +108,7 @@ impl Feed {
             self.header = self.api.header(&fresh);
             let snapshot = self.snapshot_for(&watcher, fresh.snapshot)?;
             let mut deliveries;
-            (watcher, deliveries) = Self::step(watcher, snapshot, start).await?;
+            (watcher, deliveries) = self.step(watcher, snapshot, start).await?;
             if watcher.fixed_snapshot().is_none() {
                 self.unpin();
             }
@@ -138,8 +140,8 @@ impl Feed {
                 _ = serving.wait_for(|state| *state == GateState::Stopping) => {}
                 () = sleep(IDLE_TICK) => {}
             }
-            let others = self.api.watches.streams.load(Ordering::Relaxed).saturating_sub(1);
-            if others > 2 {
+            let others = self.other_streams();
+            if others > FEW_STREAMS {
                 // The jitter keeps the streams from waking together.
                 sleep((PAUSE_PER_STREAM * others).min(PAUSE_MAX).mul_f64(0.5 + rand::random::<f64>())).await;
             }
@@ -165,6 +167,10 @@ impl Feed {
         Ok(pinned.snapshot)
     }
 
+    fn other_streams(&self) -> u32 {
+        self.api.watches.streams.load(Ordering::Relaxed).saturating_sub(1)
+    }
+
     fn unpin(&mut self) {
         if let Some((pin, _)) = self.pin.take() {
             self.api.directory.pins().release(pin);
@@ -173,12 +179,13 @@ impl Feed {
 
     /// Only a short step through changes after `start`, the stream's first snapshot, stays on the serving thread.
     async fn step(
+        &self,
         mut watcher: Watcher,
         snapshot: Snapshot,
         start: Revision,
     ) -> Result<(Watcher, Vec<Delivery>), ApiError> {
         let is_new = watcher.progress().revision > start || watcher.has_passed(start);
-        let is_live = is_new && watcher.is_live(&snapshot);
+        let is_live = is_new && self.other_streams() <= FEW_STREAMS && watcher.is_live(&snapshot);
         let step = move || {
             let deliveries = watcher.step(&snapshot).map_err(history_error)?;
             Ok((watcher, deliveries))
