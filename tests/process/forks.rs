@@ -135,7 +135,7 @@ async fn reverted_node_gives_deposed_leader_no_quorum() {
 async fn fork_after_long_partition_stops_all_nodes_until_one_history_is_chosen() {
     let mut scene = Scene::start().await;
     let ([deposed, reverted, witness], restarted) = scene.revert_follower().await;
-    // The two cannot tell the silent voter from a dead one, and go on without it. Load can only lengthen their wait.
+    // The two treat the silent voter as dead, and continue without it. Load can only lengthen their wait.
     let first_write = async {
         write(&scene.caller, deposed, 9, OLD_HUB).await;
         restarted.elapsed()

@@ -110,7 +110,7 @@ named_enum!(Role {
     Admin = "admin",
 });
 
-/// Who may call a method.
+/// The callers that a method admits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Permission {
     /// Everyone. Credentials are ignored.

@@ -17,7 +17,7 @@ const FORECAST_FROM_MS: u64 = 7_200_000;
 /// Maps the form in which a setting is compared to its name in messages.
 type Settings = BTreeMap<String, String>;
 
-/// What Azure says about a hub. A part is `None` if it was not read.
+/// A hub's settings in Azure. A part is `None` if it was not read.
 #[derive(Default)]
 pub struct HubFacts {
     pub name: String,

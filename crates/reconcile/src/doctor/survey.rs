@@ -32,7 +32,7 @@ pub const GRANT_READER: &str = "give azure.arm_credential the Reader role on it,
 type Read<T> = Result<T, String>;
 type Configurations = Arc<AsyncMutex<Option<(Instant, Read<Vec<Configuration>>)>>>;
 
-/// What the surveys of one term share.
+/// The caches that the surveys of one term share.
 pub struct SurveyCache {
     term: u64,
     arm: Service,

@@ -24,6 +24,11 @@ fn found(device: &str, hub: u64, epoch: u64) -> Resolved {
     }
 }
 
+fn location(hub: u64) -> Option<Arc<CachedHub>> {
+    let Resolved { hub, stamp, hub_state: state, .. } = found("", hub, 0);
+    Some(Arc::new(CachedHub { hub, stamp, state }))
+}
+
 fn file(key: Option<KeySource>, path: PathBuf) -> CacheFile {
     CacheFile::open(&LastKnownFile { path, key }).unwrap()
 }
@@ -38,7 +43,9 @@ fn encode(file: &CacheFile, devices: &[(u64, u64)], now_ms: i64) -> Vec<u8> {
             newest: *epoch,
             now_ms: i64::try_from(n).unwrap(),
         };
-        shards[n % 2].record_found(&found(&format!("d-{n}"), *hub, *epoch), read, 1_000);
+        let entry =
+            CacheEntry { location: location(*hub), epoch: *epoch, revision: *epoch, read_ms: read.now_ms };
+        shards[n % 2].record_found(&format!("d-{n}"), entry, read, 1_000);
     }
     let mut unsigned = file.begin();
     shards.iter().for_each(|shard| unsigned.add_shard(shard, now_ms));
@@ -64,7 +71,7 @@ proptest! {
         for (n, (hub, epoch)) in devices.iter().enumerate() {
             let entry = entry(&read, &format!("d-{n}"));
             prop_assert_eq!(entry.epoch, *epoch);
-            prop_assert!(entry.location.as_ref().unwrap().matches(&found("", *hub, 0)));
+            prop_assert_eq!(&entry.location, &location(*hub));
             let age_ms = 1_000 - i64::try_from(n).unwrap();
             prop_assert!((age_ms..age_ms + 5_000).contains(&-entry.read_ms), "{} for {age_ms}", entry.read_ms);
         }
