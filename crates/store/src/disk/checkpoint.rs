@@ -27,9 +27,6 @@ const GROWTH_PERCENT: u64 = 150;
 /// Up to this many live bytes, checkpoints are rewrites. These are cheap, and they keep the fallback only one
 /// checkpoint behind.
 const SMALL_BYTES: u64 = 16 << 20;
-/// With this many live bytes, sled is closed between checkpoints. Its 17 MB matter little beside more data, which
-/// also take long to open.
-pub(super) const SUSPEND_BYTES: std::ops::Range<u64> = SMALL_BYTES..256 << 20;
 /// Size of a nearly empty sled directory.
 const SLED_OVERHEAD_BYTES: u64 = 4 << 20;
 
@@ -196,12 +193,7 @@ impl Checkpointer {
             return Err(DiskError::Poisoned { dir: self.tree.dir().to_path_buf() });
         }
         let started = Instant::now();
-        let mut is_rewrite = self.should_rewrite(&state)?;
-        if !is_rewrite && let Err(error) = self.tree.db() {
-            tracing::warn!(%error, "cannot open the last checkpoint; rewriting all pages");
-            self.disk.mark_damaged();
-            is_rewrite = true;
-        }
+        let is_rewrite = self.should_rewrite(&state)?;
         tracing::debug!("writing {} pages", if is_rewrite { "all" } else { "the changed" });
         self.poisoned = true;
         let completed = if is_rewrite { self.rewrite(state) } else { self.write_in_place(state) };
@@ -211,9 +203,6 @@ impl Checkpointer {
         let fallback_bytes = self.fallback.as_deref().map_or(Ok(0), tree::dir_size)?;
         let disk_bytes = self.tree.disk_bytes()? + fallback_bytes;
         self.disk.record_checkpoint(&completed, disk_bytes, live_bytes, started.elapsed());
-        if SUSPEND_BYTES.contains(&live_bytes) && self.disk.pinned().is_empty() {
-            self.tree.suspend()?;
-        }
         self.poisoned = false;
         Ok(completed)
     }

@@ -1,6 +1,6 @@
 //! Opens a data directory and loads the newest generation that passes verification.
 
-use super::checkpoint::{Checkpointer, SUSPEND_BYTES, StoredObject, TreeIndex};
+use super::checkpoint::{Checkpointer, StoredObject, TreeIndex};
 use super::data_dir::{CurrentFile, DataDir};
 use super::generation::{GenerationError, ObjectVersion, read_generation, walk_pages};
 use super::keys::{self, ObjectKind, PartKey};
@@ -246,7 +246,7 @@ fn read_newest(pages: &Path, row_hash: RowHash) -> Result<OpenedTree, DiskError>
     let tree = PageTree::open(pages)?;
     let manifests = read_manifests(&tree)?;
     if manifests.is_empty() {
-        if tree.db()?.is_empty() {
+        if tree.is_empty() {
             return Ok(OpenedTree { tree, loaded: None, newest_damage: None, fallback: None });
         }
         // An interrupted first checkpoint leaves pages without a manifest. The next checkpoint removes them.
@@ -264,9 +264,6 @@ fn read_newest(pages: &Path, row_hash: RowHash) -> Result<OpenedTree, DiskError>
             .and_then(|manifest| read_generation(&tree, manifest, &stored, row_hash));
         match read {
             Ok(loaded) => {
-                if SUSPEND_BYTES.contains(&loaded.manifest.live_bytes) {
-                    tree.suspend()?;
-                }
                 return Ok(OpenedTree { tree, loaded: Some(loaded), newest_damage, fallback: None });
             }
             Err(GenerationError::Damage(reason)) => {

@@ -161,7 +161,7 @@ impl DiskHandle {
         })
         .map_err(|error| as_damage(&dir, error));
         if result.as_ref().is_err_and(DiskError::is_damage) {
-            self.mark_damaged();
+            self.shared.state.lock().is_damaged = true;
         }
         result
     }
@@ -196,10 +196,6 @@ impl DiskHandle {
             state.rewrite_urgency = RewriteUrgency::Optional;
         }
         (state.tree, state.manifest) = (tree, Some(manifest));
-    }
-
-    pub(crate) fn mark_damaged(&self) {
-        self.shared.state.lock().is_damaged = true;
     }
 
     pub(crate) fn is_damaged(&self) -> bool {

@@ -3,7 +3,6 @@
 use super::DiskError;
 use super::data_dir::sync_dir;
 use super::keys::{KEY_BYTES, PartKey};
-use parking_lot::Mutex;
 use rustix::fs::FlockOperation;
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -31,24 +30,17 @@ const FLUSH_MS: u64 = 200;
 /// Maximum wait for sled to unlock its file after a drop. sled defers its cleanup.
 const LOCK_WAIT: Duration = Duration::from_secs(5);
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
-const RESUME_TIMEOUT: Duration = Duration::from_secs(120);
 /// The error for a read at an invalid offset.
 const EINVAL: i32 = rustix::io::Errno::INVAL.raw_os_error();
 /// Large enough to amortize the cost of a batch. sled holds several copies of a batch, and the allocator keeps that memory.
 pub(crate) const BATCH_OPS_MAX: usize = 32;
 
 pub(crate) struct PageTree {
-    db: Mutex<Database>,
+    db: sled::Db,
     dir: PathBuf,
     /// A separate descriptor for sled's file. It syncs the same inode and receives its write-back errors.
     file: File,
     unflushed: Unflushed,
-}
-
-enum Database {
-    Open(sled::Db),
-    /// Holds the last key, which belongs to the newest manifest.
-    Suspended(Option<sled::IVec>),
 }
 
 /// The unflushed bytes of all trees, which share sled's I/O threads.
@@ -73,7 +65,26 @@ impl Drop for Unflushed {
 impl PageTree {
     /// Opens or creates the tree in `dir`.
     pub(crate) fn open(dir: &Path) -> Result<Self, DiskError> {
-        let db = Mutex::new(Database::Open(open_db(dir)?));
+        let deadline = Instant::now() + LOCK_WAIT;
+        let config = || {
+            sled::Config::new()
+                .path(dir)
+                .cache_capacity(CACHE_BYTES)
+                .flush_every_ms(Some(FLUSH_MS))
+                .mode(sled::Mode::LowSpace)
+        };
+        let db = loop {
+            match config().open() {
+                Ok(db) => break db,
+                Err(e) if e.to_string().contains("could not acquire lock") => {
+                    if Instant::now() >= deadline {
+                        return Err(DiskError::InUse { dir: dir.to_path_buf() });
+                    }
+                    std::thread::sleep(LOCK_RETRY_INTERVAL);
+                }
+                Err(e) => return Err(store_error("open", dir, &e)),
+            }
+        };
         let path = dir.join("db");
         let file = File::open(&path).map_err(|e| DiskError::io("open", &path, e))?;
         Ok(Self { db, dir: dir.to_path_buf(), file, unflushed: Unflushed::default() })
@@ -94,35 +105,6 @@ impl PageTree {
         &self.dir
     }
 
-    /// Closes sled until the next use, which frees its cache and its page table.
-    pub(crate) fn suspend(&self) -> Result<(), DiskError> {
-        let mut state = self.db.lock();
-        if let Database::Open(db) = &*state {
-            *state = Database::Suspended(last_key(db, &self.dir)?);
-        }
-        Ok(())
-    }
-
-    /// Returns the database, and opens it if it is suspended.
-    pub(super) fn db(&self) -> Result<sled::Db, DiskError> {
-        let mut state = self.db.lock();
-        let (dir, expected) = match &*state {
-            Database::Open(db) => return Ok(db.clone()),
-            Database::Suspended(key) => (self.dir.clone(), key.clone()),
-        };
-        let db = run_with_watchdog(&self.dir, RESUME_TIMEOUT, move || {
-            clear_leftovers(&dir)?;
-            let db = open_db(&dir)?;
-            // sled's recovery can silently drop the newest writes.
-            match last_key(&db, &dir)? == expected {
-                true => Ok(db),
-                false => Err(DiskError::Damaged { dir, reason: "the newest manifest is missing".to_owned() }),
-            }
-        })?;
-        *state = Database::Open(db.clone());
-        Ok(db)
-    }
-
     /// Applies a batch that writes about `bytes` and inserts the keys `inserted`. It is durable after the next
     /// [`PageTree::sync`].
     pub(crate) fn apply(
@@ -131,23 +113,22 @@ impl PageTree {
         bytes: usize,
         inserted: &[[u8; KEY_BYTES]],
     ) -> Result<(), DiskError> {
-        let db = self.db()?;
-        db.apply_batch(batch).map_err(|e| store_error("write", &self.dir, &e))?;
+        self.db.apply_batch(batch).map_err(|e| store_error("write", &self.dir, &e))?;
         let total = UNFLUSHED_BYTES.fetch_add(bytes, Ordering::Relaxed) + bytes;
         self.unflushed.0.fetch_add(bytes, Ordering::Relaxed);
         if total >= UNFLUSHED_BYTES_MAX {
             self.flush()?;
         }
-        inserted.iter().try_for_each(|key| self.touch(&db, key, WRITE_LOOKUPS))
+        inserted.iter().try_for_each(|key| self.touch(key, WRITE_LOOKUPS))
     }
 
     fn flush(&self) -> Result<(), DiskError> {
-        self.db()?.flush().map(|_| self.unflushed.release()).map_err(|e| store_error("flush", &self.dir, &e))
+        self.db.flush().map(|_| self.unflushed.release()).map_err(|e| store_error("flush", &self.dir, &e))
     }
 
-    fn touch(&self, db: &sled::Db, key: &[u8], lookups: usize) -> Result<(), DiskError> {
+    fn touch(&self, key: &[u8], lookups: usize) -> Result<(), DiskError> {
         (0..lookups)
-            .try_for_each(|_| db.contains_key(key).map(drop))
+            .try_for_each(|_| self.db.contains_key(key).map(drop))
             .map_err(|e| store_error("read", &self.dir, &e))
     }
 
@@ -182,12 +163,11 @@ impl PageTree {
     }
 
     pub(crate) fn disk_bytes(&self) -> Result<u64, DiskError> {
-        match &*self.db.lock() {
-            Database::Open(db) => {
-                db.size_on_disk().map_err(|e| store_error("measure its size", &self.dir, &e))
-            }
-            Database::Suspended(_) => dir_size(&self.dir),
-        }
+        self.db.size_on_disk().map_err(|e| store_error("measure its size", &self.dir, &e))
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.db.is_empty()
     }
 
     /// Visits values in key order, starting at `from`, until `visit` returns `false`. A malformed key is
@@ -197,10 +177,9 @@ impl PageTree {
         from: [u8; KEY_BYTES],
         mut visit: impl FnMut(PartKey, sled::IVec) -> Result<bool, DiskError>,
     ) -> Result<(), DiskError> {
-        let db = self.db()?;
-        for item in db.range(from..) {
+        for item in self.db.range(from..) {
             let (raw, value) = item.map_err(|e| store_error("read", &self.dir, &e))?;
-            self.touch(&db, &raw, EXTRA_LOOKUPS)?;
+            self.touch(&raw, EXTRA_LOOKUPS)?;
             let Some(key) = PartKey::decode(&raw) else {
                 return Err(DiskError::Damaged {
                     dir: self.dir.clone(),
@@ -213,33 +192,6 @@ impl PageTree {
         }
         Ok(())
     }
-}
-
-fn open_db(dir: &Path) -> Result<sled::Db, DiskError> {
-    let deadline = Instant::now() + LOCK_WAIT;
-    let config = || {
-        sled::Config::new()
-            .path(dir)
-            .cache_capacity(CACHE_BYTES)
-            .flush_every_ms(Some(FLUSH_MS))
-            .mode(sled::Mode::LowSpace)
-    };
-    loop {
-        match config().open() {
-            Ok(db) => return Ok(db),
-            Err(e) if e.to_string().contains("could not acquire lock") => {
-                if Instant::now() >= deadline {
-                    return Err(DiskError::InUse { dir: dir.to_path_buf() });
-                }
-                std::thread::sleep(LOCK_RETRY_INTERVAL);
-            }
-            Err(e) => return Err(store_error("open", dir, &e)),
-        }
-    }
-}
-
-fn last_key(db: &sled::Db, dir: &Path) -> Result<Option<sled::IVec>, DiskError> {
-    Ok(db.last().map_err(|e| store_error("read", dir, &e))?.map(|(key, _)| key))
 }
 
 /// Runs `work` on a new thread and abandons it after `timeout`. sled can panic or hang on damaged files. A
@@ -330,8 +282,8 @@ fn store_error(action: &'static str, dir: &Path, error: &sled::Error) -> DiskErr
 
 #[cfg(test)]
 impl PageTree {
-    pub(crate) fn raw(&self) -> sled::Db {
-        self.db().unwrap()
+    pub(crate) fn raw(&self) -> &sled::Db {
+        &self.db
     }
 
     /// Makes all later syncs fail by replacing the descriptor with a pipe.

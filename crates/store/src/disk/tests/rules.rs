@@ -410,24 +410,3 @@ fn r8_lookups_work_after_page_store_is_deleted() {
         assert_eq!(found.as_deref(), Some(&value[..]));
     }
 }
-
-#[test]
-fn suspended_tree_resumes_or_is_rewritten() {
-    for is_lost in [false, true] {
-        let temp_dir = TempDir::new().unwrap();
-        let mut node = TestNode::new(&temp_dir);
-        node.put_devices(0..1_000, 1);
-        node.checkpoint(b"");
-        node.checkpointer.disk().tree().suspend().unwrap();
-        if is_lost {
-            let tree = raw_tree(&pages_dir(&node.dir));
-            tree.raw().pop_max().unwrap();
-            assert!(tree.close().unwrap());
-        }
-        node.put_devices(0..10, 2);
-        let outcome = node.checkpoint(b"");
-        assert_eq!((outcome.rewritten, outcome.new_fallback), (is_lost, None));
-        let (opened, dir, model) = node.reopen(&expecting(outcome.generation));
-        TestNode::from_opened(&dir, opened.unwrap(), model);
-    }
-}
