@@ -106,6 +106,7 @@ fn put_member(out: &mut Vec<u8>, member: &Member) -> Result<(), CodecError> {
 }
 
 /// Decodes exactly one mapping. Trailing bytes are an error.
+#[inline(always)]
 pub fn decode_mapping(bytes: &[u8]) -> Result<Mapping, CodecError> {
     let mut reader = ByteReader::new(TYPE_NAME, bytes);
     let [flags, source] = reader.array()?;

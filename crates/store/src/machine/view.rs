@@ -110,7 +110,7 @@ pub(crate) fn stored_device(rows: &impl RowSource, id: &[u8]) -> Result<Option<M
 
 /// Decodes a device row. For a migration member, also applies the wave's flips that the row does not yet
 /// reflect.
-#[inline]
+#[inline(always)]
 pub(crate) fn decode_device(migrations: &Migrations, value: &[u8]) -> Result<Mapping, RowDamage> {
     let row = disk::decode_mapping(value).map_err(|e| RowDamage::new(TableId::Devices, e))?;
     let Some(member) = row.member else { return Ok(row) };

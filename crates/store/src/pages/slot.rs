@@ -211,11 +211,13 @@ impl SlotArray {
         self.chunks.get(page / CHUNK_SLOTS)?.get(page % CHUNK_SLOTS)
     }
 
-    /// Starts to load the cache lines that usually hold each page's header, fingerprints and lengths.
+    /// Starts to load the cache lines that usually hold the header, fingerprints and lengths of each page of a group.
     pub(crate) fn prefetch(&self, pages: impl Iterator<Item = u32> + Clone) {
         let slots = pages.filter_map(|page| self.slot(page));
         slots.clone().for_each(|slot| prefetch(slot));
-        for start in slots.filter_map(|slot| Some(slot.0.load().as_ref()?.as_ptr())) {
+        // An atomic load would wait for the address translation of each earlier prefetch.
+        let mut starts = slots.filter_map(|slot| Some(slot.0.load().as_ref()?.as_ptr()));
+        for start in std::array::from_fn::<_, GROUP_PAGES, _>(|_| starts.next()).into_iter().flatten() {
             [0, 64, 128].into_iter().for_each(|offset| prefetch(start.wrapping_byte_add(offset)));
         }
     }
