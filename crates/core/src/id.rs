@@ -72,27 +72,27 @@ impl IdFormat {
         Self { kind, length_max, alphabet: Alphabet::alphanumeric_and(symbols), alphabet_description }
     }
 
+    fn accepts(&self, bytes: &[u8]) -> bool {
+        (1..=self.length_max).contains(&bytes.len())
+            && bytes.iter().fold(true, |all, byte| all & self.alphabet.has(*byte))
+    }
+
     fn check(&self, text: &str) -> Result<(), IdError> {
-        if text.is_empty() {
-            return Err(IdError::new(
-                self.kind,
-                text,
-                format!("is empty; it needs 1 to {} characters", self.length_max),
-            ));
-        }
-        if text.len() > self.length_max {
-            let problem = format!("is {} bytes long; at most {} are allowed", text.len(), self.length_max);
-            return Err(IdError::new(self.kind, text, problem));
-        }
-        match text.bytes().position(|b| !self.alphabet.has(b)) {
-            None => Ok(()),
-            Some(at) => {
-                let character = text.get(at..).and_then(|rest| rest.chars().next()).unwrap_or('\u{fffd}');
-                let problem =
-                    format!("has {character:?} at byte {at}; allowed are {}", self.alphabet_description);
-                Err(IdError::new(self.kind, text, problem))
+        if self.accepts(text.as_bytes()) { Ok(()) } else { Err(self.explain(text)) }
+    }
+
+    #[cold]
+    fn explain(&self, text: &str) -> IdError {
+        let problem = match text.char_indices().find(|(_, character)| !self.allows(*character)) {
+            _ if text.len() > self.length_max => {
+                format!("is {} bytes long; at most {} are allowed", text.len(), self.length_max)
             }
-        }
+            Some((at, character)) => {
+                format!("has {character:?} at byte {at}; allowed are {}", self.alphabet_description)
+            }
+            None => format!("is empty; it needs 1 to {} characters", self.length_max),
+        };
+        IdError::new(self.kind, text, problem)
     }
 
     pub fn allows(&self, character: char) -> bool {
@@ -243,6 +243,11 @@ impl RegistrationId {
 pub struct DeviceIdRef<'a>(&'a str);
 
 impl<'a> DeviceIdRef<'a> {
+    /// Returns true if these bytes would parse.
+    pub fn is_valid(bytes: &[u8]) -> bool {
+        DEVICE.accepts(bytes)
+    }
+
     pub fn parse(text: &'a str) -> Result<Self, IdError> {
         DEVICE.check(text).map(|()| Self(text))
     }

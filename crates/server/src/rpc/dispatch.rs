@@ -8,6 +8,7 @@ use std::sync::Arc;
 use berth_edge::listener::{Method, Route, full_body};
 use berth_proto::RawCodec;
 use berth_proto::method::SizeLimits;
+use berth_proto::v1::BatchLookupRequest;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, Stream};
@@ -19,7 +20,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 use tower::service_fn;
 
-use super::unary;
+use super::{Api, lookup, unary};
 
 type Reply<'a, R> = BoxFuture<'a, Result<Response<R>, Status>>;
 /// A method of a generated service trait.
@@ -35,18 +36,35 @@ pub(super) fn find(service: &str, method: &str) -> Method {
     Method::find(&path)
 }
 
-pub(super) fn unary<S, Q, R>(limits: SizeLimits, state: &Arc<S>, handler: Handler<S, Q, R>) -> Route
-where
-    S: Send + Sync + 'static,
-    Q: Message + Default + 'static,
-    R: Message + 'static,
-{
+pub(super) fn unary<S: Send + Sync + 'static, Q: Message + Default + 'static, R: Message + 'static>(
+    limits: SizeLimits,
+    state: &Arc<S>,
+    handler: Handler<S, Q, R>,
+) -> Route {
+    unary_with(Q::decode, limits, state, handler)
+}
+
+/// Routes a unary method whose handler receives the listed IDs in packed form.
+pub(super) fn batch<R: Message + 'static>(
+    limits: SizeLimits,
+    api: &Arc<Api>,
+    handler: Handler<Api, BatchLookupRequest, R>,
+) -> Route {
+    unary_with(lookup::decode_batch, limits, api, handler)
+}
+
+fn unary_with<S: Send + Sync + 'static, Q: Send + 'static, R: Message + 'static>(
+    decode: fn(Bytes) -> Result<Q, prost::DecodeError>,
+    limits: SizeLimits,
+    state: &Arc<S>,
+    handler: Handler<S, Q, R>,
+) -> Route {
     let state = Arc::clone(state);
     let encoded: EncodedHandler = Arc::new(move |request| {
         let state = Arc::clone(&state);
         Box::pin(async move {
             let (metadata, extensions, bytes) = request.into_parts();
-            let message = Q::decode(bytes).map_err(decode_error)?;
+            let message = decode(bytes).map_err(decode_error)?;
             let response = handler(&state, Request::from_parts(metadata, extensions, message)).await?;
             Ok(response.map(|message| message.encode_to_vec().into()))
         })
@@ -106,7 +124,7 @@ fn respond(reply: Result<Response<Bytes>, Status>, bytes_max: usize) -> http::Re
         return Status::out_of_range(format!("the response has {length} bytes (maximum {bytes_max})"))
             .into_http();
     }
-    let mut response = unary::respond(length, |data| data.extend_from_slice(&message));
+    let mut response = unary::respond(&message);
     response.headers_mut().extend(metadata.into_headers());
     response
 }

@@ -1,6 +1,7 @@
 //! `LookupService`. A lookup validates its request, reads a snapshot of the directory and converts the mapping.
 
 mod batch;
+mod packing;
 mod read_through;
 
 use std::pin::Pin;
@@ -24,6 +25,8 @@ use berth_proto::v1::{
 use berth_store::machine::Snapshot;
 use futures_util::{Stream, StreamExt};
 use tonic::{Code, Request, Response, Status, Streaming};
+
+pub(super) use packing::decode_batch;
 
 use super::Api;
 use super::moves::current_move;

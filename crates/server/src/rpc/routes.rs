@@ -35,7 +35,8 @@ macro_rules! service {
 pub fn services(api: &Arc<Api>, cluster: &Arc<ClusterApi>) -> Services {
     let services = [
         service!(api, LookupService {
-            unary: lookup, batch_lookup, lookup_route, report;
+            unary: lookup, lookup_route, report;
+            batch: batch_lookup;
             streaming: lookup_stream;
         }),
         service!(api, AccessService {
@@ -79,7 +80,8 @@ pub fn services(api: &Arc<Api>, cluster: &Arc<ClusterApi>) -> Services {
             unary: batch_remove;
         }),
         service!(api, RoutingService {
-            unary: lookup_with_routing, batch_lookup_with_routing, apply_with_routing;
+            unary: lookup_with_routing, apply_with_routing;
+            batch: batch_lookup_with_routing;
         }),
         service!(api, TopologyService {
             unary: create_stamp, get_stamp, list_stamps, update_stamp, delete_stamp, create_hub, get_hub,

@@ -1,7 +1,7 @@
 //! Reads and writes the frames of unary calls without tonic, which allocates two stream buffers per call.
 
 use berth_edge::listener::{PREFIX_BYTES, message_size};
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use futures_util::FutureExt;
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body_util::{BodyExt, Full};
@@ -21,16 +21,9 @@ pub(super) fn payload<'a>(headers: &HeaderMap, body: &'a [u8], bytes_max: usize)
     (is_plain && message_size(body) == Some(body.len()) && payload.len() <= bytes_max).then_some(payload)
 }
 
-/// Builds the response with a message of `length` bytes, which `write` appends.
-pub(super) fn respond(length: usize, write: impl FnOnce(&mut Vec<u8>)) -> Response<Body> {
-    let mut data = Vec::with_capacity(PREFIX_BYTES + length);
-    data.put_u8(0);
-    data.put_u32(length as u32);
-    write(&mut data);
-    with_trailers(data.into())
-}
-
-fn with_trailers(data: Bytes) -> Response<Body> {
+/// Builds the response with an encoded message.
+pub(super) fn respond(message: &[u8]) -> Response<Body> {
+    let data = Bytes::from([&[0][..], &(message.len() as u32).to_be_bytes(), message].concat());
     let trailers = HeaderMap::from_iter([(Status::GRPC_STATUS, HeaderValue::from_static("0"))]);
     let body = Full::new(data).with_trailers(std::future::ready(Some(Ok(trailers))));
     let mut response = Response::new(Body::new(body));

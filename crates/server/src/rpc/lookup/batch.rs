@@ -16,7 +16,7 @@ use crate::rpc::moves::BatchMoves;
 use crate::rpc::{Api, names};
 
 /// Keeps a batch within a few milliseconds and a few megabytes.
-const BATCH_IDS_MAX: usize = 10_000;
+pub(super) const BATCH_IDS_MAX: usize = 10_000;
 /// Number of IDs that a batch processes before it yields to other tasks.
 const YIELD_EVERY: usize = 1_024;
 /// Initial capacity of a batch's hub table.
