@@ -183,29 +183,13 @@ async fn method_response_follows_device_behaviour() {
 #[tokio::test]
 async fn burst_is_delayed_then_rejected() {
     let bed = TestBed::new().await;
-    let mut sent = 0;
-    let rejected = loop {
-        let get = bed.call("GET", HUB_A, "/devices/none", request());
-        let timeout = async {
-            tokio::time::sleep(std::time::Duration::from_millis(200)).await;
-        };
-        // The clock is stopped, so a delayed request never returns.
-        tokio::select! {
-            response = get => match response.status {
-                404 => sent += 1,
-                429 => break Some(response),
-                other => panic!("{other}"),
-            },
-            () = timeout => {
-                if sent == 100 {
-                    break None;
-                }
-                panic!("delayed after only {sent} requests");
-            }
-        }
-    };
-    assert!(rejected.is_none(), "the first request over the quota must be delayed, not rejected");
-    assert_eq!(sent, 100);
+    let get = |limit| tokio::time::timeout(limit, bed.call("GET", HUB_A, "/devices/none", request()));
+    for _ in 0..100 {
+        get(std::time::Duration::from_secs(60)).await.expect("delayed within the quota").expect(404);
+    }
+    // The clock is stopped, so a delayed request never returns.
+    let over = get(std::time::Duration::from_millis(200)).await;
+    assert!(over.is_err(), "the first request over the quota must be delayed, not rejected");
     bed.command(Command::Throttle { enabled: true, factor: 0.01 }).await;
     let rejected = bed.call("GET", HUB_A, "/devices/none", request()).await.expect(429);
     assert_eq!(rejected.header("iothub-errorcode"), Some("ThrottlingBacklogTimeout"));
