@@ -14,7 +14,7 @@ mod unreachable;
 use std::collections::{BTreeMap, BTreeSet};
 
 use self::estimate::{MovesByPair, Rates, UpdatesByScope};
-pub use self::messages::hub_limit_warning;
+pub use self::messages::{ACCEPT_NO_LEVER, hub_limit_warning};
 use self::pending::Pending;
 pub use self::rollback::{RollbackPlan, SURVIVING_TWINS, plan_rollback, surviving_twins};
 pub use self::sample::{DeviceGroup, EnrollmentSample, PLAN_ENROLLMENTS_MAX, SampleDevice};

@@ -122,7 +122,7 @@ pub(super) async fn describe(
 
 /// Returns true if the start needs `--accept-no-lever`.
 pub(super) fn lacks_lever(plan: &Plan) -> bool {
-    plan.warnings.iter().any(|warning| warning.ends_with("you must accept members with no lever"))
+    plan.warnings.iter().any(|warning| warning.ends_with(berth_core::plan::ACCEPT_NO_LEVER))
 }
 
 pub(super) fn print(mode: Mode, plan: &Plan, verbose: bool, screen: &mut Screen) -> Result<u8, Failure> {

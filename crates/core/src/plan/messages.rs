@@ -7,6 +7,9 @@ use crate::limits::{HUB_DEVICES_MAX, QUEUED_MESSAGES_MAX};
 use crate::migration::{Conflict, HUB_PAIRS_MAX, Mode, Population, capacity_error};
 use crate::{HubNo, ObjectKind, Rejection, Topology};
 
+/// Clients recognize a warning that blocks the start by this ending.
+pub const ACCEPT_NO_LEVER: &str = "you must accept members with no lever";
+
 /// Maximum uncordoned sources listed in a warning.
 const SOURCES_NAMED_MAX: usize = 5;
 
@@ -71,12 +74,11 @@ impl Planner {
         }
         let sent_elsewhere = no_lever - conflict_count(Conflict::NoScope);
         if self.spec.mode == Mode::Handover && no_lever > 0 {
-            warnings.push("to start this handover, you must accept members with no lever".to_owned());
+            warnings.push(format!("to start this handover, {ACCEPT_NO_LEVER}"));
         }
         if self.spec.mode == Mode::CutOver && sent_elsewhere > 0 {
             warnings.push(format!(
-                "DPS would keep assigning {} of them to another hub; to start this cut-over, you must \
-                 accept members with no lever",
+                "DPS would keep assigning {} of them to another hub; to start this cut-over, {ACCEPT_NO_LEVER}",
                 format_count(sent_elsewhere)
             ));
         }
