@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status};
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::{Health as HealthRpc, HealthServer};
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
-use tonic_reflection::server::{v1, v1alpha};
+use tonic_reflection::server::Builder;
 
 pub const READ: &str = "berth.read";
 pub const WRITE: &str = "berth.write";
@@ -203,24 +203,13 @@ fn constant_stream(status: ServingStatus) -> <HealthService as HealthRpc>::Watch
     Box::pin(stream::iter([Ok(response(status))]).chain(stream::pending()))
 }
 
-/// Builds the reflection services: v1, and v1alpha for older tools.
-pub fn reflection() -> Result<
-    (
-        v1::ServerReflectionServer<impl v1::ServerReflection>,
-        v1alpha::ServerReflectionServer<impl v1alpha::ServerReflection>,
-    ),
-    tonic_reflection::server::Error,
-> {
-    let builder = || {
-        PUBLIC_SERVICES.iter().fold(
-            tonic_reflection::server::Builder::configure()
-                .register_encoded_file_descriptor_set(berth_proto::FILE_DESCRIPTOR_SET)
-                .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET),
-            |builder, service| builder.with_service_name(*service),
-        )
-    };
-    let builder = || builder().with_service_name("grpc.health.v1.Health");
-    Ok((builder().build_v1()?, builder().build_v1alpha()?))
+/// Describes the public services for reflection.
+pub fn reflection() -> Builder<'static> {
+    let builder = Builder::configure()
+        .register_encoded_file_descriptor_set(berth_proto::FILE_DESCRIPTOR_SET)
+        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
+    let services = PUBLIC_SERVICES.iter().copied().chain(["grpc.health.v1.Health"]);
+    services.fold(builder, Builder::with_service_name)
 }
 
 #[cfg(test)]
@@ -274,7 +263,7 @@ mod tests {
 
     #[test]
     fn reflection_lists_every_public_service() {
-        assert!(reflection().is_ok());
+        assert!(reflection().build_v1().is_ok() && reflection().build_v1alpha().is_ok());
         let files = prost_types::FileDescriptorSet::decode(berth_proto::FILE_DESCRIPTOR_SET).unwrap().file;
         let public = files.iter().filter(|file| file.package() == "berth.v1");
         let mut services: Vec<String> = public

@@ -438,8 +438,8 @@ fn routes(api: &Arc<Api>, cluster: ClusterApi, health: &Health) -> listener::Ser
     // Reflection keeps megabytes of descriptors, and most nodes never need it.
     rpc::services(api, &Arc::new(cluster))
         .with(|| Some(health))
-        .with(|| Some(health::reflection().ok()?.0))
-        .with(|| Some(health::reflection().ok()?.1))
+        .with(|| health::reflection().build_v1().ok())
+        .with(|| health::reflection().build_v1alpha().ok())
 }
 
 fn local_addr(listener: &TcpListener) -> Result<SocketAddr, StartError> {
