@@ -1,6 +1,6 @@
 //! Runs the same work on Berth, on other builds of it, and on another system.
 
-use crate::Measurement::{self, Batch, Bulk, Memory, Resolver, Single, Unary, Writes};
+use crate::Measurement::{self, Batch, Resolver, Single, Unary, Writes};
 use crate::directory::Directory;
 use crate::etcd::Etcd;
 use crate::load::{self, BATCH, CpuTime, ONE_CALLER, SETTLE, Shape, Target, UNARY};
@@ -10,52 +10,34 @@ use crate::{Build, Options};
 const WITHOUT_IDS: &str = "writes without request IDs";
 
 /// Writes come last, because they change the hubs that the reads expect and slow down etcd's reads.
-const RATES: [(Measurement, &str, Shape); 7] = [
+const RATES: [(Measurement, &str, Shape); 6] = [
     (Single, "lookups, one caller", ONE_CALLER),
     (Unary, "lookups, 4 x 64 callers", UNARY),
     (Batch, "devices in batches of 128, 4 x 8 callers", BATCH),
     (Resolver, "Resolver, 256 callers", UNARY),
-    (Bulk, "", BATCH),
     (Writes, "writes, 4 x 64 callers", UNARY),
     (Writes, WITHOUT_IDS, UNARY),
 ];
 
 /// Starts only the systems that the selected measurements need.
 pub async fn run(builds: &[Build], options: &Options) {
-    if !options.includes_any(&[Memory, Single, Unary, Batch, Resolver, Bulk, Writes]) {
+    if !options.includes_any(&[Single, Unary, Batch, Resolver, Writes]) {
         return;
     }
     let &Options { devices, rounds, .. } = options;
     eprintln!("loading {devices} devices");
-    let etcd =
-        if options.includes_any(&[Single, Bulk, Writes]) { Some(Etcd::start(devices).await) } else { None };
-    let redis = if options.includes_any(&[Memory, Batch, Resolver]) {
-        Some(Redis::start(devices).await)
-    } else {
-        None
-    };
+    let etcd = if options.includes_any(&[Single, Writes]) { Some(Etcd::start(devices).await) } else { None };
+    let redis =
+        if options.includes_any(&[Batch, Resolver]) { Some(Redis::start(devices).await) } else { None };
     let mut directories = Vec::new();
-    for Build { name, binary } in builds {
+    for Build { binary, .. } in builds {
         let directory = Directory::start(binary, 3, None).await;
-        let empty = directory.memory();
         directory.import(0..devices).await;
-        if let Some(redis) = redis.as_ref().filter(|_| options.includes(Memory)) {
-            tokio::time::sleep(SETTLE).await;
-            let (own, peer) = (directory.memory(), redis.memory());
-            println!("{name}, empty: {empty}\n{name}: {own}\nRedis: {peer}");
-            println!("  {name} / Redis: {:.2}", own.resident as f64 / peer.resident as f64);
-        }
         directories.push(directory);
     }
-    if !options.includes(Memory) {
-        tokio::time::sleep(SETTLE).await;
-    }
+    tokio::time::sleep(SETTLE).await;
 
     for (measurement, title, shape) in RATES.into_iter().filter(|row| options.includes(row.0)) {
-        if measurement == Bulk {
-            crate::disruption::bulk(&directories[0], etcd.as_ref().unwrap(), options).await;
-            continue;
-        }
         let (mut targets, mut cpu_times) = (Vec::new(), Vec::<CpuTime>::new());
         for (build, directory) in builds.iter().zip(&directories) {
             let call = match measurement {
@@ -89,4 +71,23 @@ pub async fn imports(builds: &[Build], options: &Options) {
         options.devices as f64 / directory.import(0..options.devices).await.as_secs_f64()
     })
     .await;
+}
+
+/// Each round fills new servers, and lets them settle.
+pub async fn memory(builds: &[Build], &Options { devices, rounds, .. }: &Options) {
+    let names = [Build::names(builds), vec!["Redis"]].concat();
+    let results = load::run_rounds(names.len(), rounds, async |system| {
+        let Some(build) = builds.get(system) else {
+            let (empty, full) = (Redis::start(0).await, Redis::start(devices).await);
+            return [full.memory(), empty.memory()].map(|memory| memory.resident as f64 / 1e6);
+        };
+        let directory = Directory::start(&build.binary, 3, None).await;
+        let empty = directory.memory();
+        directory.import(0..devices).await;
+        tokio::time::sleep(SETTLE).await;
+        [directory.memory(), empty].map(|memory| memory.resident as f64 / 1e6)
+    })
+    .await;
+    load::report(" MB", "resident memory of the largest node", &names, &results, 0);
+    load::report(" MB", "  when empty", &names, &results, 1);
 }

@@ -21,7 +21,10 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 const PROBES_MAX: u32 = 3_000;
 
 /// Keeps each device on its hub, so that the lookups can check their results.
-pub async fn bulk(directory: &Directory, etcd: &Etcd, &Options { devices, rounds, .. }: &Options) {
+pub async fn bulk(binary: &str, &Options { devices, rounds, .. }: &Options) {
+    let (etcd, directory) = (Etcd::start(devices).await, Directory::start(binary, 3, None).await);
+    directory.import(0..devices).await;
+    tokio::time::sleep(load::SETTLE).await;
     let calls =
         [(directory.lookup().await, directory.relabel().await), (etcd.get().await, etcd.put_all().await)];
     let results = load::run_rounds(NAMES.len(), rounds, async |system| {

@@ -131,7 +131,13 @@ async fn main() {
     );
     let mut builds = vec![Build { name: "Berth", binary: binary.clone() }];
     builds.extend(options.baseline.iter().map(|path| Build::baseline(path)));
+    if options.includes(Measurement::Memory) {
+        compare::memory(&builds, &options).await;
+    }
     compare::run(&builds, &options).await;
+    if options.includes(Measurement::Bulk) {
+        disruption::bulk(&binary, &options).await;
+    }
     if builds.len() > 1 && options.includes(Measurement::Import) {
         compare::imports(&builds, &options).await;
     }
