@@ -164,9 +164,9 @@ pub(crate) struct RowBounds {
 
 impl RowBounds {
     /// The first and the last byte of a row can be in different cache lines.
-    pub(crate) fn prefetch(self, page: *const u8) {
+    pub(crate) fn prefetch(self, page: &[u8]) {
         for offset in [self.start, self.end.wrapping_sub(1)] {
-            super::slot::prefetch(page.wrapping_add(offset));
+            super::slot::prefetch(page.as_ptr().wrapping_add(offset));
         }
     }
 

@@ -100,14 +100,13 @@ impl<M> Root<M> {
                 let hash = group.get(nth)?.0;
                 let page = page(hash)?;
                 let row = RowCursor::with_fingerprint(page.bytes(), hash).next_bounds(page.bytes());
-                row.map(|row| (row, page.bytes().as_ptr()))
+                row.inspect(|row| row.prefetch(page.bytes()))
             });
-            likely_rows.iter().flatten().for_each(|(row, page)| row.prefetch(*page));
             for (&(hash, key), row) in group.iter().zip(likely_rows) {
                 let page = page(hash);
                 let bytes = page.as_ref().map_or(&[][..], PageGuard::bytes);
                 let likely =
-                    row.and_then(|(row, _)| key_value(bytes, row.read(bytes)?)).filter(|row| row.0 == key);
+                    row.and_then(|row| key_value(bytes, row.read(bytes)?)).filter(|row| row.0 == key);
                 let found = likely.or_else(|| key_value(bytes, layout::find(bytes, hash, key)?));
                 visit(found.map(|(_, value)| value));
             }
