@@ -16,6 +16,7 @@ mod layer;
 mod lookup;
 mod options;
 mod probe;
+mod reply;
 mod report;
 mod response;
 mod rules;

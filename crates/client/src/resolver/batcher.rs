@@ -15,13 +15,11 @@ use berth_proto::v1;
 use berth_proto::v1::consistency::Level;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
-use tokio::runtime::Handle;
-use tokio::sync::oneshot;
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::Instant;
 
 use super::ResolverState;
-use super::lookup::BatchResult;
-use super::response::{ResolveError, Resolved};
+use super::reply::{self, PendingReply, Reply};
 use crate::trace::{self, TraceContext};
 
 /// Call slots per batcher. With two, a node works on one call while the client reads the other. More slots
@@ -43,9 +41,14 @@ const HOLD_WAITERS_MAX: usize = BATCH_MAX / 2;
 const YIELDS_MAX: usize = 4;
 
 /// A single lookup that takes this long can be detached from its slot.
-const DETACH_AFTER: Duration = Duration::from_millis(50);
+pub(super) const DETACH_AFTER: Duration = Duration::from_millis(50);
+/// A caller learns of a delay after [`DETACH_AFTER`] in the queue, or again as long in a batch. With less time than this,
+/// it needs its timer at once.
+const DISTANT_DEADLINE: Duration = Duration::from_millis(200);
 
+/// Every lookup writes to this, so it shares no cache line with the options.
 #[derive(Debug, Default)]
+#[repr(align(128))]
 pub(super) struct Batcher {
     state: Mutex<BatcherState>,
 }
@@ -69,6 +72,8 @@ struct BatcherState {
     has_replacement: bool,
     /// The waiters' runtime. Batches are spawned on it when any caller releases a slot.
     runtime: Option<Handle>,
+    /// A single-threaded runtime has run the batcher's tasks. It pauses outside `block_on`, and then reports no delay.
+    may_pause: bool,
 }
 
 #[derive(Debug)]
@@ -77,17 +82,7 @@ pub(super) struct Waiter {
     pub(super) consistency: Option<v1::Consistency>,
     pub(super) deadline: Instant,
     pub(super) trace: Option<TraceContext>,
-    pub(super) reply: oneshot::Sender<QueuedResult>,
-}
-
-#[derive(Debug)]
-pub(super) enum QueuedResult {
-    /// The result of a single lookup, or the error of a batch.
-    Done(Box<Result<Resolved, ResolveError>>),
-    Row {
-        batch: Arc<BatchResult>,
-        index: usize,
-    },
+    pub(super) reply: Reply,
 }
 
 /// The result of submitting a lookup.
@@ -95,7 +90,7 @@ pub(super) enum Dispatch {
     /// The caller sends the lookup itself, then drops the permit.
     Immediate(CallPermit),
     /// The batcher sends the lookup.
-    Queued(oneshot::Receiver<QueuedResult>),
+    Queued(PendingReply),
     Full,
 }
 
@@ -174,10 +169,10 @@ impl Batcher {
     ) -> Dispatch {
         let class = ReadClass::for_consistency(consistency);
         // All callers share the lock, so prepare the waiter first.
-        let (reply, receiver) = oneshot::channel();
+        let ((mut reply, receiver), now) = (reply::channel(), Instant::now());
         let (device_id, trace) = (SmolStr::new(device_id), trace::current());
         let mut state = shared.batchers.get(class).state.lock();
-        let has_slot = state.has_slot(class);
+        let has_slot = state.has_slot(class, now);
         if has_slot && state.queue.is_empty() {
             let id = Some(state.begin_single());
             return Dispatch::Immediate(CallPermit {
@@ -190,8 +185,12 @@ impl Batcher {
         if state.queue.len() + state.detached >= WAITERS_MAX {
             return Dispatch::Full;
         }
-        if state.queue.is_empty() {
-            state.runtime = Some(Handle::current());
+        if state.queue.is_empty() || !state.is_watched {
+            let flavor = state.runtime.insert(Handle::current()).runtime_flavor();
+            state.may_pause |= flavor == RuntimeFlavor::CurrentThread;
+        }
+        if state.may_pause || deadline < now + DISTANT_DEADLINE {
+            reply.start_timer();
         }
         state.queue.push_back(Waiter {
             device_id,
@@ -246,10 +245,13 @@ impl Batcher {
 }
 
 impl BatcherState {
-    fn has_slot(&self, class: ReadClass) -> bool {
+    fn has_slot(&self, class: ReadClass, now: Instant) -> bool {
         self.in_flight < class.calls_max()
-            && (self.queue.len() >= HOLD_WAITERS_MAX
-                || self.held_until.is_none_or(|until| Instant::now() >= until))
+            && (self.queue.len() >= HOLD_WAITERS_MAX || self.held_until.is_none_or(|until| now >= until))
+    }
+
+    fn start_timers(&mut self) {
+        self.queue.iter_mut().for_each(|waiter| waiter.reply.start_timer());
     }
 
     fn hold(&mut self, class: ReadClass) {
@@ -296,7 +298,7 @@ impl BatcherState {
 
     /// Takes the next batch. It is empty if the queue is empty or no slot is free.
     fn next_batch(&mut self, class: ReadClass) -> Vec<Waiter> {
-        while self.has_slot(class) {
+        while self.has_slot(class, Instant::now()) {
             let Some(first) = self.queue.front() else { break };
             let consistency = first.consistency.clone();
             let compatible =
@@ -345,6 +347,7 @@ impl Watchdog {
                     (state.is_watched, self.is_finished) = (false, true);
                     return;
                 }
+                state.start_timers();
                 state.detach_slow(Instant::now())
             };
             Batcher::flush(&self.shared, self.class, has_replacement);
@@ -356,7 +359,9 @@ impl Drop for Watchdog {
     /// If the runtime shut down under the watchdog, lets the next waiter start a new one.
     fn drop(&mut self) {
         if !self.is_finished {
-            self.shared.batchers.get(self.class).state.lock().is_watched = false;
+            let mut state = self.shared.batchers.get(self.class).state.lock();
+            state.is_watched = false;
+            state.start_timers();
         }
     }
 }
@@ -366,7 +371,7 @@ mod tests {
     use super::*;
 
     fn waiter() -> Waiter {
-        let (reply, deadline) = (oneshot::channel().0, Instant::now());
+        let (reply, deadline) = (reply::channel().0, Instant::now());
         Waiter { device_id: "d-1".into(), consistency: None, deadline, trace: None, reply }
     }
 
@@ -375,13 +380,13 @@ mod tests {
         let held_until = Some(Instant::now() + Duration::from_secs(3_600));
         let mut state = BatcherState { in_flight: 1, held_until, ..BatcherState::default() };
         state.queue.extend(std::iter::repeat_with(waiter).take(HOLD_WAITERS_MAX - 1));
-        assert!(!state.has_slot(ReadClass::Quorum));
+        assert!(!state.has_slot(ReadClass::Quorum, Instant::now()));
         state.queue.push_back(waiter());
-        assert!(state.has_slot(ReadClass::Quorum));
+        assert!(state.has_slot(ReadClass::Quorum, Instant::now()));
 
         state.queue.truncate(1);
         state.held_until = Some(Instant::now());
-        assert!(state.has_slot(ReadClass::Quorum));
+        assert!(state.has_slot(ReadClass::Quorum, Instant::now()));
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Sends single and batched lookups to the cluster, and keeps reads monotonic.
 
 use std::future::Future;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -9,13 +10,14 @@ use berth_proto::error::ApiError;
 use berth_proto::method::HasHeader;
 use berth_proto::v1;
 use berth_proto::v1::consistency::Level;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Code;
 
 use super::ResolverState;
-use super::batcher::{Batcher, Dispatch, QueuedResult, WAITERS_MAX, Waiter};
+use super::batcher::{Batcher, DETACH_AFTER, Dispatch, WAITERS_MAX, Waiter};
 use super::cache::ReadContext;
 use super::fallback::may_wait_for_azure;
+use super::reply::{QueuedResult, Reply};
 use super::response::{self, NoHub, ResolveError, Resolved, Source};
 use crate::call::Client;
 use crate::error::Error;
@@ -61,7 +63,7 @@ impl ResolverState {
                 drop(permit);
                 return result;
             }
-            Dispatch::Queued(result) => timeout_at(deadline, result).await,
+            Dispatch::Queued(reply) => reply.wait(deadline).await.ok_or_else(queue_timeout)?,
             Dispatch::Full => {
                 let (what, limit) = ("queued lookups in this process".to_owned(), WAITERS_MAX as u64);
                 let reason =
@@ -70,13 +72,11 @@ impl ResolverState {
             }
         };
         let no_hub = match result {
-            Ok(Ok(QueuedResult::Row { batch, index })) => match batch.row(index, device_id)? {
+            QueuedResult::Row { batch, index } => match batch.row(index, device_id)? {
                 Err(no_hub) if no_hub.confirmed => no_hub,
                 row => return row.map_err(ResolveError::NoHub),
             },
-            Ok(Ok(QueuedResult::Done(result))) => return *result,
-            // The batch's runtime shut down, or the deadline passed.
-            Ok(Err(_)) | Err(_) => return Err(queue_timeout().into()),
+            QueuedResult::Done(result) => return *result,
         };
         // A batch does not read through to DPS, so repeat the lookup for this device alone.
         Box::pin(async {
@@ -128,22 +128,31 @@ impl ResolverState {
     pub(super) async fn lookup_waiters(&self, mut waiters: Vec<Waiter>, is_batch: bool) {
         let deadline = waiters.iter().map(|waiter| waiter.deadline).max().unwrap_or_else(Instant::now);
         let consistency = waiters.first().and_then(|waiter| waiter.consistency.clone());
-        if let Some(only) = waiters.pop_if(|_| !is_batch) {
+        if let Some(mut only) = waiters.pop_if(|_| !is_batch) {
+            only.reply.start_timer();
             // A single lookup can read through to DPS right away.
             let result = self.lookup_single(&only.device_id, consistency.as_ref(), deadline).await;
-            // The waiter may have been cancelled.
-            return drop(only.reply.send(QueuedResult::Done(Box::new(result))));
+            return only.reply.send(QueuedResult::Done(Box::new(result)));
         }
         self.counters.shared_calls.fetch_add(1, Ordering::Relaxed);
         self.counters.shared_devices.fetch_add(waiters.len() as u64, Ordering::Relaxed);
-        let ids: Vec<&str> = waiters.iter().map(|waiter| waiter.device_id.as_str()).collect();
-        let batch = self.send_batch(&self.client, &ids, consistency.as_ref(), deadline).await.map(Arc::new);
+        let (ids, mut replies): (Vec<_>, Vec<_>) =
+            waiters.into_iter().map(|waiter| (waiter.device_id, waiter.reply)).unzip();
+        let ids = Vec::from_iter(ids.iter().map(|id| id.as_str()));
+        let mut call = pin!(self.send_batch(&self.client, &ids, consistency.as_ref(), deadline));
+        let batch = match timeout(DETACH_AFTER, &mut call).await {
+            Ok(batch) => batch.map(Arc::new),
+            Err(_) => {
+                replies.iter_mut().for_each(Reply::start_timer);
+                call.await.map(Arc::new)
+            }
+        };
         if let Ok(batch) = &batch {
             self.cache.record_batch(batch.read, &ids, &batch.response);
         }
         self.batchers.hold(consistency.as_ref());
-        for (index, Waiter { reply, .. }) in waiters.into_iter().enumerate() {
-            let _ = reply.send(match &batch {
+        for (index, reply) in replies.into_iter().enumerate() {
+            reply.send(match &batch {
                 Ok(batch) => QueuedResult::Row { batch: Arc::clone(batch), index },
                 Err(error) => QueuedResult::Done(Box::new(Err(error.clone().into()))),
             });

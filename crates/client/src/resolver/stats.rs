@@ -34,7 +34,9 @@ pub struct ResolverStats {
     pub hedges: u64,
 }
 
+/// Every lookup writes to this, so it shares no cache line with the options.
 #[derive(Debug, Default)]
+#[repr(align(128))]
 pub(super) struct ResolverCounters {
     /// Indexed by `Source`.
     results: [AtomicU64; 4],

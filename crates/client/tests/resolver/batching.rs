@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use berth_client::{Error, ResolveError, ResolverOptions, Source, local};
+use futures_util::FutureExt;
 use tokio::task::JoinSet;
 
 use crate::test_bed::{TestBed, fast_options};
@@ -134,4 +135,34 @@ async fn slow_node_is_hedged_to_discovered_node() {
     assert!(started.elapsed() < Duration::from_secs(4), "{:?}", started.elapsed());
     let hedges = resolver.stats().hedges;
     assert!((1..=5).contains(&hedges), "{hedges} hedges; a consistently slow node should be avoided");
+}
+
+/// The short lookups wait in an ordinary batch, in a replacement batch and in the queue.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lookup_ends_at_its_deadline_beside_patient_callers() {
+    let bed = TestBed::start(1).await;
+    bed.directory.put("d-1", Some("hub-1"));
+    bed.nodes[0].delay_ms.store(60_000, Ordering::SeqCst);
+    let patience = Duration::from_secs(60);
+    let options = berth_client::Options { attempt_timeout: patience, ..fast_options() };
+    let client = berth_client::Client::connect(&bed.addresses(), options).unwrap();
+    let resolver =
+        berth_client::Resolver::new(client, ResolverOptions { patience, ..Default::default() }).unwrap();
+    let [patient, short] = [patience, Duration::from_millis(300)].map(|time| resolver.with_deadline(time));
+    let start = |resolver: &berth_client::Resolver| {
+        let resolver = resolver.clone();
+        let mut lookup = async move { resolver.resolve("d-1").await }.boxed();
+        assert!((&mut lookup).now_or_never().is_none());
+        lookup
+    };
+    let ends = async |lookup| assert!(matches!(tokio::time::timeout(patience / 3, lookup).await, Ok(Err(_))));
+
+    let (first, _second, _queued, batched) =
+        (start(&patient), start(&patient), start(&patient), start(&short));
+    // The free slot sends the batch before the watchdog sees the queue.
+    drop(first);
+    ends(batched).await;
+    let _replacement = start(&patient);
+    ends(start(&short)).await;
+    ends(start(&short)).await;
 }
