@@ -86,7 +86,10 @@ impl Etcd {
 
     /// Writes the devices of a call in one transaction.
     pub async fn put_all(&self) -> Call {
-        load::call_on(load::channels(self.leader().await).await, async |channel, devices| {
+        load::call_on(load::channels(self.leader().await).await, async |channel, mut devices| {
+            // etcd refuses a repeated key.
+            devices.sort_unstable();
+            devices.dedup();
             let puts = devices.into_iter().map(|device| RequestOp { put: Some(put_request(device, device)) });
             let request = TxnRequest { success: puts.collect() };
             load::unary::<()>(channel, "/etcdserverpb.KV/Txn", request.encode_to_vec()).await;
