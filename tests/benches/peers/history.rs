@@ -195,10 +195,11 @@ async fn lookup_tail(client: &Client) -> f64 {
     let writer = client.clone();
     writers.spawn(async move {
         let mut ticks = tokio::time::interval(Duration::from_millis(1));
+        let mut writes = JoinSet::new();
         for device in (0..1_000).cycle() {
             ticks.tick().await;
             let writer = writer.clone();
-            tokio::spawn(async move { assign(&writer, device).await });
+            writes.spawn(async move { assign(&writer, device).await });
         }
     });
     let (started, mut times) = (Instant::now(), Vec::new());
