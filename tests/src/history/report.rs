@@ -6,6 +6,9 @@ use std::path::PathBuf;
 
 use super::{Device, HistorySummary, Op, OpKind, OpOutcome, Violation, check};
 
+/// Shrinking a long history can take quadratic time, so it ends after checking this many operations.
+const SHRINK_OPS_MAX: usize = 3_000_000;
+
 /// Checks a history.
 ///
 /// # Panics
@@ -53,9 +56,14 @@ pub fn smallest_part(ops: &[Op], violation: &Violation) -> Vec<Op> {
         changes_seen(part).all(|(_, revision)| kept.contains(&revision) || !written.contains(&revision))
     };
     let mut size = part.len().div_ceil(2);
+    let mut checked = 0;
     while size > 0 {
         let before = part.len();
         for start in (0..before).step_by(size).rev() {
+            checked += part.len();
+            if checked > SHRINK_OPS_MAX {
+                return part;
+            }
             let shorter = [&part[..start], &part[part.len().min(start + size)..]].concat();
             if is_explained(&shorter) && still_fails(&shorter) {
                 part = shorter;
