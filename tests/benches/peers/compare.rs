@@ -79,6 +79,7 @@ pub async fn memory(builds: &[Build], &Options { devices, rounds, .. }: &Options
     let results = load::run_rounds(names.len(), rounds, async |system| {
         let Some(build) = builds.get(system) else {
             let (empty, full) = (Redis::start(0).await, Redis::start(devices).await);
+            tokio::time::sleep(SETTLE).await;
             return [full.memory(), empty.memory()].map(|memory| memory.resident as f64 / 1e6);
         };
         let directory = Directory::start(&build.binary, 3, None).await;
