@@ -50,13 +50,13 @@ impl CheckpointWriter {
     ) -> Option<oneshot::Receiver<Result<CheckpointOutcome, DiskError>>> {
         let (sender, outcome) = oneshot::channel();
         let job: Job = Box::new(move |checkpointer| {
+            // This must come first. Writing starts sled threads, which can adopt the sparse blocks and never free them.
+            root.defragment();
             let state = CapturedState::new(&root, &meta);
-            let defragment = root.defragmenter();
             drop(root);
             let result = checkpointer.write(state);
             // The checkpoint is valid even if the caller no longer waits for it.
             let _ = sender.send(result);
-            defragment();
         });
         match self.jobs.try_send(job) {
             // If the writer is dead, dropping the job closes the result channel.

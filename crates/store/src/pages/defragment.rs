@@ -14,26 +14,24 @@ const SPARSE_BYTES_MAX: usize = BLOCK_BYTES * 3 / 4;
 const MOVED_PAGES_MAX: usize = 65_536;
 
 impl<M> Root<M> {
-    /// Returns a job that copies the pages of sparse blocks, the emptiest first. It holds no root, and can run on any thread.
-    pub(crate) fn defragmenter(&self) -> impl FnOnce() + Send + use<M> {
-        let tables = self.tables.clone();
-        move || {
-            let slots = tables
-                .iter()
-                .flat_map(|table| (0..table.size.pages).filter_map(|page| table.slots.slot(page)));
-            let mut pages = Vec::from_iter(slots.filter_map(|slot| {
-                slot.newest().map(|page| (page.as_ptr().addr() / BLOCK_BYTES, page.slice.len(), slot))
-            }));
-            pages.sort_unstable_by_key(|(block, ..)| *block);
-            let blocks = pages.chunk_by(|a, b| a.0 == b.0);
-            let blocks = blocks.map(|pages| (pages.iter().map(|(_, bytes, _)| bytes).sum::<usize>(), pages));
-            let mut sparse = Vec::from_iter(blocks.filter(|(bytes, _)| *bytes <= SPARSE_BYTES_MAX));
-            sparse.sort_unstable_by_key(|(bytes, _)| *bytes);
-            let mut refilled = HashSet::new();
-            for (block, _, slot) in sparse.into_iter().flat_map(|(_, pages)| pages).take(MOVED_PAGES_MAX) {
-                if !refilled.contains(block) {
-                    refilled.extend(slot.relocate().map(|address| address / BLOCK_BYTES));
-                }
+    /// Copies the pages of sparse blocks, the emptiest first. It can run on any thread.
+    pub(crate) fn defragment(&self) {
+        let slots = self
+            .tables
+            .iter()
+            .flat_map(|table| (0..table.size.pages).filter_map(|page| table.slots.slot(page)));
+        let mut pages = Vec::from_iter(slots.filter_map(|slot| {
+            slot.newest().map(|page| (page.as_ptr().addr() / BLOCK_BYTES, page.slice.len(), slot))
+        }));
+        pages.sort_unstable_by_key(|(block, ..)| *block);
+        let blocks = pages.chunk_by(|a, b| a.0 == b.0);
+        let blocks = blocks.map(|pages| (pages.iter().map(|(_, bytes, _)| bytes).sum::<usize>(), pages));
+        let mut sparse = Vec::from_iter(blocks.filter(|(bytes, _)| *bytes <= SPARSE_BYTES_MAX));
+        sparse.sort_unstable_by_key(|(bytes, _)| *bytes);
+        let mut refilled = HashSet::new();
+        for (block, _, slot) in sparse.into_iter().flat_map(|(_, pages)| pages).take(MOVED_PAGES_MAX) {
+            if !refilled.contains(block) {
+                refilled.extend(slot.relocate().map(|address| address / BLOCK_BYTES));
             }
         }
     }

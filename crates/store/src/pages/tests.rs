@@ -390,7 +390,8 @@ fn defragmenting_beside_the_writer_changes_no_root() {
     let mut pages = Pages::new(HashKey([3; 16]), |key, _, row| page_hash(key, row), ());
     for round in 0..100_u8 {
         let old = std::sync::Arc::clone(pages.root());
-        let defragmenter = std::thread::spawn(old.defragmenter());
+        let root = std::sync::Arc::clone(&old);
+        let defragmenter = std::thread::spawn(move || root.defragment());
         let mut working = pages.working();
         for key in (0..20).map(|row| [round % 50, row]) {
             working
