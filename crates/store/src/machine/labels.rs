@@ -1,24 +1,18 @@
 //! An in-memory index of interned label sets. Each device row refers to its set by number.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use berth_core::{LabelSetNo, Labels};
+use rpds::{RedBlackTreeMapSync, RedBlackTreeSetSync};
 
 /// Label sets by number and by content. At most 65,535 besides the empty one.
-#[derive(Debug, Clone)]
+///
+/// Any device write can add or remove a set, so clones share their nodes.
+#[derive(Debug, Clone, Default)]
 pub(crate) struct LabelSets {
     empty: Labels,
-    by_no: BTreeMap<LabelSetNo, Labels>,
-    by_set: BTreeMap<Labels, LabelSetNo>,
+    by_no: RedBlackTreeMapSync<LabelSetNo, Labels>,
+    by_set: RedBlackTreeMapSync<Labels, LabelSetNo>,
     /// Free numbers below the highest one in use.
-    gaps: BTreeSet<LabelSetNo>,
-}
-
-impl Default for LabelSets {
-    fn default() -> Self {
-        let (by_no, by_set, gaps) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
-        Self { empty: Labels::default(), by_no, by_set, gaps }
-    }
+    gaps: RedBlackTreeSetSync<LabelSetNo>,
 }
 
 impl LabelSets {
@@ -44,26 +38,29 @@ impl LabelSets {
 
     pub(crate) fn put(&mut self, no: LabelSetNo, labels: Labels) {
         for gap in self.highest().saturating_add(1)..no.0 {
-            self.gaps.insert(LabelSetNo(gap));
+            self.gaps.insert_mut(LabelSetNo(gap));
         }
-        self.gaps.remove(&no);
-        if let Some(old) = self.by_no.insert(no, labels.clone()) {
-            self.by_set.remove(&old);
+        self.gaps.remove_mut(&no);
+        if let Some(old) = self.by_no.get(&no) {
+            self.by_set.remove_mut(old);
         }
-        self.by_set.insert(labels, no);
+        self.by_no.insert_mut(no, labels.clone());
+        self.by_set.insert_mut(labels, no);
     }
 
     pub(crate) fn remove(&mut self, no: LabelSetNo) {
-        if let Some(labels) = self.by_no.remove(&no) {
-            self.by_set.remove(&labels);
-            self.gaps.insert(no);
+        if let Some(labels) = self.by_no.get(&no) {
+            self.by_set.remove_mut(labels);
+            self.by_no.remove_mut(&no);
+            self.gaps.insert_mut(no);
         }
-        let highest = LabelSetNo(self.highest());
-        self.gaps.retain(|gap| *gap < highest);
+        while let Some(&gap) = self.gaps.last().filter(|gap| gap.0 >= self.highest()) {
+            self.gaps.remove_mut(&gap);
+        }
     }
 
     fn highest(&self) -> u16 {
-        self.by_no.last_key_value().map_or(0, |(no, _)| no.0)
+        self.by_no.last().map_or(0, |(no, _)| no.0)
     }
 }
 
@@ -86,6 +83,19 @@ mod tests {
         assert_eq!(sets.free_numbers(3), [LabelSetNo(2), LabelSetNo(4), LabelSetNo(5)]);
         assert_eq!(sets.number_of(&set(3)), Some(LabelSetNo(3)));
         assert_eq!(sets.number_of(&set(4)), None);
+    }
+
+    #[test]
+    fn change_copies_no_other_set_and_leaves_the_old_version() {
+        let mut old = LabelSets::default();
+        (1..=100).for_each(|no| old.put(LabelSetNo(no), set(no.into())));
+        let mut new = old.clone();
+        new.remove(LabelSetNo(7));
+        assert_eq!([&old, &new].map(|sets| sets.number_of(&set(7))), [Some(LabelSetNo(7)), None]);
+        assert_eq!(
+            new.iter().filter(|(no, labels)| std::ptr::eq(*labels, old.get(*no).unwrap())).count(),
+            99
+        );
     }
 
     #[test]
