@@ -15,7 +15,7 @@ use berth_proto::v1;
 use berth_proto::v1::consistency::Level;
 use parking_lot::Mutex;
 use smol_str::SmolStr;
-use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 use super::ResolverState;
@@ -72,8 +72,8 @@ struct BatcherState {
     has_replacement: bool,
     /// The waiters' runtime. Batches are spawned on it when any caller releases a slot.
     runtime: Option<Handle>,
-    /// A single-threaded runtime has run the batcher's tasks. It pauses outside `block_on`, and then reports no delay.
-    may_pause: bool,
+    /// Waiters came from several runtimes. The one with the batcher's tasks can be blocked, and then reports no delay.
+    spans_runtimes: bool,
 }
 
 #[derive(Debug)]
@@ -170,7 +170,7 @@ impl Batcher {
         let class = ReadClass::for_consistency(consistency);
         // All callers share the lock, so prepare the waiter first.
         let ((mut reply, receiver), now) = (reply::channel(), Instant::now());
-        let (device_id, trace) = (SmolStr::new(device_id), trace::current());
+        let (device_id, trace, runtime) = (SmolStr::new(device_id), trace::current(), Handle::current());
         let mut state = shared.batchers.get(class).state.lock();
         let has_slot = state.has_slot(class, now);
         if has_slot && state.queue.is_empty() {
@@ -185,11 +185,11 @@ impl Batcher {
         if state.queue.len() + state.detached >= WAITERS_MAX {
             return Dispatch::Full;
         }
+        state.spans_runtimes |= state.runtime.as_ref().is_some_and(|other| other.id() != runtime.id());
         if state.queue.is_empty() || !state.is_watched {
-            let flavor = state.runtime.insert(Handle::current()).runtime_flavor();
-            state.may_pause |= flavor == RuntimeFlavor::CurrentThread;
+            state.runtime = Some(runtime);
         }
-        if state.may_pause || deadline < now + DISTANT_DEADLINE {
+        if state.spans_runtimes || deadline < now + DISTANT_DEADLINE {
             reply.start_timer();
         }
         state.queue.push_back(Waiter {
