@@ -21,7 +21,7 @@ mod state;
 mod view;
 mod writer;
 
-pub use changes::{Delivery, Detail, HistoryError, Selection, Start, Watcher};
+pub use changes::{Bookmark, Delivery, Detail, HistoryError, Selection, Start, Watcher};
 pub use checkpoint::CheckpointError;
 pub use effects::Effects;
 pub use handle::{ApplyWork, MachineHandle, SnapshotDownload};

@@ -11,6 +11,7 @@ use berth_proto::method::SizeLimits;
 use berth_proto::v1::BatchLookupRequest;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, Stream};
 use prost::Message;
 use tonic::body::Body;
@@ -25,6 +26,7 @@ use super::{Api, lookup, unary};
 type Reply<'a, R> = BoxFuture<'a, Result<Response<R>, Status>>;
 /// A method of a generated service trait.
 type Handler<S, Q, R> = for<'a> fn(&'a S, Request<Q>) -> Reply<'a, R>;
+type Decode<Q> = fn(Bytes) -> Result<Q, prost::DecodeError>;
 type EncodedHandler = Arc<dyn Fn(Request<Bytes>) -> Reply<'static, Bytes> + Send + Sync>;
 
 /// Finds a method by its Rust name, such as `batch_assign` for `BatchAssign`.
@@ -54,7 +56,7 @@ pub(super) fn batch<R: Message + 'static>(
 }
 
 fn unary_with<S: Send + Sync + 'static, Q: Send + 'static, R: Message + 'static>(
-    decode: fn(Bytes) -> Result<Q, prost::DecodeError>,
+    decode: Decode<Q>,
     limits: SizeLimits,
     state: &Arc<S>,
     handler: Handler<S, Q, R>,
@@ -63,9 +65,7 @@ fn unary_with<S: Send + Sync + 'static, Q: Send + 'static, R: Message + 'static>
     let encoded: EncodedHandler = Arc::new(move |request| {
         let state = Arc::clone(&state);
         Box::pin(async move {
-            let (metadata, extensions, bytes) = request.into_parts();
-            let message = decode(bytes).map_err(decode_error)?;
-            let response = handler(&state, Request::from_parts(metadata, extensions, message)).await?;
+            let response = handler(&state, decode_request(request, decode)?).await?;
             Ok(response.map(|message| message.encode_to_vec().into()))
         })
     });
@@ -114,6 +114,23 @@ stream_route!(server_streaming: Q => O where O: Stream);
 stream_route!(client_streaming: Streaming<Q> => R);
 stream_route!(streaming: Streaming<Q> => O where O: Stream);
 
+/// Routes a server-streaming method whose handler encodes its messages.
+pub(super) fn encoded_streaming<Q: Message + Default + 'static>(
+    limits: SizeLimits,
+    api: &Arc<Api>,
+    handler: Handler<Api, Q, BoxStream<'static, Result<Bytes, Status>>>,
+) -> Route {
+    let call = bind(api, handler);
+    let service = service_fn(move |request: Request<Bytes>| {
+        let reply = decode_request(request, Q::decode).map(&call);
+        async { reply?.await }
+    });
+    Arc::new(move |request| {
+        let service = service.clone();
+        Box::pin(async move { Ok(grpc(RawCodec, limits).server_streaming(service, request).await) })
+    })
+}
+
 fn respond(reply: Result<Response<Bytes>, Status>, bytes_max: usize) -> http::Response<Body> {
     let (metadata, message, _) = match reply {
         Ok(response) => response.into_parts(),
@@ -145,7 +162,9 @@ fn grpc<C: Codec>(codec: C, limits: SizeLimits) -> Grpc<C> {
     Grpc::new(codec).max_decoding_message_size(limits.request).max_encoding_message_size(limits.response)
 }
 
-/// gRPC prescribes `INTERNAL` for a message that cannot be parsed.
-fn decode_error(error: prost::DecodeError) -> Status {
-    Status::internal(error.to_string())
+fn decode_request<Q>(request: Request<Bytes>, decode: Decode<Q>) -> Result<Request<Q>, Status> {
+    let (metadata, extensions, bytes) = request.into_parts();
+    // gRPC prescribes `INTERNAL` for a message that cannot be parsed.
+    let message = decode(bytes).map_err(|error| Status::internal(error.to_string()))?;
+    Ok(Request::from_parts(metadata, extensions, message))
 }

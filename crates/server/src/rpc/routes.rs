@@ -16,8 +16,8 @@ use berth_proto::v1::reconcile_service_server::ReconcileService;
 use berth_proto::v1::removal_service_server::RemovalService;
 use berth_proto::v1::routing_service_server::RoutingService;
 use berth_proto::v1::topology_service_server::TopologyService;
-use berth_proto::v1::watch_service_server::WatchService;
 
+use super::watch::WatchService;
 use super::{Api, ClusterApi, dispatch};
 
 /// Routes the methods of a generated service trait to its implementation in `$state`.
@@ -90,7 +90,7 @@ pub fn services(api: &Arc<Api>, cluster: &Arc<ClusterApi>) -> Services {
                 set_state, get_capacity, suggest_placement;
         }),
         service!(api, WatchService {
-            server_streaming: watch;
+            encoded_streaming: watch;
         }),
     ];
     services.into_iter().flatten().collect()

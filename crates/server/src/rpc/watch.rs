@@ -1,5 +1,6 @@
 //! `WatchService`: validates a request and finds the position at which its stream starts.
 
+mod recent;
 mod stream;
 
 use berth_consensus::directory::data_loss;
@@ -10,9 +11,9 @@ use berth_proto::ReadToken;
 use berth_proto::convert::{Consistency, filter_labels, status_from, time_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1::watch_request::Start as StartField;
-use berth_proto::v1::watch_service_server::WatchService;
 use berth_proto::v1::{self, ErrorReason};
 use berth_store::machine::{Detail, HistoryError, Selection, Snapshot, Start, Watcher};
+use futures_util::future::BoxFuture;
 use tonic::{Code, Request, Response, Status};
 
 pub(super) use stream::WatchShared;
@@ -21,12 +22,17 @@ use super::{Api, export, names};
 
 const DEVICE_IDS_MAX: usize = 10_000;
 
-#[tonic::async_trait]
-impl WatchService for Api {
-    type WatchStream = stream::Responses;
+/// Replaces the generated trait, whose streams cannot share encoded messages.
+pub(super) struct WatchService;
 
-    async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        Ok(Response::new(self.start_watch(Allowance::of(&request)?.holder, request.into_inner()).await?))
+impl WatchService {
+    pub(super) fn watch(
+        api: &Api,
+        request: Request<v1::WatchRequest>,
+    ) -> BoxFuture<'_, Result<Response<stream::Responses>, Status>> {
+        Box::pin(async {
+            Ok(Response::new(api.start_watch(Allowance::of(&request)?.holder, request.into_inner()).await?))
+        })
     }
 }
 

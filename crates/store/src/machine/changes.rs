@@ -18,4 +18,4 @@ mod watcher;
 pub(super) use record::{Record, record_command, start_if_due};
 pub(super) use rows::{cap_times, row_hash, trim};
 pub use seek::{HistoryError, Start};
-pub use watcher::{Delivery, Detail, Selection, Watcher};
+pub use watcher::{Bookmark, Delivery, Detail, Selection, Watcher};

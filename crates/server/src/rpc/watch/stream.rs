@@ -1,5 +1,6 @@
 //! Feeds one watch stream. It holds no snapshot while it sends, so a stalled consumer delays nothing.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
@@ -12,14 +13,18 @@ use berth_proto::convert::Consistency;
 use berth_proto::error::ApiError;
 use berth_proto::v1::{ResponseHeader, WatchResponse};
 use berth_store::machine::{Delivery, Snapshot, Watcher};
+use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt, StreamExt};
+use parking_lot::Mutex;
+use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
 use super::history_error;
+use super::recent::{Caches, Recent};
 use crate::rpc::Api;
 
 /// An isolated node ends its streams after this time.
@@ -29,24 +34,24 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const IDLE_TICK: Duration = Duration::from_millis(500);
 /// After a change, a stream waits about this long for each other stream. It then sends many changes at once, and leaves
 /// the CPU to lookups and to the write's response.
-const PAUSE_PER_STREAM: Duration = Duration::from_micros(1_500);
-/// Up to this many other streams, a stream neither waits nor leaves the serving threads.
-const FEW_STREAMS: u32 = 2;
+const PAUSE_PER_STREAM: Duration = Duration::from_micros(500);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
-pub type Responses = BoxStream<'static, Result<WatchResponse, Status>>;
+/// Encoded `WatchResponse` messages.
+pub type Responses = BoxStream<'static, Result<Bytes, Status>>;
 /// The messages of one step. The transport writes them together.
-type Batch = Vec<Result<WatchResponse, Status>>;
+type Batch = Vec<Result<Bytes, Status>>;
 
 /// The state that a node's streams share.
 pub(in crate::rpc) struct WatchShared {
     pub(super) history_bytes_max: u64,
     streams: AtomicU32,
+    caches: Caches,
 }
 
 impl WatchShared {
     pub(in crate::rpc) fn new(history_bytes_max: u64) -> Self {
-        Self { history_bytes_max, streams: AtomicU32::new(0) }
+        Self { history_bytes_max, streams: AtomicU32::new(0), caches: Caches::default() }
     }
 }
 
@@ -58,6 +63,7 @@ struct Feed {
     token: Option<ReadToken>,
     /// The ID and revision of the pinned snapshot that the watcher reads.
     pin: Option<(u64, Revision)>,
+    recent: Arc<Mutex<Recent>>,
 }
 
 impl Api {
@@ -72,13 +78,15 @@ impl Api {
         let snapshot = &fresh.snapshot;
         let token = self.directory.token(snapshot, snapshot.revision());
         self.watches.streams.fetch_add(1, Ordering::Relaxed);
-        let mut feed = Feed { api: self.clone(), holder, header: self.header(fresh), token, pin: None };
+        let recent = self.watches.caches.join(watcher.selection());
+        let mut feed =
+            Feed { api: self.clone(), holder, header: self.header(fresh), token, pin: None, recent };
         if watcher.fixed_snapshot().is_some() {
             feed.pin(snapshot.clone(), snapshot.revision())?;
         }
         let mut first = watcher.progress();
         first.message.history = self.history_extent(snapshot);
-        let first = feed.message(first);
+        let first = feed.message(encode(first));
         let task = async move {
             let result = feed.run(watcher, until, &sender).await;
             drop(feed);
@@ -103,21 +111,29 @@ impl Feed {
         let (mut positions, mut serving) = (directory.positions(), directory.serving().watch());
         let (mut sent_at, start) = (Instant::now(), Revision(self.header.revision));
         while let Ok(permit) = sender.reserve().await {
+            // This comes first, so that the snapshot is not older than the watcher.
+            let mut deliveries = self.recent.lock().replay(&mut watcher);
             let fresh = directory.read(Consistency::Bounded(STALENESS_MAX)).await?;
             let head = fresh.snapshot.revision();
             self.header = self.api.header(&fresh);
             let snapshot = self.snapshot_for(&watcher, fresh.snapshot)?;
-            let mut deliveries;
-            (watcher, deliveries) = self.step(watcher, snapshot, start).await?;
+            let from = watcher.bookmark();
+            let found;
+            (watcher, found) = Self::step(watcher, snapshot, start).await?;
+            if let Some(range) = from.zip(watcher.bookmark()).filter(|_| Arc::strong_count(&self.recent) > 1)
+            {
+                self.recent.lock().record(range, &found);
+            }
+            deliveries.extend(found);
             if watcher.fixed_snapshot().is_none() {
                 self.unpin();
             }
             let complete = until.is_some_and(|until| watcher.has_passed(until));
             if complete || deliveries.is_empty() && sent_at.elapsed() >= PROGRESS_INTERVAL {
-                deliveries.push(Delivery {
+                deliveries.push(encode(Delivery {
                     message: WatchResponse { complete, ..WatchResponse::default() },
                     ..watcher.progress()
-                });
+                }));
             }
             if !deliveries.is_empty() {
                 permit.send(deliveries.into_iter().map(|delivery| Ok(self.message(delivery))).collect());
@@ -140,8 +156,8 @@ impl Feed {
                 _ = serving.wait_for(|state| *state == GateState::Stopping) => {}
                 () = sleep(IDLE_TICK) => {}
             }
-            let others = self.other_streams();
-            if others > FEW_STREAMS {
+            let others = self.api.watches.streams.load(Ordering::Relaxed).saturating_sub(1);
+            if others > 2 {
                 // The jitter keeps the streams from waking together.
                 sleep((PAUSE_PER_STREAM * others).min(PAUSE_MAX).mul_f64(0.5 + rand::random::<f64>())).await;
             }
@@ -167,10 +183,6 @@ impl Feed {
         Ok(pinned.snapshot)
     }
 
-    fn other_streams(&self) -> u32 {
-        self.api.watches.streams.load(Ordering::Relaxed).saturating_sub(1)
-    }
-
     fn unpin(&mut self) {
         if let Some((pin, _)) = self.pin.take() {
             self.api.directory.pins().release(pin);
@@ -179,31 +191,39 @@ impl Feed {
 
     /// Only a short step through changes after `start`, the stream's first snapshot, stays on the serving thread.
     async fn step(
-        &self,
         mut watcher: Watcher,
         snapshot: Snapshot,
         start: Revision,
-    ) -> Result<(Watcher, Vec<Delivery>), ApiError> {
+    ) -> Result<(Watcher, Vec<Delivery<Bytes>>), ApiError> {
         let is_new = watcher.progress().revision > start || watcher.has_passed(start);
-        let is_live = is_new && self.other_streams() <= FEW_STREAMS && watcher.is_live(&snapshot);
+        let is_live = is_new && watcher.is_live(&snapshot);
         let step = move || {
             let deliveries = watcher.step(&snapshot).map_err(history_error)?;
-            Ok((watcher, deliveries))
+            Ok((watcher, deliveries.into_iter().map(encode).collect()))
         };
         if is_live { step() } else { scan_pool::run(step).await? }
     }
 
-    fn message(&self, delivery: Delivery) -> WatchResponse {
-        let Delivery { revision, is_resumable, is_initial, mut message } = delivery;
+    /// Adds the fields that differ between streams.
+    fn message(&self, delivery: Delivery<Bytes>) -> Bytes {
+        let Delivery { revision, is_resumable, is_initial, message } = delivery;
         let token = |is_set: bool| {
             let token = self.token.filter(|_| is_set);
             token.map(|token| ReadToken { revision, ..token }.encode()).unwrap_or_default()
         };
-        message.initial_token = token(is_initial);
-        message.header =
-            Some(ResponseHeader { token: token(is_resumable), revision: revision.0, ..self.header.clone() });
-        message
+        let header =
+            ResponseHeader { token: token(is_resumable), revision: revision.0, ..self.header.clone() };
+        let own = WatchResponse {
+            header: Some(header),
+            initial_token: token(is_initial),
+            ..WatchResponse::default()
+        };
+        [&own.encode_to_vec()[..], &message].concat().into()
     }
+}
+
+fn encode(Delivery { revision, is_resumable, is_initial, message }: Delivery) -> Delivery<Bytes> {
+    Delivery { revision, is_resumable, is_initial, message: message.encode_to_vec().into() }
 }
 
 impl Drop for Feed {

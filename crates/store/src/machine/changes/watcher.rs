@@ -26,7 +26,7 @@ const INITIAL_PAGES: u32 = 32;
 const LIVE_ROWS_MAX: u64 = 256;
 
 /// The events that a watcher reports.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, PartialEq, Default)]
 pub struct Selection {
     /// Its names must be as the topology stores them.
     pub filter: DeviceFilter,
@@ -49,12 +49,20 @@ pub enum Detail {
 
 /// A message without its header.
 #[derive(Debug, Clone, PartialEq, Default)]
-pub struct Delivery {
+pub struct Delivery<M = WatchResponse> {
     pub revision: Revision,
     /// Everything up to `revision` is now delivered, so the stream can resume from it.
     pub is_resumable: bool,
     pub is_initial: bool,
-    pub message: WatchResponse,
+    pub message: M,
+}
+
+/// A point in the change log between two revisions.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Bookmark {
+    /// The revision before the point.
+    pub revision: Revision,
+    next_row: u64,
 }
 
 /// A position in the change log. It holds no snapshot, and at most one chunk of a flip's devices.
@@ -109,6 +117,20 @@ impl Watcher {
     pub fn progress(&self) -> Delivery {
         let is_resumable = self.cause_row.is_none() && self.initial_page.is_none();
         Delivery { revision: self.revision, is_resumable, ..Delivery::default() }
+    }
+
+    pub fn selection(&self) -> &Selection {
+        &self.selection
+    }
+
+    /// Returns `None` within a revision, and until the initial devices are delivered.
+    pub fn bookmark(&self) -> Option<Bookmark> {
+        self.progress().is_resumable.then_some(Bookmark { revision: self.revision, next_row: self.next_row })
+    }
+
+    /// Moves from this watcher's bookmark to a later one, without reading the changes between them.
+    pub fn skip_to(&mut self, bookmark: Bookmark) {
+        (self.revision, self.next_row) = (bookmark.revision, bookmark.next_row);
     }
 
     /// While this returns a revision, all steps must read one snapshot that includes it.
