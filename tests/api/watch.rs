@@ -67,6 +67,48 @@ async fn stream_follows_a_device_out_of_its_filter_and_resumes_after_a_restart()
     test.stop().await;
 }
 
+/// The streams start at different times, and some changes exceed the cache that equal streams share.
+#[tokio::test]
+async fn each_of_many_streams_gets_exactly_its_events() {
+    let mut test = TestNode::start().await;
+    let (mut readers, mut written) = (Vec::new(), Vec::new());
+    for round in 0..120 {
+        if round % 10 == 0 {
+            let hub = ["", HUB_1][round / 10 % 2];
+            let filter = Some(v1::DeviceFilter { hub: hub.to_owned(), ..Default::default() });
+            let request = v1::WatchRequest { filter, stop_at_head: false, ..from(Start::AfterRevision(1)) };
+            // This client would not hide a gap or a repetition by reconnecting.
+            let mut stream =
+                WatchServiceClient::new(test.node.channel()).watch(request).await.unwrap().into_inner();
+            readers.push(tokio::spawn(async move {
+                let mut events = Vec::<(u64, String)>::new();
+                while events.last().is_none_or(|(_, id)| id != "last") {
+                    let message = stream.message().await.unwrap().unwrap();
+                    let revision = message.header.unwrap().revision;
+                    events.extend(message.devices.into_iter().map(|event| (revision, event.device_id)));
+                }
+                (hub, events)
+            }));
+        }
+        let (hub, count) = ([HUB_1, HUB_2][round % 2], if round % 53 == 52 { 700 } else { 1 + round % 30 });
+        let ids = Vec::from_iter((0..count).map(|no| format!("{round:03}-{no:0100}")));
+        let assignments = ids.iter().map(|id| assignment(id, hub)).collect();
+        let response =
+            test.devices.batch_assign(v1::BatchAssignRequest { assignments, ..Default::default() }).await;
+        let revision = response.unwrap().into_inner().header.unwrap().revision;
+        written.extend(ids.into_iter().map(|id| (hub, (revision, id))));
+    }
+    written.push((HUB_1, (test.assign("last", HUB_1).await.header.unwrap().revision, "last".to_owned())));
+    for reader in readers {
+        let (filter, mut events) = reader.await.unwrap();
+        assert!(events.is_sorted_by_key(|(revision, _)| *revision));
+        events.sort();
+        let expected = written.iter().filter(|(hub, _)| ["", hub].contains(&filter));
+        assert!(events.iter().eq(expected.map(|(_, event)| event)), "{} events of `{filter}`", events.len());
+    }
+    test.stop().await;
+}
+
 #[tokio::test]
 async fn invalid_position_names_the_value_and_the_valid_range() {
     let test = TestNode::start().await;

@@ -166,3 +166,23 @@ async fn lookup_ends_at_its_deadline_beside_patient_callers() {
     ends(start(&short)).await;
     ends(start(&short)).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lookup_ends_at_its_deadline_while_another_runtime_is_blocked() {
+    let bed = TestBed::start(1).await;
+    let resolver = bed.resolver(ResolverOptions::default());
+    let other = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let (release, blocked) = std::sync::mpsc::channel::<()>();
+    other.spawn(async move { blocked.recv() });
+    // Two lookups take the slots, and the third starts the queue.
+    let _stuck = [(); 3].map(|()| {
+        let (_entered, mut lookup) = (other.enter(), resolver.resolve("d-1").boxed());
+        assert!((&mut lookup).now_or_never().is_none());
+        lookup
+    });
+    let short = resolver.with_deadline(Duration::from_millis(300));
+    let result = tokio::time::timeout(Duration::from_secs(20), short.resolve("d-1")).await;
+    drop(release);
+    other.shutdown_background();
+    assert!(matches!(result, Ok(Err(_))), "{result:?}");
+}
