@@ -5,9 +5,9 @@ use super::data_dir::sync_dir;
 use super::keys::{KEY_BYTES, PartKey};
 use rustix::fs::FlockOperation;
 use std::fs::{self, File};
-use std::io::ErrorKind;
+use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -30,6 +30,7 @@ const FLUSH_MS: u64 = 200;
 /// Maximum wait for sled to unlock its file after a drop. sled defers its cleanup.
 const LOCK_WAIT: Duration = Duration::from_secs(5);
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
+const READ_AHEAD_BYTES: usize = 128 << 10;
 /// The error for a read at an invalid offset.
 const EINVAL: i32 = rustix::io::Errno::INVAL.raw_os_error();
 /// Large enough to amortize the cost of a batch. sled holds several copies of a batch, and the allocator keeps that memory.
@@ -73,8 +74,9 @@ impl PageTree {
                 .flush_every_ms(Some(FLUSH_MS))
                 .mode(sled::Mode::LowSpace)
         };
+        let path = dir.join("db");
         let db = loop {
-            match config().open() {
+            match with_read_ahead(&path, || config().open()) {
                 Ok(db) => break db,
                 Err(e) if e.to_string().contains("could not acquire lock") => {
                     if Instant::now() >= deadline {
@@ -85,7 +87,6 @@ impl PageTree {
                 Err(e) => return Err(store_error("open", dir, &e)),
             }
         };
-        let path = dir.join("db");
         let file = File::open(&path).map_err(|e| DiskError::io("open", &path, e))?;
         Ok(Self { db, dir: dir.to_path_buf(), file, unflushed: Unflushed::default() })
     }
@@ -192,6 +193,21 @@ impl PageTree {
         }
         Ok(())
     }
+}
+
+/// Reads `path` into the OS cache while `work` runs. sled recovers on one thread, which would wait for each of its reads.
+fn with_read_ahead<T>(path: &Path, work: impl FnOnce() -> T) -> T {
+    let Ok(mut file) = File::open(path) else { return work() };
+    let is_done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        let _ = std::thread::Builder::new().spawn_scoped(scope, || {
+            let mut buffer = vec![0; READ_AHEAD_BYTES];
+            while !is_done.load(Ordering::Relaxed) && file.read_exact(&mut buffer).is_ok() {}
+        });
+        let result = work();
+        is_done.store(true, Ordering::Relaxed);
+        result
+    })
 }
 
 /// Runs `work` on a new thread and abandons it after `timeout`. sled can panic or hang on damaged files. A
