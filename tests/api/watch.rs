@@ -92,9 +92,9 @@ async fn each_of_many_streams_gets_exactly_its_events() {
         }
         let (hub, count) = ([HUB_1, HUB_2][round % 2], if round % 53 == 52 { 700 } else { 1 + round % 30 });
         let ids = Vec::from_iter((0..count).map(|no| format!("{round:03}-{no:0100}")));
-        let assignments = ids.iter().map(|id| assignment(id, hub)).collect();
+        let items = ids.iter().map(|id| assignment(id, hub)).collect();
         let response =
-            test.devices.batch_assign(v1::BatchAssignRequest { assignments, ..Default::default() }).await;
+            test.devices.batch_assign(v1::BatchAssignRequest { items, ..Default::default() }).await;
         let revision = response.unwrap().into_inner().header.unwrap().revision;
         written.extend(ids.into_iter().map(|id| (hub, (revision, id))));
     }
