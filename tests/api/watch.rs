@@ -73,7 +73,7 @@ async fn each_of_many_streams_gets_exactly_its_events() {
     let mut test = TestNode::start().await;
     let (mut readers, mut written) = (Vec::new(), Vec::new());
     for round in 0..120 {
-        if round % 10 == 0 {
+        if round % 10 == 1 {
             let hub = ["", HUB_1][round / 10 % 2];
             let filter = Some(v1::DeviceFilter { hub: hub.to_owned(), ..Default::default() });
             let request = v1::WatchRequest { filter, stop_at_head: false, ..from(Start::AfterRevision(1)) };
