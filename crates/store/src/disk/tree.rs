@@ -7,7 +7,7 @@ use rustix::fs::FlockOperation;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -198,15 +198,14 @@ impl PageTree {
 /// Reads `path` into the OS cache while `work` runs. sled recovers on one thread, which would wait for each of its reads.
 fn with_read_ahead<T>(path: &Path, work: impl FnOnce() -> T) -> T {
     let Ok(mut file) = File::open(path) else { return work() };
-    let is_done = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let _ = std::thread::Builder::new().spawn_scoped(scope, || {
+        // The sender is dropped when `work` returns or panics.
+        let (_working, done) = mpsc::sync_channel::<()>(0);
+        let _ = std::thread::Builder::new().spawn_scoped(scope, move || {
             let mut buffer = vec![0; READ_AHEAD_BYTES];
-            while !is_done.load(Ordering::Relaxed) && file.read_exact(&mut buffer).is_ok() {}
+            while done.try_recv() == Err(mpsc::TryRecvError::Empty) && file.read_exact(&mut buffer).is_ok() {}
         });
-        let result = work();
-        is_done.store(true, Ordering::Relaxed);
-        result
+        work()
     })
 }
 
