@@ -40,9 +40,9 @@ fn start(shared: &Arc<ResolverState>, consistency: Option<&v1::Consistency>) {
     runtime.spawn(async move {
         let (_running, consistency) = (running, consistency.as_ref());
         let Some(breaker) = shared.breakers.for_consistency(consistency) else { return };
-        // A probe must not spend the callers' retries.
+        // A probe must not spend the callers' retries, or count as one.
         let mut client = shared.client.clone();
-        client.budget = Arc::default();
+        (client.budget, client.counters) = Default::default();
         let mut has_warned = false;
         while shared.handles.strong_count() > 0 {
             if let Some(weaker) = shared.weaker_consistency(consistency) {

@@ -28,7 +28,7 @@ pub struct ResolverStats {
     pub shared_devices: u64,
     /// Granted DPS operations that are still available.
     pub dps_operations_left: u64,
-    /// Retries by the underlying client.
+    /// Retries by the underlying client, except those of background probes.
     pub repeats: u64,
     /// Lookups that were also sent to a second node because the first was slow.
     pub hedges: u64,
