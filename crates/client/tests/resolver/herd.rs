@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use berth_client::{Client, Options, Resolver, ResolverOptions, Source};
+use futures_util::FutureExt;
 use tokio::task::JoinSet;
 
 use crate::test_bed::{TestBed, fast_fallback, fast_options};
@@ -35,6 +36,22 @@ async fn callers_share_one_probe_during_outage() {
     // Expect a few initial calls, a replacement batch if they are slow, and then only probes.
     let (calls, seconds) = (bed.calls(), started.elapsed().as_secs_f64());
     assert!((calls as f64) < 8.0 + 4.0 * seconds, "{calls} calls in {seconds} s");
+}
+
+#[tokio::test]
+async fn probes_do_not_count_as_retries() {
+    let bed = TestBed::start(1).await;
+    bed.directory.set_quorum(false);
+    let resolver = bed.resolver(fast_fallback());
+    // A cancelled lookup starts a probe.
+    assert!(resolver.resolve("d-1").now_or_never().is_none());
+    let probed = async {
+        while bed.calls() < 5 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), probed).await.unwrap();
+    assert_eq!(resolver.stats().repeats, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
