@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_consensus::directory::Directory;
+use berth_consensus::raft::Clock;
 use berth_core::{MigrationNo, ScopeNo};
 use berth_store::machine::Snapshot;
 use parking_lot::Mutex;
@@ -66,7 +67,11 @@ impl ChunkIndex {
 }
 
 /// Keeps the index current. Runs until it is dropped.
-pub(super) async fn maintain_index(directory: Directory, index: Arc<Mutex<ChunkIndex>>) {
+pub(super) async fn maintain_index(
+    directory: Directory,
+    clock: Arc<dyn Clock>,
+    index: Arc<Mutex<ChunkIndex>>,
+) {
     loop {
         let snapshot = directory.newest();
         let active: BTreeSet<MigrationNo> =
@@ -79,7 +84,7 @@ pub(super) async fn maintain_index(directory: Directory, index: Arc<Mutex<ChunkI
         }
         drop(snapshot);
         if !has_progress {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            clock.idle(POLL_INTERVAL).await;
         }
     }
 }

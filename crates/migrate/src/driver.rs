@@ -93,9 +93,12 @@ impl Driver {
                 StepOutcome::Idle => {
                     tokio::time::sleep(ROUND_SPACING).await;
                     positions.borrow_and_update();
-                    let _ = tokio::time::timeout(POLL_INTERVAL, positions.changed()).await;
+                    tokio::select! {
+                        _ = positions.changed() => {}
+                        () = self.clock.idle(POLL_INTERVAL) => {}
+                    }
                 }
-                StepOutcome::Failed => tokio::time::sleep(RETRY_DELAY).await,
+                StepOutcome::Failed => self.clock.idle(RETRY_DELAY).await,
             }
         }
     }

@@ -74,7 +74,9 @@ impl MemberMover {
     async fn run_term(&self, term: u64) {
         let (mut tasks, mut served) = (JoinSet::new(), BTreeSet::new());
         let (limiter, index) = (Arc::default(), Arc::default());
-        tasks.spawn(maintain_index(self.directory.clone(), Arc::clone(&index)).boxed());
+        tasks.spawn(
+            maintain_index(self.directory.clone(), Arc::clone(&self.clock), Arc::clone(&index)).boxed(),
+        );
         loop {
             // The worker for `None` only reports that members without a scope are blocked.
             for scope in self.directory.newest().topology().scopes().map(|scope| Some(scope.no)).chain([None])
@@ -94,7 +96,7 @@ impl MemberMover {
                     tasks.spawn(worker.run().boxed());
                 }
             }
-            tokio::time::sleep(SCOPE_CHECK_INTERVAL).await;
+            self.clock.idle(SCOPE_CHECK_INTERVAL).await;
         }
     }
 }
@@ -124,7 +126,7 @@ impl ScopeWorker {
             }
             let has_members = self.passes.keys().any(|migration| self.chunk_count(migration.no) != Some(0));
             match self.passes.values().map(MigrationPasses::not_before_ms).min().filter(|_| has_members) {
-                None => tokio::time::sleep(IDLE_INTERVAL).await,
+                None => self.clock.idle(IDLE_INTERVAL).await,
                 Some(due_ms) => {
                     let wait = Duration::from_millis(due_ms.saturating_sub(self.now_ms()));
                     self.clock.sleep(wait.clamp(Duration::from_millis(1), SLEEP_MAX)).await;

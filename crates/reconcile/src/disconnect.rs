@@ -11,7 +11,6 @@ use std::time::Duration;
 
 use berth_core::disconnect::{CALLS_PER_DISCONNECT, Disconnect, DisconnectStep, Side, StepResult, Trial};
 use berth_core::{DeviceId, Hub, HubNo, Mapping};
-use tokio::time::{Instant, sleep};
 
 use self::registry::Identities;
 use crate::outcome::{FailureCause, QueryError, QueryResult};
@@ -80,9 +79,9 @@ impl Reconciler {
                     self.set_stage(term, device, Stage::Disabled);
                 }
                 DisconnectStep::Wait => {
-                    let end = Instant::now() + Duration::from_secs(seconds.into());
-                    while Instant::now() < end && self.wanted_at(term, request).is_ok() {
-                        sleep(CHECK_INTERVAL).await;
+                    let end = self.clock.monotonic() + Duration::from_secs(seconds.into());
+                    while self.clock.monotonic() < end && self.wanted_at(term, request).is_ok() {
+                        self.clock.idle(CHECK_INTERVAL).await;
                     }
                 }
                 DisconnectStep::Read(_) | DisconnectStep::Enable(_) => {}
@@ -128,7 +127,7 @@ impl Reconciler {
                 hub.failure.clone().map_or(Ok(hub.marked.is_empty()), Err)
             });
             if is_clear.transpose()? != Some(true) || matches!(trial, Some(Trial::Running { .. })) {
-                sleep(CHECK_INTERVAL).await;
+                self.clock.idle(CHECK_INTERVAL).await;
                 continue;
             }
             let (old, new) =

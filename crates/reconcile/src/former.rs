@@ -48,7 +48,7 @@ impl Reconciler {
             self.update_former_members(&mut former).await;
             let due = self.due_checks(&former, &mut checked);
             // An enrollment write that began before the device left has ended by then.
-            tokio::time::sleep(WRITE_TIMEOUT).await;
+            self.clock.idle(WRITE_TIMEOUT).await;
             let mut failures = HashMap::<Option<ScopeNo>, usize>::new();
             let mut checks = 0;
             for (device, target, state) in due {
@@ -70,7 +70,7 @@ impl Reconciler {
                 }
             }
             if failures.values().sum::<usize>() == checks && checks > 0 {
-                tokio::time::sleep(delays.next_delay()).await;
+                self.clock.idle(delays.next_delay()).await;
             } else {
                 delays = RETRY_DELAYS;
             }

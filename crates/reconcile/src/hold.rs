@@ -41,7 +41,7 @@ impl Reconciler {
             {
                 sweep_at = now + RETRY_DELAY;
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            self.clock.idle(POLL_INTERVAL).await;
         }
     }
 

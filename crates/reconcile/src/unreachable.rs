@@ -11,7 +11,6 @@ use berth_core::reconcile::{NoHubReason, VerifyTrigger};
 use berth_core::{Backoff, DeviceId, Epoch, Mapping, MemberEvent, MigrationNo};
 use berth_store::machine::Snapshot;
 use futures_util::future::BoxFuture;
-use tokio::time::Instant;
 
 use crate::gate::DPS_OPERATIONS;
 use crate::leader::while_leading;
@@ -26,7 +25,8 @@ const CHECK_DELAYS: Backoff = Backoff::new(Duration::from_secs(30), Duration::fr
 /// The schedule of one device's checks.
 #[derive(Clone, Copy)]
 struct Schedule {
-    due: Instant,
+    /// The monotonic time of the next check.
+    due: Duration,
     delays: Backoff,
     /// The epoch after the last check, and whether drift was listed. A change of either makes a straggler due.
     seen: Option<(Option<Epoch>, bool)>,
@@ -67,7 +67,7 @@ impl Reconciler {
     async fn check_unreachable(&self, term: u64) {
         let (mut stragglers, mut schedules) = (BTreeMap::new(), HashMap::<_, Schedule>::new());
         loop {
-            tokio::time::sleep(ROUND_INTERVAL).await;
+            self.clock.idle(ROUND_INTERVAL).await;
             self.update_stragglers(&mut stragglers).await;
             let of_migrations = stragglers
                 .iter()
@@ -78,14 +78,11 @@ impl Reconciler {
             let mut previous = std::mem::take(&mut schedules);
             for key in all {
                 let (migration, device) = &key;
-                let first = Schedule {
-                    due: Instant::now() + CHECK_DELAYS.delay(0),
-                    delays: CHECK_DELAYS,
-                    seen: None,
-                };
+                let now = self.clock.monotonic();
+                let first = Schedule { due: now + CHECK_DELAYS.delay(0), delays: CHECK_DELAYS, seen: None };
                 let mut schedule = previous.remove(&key).unwrap_or(first);
                 let before = self.listed_state(device);
-                if schedule.due <= Instant::now() || migration.is_some() && schedule.seen != before {
+                if schedule.due <= now || migration.is_some() && schedule.seen != before {
                     if self.is_found(term, device).await == Ok(true)
                         && let Some(no) = *migration
                         && self
@@ -95,7 +92,7 @@ impl Reconciler {
                     {
                         stragglers.entry(no).or_default().retain(|other| other != device);
                     }
-                    schedule.due = Instant::now() + schedule.delays.next_delay();
+                    schedule.due = self.clock.monotonic() + schedule.delays.next_delay();
                     // If the check has repaired the mapping, the next round must confirm it.
                     schedule.seen = before
                         .zip(self.listed_state(device))

@@ -173,7 +173,7 @@ impl Monitor {
         );
         found.extend(conditions::full_places(&places));
         found.extend(snapshot.migrations().open().filter_map(conditions::paused));
-        found.extend(devices::migration_conditions(&snapshot));
+        found.extend(devices::migration_conditions(&snapshot, self.directory.now()));
         found.extend(self.raft.links().conditions.lock().clone());
         found.extend(self.peers.conditions(status.leader));
         found.extend(snapshot.meta().azure_hold.map(conditions::azure_hold));

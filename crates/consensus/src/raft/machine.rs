@@ -99,6 +99,12 @@ pub trait Clock: Send + Sync + 'static {
     fn sleep(&self, duration: Duration) -> BoxFuture<'_, ()> {
         Box::pin(tokio::time::sleep(duration))
     }
+
+    /// Waits between the rounds of a background task. A clock that skips sleeps must not skip this wait, because
+    /// the task would then spin.
+    fn idle(&self, duration: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(tokio::time::sleep(duration))
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default)]

@@ -1,6 +1,6 @@
 //! Settles members that are at their target and have no DPS to confirm it.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_core::{
     Backoff, DeviceId, Epoch, EvidenceSource, MemberEvent, MemberUpdate, MigrationAction, MigrationNo,
@@ -20,7 +20,8 @@ const STEP_CHUNKS: u32 = 4;
 
 /// Delays the next scan of a migration.
 pub(super) struct SettleBackoff {
-    until: Instant,
+    /// The monotonic time of the next scan.
+    until: Duration,
     delays: Backoff,
     /// The number of released waves. A new wave ends the back-off.
     released: u16,
@@ -36,7 +37,7 @@ impl Driver {
             return StepOutcome::Idle;
         };
         let backoff = self.backoffs.get(&no).filter(|backoff| backoff.released == released);
-        if backoff.is_some_and(|backoff| Instant::now() < backoff.until) {
+        if backoff.is_some_and(|backoff| self.clock.monotonic() < backoff.until) {
             return StepOutcome::Idle;
         }
         let mut delays = backoff.map_or(RESCAN_DELAYS, |backoff| backoff.delays);
@@ -75,7 +76,7 @@ impl Driver {
             // Continue with the remaining chunks at once.
             StepOutcome::Idle if last < chunks => StepOutcome::Progress,
             StepOutcome::Idle => {
-                let until = Instant::now() + delays.next_delay();
+                let until = self.clock.monotonic() + delays.next_delay();
                 self.backoffs.insert(no, SettleBackoff { until, delays, released });
                 StepOutcome::Idle
             }

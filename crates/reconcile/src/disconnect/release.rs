@@ -77,7 +77,7 @@ impl Reconciler {
             for hub in hubs.into_iter().filter(|hub| served.insert(*hub)) {
                 tasks.spawn(self.clone().tend_hub(term, hub));
             }
-            sleep(CHECK_INTERVAL).await;
+            self.clock.idle(CHECK_INTERVAL).await;
         }
     }
 
@@ -93,9 +93,9 @@ impl Reconciler {
 
     /// Every term searches the hub once, even long after its migrations have ended: the cluster may have been down since.
     async fn tend_hub(self, term: u64, no: HubNo) {
-        let mut searched: Option<Instant> = None;
+        let mut searched: Option<Duration> = None;
         loop {
-            sleep(self.fence.remaining_delay(term).unwrap_or_default().max(CHECK_INTERVAL)).await;
+            self.clock.idle(self.fence.remaining_delay(term).unwrap_or_default().max(CHECK_INTERVAL)).await;
             let hub = self.directory.newest().topology().hub(no).cloned();
             let Some(hub) = hub else {
                 self.with_term(term, |state| state.disconnects.hubs.remove(&no));
@@ -108,17 +108,17 @@ impl Reconciler {
                     || self.hubs_of(|migration| migration.may_have_disabled(now)).contains(&no)
             };
             let is_due = hub.state != PlaceState::Offline
-                && searched.is_none_or(|at| at.elapsed() >= SEARCH_INTERVAL && is_watched());
+                && searched.is_none_or(|at| self.clock.monotonic() >= at + SEARCH_INTERVAL && is_watched());
             let search = if is_due { self.search_markers(term, &hub).await } else { Ok(()) };
             if is_due {
-                searched = search.is_ok().then(Instant::now);
+                searched = search.is_ok().then(|| self.clock.monotonic());
             }
             let result =
                 self.release_marked(term, &hub).await.and(self.finish_trials(term, &hub).await).and(search);
             let failure = result.err();
             let delay = if failure.is_some() { RETRY_DELAY } else { Duration::ZERO };
             self.with_term(term, |state| state.disconnects.hub(no).failure = failure);
-            sleep(delay).await;
+            self.clock.idle(delay).await;
         }
     }
 

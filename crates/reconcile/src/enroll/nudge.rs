@@ -65,7 +65,7 @@ impl Reconciler {
         }
 
         for delay in ATTEMPT_DELAYS {
-            tokio::time::sleep(Duration::from_secs(delay)).await;
+            self.clock.idle(Duration::from_secs(delay)).await;
             let Ok(_permit) = calls.acquire().await else { return };
             match self.deliver(term, &mut request, current.count).await {
                 // The migration may be paused. It must be able to nudge at once when it resumes.

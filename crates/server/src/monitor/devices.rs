@@ -1,7 +1,8 @@
 //! Reports devices that calls cannot reach: those that Azure has not seen at their mapped hub, and disabled ones.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
+use berth_core::Timestamp;
 use berth_core::migration::{Migration, Phase};
 use berth_proto::v1::Condition;
 use berth_reconcile::Reconciler;
@@ -16,8 +17,7 @@ const GRACE: Duration = Duration::from_secs(30);
 /// Maximum number of `DEVICES_DISABLED` conditions.
 const HUBS_MAX: usize = 20;
 
-pub(super) fn migration_conditions(snapshot: &Snapshot) -> impl Iterator<Item = Condition> {
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+pub(super) fn migration_conditions(snapshot: &Snapshot, now: Timestamp) -> impl Iterator<Item = Condition> {
     snapshot.migrations().iter().filter_map(move |migration| {
         let (no, devices) = (migration.head.no.0, migration.unreachable(snapshot.topology()));
         (devices > 0).then(|| {
@@ -52,11 +52,11 @@ pub(super) fn leader_conditions(reconciler: &Reconciler) -> Vec<Condition> {
     unreachable.into_iter().chain(disabled).collect()
 }
 
-/// `now` is the time since the Unix epoch. Only a cut-over flips waves.
-fn overdue_cut_over(migration: &Migration, now: Duration) -> Option<Condition> {
+/// Only a cut-over flips waves.
+fn overdue_cut_over(migration: &Migration, now: Timestamp) -> Option<Condition> {
     let overdue = migration.waves.iter().filter(|wave| {
         wave.state.flips % 2 == 1
-            && now.saturating_sub(Duration::from_millis(wave.state.flipped_at.0)) >= GRACE
+            && Duration::from_millis(now.0.saturating_sub(wave.state.flipped_at.0)) >= GRACE
     });
     let members: u64 =
         overdue.map(|wave| wave.tally()).map(|tally| tally.at_target() - tally.settled()).sum();
@@ -112,10 +112,11 @@ mod tests {
 
     #[test]
     fn unsettled_members_are_reported_after_the_grace_period() {
-        assert_eq!(overdue_cut_over(&evacuation(3, 5), GRACE / 2), None);
+        let end = Timestamp(GRACE.as_millis() as u64);
+        assert_eq!(overdue_cut_over(&evacuation(3, 5), Timestamp(end.0 / 2)), None);
         assert!(
-            overdue_cut_over(&evacuation(3, 5), GRACE).unwrap().problem.contains("not seen 3 of its members")
+            overdue_cut_over(&evacuation(3, 5), end).unwrap().problem.contains("not seen 3 of its members")
         );
-        assert_eq!(overdue_cut_over(&evacuation(0, 8), GRACE), None);
+        assert_eq!(overdue_cut_over(&evacuation(0, 8), end), None);
     }
 }
