@@ -46,6 +46,8 @@ pub struct MemberCheck {
     enrollment: Option<CachedEnrollment>,
     /// True if this check has read a disabled enrollment. That is never cached, because an operator may enable it.
     is_disabled: bool,
+    /// True if this check has read the keys for a write. DPS may replace the keys if a write omits them.
+    is_prepared: bool,
     request: Option<CheckRequest>,
     actions: Vec<CheckAction>,
 }
@@ -58,8 +60,15 @@ impl MemberCheck {
                 || *age < REREAD_INTERVAL
         });
         let enrollment = cached.map(|(enrollment, _)| enrollment);
-        let mut check =
-            Self { member, has_hook, enrollment, is_disabled: false, request: None, actions: Vec::new() };
+        let mut check = Self {
+            member,
+            has_hook,
+            enrollment,
+            is_disabled: false,
+            is_prepared: false,
+            request: None,
+            actions: Vec::new(),
+        };
         match cached {
             None if member.direction == MoveDirection::Paused => check.send(CheckRequest::Poll),
             None => check.send(CheckRequest::ReadEnrollment),
@@ -104,7 +113,7 @@ impl MemberCheck {
                 self.block(NOT_LINKED);
             }
             (PrepareWrite { .. }, Done) => self.on_prepared(),
-            (Record(MemberEvent::Instructed), Done) => self.send(WriteEnrollment),
+            (Record(MemberEvent::Instructed), Done) if self.is_prepared => self.send(WriteEnrollment),
             (WriteEnrollment, Done) => self.on_written(),
             (Poll, Polled { result, may_be_stale }) if self.confirms_return() => {
                 self.on_return_poll(&result, may_be_stale)
@@ -212,6 +221,7 @@ impl MemberCheck {
     }
 
     fn on_prepared(&mut self) {
+        self.is_prepared = true;
         self.show(None);
         if self.member.needs_instruction() {
             // The record precedes the write, because a rollback restores only the enrollments of instructed members.
