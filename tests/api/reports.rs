@@ -222,25 +222,54 @@ async fn other_registration_states_yield_expected_findings() {
         );
         assert_eq!(mapping.epoch, epoch, "an operator's mapping must not change: {state:?}");
     }
-    // The directory cannot adopt a move to a cordoned hub, so it records drift.
-    let epoch = bed.enroll("d-9", HUB_1).await;
-    let cordoned = v1::DesiredHub {
-        name: HUB_2.to_owned(),
-        state: Some(v1::AcceptState::Cordoned as i32),
-        ..v1::DesiredHub::default()
-    };
-    let desired = v1::DesiredTopology { hubs: vec![cordoned], ..v1::DesiredTopology::default() };
+    bed.stop().await;
+}
+
+/// DPS keeps naming a lost hub, so an offline hub must show the identity itself.
+#[tokio::test(flavor = "multi_thread")]
+async fn move_to_offline_hub_is_adopted_only_if_the_hub_has_the_identity() {
+    let mut bed = TestBed::start().await;
+    let state = Some(v1::AcceptState::Offline as i32);
+    let offline = v1::DesiredHub { name: HUB_2.to_owned(), state, ..v1::DesiredHub::default() };
+    let desired = v1::DesiredTopology { hubs: vec![offline], ..v1::DesiredTopology::default() };
     bed.server.topology.apply(apply(desired)).await.unwrap();
-    bed.clock.advance(Duration::from_secs(120));
-    let updated = bed.clock.now() - 1_000;
-    bed.authority.set_registration("d-9", Ok(Some(assigned("d-9", HUB_2, Some(updated)))));
-    let response = bed.report("d-9", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
-    assert_eq!(
-        (response.finding(), response.drift()),
-        (ReportFinding::Drift, DriftClass::WrongHub),
-        "{response:?}"
-    );
-    assert_eq!((hub_of(&response), response.other_hub.as_str()), (HUB_1, HUB_2));
+    let outage = Err(AuthorityError::Unavailable("no route".to_owned()));
+    for (device, identity, expected) in [
+        ("lost", outage, (ReportFinding::Drift, DriftClass::WrongHub, HUB_1)),
+        ("present", Ok(ObservedIdentity::Enabled), (ReportFinding::Changed, DriftClass::Unspecified, HUB_2)),
+    ] {
+        let epoch = bed.enroll(device, HUB_1).await;
+        bed.clock.advance(Duration::from_secs(120));
+        bed.authority.set_registration(device, Ok(Some(assigned(device, HUB_2, Some(bed.clock.now())))));
+        bed.authority.set_identity(device, identity);
+        let response = bed.report(device, HUB_1, epoch, HubObservation::NotFound).await.unwrap();
+        assert_eq!((response.finding(), response.drift(), hub_of(&response)), expected, "{response:?}");
+    }
+    bed.stop().await;
+}
+
+/// Hub credentials are optional, and a failing webhook keeps a registration in progress for minutes.
+#[tokio::test(flavor = "multi_thread")]
+async fn device_keeps_its_hub_unless_the_registry_lacks_it() {
+    let mut bed = TestBed::start().await;
+    let no_access = Err(AuthorityError::NoAccess("no credential".to_owned()));
+    for (device, is_assigning, identity) in
+        [("d-1", false, no_access), ("d-2", true, Ok(ObservedIdentity::Enabled))]
+    {
+        bed.authority.set_registration(device, Ok(Some(assigned(device, HUB_1, None))));
+        read_through::look_up(&mut bed, device).await.unwrap();
+        let before = bed.server.get(device).await.unwrap();
+        bed.clock.advance(Duration::from_secs(120));
+        let failed = ObservedRegistration::Failed { updated: Some(berth_core::Timestamp(bed.clock.now())) };
+        bed.authority.set_registration(
+            device,
+            Ok(Some(if is_assigning { ObservedRegistration::Assigning } else { failed })),
+        );
+        bed.authority.set_identity(device, identity);
+        let response = bed.report(device, HUB_1, before.epoch, HubObservation::NotFound).await.unwrap();
+        assert_eq!(response.finding(), ReportFinding::Negative, "{response:?}");
+        assert_eq!(bed.server.get(device).await.unwrap(), before);
+    }
     bed.stop().await;
 }
 

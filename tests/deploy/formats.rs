@@ -79,6 +79,11 @@ async fn compare_with_history(format: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn format_7_opens_with_all_its_data() {
+    compare_with_history("7").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn format_6_opens_with_all_its_data() {
     compare_with_history("6").await;
     compare_with_history("6-lineage").await;

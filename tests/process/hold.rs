@@ -3,6 +3,9 @@
 use std::path::Path;
 use std::time::Duration;
 
+use berth_azure::IfMatch;
+use berth_azure::hub::{DeviceStatus, MOVE_MARKER};
+use berth_azure::id::DeviceId;
 use berth_client::{
     ApiError, Client, Options, Resolver, ResolverOptions, at_least, bounded, linearizable, local,
 };
@@ -120,6 +123,31 @@ async fn resume_ends_hold_except_in_a_copy() {
     let (code, output) = try_run(&cluster, "reconcile resume");
     assert!(code != 0 && output.contains("--as-new-cluster"), "{output}");
     assert_on_hold(&cluster, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn markers_from_after_the_backup_are_released_without_a_sweep() {
+    let (azure, mut cluster, dir) = start_with_azure(binary(), 1).await;
+    restore(&mut cluster, dir.path(), "");
+    // The lost cluster was disconnecting one device at its source, and another had moved with its marker.
+    azure.place_devices(vec![(device(1), HUBS[1].to_owned())]).await;
+    let dps = azure.scope().service_host.unwrap();
+    set_outage(&azure, &dps, true).await;
+    let marked = [0, 1].map(|no| (azure.hub(HUBS[no]), DeviceId::new(&device(no as u64)).unwrap()));
+    for (hub, id) in &marked {
+        let mut identity = hub.identity(id).await.unwrap();
+        identity.status = Some(DeviceStatus::Disabled);
+        identity.status_reason = Some(MOVE_MARKER.to_owned());
+        hub.put_identity(&identity, &IfMatch::Any).await.unwrap();
+    }
+
+    cluster.spawn(0);
+    cluster.wait_all_ready().await;
+    assert_eq!(run(&cluster, "reconcile resume")["was_on_hold"], true);
+    for (hub, id) in &marked {
+        let released = eventually(|| async { hub.identity(id).await.unwrap().is_enabled().then_some(()) });
+        assert!(released.await.is_some(), "{id} stays disabled\n{}", cluster.logs());
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -43,8 +43,9 @@ async fn rolling_upgrade_under_load_loses_nothing() {
                 assert_lost_source_is_refused(&cluster);
             }
             // Through a new node, an old leader refuses the unknown call.
-            for command in ["migrate nudge 1 --disconnect 60s", "migrate rollback 1 --follow"] {
-                cluster.cli(0).fail(command);
+            if old_level < 6 {
+                cluster.cli(0).fail("migrate nudge 1 --disconnect 60s");
+                cluster.cli(0).fail("migrate rollback 1 --follow");
             }
             assert_eq!(member_hubs(&old_cli), ["a.example", "b.example"]);
         }
@@ -56,7 +57,7 @@ async fn rolling_upgrade_under_load_loses_nothing() {
     finish_and_verify(&cluster, load, "rolling upgrade", seed).await;
 
     assert!(old_level >= 5 || cluster.cli(0).fail("history m1").contains("feature level 5"));
-    assert!(cluster.cli(0).fail("migrate nudge 1 --off").contains("feature level 6"));
+    assert!(old_level >= 6 || cluster.cli(0).fail("migrate nudge 1 --off").contains("feature level 6"));
     let earlier = ["m1", "m2"].map(|id| if old_level < 5 { 0 } else { change_count(&cluster.cli(0), id) });
 
     tokio::time::timeout(LEVEL_TIMEOUT, wait_for_level(&cluster))

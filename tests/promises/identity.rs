@@ -1,9 +1,9 @@
-//! Edge cases of label sets, registration IDs and case variants of device IDs.
+//! Edge cases of assignments: label sets, registration IDs, case variants of device IDs and closed hubs.
 
 use berth_core::model::Model;
 use berth_core::{
-    Assign, CASE_VARIANTS_MAX, Command, EvidenceSource, LabelSetNo, Labels, Origin, Outcome, Precondition,
-    Rejection, Remove, View,
+    Assign, CASE_VARIANTS_MAX, Command, EvidenceSource, HubPatch, LabelSetNo, Labels, ObjectPatch,
+    ObjectPrecondition, Origin, Outcome, PlaceState, Precondition, Rejection, Remove, TopologyEdit, View,
 };
 use berth_tests::strategies::{HUBS, SCOPES, START_TIME, anonymous, small_world};
 
@@ -164,5 +164,29 @@ fn merged_labels_keep_existing_ones() {
         let labels = model.label_set(model.device(&"d".parse().unwrap()).unwrap().labels).unwrap();
         assert!(labels.contains_all(&numbered(count)));
         assert_eq!(labels.get("ring"), ring);
+    }
+}
+
+#[test]
+fn observed_hub_is_recorded_despite_state_and_limit_from_level_7() {
+    let close = |state, hard| {
+        let mut patch = HubPatch::new(HUBS[3].parse().unwrap());
+        (patch.state, patch.capacity_hard) = (Some(state), Some(hard));
+        let patches = vec![(ObjectPrecondition::Any, ObjectPatch::Hub(patch))];
+        anonymous(Command::Topology(TopologyEdit { patches, deletes: Vec::new(), prune: false }))
+    };
+    for edit in [close(PlaceState::Cordoned, None), close(PlaceState::Active, Some(0))] {
+        for (level, evidence, is_accepted) in [
+            (7, EvidenceSource::Dps, true),
+            (6, EvidenceSource::Dps, false),
+            (7, EvidenceSource::Hook, false),
+        ] {
+            let mut model = new_model();
+            model.feature_level = level;
+            model.propose(&edit, START_TIME).unwrap();
+            let result =
+                model.propose(&anonymous(Command::Assign(Assign { evidence, ..device("d") })), START_TIME);
+            assert_eq!(result.is_ok(), is_accepted, "level {level}, {evidence:?}: {result:?}");
+        }
     }
 }

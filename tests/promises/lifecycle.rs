@@ -6,7 +6,9 @@ use berth_core::migration::{
     AbortRule, MemberOutcome, Members, Migration, MigrationSpec, Mode, NextStep, Phase, Population,
     ROLLBACK_WINDOW_SECONDS, Ramp, Selector, Target, WaveSize, device_digest, next_step,
 };
-use berth_core::reconcile::{DriftClass, JudgeInput, ObservedRegistration, Verdict, VerifyTrigger, judge};
+use berth_core::reconcile::{
+    DriftClass, Identities, JudgeInput, ObservedRegistration, Verdict, VerifyTrigger, judge,
+};
 use berth_core::{
     Assign, ChunkNo, Command, DeviceId, EvidenceSource, HubName, HubPatch, MemberEvent, MemberUpdate,
     MigrationAction, MigrationNo, MigrationStep, ObjectPatch, ObjectPrecondition, Origin, PlaceState,
@@ -532,9 +534,10 @@ fn report_does_not_undo_immediate_rollback() {
         mapping: Some(&mapping),
         move_kind: None,
         registration: &registration,
-        identity: None,
+        identities: &Identities::new(),
         trigger: VerifyTrigger::Report,
         now: bed.now,
+        feature_level: berth_core::FEATURE_LEVEL,
     };
     let verdict = judge(topology, &case);
     assert!(matches!(&verdict, Verdict::Drift(drift) if drift.class == DriftClass::Pending), "{verdict:?}");

@@ -3,13 +3,13 @@
 use berth_core::migration::{Member, MoveKind};
 use berth_core::model::Model;
 use berth_core::reconcile::{
-    CLOCK_SKEW_MARGIN_MS, DriftClass, JudgeInput, NoHubReason, ObservedIdentity, ObservedRegistration,
-    Verdict, VerifyTrigger, adopt, judge,
+    CLOCK_SKEW_MARGIN_MS, Drift, DriftClass, Identities, JudgeInput, NoHubReason, ObservedIdentity,
+    ObservedRegistration, Verdict, VerifyTrigger, adopt, judge,
 };
 use berth_core::{
-    Assign, Command, DeviceId, Epoch, Evidence, EvidenceSource, HubName, HubNo, HubPatch, LabelSetNo,
-    Mapping, MemberEvent, MigrationNo, ObjectPatch, Origin, Precondition, Registration, RepairRule, Revision,
-    Scope, ScopeName, ScopePatch, StampPatch, Status, Timestamp, TopologyEdit, WaveNo,
+    Assign, Command, DeviceId, Epoch, Evidence, EvidenceSource, FEATURE_LEVEL, HubName, HubNo, HubPatch,
+    LabelSetNo, Mapping, MemberEvent, MigrationNo, ObjectPatch, Origin, Precondition, Registration,
+    RepairRule, Revision, Scope, ScopeName, ScopePatch, StampPatch, Status, Timestamp, TopologyEdit, WaveNo,
 };
 use berth_tests::strategies::anonymous;
 use proptest::prelude::*;
@@ -63,13 +63,30 @@ fn any_registration() -> impl Strategy<Value = ObservedRegistration> {
     ]
 }
 
-fn any_identity() -> impl Strategy<Value = Option<ObservedIdentity>> {
+/// Generates the identities at the linked hubs. Some have not been read.
+fn any_identities() -> impl Strategy<Value = Identities> {
+    let (_, scope) = setup(RepairRule::Adopt);
     let identity = prop_oneof![
-        Just(ObservedIdentity::Enabled),
-        Just(ObservedIdentity::Disabled),
-        Just(ObservedIdentity::Missing)
+        2 => Just(ObservedIdentity::Enabled),
+        2 => Just(ObservedIdentity::Disabled),
+        4 => Just(ObservedIdentity::Missing),
+        1 => Just(ObservedIdentity::Unknown),
     ];
-    prop::option::of(identity)
+    prop::collection::vec(prop::option::weighted(0.8, identity), 3).prop_map(move |identities| {
+        let read =
+            scope.linked_hubs.iter().zip(identities).filter_map(|(hub, identity)| Some((*hub, identity?)));
+        read.collect()
+    })
+}
+
+/// Returns the hub that the registries show if DPS names none: the only one that has the identity.
+fn located_hub(registration: &ObservedRegistration, identities: &Identities) -> Option<HubNo> {
+    if matches!(registration, ObservedRegistration::Assigned { .. } | ObservedRegistration::Assigning) {
+        return None;
+    }
+    let missing = identities.values().filter(|identity| **identity == ObservedIdentity::Missing).count();
+    let found = identities.iter().find(|(_, identity)| identity.status().is_some());
+    if missing == 2 { found.map(|(hub, _)| *hub) } else { None }
 }
 
 fn any_trigger() -> impl Strategy<Value = VerifyTrigger> {
@@ -162,7 +179,7 @@ proptest! {
             scope: Some(scope.no),
             registration: Registration::SameAsDevice,
             labels: LabelSetNo::EMPTY,
-member: None,
+            member: None,
         };
         let registration = ObservedRegistration::Assigned {
             hub: hub(HUBS[at]),
@@ -175,9 +192,10 @@ member: None,
             mapping: Some(&mapping),
             move_kind: None,
             registration: &registration,
-            identity: None,
+            identities: &Identities::new(),
             trigger: VerifyTrigger::Report,
             now: Timestamp(NOW),
+            feature_level: FEATURE_LEVEL,
         };
         let copied_from_azure = matches!(source, EvidenceSource::Import | EvidenceSource::Dps);
         let gap = updated_s_ago.map(|updated| changed_s_ago - updated);
@@ -196,7 +214,7 @@ member: None,
     #[test]
     fn stale_response_does_not_undo_assignment(
         registration in any_registration(),
-        identity in any_identity(),
+        identities in any_identities(),
         trigger in any_trigger(),
         source in prop::sample::select(&[EvidenceSource::Operator, EvidenceSource::Hook, EvidenceSource::Gateway][..]),
     ) {
@@ -213,7 +231,7 @@ member: None,
             scope: Some(scope.no),
             registration: Registration::SameAsDevice,
             labels: LabelSetNo::EMPTY,
-member: None,
+            member: None,
         };
         let older = match &registration {
             ObservedRegistration::Assigned { updated, .. } | ObservedRegistration::Failed { updated } => {
@@ -221,10 +239,11 @@ member: None,
             }
             _ => true,
         };
-        prop_assume!(older);
+        prop_assume!(older && located_hub(&registration, &identities).is_none());
         let input = JudgeInput {
-            scope: &scope, device: &device, mapping: Some(&mapping), move_kind: None, registration: &registration, identity, trigger,
+            scope: &scope, device: &device, mapping: Some(&mapping), move_kind: None, registration: &registration, identities: &identities, trigger,
             now: Timestamp(NOW),
+            feature_level: FEATURE_LEVEL,
         };
         if let Verdict::Write(assign) = judge(&model.topology, &input) {
             prop_assert_eq!(assign.hub, None, "{:?} moved a fresh assignment", registration);
@@ -234,7 +253,7 @@ member: None,
 
     #[test]
     fn stale_response_sequence_does_not_undo_assignment(
-        responses in prop::collection::vec((any_registration(), any_identity(), any_trigger(), 0..400_000u64), 1..20),
+        responses in prop::collection::vec((any_registration(), any_identities(), any_trigger(), 0..400_000u64), 1..20),
         source in prop::sample::select(&[EvidenceSource::Operator, EvidenceSource::Hook][..]),
         was_adopted: bool,
     ) {
@@ -260,15 +279,20 @@ member: None,
         }
         model.propose(&anonymous(Command::Assign(assign(HUBS[0], source))), Timestamp(now)).unwrap();
         let assigned = model.devices[&device].clone();
-        for (mut registration, identity, trigger, elapsed_ms) in responses {
+        for (mut registration, identities, trigger, elapsed_ms) in responses {
             now += elapsed_ms;
+            // A registry is never stale.
+            if located_hub(&registration, &identities).is_some() {
+                continue;
+            }
             if let ObservedRegistration::Assigned { updated, .. } | ObservedRegistration::Failed { updated } = &mut registration {
                 *updated = updated.map(|at| Timestamp(at.0.min(NOW + CLOCK_SKEW_MARGIN_MS)));
             }
             let before = model.devices[&device].clone();
             let input = JudgeInput {
-                scope: &scope, device: &device, mapping: Some(&before), move_kind: None, registration: &registration, identity, trigger,
+                scope: &scope, device: &device, mapping: Some(&before), move_kind: None, registration: &registration, identities: &identities, trigger,
                 now: Timestamp(now),
+                feature_level: FEATURE_LEVEL,
             };
             if let Verdict::Write(assign) = judge(&model.topology, &input) {
                 model.propose(&anonymous(Command::Assign(*assign)), Timestamp(now)).unwrap();
@@ -317,7 +341,7 @@ member: None,
 
     #[test]
     fn writes_increment_epoch_and_use_reported_hub(
-        responses in prop::collection::vec((any_registration(), any_identity(), any_trigger(), 0..90_000u64), 1..20),
+        responses in prop::collection::vec((any_registration(), any_identities(), any_trigger(), 0..90_000u64), 1..20),
         start in mapping(&setup(RepairRule::Adopt).0),
     ) {
         let (mut model, scope) = setup(RepairRule::Adopt);
@@ -337,12 +361,13 @@ member: None,
         };
         let mut now = NOW;
         model.propose(&anonymous(Command::Assign(first)), Timestamp(now)).unwrap();
-        for (registration, identity, trigger, elapsed_ms) in responses {
+        for (registration, identities, trigger, elapsed_ms) in responses {
             now += elapsed_ms;
             let before = model.devices[&device].clone();
             let input = JudgeInput {
-                scope: &scope, device: &device, mapping: Some(&before), move_kind: None, registration: &registration, identity, trigger,
+                scope: &scope, device: &device, mapping: Some(&before), move_kind: None, registration: &registration, identities: &identities, trigger,
                 now: Timestamp(now),
+                feature_level: FEATURE_LEVEL,
             };
             let verdict = judge(&model.topology, &input);
             if let Verdict::Write(assign) = &verdict {
@@ -352,7 +377,7 @@ member: None,
             let after = &model.devices[&device];
             let wrote = matches!(verdict, Verdict::Write(_));
             prop_assert_eq!(after.epoch.0, before.epoch.0 + u64::from(wrote), "{:?}", verdict);
-            if after.hub != before.hub {
+            if after.hub != before.hub && after.hub != located_hub(&registration, &identities) {
                 let named = after.hub.and_then(|no| model.topology.hub(no)).map(|hub| hub.name.clone());
                 let ObservedRegistration::Assigned { hub, device: named_device, .. } = &registration else {
                     panic!("{registration:?} moved the device")
@@ -368,7 +393,7 @@ member: None,
     fn member_is_reassigned_only_to_third_hub(
         base in mapping(&setup(RepairRule::Adopt).0),
         registration in any_registration(),
-        identity in any_identity(),
+        identities in any_identities(),
         trigger in any_trigger(),
         is_at_target: bool,
         move_kind in prop::sample::select(&[MoveKind::CutOver, MoveKind::Handover, MoveKind::Return][..]),
@@ -397,9 +422,10 @@ member: None,
             mapping: Some(mapping),
             move_kind: Some(move_kind),
             registration: &registration,
-            identity,
+            identities: &identities,
             trigger,
             now: Timestamp(NOW),
+            feature_level: FEATURE_LEVEL,
         };
         let verdict = judge(&model.topology, &input(&moving));
         let non_member_verdict = judge(&model.topology, &input(&non_member));
@@ -407,8 +433,9 @@ member: None,
         match &verdict {
             Verdict::Write(assign) => {
                 let third = named(&assign.hub).filter(|hub| *hub != source && *hub != target);
-                prop_assert!(third.is_some(), "{:?}", assign);
-                prop_assert_eq!(&verdict, &non_member_verdict);
+                let is_revocation = (&assign.hub, assign.status) == (&None, Some(Status::Disabled));
+                prop_assert!(third.is_some() || is_revocation, "{:?}", assign);
+                prop_assert!(is_revocation || verdict == non_member_verdict, "{:?}", non_member_verdict);
             }
             Verdict::Drift(drift) if drift.class == DriftClass::WrongHub => {
                 let third = named(&drift.theirs.hub).filter(|hub| *hub != source && *hub != target);
@@ -416,44 +443,42 @@ member: None,
             }
             _ => {}
         }
-        // A handover member moves when DPS reports it on its other hub.
+        // A handover member moves when Azure has it on its other hub.
         let dps_hub = match &registration {
             ObservedRegistration::Assigned { hub, device: named, .. } if *named == device => named_hub(&model, hub),
-            _ => None,
+            _ => located_hub(&registration, &identities).filter(|hub| Some(*hub) != moving.hub),
         };
         let expected = match move_kind {
             MoveKind::Handover | MoveKind::Return if !is_at_target && dps_hub == Some(target) => Some(MemberEvent::Arrived),
             MoveKind::CutOver if dps_hub == Some(target) => Some(MemberEvent::Instructed),
             MoveKind::Return if is_at_target && dps_hub == Some(source) => Some(MemberEvent::Returned),
-            // Every trigger except an arrival check also needs the hub's response.
-            _ if dps_hub == moving.hub && matches!(registration, ObservedRegistration::Assigned { .. }) => {
-                let is_online = match (moving.status, identity) {
-                    (Status::Assigned, _) => false,
-                    (status, None) => trigger == VerifyTrigger::Move && status.awaits_registration(),
-                    (_, Some(identity)) => identity == ObservedIdentity::Enabled,
-                };
-                is_online.then_some(MemberEvent::Online)
-            }
             _ => None,
         };
         let moved = if let Verdict::Moved(event) = &verdict { Some(*event) } else { None };
-        prop_assert_eq!(moved, expected, "{:?}", verdict);
+        prop_assert_eq!(moved.filter(|event| *event != MemberEvent::Online), expected, "{:?}", verdict);
+        // A member comes online where another device gets the status.
+        if let Verdict::Write(assign) = &non_member_verdict && assign.hub.is_none() && expected.is_none() {
+            prop_assert_eq!(moved == Some(MemberEvent::Online), assign.status == Some(Status::Assigned));
+        }
         // Membership never hides a negative verdict.
         let negative = |verdict: &Verdict| matches!(verdict, Verdict::Negative { .. });
-        prop_assert!(negative(&verdict) || !negative(&non_member_verdict), "{:?} instead of {:?}", verdict, non_member_verdict);
+        prop_assert!(negative(&verdict) || moved.is_some() || !negative(&non_member_verdict), "{:?} instead of {:?}", verdict, non_member_verdict);
     }
 
     #[test]
-    fn unknown_device_is_adopted_only_with_exact_id(registration in any_registration(), identity in any_identity(), trigger in any_trigger()) {
+    fn unknown_device_is_adopted_only_with_exact_id(registration in any_registration(), identities in any_identities(), trigger in any_trigger()) {
         let (mut model, scope) = setup(RepairRule::Adopt);
         let device: DeviceId = "d".parse().unwrap();
         let input = JudgeInput {
-            scope: &scope, device: &device, mapping: None, move_kind: None, registration: &registration, identity, trigger,
+            scope: &scope, device: &device, mapping: None, move_kind: None, registration: &registration, identities: &identities, trigger,
             now: Timestamp(NOW),
+            feature_level: FEATURE_LEVEL,
         };
         let verdict = judge(&model.topology, &input);
         let fits = matches!(&registration, ObservedRegistration::Assigned { hub, device: named, .. }
             if *named == device && HUBS[..3].contains(&hub.as_str()));
+        let is_located = registration != ObservedRegistration::NotEnrolled && located_hub(&registration, &identities).is_some();
+        let fits = fits || is_located;
         prop_assert_eq!(matches!(verdict, Verdict::Write(_)), fits, "{:?}", verdict);
         if let Verdict::Write(assign) = verdict {
             prop_assert_eq!(assign.precondition, Precondition::Absent);
@@ -489,9 +514,10 @@ fn hub_identity_decides_when_dps_agrees() {
             mapping: Some(&mapping),
             move_kind: None,
             registration,
-            identity,
+            identities: &Identities::from_iter(Option::map(identity, |identity| (own, identity))),
             trigger: VerifyTrigger::Report,
             now: Timestamp(NOW),
+            feature_level: FEATURE_LEVEL,
         };
         judge(&model.topology, &input)
     };
@@ -531,7 +557,7 @@ proptest! {
     #[test]
     fn adopting_drift_copies_azure_state(
         registration in any_registration(),
-        identity in any_identity(),
+        identities in any_identities(),
         enforced in any::<bool>(),
         row in mapping(&setup(RepairRule::Adopt).0),
     ) {
@@ -544,9 +570,10 @@ proptest! {
             mapping: Some(&row),
             move_kind: None,
             registration: &registration,
-            identity,
+            identities: &identities,
             trigger: VerifyTrigger::Sweep,
             now: Timestamp(NOW),
+            feature_level: FEATURE_LEVEL,
         };
         let drift = match judge(&model.topology, &input) {
             Verdict::Drift(drift) | Verdict::Negative { drift: Some(drift), .. } => drift,
@@ -556,13 +583,17 @@ proptest! {
         prop_assert_eq!(adopted.is_some(), drift.is_adoptable());
         let Some(assign) = adopted else { return Ok(()) };
         prop_assert_eq!(assign.precondition, Precondition::Epoch(row.epoch));
-        prop_assert_eq!((&assign.hub, assign.status), (&drift.theirs.hub, drift.theirs.status));
+        let stays_disabled = row.status == Status::Disabled && assign.hub.is_some();
+        let status = if stays_disabled { Some(Status::Disabled) } else { drift.theirs.status };
+        prop_assert_eq!((&assign.hub, assign.status), (&drift.theirs.hub, status));
         // The directory accepts the command, and no adoptable drift remains.
         model.devices.insert(device.clone(), row.clone());
         prop_assert!(model.propose(&anonymous(Command::Assign(assign)), Timestamp(NOW)).is_ok());
         let row = model.devices[&device].clone();
         let input = JudgeInput { mapping: Some(&row), ..input };
         let again = judge(&model.topology, &input);
-        prop_assert!(!matches!(again, Verdict::Drift(ref drift) if drift.is_adoptable()), "{:?}", again);
+        // A disabled enrollment shows only once the hub is right.
+        let is_next = |next: &Drift| next.class == DriftClass::Disabled && drift.class != DriftClass::Disabled;
+        prop_assert!(!matches!(&again, Verdict::Drift(next) if next.is_adoptable() && !is_next(next)), "{:?}", again);
     }
 }

@@ -364,14 +364,20 @@ fn check_precondition(before: &Model, device: &DeviceId, precondition: Precondit
     }
 }
 
-/// Checks that devices are placed only on active hubs and stamps, within their hard limits.
+/// Checks that devices are placed only on active hubs and stamps, within their hard limits. An observation is no placement.
 fn check_placement(before: &Model, after: &Model, proposal: &Proposal) {
     let topology = &before.topology;
     let is_migration = matches!(proposal.command, Command::CreateMigration(_) | Command::Migration(_));
-    for (device, row) in &effective_mappings(after) {
-        let arrived = |hub: &HubNo| before.device(device).and_then(|m| m.hub) != Some(*hub);
+    let mut arrivals = effective_mappings(after);
+    arrivals.retain(|device, row| row.hub.is_some() && before.device(device).and_then(|m| m.hub) != row.hub);
+    let is_observed =
+        |row: &Mapping| !is_migration && before.feature_level >= 7 && row.evidence.source.is_observer();
+    if !arrivals.is_empty() && arrivals.values().all(is_observed) {
+        return;
+    }
+    for (device, row) in arrivals.iter().filter(|(_, row)| !is_observed(row)) {
         // Members are exempt, because their capacity was reserved while the hub was active.
-        let Some(hub) = row.hub.filter(arrived).filter(|_| !is_migration) else { continue };
+        let Some(hub) = row.hub.filter(|_| !is_migration) else { continue };
         let hub = topology.hub(hub).unwrap();
         let stamp = topology.stamp(hub.stamp).unwrap();
         assert_eq!(

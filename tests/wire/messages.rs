@@ -176,6 +176,7 @@ goldens! {
         how: v1::DriftResolution::Dismiss as i32,
     } => "0a0172120377687918012201642802";
     resolve_drift_response: v1::ResolveDriftResponse {
+        azure_prevails: false,
         header: None,
         end: v1::DriftEnd::Settled as i32,
         epoch: 300,

@@ -4,10 +4,16 @@
 //!
 //! DPS reports a device's old hub until the device registers again. Berth therefore adopts that hub only if
 //! the DPS record is newer, or the mapping came from DPS or an import. Any other mismatch is drift.
+//!
+//! If DPS names no hub, the hubs' registries show where the device is. A failed registration leaves such a record
+//! while the device keeps working.
 
 mod adopt;
 mod enrollment;
 mod judge;
+mod registry;
+
+use std::collections::BTreeMap;
 
 pub use adopt::adopt;
 pub use enrollment::{
@@ -18,6 +24,7 @@ pub use judge::judge;
 use crate::migration::MoveKind;
 use crate::{
     Assign, DeviceId, EvidenceSource, HubName, HubNo, Mapping, MemberEvent, Scope, Status, Timestamp,
+    Topology,
 };
 
 /// A registration must be this much newer than a mapping to override it. Clocks differ, and mappings store
@@ -54,6 +61,18 @@ pub enum ObservedRegistration {
     NotEnrolled,
 }
 
+impl ObservedRegistration {
+    /// Returns the hub to which DPS has assigned `device`, if the topology has it.
+    pub fn assigned_hub(&self, topology: &Topology, device: &DeviceId) -> Option<HubNo> {
+        match self {
+            Self::Assigned { hub, device: named, .. } if named == device => {
+                topology.resolve_hub(hub).map(|hub| hub.no)
+            }
+            _ => None,
+        }
+    }
+}
+
 /// A device's state in a hub's identity registry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ObservedIdentity {
@@ -62,7 +81,23 @@ pub enum ObservedIdentity {
     Missing,
     /// The identity has the marker of a [`crate::disconnect`], so it counts as enabled.
     Marked,
+    /// The registry cannot be read.
+    Unknown,
 }
+
+impl ObservedIdentity {
+    /// Returns the status that the identity gives its device, or `None` if there may be no identity.
+    pub fn status(self) -> Option<Status> {
+        match self {
+            Self::Enabled | Self::Marked => Some(Status::Assigned),
+            Self::Disabled => Some(Status::Disabled),
+            Self::Missing | Self::Unknown => None,
+        }
+    }
+}
+
+/// A device's identity at each hub that has been queried.
+pub type Identities = BTreeMap<HubNo, ObservedIdentity>;
 
 /// The reason for querying Azure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,6 +108,8 @@ pub enum VerifyTrigger {
     ReadThrough,
     /// A sweep or an operator's request.
     Sweep,
+    /// Berth has seen a disabled identity. Queries the hub that DPS names, even if it is not the mapped one.
+    Revocation,
     /// An arrival check for a migration member. Queries DPS only.
     Move,
 }
@@ -82,7 +119,7 @@ impl VerifyTrigger {
     pub fn evidence(self) -> EvidenceSource {
         match self {
             Self::Report => EvidenceSource::Gateway,
-            Self::ReadThrough | Self::Sweep | Self::Move => EvidenceSource::Dps,
+            Self::ReadThrough | Self::Sweep | Self::Revocation | Self::Move => EvidenceSource::Dps,
         }
     }
 }
@@ -95,11 +132,11 @@ pub struct JudgeInput<'a> {
     /// See [`crate::migration::Migrations::move_kind`].
     pub move_kind: Option<MoveKind>,
     pub registration: &'a ObservedRegistration,
-    /// `None` if the hub has not been queried.
-    pub identity: Option<ObservedIdentity>,
+    pub identities: &'a Identities,
     pub trigger: VerifyTrigger,
     /// The leader's clock.
     pub now: Timestamp,
+    pub feature_level: u32,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -144,7 +181,7 @@ pub enum DriftClass {
     Missing,
     /// DPS reports another hub and takes precedence, but the directory may not or cannot adopt it.
     WrongHub,
-    /// DPS reports another hub or none, but the mapping is newer. The device has not registered since.
+    /// DPS reports another hub or none, and Berth cannot decide until the device registers again.
     Pending,
     /// The registration belongs to another device, or a second hub also has this identity.
     Duplicate,

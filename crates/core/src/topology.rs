@@ -246,6 +246,12 @@ impl Topology {
         hub.state == PlaceState::Active && stamp == Some(PlaceState::Active)
     }
 
+    /// Returns true if the hub or its stamp is offline. Such a hub is down, or is a standby.
+    pub fn is_offline(&self, hub: &Hub) -> bool {
+        let stamp = self.stamps.get(&hub.stamp).map(|stamp| stamp.state);
+        hub.state == PlaceState::Offline || stamp == Some(PlaceState::Offline)
+    }
+
     /// Returns the stamp against which a reservation at `hub` counts, for a device that is on `other`.
     ///
     /// Returns `None` if both hubs are in one stamp, which already counts the device.

@@ -1057,6 +1057,10 @@ pub struct AssignResponse {
     /// Set if the write changed the hub of a device that has a scope. A retry of an applied write does not repeat this field.
     #[prost(message, optional, tag = "7")]
     pub mapping_only: ::core::option::Option<MappingOnlyMove>,
+    /// True if the request sets the status of a device that has a scope. Azure is unchanged, and the status of the device's
+    /// identity replaces this one at the next verification.
+    #[prost(bool, tag = "8")]
+    pub azure_prevails: bool,
 }
 /// A change of hub that DPS does not follow. The device stays where it is until a migration moves it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1256,6 +1260,10 @@ pub struct RemoveResponse {
     /// Migration that the device left, or empty. See `AssignResponse.left_migration`.
     #[prost(string, tag = "3")]
     pub left_migration: ::prost::alloc::string::String,
+    /// True if the device had a scope. Azure is unchanged, so a sweep adds the device again while DPS has it.
+    /// A retry of an applied write does not repeat this field.
+    #[prost(bool, tag = "4")]
+    pub azure_prevails: bool,
 }
 /// A message in an import stream: one `start`, followed by chunks.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -5610,6 +5618,10 @@ pub struct ResolveDriftResponse {
     /// Soft capacity limits that are now exceeded.
     #[prost(message, repeated, tag = "4")]
     pub warnings: ::prost::alloc::vec::Vec<CapacityWarning>,
+    /// True if a disabled enrollment was adopted. See `AssignResponse.azure_prevails`.
+    /// A retry of an applied write does not repeat this field.
+    #[prost(bool, tag = "5")]
+    pub azure_prevails: bool,
 }
 /// Request for `GetBudget`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -104,6 +104,9 @@ impl Reconciler {
             Some(Side::New) => self.stop_disconnects(term, request.migration, device, &new).await?,
             None => {}
         }
+        if identities.is_revoked() {
+            self.store_revocation(device).await;
+        }
         failure.map_or(Ok(identities.obstacle().filter(|_| !machine.is_releasing())), Err)
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use berth_consensus::fence::WRITE_TIMEOUT;
 use berth_core::migration::{MemberOutcome, Migration};
-use berth_core::reconcile::judge_removed_member;
+use berth_core::reconcile::{VerifyTrigger, judge_removed_member};
 use berth_core::{Backoff, ChunkNo, DeviceId, Epoch, HubNo, MigrationNo, ScopeNo};
 use berth_store::machine::{RowDamage, Snapshot};
 use futures_util::future::BoxFuture;
@@ -184,7 +184,7 @@ impl Reconciler {
             return Ok(());
         }
         // A failure at the hub does not matter, because the hub is queried only if DPS agrees with the mapping.
-        match self.verify_now(device, mapping.epoch).await.into_result() {
+        match self.verify_now(VerifyTrigger::Sweep, device, mapping.epoch).await.into_result() {
             Err(error) if error.cause != FailureCause::NoHubAccess => Err(error),
             _ => Ok(()),
         }

@@ -42,11 +42,23 @@ pub struct Verification {
     pub finding: Finding,
     /// The time until another verification is useful. Zero if none is needed or possible.
     pub retry_after: Duration,
+    /// A cached finding has no proof.
+    pub proof: Proof,
+}
+
+/// What a verification has seen of the device at its mapped hub.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Proof {
+    None,
+    /// The hub has the identity, but DPS names no hub. The device may use an identity at another hub.
+    Registry,
+    /// The hub has the identity, and DPS names that hub or the device has no DPS.
+    Full,
 }
 
 impl Verification {
-    pub(crate) fn new(finding: Finding, ttl_ms: u64) -> Self {
-        Self { finding, retry_after: Duration::from_millis(ttl_ms) }
+    pub fn new(finding: Finding, ttl_ms: u64) -> Self {
+        Self { finding, retry_after: Duration::from_millis(ttl_ms), proof: Proof::None }
     }
 
     pub(crate) fn superseded() -> Self {
@@ -67,7 +79,7 @@ impl From<QueryError> for Verification {
     fn from(QueryError { cause, problem, retry_after, .. }: QueryError) -> Self {
         match cause {
             FailureCause::Superseded => Self::superseded(),
-            _ => Self { finding: Finding::NotVerified { problem, cause }, retry_after },
+            _ => Self { finding: Finding::NotVerified { problem, cause }, retry_after, proof: Proof::None },
         }
     }
 }

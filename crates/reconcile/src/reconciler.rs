@@ -243,9 +243,10 @@ impl Reconciler {
         let Ok(Some(result)) = result.as_deref() else {
             return QueryError::temporary("the query was aborted").into();
         };
-        // A migration poll does not query the hub, so it cannot confirm a device for other callers.
-        let is_sufficient = result.purpose != VerifyTrigger::Move
-            || purpose == VerifyTrigger::Move
+        // A migration poll queries no hub, and only the check of a revocation always queries the hub that DPS names.
+        let is_thorough = result.purpose != VerifyTrigger::Move && purpose != VerifyTrigger::Revocation;
+        let is_sufficient = is_thorough
+            || [result.purpose, VerifyTrigger::Move].contains(&purpose)
             || matches!(result.verification.finding, Finding::Changed | Finding::Superseded);
         if is_sufficient && (&result.device, result.epoch) == (device, epoch) {
             return result.verification.clone();

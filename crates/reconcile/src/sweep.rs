@@ -4,6 +4,7 @@
 //! before it records drift or repairs a mapping.
 
 mod compare;
+mod identities;
 mod list;
 mod names;
 mod restored;

@@ -7,14 +7,14 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use berth_core::migration::Migration;
-use berth_core::reconcile::{NoHubReason, VerifyTrigger};
-use berth_core::{Backoff, DeviceId, Epoch, Mapping, MemberEvent, MigrationNo};
+use berth_core::reconcile::VerifyTrigger;
+use berth_core::{Backoff, DeviceId, Epoch, EvidenceSource, Mapping, MemberEvent, MigrationNo};
 use berth_store::machine::Snapshot;
 use futures_util::future::BoxFuture;
 
 use crate::gate::DPS_OPERATIONS;
 use crate::leader::while_leading;
-use crate::outcome::{FailureCause, Finding, QueryResult};
+use crate::outcome::{FailureCause, Finding, Proof, QueryResult};
 use crate::reconciler::{Reconciler, dps_address, feature_level};
 use crate::state::drifts::DriftAspect;
 
@@ -137,13 +137,16 @@ impl Reconciler {
         let scope = dps_address(&self.directory.newest(), device, &mapping).map(|(scope, _)| scope.clone());
         let Ok(scope) = scope else { return Ok(true) };
         self.dps_gate(term, &scope).wait_for_spare(DPS_OPERATIONS).await?;
-        Ok(matches!(
-            self.verify_now(device, mapping.epoch).await.finding,
-            // The hub is queried only if DPS agrees with the mapping.
-            Finding::Confirmed
-                | Finding::NotVerified { cause: FailureCause::NoHubAccess, .. }
-                | Finding::Negative { kind: NoHubReason::Disabled, .. }
-        ))
+        let verification = self.verify_now(VerifyTrigger::Sweep, device, mapping.epoch).await;
+        Ok(match verification.proof {
+            Proof::Full => true,
+            // If a migration chose the hub, the identity may be a copy that the device has never used.
+            Proof::Registry => mapping.evidence.source != EvidenceSource::Operator,
+            // This failure means that DPS agrees with the mapping.
+            Proof::None => {
+                matches!(verification.finding, Finding::NotVerified { cause: FailureCause::NoHubAccess, .. })
+            }
+        })
     }
 }
 

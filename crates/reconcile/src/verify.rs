@@ -3,9 +3,10 @@
 pub mod device;
 pub mod forward;
 mod freshness;
+mod identities;
 pub mod operator;
 mod read_through;
 mod registry;
-mod secondary;
+pub mod secondary;
 #[cfg(test)]
 mod tests;

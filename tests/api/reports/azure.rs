@@ -107,6 +107,7 @@ async fn reports_are_verified_by_dps_and_the_hub() {
     put(dps_path("gone"), 200, "", registration("gone", HUB_1));
     let gone = r#"{"Message":"ErrorCode:DeviceNotFound;gone","ExceptionMessage":"Tracking ID:t"}"#;
     put(hub_path("gone"), 404, "", gone.to_owned());
+    put(hub_path("unknown"), 404, "", gone.to_owned());
     put(dps_path("pending"), 200, "", registration("pending", HUB_2));
     put(dps_path("half"), 200, "", r#"{"registrationId":"half","status":"assigned"}"#.to_owned());
     put(dps_path("other"), 200, "", registration("another-id", HUB_1));

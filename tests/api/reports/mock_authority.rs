@@ -95,7 +95,8 @@ impl MockAuthority {
 
     /// Adds a row to a hub's identity listing.
     pub fn list(&self, hub: &str, device: &str, is_enabled: bool) {
-        let row = IdentityRow { device: device.parse().unwrap(), is_enabled };
+        let identity = if is_enabled { ObservedIdentity::Enabled } else { ObservedIdentity::Disabled };
+        let row = IdentityRow { device: device.parse().unwrap(), identity };
         self.state.lock().identity_rows.entry(hub.to_owned()).or_default().push(row);
     }
 
@@ -203,9 +204,7 @@ impl Authority for MockAuthority {
             if state.removed.contains(&(hub.to_string(), device.to_string())) {
                 return Ok(ObservedIdentity::Missing);
             }
-            let response = state.identities.get(device.as_str()).cloned();
-            response
-                .unwrap_or_else(|| Err(AuthorityError::InvalidResponse("no mock response is set".to_owned())))
+            state.identities.get(device.as_str()).cloned().unwrap_or(Ok(ObservedIdentity::Missing))
         };
         Box::pin(self.handle_call(false, respond))
     }

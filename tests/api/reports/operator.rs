@@ -222,15 +222,6 @@ async fn adopt_verifies_the_drift_again() {
     authority.set_registration("d-3", Err(AuthorityError::Unavailable("DPS is down".to_owned())));
     let outage = test.resolve(adopt("d-3")).await.unwrap_err();
     assert_eq!((outage.code(), outage.reason()), (Code::Unavailable, "DEVICE_UNVERIFIED"));
-    // Adopting a cordoned hub fails, and the drift stays listed.
-    let cordon = v1::SetStateRequest {
-        target: Some(v1::set_state_request::Target::Hub(HUB_2.to_owned())),
-        state: v1::AcceptState::Cordoned as i32,
-        ..Default::default()
-    };
-    test.bed.server.topology.set_state(cordon).await.unwrap();
-    let closed = test.resolve(adopt("d-4")).await.unwrap_err();
-    assert_eq!(closed.reason(), "HUB_NOT_ACCEPTING");
     for n in 1..=4 {
         assert_eq!(test.bed.server.get(&format!("d-{n}")).await.unwrap().hub, HUB_1);
     }

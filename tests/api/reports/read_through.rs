@@ -213,12 +213,12 @@ async fn exhausted_budget_is_not_cached_per_device() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unadoptable_device_returns_drift_error() {
     let mut bed = TestBed::start().await;
-    let cordon = |state: v1::AcceptState| {
+    let set_state = |state: v1::AcceptState| {
         let hub =
             v1::DesiredHub { name: HUB_2.to_owned(), state: Some(state as i32), ..v1::DesiredHub::default() };
         apply(v1::DesiredTopology { hubs: vec![hub], ..v1::DesiredTopology::default() })
     };
-    bed.server.topology.apply(cordon(v1::AcceptState::Cordoned)).await.unwrap();
+    bed.server.topology.apply(set_state(v1::AcceptState::Offline)).await.unwrap();
     let row = v1::DeviceAssignment {
         scope: SCOPE.to_owned(),
         registration_id: "taken".to_owned(),
@@ -245,8 +245,8 @@ async fn unadoptable_device_returns_drift_error() {
         assert_eq!(bed.metric(&format!("berth_reconcile_drift{{class=\"{name}\"}}")).await, 1, "{name}");
         bed.clock.advance(Duration::from_secs(1));
     }
-    assert_eq!(bed.authority.calls(), 4);
-    bed.server.topology.apply(cordon(v1::AcceptState::Active)).await.unwrap();
+    assert_eq!(bed.authority.calls(), 5, "four registrations, and the identity at the offline hub");
+    bed.server.topology.apply(set_state(v1::AcceptState::Active)).await.unwrap();
     bed.clock.advance(Duration::from_secs(31));
     assert_eq!(look_up(&mut bed, "closed").await.unwrap(), HUB_2);
     assert_eq!(bed.metric("berth_reconcile_drift{class=\"WRONG_HUB\"}").await, 0);

@@ -191,10 +191,8 @@ async fn identities_that_others_have_disabled_stay_disabled() {
     let mut test = MigrationTest::with_disabled_device().await;
     test.revoke(0, 0).await;
     test.set_nudge(Some(disconnect(10))).await;
-    let listed = eventually(|| async {
-        test.bed.client.list_drift(v1::ListDriftRequest::default()).await.unwrap().drifts.pop()
-    });
-    assert_eq!(listed.await.unwrap().class(), v1::DriftClass::Disabled);
+    let is_stored = async || test.bed.mapping(&sim(0)).await.status() == v1::MappingStatus::Disabled;
+    eventually(|| async { is_stored().await.then_some(()) }).await.expect("the revocation is stored");
     // The new leader searches for markers, and tries to disconnect the device again.
     test = test.restart().await;
     test.wait_for_reason("its identity is disabled").await;
@@ -222,6 +220,10 @@ async fn sweep_releases_markers_that_no_migration_knows() {
             (Some(DeviceStatus::Disabled), Some(MOVE_MARKER.to_owned()));
     };
     test.edit_identity(0, 0, mark).await;
+    // The mapping agrees that the identity is disabled, so only the listed reason shows the marker.
+    let status = v1::MappingStatus::Disabled.into();
+    let assignment = Some(v1::DeviceAssignment { device_id: sim(0), status, ..Default::default() });
+    test.bed.client.assign(v1::AssignRequest { assignment, ..Default::default() }).await.unwrap();
     test.revoke(0, 1).await;
     // The hub's query index lags behind its registry.
     let released = eventually(|| async {

@@ -201,15 +201,23 @@ impl Cluster {
     ) -> Verdict {
         let mapping = self.mapping(index);
         let move_kind = |mapping| self.model.migrations.move_kind(mapping, self.model.feature_level);
+        // The fleet model covers the registries. Here, only the hub that DPS names can be read.
+        let assigned = registration.assigned_hub(&self.model.topology, &device_id(index));
+        let identity = |no| match assigned == Some(no) && trigger != VerifyTrigger::Move {
+            true => ObservedIdentity::Enabled,
+            false => ObservedIdentity::Unknown,
+        };
+        let identities = self.model.topology.hubs().map(|hub| (hub.no, identity(hub.no))).collect();
         let case = JudgeInput {
             scope: self.model.topology.scopes().next().unwrap(),
             device: &device_id(index),
             mapping: mapping.as_ref(),
             move_kind: mapping.as_ref().and_then(move_kind),
             registration,
-            identity: (trigger != VerifyTrigger::Move).then_some(ObservedIdentity::Enabled),
+            identities: &identities,
             trigger,
             now: self.now,
+            feature_level: self.model.feature_level,
         };
         judge(&self.model.topology, &case)
     }

@@ -84,8 +84,8 @@ struct AssignBatch<'v, V> {
     claims: BTreeMap<(ScopeNo, String), DeviceId>,
     /// Caches the previous item's hub, because most batches name few hubs.
     last_hub: Option<(HubName, HubNo)>,
-    /// Whether every device that joins a hub is recreated from an export. `None` until one joins.
-    only_recreates: Option<bool>,
+    /// Whether every device that joins a hub is already there. `None` until one joins.
+    only_records: Option<bool>,
 }
 
 impl<'v, V: View> AssignBatch<'v, V> {
@@ -104,7 +104,7 @@ impl<'v, V: View> AssignBatch<'v, V> {
             sets_full: None,
             claims: BTreeMap::new(),
             last_hub: None,
-            only_recreates: None,
+            only_records: None,
         }
     }
 
@@ -122,7 +122,12 @@ impl<'v, V: View> AssignBatch<'v, V> {
         let new_hub = hub.filter(|&hub| current.as_ref().and_then(|m| m.hub) != Some(hub));
         let provenance = assign.provenance.filter(|_| self.view.feature_level() >= 3);
         let is_recreated = provenance.is_some() && current.is_none();
-        if let Some(hub) = new_hub.filter(|_| !is_recreated) {
+        let is_observed = assign.evidence.is_observer() && self.view.feature_level() >= 7;
+        // States and limits restrict the hubs that Berth chooses. They do not restrict the facts that it records.
+        let is_fact = is_recreated || is_observed;
+        if let Some(hub) = new_hub
+            && !is_fact
+        {
             check_open(self.view, hub)?;
         }
         let status = resolve_status(assign.status, current.as_ref(), hub);
@@ -152,7 +157,7 @@ impl<'v, V: View> AssignBatch<'v, V> {
             None => (assign.origin, Evidence { source: assign.evidence, at: now }),
         };
         if new_hub.is_some() {
-            *self.only_recreates.get_or_insert(true) &= is_recreated;
+            *self.only_records.get_or_insert(true) &= is_fact;
         }
         let (epoch, origin, evidence) = match (&current, kind) {
             // An observed status says nothing about the hub. Keep the evidence, or a stale DPS response could
@@ -358,7 +363,7 @@ impl<'v, V: View> AssignBatch<'v, V> {
 
     /// Checks capacity for the whole command and builds the delta.
     fn finish(self) -> Result<(Delta, Vec<SoftLimit>), Rejection> {
-        let over_soft = self.ledger.check_capacity(self.only_recreates == Some(true))?;
+        let over_soft = self.ledger.check_capacity(self.only_records == Some(true))?;
         let mut delta = Delta {
             devices: self.devices,
             registrations: deletes_first(self.registrations),

@@ -38,7 +38,10 @@ pub fn adopt(device: &DeviceId, mapping: &Mapping, drift: &Drift) -> Option<Assi
     if !drift.is_adoptable() {
         return None;
     }
-    let (hub, status) = (drift.theirs.hub.clone(), drift.theirs.status?);
+    let hub = drift.theirs.hub.clone();
+    // The hub that DPS names says nothing about a revocation.
+    let stays_disabled = hub.is_some() && mapping.status == Status::Disabled;
+    let status = if stays_disabled { Status::Disabled } else { drift.theirs.status? };
     Some(Assign {
         device: device.clone(),
         origin: if hub.is_some() { Origin::Adopted } else { mapping.origin },

@@ -1,31 +1,25 @@
 //! The rules that turn Azure's responses into a [`Verdict`].
 
+use super::registry::Unread;
 use super::{
     ASSIGNING_TTL_MS, CLOCK_SKEW_MARGIN_MS, Drift, DriftClass, DriftSide, JudgeInput, NEGATIVE_TTL_MS,
     NoHubReason, ObservedIdentity, ObservedRegistration, Verdict, VerifyTrigger,
 };
 use crate::migration::{Member, MoveKind};
 use crate::{
-    Assign, DeviceId, EvidenceSource, HubName, HubNo, Mapping, MemberEvent, Origin, Precondition, RepairRule,
-    Status, Timestamp, Topology,
+    Assign, DeviceId, EvidenceSource, Hub, HubName, HubNo, Mapping, MemberEvent, Origin, Precondition,
+    RepairRule, Status, Timestamp, Topology,
 };
+
+type Judgement = Result<Verdict, Unread>;
 
 /// Compares Azure's view of one device with the directory.
 pub fn judge(topology: &Topology, input: &JudgeInput<'_>) -> Verdict {
-    match input.mapping {
-        Some(mapping) => {
-            let known = KnownDevice { topology, input, mapping };
-            match (&mapping.member, input.move_kind) {
-                (Some(member), Some(move_kind)) => match known.arrival_event(member, move_kind) {
-                    Some(event) => Verdict::Moved(event),
-                    None if move_kind == MoveKind::Staged => known.judge(),
-                    None => known.adjust_for_member(member, known.judge()),
-                },
-                _ => known.judge(),
-            }
-        }
+    let judgement = match input.mapping {
+        Some(mapping) => KnownDevice { topology, input, mapping }.judge(),
         None => judge_unknown_device(topology, input),
-    }
+    };
+    judgement.unwrap_or_else(Verdict::from)
 }
 
 struct KnownDevice<'a> {
@@ -35,164 +29,201 @@ struct KnownDevice<'a> {
 }
 
 impl KnownDevice<'_> {
-    fn judge(&self) -> Verdict {
+    fn judge(&self) -> Judgement {
         match self.input.registration {
             ObservedRegistration::Assigned { hub, device, updated } => {
                 self.judge_assigned(&self.topology.canonical_hub(hub), device, *updated)
             }
-            ObservedRegistration::Assigning => {
-                self.judge_without_hub(Status::Enrolling, NoHubReason::Enrolling, None)
-            }
-            ObservedRegistration::Unassigned => {
-                self.judge_without_hub(Status::Unassigned, NoHubReason::Unassigned, None)
-            }
-            ObservedRegistration::Failed { updated }
-                if self.mapping.status == Status::Failed || self.is_newer(*updated) =>
-            {
-                self.judge_without_hub(Status::Failed, NoHubReason::Failed, *updated)
-            }
-            ObservedRegistration::Failed { .. } => {
-                self.drift(DriftClass::Pending, None, Some(Status::Failed))
-            }
-            ObservedRegistration::Disabled => match self.mapping.hub {
-                Some(hub) => self.judge_identity(hub, true),
-                None => self.judge_without_hub(Status::Disabled, NoHubReason::Disabled, None),
-            },
-            ObservedRegistration::NotEnrolled => Verdict::Negative {
-                kind: NoHubReason::Unknown,
-                ttl_ms: NEGATIVE_TTL_MS,
-                drift: Some(self.build_drift(DriftClass::Orphan, None, None)),
-            },
+            ObservedRegistration::Assigning => self.judge_assigning(),
+            _ => self.judge_by_registry(),
         }
     }
 
-    /// Returns the event to record if a member has registered at its other hub.
-    fn arrival_event(&self, member: &Member, move_kind: MoveKind) -> Option<MemberEvent> {
-        let ObservedRegistration::Assigned { hub, device, .. } = self.input.registration else { return None };
-        let dps_hub =
-            self.topology.resolve_hub(hub).map(|hub| hub.no).filter(|_| device == self.input.device)?;
-        match move_kind {
-            // A rollback waits only for instructed members.
-            MoveKind::CutOver => {
-                (dps_hub == member.target && !member.is_instructed).then_some(MemberEvent::Instructed)
-            }
-            _ if self.mapping.hub == Some(dps_hub) => None,
-            _ if dps_hub == member.target => Some(MemberEvent::Arrived),
-            MoveKind::Return if dps_hub == member.source => Some(MemberEvent::Returned),
-            MoveKind::Handover | MoveKind::Return | MoveKind::Staged => None,
-        }
-    }
-
-    /// Adjusts a verdict for a member of a released wave.
-    ///
-    /// An assignment can end the membership, so only a move to a third hub is written. A mismatch between
-    /// source and target is expected until the device registers again. A device that came online yields a
-    /// member event. Other status changes are reported but not stored.
-    fn adjust_for_member(&self, member: &Member, verdict: Verdict) -> Verdict {
-        let is_source_or_target = |name: &HubName| {
-            let hub = self.topology.hub_named(name).map(|hub| hub.no);
-            hub == Some(member.source) || hub == Some(member.target)
-        };
-        let assign = match verdict {
-            Verdict::Write(assign) => assign,
-            Verdict::Drift(Drift { class: DriftClass::WrongHub, theirs, .. })
-                if theirs.hub.as_ref().is_some_and(is_source_or_target) =>
-            {
-                return self.drift(DriftClass::Pending, theirs.hub.as_ref(), theirs.status);
-            }
-            // An arrival check does not query the hub.
-            Verdict::QueryIdentity(_) if self.input.trigger == VerifyTrigger::Move => {
-                return self.confirm_without_identity();
-            }
-            verdict => return verdict,
-        };
-        let hub = assign.hub.as_ref().and_then(|name| self.topology.hub_named(name)).map(|hub| hub.no);
-        if hub.is_some_and(|hub| hub != member.source && hub != member.target) {
-            return Verdict::Write(assign);
-        }
-        if hub.is_some() {
-            return self.drift(DriftClass::Pending, assign.hub.as_ref(), assign.status);
-        }
-        let negative = |kind| self.negative(kind, NEGATIVE_TTL_MS);
-        match assign.status {
-            Some(Status::Disabled) => negative(NoHubReason::Disabled),
-            Some(Status::Failed) => negative(NoHubReason::Failed),
-            Some(Status::Unassigned) => negative(NoHubReason::Unassigned),
-            Some(Status::Enrolling) => self.negative(NoHubReason::Enrolling, ASSIGNING_TTL_MS),
-            Some(Status::Assigned) | None => Verdict::Moved(MemberEvent::Online),
-        }
-    }
-
-    /// Handles a member that DPS has on its mapped hub, or whose enrollment is disabled.
-    fn confirm_without_identity(&self) -> Verdict {
-        match self.input.registration {
-            ObservedRegistration::Disabled => self.negative(NoHubReason::Disabled, NEGATIVE_TTL_MS),
-            _ if self.mapping.status.awaits_registration() => Verdict::Moved(MemberEvent::Online),
-            _ => Verdict::Confirmed,
-        }
-    }
-
-    fn judge_assigned(&self, hub: &HubName, device: &DeviceId, updated: Option<Timestamp>) -> Verdict {
-        let drift = |class| self.drift(class, Some(hub), Some(Status::Assigned));
+    fn judge_assigned(&self, hub: &HubName, device: &DeviceId, updated: Option<Timestamp>) -> Judgement {
+        let drift = |class| Ok(self.drift(class, Some(hub), Some(Status::Assigned)));
         if device != self.input.device {
             return drift(DriftClass::Duplicate);
         }
         let Some(dps_hub) = self.topology.hub_named(hub) else { return drift(DriftClass::HubUnknown) };
+        if let Some(event) = self.arrival_event(dps_hub.no) {
+            return Ok(Verdict::Moved(event));
+        }
         if self.mapping.hub == Some(dps_hub.no) {
-            return self.judge_identity(dps_hub.no, false);
+            return Ok(self.judge_identity(self.input.identity(dps_hub.no)?));
         }
         if !self.input.scope.linked_hubs.contains(&dps_hub.no) {
             return drift(DriftClass::HubNotLinked);
         }
-        // A stale response is harmless if the device has no hub.
-        if self.mapping.hub.is_some() && !self.dps_takes_precedence(updated) {
-            return drift(DriftClass::Pending);
-        }
-        // Enforcing also requires a mapped hub.
-        if self.mapping.hub.is_some() && self.input.scope.repair == RepairRule::Enforce {
-            return drift(DriftClass::WrongHub);
-        }
-        self.write(Some(hub), Status::Assigned, EvidenceSource::Dps)
+        self.judge_other_hub(dps_hub, self.dps_takes_precedence(updated))
     }
 
-    /// Decides by the hub's registry. Used if DPS confirms the mapped hub or the enrollment is disabled.
-    fn judge_identity(&self, hub: HubNo, enrollment_disabled: bool) -> Verdict {
+    /// DPS can take minutes if a webhook fails. The device keeps its hub for as long as its identity is there.
+    fn judge_assigning(&self) -> Judgement {
+        let verdict = self.judge_without_hub(Status::Enrolling, None);
+        if let Some(hub) = self.mapping.hub
+            && self.mapping.status == Status::Assigned
+            && matches!(verdict, Verdict::Write(_))
+            && self.input.identity(hub)? != ObservedIdentity::Missing
+        {
+            return Ok(self.negative(None, None));
+        }
+        Ok(verdict)
+    }
+
+    /// Handles a device for which DPS names no hub. An identity keeps its mapping, or takes it to its own hub.
+    fn judge_by_registry(&self) -> Judgement {
+        let identity = match self.mapping.hub {
+            Some(hub) => self.input.identity(hub)?,
+            None => ObservedIdentity::Missing,
+        };
+        if identity.status().is_some() {
+            return Ok(self.judge_identity(identity));
+        }
+        if identity == ObservedIdentity::Missing
+            && let Some(hub) = self.input.only_hub(self.topology)?
+        {
+            return match self.arrival_event(hub.no) {
+                Some(event) => Ok(Verdict::Moved(event)),
+                None => self.judge_other_hub(hub, true),
+            };
+        }
+        let may_work = identity == ObservedIdentity::Unknown && !self.mapping.status.awaits_registration();
+        Ok(match self.input.registration {
+            ObservedRegistration::NotEnrolled => self.negative(Some(DriftClass::Orphan), None),
+            // This drift has no status, so it cannot be adopted.
+            _ if may_work => self.negative(Some(DriftClass::Pending), None),
+            ObservedRegistration::Disabled
+                if self.mapping.hub.is_some() && identity == ObservedIdentity::Missing =>
+            {
+                self.judge_identity(identity)
+            }
+            ObservedRegistration::Disabled => self.judge_without_hub(Status::Disabled, None),
+            ObservedRegistration::Failed { updated }
+                if self.mapping.status == Status::Failed || self.is_newer(*updated) =>
+            {
+                self.judge_without_hub(Status::Failed, *updated)
+            }
+            ObservedRegistration::Failed { .. } => {
+                self.drift(DriftClass::Pending, None, Some(Status::Failed))
+            }
+            _ => self.judge_without_hub(Status::Unassigned, None),
+        })
+    }
+
+    /// Returns the event to record if the device is a member, and Azure has it at `hub`.
+    fn arrival_event(&self, hub: HubNo) -> Option<MemberEvent> {
+        let member = self.mapping.member?;
+        let move_kind = self.input.move_kind?;
+        match move_kind {
+            // A rollback waits only for instructed members.
+            MoveKind::CutOver => {
+                (hub == member.target && !member.is_instructed).then_some(MemberEvent::Instructed)
+            }
+            _ if self.mapping.hub == Some(hub) => None,
+            _ if hub == member.target => Some(MemberEvent::Arrived),
+            MoveKind::Return if hub == member.source => Some(MemberEvent::Returned),
+            MoveKind::Handover | MoveKind::Return | MoveKind::Staged => None,
+        }
+    }
+
+    /// Returns the membership, unless the device is judged like any other.
+    fn moving_member(&self) -> Option<Member> {
+        match self.input.move_kind? {
+            MoveKind::Staged => None,
+            MoveKind::CutOver | MoveKind::Handover | MoveKind::Return => self.mapping.member,
+        }
+    }
+
+    /// Handles a device that Azure has on a linked hub other than the mapped one.
+    fn judge_other_hub(&self, hub: &Hub, takes_precedence: bool) -> Judgement {
+        let was_disabled = self.mapping.status == Status::Disabled;
+        let mut status = if was_disabled { Status::Disabled } else { Status::Assigned };
+        // Registry calls are scarce, so the identity is read only if it is likely to matter.
+        if was_disabled
+            || self.input.trigger == VerifyTrigger::Revocation
+            || self.input.identities.contains_key(&hub.no)
+        {
+            status = self.input.identity(hub.no)?.status().unwrap_or(status);
+        }
+        // Only its migration moves a member between its two hubs.
+        let is_on_its_way =
+            self.moving_member().is_some_and(|member| [member.source, member.target].contains(&hub.no));
+        // A device without a hub has no mapping to protect or to enforce.
+        let has_hub = self.mapping.hub.is_some();
+        let is_enforced = has_hub && self.input.scope.repair == RepairRule::Enforce;
+        let class = if is_on_its_way || has_hub && !takes_precedence {
+            DriftClass::Pending
+        } else if is_enforced || !self.input.may_be_at(self.topology, hub)? {
+            DriftClass::WrongHub
+        } else {
+            return Ok(self.write(Some(&hub.name), status, EvidenceSource::Dps));
+        };
+        if has_hub && was_disabled != (status == Status::Disabled) {
+            return Ok(self.change_status(status, self.input.trigger.evidence()));
+        }
+        Ok(self.drift(class, Some(&hub.name), Some(Status::Assigned)))
+    }
+
+    /// Decides by the identity at the mapped hub. DPS names that hub or none.
+    fn judge_identity(&self, identity: ObservedIdentity) -> Verdict {
+        let current = self.mapping.status;
         let evidence = self.input.trigger.evidence();
-        match self.input.identity {
-            None => Verdict::QueryIdentity(hub),
-            Some(ObservedIdentity::Missing) => Verdict::Negative {
+        let disabled =
+            Verdict::Negative { kind: NoHubReason::Disabled, ttl_ms: NEGATIVE_TTL_MS, drift: None };
+        match (identity, self.input.registration) {
+            (ObservedIdentity::Missing, _) => Verdict::Negative {
                 kind: NoHubReason::Missing,
                 ttl_ms: NEGATIVE_TTL_MS,
                 drift: Some(self.build_drift(DriftClass::Missing, None, None)),
             },
-            Some(ObservedIdentity::Disabled) if self.mapping.status == Status::Disabled => {
-                self.negative(NoHubReason::Disabled, NEGATIVE_TTL_MS)
-            }
-            Some(ObservedIdentity::Disabled) => self.write(None, Status::Disabled, evidence),
+            (ObservedIdentity::Disabled, _) if current == Status::Disabled => disabled,
+            (ObservedIdentity::Disabled, _) => self.change_status(Status::Disabled, evidence),
+            _ if current.awaits_registration() => self.change_status(Status::Assigned, evidence),
+            (ObservedIdentity::Unknown, _) => Verdict::Confirmed,
             // The mapping already reflects the disabled enrollment.
-            Some(_) if enrollment_disabled && self.mapping.status == Status::Disabled => {
-                self.negative(NoHubReason::Disabled, NEGATIVE_TTL_MS)
+            (_, ObservedRegistration::Disabled) if current == Status::Disabled => disabled,
+            (_, ObservedRegistration::Disabled) => {
+                self.drift(DriftClass::Disabled, None, Some(Status::Disabled))
             }
-            Some(_) if enrollment_disabled => self.drift(DriftClass::Disabled, None, Some(Status::Disabled)),
-            Some(_) if self.mapping.status == Status::Assigned => Verdict::Confirmed,
-            Some(_) => self.write(None, Status::Assigned, evidence),
+            _ if current == Status::Disabled => self.change_status(Status::Assigned, evidence),
+            (_, ObservedRegistration::NotEnrolled) => self.drift(DriftClass::Orphan, None, None),
+            // An evacuation has deleted the registration. The identity may be a standby's copy.
+            (_, ObservedRegistration::Unassigned)
+                if self.mapping.origin == Origin::Migrated && !self.mapping.evidence.source.is_observer() =>
+            {
+                self.drift(DriftClass::Pending, None, None)
+            }
+            _ => Verdict::Confirmed,
         }
     }
 
-    /// Handles a registration that has no hub. The mapping keeps its hub and still counts against its
-    /// capacity.
-    fn judge_without_hub(&self, status: Status, kind: NoHubReason, updated: Option<Timestamp>) -> Verdict {
-        let is_assigning = status == Status::Enrolling;
-        let ttl_ms = if is_assigning { ASSIGNING_TTL_MS } else { NEGATIVE_TTL_MS };
-        if self.mapping.status == status {
-            return self.negative(kind, ttl_ms);
+    /// Handles a device that has no usable hub. The mapping keeps its hub and still counts against its capacity.
+    fn judge_without_hub(&self, status: Status, updated: Option<Timestamp>) -> Verdict {
+        let has_hub = self.mapping.hub.is_some();
+        // Only an enabled identity ends a revocation.
+        if self.mapping.status == status || has_hub && self.mapping.status == Status::Disabled {
+            return self.negative(None, None);
         }
         // The DPS record may be older than the assignment, so report the status without storing it.
-        if self.mapping.hub.is_some() && !self.dps_takes_precedence(updated) {
-            let drift = (!is_assigning).then(|| self.build_drift(DriftClass::Pending, None, Some(status)));
-            return Verdict::Negative { kind, ttl_ms, drift };
+        if has_hub && !self.dps_takes_precedence(updated) {
+            return self.negative((status != Status::Enrolling).then_some(DriftClass::Pending), Some(status));
+        }
+        if self.moving_member().is_some() {
+            return self.negative(None, None);
         }
         self.write(None, status, EvidenceSource::Dps)
+    }
+
+    /// Stores the status of the device's identity.
+    fn change_status(&self, status: Status, evidence: EvidenceSource) -> Verdict {
+        match self.moving_member() {
+            Some(_) if status == Status::Assigned => Verdict::Moved(MemberEvent::Online),
+            // An assignment would end the membership.
+            Some(_) if self.input.feature_level < 5 => {
+                Verdict::Negative { kind: NoHubReason::Disabled, ttl_ms: NEGATIVE_TTL_MS, drift: None }
+            }
+            _ => self.write(None, status, evidence),
+        }
     }
 
     fn dps_takes_precedence(&self, updated: Option<Timestamp>) -> bool {
@@ -226,8 +257,8 @@ impl KnownDevice<'_> {
         }))
     }
 
-    fn negative(&self, kind: NoHubReason, ttl_ms: u64) -> Verdict {
-        Verdict::Negative { kind, ttl_ms, drift: None }
+    fn negative(&self, class: Option<DriftClass>, status: Option<Status>) -> Verdict {
+        negative(self.input.registration, class.map(|class| self.build_drift(class, None, status)))
     }
 
     fn drift(&self, class: DriftClass, hub: Option<&HubName>, status: Option<Status>) -> Verdict {
@@ -242,42 +273,57 @@ impl KnownDevice<'_> {
     }
 }
 
-/// Adopts a device that is not in the directory, if DPS has assigned it to a linked hub.
-fn judge_unknown_device(topology: &Topology, input: &JudgeInput<'_>) -> Verdict {
-    let negative = |kind, ttl_ms| Verdict::Negative { kind, ttl_ms, drift: None };
-    match input.registration {
-        ObservedRegistration::Assigned { hub, device, .. } => {
-            let hub = &topology.canonical_hub(hub);
+/// Adopts a device that is not in the directory, if DPS knows it and a linked hub has it.
+fn judge_unknown_device(topology: &Topology, input: &JudgeInput<'_>) -> Judgement {
+    let hub = match input.registration {
+        ObservedRegistration::Assigned { hub, device, .. } if device == input.device => {
+            let name = &topology.canonical_hub(hub);
             let drift = |class| {
-                let theirs = DriftSide { hub: Some(hub.clone()), status: Some(Status::Assigned) };
-                Verdict::Drift(Drift { class, ours: DriftSide::default(), theirs })
+                let theirs = DriftSide { hub: Some(name.clone()), status: Some(Status::Assigned) };
+                Ok(Verdict::Drift(Drift { class, ours: DriftSide::default(), theirs }))
             };
-            if device != input.device {
-                // The registration belongs to another device.
-                return negative(NoHubReason::Unknown, NEGATIVE_TTL_MS);
-            }
-            let Some(dps_hub) = topology.hub_named(hub) else { return drift(DriftClass::HubUnknown) };
-            if !input.scope.linked_hubs.contains(&dps_hub.no) {
+            let Some(hub) = topology.hub_named(name) else { return drift(DriftClass::HubUnknown) };
+            if !input.scope.linked_hubs.contains(&hub.no) {
                 return drift(DriftClass::HubNotLinked);
             }
-            Verdict::Write(Box::new(Assign {
-                device: input.device.clone(),
-                hub: Some(hub.clone()),
-                status: Some(Status::Assigned),
-                labels: None,
-                merge_labels: false,
-                provenance: None,
-                scope: Some(input.scope.name.clone()),
-                registration: None,
-                precondition: Precondition::Absent,
-                origin: Origin::Adopted,
-                evidence: EvidenceSource::Dps,
-            }))
+            if !input.may_be_at(topology, hub)? {
+                return drift(DriftClass::WrongHub);
+            }
+            Some(hub)
         }
-        ObservedRegistration::Assigning => negative(NoHubReason::Enrolling, ASSIGNING_TTL_MS),
-        ObservedRegistration::Unassigned => negative(NoHubReason::Unassigned, NEGATIVE_TTL_MS),
-        ObservedRegistration::Disabled => negative(NoHubReason::Disabled, NEGATIVE_TTL_MS),
-        ObservedRegistration::Failed { .. } => negative(NoHubReason::Failed, NEGATIVE_TTL_MS),
-        ObservedRegistration::NotEnrolled => negative(NoHubReason::Unknown, NEGATIVE_TTL_MS),
-    }
+        // The registration belongs to another device.
+        ObservedRegistration::Assigned { .. } => None,
+        ObservedRegistration::Assigning | ObservedRegistration::NotEnrolled => None,
+        ObservedRegistration::Unassigned
+        | ObservedRegistration::Disabled
+        | ObservedRegistration::Failed { .. } => input.only_hub(topology)?,
+    };
+    let Some(hub) = hub else { return Ok(negative(input.registration, None)) };
+    let status = input.identities.get(&hub.no).and_then(|identity| identity.status());
+    Ok(Verdict::Write(Box::new(Assign {
+        device: input.device.clone(),
+        hub: Some(hub.name.clone()),
+        status: Some(status.unwrap_or(Status::Assigned)),
+        labels: None,
+        merge_labels: false,
+        provenance: None,
+        scope: Some(input.scope.name.clone()),
+        registration: None,
+        precondition: Precondition::Absent,
+        origin: Origin::Adopted,
+        evidence: EvidenceSource::Dps,
+    })))
+}
+
+/// Returns DPS's reason for naming no hub.
+fn negative(registration: &ObservedRegistration, drift: Option<Drift>) -> Verdict {
+    let kind = match registration {
+        ObservedRegistration::Assigning => NoHubReason::Enrolling,
+        ObservedRegistration::Unassigned => NoHubReason::Unassigned,
+        ObservedRegistration::Disabled => NoHubReason::Disabled,
+        ObservedRegistration::Failed { .. } => NoHubReason::Failed,
+        ObservedRegistration::Assigned { .. } | ObservedRegistration::NotEnrolled => NoHubReason::Unknown,
+    };
+    let ttl_ms = if kind == NoHubReason::Enrolling { ASSIGNING_TTL_MS } else { NEGATIVE_TTL_MS };
+    Verdict::Negative { kind, ttl_ms, drift }
 }

@@ -29,7 +29,7 @@ use super::listing::{Cursor, EnrollmentRow, IdentityRow, Listing, PAGE_ROWS, Reg
 use crate::{AllowedCredentials, AzureConfig, LiveHubCredentials};
 
 /// Selects few columns, to keep pages small.
-const IDENTITIES_QUERY: &str = "SELECT deviceId, status FROM devices";
+const IDENTITIES_QUERY: &str = "SELECT deviceId, status, statusReason FROM devices";
 /// A hub delays reads for several seconds before it rejects them (IoT Hub, quotas and throttling).
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -401,13 +401,15 @@ impl Authority for AzureAuthority {
         Box::pin(async move {
             let pages = self.hub(hub).await?.rows(query?);
             first_page(pages, |row: &Value| {
-                let is_enabled = match row.get("status")?.as_str()? {
-                    "enabled" => true,
-                    "disabled" => false,
+                let reason = row.get("statusReason").and_then(Value::as_str);
+                let identity = match row.get("status")?.as_str()? {
+                    _ if reason == Some(hub::MOVE_MARKER) => ObservedIdentity::Marked,
+                    "enabled" => ObservedIdentity::Enabled,
+                    "disabled" => ObservedIdentity::Disabled,
                     _ => return None,
                 };
                 let device = DeviceId::parse(row.get("deviceId")?.as_str()?).ok()?;
-                Some(IdentityRow { device, is_enabled })
+                Some(IdentityRow { device, identity })
             })
             .await
         })

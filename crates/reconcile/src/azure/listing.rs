@@ -1,7 +1,7 @@
 //! Pages of Azure's listings. Rows can be stale, so callers verify them before acting.
 
 use berth_core::member_check::EnrollmentPolicy;
-use berth_core::reconcile::ObservedRegistration;
+use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_core::{DeviceId, RegistrationId};
 
 /// Requested page size. IoT Hub allows at most 1,000. DPS documents no limit and may return fewer rows.
@@ -52,5 +52,5 @@ pub struct RegistrationRow {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IdentityRow {
     pub device: DeviceId,
-    pub is_enabled: bool,
+    pub identity: ObservedIdentity,
 }

@@ -50,6 +50,11 @@ impl<'a> Identities<'a> {
         self.old().map_or(Some(MISSING), |identity| (!identity.is_enabled()).then_some(DISABLED))
     }
 
+    /// Returns true if one of the identities is disabled without the marker.
+    pub(super) fn is_revoked(&self) -> bool {
+        self.bodies.iter().flatten().any(|body| observe_identity(body) == ObservedIdentity::Disabled)
+    }
+
     pub(super) async fn perform(&mut self, step: DisconnectStep) -> QueryResult<StepResult> {
         let (side, status, reason) = match step {
             DisconnectStep::Wait => return Ok(StepResult::Done),

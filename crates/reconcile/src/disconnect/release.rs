@@ -1,7 +1,7 @@
 //! Finds and enables the identities that a disconnect has left disabled.
 //!
-//! That happens if a leader dies during a wait, a release fails, or a write lands after its call has timed out. Each hub
-//! has its own task, so a hub that is down delays no other.
+//! That happens if a leader dies during a wait, a release fails, a write lands after its call has timed out, or a
+//! backup is restored. Each hub has its own task, so a hub that is down delays no other.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use std::time::Duration;
 use berth_azure::hub::MOVE_MARKER;
 use berth_core::disconnect::Disconnect;
 use berth_core::migration::Migration;
-use berth_core::reconcile::{Drift, DriftClass, DriftSide, ObservedIdentity};
+use berth_core::reconcile::{Drift, DriftClass, DriftSide, ObservedIdentity, VerifyTrigger};
 use berth_core::{DeviceId, Hub, HubNo, PlaceState, Status, Timestamp};
 use futures_util::future::BoxFuture;
 use tokio::task::JoinSet;
@@ -23,6 +23,10 @@ use crate::reconciler::{Reconciler, directory_side};
 use crate::state::drifts::DriftAspect;
 
 const SEARCH_INTERVAL: Duration = Duration::from_secs(60);
+/// A term that begins within this time of a restore searches all hubs. The previous leader may not have finished.
+const RESTORE_RECENT_SECONDS: u64 = 3_600;
+/// The time for which that search is repeated. Queries lag, and a marker can move with its device.
+const RESTORE_WATCH: Duration = Duration::from_secs(600);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Maximum pages of one search.
 const PAGES_MAX: usize = 100;
@@ -71,7 +75,15 @@ impl Reconciler {
 
     async fn start_hub_tasks(&self, term: u64) {
         let (mut tasks, mut served) = (JoinSet::new(), BTreeSet::new());
+        // The restore epoch is the Unix time of the restore.
+        let restored_at = self.directory.newest().cluster().map_or(0, |cluster| cluster.restore_epoch);
+        let mut is_restored = self.clock.now_ms() / 1_000 < u64::from(restored_at) + RESTORE_RECENT_SECONDS;
         loop {
+            if self.directory.azure_hold().is_some() {
+                is_restored = true;
+            } else if std::mem::take(&mut is_restored) {
+                self.watch_all_hubs(term);
+            }
             let mut hubs = self.hubs_of(|migration| migration.head.trial.is_some());
             self.with_term(term, |state| hubs.extend(state.disconnects.hubs.keys()));
             for hub in hubs.into_iter().filter(|hub| served.insert(*hub)) {
@@ -79,6 +91,18 @@ impl Reconciler {
             }
             self.clock.idle(CHECK_INTERVAL).await;
         }
+    }
+
+    /// A backup does not know the disconnects that began after it, so any hub may have markers.
+    fn watch_all_hubs(&self, term: u64) {
+        let snapshot = self.directory.newest();
+        if !snapshot.topology().has_dps() {
+            return;
+        }
+        let until = self.clock.monotonic() + RESTORE_WATCH;
+        self.with_term(term, |state| {
+            snapshot.topology().hubs().for_each(|hub| state.disconnects.hub(hub.no).watched_until = until);
+        });
     }
 
     fn hubs_of(&self, filter: impl Fn(&Migration) -> bool) -> BTreeSet<HubNo> {
@@ -101,17 +125,30 @@ impl Reconciler {
                 self.with_term(term, |state| state.disconnects.hubs.remove(&no));
                 continue;
             };
+            let now = self.clock.monotonic();
+            let is_restored =
+                self.with_term(term, |state| now < state.disconnects.hub(no).watched_until) == Some(true);
             let is_watched = || {
                 let now = Timestamp(self.clock.now_ms());
-                self.with_term(term, |state| !state.disconnects.hub(no).arrived_disabled.is_empty())
-                    == Some(true)
+                is_restored
+                    || self.with_term(term, |state| !state.disconnects.hub(no).arrived_disabled.is_empty())
+                        == Some(true)
                     || self.hubs_of(|migration| migration.may_have_disabled(now)).contains(&no)
             };
-            let is_due = hub.state != PlaceState::Offline
-                && searched.is_none_or(|at| self.clock.monotonic() >= at + SEARCH_INTERVAL && is_watched());
-            let search = if is_due { self.search_markers(term, &hub).await } else { Ok(()) };
+            // The hub may have been opened after the backup.
+            let is_due = (hub.state != PlaceState::Offline || is_restored)
+                && searched.is_none_or(|at| now >= at + SEARCH_INTERVAL && is_watched());
+            let mut search = if is_due { self.search_markers(term, &hub).await } else { Ok(()) };
+            // Hub credentials are optional for a cluster that has never used the disconnect nudge.
+            let lacks_access = matches!(&search, Err(error) if error.cause == FailureCause::NoHubAccess);
+            if lacks_access
+                && !is_restored
+                && !self.hubs_of(|migration| migration.head.trial.is_some()).contains(&no)
+            {
+                search = Ok(());
+            }
             if is_due {
-                searched = search.is_ok().then(|| self.clock.monotonic());
+                searched = search.is_ok().then_some(now);
             }
             let result =
                 self.release_marked(term, &hub).await.and(self.finish_trials(term, &hub).await).and(search);
@@ -162,6 +199,8 @@ impl Reconciler {
 
     /// Returns true if the identity no longer has the marker.
     async fn release(&self, term: u64, hub: &Hub, device: &DeviceId) -> QueryResult<bool> {
+        // Reads without a write would take the budget of the sweep that ends a hold.
+        self.fence.permit(term)?;
         let (mut machine, mut identities) =
             (Disconnect::release(), Identities::new(self, term, device, hub, hub)?);
         while let Some(step) = machine.step() {
@@ -169,11 +208,19 @@ impl Reconciler {
         }
         if machine.left_disabled.is_some() {
             self.list_disabled(term, device);
+            self.store_revocation(device).await;
         }
         Ok(machine.unreleased.is_empty())
     }
 
-    /// Lists a device that someone else has disabled during its disconnect.
+    /// Verifies a device whose identity is disabled. If that fails, the next sweep finds the identity.
+    pub(super) async fn store_revocation(&self, device: &DeviceId) {
+        if let Ok(Some(mapping)) = self.mapping(device) {
+            self.verify_now(VerifyTrigger::Revocation, device, mapping.epoch).await;
+        }
+    }
+
+    /// Lists a device that someone else has disabled during its disconnect, until its mapping shows that.
     pub(super) fn list_disabled(&self, term: u64, device: &DeviceId) {
         let Ok(Some(mapping)) = self.mapping(device) else { return };
         let (ours, status) = (directory_side(&self.directory.newest(), &mapping), Some(Status::Disabled));

@@ -53,7 +53,7 @@ impl Reconciler {
             return Ok((CheckObservation::NoEnrollment, None));
         };
         let (policy, registration) = (record.policy.clone(), record.state.clone());
-        let verdict = self.judge(&query, &registration, None);
+        let (verdict, _) = self.judge(&query, &registration).await?;
         let drift = judge_member_enrollment(query.snapshot.topology(), &query.mapping, &policy);
         self.update_drift(term, device, DriftAspect::EnrolledHub, drift, Some(query.scope.no));
         Ok((

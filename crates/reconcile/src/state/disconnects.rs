@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use berth_core::{DeviceId, HubNo};
 
@@ -36,6 +37,8 @@ pub struct HubDisconnects {
     pub marked: BTreeSet<DeviceId>,
     /// Identities that arrived disabled without the marker. Only an operator may enable them.
     pub arrived_disabled: BTreeSet<DeviceId>,
+    /// After a restore, the hub is searched for markers until this monotonic time.
+    pub watched_until: Duration,
     /// The reason why the last search or release failed.
     pub failure: Option<QueryError>,
     /// The hub's IoT Edge deployments, with the time at which they were read.

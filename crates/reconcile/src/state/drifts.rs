@@ -24,6 +24,11 @@ pub enum DriftAspect {
     StrayIdentity(HubNo),
 }
 
+/// Returns true if the entry names an identity that the device is proven not to use.
+pub fn is_second_identity(aspect: DriftAspect, drift: &Drift) -> bool {
+    matches!(aspect, DriftAspect::StrayIdentity(_)) && drift.class == DriftClass::Duplicate
+}
+
 pub type DriftKey = (DeviceId, DriftAspect);
 
 /// The hub and the status of a mapping, or `None` if the device has none.
@@ -90,6 +95,14 @@ impl DriftList {
     pub fn remove_device(&mut self, device: &DeviceId) -> bool {
         let aspects: Vec<DriftAspect> = self.for_device(device).map(|(aspect, _)| aspect).collect();
         aspects.iter().filter(|aspect| self.remove(device, **aspect)).count() > 0
+    }
+
+    /// Removes the device's entries that `keeps` rejects.
+    pub fn retain(&mut self, device: &DeviceId, keeps: impl Fn(DriftAspect, &Drift) -> bool) {
+        let rejected = self.for_device(device).filter(|(aspect, entry)| !keeps(*aspect, &entry.drift));
+        for aspect in Vec::from_iter(rejected.map(|(aspect, _)| aspect)) {
+            self.remove(device, aspect);
+        }
     }
 
     pub fn get(&self, device: &DeviceId, aspect: DriftAspect) -> Option<&DriftEntry> {

@@ -18,8 +18,8 @@ pub const PLACEMENT_TTL_MS: u64 = 24 * 3_600_000;
 pub enum Suspect {
     /// The mapping differs from a listing.
     Mismatch(DeviceId),
-    /// This hub has an identity, but the device is mapped elsewhere or not at all.
-    StrayIdentity(DeviceId, HubNo),
+    /// This hub lists an identity, but the device has another status, another hub or no mapping.
+    Identity(HubNo, IdentityRow),
     /// DPS has assigned a hub, but the device has no mapping.
     Unmapped(DeviceId, RegistrationId, ScopeNo),
     /// The allocation hook placed the device, but it never registered.
@@ -34,7 +34,7 @@ impl Suspect {
     pub fn device(&self) -> &DeviceId {
         match self {
             Self::Mismatch(device)
-            | Self::StrayIdentity(device, _)
+            | Self::Identity(_, IdentityRow { device, .. })
             | Self::Unmapped(device, ..)
             | Self::ExpiredPlacement(device)
             | Self::EnrolledElsewhere(device)
@@ -106,16 +106,9 @@ pub fn compare_registration(
 }
 
 pub fn compare_identity(hub: HubNo, row: &IdentityRow, mapping: Option<&Mapping>) -> Option<Suspect> {
-    let device = || row.device.clone();
-    let Some(mapping) = mapping.filter(|mapping| mapping.hub == Some(hub)) else {
-        return Some(Suspect::StrayIdentity(device(), hub));
-    };
-    let agrees = match mapping.status {
-        Status::Assigned => row.is_enabled,
-        Status::Disabled => !row.is_enabled,
-        Status::Unassigned | Status::Enrolling | Status::Failed => false,
-    };
-    (!agrees).then(|| Suspect::Mismatch(device()))
+    let agrees = mapping
+        .is_some_and(|mapping| mapping.hub == Some(hub) && Some(mapping.status) == row.identity.status());
+    (!agrees).then(|| Suspect::Identity(hub, row.clone()))
 }
 
 /// Returns the listings that should contain a device, each with the device's name in it.

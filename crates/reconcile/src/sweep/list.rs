@@ -1,6 +1,6 @@
 //! Lists one DPS instance or hub page by page, and verifies suspects in batches along the way.
 
-use berth_core::reconcile::{DriftClass, ObservedRegistration};
+use berth_core::reconcile::{DriftClass, ObservedIdentity, ObservedRegistration};
 use berth_core::{DeviceId, Hub, RegistrationId, Scope};
 
 use super::compare::{
@@ -50,6 +50,11 @@ impl SweepRun {
             for row in page.rows {
                 let mapping = snapshot.device(&row.device).map_err(damaged)?;
                 progress.hashes.push(hash(self.seed, target, row.device.as_str()));
+                if row.identity == ObservedIdentity::Marked {
+                    // After a restore, no migration may know of this marker.
+                    self.reconciler
+                        .with_term(self.term, |state| state.disconnects.add_marked(hub.no, &row.device));
+                }
                 progress.suspects.extend(compare_identity(hub.no, &row, mapping.as_ref()));
             }
             cursor = page.next;

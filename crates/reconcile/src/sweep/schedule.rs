@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use berth_core::{Hub, HubNo, PlaceState};
+use berth_core::{Hub, HubNo};
 use berth_store::machine::Snapshot;
 use futures_util::future::BoxFuture;
 use tokio::time::timeout;
@@ -147,10 +147,7 @@ impl Reconciler {
             }
         });
         // An offline hub is down, or is a standby whose copies would all be suspects.
-        let is_online = |hub: &Hub| {
-            hub.state != PlaceState::Offline
-                && topology.stamp(hub.stamp).is_none_or(|stamp| stamp.state != PlaceState::Offline)
-        };
+        let is_online = |hub: &Hub| !topology.is_offline(hub);
         let hubs = topology.hubs().filter(|hub| match (options.hub, selected_scope) {
             (Some(no), _) => no == hub.no,
             (None, Some(scope)) => scope.linked_hubs.contains(&hub.no) && is_online(hub),

@@ -1,8 +1,8 @@
 //! Verifies the suspects of a sweep, with the same queries as a report but only on spare budget.
 
-use berth_core::reconcile::{Drift, NoHubReason, ObservedRegistration, VerifyTrigger};
+use berth_core::reconcile::{Drift, ObservedIdentity, ObservedRegistration, VerifyTrigger};
 use berth_core::{
-    Command, DeviceId, HubNo, Mapping, Precondition, RegistrationId, Rejection, Remove, RepairRule, Scope,
+    Command, DeviceId, Mapping, Precondition, RegistrationId, Rejection, Remove, RepairRule, Scope,
 };
 use berth_store::machine::Snapshot;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::compare::{Suspect, is_expired_placement};
 use super::run::{SweepError, SweepRun, damaged};
+use crate::azure::listing::IdentityRow;
 use crate::enroll::enforce::ENFORCE_READS;
 use crate::outcome::{FailureCause, Finding, Verification};
 use crate::reconciler::has_dps;
@@ -59,18 +60,13 @@ impl SweepRun {
                 {
                     return Ok(());
                 }
-                self.verify(&snapshot, device, mapping).await.map(drop)
+                self.verify_and_count(&snapshot, device, mapping).await
             }
-            (Suspect::StrayIdentity(device, hub), Some(mapping)) => {
-                let is_verified =
-                    if is_first_visit { self.verify(&snapshot, device, mapping).await? } else { true };
-                if is_verified { self.verify_stray_identity(device, *hub).await } else { Ok(()) }
-            }
+            (Suspect::Identity(hub, row), _) => self.verify_identity(*hub, row, is_first_visit).await,
             (suspect, Some(mapping)) => match is_first_visit {
-                true => self.verify(&snapshot, suspect.device(), mapping).await.map(drop),
+                true => self.verify_and_count(&snapshot, suspect.device(), mapping).await,
                 false => Ok(()),
             },
-            (Suspect::StrayIdentity(device, hub), None) => self.verify_unknown(&snapshot, device, *hub).await,
             (Suspect::Unmapped(device, registration, scope), None) => {
                 let Some(scope) = snapshot.topology().scope(*scope) else { return Ok(()) };
                 let verification = self.search(device, scope, Some(registration.clone())).await?;
@@ -81,24 +77,35 @@ impl SweepRun {
         }
     }
 
-    /// Verifies a device that is in the directory. Returns false on failure.
-    async fn verify(
+    async fn verify_and_count(
         &self,
         snapshot: &Snapshot,
         device: &DeviceId,
         mapping: &Mapping,
-    ) -> Result<bool, SweepError> {
+    ) -> Result<(), SweepError> {
         self.update_report(|report| report.verified += 1);
-        let verify = || async { self.reconciler.verify_now(device, mapping.epoch).await.into_result() };
+        self.count(&self.verify(VerifyTrigger::Sweep, snapshot, device, mapping).await?, true);
+        Ok(())
+    }
+
+    /// Verifies a device that is in the directory.
+    pub(super) async fn verify(
+        &self,
+        purpose: VerifyTrigger,
+        snapshot: &Snapshot,
+        device: &DeviceId,
+        mapping: &Mapping,
+    ) -> Result<Verification, SweepError> {
+        let verify =
+            || async { self.reconciler.verify_now(purpose, device, mapping.epoch).await.into_result() };
         let verification = self
             .retry(&self.device_cost(snapshot, mapping), verify)
             .await?
             .unwrap_or_else(Verification::from);
-        self.count(&verification, true);
         if let Finding::Drift(drift) = &verification.finding {
             self.enforce(snapshot, device, mapping, drift).await?;
         }
-        Ok(!matches!(verification.finding, Finding::NotVerified { .. }))
+        Ok(verification)
     }
 
     /// Updates the enrollment if the scope's repair rule is `enforce`.
@@ -126,7 +133,7 @@ impl SweepRun {
     }
 
     /// Searches one scope for a device that is not in the directory.
-    async fn search(
+    pub(super) async fn search(
         &self,
         device: &DeviceId,
         scope: &Scope,
@@ -140,39 +147,6 @@ impl SweepRun {
                 .into_result()
         };
         Ok(self.retry(&[self.dps_cost(scope)], search).await?.unwrap_or_else(Verification::from))
-    }
-
-    /// Handles a hub identity that has no mapping: adopts the device if DPS knows it, and records drift
-    /// otherwise.
-    async fn verify_unknown(
-        &self,
-        snapshot: &Snapshot,
-        device: &DeviceId,
-        hub: HubNo,
-    ) -> Result<(), SweepError> {
-        self.update_report(|report| report.verified += 1);
-        let is_linked = |scope: &&Scope| !scope.service_host.is_empty() && scope.linked_hubs.contains(&hub);
-        for scope in snapshot.topology().scopes().filter(is_linked) {
-            let verification = self.search(device, scope, None).await?;
-            if matches!(verification.finding, Finding::Negative { kind: NoHubReason::Unknown, drift: None }) {
-                continue;
-            }
-            self.count(&verification, false);
-            return match verification.finding {
-                // If DPS named another hub, this identity is a leftover.
-                Finding::Changed | Finding::Superseded => self.verify_stray_identity(device, hub).await,
-                _ => Ok(()),
-            };
-        }
-        self.verify_stray_identity(device, hub).await
-    }
-
-    async fn verify_stray_identity(&self, device: &DeviceId, hub: HubNo) -> Result<(), SweepError> {
-        let snapshot = self.reconciler.directory.newest();
-        let Some(hub) = snapshot.topology().hub(hub) else { return Ok(()) };
-        let check = || self.reconciler.check_stray_identity(self.term, device, hub);
-        self.count(&self.retry(&[self.hub_cost(hub)], check).await?.unwrap_or_else(Verification::from), true);
-        Ok(())
     }
 
     async fn verify_disabled_enrollment(
@@ -229,7 +203,7 @@ impl SweepRun {
             .await
         {
             Ok(ObservedRegistration::Unassigned | ObservedRegistration::NotEnrolled) => {}
-            Ok(_) => return self.verify(snapshot, device, mapping).await.map(drop),
+            Ok(_) => return self.verify_and_count(snapshot, device, mapping).await,
             // The next sweep retries.
             Err(_) => {
                 self.update_report(|report| report.unverified += 1);
@@ -256,7 +230,10 @@ impl SweepRun {
         for (device, aspect) in unchecked.ok_or(SweepError::Aborted)? {
             let has_mapping = snapshot.device(&device).map_err(damaged)?.is_some();
             match aspect {
-                DriftAspect::StrayIdentity(hub) => suspects.push(Suspect::StrayIdentity(device, hub)),
+                DriftAspect::StrayIdentity(hub) => suspects.push(Suspect::Identity(
+                    hub,
+                    IdentityRow { device, identity: ObservedIdentity::Unknown },
+                )),
                 DriftAspect::DisabledEnrollment if has_mapping => {
                     suspects.push(Suspect::DisabledEnrollment(device))
                 }
@@ -292,7 +269,7 @@ impl SweepRun {
     }
 
     /// Adds a result to the report. `was_known` is true if the device was already in the directory.
-    fn count(&self, verification: &Verification, was_known: bool) {
+    pub(super) fn count(&self, verification: &Verification, was_known: bool) {
         self.update_report(|report| match &verification.finding {
             Finding::Changed if was_known => report.repaired += 1,
             Finding::Changed => report.adopted += 1,

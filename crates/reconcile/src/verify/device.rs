@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use berth_core::reconcile::{
-    ASSIGNING_TTL_MS, CONFIRMED_TTL_MS, DRIFT_TTL_MS, Drift, DriftClass, DriftSide, JudgeInput,
-    NEGATIVE_TTL_MS, NoHubReason, ObservedIdentity, ObservedRegistration, Verdict, VerifyTrigger, judge,
+    ASSIGNING_TTL_MS, CONFIRMED_TTL_MS, DRIFT_TTL_MS, Drift, DriftClass, DriftSide, Identities, JudgeInput,
+    NEGATIVE_TTL_MS, NoHubReason, ObservedRegistration, Verdict, VerifyTrigger,
 };
 use berth_core::{
     Assign, Command, DeviceId, Epoch, Mapping, MemberEvent, MemberUpdate, MigrationAction, MigrationNo,
@@ -14,10 +14,12 @@ use berth_store::machine::Snapshot;
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
-use crate::outcome::{FailureCause, Finding, QueryError, QueryResult, Verification};
-use crate::reconciler::{FlightKey, NO_REGISTRATION, Reconciler, directory_side, move_kind, served_scope};
+use crate::outcome::{Finding, Proof, QueryError, QueryResult, Verification};
+use crate::reconciler::{
+    FlightKey, NO_REGISTRATION, Reconciler, directory_side, feature_level, move_kind, served_scope,
+};
 use crate::state::budget::millis;
-use crate::state::drifts::DriftAspect;
+use crate::state::drifts::{DriftAspect, is_second_identity};
 
 /// Maximum wait of a report or read-through. The query continues, and its result serves the next caller.
 pub const VERIFY_WAIT_MAX: Duration = Duration::from_secs(4);
@@ -118,12 +120,19 @@ impl Reconciler {
             let id = Some(&query.registration);
             let (_, registration) =
                 self.read_registration(term, query.purpose, &query.scope, device, id).await?;
-            self.judge_with_hub(query, &registration).await
+            self.judge(query, &registration).await
         };
-        let verdict = verdict.await.inspect_err(|error| self.cache_failure(term, device, epoch, error))?;
+        let (verdict, proof) =
+            verdict.await.inspect_err(|error| self.cache_failure(term, device, epoch, error))?;
         let is_current = matches!(self.mapping(device), Ok(Some(mapping)) if mapping.epoch == epoch);
         if !is_current || self.leading_term() != Some(term) {
             return Err(QueryError::superseded());
+        }
+        if proof != Proof::Full && query.purpose != VerifyTrigger::Move {
+            // The device may now depend on an identity that was listed as spare.
+            self.with_term(term, |state| {
+                state.drifts.retain(device, |aspect, drift| !is_second_identity(aspect, drift))
+            });
         }
         let (finding, ttl_ms) = match verdict {
             Verdict::Write(assign) => return self.repair(query, *assign).await,
@@ -138,15 +147,27 @@ impl Reconciler {
             Verdict::Drift(drift) => (Finding::Drift(drift), DRIFT_TTL_MS),
             Verdict::Negative { kind, ttl_ms, drift } => (Finding::Negative { kind, drift }, ttl_ms),
         };
-        Ok(self.record_finding(query, epoch, finding, ttl_ms))
+        Ok(Verification { proof, ..self.record_finding(query, epoch, finding, ttl_ms) })
     }
 
-    pub(crate) fn judge(
+    /// Judges a registration, and queries the hubs that the verdict depends on.
+    pub(crate) async fn judge(
         &self,
         query: &DeviceQuery,
         registration: &ObservedRegistration,
-        identity: Option<ObservedIdentity>,
-    ) -> Verdict {
+    ) -> QueryResult<(Verdict, Proof)> {
+        let topology = query.snapshot.topology();
+        // Any read that shows the device at its mapped hub ends a drift that says otherwise, even if the hub then fails.
+        if registration
+            .assigned_hub(topology, &query.device)
+            .is_some_and(|hub| query.mapping.hub == Some(hub))
+        {
+            self.with_term(query.term, |state| {
+                state.drifts.retain(&query.device, |aspect, drift| {
+                    aspect != DriftAspect::Main || !drift.is_elsewhere() && drift.class != DriftClass::Pending
+                });
+            });
+        }
         // A restored directory is too old to enforce.
         let hold = query.snapshot.meta().azure_hold;
         let adopting =
@@ -157,44 +178,12 @@ impl Reconciler {
             mapping: Some(&query.mapping),
             move_kind: move_kind(&query.snapshot, &query.mapping),
             registration,
-            identity,
+            identities: &Identities::new(),
             trigger: query.purpose,
             now: Timestamp(self.clock.now_ms()),
+            feature_level: feature_level(&query.snapshot),
         };
-        let verdict = judge(query.snapshot.topology(), &case);
-        // Any read that shows the device at its mapped hub ends a drift that says otherwise, even if the hub then fails.
-        if matches!(registration, ObservedRegistration::Assigned { .. })
-            && matches!(verdict, Verdict::Confirmed | Verdict::QueryIdentity(_))
-        {
-            self.with_term(query.term, |state| {
-                let entry = state.drifts.get(&query.device, DriftAspect::Main);
-                entry.is_some_and(|entry| {
-                    entry.drift.is_elsewhere() || entry.drift.class == DriftClass::Pending
-                }) && state.drifts.remove(&query.device, DriftAspect::Main)
-            });
-        }
-        verdict
-    }
-
-    /// Judges a registration, and queries the hub if the verdict depends on it.
-    pub(super) async fn judge_with_hub(
-        &self,
-        query: &DeviceQuery,
-        registration: &ObservedRegistration,
-    ) -> QueryResult<Verdict> {
-        let verdict = self.judge(query, registration, None);
-        let Verdict::QueryIdentity(hub) = verdict else { return Ok(verdict) };
-        let hub = query.snapshot.topology().hub(hub).ok_or_else(QueryError::superseded)?;
-        let is_newly_registered = matches!(registration, ObservedRegistration::Assigned { .. })
-            && query.mapping.status.awaits_registration();
-        let identity = match self.get_identity(query.term, hub, &query.device).await {
-            // Hub credentials are optional. Without one, only DPS can confirm that the registration has completed.
-            Err(error) if error.cause == FailureCause::NoHubAccess && is_newly_registered => {
-                ObservedIdentity::Enabled
-            }
-            result => result?,
-        };
-        Ok(self.judge(query, registration, Some(identity)))
+        self.judge_with_hubs(query.term, topology, case).await
     }
 
     /// Changes a mapping to match Azure. Records drift if the directory rejects the change.

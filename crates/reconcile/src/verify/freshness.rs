@@ -1,7 +1,6 @@
 //! Keeps the drift list true while the directory changes. Every reader of the list passes through here.
 
 use berth_core::DeviceId;
-use berth_core::reconcile::DriftClass;
 use berth_store::machine::Snapshot;
 
 use crate::reconciler::{Reconciler, directory_side};
@@ -36,8 +35,6 @@ fn refresh(list: &mut DriftList, snapshot: &Snapshot, device: Option<&DeviceId>)
 
 /// Returns false if the entry no longer holds. Otherwise brings its directory side up to date.
 fn refresh_entry(list: &mut DriftList, snapshot: &Snapshot, key: &DriftKey) -> Option<bool> {
-    let main =
-        list.get(&key.0, DriftAspect::Main).map(|main| (main.drift.class, main.drift.theirs.hub.clone()));
     let (entry, mapping) = (list.get_mut(key)?, snapshot.device(&key.0).ok()?);
     let (Some((hub, status)), Some(mapping)) = (entry.mapped, &mapping) else {
         return Some(entry.mapped.is_none() && mapping.is_none());
@@ -46,11 +43,9 @@ fn refresh_entry(list: &mut DriftList, snapshot: &Snapshot, key: &DriftKey) -> O
         DriftAspect::Main | DriftAspect::DisabledEnrollment => (hub, status) == (mapping.hub, mapping.status),
         DriftAspect::EnrolledHub => hub == mapping.hub,
         DriftAspect::SecondEnrollment => true,
-        // The advice is to delete this identity, so it must not be, or be about to become, the device's only one.
+        // The proof holds for one mapped hub, and only while no migration sends the device to the other identity.
         DriftAspect::StrayIdentity(stray) => {
-            let is_needed = |(class, hub)| class == DriftClass::Missing || hub == entry.drift.theirs.hub;
-            ![mapping.hub, snapshot.migrations().hub_to_register_at(mapping)].contains(&Some(stray))
-                && !main.is_some_and(is_needed)
+            hub == mapping.hub && snapshot.migrations().hub_to_register_at(mapping) != Some(stray)
         }
     };
     if holds && (hub, status) != (mapping.hub, mapping.status) {

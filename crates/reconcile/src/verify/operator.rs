@@ -6,12 +6,12 @@ use std::time::Duration;
 use berth_core::limits::HUB_PERCENT;
 use berth_core::reconcile::{CONFIRMED_TTL_MS, DriftClass, NoHubReason, VerifyTrigger};
 use berth_core::{DeviceId, Epoch, Hub, Scope};
-use berth_store::machine::Snapshot;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::device::VERIFY_WAIT_MAX;
-use crate::outcome::{Finding, QueryError, Verification};
+use super::secondary::stray_class;
+use crate::outcome::{Finding, QueryError, QueryResult, Verification};
 use crate::reconciler::Reconciler;
 use crate::state::budget::BudgetKey;
 use crate::state::drifts::{DriftAspect, DriftEntry, DriftKey};
@@ -42,19 +42,44 @@ pub struct BudgetStatus {
 
 impl Reconciler {
     /// Verifies a device without using the cache. A device without DPS is compared with its hub only.
-    pub fn verify_now<'a>(&'a self, device: &'a DeviceId, epoch: Epoch) -> BoxFuture<'a, Verification> {
+    pub(crate) async fn verify_now(
+        &self,
+        purpose: VerifyTrigger,
+        device: &DeviceId,
+        epoch: Epoch,
+    ) -> Verification {
+        let Some(term) = self.leading_term() else { return Verification::superseded() };
+        self.with_term(term, |state| state.findings.remove(device));
+        let has_id = match self.ensure_registration(term, device).await {
+            Ok(has_id) => has_id,
+            Err(error) => return error.into(),
+        };
+        match self.directory.newest().device(device) {
+            Ok(Some(mapping)) if mapping.epoch == epoch && !has_id => {
+                self.verify_by_hub(term, device, &mapping).await.unwrap_or_else(Verification::from)
+            }
+            _ => self.verify_for(purpose, device, epoch, VERIFY_WAIT_MAX).await,
+        }
+    }
+
+    /// Verifies a device for an operator, whether or not it has a mapping.
+    pub fn verify_device<'a>(&'a self, device: &'a DeviceId) -> BoxFuture<'a, Verification> {
         Box::pin(async move {
-            let Some(term) = self.leading_term() else { return Verification::superseded() };
-            self.with_term(term, |state| state.findings.remove(device));
-            let has_id = match self.ensure_registration(term, device).await {
-                Ok(has_id) => has_id,
-                Err(error) => return error.into(),
+            let verify = async || match self.mapping(device) {
+                Ok(Some(mapping)) => self.verify_now(VerifyTrigger::Sweep, device, mapping.epoch).await,
+                Ok(None) => self.search_all_scopes(device).await,
+                Err(error) => error.into(),
             };
-            match self.directory.newest().device(device) {
-                Ok(Some(mapping)) if mapping.epoch == epoch && !has_id => {
-                    self.verify_by_hub(term, device, &mapping).await.unwrap_or_else(Verification::from)
-                }
-                _ => self.verify_for(VerifyTrigger::Sweep, device, epoch, VERIFY_WAIT_MAX).await,
+            let first = verify().await;
+            if first.finding != Finding::Changed {
+                return first;
+            }
+            // The new hub came from DPS alone. Its identity may be disabled.
+            let second = verify().await;
+            if matches!(second.finding, Finding::Drift(_)) {
+                second
+            } else {
+                Verification { proof: second.proof, ..first }
             }
         })
     }
@@ -86,7 +111,7 @@ impl Reconciler {
         Box::pin(async move {
             let Some(term) = self.leading_term() else { return Verification::superseded() };
             if aspect == DriftAspect::Main {
-                return self.verify_now(device, epoch).await;
+                return self.verify_now(VerifyTrigger::Sweep, device, epoch).await;
             }
             self.check_aspect(term, device, aspect).await
         })
@@ -95,27 +120,22 @@ impl Reconciler {
     /// Searches every scope that has a DPS host for an unmapped device, without using the cache.
     ///
     /// Stops when the device is adopted. Otherwise returns the most informative result.
-    pub fn search_all_scopes<'a>(
-        &'a self,
-        snapshot: &'a Snapshot,
-        device: &'a DeviceId,
-    ) -> BoxFuture<'a, Verification> {
-        Box::pin(async move {
-            let Some(term) = self.leading_term() else { return Verification::superseded() };
-            let deadline = Instant::now() + VERIFY_WAIT_MAX;
-            let mut best: Option<Verification> = None;
-            for scope in snapshot.topology().scopes().filter(|scope| !scope.service_host.is_empty()) {
-                self.with_term(term, |state| state.absent.remove(&(scope.no, device.clone())));
-                let verification = self.search_scope(term, device, None, scope, deadline).await;
-                if rank(&verification.finding) == RANK_CONCLUSIVE {
-                    return verification;
-                }
-                if best.as_ref().is_none_or(|best| rank(&best.finding) < rank(&verification.finding)) {
-                    best = Some(verification);
-                }
+    async fn search_all_scopes(&self, device: &DeviceId) -> Verification {
+        let Some(term) = self.leading_term() else { return Verification::superseded() };
+        let snapshot = self.directory.newest();
+        let deadline = Instant::now() + VERIFY_WAIT_MAX;
+        let mut best: Option<Verification> = None;
+        for scope in snapshot.topology().scopes().filter(|scope| !scope.service_host.is_empty()) {
+            self.with_term(term, |state| state.absent.remove(&(scope.no, device.clone())));
+            let verification = self.search_scope(term, device, None, scope, deadline).await;
+            if rank(&verification.finding) == RANK_CONCLUSIVE {
+                return verification;
             }
-            best.unwrap_or_else(|| QueryError::permanent("no scope has a DPS host").into())
-        })
+            if best.as_ref().is_none_or(|best| rank(&best.finding) < rank(&verification.finding)) {
+                best = Some(verification);
+            }
+        }
+        best.unwrap_or_else(|| QueryError::permanent("no scope has a DPS host").into())
     }
 
     /// Returns up to `count` matching entries after the key `after`, or `None` on a follower.
@@ -184,7 +204,7 @@ impl Reconciler {
         let snapshot = self.directory.newest();
         let result = match (aspect, snapshot.device(device)) {
             (DriftAspect::StrayIdentity(no), _) => match snapshot.topology().hub(no) {
-                Some(hub) => self.check_stray_identity(term, device, hub).await,
+                Some(hub) => self.recheck_stray_identity(term, device, hub).await,
                 None => Ok(self.update_drift(term, device, aspect, None, None)),
             },
             (DriftAspect::DisabledEnrollment, Ok(Some(mapping))) => {
@@ -197,6 +217,25 @@ impl Reconciler {
             _ => Ok(Verification::new(Finding::Confirmed, 0)),
         };
         result.unwrap_or_else(Verification::from)
+    }
+
+    async fn recheck_stray_identity(
+        &self,
+        term: u64,
+        device: &DeviceId,
+        hub: &Hub,
+    ) -> QueryResult<Verification> {
+        let mapping = self.mapping(device)?;
+        let class = match &mapping {
+            Some(mapping) => stray_class(
+                &self.verify_now(VerifyTrigger::Sweep, device, mapping.epoch).await.into_result()?,
+            ),
+            None => {
+                let aspect = DriftAspect::StrayIdentity(hub.no);
+                self.with_term(term, |state| Some(state.drifts.get(device, aspect)?.drift.class)).flatten()
+            }
+        };
+        self.check_stray_identity(term, (device, mapping.as_ref()), hub, class).await
     }
 
     fn budget(&self, key: BudgetKey, (share_percent, per_minute): (u8, u64)) -> Option<BudgetStatus> {

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use berth_core::reconcile::{
-    DRIFT_TTL_MS, Drift, DriftSide, JudgeInput, NEGATIVE_TTL_MS, NoHubReason, ObservedRegistration, Verdict,
-    VerifyTrigger, judge,
+    DRIFT_TTL_MS, Drift, DriftSide, Identities, JudgeInput, NEGATIVE_TTL_MS, NoHubReason,
+    ObservedRegistration, Verdict, VerifyTrigger,
 };
 use berth_core::{Command, DeviceId, Epoch, RegistrationId, Rejection, Scope, ScopeNo, Timestamp};
 use berth_proto::convert::{absence_message, drift_message};
@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::device::{VERIFY_WAIT_MAX, drift_class};
 use crate::outcome::{Finding, QueryError, QueryResult, Verification};
-use crate::reconciler::Reconciler;
+use crate::reconciler::{Reconciler, feature_level};
 use crate::state::budget::millis;
 use crate::state::drifts::DriftAspect;
 
@@ -148,7 +148,7 @@ impl Reconciler {
     fn cached_search(&self, search: &DeviceSearch) -> Option<Verification> {
         let (finding, again_after) = self.cached_absence(search.term, search.scope.no, &search.device)?;
         self.metrics.record_cached_report();
-        Some(Verification { finding, retry_after: again_after })
+        Some(Verification::new(finding, millis(again_after)))
     }
 
     /// Returns the result of an earlier search, which is either cached or already in the directory.
@@ -177,20 +177,22 @@ impl Reconciler {
         })?;
         search.registration = id;
         let (search, registration) = self.select_latest_scope(search, registration).await;
-        if self.leading_term() != Some(search.term) {
-            return Err(QueryError::superseded());
-        }
         let case = JudgeInput {
             scope: &search.scope,
             device: &search.device,
             mapping: None,
             move_kind: None,
             registration: &registration,
-            identity: None,
+            identities: &Identities::new(),
             trigger: search.purpose,
             now: Timestamp(self.clock.now_ms()),
+            feature_level: feature_level(&search.snapshot),
         };
-        Ok(match judge(search.snapshot.topology(), &case) {
+        let (verdict, _) = self.judge_with_hubs(search.term, search.snapshot.topology(), case).await?;
+        if self.leading_term() != Some(search.term) {
+            return Err(QueryError::superseded());
+        }
+        Ok(match verdict {
             Verdict::Write(mut assign) => {
                 assign.registration.clone_from(&search.registration);
                 let theirs = DriftSide { hub: assign.hub.clone(), status: assign.status };

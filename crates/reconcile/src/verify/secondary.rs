@@ -3,49 +3,46 @@
 
 use berth_core::reconcile::{
     DRIFT_TTL_MS, Drift, DriftClass, DriftSide, EnrollmentVerdict, NEGATIVE_TTL_MS, NoHubReason,
-    ObservedIdentity, ObservedRegistration, Verdict, VerifyTrigger, judge_enrollment,
+    ObservedRegistration, Verdict, VerifyTrigger, judge_enrollment,
 };
 use berth_core::{DeviceId, Epoch, Hub, Mapping, ScopeNo, Status};
 
 use super::device::DeviceQuery;
 use crate::gate::DPS_OPERATIONS;
-use crate::outcome::{Finding, QueryError, QueryResult, Verification};
+use crate::outcome::{Finding, Proof, QueryError, QueryResult, Verification};
 use crate::reconciler::{Reconciler, directory_side};
 use crate::state::drifts::DriftAspect;
 
 impl Reconciler {
-    /// Checks whether `hub` has an identity of a device that is not mapped to it.
+    /// Checks whether `hub` has an identity of a device that is not mapped to it, and lists it as `class`.
+    ///
+    /// Without a class, this only removes an earlier entry. See [`stray_class`].
     pub(crate) async fn check_stray_identity(
         &self,
         term: u64,
-        device: &DeviceId,
+        (device, mapping): (&DeviceId, Option<&Mapping>),
         hub: &Hub,
+        class: Option<DriftClass>,
     ) -> QueryResult<Verification> {
-        let mapping = self.mapping(device)?;
-        let ours = mapping
-            .as_ref()
-            .map(|mapping| directory_side(&self.directory.newest(), mapping))
-            .unwrap_or_default();
-        // The device's main drift entry may already name this hub.
-        let drifted_to = self
-            .with_term(term, |state| state.drifts.get(device, DriftAspect::Main)?.drift.theirs.hub.clone());
-        let name = Some(hub.name.clone());
-        let status = match ours.hub == name || drifted_to.flatten() == name {
-            true => None,
-            false => identity_status(self.get_identity(term, hub, device).await?),
+        let aspect = DriftAspect::StrayIdentity(hub.no);
+        let class = match class {
+            Some(class) if mapping.is_none_or(|mapping| mapping.hub != Some(hub.no)) => class,
+            _ => return Ok(self.update_drift(term, device, aspect, None, None)),
         };
-        if self.mapping(device)?.map(|now| now.epoch) != mapping.as_ref().map(|before| before.epoch) {
+        let status = self.get_identity(term, hub, device).await?.status();
+        if self.mapping(device)?.map(|now| now.epoch) != mapping.map(|verified| verified.epoch) {
             return Err(QueryError::superseded());
         }
-        let class = if mapping.is_some() { DriftClass::Duplicate } else { DriftClass::Orphan };
-        let drift = status.map(|_| Drift { class, ours, theirs: DriftSide { hub: name, status } });
-        Ok(self.update_drift(
-            term,
-            device,
-            DriftAspect::StrayIdentity(hub.no),
-            drift,
-            mapping.and_then(|mapping| mapping.scope),
-        ))
+        let ours =
+            mapping.map(|mapping| directory_side(&self.directory.newest(), mapping)).unwrap_or_default();
+        // The device may not use this identity, so a pending entry has no status that could be adopted.
+        let shown = if class == DriftClass::Pending { None } else { status };
+        let drift = status.map(|_| Drift {
+            class,
+            ours,
+            theirs: DriftSide { hub: Some(hub.name.clone()), status: shown },
+        });
+        Ok(self.update_drift(term, device, aspect, drift, mapping.and_then(|mapping| mapping.scope)))
     }
 
     /// Checks whether an enabled device has a disabled enrollment.
@@ -59,7 +56,7 @@ impl Reconciler {
         let read = || self.authority.enrollment(&query.scope, &query.registration);
         let drift = match self.dps_gate(term, &query.scope).call("get enrollment", read).await? {
             Some(state @ ObservedRegistration::Disabled) => {
-                match self.judge_with_hub(&query, &state).await? {
+                match self.judge(&query, &state).await?.0 {
                     Verdict::Drift(drift) if drift.class == DriftClass::Disabled => Some(drift),
                     // A normal verification finds any other mismatch.
                     _ => None,
@@ -117,13 +114,14 @@ impl Reconciler {
         let Some(hub) = mapping.hub.and_then(|no| snapshot.topology().hub(no)) else {
             return Err(QueryError::permanent("the device is in no scope with a DPS host, and on no hub"));
         };
-        let status = identity_status(self.get_identity(term, hub, device).await?);
+        let status = self.get_identity(term, hub, device).await?.status();
         if status == Some(mapping.status) {
             self.clear_drift(term, device, DriftAspect::Main);
-            return Ok(match mapping.status {
-                Status::Disabled => Verification::new(Finding::negative(NoHubReason::Disabled), 0),
-                _ => Verification::new(Finding::Confirmed, 0),
-            });
+            let finding = match mapping.status {
+                Status::Disabled => Finding::negative(NoHubReason::Disabled),
+                _ => Finding::Confirmed,
+            };
+            return Ok(Verification { proof: Proof::Full, ..Verification::new(finding, 0) });
         }
         let class = if status.is_some() { DriftClass::Disabled } else { DriftClass::Missing };
         let drift = Drift {
@@ -137,7 +135,9 @@ impl Reconciler {
                 Finding::Negative { kind: NoHubReason::Missing, drift: Some(drift) },
                 NEGATIVE_TTL_MS,
             ),
-            Some(_) => Verification::new(Finding::Drift(drift), DRIFT_TTL_MS),
+            Some(_) => {
+                Verification { proof: Proof::Full, ..Verification::new(Finding::Drift(drift), DRIFT_TTL_MS) }
+            }
         })
     }
 
@@ -159,10 +159,17 @@ impl Reconciler {
     }
 }
 
-fn identity_status(identity: ObservedIdentity) -> Option<Status> {
-    match identity {
-        ObservedIdentity::Enabled | ObservedIdentity::Marked => Some(Status::Assigned),
-        ObservedIdentity::Disabled => Some(Status::Disabled),
-        ObservedIdentity::Missing => None,
+/// Classifies an identity at a hub that the device is not mapped to, given the device's verification.
+///
+/// The advice for a duplicate is to delete it, so that class needs proof that the device is at its mapped hub.
+pub(crate) fn stray_class(verification: &Verification) -> Option<DriftClass> {
+    match (verification.proof, &verification.finding) {
+        (Proof::Full, _) => Some(DriftClass::Duplicate),
+        (_, Finding::Negative { kind: NoHubReason::Enrolling, .. }) => None,
+        (Proof::Registry, _) => Some(DriftClass::Pending),
+        (_, Finding::Negative { kind: NoHubReason::Unknown, drift: None }) => Some(DriftClass::Orphan),
+        (_, Finding::Negative { drift: None, .. }) => Some(DriftClass::Pending),
+        // The device's main entry describes its state.
+        _ => None,
     }
 }

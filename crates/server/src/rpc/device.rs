@@ -36,6 +36,8 @@ impl DeviceService for Api {
         let assign = assign.ok_or_else(|| ApiError::invalid("assignment", "is malformed"))?;
         let before = self.state_before(write.validate_only()).await?;
         let mapping_only = mapping_only_move(&before, &assign);
+        let is_in_scope = assign.scope.is_some() || has_scope(&before, &assign.device);
+        let azure_prevails = assign.status.is_some() && is_in_scope;
         let command = Command::Assign(assign);
         let departures = Departures::predict(&before, &command);
         drop(before);
@@ -50,6 +52,7 @@ impl DeviceService for Api {
             moved: *moved,
             left_migration: departures.migration_at(outcome.revision()),
             mapping_only: mapping_only.filter(|(after, _)| after == epoch).map(|(_, change)| change),
+            azure_prevails,
             warnings: over_soft.iter().map(warning_message).collect(),
         }))
     }
@@ -109,14 +112,22 @@ impl DeviceService for Api {
         let device =
             DeviceId::parse(&request.device_id).map_err(|error| ApiError::invalid("device_id", error))?;
         let precondition = precondition_from(request.precondition.as_ref());
+        let before = self.state_before(write.validate_only()).await?;
+        let azure_prevails = has_scope(&before, &device);
         let command = Command::Remove(Remove { device, precondition });
-        let departures = Departures::predict(&self.state_before(write.validate_only()).await?, &command);
+        let departures = Departures::predict(&before, &command);
+        drop(before);
         let (header, outcome) = self.execute(&write, command).await?;
         let Outcome::Removed { epoch, .. } = &outcome else {
             return Err(unexpected_outcome(&outcome).into());
         };
         let left_migration = departures.migration_at(outcome.revision());
-        Ok(Response::new(RemoveResponse { header: Some(header), epoch: epoch.0, left_migration }))
+        Ok(Response::new(RemoveResponse {
+            header: Some(header),
+            epoch: epoch.0,
+            left_migration,
+            azure_prevails,
+        }))
     }
 
     async fn import(
@@ -138,6 +149,10 @@ impl Api {
     pub(super) async fn state_before(&self, is_dry_run: bool) -> Result<Snapshot, ApiError> {
         Ok(if is_dry_run { self.directory.barrier().await?.snapshot } else { self.directory.newest() })
     }
+}
+
+fn has_scope(snapshot: &Snapshot, device: &DeviceId) -> bool {
+    matches!(snapshot.device(device), Ok(Some(mapping)) if mapping.scope.is_some())
 }
 
 /// Describes an assignment that changes the hub of a device with a scope. Also returns the epoch that it produces.

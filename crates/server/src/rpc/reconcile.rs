@@ -17,7 +17,9 @@ use berth_proto::v1;
 use berth_proto::v1::azure_budget::Place;
 use berth_proto::v1::reconcile_service_server::ReconcileService;
 use berth_proto::v1::{DriftEnd, DriftResolution, ReportFinding};
-use berth_reconcile::{BudgetStatus, DriftAspect, DriftEntry, DriftKey, Enforcement, Finding, GRANT_TTL};
+use berth_reconcile::{
+    BudgetStatus, DriftAspect, DriftEntry, DriftKey, Enforcement, Finding, GRANT_TTL, is_second_identity,
+};
 use berth_store::machine::Snapshot;
 use tonic::{Request, Response, Status};
 
@@ -132,11 +134,8 @@ impl Api {
     ) -> Result<v1::ReconcileDeviceResponse, ApiError> {
         let device = parse_device_id(&request.device_id)?;
         audit::note_object(format!("devices/{device}"), serde_json::Value::Null);
-        let fresh = self.leader_read().await?;
-        let result = match find_mapping(&fresh.snapshot, &device)? {
-            Some(mapping) => self.reconciler.verify_now(&device, mapping.epoch).await,
-            None => self.reconciler.search_all_scopes(&fresh.snapshot, &device).await,
-        };
+        self.leader_read().await?;
+        let result = self.reconciler.verify_device(&device).await;
         self.reconciler.recheck_secondary_drift(&device, result.finding == Finding::Confirmed).await;
         let fresh = self.directory.read(Consistency::Local).await?;
         let (snapshot, topology) = (&fresh.snapshot, fresh.snapshot.topology());
@@ -318,7 +317,7 @@ impl Api {
         if !write.validate_only() {
             self.reconciler.record_adoption(device, aspect, epoch);
         }
-        Ok(response)
+        Ok(v1::ResolveDriftResponse { azure_prevails: aspect == DriftAspect::DisabledEnrollment, ..response })
     }
 
     /// Updates the DPS enrollment to match the directory.
@@ -370,7 +369,7 @@ impl Api {
     ) -> Result<v1::ResolveDriftResponse, ApiError> {
         let epoch = find_mapping(&fresh.snapshot, device)?.map_or(0, |mapping| mapping.epoch.0);
         let header = Some(self.header(fresh));
-        Ok(v1::ResolveDriftResponse { header, end: end as i32, epoch, warnings: Vec::new() })
+        Ok(v1::ResolveDriftResponse { header, end: end as i32, epoch, ..Default::default() })
     }
 
     /// Returns `DriftUnknown`, or `NotLeader` if this node has lost the leadership and with it the drift
@@ -467,7 +466,16 @@ fn adoption_response(
     let Outcome::Assigned { epoch, over_soft, .. } = outcome else { return Err(unexpected_outcome(outcome)) };
     let warnings = over_soft.iter().map(warning_message).collect();
     let end = DriftEnd::Adopted as i32;
-    Ok((v1::ResolveDriftResponse { header: Some(header), end, epoch: epoch.0, warnings }, *epoch))
+    Ok((
+        v1::ResolveDriftResponse {
+            header: Some(header),
+            end,
+            epoch: epoch.0,
+            warnings,
+            azure_prevails: false,
+        },
+        *epoch,
+    ))
 }
 
 fn unresolved(device: &DeviceId, problem: impl Into<String>) -> ApiError {
@@ -537,7 +545,7 @@ pub(super) fn drift_record(
     v1::DriftRecord {
         since: Some(timestamp(entry.since_ms)),
         scope: scope.unwrap_or_default(),
-        second_identity: has_mapping && matches!(aspect, DriftAspect::StrayIdentity(_)),
+        second_identity: is_second_identity(aspect, &entry.drift),
         ..base_record(device, has_mapping, &entry.drift)
     }
 }

@@ -157,7 +157,7 @@ impl Api {
         };
         // The finding is obsolete if another write changed the device after the verification.
         if mapping.epoch != epoch && verification.finding != Finding::Changed {
-            verification = Verification { finding: Finding::Superseded, retry_after: Duration::ZERO };
+            verification = Verification::new(Finding::Superseded, 0);
         }
         Ok(self.report_response(&fresh, device, &mapping, verification))
     }
@@ -247,10 +247,7 @@ mod tests {
                 ReportFinding::NotVerified,
             ),
         ];
-        let verification = |finding: &Finding| Verification {
-            finding: finding.clone(),
-            retry_after: Duration::from_secs(5),
-        };
+        let verification = |finding: &Finding| Verification::new(finding.clone(), 5_000);
         for (finding, expected) in &findings {
             let response =
                 bed.api().verified_report_response(&device, old_epoch, verification(finding)).await.unwrap();
@@ -278,7 +275,7 @@ mod tests {
             assert_eq!((result.hub.as_str(), result.epoch), ("hub-2.azure-devices.net", new_epoch.0));
         }
         // `Changed` is kept, because the verification itself raised the epoch.
-        let changed = Verification { finding: Finding::Changed, retry_after: Duration::ZERO };
+        let changed = Verification::new(Finding::Changed, 0);
         let response = bed.api().verified_report_response(&device, old_epoch, changed).await.unwrap();
         assert_eq!(response.finding(), ReportFinding::Changed);
         bed.stop().await;

@@ -1,6 +1,7 @@
 use std::collections::BTreeSet;
 
 use berth_core::model::Model;
+use berth_core::reconcile::ObservedIdentity;
 use berth_core::{
     Command, Epoch, Evidence, HubName, HubPatch, LabelSetNo, ObjectPatch, ObjectPrecondition, Proposal,
     Registration, Revision, ScopeName, ScopePatch, StampPatch, Timestamp, TopologyEdit,
@@ -198,28 +199,27 @@ fn registration_that_differs_from_mapping_is_suspect() {
 #[test]
 fn identity_with_other_hub_or_status_is_suspect() {
     let fixture = Fixture::new();
-    let row = |is_enabled| IdentityRow { device: device("d"), is_enabled };
-    let stray = || Some(Suspect::StrayIdentity(device("d"), fixture.hub));
-    for is_enabled in [true, false] {
-        assert_eq!(compare_identity(fixture.hub, &row(is_enabled), None), stray());
+    for identity in [ObservedIdentity::Enabled, ObservedIdentity::Disabled, ObservedIdentity::Marked] {
+        let row = IdentityRow { device: device("d"), identity };
+        let suspect = Suspect::Identity(fixture.hub, row.clone());
+        assert_eq!(compare_identity(fixture.hub, &row, None), Some(suspect.clone()));
         for status in STATUSES {
             for hub in [Some(fixture.other_hub), None] {
                 let mapping = Mapping { hub, ..fixture.mapping(*status) };
                 assert_eq!(
-                    compare_identity(fixture.hub, &row(is_enabled), Some(&mapping)),
-                    stray(),
+                    compare_identity(fixture.hub, &row, Some(&mapping)),
+                    Some(suspect.clone()),
                     "{status:?}"
                 );
             }
             let agrees = match status {
-                Status::Assigned => is_enabled,
-                Status::Disabled => !is_enabled,
+                Status::Assigned => identity != ObservedIdentity::Disabled,
+                Status::Disabled => identity == ObservedIdentity::Disabled,
                 _ => false,
             };
-            let expected = (!agrees).then(|| Suspect::Mismatch(device("d")));
-            let mapping = fixture.mapping(*status);
+            let expected = (!agrees).then(|| suspect.clone());
             assert_eq!(
-                compare_identity(fixture.hub, &row(is_enabled), Some(&mapping)),
+                compare_identity(fixture.hub, &row, Some(&fixture.mapping(*status))),
                 expected,
                 "{status:?}"
             );

@@ -1,0 +1,85 @@
+//! Verifies a listed hub identity that differs from the directory.
+
+use berth_core::reconcile::{NoHubReason, ObservedIdentity, VerifyTrigger};
+use berth_core::{DeviceId, HubNo, Scope};
+use berth_store::machine::Snapshot;
+
+use super::compare::compare_identity;
+use super::run::{SweepError, SweepRun, damaged};
+use crate::azure::listing::IdentityRow;
+use crate::outcome::{Finding, Verification};
+use crate::state::drifts::DriftAspect;
+use crate::verify::secondary::stray_class;
+
+/// One verification can change the hub, a second the status, and a third proves the result.
+const PASSES_MAX: usize = 3;
+
+impl SweepRun {
+    /// Verifies the device until its mapping rests. Then lists the identity if it is at another hub.
+    pub(super) async fn verify_identity(
+        &self,
+        no: HubNo,
+        row: &IdentityRow,
+        mut is_first_visit: bool,
+    ) -> Result<(), SweepError> {
+        let device = &row.device;
+        let is_revoked = row.identity == ObservedIdentity::Disabled;
+        let purpose = if is_revoked { VerifyTrigger::Revocation } else { VerifyTrigger::Sweep };
+        if is_first_visit {
+            self.update_report(|report| report.verified += 1);
+        }
+        for _ in 0..PASSES_MAX {
+            let snapshot = self.reconciler.directory.newest();
+            let mapping = snapshot.device(device).map_err(damaged)?;
+            let Some(hub) = snapshot.topology().hub(no) else { return Ok(()) };
+            if compare_identity(no, row, mapping.as_ref()).is_none() {
+                return Ok(());
+            }
+            let is_counted = !std::mem::take(&mut is_first_visit) && self.has_drift(device);
+            if is_counted && !is_revoked {
+                return Ok(());
+            }
+            let verification = match &mapping {
+                Some(mapping) => self.verify(purpose, &snapshot, device, mapping).await?,
+                None => self.search_linked_scopes(&snapshot, device, no).await?,
+            };
+            if !is_counted || !matches!(verification.finding, Finding::Drift(_) | Finding::Negative { .. }) {
+                self.count(&verification, mapping.is_some());
+            }
+            match verification.finding {
+                Finding::Changed | Finding::Superseded => continue,
+                Finding::NotVerified { .. } => return Ok(()),
+                Finding::Confirmed | Finding::Drift(_) | Finding::Negative { .. } => {}
+            }
+            let class = stray_class(&verification);
+            let check =
+                || self.reconciler.check_stray_identity(self.term, (device, mapping.as_ref()), hub, class);
+            let result = self.retry(&[self.hub_cost(hub)], check).await?;
+            self.count(&result.unwrap_or_else(Verification::from), true);
+            break;
+        }
+        Ok(())
+    }
+
+    fn has_drift(&self, device: &DeviceId) -> bool {
+        self.reconciler.device_drifts(device).iter().any(|(aspect, _)| *aspect == DriftAspect::Main)
+    }
+
+    /// Searches for an unmapped device in the scopes that link `hub`, until one of them knows it.
+    async fn search_linked_scopes(
+        &self,
+        snapshot: &Snapshot,
+        device: &DeviceId,
+        hub: HubNo,
+    ) -> Result<Verification, SweepError> {
+        let unknown = Finding::negative(NoHubReason::Unknown);
+        let is_linked = |scope: &&Scope| !scope.service_host.is_empty() && scope.linked_hubs.contains(&hub);
+        for scope in snapshot.topology().scopes().filter(is_linked) {
+            let verification = self.search(device, scope, None).await?;
+            if verification.finding != unknown {
+                return Ok(verification);
+            }
+        }
+        Ok(Verification::new(unknown, 0))
+    }
+}

@@ -1,0 +1,72 @@
+//! Reads the hub identities that [`judge`] asks for.
+
+use berth_core::reconcile::{Identities, JudgeInput, ObservedIdentity, Verdict, VerifyTrigger, judge};
+use berth_core::{Hub, Topology};
+
+use crate::outcome::{FailureCause, Proof, QueryError, QueryResult};
+use crate::reconciler::Reconciler;
+
+impl Reconciler {
+    /// Returns a verdict other than [`Verdict::QueryIdentity`]. It reads each hub at most once.
+    pub(super) async fn judge_with_hubs(
+        &self,
+        term: u64,
+        topology: &Topology,
+        case: JudgeInput<'_>,
+    ) -> QueryResult<(Verdict, Proof)> {
+        let mut identities = Identities::new();
+        loop {
+            let case = JudgeInput { identities: &identities, ..case };
+            let no = match judge(topology, &case) {
+                Verdict::QueryIdentity(no) => no,
+                verdict => return Ok((verdict, proof(topology, &case))),
+            };
+            let hub = topology.hub(no).ok_or_else(QueryError::superseded)?;
+            let identity = self.read_identity(term, topology, hub, &case).await?;
+            identities.insert(no, identity);
+        }
+    }
+
+    async fn read_identity(
+        &self,
+        term: u64,
+        topology: &Topology,
+        hub: &Hub,
+        case: &JudgeInput<'_>,
+    ) -> QueryResult<ObservedIdentity> {
+        let is_mapped = case.mapping.is_some_and(|mapping| mapping.hub == Some(hub.no));
+        let is_assigned = case.registration.assigned_hub(topology, case.device) == Some(hub.no);
+        let read = async {
+            // A search of all linked hubs must leave their budgets to reports.
+            if !is_mapped && !is_assigned {
+                self.registry_gate(term, hub).wait_for_spare(1).await?;
+            }
+            self.get_identity(term, hub, case.device).await
+        };
+        let error = match read.await {
+            Err(error) => error,
+            identity => return identity,
+        };
+        let lacks_access = error.cause == FailureCause::NoHubAccess;
+        let can_continue = if is_mapped && is_assigned {
+            // Hub credentials are optional. Without one, only DPS can confirm that the registration has completed.
+            lacks_access && case.mapping.is_some_and(|mapping| mapping.status.awaits_registration())
+        } else {
+            // A lookup can return what DPS says.
+            lacks_access || topology.is_offline(hub) || case.trigger == VerifyTrigger::ReadThrough
+        };
+        if can_continue { Ok(ObservedIdentity::Unknown) } else { Err(error) }
+    }
+}
+
+fn proof(topology: &Topology, case: &JudgeInput<'_>) -> Proof {
+    let Some(hub) = case.mapping.and_then(|mapping| mapping.hub) else { return Proof::None };
+    if case.identities.get(&hub).and_then(|identity| identity.status()).is_none() {
+        return Proof::None;
+    }
+    if case.registration.assigned_hub(topology, case.device) == Some(hub) {
+        Proof::Full
+    } else {
+        Proof::Registry
+    }
+}
