@@ -1,7 +1,8 @@
-//! Warnings and notes of `migrate plan`, `migrate create` and `evacuate`.
+//! Warnings and notes of moves, and of changes that Azure does not follow.
 
 use serde_json::{Value, json};
 
+use super::TestBed;
 use super::migrate::bed_with_devices;
 
 fn split_args(line: &str) -> Vec<&str> {
@@ -64,4 +65,57 @@ fn commands_warn_above_one_million_devices_per_hub() {
     run("device assign extra --hub h2.example");
     let plan = run("migrate plan --to-stamp test-1 extra");
     assert!(!plan["warnings"].to_string().contains("Azure's limit"), "{plan}");
+}
+
+/// The scope links the first two hubs. `d0` and `d1` are in it, and `d2` is not.
+fn bed_with_scope() -> TestBed {
+    let bed = bed_with_devices(3);
+    let scope = "[[scopes]]\nname = \"0ne1\"\nservice_host = \"my-dps.example\"\nlinked_hubs = [\"h1.example\", \"h2.example\"]\n";
+    bed.json(&["apply", "-f", &bed.file("scope.toml", scope)]);
+    for device in ["d0", "d1"] {
+        bed.json(&["device", "assign", device, "--scope", "0ne1"]);
+    }
+    bed
+}
+
+#[test]
+fn status_change_in_a_scope_warns_that_azure_prevails() {
+    let bed = bed_with_scope();
+    let warning = "disable its enrollment in DPS and its identity";
+    bed.berth(&split_args("device assign d0 --status disabled")).assert_exit(0, &[warning]);
+    let file = bed.file("stolen.csv", "device_id,status\nd1,disabled\n");
+    assert!(bed.json(&["import", &file])["warnings"].to_string().contains(warning));
+    for line in ["device assign d2 --status disabled", "device assign d0 --label ring=1"] {
+        assert_eq!(bed.json(&split_args(line))["azure_warning"], Value::Null, "{line}");
+    }
+}
+
+#[test]
+fn removal_in_a_scope_warns_that_a_sweep_undoes_it() {
+    let bed = bed_with_scope();
+    bed.json(&split_args("device assign new --hub h1.example --scope 0ne1 --actor anna"));
+    for line in ["device remove d0", "device remove --hub h1.example --dry-run", "undo --from 1h --by anna"] {
+        bed.berth(&split_args(line)).assert_exit(0, &["the next sweep adds back each device"]);
+    }
+    assert_eq!(bed.json(&split_args("device remove d2"))["azure_warning"], Value::Null);
+}
+
+#[test]
+fn state_change_prints_the_command_that_dps_needs() {
+    let bed = bed_with_scope();
+    for (line, allocates) in [
+        ("hub cordon h2.example", false),
+        ("hub update h2.example --state active", true),
+        ("stamp drain prod-1", false),
+        ("stamp uncordon prod-1", true),
+    ] {
+        let output = bed.berth(&split_args(line));
+        let expected = format!(
+            "  az iot dps linked-hub update --dps-name my-dps --linked-hub h2.example --apply-allocation-policy {allocates}"
+        );
+        assert_eq!(Vec::from_iter(output.err.lines().skip(1)), [expected], "{line}");
+    }
+    for line in ["hub cordon h3.example", "hub update h2.example --units 2"] {
+        assert_eq!(bed.berth(&split_args(line)).err, "", "{line}");
+    }
 }

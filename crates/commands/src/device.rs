@@ -254,6 +254,7 @@ async fn assign(common: &GlobalArgs, args: AssignArgs, screen: &mut Screen) -> R
     present::print_warnings(&response.warnings, screen);
     present::print_departure(&args.id, &response.left_migration, args.write.dry_run, screen);
     let document = Assigned::new(&args.id, args.write.dry_run, &response);
+    present::print_azure_warning(document.azure_warning, screen);
     if let Some(change) = document.mapping_only.as_ref().filter(|_| !args.mapping_only) {
         screen.print_diagnostic(&format!(
             "warning: {}. This command makes it move at its next registration:",

@@ -22,6 +22,12 @@ pub(crate) fn print_warnings(warnings: &[v1::CapacityWarning], screen: &mut Scre
     }
 }
 
+pub(crate) fn print_azure_warning(warning: Option<&str>, screen: &mut Screen) {
+    if let Some(warning) = warning {
+        screen.print_diagnostic(&format!("warning: {warning}"));
+    }
+}
+
 /// Warns if a write took `device` out of a migration.
 pub(crate) fn print_departure(device: &str, migration: &str, dry_run: bool, screen: &mut Screen) {
     if !migration.is_empty() {

@@ -152,7 +152,9 @@ async fn resume(common: &GlobalArgs, args: ResumeArgs, screen: &mut Screen) -> R
 async fn device(common: &GlobalArgs, args: DeviceArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let request = v1::ReconcileDeviceRequest { device_id: args.id.clone() };
     let response = common.client()?.reconcile_device(request).await?;
-    screen.print_row(&DEVICE_COLUMNS, &Reconciled::new(&args.id, &response))?;
+    let document = Reconciled::new(&args.id, &response);
+    screen.print_row(&DEVICE_COLUMNS, &document)?;
+    print_advice(&document.others, screen)?;
     let has_hub = response.mapping.is_some_and(|mapping| mapping.status() == v1::MappingStatus::Assigned);
     Ok(match v1::ReportFinding::try_from(response.finding).unwrap_or_default() {
         v1::ReportFinding::Drift | v1::ReportFinding::Negative | v1::ReportFinding::NotVerified => {
@@ -185,6 +187,7 @@ async fn drift(common: &GlobalArgs, args: DriftArgs, screen: &mut Screen) -> Res
                 ));
             }
             screen.print_list(&DRIFT_COLUMNS, &rows)?;
+            print_advice(&rows, screen)?;
             if rows.is_empty() && screen.format == Format::Table {
                 let filter =
                     if request.class != 0 || !request.scope.is_empty() { " for this filter" } else { "" };
@@ -196,6 +199,14 @@ async fn drift(common: &GlobalArgs, args: DriftArgs, screen: &mut Screen) -> Res
             return Ok(EXIT_DONE);
         }
     }
+}
+
+/// Prints the advice that does not fit in a table.
+fn print_advice(drifts: &[Drift], screen: &mut Screen) -> Result<(), Failure> {
+    for advice in drifts.iter().filter_map(|drift| drift.advice.as_ref()) {
+        screen.print_text(&format!("Warning: {advice}"))?;
+    }
+    Ok(())
 }
 
 async fn budget(common: &GlobalArgs, args: BudgetArgs, screen: &mut Screen) -> Result<u8, Failure> {

@@ -3,6 +3,7 @@
 //! The commands are generic over [`TopologyObject`], which supplies the help, flags and columns of each kind.
 //! The `calls` module supplies the RPCs.
 
+mod allocation;
 mod calls;
 pub(crate) mod export;
 mod flags;
@@ -48,8 +49,12 @@ pub trait TopologyObject: ObjectApi + Debug {
     /// Subcommands specific to this kind.
     type Extra: Subcommand + Debug;
 
-    /// Returns the limits of an object, if its kind has any.
-    /// Formats the soft and the hard limit.
+    /// Returns the object as a place with its state, if its kind has one.
+    fn place(&self) -> Option<(v1::set_state_request::Target, v1::AcceptState)> {
+        None
+    }
+
+    /// Formats the soft and the hard limit, if the object's kind has any.
     fn capacity(_: &Self::Document) -> Option<[Cell; 2]> {
         None
     }
@@ -109,9 +114,14 @@ pub async fn run<K: TopologyObject>(
         ObjectCommand::Update(update) => {
             let ObjectInput { object, paths, write } = update.fields.into();
             let name = object.name().to_owned();
+            let state = object.place().filter(|(_, state)| *state != v1::AcceptState::Unspecified);
             let response =
                 K::update(&client, object, mask::<K>(paths)?, update.expected.if_revision, &write).await?;
             print_result::<K>(&name, "changed", &write, response, screen)?;
+            if let Some((place, state)) = state {
+                screen.flush()?;
+                allocation::advise(&client, &place, state, screen).await;
+            }
         }
         ObjectCommand::Delete(DeleteArgs { name, expected, write }) => {
             let response = K::delete(&client, name.clone(), expected.if_revision, &write).await?;

@@ -63,6 +63,7 @@ pub(crate) async fn run(common: &GlobalArgs, args: UndoArgs, screen: &mut Screen
     let mut report = Report::new(range, args.list_skipped, plan.unchanged);
     report.set_steps(&plan.steps);
     report.print_preview(plan.skipped, screen)?;
+    present::print_azure_warning(plan.steps.iter().find_map(plan::Step::azure_warning), screen);
 
     let mut result = Ok(());
     if !plan.steps.is_empty() && is_confirmed(&args, screen).await? {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use berth_proto::v1;
 use berth_text::shell;
 
+use crate::azure_advice::{REMOVAL_WARNING, STATUS_WARNING};
 use crate::common::{CapacityWarning, Header};
 use crate::format::{each, millis, text, time};
 use crate::names::Name;
@@ -67,6 +68,8 @@ documents! {
         /// Set if the device has a scope and its hub changed, because DPS does not follow.
         mapping_only: Option<MappingOnly> =
             response.mapping_only.as_ref().map(|change| MappingOnly::new(device_id, dry_run, response.epoch, change)),
+        /// Set if the write sets the status of a device that has a scope, because Azure's status prevails.
+        azure_warning: Option<&'static str> = response.azure_prevails.then_some(STATUS_WARNING),
         header: Option<Header> = Header::of(&response.header),
     }
 
@@ -90,6 +93,8 @@ documents! {
         epoch: u64 = response.epoch,
         /// The migration that the device left.
         left_migration: Option<String> = text(&response.left_migration),
+        /// Set if the device had a scope, because a sweep adds it again while DPS has it.
+        azure_warning: Option<&'static str> = response.azure_prevails.then_some(REMOVAL_WARNING),
         dry_run: bool = dry_run,
         header: Option<Header> = Header::of(&response.header),
     }

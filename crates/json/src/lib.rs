@@ -28,6 +28,7 @@ macro_rules! documents {
     )+};
 }
 
+pub mod azure_advice;
 pub mod cluster;
 pub mod common;
 pub mod cost;

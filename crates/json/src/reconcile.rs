@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use berth_proto::v1;
 use v1::azure_budget::Place;
 
+use crate::azure_advice;
 use crate::common::{CapacityWarning, Header};
 use crate::device::Mapping;
 use crate::format::{each, millis, nonzero, text, time};
@@ -21,6 +22,8 @@ documents! {
         theirs: DriftSide = DriftSide::new(record.theirs.as_ref()),
         /// True if `theirs` is a second identity, and not the device's registration.
         second_identity: bool = record.second_identity,
+        /// Set if the device is disabled and the second identity is not.
+        advice: Option<String> = azure_advice::for_copy(record),
         since: Option<String> = time(record.since),
         scope: Option<String> = text(&record.scope),
         resolutions: Vec<Name<v1::DriftResolution>> = each(&record.resolutions, |how| Name::new(*how)),
@@ -51,6 +54,8 @@ documents! {
         epoch: Option<u64> = nonzero(response.epoch),
         dry_run: bool = dry_run,
         warnings: Vec<CapacityWarning> = each(&response.warnings, CapacityWarning::new),
+        /// Set if a disabled enrollment was adopted, because the status of the identity prevails.
+        azure_warning: Option<&'static str> = response.azure_prevails.then_some(azure_advice::STATUS_WARNING),
         header: Option<Header> = Header::of(&response.header),
     }
 

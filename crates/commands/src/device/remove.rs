@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use berth_client::{ApiError, Client, v1};
 use berth_core::Rejection;
+use berth_json::azure_advice::REMOVAL_WARNING;
 use berth_json::device::Removed;
 use clap::{ArgGroup, Args};
 use futures_util::StreamExt;
@@ -80,6 +81,8 @@ pub(super) async fn run(common: &GlobalArgs, args: RemoveArgs, screen: &mut Scre
     if migrating > 0 {
         screen.print_diagnostic(&format!("warning: {migrating} of these devices are in a migration"));
     }
+    let azure_warning = selection.has_scope.then_some(REMOVAL_WARNING);
+    present::print_azure_warning(azure_warning, screen);
     let sample: Vec<&str> = selection.epochs.keys().take(SAMPLE_SIZE).map(String::as_str).collect();
     let more = if selection.epochs.len() > SAMPLE_SIZE { ", ..." } else { "" };
     let preview = format!("{selected} devices would be removed ({}{more})", sample.join(", "));
@@ -105,7 +108,7 @@ pub(super) async fn run(common: &GlobalArgs, args: RemoveArgs, screen: &mut Scre
             "kept": kept,
             "missing": missing,
             "left_migrations": left,
-            "sample": sample,
+            "sample": sample, "azure_warning": azure_warning,
             "dry_run": dry_run,
         }))?;
     }
@@ -130,7 +133,9 @@ async fn remove_one(
     present::print_departure(id, &response.left_migration, write.dry_run, screen);
     let outcome = if write.dry_run { "would be removed" } else { "removed" };
     let text = format!("{id}: {outcome}, its last epoch was {}", response.epoch);
-    screen.print_result(&text, &Removed::new(id, write.dry_run, &response))?;
+    let document = Removed::new(id, write.dry_run, &response);
+    present::print_azure_warning(document.azure_warning, screen);
+    screen.print_result(&text, &document)?;
     Ok(EXIT_DONE)
 }
 
@@ -148,6 +153,8 @@ pub struct Selection {
     migrating: BTreeMap<String, u64>,
     /// Number of listed IDs that are not in the directory.
     missing: u64,
+    /// True if any selected device has a scope.
+    has_scope: bool,
 }
 
 impl Selection {
@@ -220,6 +227,7 @@ impl Selection {
     }
 
     fn add(&mut self, mapping: v1::Mapping) {
+        self.has_scope |= !mapping.scope.is_empty();
         let is_new = self.epochs.insert(mapping.device_id, mapping.epoch).is_none();
         if let Some(active) = mapping.r#move.filter(|_| is_new) {
             *self.migrating.entry(active.migration).or_default() += 1;

@@ -2,6 +2,7 @@
 
 use berth_client::v1;
 use berth_core::{DeviceId, HubName, Labels, RegistrationId, ScopeName};
+use berth_json::azure_advice::STATUS_WARNING;
 use berth_proto::convert::attach_provenance;
 
 use super::labels::{LabelTag, label_set, tag_labels};
@@ -48,6 +49,15 @@ impl Converter {
             text if text.eq_ignore_ascii_case("enabled") => v1::MappingStatus::Assigned,
             text => crate::parse::status(&text[..text.floor_char_boundary(64)])?,
         };
+        if status == v1::MappingStatus::Disabled && !device.is_from_azure && device.mapping_origin.is_empty()
+        {
+            self.warnings.add("disabled", || {
+                format!(
+                    "device `{}` is disabled only in the directory; if it has a scope, {STATUS_WARNING}",
+                    device.id
+                )
+            });
+        }
         // Only a hub knows all tags. Other records without tags leave the labels unchanged.
         let knows_tags = device.tags.is_some() || (device.origin == Origin::Hub && device.is_from_azure);
         let takes_tags = !self.tags.is_empty() && knows_tags;

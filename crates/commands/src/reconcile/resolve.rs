@@ -77,7 +77,9 @@ pub(super) async fn run(common: &GlobalArgs, args: ResolveArgs, screen: &mut Scr
     if let Some(id) = &args.id {
         let response = client.resolve_drift(request(id)).await?;
         present::print_warnings(&response.warnings, screen);
-        screen.print_result(&describe(id, &response), &Resolved::new(id, dry_run, &response))?;
+        let document = Resolved::new(id, dry_run, &response);
+        present::print_azure_warning(document.azure_warning, screen);
+        screen.print_result(&describe(id, &response), &document)?;
         return Ok(EXIT_DONE);
     }
     let devices = select(&client, args.class, args.migration).await?;
@@ -101,6 +103,7 @@ pub(super) async fn run(common: &GlobalArgs, args: ResolveArgs, screen: &mut Scr
             Err(error) => screen.print_diagnostic(&format!("{id}: {error}")),
         }
     }
+    present::print_azure_warning(resolved.iter().find_map(|document| document.azure_warning), screen);
     if screen.format != Format::Table {
         screen.print_list(&[], &resolved)?;
     }

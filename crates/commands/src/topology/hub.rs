@@ -91,6 +91,10 @@ impl TopologyObject for v1::Hub {
     type Fields = HubFields;
     type Extra = StateCommand;
 
+    fn place(&self) -> Option<(v1::set_state_request::Target, v1::AcceptState)> {
+        Some((v1::set_state_request::Target::Hub(self.name.clone()), self.state()))
+    }
+
     fn capacity(hub: &Hub) -> Option<[Cell; 2]> {
         Some([cell(&hub.capacity.soft).or(cell("none")), hub_limit(&hub.capacity)])
     }

@@ -87,6 +87,10 @@ impl TopologyObject for v1::Stamp {
     type Fields = StampFields;
     type Extra = StateCommand;
 
+    fn place(&self) -> Option<(v1::set_state_request::Target, v1::AcceptState)> {
+        Some((v1::set_state_request::Target::Stamp(self.name.clone()), self.state()))
+    }
+
     fn capacity(stamp: &Stamp) -> Option<[Cell; 2]> {
         Some([stamp.capacity.soft, stamp.capacity.hard].map(limit))
     }

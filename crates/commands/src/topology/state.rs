@@ -4,7 +4,7 @@ use berth_client::{Client, v1};
 use berth_json::topology::StateChange;
 use clap::{Args, Subcommand};
 
-use super::TopologyObject;
+use super::{TopologyObject, allocation};
 use crate::device::WriteArgs;
 use crate::failure::Failure;
 use crate::present;
@@ -43,17 +43,20 @@ pub(super) async fn set<K: TopologyObject>(
         StateCommand::Drain(args) => (args, v1::AcceptState::Draining),
         StateCommand::Offline(args) => (args, v1::AcceptState::Offline),
     };
+    let place = target(args.name.clone());
     let request = v1::SetStateRequest {
         request_id: args.write.request_id,
         reason: args.write.reason,
         validate_only: args.write.dry_run,
-        target: Some(target(args.name.clone())),
+        target: Some(place.clone()),
         state: state.into(),
     };
     let response = client.set_state(request).await?;
-    let state = present::accept_state(response.state);
+    let shown = present::accept_state(response.state);
     let adverb = if response.changed { "now" } else { "already" };
-    let text = format!("{} {}: {adverb} {state}", K::NOUN, args.name);
+    let text = format!("{} {}: {adverb} {shown}", K::NOUN, args.name);
     screen.print_result(&text, &StateChange::new(&args.name, args.write.dry_run, &response))?;
+    screen.flush()?;
+    allocation::advise(client, &place, state, screen).await;
     Ok(())
 }

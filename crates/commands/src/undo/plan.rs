@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use berth_client::v1;
+use berth_json::azure_advice::{REMOVAL_WARNING, STATUS_WARNING};
 use serde::Serialize;
 
 /// The start of an undo's default reason. Any other write that returns a device is a decision that must stay.
@@ -34,6 +35,15 @@ impl Step {
     /// Returns the hubs before and after the write. Each is empty if there is none.
     pub(super) fn hubs(&self) -> [&str; 2] {
         [&self.current, &self.earlier].map(|state| state.as_ref().map_or("", |state| state.hub.as_str()))
+    }
+
+    /// Returns a warning if the write removes a device that has a scope, or changes its status.
+    pub(super) fn azure_warning(&self) -> Option<&'static str> {
+        let current = self.current.as_ref().filter(|current| !current.scope.is_empty())?;
+        match &self.earlier {
+            None => Some(REMOVAL_WARNING),
+            Some(earlier) => (earlier.status != current.status).then_some(STATUS_WARNING),
+        }
     }
 
     pub(super) fn skip(&self, cause: Cause, detail: impl Into<String>) -> Skipped {

@@ -2,6 +2,7 @@
 
 use std::num::NonZeroU32;
 
+use berth_json::azure_advice::STATUS_WARNING;
 use berth_json::device::{Assigned, departure_warning};
 use berth_json::migration::Place;
 use berth_json::names;
@@ -337,7 +338,12 @@ async fn resolve(
         how: how.into(),
     };
     let result = visit.rpc.call(request).await.map(|response| Done {
-        effect: html! { p { "Expected result: " (describe_end(response.end())) "." } },
+        effect: html! {
+            p { "Expected result: " (describe_end(response.end())) "." }
+            @if response.azure_prevails {
+                (widgets::messages(Tone::Warning, "Azure prevails", &[STATUS_WARNING.to_owned()]))
+            }
+        },
         next: Some("drift".to_owned()),
     });
     let title = format!("{button} the drift of {}", query.id);

@@ -1,5 +1,6 @@
 //! The drift list and the last sweep.
 
+use berth_json::azure_advice;
 use berth_json::names::{self, Name};
 use berth_proto::v1;
 use maud::{Markup, html};
@@ -71,7 +72,8 @@ pub(super) fn table_of(visit: &Visit, records: &[v1::DriftRecord]) -> Markup {
             &object("device", &record.device_id),
             &class,
             &side(record.ours.as_ref()),
-            &html! { @if record.second_identity { "Also on " } (side(record.theirs.as_ref())) },
+            &html! { @if record.second_identity { "Also on " } (side(record.theirs.as_ref()))
+            @if let Some(advice) = azure_advice::for_copy(record) { small { (advice) } } },
             &buttons,
         ])
     });

@@ -1,0 +1,41 @@
+//! Says what a change of the directory leaves unchanged in Azure, and gives the `az` commands that complete it.
+
+use berth_proto::v1;
+use berth_text::shell;
+
+pub const STATUS_WARNING: &str = "Azure is unchanged, and the next lookup or sweep restores the status of the device's \
+    identity; to revoke a device, disable its enrollment in DPS and its identity at the hub";
+
+pub const REMOVAL_WARNING: &str = "Azure is unchanged, and the next sweep adds back each device that DPS still has; to \
+    retire a device, first delete its enrollment, its registration and its identity";
+
+/// Returns advice if a revoked device has an enabled identity at another hub.
+pub fn for_copy(record: &v1::DriftRecord) -> Option<String> {
+    let ours = record.ours.as_ref()?;
+    let copy = record.theirs.as_ref()?;
+    let is_revoked = ours.status() == v1::MappingStatus::Disabled;
+    if !record.second_identity || !is_revoked || copy.status() != v1::MappingStatus::Assigned {
+        return None;
+    }
+    Some(format!(
+        "`{}` is disabled, but its copy on {} may have the same keys and still admit it; disable the copy: \
+         az iot hub device-identity update {} {} --status disabled",
+        record.device_id,
+        copy.hub,
+        shell::option("--hub-name", resource_name(&copy.hub)),
+        shell::option("--device-id", &record.device_id),
+    ))
+}
+
+/// Returns the command that makes a DPS instance assign devices to a hub, or stop doing so.
+pub fn allocation_command(dps_host: &str, hub: &str, allocates: bool) -> String {
+    format!(
+        "az iot dps linked-hub update {} {} --apply-allocation-policy {allocates}",
+        shell::option("--dps-name", resource_name(dps_host)),
+        shell::option("--linked-hub", hub),
+    )
+}
+
+fn resource_name(host: &str) -> &str {
+    host.split('.').next().unwrap_or(host)
+}
