@@ -3,12 +3,14 @@
 //! This file runs `berth-azure` through the same scenario as the official Azure SDKs. The client and the
 //! emulator share no code.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
+#![allow(clippy::print_stdout, reason = "the fleet model prints its failing seeds")]
 // These tests use only part of the shared module.
 #[allow(dead_code)]
 #[path = "../../crates/azure/tests/scenarios.rs"]
 mod scenarios;
 
 mod client;
+mod fleet;
 mod gateway;
 mod hook;
 mod hub_names;

@@ -12,7 +12,7 @@ use berth_azure::id::{DeviceId, HostName};
 use berth_azure::{ClientClock, Credential, Endpoints, KeySource, Transport, dps, hub};
 use berth_client::v1::SweepState;
 use berth_client::{Client, v1};
-use berth_consensus::raft::{Clock, SystemClock};
+use berth_consensus::raft::Clock;
 use berth_emulator::{
     Clock as _, Command, Config, Emulator, FailNext, RunningEmulator, SystemRandomness, WallClock,
 };
@@ -73,6 +73,27 @@ impl Clock for FastForwardClock {
     }
 }
 
+/// The emulator's clock, adapted for the node. Every wait ends early if the test advances the clock.
+struct SharedClock(Arc<WallClock>);
+
+impl Clock for SharedClock {
+    fn now_ms(&self) -> u64 {
+        self.0.now().micros() / 1_000
+    }
+
+    fn monotonic(&self) -> Duration {
+        Duration::from_micros(self.0.now().micros())
+    }
+
+    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
+        self.0.wait_until(self.0.now().plus(time))
+    }
+
+    fn idle(&self, time: Duration) -> BoxFuture<'_, ()> {
+        self.sleep(time)
+    }
+}
+
 /// Time source for the Azure client. Token expiry uses the emulator's clock, and timeouts use real time.
 struct EmulatorEnvironment {
     clock: Arc<WallClock>,
@@ -104,6 +125,7 @@ impl ClientClock for EmulatorEnvironment {
 pub(super) struct TestBed {
     pub(super) clock: Arc<WallClock>,
     pub(super) azure: RunningEmulator,
+    pub(super) azure_client: berth_azure::Client,
     pub(super) dps: dps::Service,
     pub(super) hubs: BTreeMap<&'static str, hub::Service>,
     pub(super) node: RunningNode,
@@ -157,7 +179,7 @@ impl TestBed {
         Self::from_config(emulator_config(fleet), None).await
     }
 
-    /// Starts with the system clock and the node's quotas multiplied by `factor`. Set the emulator's factor
+    /// Starts with a [`SharedClock`] and the node's quotas multiplied by `factor`. Set the emulator's factor
     /// in `fleet`.
     pub(super) async fn real_time(fleet: &str, factor: u32) -> Self {
         Self::from_config(emulator_config(fleet), Some(factor)).await
@@ -252,13 +274,14 @@ impl TestBed {
         let injected = Dependencies {
             clock: match factor {
                 None => Arc::new(FastForwardClock(clock.clone())),
-                Some(_) => Arc::new(SystemClock),
+                Some(_) => Arc::new(SharedClock(clock.clone())),
             },
             authority: Some(Arc::new(authority)),
             ..Dependencies::default()
         };
         let node = NodeBuilder::new(settings, injected).start().await;
-        let bed = Self { clock, azure, dps, hubs, client: node.client(), node, dir, _silent: silent };
+        let bed =
+            Self { clock, azure, azure_client, dps, hubs, client: node.client(), node, dir, _silent: silent };
         bed.apply_topology().await;
         bed
     }
@@ -272,6 +295,12 @@ impl TestBed {
     /// Restarts the node, which begins a new Raft term.
     pub(super) async fn restart(self) -> Self {
         let node = self.node.shutdown().await.start().await;
+        Self { client: node.client(), node, ..self }
+    }
+
+    /// Like [`Self::restart`], without a graceful stop.
+    pub(super) async fn crash(self) -> Self {
+        let node = self.node.halt().await.start().await;
         Self { client: node.client(), node, ..self }
     }
 

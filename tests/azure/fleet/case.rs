@@ -1,0 +1,166 @@
+//! Generates cases, and writes each as one line.
+
+use std::fmt;
+
+use clap::ValueEnum;
+use proptest::prelude::*;
+use proptest::sample::Index;
+use proptest::strategy::ValueTree;
+use proptest::test_runner::{Config, RngSeed, TestRunner};
+
+pub const DEVICES: usize = 4;
+pub const HUB_COUNT: usize = 3;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
+pub enum Kind {
+    // The operator
+    SetState,
+    Limit,
+    Assign,
+    Remove,
+    Import,
+    Undo,
+    Move,
+    Balance,
+    Evacuate,
+    Proceed,
+    Pause,
+    Nudge,
+    RollBack,
+    Complete,
+    Forget,
+    Sweep,
+    Compare,
+    Resolve,
+    // The world
+    Register,
+    EditEnrollment,
+    Disable,
+    Enable,
+    Delete,
+    Call,
+    WriteTwin,
+    HubFails,
+    HubReturns,
+    DpsFails,
+    Restart,
+    TimePasses,
+}
+
+/// Every case can have these kinds, because most other steps need their effects.
+const COMMON: [Kind; 6] =
+    [Kind::Move, Kind::Move, Kind::Register, Kind::Register, Kind::Register, Kind::TimePasses];
+
+/// A way in which a case differs from the default.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Trait {
+    /// The devices belong to a group that uses the hook, instead of having individual enrollments.
+    Group,
+    /// The scope's repair rule is `enforce`.
+    Enforces,
+    ReadsThrough,
+    /// The reprovisioning policy resets the twin.
+    Resets,
+    /// The reprovisioning policy forbids moves.
+    NeverMoves,
+    /// The directory starts empty.
+    Unloaded,
+    /// Cordons and limits stay until the end.
+    StaysClosed,
+    /// No device restarts while the migrations end.
+    Sleeps,
+    /// The operator tries `--enforce` before `--adopt`.
+    PrefersEnforce,
+}
+
+impl Trait {
+    fn probability(self) -> f64 {
+        match self {
+            Self::StaysClosed | Self::Sleeps => 0.5,
+            Self::Group => 0.35,
+            Self::NeverMoves => 0.08,
+            _ => 0.25,
+        }
+    }
+}
+
+/// A step picks its object when it runs, so any step can be dropped from a case.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Step {
+    pub kind: Kind,
+    pub device: usize,
+    pub hub: usize,
+    /// Selects the options of the step.
+    pub variant: usize,
+}
+
+impl Step {
+    /// Makes a choice. Consecutive choices use different parts of the variant.
+    pub fn pick<T: Clone>(&mut self, options: &[T]) -> Option<T> {
+        let index = self.variant.checked_rem(options.len())?;
+        self.variant /= options.len();
+        Some(options[index].clone())
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Case {
+    pub traits: Vec<Trait>,
+    pub steps: Vec<Step>,
+}
+
+/// Each case uses a random half of the kinds, so that rare kinds meet. It shrinks only by dropping parts.
+pub fn generate(seed: u64) -> impl ValueTree<Value = Case> {
+    let kinds = Kind::value_variants();
+    let half = proptest::sample::subsequence(kinds, kinds.len() / 2).no_shrink();
+    let fields = (any::<Index>(), 0..DEVICES, 0..HUB_COUNT, 0..1_000_usize).no_shrink();
+    let steps = proptest::collection::vec((fields, proptest::bool::weighted(1.0)), 8..=15);
+    let traits = Trait::value_variants()
+        .iter()
+        .map(|name| (Just(*name), proptest::bool::weighted(name.probability())));
+    let case = (steps, Vec::from_iter(traits), half).prop_map(|(steps, traits, mut kinds)| {
+        kinds.extend(COMMON);
+        let step = |(kind, device, hub, variant): (Index, _, _, _)| Step {
+            kind: *kind.get(&kinds),
+            device,
+            hub,
+            variant,
+        };
+        Case { traits: kept(traits).collect(), steps: kept(steps).map(step).collect() }
+    });
+    let mut runner = TestRunner::new(Config { rng_seed: RngSeed::Fixed(seed), ..Config::default() });
+    case.new_tree(&mut runner).unwrap()
+}
+
+fn kept<T>(items: Vec<(T, bool)>) -> impl Iterator<Item = T> {
+    items.into_iter().filter(|(_, is_kept)| *is_kept).map(|(item, _)| item)
+}
+
+impl Case {
+    /// Reads a line such as `[group sleeps] move 0 1 35, register 0 2 7`.
+    pub fn parse(line: &str) -> Self {
+        let (traits, steps) = line.strip_prefix('[').and_then(|line| line.split_once(']')).unwrap();
+        let step = |text: &str| {
+            let words = Vec::from_iter(text.split_whitespace());
+            let [device, hub, variant] = [1, 2, 3].map(|index| words[index].parse().unwrap());
+            Step { kind: Kind::from_str(words[0], false).unwrap(), device, hub, variant }
+        };
+        Self {
+            traits: traits.split_whitespace().map(|word| Trait::from_str(word, false).unwrap()).collect(),
+            steps: steps.split_terminator(',').map(step).collect(),
+        }
+    }
+}
+
+impl fmt::Display for Case {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let traits = Vec::from_iter(self.traits.iter().map(name));
+        let step =
+            |step: &Step| format!("{} {} {} {}", name(&step.kind), step.device, step.hub, step.variant);
+        write!(f, "[{}] {}", traits.join(" "), Vec::from_iter(self.steps.iter().map(step)).join(", "))
+    }
+}
+
+fn name(value: &impl ValueEnum) -> String {
+    value.to_possible_value().unwrap().get_name().to_owned()
+}

@@ -1,0 +1,243 @@
+//! The invariants, which compare what Berth says with the emulator's state.
+
+use berth_client::ResolveError;
+use berth_client::v1::{self, DriftResolution, NegativeKind};
+
+use super::OFF;
+use super::case::{DEVICES, Trait};
+use super::ending::ROUNDS_MAX;
+use super::steps::resolution_flag;
+use super::world::{Device, Fleet, Presence};
+use crate::test_bed::device;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Invariant {
+    /// An enabled device is looked up at its hub. Otherwise it counts as unreachable, or is listed as drift.
+    LookupsAreRight,
+    /// The resolution that a drift entry offers puts the lookup right, at once or after a restart of the device.
+    ResolutionsWork,
+    /// A revocation that a sweep has seen shows in lookups.
+    RevocationsShow,
+    /// No move enables a device whose revocation Berth has stored.
+    MovesKeepRevocations,
+    /// Berth leaves no device disabled.
+    MarkersAreReleased,
+    /// "Also on HUB" names neither a device's only identity nor the one in use.
+    SecondIdentitiesAreSpare,
+    /// A twin value is lost only after a warning about twins.
+    TwinsSurvive,
+    /// The commands that `migrate status` prints end every migration, and leave no working device that keeps restarting.
+    MigrationsEnd,
+    /// A restart moves no device unless Berth said so.
+    RestartsAreAnnounced,
+    /// When all lookups are right, no drift, seat or unreachable count remains, except real second identities.
+    NothingRemains,
+    /// After `--source-lost`, no registration fails because of that hub.
+    LostHubIsLeft,
+    /// No command ends with an internal error, no sweep or other call of the test fails, and the counters equal a recount.
+    NothingFails,
+}
+
+impl Fleet {
+    pub fn violate(&mut self, invariant: Invariant, problem: impl ToString) {
+        if !OFF.contains(&invariant) {
+            self.log(format!("VIOLATED {invariant:?}: {}", problem.to_string()));
+            self.report.violation.get_or_insert((invariant, problem.to_string()));
+        }
+    }
+
+    /// Returns the hub that a lookup names, or the reason why it names none.
+    async fn look_up(&self, device: Device) -> Result<String, NegativeKind> {
+        match self.app.resolve(device.id).await {
+            Ok(resolved) => Ok(resolved.hub),
+            Err(ResolveError::NoHub(no_hub)) => Err(no_hub.kind),
+            Err(_) => Err(NegativeKind::Unspecified),
+        }
+    }
+
+    /// Describes the lookup if it does not name the hub of an enabled device.
+    async fn wrong_lookup(&self, device: Device) -> Option<String> {
+        let hub = device.hub?;
+        let answer = self.look_up(device).await;
+        let is_wrong = answer.as_deref() != Ok(hub) && self.presence(device).await == Presence::Enabled;
+        is_wrong.then(|| format!("{} works at {hub}, but its lookup gives {answer:?}", device.id))
+    }
+
+    /// Waits for a sweep of the whole fleet, and checks what it must have seen. All hubs must be up.
+    pub async fn check_sweep(&mut self) {
+        let Some(sweep) = self.finish_sweep().await else { return };
+        if sweep.state() != v1::SweepState::Completed || sweep.unverified > 0 {
+            return self.violate(Invariant::NothingFails, format!("a sweep did not complete: {sweep:?}"));
+        }
+        let snapshot = self.bed.node.directory().newest();
+        let topology = snapshot.topology();
+        let states = topology.hubs().map(|hub| hub.state).chain(topology.stamps().map(|stamp| stamp.state));
+        if Vec::from_iter(states).contains(&berth_core::PlaceState::Offline) {
+            // The sweep has skipped a hub.
+            return;
+        }
+        let drifts = self.drifts().await;
+        for device in self.devices {
+            // Without an assignment in DPS, nothing tells which of several identities is in use.
+            let is_assigned = self.assignment(device).is_some_and(|record| record.status == "assigned");
+            let is_locatable = is_assigned || self.count_identities(device.id) == 1;
+            if is_locatable
+                && self.presence(device).await == Presence::Revoked
+                && self.look_up(device).await.is_ok()
+            {
+                self.violate(
+                    Invariant::RevocationsShow,
+                    format!("{} is revoked, but its lookup names a hub", device.id),
+                );
+            }
+            for drift in drifts.iter().filter(|drift| drift.device_id == device.id && drift.second_identity) {
+                let hub = drift.theirs.as_ref().unwrap().hub.as_str();
+                if device.hub == Some(hub) || self.count_identities(device.id) < 2 {
+                    self.violate(
+                        Invariant::SecondIdentitiesAreSpare,
+                        format!("{} needs its identity at {hub}", device.id),
+                    );
+                }
+            }
+        }
+    }
+
+    pub async fn check_markers(&mut self) {
+        for device in self.devices {
+            for _ in 0..ROUNDS_MAX {
+                if self.presence(device).await == Presence::Marked {
+                    self.pass(120).await;
+                }
+            }
+            if self.presence(device).await == Presence::Marked {
+                self.violate(Invariant::MarkersAreReleased, format!("{} is still disabled", device.id));
+            }
+        }
+    }
+
+    /// Checks each lookup, and then resolves the device's drift as the list offers.
+    pub async fn check_lookups(&mut self, prefers_enforce: bool) {
+        for device in self.devices {
+            let mut drifts = self.drifts().await;
+            drifts.retain(|drift| drift.device_id == device.id && !drift.second_identity);
+            if let Some(problem) = self.wrong_lookup(device).await
+                && drifts.is_empty()
+                && !self.is_counted(device).await
+            {
+                self.violate(Invariant::LookupsAreRight, problem);
+            }
+            // Adopting a disabled enrollment is meant to disable the mapping.
+            drifts.retain(|drift| drift.class() != v1::DriftClass::Disabled);
+            let mut offers = vec![DriftResolution::Adopt];
+            if prefers_enforce {
+                offers.insert(0, DriftResolution::Enforce);
+            }
+            offers
+                .retain(|offer| drifts.iter().any(|drift| drift.resolutions().any(|other| other == *offer)));
+            for offer in offers {
+                let output =
+                    self.berth(&format!("reconcile resolve {} {}", device.id, resolution_flag(offer))).await;
+                if offer == DriftResolution::Adopt
+                    && let Some(problem) = self.wrong_lookup(device).await
+                {
+                    self.violate(Invariant::ResolutionsWork, format!("after --adopt, {problem}"));
+                }
+                if output.is_some() {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Returns true if the device is a straggler of a migration that still counts unreachable devices.
+    async fn is_counted(&self, device: Device) -> bool {
+        for migration in self.migrations().await.into_iter().filter(|migration| migration.unreachable > 0) {
+            let mut pages = self
+                .bed
+                .client
+                .members(v1::ListMembersRequest { parent: migration.name, ..Default::default() });
+            let members = pages.next().await.unwrap().unwrap_or_default().members;
+            if members.iter().any(|member| {
+                member.device_id == device.id && member.outcome() == v1::MemberOutcome::Straggler
+            }) {
+                return true;
+            }
+        }
+        false
+    }
+
+    pub async fn check_twins(&mut self) {
+        for written in self.devices {
+            let (Some(hub), Some(value)) = (written.hub, written.twin) else { continue };
+            let Ok(twin) = self.bed.hubs[hub].twin(&device(written.id)).await else { continue };
+            let stored = &serde_json::to_value(twin).unwrap()["properties"]["desired"]["value"];
+            // The reset policy drops the twin at every registration, with or without Berth.
+            if *stored != value && !self.has_twin_warning && !self.has(Trait::Resets) {
+                self.violate(
+                    Invariant::TwinsSurvive,
+                    format!("the twin of {} has {stored}, not {value}", written.id),
+                );
+            }
+        }
+    }
+
+    /// Restarts every device. Returns whether each has registered.
+    pub async fn check_restarts(&mut self) -> [bool; DEVICES] {
+        self.sweep().await;
+        let drifts = self.drifts().await;
+        let mut has_registered = [false; DEVICES];
+        for (index, before) in self.devices.into_iter().enumerate() {
+            let mapped = self.stored(before).await.map(|mapping| mapping.hub);
+            let is_listed = drifts.iter().any(|drift| drift.device_id == before.id && !drift.second_identity);
+            let was_present = self.presence(before).await != Presence::Missing;
+            has_registered[index] = self.register(index).await;
+            let hub = self.devices[index].hub;
+            if was_present && hub != before.hub && hub != mapped.as_deref() && !is_listed {
+                self.violate(
+                    Invariant::RestartsAreAnnounced,
+                    format!("{} has left {:?} unannounced", before.id, before.hub),
+                );
+            }
+        }
+        has_registered
+    }
+
+    /// Checks the final state. A device that cannot register may keep its drift.
+    pub async fn check_leftovers(&mut self, has_registered: [bool; DEVICES]) {
+        let registered =
+            self.devices.into_iter().zip(has_registered).filter(|(_, has_registered)| *has_registered);
+        let registered = Vec::from_iter(registered.map(|(device, _)| device));
+        for device in &registered {
+            if let Some(problem) = self.wrong_lookup(*device).await {
+                self.violate(Invariant::ResolutionsWork, format!("after a restart, {problem}"));
+            }
+        }
+        for _ in 0..ROUNDS_MAX {
+            if self.leftover(&registered).await.is_none() {
+                break;
+            }
+            self.pass(120).await;
+        }
+        if let Some(leftover) = self.leftover(&registered).await {
+            self.violate(Invariant::NothingRemains, leftover);
+        }
+        if let Err(error) = self.bed.node.directory().newest().recount() {
+            self.violate(Invariant::NothingFails, error);
+        }
+    }
+
+    async fn leftover(&self, registered: &[Device]) -> Option<String> {
+        let mut drifts = self.drifts().await.into_iter().filter(|drift| !drift.second_identity);
+        if let Some(drift) = drifts.find(|drift| registered.iter().any(|device| device.id == drift.device_id))
+        {
+            return Some(format!("{drift:?}"));
+        }
+        let unreachable: u64 = self.migrations().await.iter().map(|migration| migration.unreachable).sum();
+        if unreachable > 0 && registered.len() == DEVICES {
+            return Some(format!("{unreachable} devices count as unreachable"));
+        }
+        let snapshot = self.bed.node.directory().newest();
+        let reserved: u64 = snapshot.topology().hubs().map(|hub| snapshot.hub_seats(hub.no).reserved).sum();
+        (reserved > 0).then(|| format!("{reserved} seats are reserved"))
+    }
+}

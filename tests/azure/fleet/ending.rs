@@ -1,0 +1,199 @@
+//! Brings a case to its end, as an operator would, and runs the checks along the way.
+
+use std::collections::BTreeMap;
+
+use berth_client::v1::{self, MigrationPhase as Phase};
+use berth_emulator::Command;
+
+use super::case::{DEVICES, HUB_COUNT, Trait};
+use super::checks::Invariant;
+use super::world::{Fleet, Presence};
+use crate::test_bed::HUBS;
+
+/// The limit of each wait, in rounds of two minutes.
+pub const ROUNDS_MAX: usize = 25;
+/// The rounds for which the operator watches a migration before using another command.
+const PATIENCE: usize = 2;
+
+impl Fleet {
+    pub async fn end(&mut self) {
+        self.log("--- the steps have ended");
+        self.check_lost_hubs().await;
+        self.reopen().await;
+        self.sweep().await;
+        self.end_migrations().await;
+        self.check_markers().await;
+
+        self.call_and_sweep().await;
+        self.check_lookups(self.has(Trait::PrefersEnforce)).await;
+        self.check_twins().await;
+        let has_registered = self.check_restarts().await;
+
+        self.call_and_sweep().await;
+        self.check_lookups(false).await;
+        self.check_leftovers(has_registered).await;
+    }
+
+    /// Ends the outages and reopens offline hubs. In half of the cases, it also lifts the cordons and limits.
+    async fn reopen(&mut self) {
+        for hub in self.hubs_down.clone() {
+            self.set_outage(hub, false).await;
+        }
+        self.bed.run(Command::ClearFaults).await;
+        let client = self.bed.client.clone();
+        let stays_closed = self.has(Trait::StaysClosed);
+        let must_open = |state| match state {
+            v1::AcceptState::Offline => true,
+            v1::AcceptState::Active => false,
+            _ => !stays_closed,
+        };
+        for stamp in client.list_stamps(v1::ListStampsRequest::default()).await.unwrap().stamps {
+            if must_open(stamp.state()) {
+                self.berth(&format!("stamp uncordon {}", stamp.name)).await;
+            }
+        }
+        for hub in client.list_hubs(v1::ListHubsRequest::default()).await.unwrap().hubs {
+            if must_open(hub.state()) {
+                self.berth(&format!("hub uncordon {}", hub.name)).await;
+            }
+            if !stays_closed && hub.capacity.is_some_and(|capacity| capacity.hard.is_some()) {
+                self.berth(&format!("hub update {} --hard unlimited", hub.name)).await;
+            }
+        }
+        let _ = client.cancel_sweep(v1::CancelSweepRequest::default()).await;
+        self.finish_sweep().await;
+        self.pass(120).await;
+    }
+
+    pub async fn sweep(&mut self) {
+        self.log("a sweep runs");
+        self.bed.client.start_sweep(v1::StartSweepRequest::default()).await.unwrap();
+        self.check_sweep().await;
+    }
+
+    async fn call_and_sweep(&mut self) {
+        self.pass(120).await;
+        self.log("apps call all devices");
+        futures_util::future::join_all(self.devices.map(|device| self.call(device))).await;
+        self.sweep().await;
+    }
+
+    /// Ends all migrations with the commands that `migrate status` prints.
+    async fn end_migrations(&mut self) {
+        let mut tries = BTreeMap::new();
+        for _ in 0..ROUNDS_MAX {
+            if self.open_migrations().await.is_empty() {
+                return;
+            }
+            if !self.has(Trait::Sleeps) {
+                for index in 0..DEVICES {
+                    self.register(index).await;
+                }
+            }
+            self.pass(120).await;
+            for migration in self.open_migrations().await {
+                self.follow_advice(&migration, &mut tries).await;
+            }
+            self.pass(6).await;
+        }
+        for migration in self.open_migrations().await {
+            let members =
+                self.berth(&format!("migrate members {}", migration.name)).await.unwrap_or_default();
+            let status = self.berth(&format!("migrate status {}", migration.name)).await.unwrap_or_default();
+            self.violate(
+                Invariant::MigrationsEnd,
+                format!("{} has not ended\n{status}{members}", migration.name),
+            );
+        }
+    }
+
+    async fn open_migrations(&self) -> Vec<v1::Migration> {
+        let mut migrations = self.migrations().await;
+        migrations.retain(|migration| {
+            !matches!(migration.phase(), Phase::Completed | Phase::RolledBack | Phase::Cancelled)
+        });
+        migrations
+    }
+
+    /// Runs the printed command that was tried least often in the migration's current state.
+    async fn follow_advice(&mut self, migration: &v1::Migration, tries: &mut BTreeMap<String, usize>) {
+        let output = self.berth(&format!("migrate status {}", migration.name)).await.unwrap();
+        let mut commands = printed_commands(&output);
+        let released = migration.waves.iter().filter(|wave| wave.released).count();
+        let key = |command: &str| format!("{command} in {:?} after {released} waves", migration.phase());
+
+        if let Some(watch) = commands.iter().find(|command| command.starts_with("migrate watch")) {
+            let rounds = tries.entry(key(watch)).or_default();
+            *rounds += 1;
+            if *rounds <= PATIENCE {
+                return;
+            }
+        }
+        if let Some(command) = commands.iter().find(|command| command.contains("--stragglers")) {
+            let stragglers: usize = command.rsplit(' ').next().unwrap().parse().unwrap();
+            if migration.phase() != Phase::Paused && stragglers > self.count_immobile().await {
+                return;
+            }
+        }
+        commands
+            .retain(|command| !command.starts_with("migrate watch") && !command.starts_with("migrate pause"));
+        let Some(command) = commands.iter().min_by_key(|command| tries.get(&key(command)).copied()) else {
+            return;
+        };
+        *tries.entry(key(command)).or_default() += 1;
+        self.berth(command).await;
+    }
+
+    /// Counts the devices that may become stragglers. A working device that keeps restarting must not.
+    async fn count_immobile(&mut self) -> usize {
+        if self.has(Trait::Sleeps) || self.has(Trait::NeverMoves) {
+            return DEVICES;
+        }
+        let mut count = 0;
+        for index in 0..DEVICES {
+            let is_working =
+                self.register(index).await && self.presence(self.devices[index]).await == Presence::Enabled;
+            count += usize::from(!is_working);
+        }
+        count
+    }
+
+    /// Checks that no registration fails because of a hub that was evacuated as lost.
+    async fn check_lost_hubs(&mut self) {
+        let lost = Vec::from_iter(self.hubs_down.intersection(&self.hubs_lost).copied());
+        let is_only_outage = lost.len() == 1 && self.hubs_down.len() == 1;
+        if !is_only_outage || self.has(Trait::Sleeps) || self.has(Trait::NeverMoves) {
+            return;
+        }
+        self.pass(120).await;
+        for index in 0..DEVICES {
+            let device = self.devices[index];
+            if !self.register(index).await
+                && self.assignment(device).is_some_and(|record| record.status == "failed")
+            {
+                self.violate(
+                    Invariant::LostHubIsLeft,
+                    format!("{} cannot register without {}", device.id, lost[0]),
+                );
+            }
+        }
+    }
+
+    /// Counts the hubs that have an identity of the device.
+    pub fn count_identities(&self, id: &str) -> usize {
+        HUBS[..HUB_COUNT].iter().filter(|hub| self.identity(id, hub).is_some()).count()
+    }
+}
+
+/// Returns the next steps in a status, after the command that accepts stragglers. The connection flags are removed.
+fn printed_commands(status: &str) -> Vec<String> {
+    let completion = status
+        .split('`')
+        .filter(|part| part.starts_with("berth migrate complete") && part.contains("--stragglers"));
+    let steps = status.lines().filter_map(|line| line.strip_prefix("Next: ").or(line.strip_prefix("  or: ")));
+    let command = |text: &str| {
+        let words = text.split(' ').skip(1).take_while(|word| !matches!(*word, "--endpoints" | "--actor"));
+        Vec::from_iter(words).join(" ")
+    };
+    completion.chain(steps).map(command).collect()
+}

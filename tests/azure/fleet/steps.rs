@@ -1,0 +1,309 @@
+//! Performs the steps of a case.
+
+use std::collections::VecDeque;
+
+use berth_azure::IfMatch;
+use berth_azure::dps::ProvisioningStatus;
+use berth_azure::hub::{DeviceStatus, TwinChange};
+use berth_azure::id::{HostName, RegistrationId};
+use berth_client::v1::{self, MigrationVerb as Verb};
+use berth_emulator::Command;
+use serde_json::json;
+
+use super::case::{DEVICES, HUB_COUNT, Kind, Step, Trait};
+use super::world::{ACTOR, APP_CALL, Fleet};
+use crate::test_bed::{HUBS, SCOPE, device, fail};
+
+const NUDGES: [&str; 4] = ["", "", "--nudge reprovision", "--disconnect 60s"];
+
+impl Fleet {
+    /// Takes the steps in order. A step that fails gets a second turn at the end, when it may have an object.
+    pub async fn take(mut self, steps: &[Step]) -> Self {
+        let mut queue = VecDeque::from_iter(steps.iter().map(|step| (*step, true)));
+        while let Some((original, is_first_turn)) = queue.pop_front() {
+            let mut step = original;
+            // Most steps are a few seconds apart, and the others come before the node has reacted.
+            let is_hasty = step.pick(&[false, false, false, true]) == Some(true);
+            if step.kind == Kind::Restart {
+                self.log("the node restarts");
+                self = self.restart().await;
+            }
+            if self.perform(step).await.is_some() {
+                self.report.succeeded.insert(step.kind);
+            } else if is_first_turn {
+                queue.push_back((original, false));
+                continue;
+            }
+            if !is_hasty {
+                self.pass(6).await;
+            }
+        }
+        self
+    }
+
+    /// Returns `None` if the step had no object, or was refused.
+    async fn perform(&mut self, mut step: Step) -> Option<()> {
+        let id = self.devices[step.device].id;
+        let hub = HUBS[step.hub];
+        match step.kind {
+            Kind::SetState => {
+                let state = step.pick(&["cordon", "cordon", "drain", "offline", "uncordon"])?;
+                let place = step.pick(&[("hub", hub), ("hub", hub), ("stamp", "s")])?;
+                self.operate(&format!("{} {state} {}", place.0, place.1)).await
+            }
+            Kind::Limit => {
+                let limit = self.bed.azure.identities(hub).len().max(1) + step.pick(&[0, 0, 1])?;
+                self.operate(&format!("hub update {hub} --hard {limit}")).await
+            }
+            Kind::Assign => {
+                let status = step.pick(&["", "", "--status disabled", "--status assigned"])?;
+                self.edit(&format!("device assign {id} --hub {hub} --scope {SCOPE} {status}")).await
+            }
+            Kind::Remove => self.edit(&format!("device remove {id}")).await,
+            Kind::Import => self.import(hub).await,
+            Kind::Undo => {
+                let revision = self.undoable.take()?;
+                self.operate(&format!("undo --from {revision} --by {ACTOR} --yes")).await
+            }
+            Kind::Move => self.migrate(step).await,
+            Kind::Balance => {
+                let (source, _) = self.route(step).await?;
+                let options = step.pick(&["", "--automatic", "--automatic --cut-over"])?;
+                self.operate(&format!("balance --empty {source} --create {options}")).await
+            }
+            Kind::Evacuate => self.evacuate(step).await,
+            Kind::Proceed => {
+                let verbs = [
+                    (Verb::Stage, "stage"),
+                    (Verb::Seal, "seal"),
+                    (Verb::Start, "start"),
+                    (Verb::Release, "release"),
+                    (Verb::Resume, "resume"),
+                ];
+                self.steer(step, &verbs).await
+            }
+            Kind::Pause => self.steer(step, &[(Verb::Pause, "pause")]).await,
+            Kind::Nudge => {
+                let nudge =
+                    step.pick(&["nudge --off", "nudge --property again", "nudge --disconnect 60s"])?;
+                self.steer(step, &[(Verb::RollBack, nudge)]).await
+            }
+            Kind::RollBack => {
+                let mode = step.pick(&["", "--now", "--follow"])?;
+                let rollback = format!("rollback {mode} {}", step.pick(&NUDGES)?);
+                self.steer(step, &[(Verb::RollBack, &rollback), (Verb::Cancel, "cancel")]).await
+            }
+            Kind::Complete => self.steer(step, &[(Verb::Complete, "complete --stragglers 4")]).await,
+            Kind::Forget => self.steer(step, &[(Verb::Forget, "forget")]).await,
+            Kind::Sweep => self.sweep_in_step(step).await,
+            Kind::Compare => {
+                // Exit code 1 reports drift, and is no refusal.
+                self.berth(&format!("reconcile device {id}")).await.map(drop)
+            }
+            Kind::Resolve => {
+                let drift = step.pick(&self.drifts().await)?;
+                let flag = resolution_flag(step.pick(&Vec::from_iter(drift.resolutions()))?);
+                self.operate(&format!("reconcile resolve {} {flag}", drift.device_id)).await
+            }
+            Kind::Register => {
+                let is_whole_fleet = step.pick(&[false, true])?;
+                for index in (0..DEVICES).filter(|index| is_whole_fleet || *index == step.device) {
+                    self.register(index).await;
+                }
+                Some(())
+            }
+            Kind::EditEnrollment => self.edit_enrollment(step).await,
+            Kind::Disable | Kind::Enable | Kind::Delete => self.edit_identity(step).await,
+            Kind::Call => {
+                self.log(format!("an app calls {id}"));
+                self.call(self.devices[step.device]).await.then_some(())
+            }
+            Kind::WriteTwin => self.write_twin(step).await,
+            Kind::HubFails => self.set_outage(hub, true).await,
+            Kind::HubReturns => {
+                let hub = step.pick(&Vec::from_iter(self.hubs_down.iter().copied()))?;
+                self.set_outage(hub, false).await
+            }
+            Kind::DpsFails => {
+                self.log("DPS fails once");
+                self.bed.run(fail("dps", 500, None, 1)).await;
+                Some(())
+            }
+            Kind::Restart => Some(()),
+            Kind::TimePasses => {
+                // This outlasts the margin for clock skew, and the caches.
+                self.log("two minutes pass");
+                self.pass(120).await;
+                Some(())
+            }
+        }
+    }
+
+    /// Runs the command of a step. A refusal is no fault.
+    async fn operate(&mut self, line: &str) -> Option<()> {
+        let output = self.berth(line).await;
+        self.report.commands += 1;
+        self.report.refusals += usize::from(output.is_none());
+        output.map(drop)
+    }
+
+    /// Runs a command that `undo` can reverse.
+    async fn edit(&mut self, line: &str) -> Option<()> {
+        let before = self.bed.node.directory().newest().revision();
+        self.operate(line).await?;
+        self.undoable = Some(before.0 + 1);
+        Some(())
+    }
+
+    /// Imports the hub's own export, which also has the identities that devices have left behind.
+    async fn import(&mut self, hub: &str) -> Option<()> {
+        let line =
+            |(id, is_enabled)| json!({ "id": id, "status": if is_enabled { "enabled" } else { "disabled" } });
+        let lines =
+            Vec::from_iter(self.bed.azure.identities(hub).into_iter().map(|row| line(row).to_string()));
+        if lines.is_empty() {
+            return None;
+        }
+        let path = self.bed.dir.path().join("devices.txt");
+        std::fs::write(&path, lines.join("\n")).unwrap();
+        self.edit(&format!("import {} --format iothub --hub {hub} --scope {SCOPE}", path.display())).await
+    }
+
+    /// Returns the mapped hub of the step's device, and another hub.
+    async fn route(&self, step: Step) -> Option<(&'static str, &'static str)> {
+        let mapping = self.stored(self.devices[step.device]).await?;
+        let source = HUBS.iter().position(|hub| *hub == mapping.hub)?;
+        Some((HUBS[source], HUBS[(source + 1 + step.hub % 2) % HUB_COUNT]))
+    }
+
+    async fn migrate(&mut self, mut step: Step) -> Option<()> {
+        let (source, target) = self.route(step).await?;
+        let device = self.devices[step.device];
+        if self.stored(device).await?.r#move.is_some() {
+            return None;
+        }
+        let selections = [
+            format!("--from {source} --automatic"),
+            format!("--from {source} --automatic"),
+            format!("--from {source} --automatic --wave 1 --wave rest"),
+            format!("--from {source} --wave 1 --wave rest"),
+            format!("{} --automatic", device.id),
+            device.id.to_owned(),
+        ];
+        let selection = step.pick(&selections)?;
+        let mode = step.pick(&["--handover", "--cut-over"])?;
+        let nudge = step.pick(&NUDGES)?;
+        self.operate(&format!("migrate create {selection} --to {target} {mode} {nudge}")).await
+    }
+
+    async fn evacuate(&mut self, mut step: Step) -> Option<()> {
+        let (source, target) = self.route(step).await?;
+        let is_lost = step.pick(&[false, true])?;
+        let option = if is_lost { "--source-lost" } else { step.pick(&NUDGES)? };
+        self.operate(&format!("evacuate {source} --to {target} --reason test {option}")).await?;
+        if is_lost {
+            self.hubs_lost.insert(source);
+            self.has_twin_warning = true;
+        }
+        Some(())
+    }
+
+    /// Runs one of `commands` on a migration that allows its verb.
+    async fn steer(&mut self, mut step: Step, commands: &[(Verb, &str)]) -> Option<()> {
+        let mut lines = Vec::new();
+        for migration in self.migrations().await {
+            let allowed =
+                commands.iter().filter(|(verb, _)| migration.next_steps().any(|next| next == *verb));
+            lines.extend(allowed.map(|(_, command)| format!("migrate {command} {}", migration.name)));
+        }
+        self.operate(&step.pick(&lines)?).await
+    }
+
+    async fn sweep_in_step(&mut self, mut step: Step) -> Option<()> {
+        if step.pick(&[false, false, true])? {
+            return self.operate(&format!("reconcile sweep --hub {}", HUBS[step.hub])).await;
+        }
+        self.operate("reconcile sweep").await?;
+        // A sweep waits an hour for a hub that is down, so it then runs beside the next steps.
+        if self.hubs_down.is_empty() {
+            self.check_sweep().await;
+        }
+        Some(())
+    }
+
+    /// Changes an individual enrollment as another tool would.
+    async fn edit_enrollment(&mut self, mut step: Step) -> Option<()> {
+        if self.has(Trait::Group) {
+            return None;
+        }
+        let id = RegistrationId::new(self.devices[step.device].id).unwrap();
+        let mut enrollment = self.bed.dps.enrollment(&id).await.ok()?;
+        enrollment.attestation = self.bed.dps.attestation(&id).await.ok()?;
+        let status = step.pick(&[
+            ProvisioningStatus::Enabled,
+            ProvisioningStatus::Enabled,
+            ProvisioningStatus::Enabled,
+            ProvisioningStatus::Disabled,
+        ])?;
+        self.log(format!("another tool sets the enrollment of {id} to {}, {status:?}", HUBS[step.hub]));
+        enrollment.provisioning_status = Some(status);
+        enrollment.iot_hubs = Some(vec![HostName::new(HUBS[step.hub]).unwrap()]);
+        self.bed.dps.put_enrollment(&enrollment, &IfMatch::Any).await.ok().map(drop)
+    }
+
+    async fn edit_identity(&mut self, mut step: Step) -> Option<()> {
+        let is_enabled = step.kind != Kind::Enable;
+        let candidates = self.devices.into_iter().filter_map(|device| Some((device.id, device.hub?)));
+        let candidates = candidates
+            .filter(|(id, hub)| self.identity(id, hub) == Some(is_enabled) || step.kind == Kind::Disable);
+        let (id, hub) = step.pick(&Vec::from_iter(candidates))?;
+        let service = self.bed.hubs[hub].attempts(1);
+        let mut identity = service.identity(&device(id)).await.ok()?;
+        self.log(format!("{:?} {id} at {hub}", step.kind));
+        if step.kind == Kind::Delete {
+            self.devices.iter_mut().find(|device| device.id == id)?.twin = None;
+            return service.delete_identity(&device(id), &IfMatch::Any).await.ok();
+        }
+        (identity.status, identity.status_reason) = match step.kind {
+            Kind::Disable => (Some(DeviceStatus::Disabled), Some("stolen".to_owned())),
+            _ => (Some(DeviceStatus::Enabled), None),
+        };
+        service.put_identity(&identity, &IfMatch::Any).await.ok()?;
+        self.connect_all().await;
+        Some(())
+    }
+
+    async fn write_twin(&mut self, step: Step) -> Option<()> {
+        let id = self.devices[step.device].id;
+        let value = self.report.events.len();
+        self.log(format!("an app writes {value} to the twin of {id}"));
+        let change = TwinChange { desired: Some(json!({ "value": value })), tags: None };
+        let patch = async |at: berth_client::Resolved| {
+            self.bed.hubs[at.hub.as_str()].attempts(1).patch_twin(&device(id), &change, &IfMatch::Any).await
+        };
+        let is_written = self.app.with_device(id, APP_CALL, patch).await.is_ok();
+        // A failed write may have been applied, so the value is then unknown.
+        self.devices[step.device].twin = is_written.then_some(value);
+        is_written.then_some(())
+    }
+
+    pub async fn set_outage(&mut self, hub: &'static str, out: bool) -> Option<()> {
+        self.log(format!("{hub} {}", if out { "fails" } else { "returns" }));
+        self.bed.run(Command::Outage { service: hub.to_owned(), out }).await;
+        if out {
+            self.hubs_down.insert(hub);
+        } else {
+            self.hubs_down.remove(hub);
+        }
+        self.connect_all().await;
+        Some(())
+    }
+}
+
+pub fn resolution_flag(resolution: v1::DriftResolution) -> &'static str {
+    match resolution {
+        v1::DriftResolution::Adopt => "--adopt",
+        v1::DriftResolution::Enforce => "--enforce",
+        v1::DriftResolution::Dismiss | v1::DriftResolution::Unspecified => "--dismiss",
+    }
+}

@@ -1,0 +1,375 @@
+//! The fleet of one case: its devices, the operator's terminal, the app and the passing of time.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::fs::File;
+use std::time::Duration;
+
+use berth_azure::dps::{
+    self, AllocationPolicy, Attestation, CustomAllocation, EnrollmentGroup, IndividualEnrollment,
+    ReprovisionPolicy,
+};
+use berth_azure::hub::{MOVE_MARKER, MethodCall};
+use berth_azure::id::{EnrollmentGroupId, HostName, IdScope, RegistrationId};
+use berth_azure::{DeviceKey, IfMatch, Secret, SharedKey, Unknown};
+use berth_client::{Call, Resolver, ResolverOptions, Source, v1};
+use berth_emulator::{Clock as _, Command};
+
+use super::case::{DEVICES, HUB_COUNT, Kind, Trait};
+use super::checks::Invariant;
+use crate::test_bed::{DPS, HOOK_SECRET, HUBS, SCOPE, TestBed, device};
+use crate::{KEY, OTHER_KEY};
+
+pub const ACTOR: &str = "operator";
+const QUOTA_FACTOR: u32 = 100;
+/// An app gives up on a device that is offline or still moving.
+pub const APP_CALL: Call =
+    Call { deadline: Duration::from_millis(150), repeatable: false, only_reads: false };
+/// The node rests after this many samples without a change.
+const QUIET_SAMPLES: u32 = 4;
+const JUMPS_MAX: u32 = 2_000;
+
+pub struct Fleet {
+    pub bed: TestBed,
+    pub app: Resolver,
+    traits: Vec<Trait>,
+    pub devices: [Device; DEVICES],
+    pub hubs_down: BTreeSet<&'static str>,
+    /// The hubs that were evacuated with `--source-lost`.
+    pub hubs_lost: BTreeSet<&'static str>,
+    /// The revision of the operator's last change of devices.
+    pub undoable: Option<u64>,
+    pub has_twin_warning: bool,
+    pub report: Report,
+}
+
+/// All that the test remembers of a device.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Device {
+    pub id: &'static str,
+    /// The hub that DPS assigned last.
+    pub hub: Option<&'static str>,
+    /// The last value that an app wrote to its twin.
+    pub twin: Option<usize>,
+}
+
+/// The state of a device's identity at its hub.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Presence {
+    Enabled,
+    Revoked,
+    /// Berth has disabled it.
+    Marked,
+    Missing,
+}
+
+/// The result of a case.
+#[derive(Debug, Clone, Default)]
+pub struct Report {
+    pub events: Vec<String>,
+    /// The first one.
+    pub violation: Option<(Invariant, String)>,
+    pub succeeded: BTreeSet<Kind>,
+    pub commands: usize,
+    pub refusals: usize,
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.events.iter().try_for_each(|event| writeln!(f, "  {event}"))
+    }
+}
+
+impl Fleet {
+    /// Starts with two devices on the first hub, one on the second, and one that has not registered yet.
+    pub async fn start(traits: &[Trait]) -> Self {
+        let bed = TestBed::real_time(&format!("[throttle]\nfactor = {QUOTA_FACTOR}.0\n"), QUOTA_FACTOR).await;
+        let mut fleet = Self {
+            app: resolver(&bed),
+            bed,
+            traits: traits.to_vec(),
+            devices: ["m0", "m1", "m2", "m3"].map(|id| Device { id, ..Device::default() }),
+            hubs_down: BTreeSet::new(),
+            hubs_lost: BTreeSet::new(),
+            undoable: None,
+            has_twin_warning: false,
+            report: Report::default(),
+        };
+        fleet.link_scope().await;
+        for (index, hub) in [HUBS[0], HUBS[0], HUBS[1]].into_iter().enumerate() {
+            fleet.enroll(index, hub).await;
+            fleet.register(index).await;
+        }
+        fleet.enroll(DEVICES - 1, HUBS[2]).await;
+        fleet.use_hook().await;
+        if !fleet.has(Trait::Unloaded) {
+            fleet.bed.client.start_sweep(v1::StartSweepRequest::default()).await.unwrap();
+            fleet.finish_sweep().await;
+        }
+        fleet.pass(120).await;
+        fleet.report.events.clear();
+        fleet
+    }
+
+    pub fn has(&self, name: Trait) -> bool {
+        self.traits.contains(&name)
+    }
+
+    pub fn log(&mut self, event: impl ToString) {
+        if self.report.violation.is_none() {
+            self.report.events.push(event.to_string());
+        }
+    }
+
+    async fn link_scope(&self) {
+        let repair = if self.has(Trait::Enforces) { v1::RepairRule::Enforce } else { v1::RepairRule::Adopt };
+        let hubs = HUBS[..HUB_COUNT].iter().map(ToString::to_string).collect();
+        let scope = v1::DesiredScope {
+            name: SCOPE.to_owned(),
+            linked_hubs: Some(v1::DesiredLinkedHubs { hubs }),
+            repair: Some(repair.into()),
+            read_through: Some(self.has(Trait::ReadsThrough)),
+            ..Default::default()
+        };
+        let desired = Some(v1::DesiredTopology { scopes: vec![scope], ..Default::default() });
+        self.bed.client.apply(v1::ApplyRequest { desired, ..Default::default() }).await.unwrap();
+    }
+
+    fn policy(&self) -> Option<ReprovisionPolicy> {
+        Some(match (self.has(Trait::NeverMoves), self.has(Trait::Resets)) {
+            (true, _) => ReprovisionPolicy::never(),
+            (false, true) => ReprovisionPolicy::reset(),
+            (false, false) => ReprovisionPolicy::migrate(),
+        })
+    }
+
+    /// Makes DPS send a device to `hub`. In a group, this affects all devices.
+    async fn enroll(&self, index: usize, hub: &str) {
+        if self.has(Trait::Group) {
+            return self.put_group(&[hub], None).await;
+        }
+        let id = RegistrationId::new(self.devices[index].id).unwrap();
+        let mut enrollment = IndividualEnrollment::new(id, attestation());
+        enrollment.iot_hubs = Some(vec![HostName::new(hub).unwrap()]);
+        enrollment.reprovision_policy = self.policy();
+        self.bed.dps.put_enrollment(&enrollment, &IfMatch::Absent).await.unwrap();
+    }
+
+    /// Points the group at the node's current address.
+    async fn use_hook(&self) {
+        if self.has(Trait::Group) {
+            let address = self.bed.node.addresses().http;
+            let url = format!("http://{address}/hooks/dps/allocate?scope={SCOPE}&code={HOOK_SECRET}");
+            let api_version = "2021-10-01".to_owned();
+            let hook =
+                CustomAllocation { webhook_url: Secret::new(url), api_version, unknown: Unknown::default() };
+            self.put_group(&HUBS[..HUB_COUNT], Some(hook)).await;
+        }
+    }
+
+    async fn put_group(&self, hubs: &[&str], hook: Option<CustomAllocation>) {
+        let mut group = EnrollmentGroup::new(EnrollmentGroupId::new("meters").unwrap(), attestation());
+        group.iot_hubs = Some(hubs.iter().map(|hub| HostName::new(hub).unwrap()).collect());
+        group.allocation_policy = hook.as_ref().map(|_| AllocationPolicy::Custom);
+        group.custom_allocation_definition = hook;
+        group.reprovision_policy = self.policy();
+        // The group may be new, and a step may have made DPS fail.
+        for condition in [IfMatch::Any, IfMatch::Absent].iter().cycle().take(32) {
+            if self.bed.dps.attempts(1).put_group(&group, condition).await.is_ok() {
+                return;
+            }
+        }
+        panic!("DPS refuses the group");
+    }
+
+    /// Restarts a device. If its registration fails, it stays on its hub. Returns true if DPS assigned a hub.
+    pub async fn register(&mut self, index: usize) -> bool {
+        let before = self.devices[index];
+        let id = RegistrationId::new(before.id).unwrap();
+        let key = SharedKey::decode(&Secret::new(KEY.to_owned())).unwrap();
+        let key = if self.has(Trait::Group) { key.derive(&id) } else { key };
+        let host = HostName::new(DPS).unwrap();
+        let scope = IdScope::new(SCOPE).unwrap();
+        let firmware = dps::Device::new(self.bed.azure_client.clone(), host, scope, id, DeviceKey::Held(key));
+        let was_revoked =
+            self.is_disabled(before) && self.stored_status(before).await == v1::MappingStatus::Disabled;
+
+        let operation = firmware.unwrap().begin(None).await;
+        let operation =
+            operation.unwrap_or_else(|error| panic!("{}: {error}, after:\n{}", before.id, self.report));
+        let is_accepted = operation.status == dps::RegistrationStatus::Assigning;
+        // DPS retries a hook that refuses the device.
+        self.pass_while(async |fleet| {
+            fleet.assignment(before).is_some_and(|record| record.status == "assigning")
+        })
+        .await;
+        let record = self.assignment(before).filter(|record| is_accepted && record.status == "assigned");
+        let Some(hub) = record.and_then(|record| record.hub) else {
+            self.log(format!("{} fails to register", before.id));
+            self.connect_all().await;
+            return false;
+        };
+        self.devices[index].hub = HUBS.into_iter().find(|name| *name == hub);
+        self.log(format!("{} registers at {hub}", before.id));
+        self.connect_all().await;
+        let after = self.devices[index];
+        if was_revoked && after.hub != before.hub && !self.is_disabled(after) {
+            self.violate(Invariant::MovesKeepRevocations, format!("a move has enabled {}", after.id));
+        }
+        true
+    }
+
+    /// Connects each device that its hub admits.
+    pub async fn connect_all(&self) {
+        for Device { id, hub, .. } in self.devices {
+            let Some(hub) = hub else { continue };
+            let _ =
+                self.bed.azure.command(Command::Connect { hub: hub.to_owned(), device: id.to_owned() }).await;
+        }
+    }
+
+    pub fn assignment(&self, device: Device) -> Option<berth_emulator::Assignment> {
+        self.bed.azure.assignments(SCOPE).into_iter().find(|record| record.registration_id == device.id)
+    }
+
+    /// Returns whether the identity at `hub` is enabled, or `None` if there is none. This works during an outage.
+    pub fn identity(&self, id: &str, hub: &str) -> Option<bool> {
+        self.bed
+            .azure
+            .identities(hub)
+            .into_iter()
+            .find(|(other, _)| other == id)
+            .map(|(_, is_enabled)| is_enabled)
+    }
+
+    fn is_disabled(&self, device: Device) -> bool {
+        device.hub.and_then(|hub| self.identity(device.id, hub)) == Some(false)
+    }
+
+    /// The device's hub must be up.
+    pub async fn presence(&self, Device { id, hub, .. }: Device) -> Presence {
+        let Some(hub) = hub.filter(|hub| self.identity(id, hub).is_some()) else { return Presence::Missing };
+        let identity = self.bed.hubs[hub].identity(&device(id)).await.unwrap();
+        match identity.status_reason.as_deref() {
+            _ if identity.is_enabled() => Presence::Enabled,
+            Some(MOVE_MARKER) => Presence::Marked,
+            _ => Presence::Revoked,
+        }
+    }
+
+    /// Reads a mapping. Unlike a lookup, this never asks Azure.
+    pub async fn stored(&self, Device { id, .. }: Device) -> Option<v1::Mapping> {
+        let device = Some(v1::get_request::Device::DeviceId(id.to_owned()));
+        self.bed.client.get(v1::GetRequest { device, consistency: None }).await.ok()?.mapping
+    }
+
+    async fn stored_status(&self, device: Device) -> v1::MappingStatus {
+        self.stored(device).await.unwrap_or_default().status()
+    }
+
+    /// Calls a device as an app does. The resolver reports a wrong hub. Returns true if the device answered.
+    pub async fn call(&self, Device { id, .. }: Device) -> bool {
+        let invoke = |at: berth_client::Resolved| async move {
+            self.bed.hubs[at.hub.as_str()].attempts(1).invoke(&device(id), &MethodCall::new("ping")).await
+        };
+        self.app.with_device(id, APP_CALL, invoke).await.is_ok()
+    }
+
+    /// Runs a command. Returns its output, or `None` if it was refused.
+    pub async fn berth(&mut self, line: &str) -> Option<String> {
+        let flags = format!(" --endpoints {} --actor {ACTOR}", self.bed.node.endpoint());
+        let words = Vec::from_iter(format!("berth {line}{flags}").split_whitespace().map(str::to_owned));
+        let path = self.bed.dir.path().join("terminal");
+        let terminal = File::create(&path).unwrap();
+        let run = move || berth::run_with(words, Box::new(terminal.try_clone().unwrap()), Box::new(terminal));
+        let code = tokio::task::spawn_blocking(run).await.unwrap();
+        let output = std::fs::read_to_string(path).unwrap();
+
+        self.log(format!("$ berth {}", Vec::from_iter(line.split_whitespace()).join(" ")));
+        if code != 0 {
+            self.log(format!("  exit code {code}: {}", output.lines().last().unwrap_or_default()));
+        }
+        self.has_twin_warning |= output.contains("twin");
+        if output.contains("internal error") {
+            self.violate(Invariant::NothingFails, &output);
+        }
+        (code == 0).then_some(output)
+    }
+
+    pub async fn migrations(&self) -> Vec<v1::Migration> {
+        self.bed.client.migrations(v1::ListMigrationsRequest::default()).await.unwrap().migrations
+    }
+
+    pub async fn drifts(&self) -> Vec<v1::DriftRecord> {
+        self.bed.client.list_drift(v1::ListDriftRequest::default()).await.unwrap().drifts
+    }
+
+    /// Waits for the latest sweep. It may have to retry a call.
+    pub async fn finish_sweep(&self) -> Option<v1::Sweep> {
+        let latest = async |fleet: &Self| fleet.bed.client.sweep().await.unwrap().sweep;
+        self.pass_while(async |fleet| {
+            latest(fleet).await.is_some_and(|sweep| sweep.state() == v1::SweepState::Running)
+        })
+        .await;
+        latest(self).await
+    }
+
+    /// Waits for the end of a state. The clock advances only if the node rests in that state.
+    async fn pass_while(&self, is_waiting: impl AsyncFn(&Self) -> bool) {
+        for _ in 0..JUMPS_MAX {
+            if !is_waiting(self).await {
+                return;
+            }
+            self.rest().await;
+            if is_waiting(self).await {
+                self.bed.clock.advance(Duration::from_secs(5));
+            }
+        }
+        panic!("a wait did not end after these events:\n{}", self.report);
+    }
+
+    /// Advances the clock in four jumps, and lets the node work after each.
+    pub async fn pass(&mut self, seconds: u64) {
+        for _ in 0..4 {
+            self.bed.clock.advance(Duration::from_secs(seconds) / 4);
+            self.rest().await;
+        }
+        self.connect_all().await;
+    }
+
+    /// Waits until Azure's call count and the log rest.
+    pub async fn rest(&self) {
+        let mut quiet = 0;
+        let mut previous = None;
+        while quiet < QUIET_SAMPLES {
+            tokio::time::sleep(Duration::from_millis(3)).await;
+            let status = self.bed.node.raft().status();
+            let sample = Some((self.bed.azure.calls(), status.last_index));
+            let is_quiet = sample == previous && status.applied.map(|id| id.index) == status.last_index;
+            quiet = if is_quiet { quiet + 1 } else { 0 };
+            previous = sample;
+        }
+    }
+
+    pub async fn restart(self) -> Self {
+        let bed = self.bed.crash().await;
+        let fleet = Self { app: resolver(&bed), bed, ..self };
+        fleet.use_hook().await;
+        fleet
+    }
+
+    pub async fn stop(self) -> Report {
+        self.bed.node.halt().await;
+        self.report
+    }
+}
+
+fn attestation() -> Attestation {
+    Attestation::symmetric(Secret::new(KEY.to_owned()), Secret::new(OTHER_KEY.to_owned()))
+}
+
+/// The resolver has no fallbacks, so it returns what the cluster says.
+fn resolver(bed: &TestBed) -> Resolver {
+    let options = ResolverOptions { last_resort: Source::Linearizable, ..ResolverOptions::default() };
+    Resolver::new(bed.client.clone(), options).unwrap()
+}
