@@ -15,6 +15,7 @@ use super::world::{ACTOR, APP_CALL, Fleet};
 use crate::test_bed::{HUBS, SCOPE, device, fail};
 
 const NUDGES: [&str; 4] = ["", "", "--nudge reprovision", "--disconnect 60s"];
+const COMPLETE: (Verb, &str) = (Verb::Complete, "complete --stragglers 4");
 
 impl Fleet {
     /// Takes the steps in order. A step that fails gets a second turn at the end, when it may have an object.
@@ -93,8 +94,13 @@ impl Fleet {
                 let rollback = format!("rollback {mode} {}", step.pick(&NUDGES)?);
                 self.steer(step, &[(Verb::RollBack, &rollback), (Verb::Cancel, "cancel")]).await
             }
-            Kind::Complete => self.steer(step, &[(Verb::Complete, "complete --stragglers 4")]).await,
-            Kind::Forget => self.steer(step, &[(Verb::Forget, "forget")]).await,
+            Kind::Complete => self.steer(step, &[COMPLETE]).await,
+            Kind::Forget => {
+                // Few migrations end by themselves within a case.
+                self.steer(step, &[COMPLETE]).await;
+                self.pass(6).await;
+                self.steer(step, &[(Verb::Forget, "forget")]).await
+            }
             Kind::Sweep => self.sweep_in_step(step).await,
             Kind::Compare => {
                 // Exit code 1 reports drift, and is no refusal.

@@ -413,6 +413,11 @@ impl Migrations {
         mapping.member.is_some_and(is_released)
     }
 
+    /// Returns true if the device's wave is released, but its migration has not instructed it.
+    pub fn awaits_instruction(&self, mapping: &Mapping) -> bool {
+        self.is_released(mapping) && mapping.member.is_some_and(|member| !member.is_instructed)
+    }
+
     /// Returns how a registration affects a member, or `None` if it is judged like any other device.
     pub fn move_kind(&self, mapping: &Mapping, feature_level: u32) -> Option<MoveKind> {
         let migration = self.get(mapping.member?.migration)?;

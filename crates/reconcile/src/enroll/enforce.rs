@@ -64,7 +64,7 @@ impl Reconciler {
                 "the device has no hub that its scope is linked to; link it first",
             ));
         };
-        if migrations.is_released(mapping) && mapping.member.is_some_and(|member| !member.is_instructed) {
+        if migrations.awaits_instruction(mapping) {
             // A rollback restores only the enrollments of instructed members.
             return Err(QueryError::temporary("the device is in a migration that has not instructed it yet"));
         }

@@ -116,8 +116,11 @@ impl SweepRun {
         mapping: &Mapping,
         drift: &Drift,
     ) -> Result<(), SweepError> {
+        // A migration writes the enrollments of its members first.
+        if snapshot.meta().azure_hold.is_some() || snapshot.migrations().awaits_instruction(mapping) {
+            return Ok(());
+        }
         let scope = mapping.scope.and_then(|no| snapshot.topology().scope(no));
-        let scope = scope.filter(|_| snapshot.meta().azure_hold.is_none());
         let Some(scope) = scope.filter(|scope| scope.repair == RepairRule::Enforce && drift.is_enforceable())
         else {
             return Ok(());
