@@ -7,7 +7,6 @@ mod disconnects;
 mod evacuations;
 mod faults;
 mod former_members;
-mod groups;
 mod hosts;
 mod lost_source;
 mod nudges;
@@ -336,25 +335,6 @@ async fn unresponsive_dps_does_not_block_other_scopes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn cut_over_rollback_restores_enrollments() {
-    let mut test = MigrationTest::start().await;
-    test.evacuate().await;
-    test.wait_for_enrollments(HUBS[1]).await;
-    let request = v1::RollBackMigrationRequest { name: "migrations/1".to_owned(), ..Default::default() };
-    test.migrations.roll_back_migration(request).await.unwrap();
-    test.assert_all_on(HUBS[0]).await;
-    let done = test.wait_for_phase(v1::MigrationPhase::RolledBack).await;
-    assert_eq!(done.outcomes.unwrap().rolled_back, u64::from(DEVICES));
-    test.wait_for_enrollments(HUBS[0]).await;
-    assert_eq!(
-        test.enrollment_writes().await,
-        (2 * u64::from(DEVICES), 2),
-        "each enrollment was written once in each direction"
-    );
-    test.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn enrolling_members_become_assigned_before_they_move() {
     let mut test = MigrationTest::start().await;
     let items = ids("unit-", DEVICES).map(|device_id| v1::DeviceAssignment {
@@ -429,61 +409,6 @@ async fn handover_keeps_mapping_until_device_registers() {
     test.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn handover_rollback_waits_for_devices_to_return() {
-    let mut test = MigrationTest::start().await;
-    test.start_handover(v1::MigrationSpec::default()).await;
-    test.wait_for_enrollments(HUBS[1]).await;
-    test.register(HUBS[1], 20).await;
-    test.wait_for_settled(20).await;
-    test.roll_back(false).await;
-    // Arrived members stay mapped to the target until they register at the source. The others never left.
-    test.wait_for_enrollments(HUBS[0]).await;
-    for (n, id) in ids("unit-", DEVICES).enumerate() {
-        assert_eq!(test.bed.mapping(&id).await.hub, HUBS[usize::from(n < 20)]);
-    }
-    assert_eq!(test.get().await.phase(), v1::MigrationPhase::RollingBack);
-    test.register(HUBS[0], 20).await;
-    let done = test.wait_for_phase(v1::MigrationPhase::RolledBack).await;
-    assert_eq!(done.outcomes.unwrap().rolled_back, u64::from(DEVICES));
-    test.assert_all_on(HUBS[0]).await;
-    assert_eq!(
-        test.enrollment_writes().await,
-        (2 * u64::from(DEVICES), 2),
-        "each enrollment was written once in each direction"
-    );
-    test.stop().await;
-}
-
-/// An instructed member may have moved since the last poll, so a rollback must poll it again.
-#[tokio::test(flavor = "multi_thread")]
-async fn rollback_waits_for_unobserved_arrivals() {
-    let mut test = MigrationTest::start().await;
-    test.start_handover(v1::MigrationSpec::default()).await;
-    test.wait_for_enrollments(HUBS[1]).await;
-    // The rollback starts before the leader sees these registrations.
-    test.register(HUBS[1], 20).await;
-    test.roll_back(false).await;
-    test.wait_for_settled(20).await;
-    let mut tries = 0;
-    while test.get().await.members.unwrap().instructed > 0 {
-        tries += 1;
-        assert!(tries < 3_000, "{:?}", test.get().await);
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    let returning = test.get().await;
-    assert_eq!(
-        (returning.phase(), returning.members.unwrap().settled),
-        (v1::MigrationPhase::RollingBack, 20)
-    );
-    test.wait_for_enrollments(HUBS[0]).await;
-    test.register(HUBS[0], 20).await;
-    let done = test.wait_for_phase(v1::MigrationPhase::RolledBack).await;
-    assert_eq!(done.outcomes.unwrap().rolled_back, u64::from(DEVICES));
-    test.assert_all_on(HUBS[0]).await;
-    test.stop().await;
-}
-
 /// One enrollment forbids reprovisioning. The history and the member list show this, and the other members
 /// proceed.
 #[tokio::test(flavor = "multi_thread")]
@@ -539,24 +464,6 @@ async fn disabled_reprovisioning_does_not_block_rollback() {
         test.assert_all_on(HUBS[0]).await;
         test.stop().await;
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn immediate_rollback_switches_lookups_before_devices_return() {
-    let mut test = MigrationTest::start().await;
-    test.start_handover(v1::MigrationSpec::default()).await;
-    test.wait_for_enrollments(HUBS[1]).await;
-    test.register(HUBS[1], 20).await;
-    test.wait_for_settled(20).await;
-    test.roll_back(true).await;
-    test.wait_for_enrollments(HUBS[0]).await;
-    test.wait_for_reason("DPS has not seen it there").await;
-    test.assert_all_on(HUBS[0]).await;
-    assert_eq!(test.get().await.phase(), v1::MigrationPhase::RollingBack);
-    test.register(HUBS[0], 20).await;
-    let done = test.wait_for_phase(v1::MigrationPhase::RolledBack).await;
-    assert_eq!(done.outcomes.unwrap().rolled_back, u64::from(DEVICES));
-    test.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

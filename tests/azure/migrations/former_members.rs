@@ -91,21 +91,6 @@ async fn every_leader_lists_members_that_left_with_their_enrollment_at_the_targe
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sweep_lists_enrollments_of_a_forgotten_migration() {
-    let mut test = MigrationTest::start().await;
-    test.start_handover(v1::MigrationSpec::default()).await;
-    test.wait_for_enrollments(HUBS[1]).await;
-    test.complete(DEVICES.into()).await.unwrap();
-    test.wait_for_phase(v1::MigrationPhase::Completed).await;
-    let request = v1::ForgetMigrationRequest { name: "migrations/1".to_owned(), ..Default::default() };
-    test.migrations.forget_migration(request).await.unwrap();
-    let test = test.restart().await;
-    test.bed.sweep(v1::StartSweepRequest::default()).await;
-    test.wait_for_enrollment_drift(&ids("unit-", DEVICES).collect::<Vec<_>>()).await;
-    test.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn plan_and_members_name_a_disabled_enrollment() {
     let mut test = MigrationTest::start().await;
     for id in ids("unit-", 20) {

@@ -1,16 +1,32 @@
 //! Evacuations from a hub that is down. `BERTH_LOST=N` sets the number of simulated devices.
 
+use berth_azure::dps::{AllocationPolicy, CustomAllocation};
+use berth_azure::id::EnrollmentGroupId;
+use berth_azure::{IfMatch, Secret, Unknown};
 use berth_client::v1;
 use berth_emulator::Command;
 
 use super::MigrationTest;
-use super::groups::use_hook;
-use crate::test_bed::{HUBS, TestBed, ids};
+use crate::test_bed::{HOOK_SECRET, HUBS, SCOPE, TestBed, ids};
 
 const QUOTA_FACTOR: u32 = 100;
 
 fn devices() -> u32 {
     std::env::var("BERTH_LOST").map_or(30, |count| count.parse().unwrap())
+}
+
+/// Makes the group `sims` use the node's allocation hook.
+async fn use_hook(bed: &TestBed) {
+    let id = EnrollmentGroupId::new("sims").unwrap();
+    let mut group = bed.dps.group(&id).await.unwrap();
+    group.attestation = bed.dps.group_attestation(&id).await.unwrap();
+    group.allocation_policy = Some(AllocationPolicy::Custom);
+    let hook = bed.node.addresses().http;
+    let url = format!("http://{hook}/hooks/dps/allocate?scope={SCOPE}&code={HOOK_SECRET}");
+    let (webhook_url, api_version) = (Secret::new(url), "2021-10-01".to_owned());
+    group.custom_allocation_definition =
+        Some(CustomAllocation { webhook_url, api_version, unknown: Unknown::default() });
+    bed.dps.put_group(&group, &IfMatch::Any).await.unwrap();
 }
 
 impl MigrationTest {
