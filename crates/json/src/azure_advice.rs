@@ -1,4 +1,4 @@
-//! Says what a change of the directory leaves unchanged in Azure, and gives the `az` commands that complete it.
+//! Warnings about changes that leave Azure unchanged, and the `az` commands that complete them.
 
 use berth_proto::v1;
 use berth_text::shell;

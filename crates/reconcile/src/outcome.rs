@@ -46,7 +46,7 @@ pub struct Verification {
     pub proof: Proof,
 }
 
-/// What a verification has seen of the device at its mapped hub.
+/// The evidence that a device is at its mapped hub.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Proof {
     None,

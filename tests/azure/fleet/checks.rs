@@ -78,7 +78,7 @@ impl Fleet {
         }
         let drifts = self.drifts().await;
         for device in self.devices {
-            // Without an assignment in DPS, nothing tells which of several identities is in use.
+            // Without an assignment in DPS, Berth cannot know which of several identities is in use.
             let is_assigned = self.assignment(device).is_some_and(|record| record.status == "assigned");
             let is_locatable = is_assigned || self.count_identities(device.id) == 1;
             if is_locatable

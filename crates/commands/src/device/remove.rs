@@ -108,7 +108,8 @@ pub(super) async fn run(common: &GlobalArgs, args: RemoveArgs, screen: &mut Scre
             "kept": kept,
             "missing": missing,
             "left_migrations": left,
-            "sample": sample, "azure_warning": azure_warning,
+            "sample": sample,
+            "azure_warning": azure_warning,
             "dry_run": dry_run,
         }))?;
     }

@@ -1,4 +1,4 @@
-//! What the hubs' registries say about a device.
+//! Locates a device by its identities in the hubs' registries.
 
 use super::{JudgeInput, ObservedIdentity, Verdict, VerifyTrigger};
 use crate::{Hub, HubNo, Topology};
