@@ -99,7 +99,8 @@ fn run_all(cases: &[Case]) -> Vec<Report> {
 fn run(case: &Case) -> Report {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let case = AssertUnwindSafe(Box::pin(async {
-        let mut fleet = Fleet::start(&case.traits).await.take(&case.steps).await;
+        let fleet = Fleet::start(&case.traits).await;
+        let mut fleet = Box::pin(fleet.take(&case.steps)).await;
         fleet.end().await;
         fleet.stop().await
     }));

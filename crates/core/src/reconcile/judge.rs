@@ -1,6 +1,6 @@
 //! The rules that turn Azure's responses into a [`Verdict`].
 
-use super::registry::Unread;
+use super::registry::{Location, Unread};
 use super::{
     ASSIGNING_TTL_MS, CLOCK_SKEW_MARGIN_MS, Drift, DriftClass, DriftSide, JudgeInput, NEGATIVE_TTL_MS,
     NoHubReason, ObservedIdentity, ObservedRegistration, Verdict, VerifyTrigger,
@@ -79,15 +79,15 @@ impl KnownDevice<'_> {
         if identity.status().is_some() {
             return Ok(self.judge_identity(identity));
         }
-        if identity == ObservedIdentity::Missing
-            && let Some(hub) = self.input.only_hub(self.topology)?
-        {
-            return match self.arrival_event(hub.no) {
-                Some(event) => Ok(Verdict::Moved(event)),
-                None => self.judge_other_hub(hub, true),
-            };
-        }
-        let may_work = identity == ObservedIdentity::Unknown && !self.mapping.status.awaits_registration();
+        let may_work = if identity == ObservedIdentity::Unknown {
+            !self.mapping.status.awaits_registration()
+        } else {
+            match self.input.locate(self.topology)? {
+                Location::At(hub) => return self.judge_only_hub(hub),
+                Location::Ambiguous => true,
+                Location::NotFound => false,
+            }
+        };
         Ok(match self.input.registration {
             ObservedRegistration::NotEnrolled => self.negative(Some(DriftClass::Orphan), None),
             // This drift has no status, so it cannot be adopted.
@@ -108,6 +108,13 @@ impl KnownDevice<'_> {
             }
             _ => self.judge_without_hub(Status::Unassigned, None),
         })
+    }
+
+    fn judge_only_hub(&self, hub: &Hub) -> Judgement {
+        match self.arrival_event(hub.no) {
+            Some(event) => Ok(Verdict::Moved(event)),
+            None => self.judge_other_hub(hub, true),
+        }
     }
 
     /// Returns the event to record if the device is a member, and Azure has it at `hub`.
@@ -296,7 +303,10 @@ fn judge_unknown_device(topology: &Topology, input: &JudgeInput<'_>) -> Judgemen
         ObservedRegistration::Assigning | ObservedRegistration::NotEnrolled => None,
         ObservedRegistration::Unassigned
         | ObservedRegistration::Disabled
-        | ObservedRegistration::Failed { .. } => input.only_hub(topology)?,
+        | ObservedRegistration::Failed { .. } => match input.locate(topology)? {
+            Location::At(hub) => Some(hub),
+            Location::Ambiguous | Location::NotFound => None,
+        },
     };
     let Some(hub) = hub else { return Ok(negative(input.registration, None)) };
     let status = input.identities.get(&hub.no).and_then(|identity| identity.status());

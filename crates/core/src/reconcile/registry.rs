@@ -12,6 +12,14 @@ impl From<Unread> for Verdict {
     }
 }
 
+pub(super) enum Location<'t> {
+    /// No other linked hub has the identity.
+    At(&'t Hub),
+    /// One hub has the identity, and another has it too or cannot be read.
+    Ambiguous,
+    NotFound,
+}
+
 impl JudgeInput<'_> {
     pub(super) fn identity(&self, hub: HubNo) -> Result<ObservedIdentity, Unread> {
         match self.identities.get(&hub) {
@@ -21,21 +29,26 @@ impl JudgeInput<'_> {
         }
     }
 
-    /// Returns the linked hub that has the device's identity, if all other linked hubs are known to have none.
+    /// Searches the linked hubs for the device's identity.
     ///
     /// Offline hubs do not count, because a standby has a copy of every identity.
-    pub(super) fn only_hub<'t>(&self, topology: &'t Topology) -> Result<Option<&'t Hub>, Unread> {
+    pub(super) fn locate<'t>(&self, topology: &'t Topology) -> Result<Location<'t>, Unread> {
         let linked = self.scope.linked_hubs.iter().filter_map(|no| topology.hub(*no));
         let mut found = None;
+        let mut is_complete = true;
         for hub in linked.filter(|hub| !topology.is_offline(hub)) {
             match self.identity(hub.no)? {
                 ObservedIdentity::Missing => {}
-                ObservedIdentity::Unknown => return Ok(None),
-                _ if found.is_some() => return Ok(None),
+                ObservedIdentity::Unknown => is_complete = false,
+                _ if found.is_some() => return Ok(Location::Ambiguous),
                 _ => found = Some(hub),
             }
         }
-        Ok(found)
+        Ok(match found {
+            Some(hub) if is_complete => Location::At(hub),
+            Some(_) => Location::Ambiguous,
+            None => Location::NotFound,
+        })
     }
 
     /// Returns false if the hub is offline and does not show the identity. DPS keeps naming a lost hub.
