@@ -7,7 +7,7 @@ use berth_emulator::Command;
 
 use super::case::{DEVICES, HUB_COUNT, Trait};
 use super::checks::Invariant;
-use super::world::{Fleet, Presence};
+use super::world::{Device, Fleet, Presence};
 use crate::test_bed::HUBS;
 
 /// The limit of each wait, in rounds of two minutes.
@@ -153,9 +153,15 @@ impl Fleet {
         for index in 0..DEVICES {
             let is_working =
                 self.register(index).await && self.presence(self.devices[index]).await == Presence::Enabled;
-            count += usize::from(!is_working);
+            count += usize::from(!is_working || self.is_at_third_hub(self.devices[index]).await);
         }
         count
+    }
+
+    /// A migration does not overwrite an enrollment that names neither of its hubs.
+    async fn is_at_third_hub(&self, device: Device) -> bool {
+        let Some(active) = self.stored(device).await.and_then(|mapping| mapping.r#move) else { return false };
+        device.hub.is_some_and(|hub| hub != active.from && hub != active.to)
     }
 
     /// Checks that no registration fails because of a hub that was evacuated as lost.
