@@ -175,15 +175,19 @@ async fn sweep_finds_exactly_the_injected_drift() {
         assert_eq!(bed.mapping(&id).await.status(), v1::MappingStatus::Disabled);
     }
 
-    // A second sweep repairs nothing and clears the drift that was fixed.
+    // Later sweeps repair nothing, and clear the drift that was fixed.
     for id in ids("twice-", PER_KIND) {
         bed.hubs[HUBS[1]].delete_identity(&device(&id), &IfMatch::Any).await.unwrap();
     }
     bed.place("pending-", HUBS[0]).await;
-    let second = bed.sweep(v1::StartSweepRequest::default()).await;
-    assert_eq!((second.state(), second.repaired, second.adopted), (SweepState::Completed, 0, 0));
     let resolved = |class: &DriftClass| matches!(class, DriftClass::Duplicate | DriftClass::Pending);
     let remaining = expected.into_iter().filter(|(class, _)| !resolved(class)).collect();
+    // The leader checks unreachable devices in the background. A check that read DPS before the move can end during
+    // the second sweep, so only the third is sure to see newer data.
+    for _ in 0..2 {
+        let next = bed.sweep(v1::StartSweepRequest::default()).await;
+        assert_eq!((next.state(), next.repaired, next.adopted), (SweepState::Completed, 0, 0));
+    }
     assert_eq!(bed.drift().await, remaining);
     bed.stop().await;
 }
