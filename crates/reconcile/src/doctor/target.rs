@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use berth_core::{Hub, HubName, PlaceState};
+use berth_core::{Hub, HubName};
 use berth_proto::convert::target_not_checked;
 use berth_proto::internal::CheckTargets;
 use berth_proto::v1::Check;
@@ -37,10 +37,7 @@ impl Doctor {
             (snapshot.topology(), Subject("target".to_owned()), BTreeSet::new());
         let find = |name: &String| topology.resolve_hub(&HubName::parse(name).ok()?);
         let is_target = |hub: &Hub| pairs.iter().any(|pair| pair.to == hub.name.as_str());
-        let is_offline = |hub: &Hub| {
-            let stamp = topology.stamp(hub.stamp).map_or(hub.state, |stamp| stamp.state);
-            [hub.state, stamp].contains(&PlaceState::Offline) && !is_target(hub)
-        };
+        let is_offline = |hub: &Hub| topology.is_offline(hub) && !is_target(hub);
         let all = pairs.iter().map(|pair| &pair.to).chain(pairs.iter().map(|pair| &pair.from));
         let (mut skipped, mut hubs): (Vec<_>, Vec<_>) =
             all.filter_map(find).filter(|hub| seen.insert(hub.no)).partition(|hub| is_offline(hub));

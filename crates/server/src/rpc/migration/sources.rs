@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use berth_core::migration::{Migration, MigrationSpec, Phase};
 use berth_core::plan::AzureFindings;
-use berth_core::{Hub, MigrationNo, PlaceState};
+use berth_core::{Hub, MigrationNo};
 use berth_proto::{internal as peer, v1};
 use parking_lot::Mutex;
 
@@ -26,8 +26,7 @@ impl Api {
         let snapshot = self.directory.newest();
         let topology = snapshot.topology();
         for hub in topology.hubs().filter(|hub| spec.evacuates(topology, hub)) {
-            let stamp_state = topology.stamp(hub.stamp).map(|stamp| stamp.state);
-            match hub.state == PlaceState::Offline || stamp_state == Some(PlaceState::Offline) {
+            match topology.is_offline(hub) {
                 true => findings.hubs_down.push(hub.name.to_string()),
                 false => hubs.push(hub.name.to_string()),
             }
