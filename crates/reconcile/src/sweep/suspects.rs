@@ -116,8 +116,7 @@ impl SweepRun {
         mapping: &Mapping,
         drift: &Drift,
     ) -> Result<(), SweepError> {
-        // A migration writes the enrollments of its members first.
-        if snapshot.meta().azure_hold.is_some() || snapshot.migrations().awaits_instruction(mapping) {
+        if snapshot.meta().azure_hold.is_some() {
             return Ok(());
         }
         let scope = mapping.scope.and_then(|no| snapshot.topology().scope(no));
@@ -126,7 +125,16 @@ impl SweepRun {
             return Ok(());
         };
         let cost = (self.reconciler.dps_gate(self.term, scope), ENFORCE_READS + 1);
-        match self.retry(&[cost], || self.reconciler.try_enforce(device, mapping.epoch)).await? {
+        let attempt = || async {
+            // A migration writes the enrollments of its members first. It can take the device between two attempts.
+            let current = self.reconciler.mapping(device)?;
+            let newest = self.reconciler.directory.newest();
+            if current.is_some_and(|current| newest.migrations().awaits_instruction(&current)) {
+                return Ok(false);
+            }
+            self.reconciler.try_enforce(device, mapping.epoch).await
+        };
+        match self.retry(&[cost], attempt).await? {
             Ok(is_written) => self.update_report(|report| report.enforced += u64::from(is_written)),
             // The drift stays listed. An operator who resolves it sees the reason.
             Err(error) if error.cause == FailureCause::Permanent => {}
