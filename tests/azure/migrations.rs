@@ -7,6 +7,7 @@ mod disconnects;
 mod evacuations;
 mod faults;
 mod former_members;
+mod groups;
 mod hosts;
 mod idle_rollbacks;
 mod lost_source;

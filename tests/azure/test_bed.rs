@@ -4,6 +4,7 @@
 //! node sleeps, so a sweep of several hours takes seconds and still respects the quotas.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -317,6 +318,24 @@ impl TestBed {
     pub(super) async fn run(&self, command: Command) -> serde_json::Value {
         let description = format!("{command:?}");
         self.azure.command(command).await.unwrap_or_else(|error| panic!("{description}: {error}"))
+    }
+
+    /// Runs a command. Returns its exit code, and what it has printed to both streams.
+    pub(super) async fn try_berth(&self, line: &str) -> (u8, String) {
+        let line = format!("berth {line} --endpoints {}", self.node.endpoint());
+        let words = Vec::from_iter(line.split_whitespace().map(str::to_owned));
+        let path = self.dir.path().join("terminal");
+        let terminal = File::create(&path).unwrap();
+        let run = move || berth::run_with(words, Box::new(terminal.try_clone().unwrap()), Box::new(terminal));
+        let code = tokio::task::spawn_blocking(run).await.unwrap();
+        (code, std::fs::read_to_string(path).unwrap())
+    }
+
+    /// Runs a command that must succeed.
+    pub(super) async fn berth(&self, line: &str) -> String {
+        let (code, output) = self.try_berth(line).await;
+        assert_eq!(code, 0, "{line}: {output}");
+        output
     }
 
     /// Creates registered devices in Azure only.

@@ -55,6 +55,8 @@ impl Health {
 pub struct Enrollment {
     pub policy: EnrollmentPolicy,
     pub is_group: bool,
+    /// The group sends the device to its destination, by its list of hubs or through the allocation hook.
+    pub is_directed: bool,
     pub is_disabled: bool,
 }
 
@@ -91,7 +93,8 @@ impl Hop {
         if self.record == Record::Destination {
             return Vec::new();
         }
-        let Enrollment { policy, is_group, is_disabled: is_enrollment_disabled } = &self.enrollment;
+        let Enrollment { policy, is_group, is_directed, is_disabled: is_enrollment_disabled } =
+            &self.enrollment;
         // DPS offers no other hub to a webhook either (DPS, custom allocation).
         let can_move = !policy.keeps_hub;
         let lacks_hook = can_move && !self.has_hook && !is_enrollment_disabled;
@@ -112,7 +115,7 @@ impl Hop {
             (RiskKind::Revoked, is_disabled && !is_enrollment_disabled),
             (RiskKind::EnrollmentDisabled, *is_enrollment_disabled),
             (RiskKind::KeepsHub, !can_move && !is_enrollment_disabled),
-            (RiskKind::OfGroup, lacks_hook && *is_group),
+            (RiskKind::OfGroup, can_move && *is_group && !is_directed && !is_enrollment_disabled),
             (RiskKind::OtherWebhook, lacks_hook && !is_group && policy.uses_webhook),
             (RiskKind::NoPolicy, policy.lacks_policy && !is_group),
         ];

@@ -6,7 +6,8 @@
 //!
 //! ```text
 //! start ─► ReadEnrollment ─► ReadIdentity ─► PrepareWrite ─► Record(instructed) ─► WriteEnrollment
-//!   │        │      └─► Record(arrived or returned)
+//!   │        │      ├─► Record(arrived or returned)
+//!   │        │      └─► ReadGroup ─► ReadIdentity           (only for a member of a group)
 //!   ├────────┴─► Poll ─► ReadRegistration ─► ReadIdentity   (only if DPS cannot confirm a return)
 //!   └─► ReadRegistration ─► DeleteRegistration              (only if the origin is lost)
 //! ```
@@ -22,13 +23,16 @@ use std::time::Duration;
 
 use guard::Guard;
 use reasons::{
-    CANNOT_DELETE, DEFERRED, DRIFT, ENROLLMENT_DISABLED, IDENTITY_UNREAD, NOT_ENROLLED, NOT_LINKED, REFUSED,
-    REGISTERING, REGISTRATION_FAILED, SOURCE_MAY_BE_LOST, THIRD_HUB, TWIN_NOT_CARRIED, UNAUTHORIZED,
+    CANNOT_DELETE, DEFERRED, DRIFT, IDENTITY_UNREAD, NOT_ENROLLED, NOT_LINKED, REFUSED, REGISTERING,
+    REGISTRATION_FAILED, SOURCE_MAY_BE_LOST, THIRD_HUB, TWIN_NOT_CARRIED, UNAUTHORIZED,
 };
-pub use reasons::{GROUP_WITHOUT_HOOK, Hindrance, NOT_RETURNED, REVOKED, WRITE_REFUSED};
+pub use reasons::{
+    ENROLLMENT_DISABLED, GROUP_ELSEWHERE, GROUP_WITHOUT_HOOK, Hindrance, KEEPS_HUB, NOT_RETURNED, REVOKED,
+    WRITE_REFUSED,
+};
 pub use state::{
-    CachedEnrollment, EnrollmentPolicy, KnownHub, KnownHubs, LeaderKnowledge, MoveDirection, MoveState,
-    RequiredChange,
+    CachedEnrollment, EnrollmentPolicy, GroupLever, KnownHub, KnownHubs, LeaderKnowledge, MoveDirection,
+    MoveState, RequiredChange,
 };
 pub use steps::{CheckAction, CheckFailure, CheckObservation, CheckRequest, ObservedEnrollment, PollResult};
 
@@ -51,6 +55,10 @@ pub struct MemberCheck {
     member: MoveState,
     has_hook: bool,
     enrollment: Option<CachedEnrollment>,
+    /// The age of the enrollment, if it came from the cache.
+    age: Option<Duration>,
+    /// Set for a member of a group.
+    group: Option<GroupLever>,
     guard: Guard,
     /// The individual enrollment, while the check waits for the identity.
     observed: Option<Box<ObservedEnrollment>>,
@@ -76,6 +84,8 @@ impl MemberCheck {
             member,
             has_hook,
             enrollment: cached.as_ref().map(|(enrollment, _)| enrollment.clone()),
+            age: cached.as_ref().map(|(_, age)| *age),
+            group: None,
             guard: Guard::new(member, hubs),
             observed: None,
             is_prepared: false,
@@ -88,17 +98,27 @@ impl MemberCheck {
             None => check.send(CheckRequest::ReadEnrollment),
             // The device may still move without Berth's help.
             Some((CachedEnrollment::NoLever(_), _)) => check.send(CheckRequest::Poll),
-            Some((CachedEnrollment::Group, _)) if member.is_disabled => check.on_group(),
-            Some(_) if check.waits_for_hook() || check.guard.hop.is_held() => check.send(CheckRequest::Poll),
-            // An earlier check failed to record the instruction.
-            Some(_) if member.needs_instruction() => check.accept_enrollment(),
-            Some(_) if check.may_delete_registration() => check.send(CheckRequest::ReadRegistration),
-            Some(_) if member.is_back_at_source() => check.send(CheckRequest::Poll),
-            Some((_, age)) if age < FIRST_POLL_DELAY => check.emit(CheckAction::CountProgress),
-            Some(_) => check.send(CheckRequest::Poll),
+            Some((CachedEnrollment::Group, _)) => check.send(CheckRequest::ReadGroup),
+            Some((_, age)) => check.resume(age),
         }
         let actions = std::mem::take(&mut check.actions);
         (check, actions)
+    }
+
+    /// Continues from an enrollment that an earlier check has cached.
+    fn resume(&mut self, age: Duration) {
+        if self.waits_for_group() || self.guard.hop.is_held() {
+            self.send(CheckRequest::Poll);
+        } else if self.member.needs_instruction() {
+            // The member's group was not ready, or an earlier check failed to record the instruction.
+            self.accept_enrollment();
+        } else if self.may_delete_registration() {
+            self.send(CheckRequest::ReadRegistration);
+        } else if age < FIRST_POLL_DELAY && !self.member.is_back_at_source() {
+            self.emit(CheckAction::CountProgress);
+        } else {
+            self.send(CheckRequest::Poll);
+        }
     }
 
     /// Returns the request to perform next, or `None` if the check has ended.
@@ -109,11 +129,11 @@ impl MemberCheck {
     /// Handles the result of the current request. An observation that does not fit the request ends the check.
     pub fn observe(&mut self, topology: &Topology, observation: CheckObservation) -> Vec<CheckAction> {
         use CheckObservation::{
-            Changed, Done, Enrollment, Failed, Identity, NoEnrollment, NotLinked, Polled, Registration,
+            Changed, Done, Enrollment, Failed, Group, Identity, NoEnrollment, NotLinked, Polled, Registration,
         };
         use CheckRequest::{
-            DeleteRegistration, Poll, PrepareWrite, ReadEnrollment, ReadIdentity, ReadRegistration, Record,
-            WriteEnrollment,
+            DeleteRegistration, Poll, PrepareWrite, ReadEnrollment, ReadGroup, ReadIdentity,
+            ReadRegistration, Record, WriteEnrollment,
         };
 
         let Some(request) = self.request.take() else { return Vec::new() };
@@ -131,7 +151,8 @@ impl MemberCheck {
                 self.on_failure(request, &failure, problem, retry_after)
             }
             (ReadEnrollment, Enrollment(observed)) => self.on_enrollment(topology, observed),
-            (ReadEnrollment, NoEnrollment) => self.on_group(),
+            (ReadEnrollment, NoEnrollment) => self.send(ReadGroup),
+            (ReadGroup, Group(lever)) => self.on_group(lever),
             (ReadEnrollment, NotLinked) => {
                 self.cache(CachedEnrollment::NoLever(NOT_LINKED));
                 self.block(NOT_LINKED);
@@ -180,7 +201,13 @@ impl MemberCheck {
         self.direct_individual(topology, &observed);
     }
 
-    fn on_group(&mut self) {
+    fn on_group(&mut self, lever: GroupLever) {
+        self.group = Some(lever);
+        if let Some(age) = self.age
+            && !self.member.is_disabled
+        {
+            return self.resume(age);
+        }
         let is_away = self.member.direction.is_rollback() && self.member.is_at_target();
         let redirects = self.member.needs_instruction() || is_away || self.guard.hop.deletes_record;
         if self.guard.needs_identity(redirects) {
@@ -280,7 +307,7 @@ impl MemberCheck {
         }
         if self.may_delete_registration() {
             self.send(CheckRequest::ReadRegistration);
-        } else if is_held || self.member.is_instructed || self.waits_for_hook() {
+        } else if is_held || self.member.is_instructed || self.waits_for_group() {
             self.send(CheckRequest::Poll);
         } else {
             self.accept_enrollment();
@@ -331,13 +358,17 @@ impl MemberCheck {
             _ if result.has_failed() => Some(failed),
             PollResult::NoHub(NoHubReason::Enrolling) => Some(REGISTERING),
             PollResult::Drift(drift) if drift.class != DriftClass::Pending => Some(DRIFT),
-            _ if is_forward_at_target && self.is_group_without_hook() => Some(GROUP_WITHOUT_HOOK),
+            _ if is_forward_at_target && self.group == Some(GroupLever::NeedsHook) => {
+                Some(GROUP_WITHOUT_HOOK)
+            }
             _ => None,
         };
         match self.enrollment.clone() {
             Some(CachedEnrollment::NoLever(reason)) => return self.block(reason),
             // If the group does use the hook, the nudge makes DPS call it.
-            _ if self.waits_for_hook() => self.block(GROUP_WITHOUT_HOOK),
+            _ if self.waits_for_group() && self.group == Some(GroupLever::NeedsHook) => {
+                self.block(GROUP_WITHOUT_HOOK)
+            }
             _ => self.show(reason),
         }
         self.nudge(false);
@@ -472,6 +503,12 @@ impl MemberCheck {
     fn accept_enrollment(&mut self) {
         self.show(None);
         if self.member.is_back_at_source() {
+            if let Some(GroupLever::Blocked(reason, only_hub)) = self.group.clone()
+                && only_hub == Some(self.member.target)
+            {
+                // The device's next registration would undo the rollback.
+                return self.block(reason);
+            }
             return self.emit(CheckAction::Record(MemberEvent::Uninstructed));
         }
         if self.member.needs_instruction() {
@@ -491,7 +528,7 @@ impl MemberCheck {
     fn may_delete_registration(&self) -> bool {
         let is_directed = match self.enrollment {
             Some(CachedEnrollment::UpToDate | CachedEnrollment::Webhook) => true,
-            Some(CachedEnrollment::Group) => self.has_hook,
+            Some(CachedEnrollment::Group) => self.group == Some(GroupLever::Directed),
             Some(CachedEnrollment::NoLever(_)) | None => false,
         };
         self.guard.may_be_on_lost_hub()
@@ -511,13 +548,10 @@ impl MemberCheck {
         self.member.is_back_at_source() && !matches!(self.enrollment, Some(CachedEnrollment::NoLever(_)))
     }
 
-    fn is_group_without_hook(&self) -> bool {
-        self.enrollment == Some(CachedEnrollment::Group) && !self.has_hook
-    }
-
-    /// True if the member's handover cannot start until DPS calls the allocation hook.
-    fn waits_for_hook(&self) -> bool {
-        self.is_group_without_hook() && self.member.needs_instruction() && !self.member.is_at_target()
+    /// True if the member's handover cannot start until its group changes, or DPS calls the allocation hook.
+    fn waits_for_group(&self) -> bool {
+        let is_undirected = self.group.as_ref().is_some_and(|lever| *lever != GroupLever::Directed);
+        is_undirected && self.member.needs_instruction() && !self.member.is_at_target()
     }
 
     fn settle(&mut self) {
@@ -543,6 +577,10 @@ impl MemberCheck {
     }
 
     fn nudge(&mut self, is_charged: bool) {
+        if let Some(GroupLever::Blocked(reason, _)) = self.group.clone() {
+            self.block(reason);
+            return self.explain_risks();
+        }
         self.explain_risks();
         if !self.guard.allows_nudge() {
             return;
@@ -550,7 +588,8 @@ impl MemberCheck {
         let hub = self.member.hub_to_leave();
         let is_directed = match self.enrollment {
             Some(CachedEnrollment::UpToDate) => true,
-            Some(CachedEnrollment::Group | CachedEnrollment::Webhook) => self.has_hook,
+            Some(CachedEnrollment::Webhook) => self.has_hook,
+            Some(CachedEnrollment::Group) => self.group == Some(GroupLever::Directed),
             Some(CachedEnrollment::NoLever(_)) | None => false,
         };
         self.actions.extend(hub.map(|hub| CheckAction::Nudge { hub, is_charged, is_directed }));

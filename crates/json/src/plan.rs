@@ -196,7 +196,9 @@ impl Conflict {
             Class::NoRegistration => "it has no usable registration ID",
             Class::TargetNotLinked => "the target is not linked to its DPS scope",
             Class::KeepsHub => "its reprovisioning policy keeps its first hub",
-            Class::OfGroup => "its enrollment group does not use the allocation hook",
+            Class::OfGroup => {
+                "its enrollment group does not use the allocation hook, and does not name only the target"
+            }
             Class::EnrollmentDisabled => "its enrollment is disabled",
             Class::OtherWebhook => "its enrollment uses another webhook",
             Class::IotEdge => "its IoT Edge modules and deployments do not move",

@@ -151,6 +151,9 @@ impl BatchRunner<'_> {
                         observation
                     })
                 }
+                CheckRequest::ReadGroup => {
+                    reconciler.read_member_group(term, device, epoch, destination).await
+                }
                 CheckRequest::ReadIdentity(hub) => reconciler.read_member_identity(term, device, hub).await,
                 CheckRequest::PrepareWrite { reserves_registration } => {
                     let result =

@@ -41,6 +41,8 @@ pub(super) struct MigrationPasses {
     /// Newly instructed members, each with the time of its first poll.
     pub(super) first_polls: VecDeque<(u64, PendingMember)>,
     pub(super) hubs: KnownHubs,
+    /// The version of the scope's enrollment groups, once a member has needed them.
+    groups: Option<u64>,
     pub(super) returns: Option<ReturnPolls>,
 }
 
@@ -156,11 +158,14 @@ impl MemberPass {
 }
 
 impl MigrationPasses {
-    /// Ends the back-off of both passes if a hub has failed or returned.
-    pub(super) fn set_hubs(&mut self, hubs: KnownHubs) {
-        let has_changed = hubs.iter().any(|(no, hub)| self.hubs.get(no).is_some_and(|before| before != hub));
+    /// Ends the back-off of both passes if a hub has failed or returned, or a group has changed.
+    pub(super) fn set_surroundings(&mut self, hubs: KnownHubs, groups: Option<u64>) {
+        let has_hub_changed =
+            hubs.iter().any(|(no, hub)| self.hubs.get(no).is_some_and(|before| before != hub));
+        let has_group_changed = self.groups.is_some() && self.groups != groups;
         self.hubs = hubs;
-        if has_changed {
+        self.groups = groups;
+        if has_hub_changed || has_group_changed {
             for pass in [&mut self.instructing, &mut self.polling] {
                 pass.not_before_ms = 0;
                 pass.has_progress = true;

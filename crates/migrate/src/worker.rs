@@ -147,9 +147,12 @@ impl ScopeWorker {
         active.rotate_left(first.unwrap_or_default());
         let mut has_worked = false;
         for migration in active {
-            if self.scope.is_some() && self.chunk_count(migration.no) != Some(0) {
+            if let Some(scope) = self.scope
+                && self.chunk_count(migration.no) != Some(0)
+            {
                 let hubs = self.reconciler.watch_hubs(self.term, migration.no).await;
-                self.passes_mut(migration).set_hubs(hubs);
+                let groups = self.reconciler.watch_groups(self.term, scope).await;
+                self.passes_mut(migration).set_surroundings(hubs, groups);
             }
             has_worked |= self.advance_pass(migration, PassKind::Instruct).await;
             has_worked |= self.run_first_polls(migration).await;

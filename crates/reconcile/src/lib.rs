@@ -50,6 +50,7 @@ mod doctor;
 mod enroll;
 mod former;
 mod gate;
+mod groups;
 mod hold;
 pub mod hook;
 mod hook_secrets;

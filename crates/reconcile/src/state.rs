@@ -5,6 +5,7 @@ pub mod cache;
 pub mod disconnects;
 pub mod drifts;
 pub mod exhausted;
+pub mod groups;
 pub mod hubs;
 pub mod nudges;
 pub mod rollbacks;
@@ -13,14 +14,17 @@ pub mod singleflight;
 pub mod sweep;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 
 use berth_core::member_check::{CachedEnrollment, Hindrance};
 use berth_core::{DeviceId, HubNo, MigrationNo, RegistrationId, ScopeNo};
+use tokio::sync::Mutex;
 
 use self::budget::Budgets;
 use self::cache::EpochCache;
 use self::disconnects::Disconnects;
 use self::drifts::DriftList;
+use self::groups::ScopeGroups;
 use self::hubs::HubReads;
 use self::nudges::NudgeHistory;
 use self::rollbacks::RollbackActivity;
@@ -47,6 +51,8 @@ pub struct TermState {
     pub unbatched: EpochCache<DeviceId, ()>,
     /// Scopes whose DPS has called the allocation hook.
     pub hooked: BTreeSet<ScopeNo>,
+    /// A read of a scope's groups holds its lock, so concurrent checks share that read.
+    pub groups: BTreeMap<ScopeNo, Arc<Mutex<ScopeGroups>>>,
     pub nudged: EpochCache<DeviceId, NudgeHistory>,
     pub disconnects: Disconnects,
     /// The reasons why members have not settled.

@@ -3,6 +3,7 @@
 //! Each sampled member gives one [`Hop`]. Each pair of hubs gives another, which stands for the members that were not read.
 
 mod dps;
+mod group_advice;
 mod left_behind;
 mod twins;
 
@@ -21,6 +22,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
+use crate::azure::listing::GroupRow;
 use crate::hubs::{PROBES_MAX, twin_identity};
 use crate::outcome::{QueryError, QueryResult};
 use crate::reconciler::Reconciler;
@@ -46,6 +48,8 @@ struct Survey<'a> {
     snapshot: Snapshot,
     request: peer::SurveyMove,
     time_limit: Duration,
+    /// The monotonic time at which the survey began.
+    started_at: Duration,
     deadline: Instant,
     scopes: BTreeMap<ScopeNo, dps::ScopeReads>,
     twin_reads: BTreeMap<HubNo, Semaphore>,
@@ -62,6 +66,8 @@ struct Member<'s> {
     origin: &'s Hub,
     destination: &'s Hub,
     hop: Hop,
+    /// Its group, if the operator has to point that at the destination.
+    group_to_point: Option<GroupRow>,
     /// The reason why DPS was not read.
     dps_error: Option<String>,
     /// Its queued cloud-to-device messages, if the origin reported them.
@@ -91,6 +97,7 @@ impl Reconciler {
                 snapshot,
                 request,
                 time_limit,
+                started_at: self.clock.monotonic(),
                 deadline: Instant::now() + time_limit,
                 gaps: Mutex::default(),
             };
@@ -129,6 +136,9 @@ impl Survey<'_> {
                 affected.entry(kind).or_insert(devices);
             }
         }
+        if let Some(advice) = self.advise_on_groups(&members) {
+            affected.entry(RiskKind::OfGroup).or_default().advice = Some(advice);
+        }
         let mut risks = Vec::from_iter(affected.into_iter().map(|(kind, devices)| devices.into_risk(kind)));
         if enrollments.messages > 0 {
             let text = format!(
@@ -166,6 +176,7 @@ impl Survey<'_> {
             },
             device,
             mapping,
+            group_to_point: None,
             dps_error: None,
             messages: None,
         };
@@ -179,6 +190,7 @@ impl Survey<'_> {
             Ok(facts) => {
                 member.hop.enrollment = facts.enrollment;
                 member.hop.record = facts.record;
+                member.group_to_point = facts.group_to_point;
                 if let Some(hub) = facts.origin.filter(|hub| hub.no != member.origin.no) {
                     member.origin = hub;
                     at_origin = self.read_twin(hub, &member.device).await;

@@ -54,8 +54,10 @@ const COMMON: [Kind; 6] =
 /// A way in which a case differs from the default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Trait {
-    /// The devices belong to a group that uses the hook, instead of having individual enrollments.
+    /// The devices belong to a group, instead of having individual enrollments.
     Group,
+    /// A group does not use the hook. The operator points it with the commands that Berth prints.
+    NoHook,
     /// The scope's repair rule is `enforce`.
     Enforces,
     ReadsThrough,
@@ -76,8 +78,8 @@ pub enum Trait {
 impl Trait {
     fn probability(self) -> f64 {
         match self {
-            Self::StaysClosed | Self::Sleeps => 0.5,
-            Self::Group => 0.35,
+            Self::StaysClosed | Self::Sleeps | Self::NoHook => 0.5,
+            Self::Group => 0.45,
             Self::NeverMoves => 0.08,
             _ => 0.25,
         }

@@ -190,7 +190,9 @@ impl Fleet {
             let was_present = self.presence(before).await != Presence::Missing;
             has_registered[index] = self.register(index).await;
             let hub = self.devices[index].hub;
-            if was_present && hub != before.hub && hub != mapped.as_deref() && !is_listed {
+            // The advice to point a group says that it redirects every device.
+            let is_announced = hub == mapped.as_deref() || is_listed || hub == self.group_hub;
+            if was_present && hub != before.hub && !is_announced {
                 self.violate(
                     Invariant::RestartsAreAnnounced,
                     format!("{} has left {:?} unannounced", before.id, before.hub),

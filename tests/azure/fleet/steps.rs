@@ -232,8 +232,12 @@ impl Fleet {
         Some(())
     }
 
-    /// Changes an individual enrollment as another tool would.
+    /// Changes an enrollment as another tool would.
     async fn edit_enrollment(&mut self, mut step: Step) -> Option<()> {
+        if self.group_hub.is_some() {
+            self.point_group(HUBS[step.hub]).await;
+            return Some(());
+        }
         if self.has(Trait::Group) {
             return None;
         }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::fs::File;
 use std::time::Duration;
 
 use berth_azure::dps::{
@@ -45,6 +44,8 @@ pub struct Fleet {
     /// The revision of the operator's last change of devices.
     pub undoable: Option<u64>,
     pub has_twin_warning: bool,
+    /// The hub that a group without the hook names.
+    pub group_hub: Option<&'static str>,
     pub report: Report,
 }
 
@@ -105,6 +106,7 @@ impl Fleet {
             hubs_down: BTreeSet::new(),
             undoable: None,
             has_twin_warning: false,
+            group_hub: None,
             report: Report::default(),
         };
         fleet.link_scope().await;
@@ -113,6 +115,9 @@ impl Fleet {
             fleet.register(index).await;
         }
         fleet.enroll(DEVICES - 1, HUBS[2]).await;
+        if fleet.has(Trait::Group) && fleet.has(Trait::NoHook) {
+            fleet.point_group(HUBS[0]).await;
+        }
         fleet.use_hook().await;
         if !fleet.has(Trait::Unloaded) {
             fleet.bed.client.start_sweep(v1::StartSweepRequest::default()).await.unwrap();
@@ -170,7 +175,7 @@ impl Fleet {
 
     /// Points the group at the node's current address.
     async fn use_hook(&self) {
-        if self.has(Trait::Group) {
+        if self.has(Trait::Group) && !self.has(Trait::NoHook) {
             let address = self.bed.node.addresses().http;
             let url = format!("http://{address}/hooks/dps/allocate?scope={SCOPE}&code={HOOK_SECRET}");
             let api_version = "2021-10-01".to_owned();
@@ -178,6 +183,13 @@ impl Fleet {
                 CustomAllocation { webhook_url: Secret::new(url), api_version, unknown: Unknown::default() };
             self.put_group(&HUBS[..HUB_COUNT], Some(hook)).await;
         }
+    }
+
+    /// Redirects the whole group. Berth has not checked the devices outside its moves, and holds no revoked device.
+    pub async fn point_group(&mut self, hub: &'static str) {
+        self.log(format!("the operator points the group at {hub}"));
+        self.put_group(&[hub], None).await;
+        self.group_hub = Some(hub);
     }
 
     async fn put_group(&self, hubs: &[&str], hook: Option<CustomAllocation>) {
@@ -294,7 +306,7 @@ impl Fleet {
             let device = self.devices[index];
             if !self.is_disabled(device) || self.stored_status(device).await != v1::MappingStatus::Disabled {
                 self.devices[index].must_stay = false;
-            } else if self.has(Trait::Group) {
+            } else if self.has(Trait::Group) && self.group_hub.is_none() {
                 // The hook decides at each registration, but needs the record to know the hub.
                 self.devices[index].must_stay |=
                     self.assignment(device).is_some_and(|record| record.hub.is_some());
@@ -312,13 +324,7 @@ impl Fleet {
     /// Runs a command. Returns its output, or `None` if it was refused.
     pub async fn berth(&mut self, line: &str) -> Option<String> {
         self.note_revocations().await;
-        let flags = format!(" --endpoints {} --actor {ACTOR}", self.bed.node.endpoint());
-        let words = Vec::from_iter(format!("berth {line}{flags}").split_whitespace().map(str::to_owned));
-        let path = self.bed.dir.path().join("terminal");
-        let terminal = File::create(&path).unwrap();
-        let run = move || berth::run_with(words, Box::new(terminal.try_clone().unwrap()), Box::new(terminal));
-        let code = tokio::task::spawn_blocking(run).await.unwrap();
-        let output = std::fs::read_to_string(path).unwrap();
+        let (code, output) = self.bed.try_berth(&format!("{line} --actor {ACTOR}")).await;
 
         self.log(format!("$ berth {}", Vec::from_iter(line.split_whitespace()).join(" ")));
         if code != 0 {
@@ -327,6 +333,10 @@ impl Fleet {
         self.has_twin_warning |= TWIN_WARNINGS.iter().any(|warning| output.contains(warning));
         if output.contains("internal error") {
             self.violate(Invariant::NothingFails, &output);
+        }
+        let advised = output.split("--iot-hubs ").nth(1);
+        if let Some(hub) = advised.and_then(|rest| HUBS.into_iter().find(|hub| rest.starts_with(hub))) {
+            self.point_group(hub).await;
         }
         (code == 0).then_some(output)
     }

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use berth_core::hop::Health;
 use berth_core::member_check::{
-    CachedEnrollment, CheckAction, CheckFailure, CheckObservation, CheckRequest, Hindrance, KnownHub,
-    LeaderKnowledge, MemberCheck, MoveDirection, MoveState, ObservedEnrollment, PollResult, WRITE_REFUSED,
+    CachedEnrollment, CheckAction, CheckFailure, CheckObservation, CheckRequest, GroupLever, Hindrance,
+    KnownHub, LeaderKnowledge, MemberCheck, MoveDirection, MoveState, ObservedEnrollment, PollResult,
+    WRITE_REFUSED,
 };
 use berth_core::migration::{MemberOutcome, Nudge};
 use berth_core::reconcile::{
@@ -228,6 +229,10 @@ impl Simulation {
                     }))
                 })
             }
+            CheckRequest::ReadGroup if self.leader[index].has_hook => {
+                CheckObservation::Group(GroupLever::Directed)
+            }
+            CheckRequest::ReadGroup => CheckObservation::Group(GroupLever::NeedsHook),
             CheckRequest::ReadIdentity(hub) => CheckObservation::Identity(match self.cluster.hub_name(hub) {
                 hub if self.hubs_down.contains(hub) => ObservedIdentity::Unknown,
                 hub => device.identities.at(hub),

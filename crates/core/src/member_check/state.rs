@@ -148,13 +148,24 @@ pub enum CachedEnrollment {
     UpToDate,
     /// The individual enrollment uses a webhook, which may be Berth's.
     Webhook,
-    /// The device has no individual enrollment. Only the allocation hook can move it.
+    /// The device has no individual enrollment. Its group decides where it goes.
     Group,
     /// Berth cannot make DPS assign the destination, for this reason.
     NoLever(Hindrance),
 }
 
-/// The fields of an individual enrollment that determine the device's hub.
+/// Where the enrollment group of a member sends it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum GroupLever {
+    /// The group names only the destination, or uses the allocation hook.
+    Directed,
+    /// The group is unknown, or uses a webhook that is not known to be Berth's.
+    NeedsHook,
+    /// An operator must change the group, for this reason. The hub is set if the group names no other.
+    Blocked(Hindrance, Option<HubNo>),
+}
+
+/// The fields of an enrollment that determine the device's hub.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct EnrollmentPolicy {
     /// The allowed hubs. An empty list allows every linked hub.
@@ -199,14 +210,14 @@ impl EnrollmentPolicy {
     }
 
     /// Returns the first listed hub if the list would move a device away from `hub`.
-    pub(crate) fn hub_instead_of(&self, hub: &HubName) -> Option<&HubName> {
+    pub fn hub_instead_of(&self, hub: &HubName) -> Option<&HubName> {
         let may_stay =
             self.keeps_hub || self.uses_webhook || self.hubs.iter().any(|named| named.same_hub(hub));
         self.hubs.first().filter(|_| !may_stay)
     }
 
     /// Returns the hub if all listed host names address the same one.
-    pub(super) fn only_hub(&self) -> Option<&HubName> {
+    pub fn only_hub(&self) -> Option<&HubName> {
         self.hubs.first().filter(|first| self.hubs.iter().all(|hub| hub.same_hub(first)))
     }
 }

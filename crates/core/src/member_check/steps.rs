@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{CachedEnrollment, EnrollmentPolicy, Hindrance};
+use super::{CachedEnrollment, EnrollmentPolicy, GroupLever, Hindrance};
 use crate::reconcile::{Drift, NoHubReason, ObservedIdentity, ObservedRegistration, Verdict};
 use crate::{HubName, HubNo, MemberEvent, Status};
 
@@ -11,6 +11,8 @@ use crate::{HubName, HubNo, MemberEvent, Status};
 pub enum CheckRequest {
     /// Read the individual enrollment with a new DPS call. Yields `Enrollment`, `NoEnrollment` or `NotLinked`.
     ReadEnrollment,
+    /// Find out where the member's group sends it. Yields `Group`.
+    ReadGroup,
     /// Read the device's identity at this hub, and store a change of its status. Yields `Identity`.
     ReadIdentity(HubNo),
     /// Read the enrollment's keys and reserve budget. Yields `Done`.
@@ -33,6 +35,7 @@ pub enum CheckRequest {
 pub enum CheckObservation {
     Enrollment(Box<ObservedEnrollment>),
     NoEnrollment,
+    Group(GroupLever),
     Identity(ObservedIdentity),
     /// The scope is not linked to the destination.
     NotLinked,

@@ -19,6 +19,8 @@ pub struct Affected {
     pub examples: Vec<DeviceId>,
     pub origins: BTreeSet<HubName>,
     pub destinations: BTreeSet<HubName>,
+    /// Replaces the general sentence of the risk.
+    pub advice: Option<String>,
 }
 
 impl Affected {
@@ -32,7 +34,7 @@ impl Affected {
     pub fn into_risk(mut self, kind: RiskKind) -> Risk {
         self.examples.sort();
         self.examples.truncate(PLAN_SAMPLES_MAX);
-        let mut text = self.sentence(kind);
+        let mut text = self.advice.take().unwrap_or_else(|| self.sentence(kind));
         if let Some(example) = self.examples.first() {
             let is_estimate = self.found > 0 && self.devices > self.found.into();
             let about = if is_estimate { "about " } else { "" };

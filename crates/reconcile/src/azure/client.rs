@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_azure::dps::{
-    AllocationPolicy, IndividualEnrollment, ProvisioningStatus, RegistrationState, RegistrationStatus,
-    ReprovisionPolicy,
+    AllocationPolicy, EnrollmentGroup, IndividualEnrollment, InitialTwin, ProvisioningStatus, RegistrationState,
+    RegistrationStatus, ReprovisionPolicy,
 };
 use berth_azure::hub::{MethodCall, TwinChange};
 use berth_azure::{
@@ -359,7 +359,8 @@ impl Authority for AzureAuthority {
                 Some(GroupRow {
                     name: group.enrollment_group_id.to_string(),
                     is_disabled: group.provisioning_status == Some(ProvisioningStatus::Disabled),
-                    policy: reprovisioning(group.reprovision_policy.as_ref()),
+                    has_initial_twin: group.initial_twin.as_ref().is_some_and(has_values),
+                    policy: group_policy(group),
                 })
             })
             .await
@@ -437,6 +438,21 @@ fn enrollment_policy(enrollment: &IndividualEnrollment) -> EnrollmentPolicy {
         uses_webhook: enrollment.allocation_policy == Some(AllocationPolicy::Custom),
         ..reprovisioning(enrollment.reprovision_policy.as_ref())
     }
+}
+
+fn group_policy(group: &EnrollmentGroup) -> EnrollmentPolicy {
+    let hosts = group.iot_hubs.iter().flatten().chain(&group.iot_hub_host_name);
+    EnrollmentPolicy {
+        hubs: hosts.filter_map(|host| HubName::parse(host.name()).ok()).collect(),
+        uses_webhook: group.allocation_policy == Some(AllocationPolicy::Custom),
+        ..reprovisioning(group.reprovision_policy.as_ref())
+    }
+}
+
+fn has_values(twin: &InitialTwin) -> bool {
+    let desired = twin.properties.as_ref().and_then(|properties| properties.desired.as_ref());
+    let mut parts = twin.tags.iter().chain(desired).filter_map(Value::as_object);
+    parts.any(|part| part.keys().any(|key| !key.starts_with('$')))
 }
 
 fn reprovisioning(policy: Option<&ReprovisionPolicy>) -> EnrollmentPolicy {

@@ -10,6 +10,9 @@ pub const PAGE_ROWS: u32 = 1_000;
 /// Maximum pages of one listing: ten times the largest hub, if pages are full (IoT Hub, quotas).
 pub const PAGES_MAX: u32 = 10_000;
 
+/// Maximum enrollment groups. DPS allows 100 per attestation type (DPS, quotas and limits).
+pub const GROUPS_MAX: usize = 1_000;
+
 /// An opaque continuation token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cursor(pub String);
@@ -47,7 +50,8 @@ impl EnrollmentRow {
 pub struct GroupRow {
     pub name: String,
     pub is_disabled: bool,
-    /// Only the reprovisioning policy is set.
+    /// The initial twin has a tag or a desired property.
+    pub has_initial_twin: bool,
     pub policy: EnrollmentPolicy,
 }
 

@@ -71,7 +71,7 @@ impl Reconciler {
     }
 
     /// Returns true if DPS has called the hook for this scope in this term. Berth then assumes that the
-    /// scope's groups use it.
+    /// scope's webhooks are its own.
     pub fn has_hook(&self, scope: ScopeNo) -> bool {
         self.with_current_term(|state| state.hooked.contains(&scope)).unwrap_or(false)
     }

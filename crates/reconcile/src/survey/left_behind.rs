@@ -11,7 +11,6 @@ use berth_core::{DeviceId, EvidenceSource, Hub, HubName, Origin, Scope};
 use futures_util::future::join_all;
 
 use super::Survey;
-use super::dps::GROUPS_LISTED_MAX;
 use crate::azure::authority::{AuthorityFuture, recorded_hub};
 use crate::azure::listing::Listing;
 use crate::state::drifts::DriftAspect;
@@ -19,6 +18,8 @@ use crate::unreachable::is_counted;
 
 /// Maximum registrations of individual enrollments that a plan reads in one scope.
 const RECORDS_MAX: usize = 16;
+/// Maximum groups of a scope whose devices are listed.
+const GROUPS_LISTED_MAX: usize = 8;
 
 impl Survey<'_> {
     pub(super) async fn find_left_behind(&self) -> Affected {

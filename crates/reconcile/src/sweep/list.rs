@@ -10,15 +10,13 @@ use super::names::hash;
 use super::retry::PageBackoff;
 use super::run::{SweepError, SweepRun, damaged};
 use crate::azure::authority::AuthorityFuture;
-use crate::azure::listing::{EnrollmentRow, Listing, PAGES_MAX};
+use crate::azure::listing::{EnrollmentRow, GROUPS_MAX, Listing, PAGES_MAX};
 use crate::gate::AzureGate;
 use crate::learn::pass::EnrollmentPass;
 use crate::outcome::FailureCause;
 use crate::state::budget::BudgetKey;
 use crate::state::sweep::SweepTarget;
 
-/// Maximum enrollment groups. DPS allows 100 per attestation type (DPS, quotas and limits).
-const GROUPS_MAX: usize = 1_000;
 /// Number of suspects at which the listing pauses to verify them.
 const SUSPECTS_MAX: usize = 1_000;
 

@@ -1,0 +1,136 @@
+//! Moves of enrollment groups that do not use the allocation hook.
+
+use berth_azure::IfMatch;
+use berth_azure::dps::InitialTwin;
+use berth_azure::id::{EnrollmentGroupId, HostName};
+use berth_client::v1;
+use berth_emulator::Command;
+use serde_json::json;
+
+use super::MigrationTest;
+use crate::test_bed::{DPS, HUBS, SCOPE, TestBed};
+
+const QUOTA_FACTOR: u32 = 100;
+const DEVICES: u32 = 12;
+const A: &str = HUBS[0];
+const B: &str = HUBS[1];
+
+impl MigrationTest {
+    /// Starts each group with [`DEVICES`] connected devices on the first hub. A listing of a group has three pages.
+    async fn with_groups(groups: &[&str], firmware: &str) -> Self {
+        let mut config = format!("[throttle]\nfactor = {QUOTA_FACTOR}.0\n[switches]\nquery_page_max = 5\n");
+        for group in groups {
+            config += &format!(
+                "[[fleets]]\nid_scope = \"{SCOPE}\"\ndevices = {DEVICES}\nprefix = \"{group}-\"\n\
+                 enrollment_group = \"{group}\"\n{firmware}\n[fleets.back_off]\nstart_spread_ms = 1\nmax_ms = 2000\n"
+            );
+        }
+        let test = Self::new(TestBed::real_time(&config, QUOTA_FACTOR).await);
+        test.wait_for_connected(0, DEVICES * groups.len() as u32).await;
+        for group in groups {
+            test.bed.assign(&format!("{group}-"), A, DEVICES).await;
+            test.point(group, A).await;
+        }
+        test
+    }
+
+    async fn edit_group(&self, name: &str, edit: impl FnOnce(&mut berth_azure::dps::EnrollmentGroup)) {
+        let id = EnrollmentGroupId::new(name).unwrap();
+        let mut group = self.bed.dps.group(&id).await.unwrap();
+        group.attestation = self.bed.dps.group_attestation(&id).await.unwrap();
+        edit(&mut group);
+        self.bed.dps.put_group(&group, &IfMatch::Any).await.unwrap();
+    }
+
+    pub(super) async fn point(&self, group: &str, hub: &str) {
+        self.edit_group(group, |group| group.iot_hubs = Some(vec![HostName::new(hub).unwrap()])).await;
+    }
+}
+
+fn command(group: &str, hub: &str) -> String {
+    format!("az iot dps enrollment-group update --dps-name {DPS} --enrollment-id {group} --iot-hubs {hub} ")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plan_points_only_the_group_of_its_members() {
+    let test = MigrationTest::with_groups(&["meters", "pumps", "valves"], "").await;
+    let plan = test.bed.berth(&format!("migrate plan pumps-000011 --to {B}")).await;
+    assert!(plan.contains(&command("pumps", B)) && plan.contains("redirects the whole group"), "{plan}");
+    assert!(!plan.contains("meters") && !plan.contains("valves") && !plan.contains("initial twin"), "{plan}");
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plan_of_a_pointed_group_has_no_risk() {
+    let test = MigrationTest::with_groups(&["meters", "pumps"], "").await;
+    let line = format!("migrate plan pumps-000011 --to {B} --nudge reprovision --json");
+    assert!(test.bed.berth(&line).await.contains("OF_GROUP"));
+    test.point("pumps", B).await;
+    let plan = test.bed.berth(&line).await;
+    assert!(plan.contains("\"risks\": []"), "{plan}");
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plan_protects_an_initial_twin() {
+    let test = MigrationTest::with_groups(&["meters"], "").await;
+    let twin = InitialTwin { tags: Some(json!({ "site": "north" })), ..InitialTwin::default() };
+    test.edit_group("meters", |group| group.initial_twin = Some(twin)).await;
+    let plan = test.bed.berth(&format!("migrate plan --from {A} --to {B}")).await;
+    assert!(plan.contains("--initial-twin-tags"), "{plan}");
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_are_nudged_only_after_their_group_is_pointed() {
+    let mut test = MigrationTest::with_groups(&["meters"], "").await;
+    test.bed.berth(&format!("migrate create --from {A} --to {B} --automatic --nudge reprovision")).await;
+    test.wait_for_reason(&command("meters", B)).await;
+    assert_eq!(test.calls("hub.method"), 0);
+    test.point("meters", B).await;
+    test.wait_for_phase(v1::MigrationPhase::Completed).await;
+    test.wait_for_connected(1, DEVICES).await;
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn disconnect_moves_a_pointed_group_and_spares_another() {
+    let mut test = MigrationTest::with_groups(&["meters", "pumps"], "ignores_nudges = true").await;
+    test.point("pumps", B).await;
+    test.bed.berth(&format!("migrate create --from {A} --to {B} --automatic --disconnect 30s")).await;
+    test.wait_for_settled(DEVICES).await;
+    assert!(test.wait_for_reason(&command("meters", B)).await.starts_with("meters-"));
+    test.wait_for_connected(1, DEVICES).await;
+    // A disconnect disables an identity, and then enables it.
+    assert!(test.calls("hub.identity.put") <= 2 * u64::from(DEVICES));
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pointed_group_leaves_a_lost_hub() {
+    let mut test = MigrationTest::with_groups(&["meters"], "").await;
+    test.bed.run(Command::Outage { service: A.to_owned(), out: true }).await;
+    let output = test.bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason outage")).await;
+    assert!(output.contains(&command("meters", B)), "{output}");
+    test.wait_for_reason(&command("meters", B)).await;
+    assert!(!test.bed.azure.calls().contains_key(&("dps.registration.delete", 204)));
+    test.point("meters", B).await;
+    test.wait_for_settled(DEVICES).await;
+    test.stop().await;
+}
+
+/// The devices have not moved, but their next registration would take them to the target.
+#[tokio::test(flavor = "multi_thread")]
+async fn rollback_ends_only_after_the_group_is_pointed_back() {
+    let mut test = MigrationTest::with_groups(&["meters"], "").await;
+    test.point("meters", B).await;
+    test.start_handover(v1::MigrationSpec::default()).await;
+    test.wait_for_instructed(DEVICES.into()).await;
+    let output = test.bed.berth("migrate rollback 1").await;
+    assert!(output.contains(&command("meters", A)), "{output}");
+    test.wait_for_reason(&command("meters", A)).await;
+    assert_eq!(test.get().await.phase(), v1::MigrationPhase::RollingBack);
+    test.point("meters", A).await;
+    test.wait_for_phase(v1::MigrationPhase::RolledBack).await;
+    test.stop().await;
+}
