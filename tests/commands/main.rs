@@ -11,6 +11,7 @@ mod files;
 mod first_steps;
 mod history;
 mod http;
+mod hub_names;
 mod input;
 mod migrate;
 mod operators;

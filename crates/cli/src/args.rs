@@ -10,6 +10,7 @@ use berth_lab::{bench, demo, emulator};
 use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
+use crate::hub_names::ShortNames;
 use crate::{backup, gateway, help, input, recover, restore, server, shell, usage};
 
 /// The parsed command line.
@@ -21,6 +22,8 @@ use crate::{backup, gateway, help, input, recover, restore, server, shell, usage
     after_help = "\
 Exit codes: 0 success, 1 rejected or failed, 2 usage error, 3 not found, 4 unavailable, 5 a measurement
 missed its target.
+A HUB is a host name or, if it is unique, the hub's name in Azure: prod-1 for prod-1.azure-devices.net. Where a
+stamp is accepted too, a stamp of that name takes precedence.
 Every flag has an environment variable named BERTH_COMMAND_FLAG, such as BERTH_IMPORT_FORMAT.
 Global options and the flags of `berth server` omit the command, as in BERTH_DATA_DIR.",
     propagate_version = true
@@ -35,6 +38,8 @@ pub(crate) struct Cli {
     pub(crate) connection_flags: String,
     #[arg(skip)]
     pub(crate) warnings: Vec<String>,
+    #[arg(skip)]
+    pub(crate) short_names: ShortNames,
     #[command(subcommand)]
     pub(crate) command: Command,
 }
@@ -46,9 +51,10 @@ impl Cli {
         I: IntoIterator<Item = T>,
         T: Into<OsString> + Clone,
     {
-        let matches = full_command()
-            .try_get_matches_from(args)
-            .map_err(|error| usage::improve(error, full_command()))?;
+        let args = Vec::from_iter(args.into_iter().map(Into::<OsString>::into));
+        let mut tree = full_command();
+        let matches =
+            tree.try_get_matches_from_mut(&args).map_err(|error| usage::improve(error, full_command()))?;
         let output_given = matches.value_source("output") == Some(ValueSource::CommandLine);
         let by_default = matches.value_source("endpoints") == Some(ValueSource::DefaultValue);
         let parsed = Self::from_arg_matches(&matches);
@@ -59,6 +65,7 @@ impl Cli {
             cli.common.output = Format::Json;
         }
         cli.warnings = input::warnings("berth", &matches);
+        cli.short_names = ShortNames::find(&tree, &matches, args);
         if !matches!(
             cli.command,
             Command::Server(_) | Command::Certs(_) | Command::Restore(_) | Command::Recover(_)

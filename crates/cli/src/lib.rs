@@ -11,6 +11,7 @@ mod certs;
 mod console;
 mod gateway;
 mod help;
+mod hub_names;
 mod input;
 mod rebuild;
 mod recover;
@@ -141,7 +142,10 @@ async fn dispatch(cli: Cli, screen: &mut Screen) -> Result<u8, Failure> {
         Command::Console(args) => console::run(&common, args, screen).await,
         #[cfg(feature = "lab")]
         Command::Demo(args) => demo::run(&common, args, screen).await,
-        Command::Client(command) => command.run(&common, screen).await,
+        Command::Client(mut command) => {
+            Box::pin(cli.short_names.expand(&common, &mut command)).await?;
+            command.run(&common, screen).await
+        }
         Command::Backup(args) => backup::run(&common, args, screen).await,
         Command::Certs(args) => certs::run(&common, args, screen).await,
         Command::Access(args) => access::run(args, screen).await,

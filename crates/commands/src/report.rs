@@ -16,7 +16,7 @@ use crate::table::{Column, cell};
 pub struct ReportArgs {
     /// Device ID
     id: String,
-    /// Host name of the hub that was called
+    /// Hub that was called
     #[arg(long)]
     hub: String,
     /// Mapping epoch from the lookup used for the call

@@ -23,8 +23,7 @@ const FAILOVER_NOTE: &str = "a manual IoT Hub failover (`az iot hub manual-failo
 /// Flags of `berth evacuate`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-The source and the target are hub host names or stamp names. Use hub:NAME or stamp:NAME if a name is
-ambiguous.
+The source and the target are hubs or stamps. Use hub:NAME or stamp:NAME if a name is ambiguous.
 Lookups switch at once, and each device is unreachable until it registers again. On a terminal, the command
 predicts for how long and asks for confirmation.
 Members of other migrations leave those migrations and are evacuated too.

@@ -92,7 +92,7 @@ struct TargetArgs {
     /// Target hub or stamp
     #[arg(long, value_name = "HUB|STAMP", help_heading = TARGET)]
     to: Option<String>,
-    /// Host name of the target hub
+    /// Target hub
     #[arg(long, value_name = "HUB", help_heading = TARGET)]
     to_hub: Option<String>,
     /// Target stamp; members go to its hubs that have free capacity
