@@ -68,6 +68,12 @@ impl Site {
         self.runtime.block_on(self.emulator.command(serde_json::from_value(command).unwrap())).unwrap()
     }
 
+    /// Makes the next request of this operation return `page`.
+    fn answer(&self, operation: &str, page: &Value) {
+        let fault = json!({ "operation": operation, "status": 200, "body": page.to_string() });
+        self.control(json!({ "command": "fail_next", "fault": fault }));
+    }
+
     /// Discovers and applies the topology. Returns the number of changes and the warnings.
     fn apply(&self, flags: &str) -> (usize, String) {
         let output = self.cli.run(&format!("{} {flags}", self.discover));
@@ -193,6 +199,43 @@ fn output_is_complete_or_empty() {
     fails("Reader role");
     std::fs::remove_file(site.bed.node.dir().join("az")).unwrap();
     fails("az login");
+}
+
+#[test]
+fn dps_that_lists_no_hubs_keeps_its_links() {
+    let site = Site::start(&[hub_in("a", FIRST, "g")], &[dps("0ne1", &["a"])]);
+    site.apply("");
+    let resource = json!({ "properties": { "iotHubs": [] } });
+    site.control(
+        json!({ "command": "resource", "host": "0ne1.azure-devices-provisioning.net", "resource": resource }),
+    );
+    let (changes, warnings) = site.apply("");
+    assert!(changes == 0 && warnings.contains("Device Registry namespace"), "{changes} {warnings}");
+    site.json(&format!("apply --prune -f {}/topology.toml", site.bed.node.dir().display()));
+    assert_eq!(site.json("scope get 0ne1")["linked_hubs"], json!([host("a")]));
+}
+
+#[test]
+fn listing_stops_at_a_link_that_repeats() {
+    let site = Site::start(&[hub_in("a", FIRST, "g")], &[]);
+    for page in [1, 2, 1] {
+        let path =
+            format!("subscriptions/{FIRST}/providers/Microsoft.Devices/IotHubs?api-version=2023-06-30");
+        site.answer(
+            "arm.hub.list",
+            &json!({ "value": [], "nextLink": format!("https://arm.example/{path}&page={page}") }),
+        );
+    }
+    let output = site.cli.run(&site.discover);
+    assert!(output.code == Some(1) && output.out.is_empty() && output.err.contains("repeats"), "{output:?}");
+}
+
+#[test]
+fn listing_has_a_limit_of_items() {
+    let site = Site::start(&[], &[]);
+    site.answer("arm.dps.list", &json!({ "value": vec![json!({ "properties": {} }); 10_001] }));
+    let output = site.cli.run(&site.discover);
+    assert!(output.code == Some(1) && output.err.contains("more than 10000 items"), "{:?}", output.code);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 mod hub;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::Deserialize;
@@ -20,6 +21,7 @@ const SUBSCRIPTIONS_API_VERSION: &str = "2022-12-01";
 const DPS_API_VERSION: &str = "2022-12-12";
 const HUB_API_VERSION: &str = "2023-06-30";
 const PAGES_MAX: usize = 1_000;
+const ITEMS_MAX: usize = 10_000;
 
 /// A read-only Resource Manager client. Listings contain only the resources that the credential may read.
 #[derive(Debug, Clone)]
@@ -112,17 +114,24 @@ impl Service {
 
     /// Returns the items of `page` and of all later pages. It never returns part of a listing.
     pub async fn all<T: DeserializeOwned>(&self, mut page: ResourcePage<T>) -> Result<Vec<T>, AzureError> {
+        let invalid = |problem: String| AzureError::invalid("list resources", problem);
         let mut items = Vec::new();
+        let mut followed = BTreeSet::new();
         for _ in 0..PAGES_MAX {
             items.append(&mut page.value);
+            if items.len() > ITEMS_MAX {
+                return Err(invalid(format!("the listing has more than {ITEMS_MAX} items")));
+            }
             if page.next_link.as_ref().is_none_or(String::is_empty) {
                 return Ok(items);
             }
             let Some(path) = page.next_path() else { break };
+            if !followed.insert(path.clone()) {
+                return Err(invalid("`nextLink` repeats an earlier link".to_owned()));
+            }
             page = self.list(path).await?;
         }
-        let problem = format!("`nextLink` is not an HTTPS URL, or leads to more than {PAGES_MAX} pages");
-        Err(AzureError::invalid("list resources", problem))
+        Err(invalid(format!("`nextLink` is not an HTTPS URL, or leads to more than {PAGES_MAX} pages")))
     }
 
     /// Reads the page at a path from [`ResourcePage::next_path`].

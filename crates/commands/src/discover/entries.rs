@@ -50,10 +50,17 @@ pub(super) fn topology(
         let links = dps.iot_hubs.iter().flatten().filter_map(|link| hub_name(link.name.as_str()));
         let (found, others): (BTreeSet<_>, _) = links.partition(|hub| hubs.contains_key(hub));
         warnings.extend(others.iter().map(|hub| format!("scope {name} links {hub}; add its --subscription")));
+        let knows_links = !found.is_empty() || !others.is_empty();
+        if !knows_links {
+            warnings.insert(format!(
+                "omitted the links of scope {name}: its DPS instance lists no hubs, and may belong to a Device Registry \
+                 namespace; set them with `berth scope update {name} --linked-hub HUB`"
+            ));
+        }
         let entry = json!({
             "name": name, "service_host": host.as_str(), "credential_ref": args.dps_credential,
             "initial_credential_ref": args.dps_credential.is_none().then_some("managed-identity"),
-            "linked_hubs": found, "linked_if_present": (!others.is_empty()).then_some(others),
+            "linked_hubs": knows_links.then_some(found), "linked_if_present": (!others.is_empty()).then_some(others),
         });
         scopes.insert(name, without_nulls(entry));
     }

@@ -67,7 +67,8 @@ impl<'a> ScopeLinks<'a> {
         }
         let mut actual = self.canonical(instance.iot_hubs.iter().flatten().map(|hub| hub.name.as_str()));
         if actual.is_empty() {
-            return Err("Resource Manager lists no hubs for the DPS instance".to_owned());
+            let cause = "Resource Manager lists no hubs for the DPS instance, which may belong to a Device Registry namespace";
+            return Err(cause.to_owned());
         }
         actual.retain(|hub| self.targets.as_ref().is_none_or(|targets| targets.contains(hub)));
         let expected = self.targets.as_ref().unwrap_or(&self.linked);
