@@ -138,3 +138,46 @@ fn label_lists_and_unknown_zones_cause_warnings() {
         assert_eq!(output.err.contains("correct TZ"), warns, "{zone}: {}", output.err);
     }
 }
+
+#[test]
+fn label_with_an_operator_or_a_pattern_is_questioned() {
+    let bed = TestBed::with_topology();
+    for label in ["line==4", "line=~4", "line=>4", "line=4*", "line='4'", "line= 4"] {
+        bed.berth(&["device", "list", "--label", label]).assert_exit(0, &[label, "exact value"]);
+    }
+    assert!(!bed.berth(&["device", "list", "--label", "line=NA=="]).err.contains("exact value"));
+}
+
+#[test]
+fn file_without_objects_causes_a_warning() {
+    let bed = TestBed::with_topology();
+    for format in ["table", "json"] {
+        shell(&bed, &format!("true | berth apply -f - -o {format} --endpoints $AT"))
+            .assert_exit(0, &["has no objects"]);
+    }
+}
+
+#[test]
+fn repeated_run_suggests_watching_the_first() {
+    let bed = TestBed::with_topology();
+    bed.json(&["device", "assign", "d1", "--hub", "h1.example"]);
+    bed.json(&["migrate", "create", "d1", "--to", "h2.example"]);
+    bed.json(&["migrate", "start", "1", "--accept-no-lever"]);
+    let output = bed.berth(&["migrate", "run", "d1", "--to", "h2.example"]);
+    output.assert_exit(1, &["`berth migrate watch 1`"]);
+    assert!(!output.err.contains("--on-error"), "{}", output.err);
+}
+
+#[test]
+fn unfinished_completion_is_called_completing() {
+    let bed = TestBed::with_topology();
+    bed.json(&["device", "assign", "d1", "--hub", "h1.example"]);
+    bed.json(&["migrate", "create", "d1", "--to", "h2.example", "--cut-over"]);
+    bed.json(&["migrate", "start", "1", "--accept-no-lever"]);
+    let out = bed.berth(&["migrate", "complete", "1", "--stragglers", "1"]).out;
+    // The leader may finish before the node reads the migration for its response.
+    assert!(
+        out.contains("completing; phase COMPLETING") || out.contains("completed; phase COMPLETED"),
+        "{out}"
+    );
+}

@@ -36,6 +36,7 @@ pub(crate) fn warnings(command: &str, matches: &ArgMatches) -> Vec<String> {
     let lists = values("labels").chain(values("label_tags")).filter(|text| is_label_list(text));
     let lists =
         lists.map(|text| format!("read `{}` as one label; for several, repeat the flag", redact(text)));
+    let expressions = values("labels").filter_map(expression_warning);
     let uses_zone = matches!(command, "history" | "watch" | "undo") || values("at").next().is_some();
     let zone = std::env::var("TZ").ok().filter(|zone| uses_zone && !is_known_zone(zone)).map(|zone| {
         format!(
@@ -43,7 +44,18 @@ pub(crate) fn warnings(command: &str, matches: &ArgMatches) -> Vec<String> {
              install tzdata, or add an offset such as +01:00"
         )
     });
-    lists.chain(zone).collect()
+    lists.chain(expressions).chain(zone).collect()
+}
+
+/// Questions a label whose value seems to hold an operator, a pattern or quotes.
+fn expression_warning(label: &str) -> Option<String> {
+    let (_, value) = redact(label).split_once('=')?;
+    if !value.starts_with(['=', '~', '!', '<', '>', '\'', '"', ' ']) && !value.contains('*') {
+        return None;
+    }
+    Some(format!(
+        "read `{label}` as a label with the exact value `{value}`; write KEY=VALUE without an operator, a pattern or quotes"
+    ))
 }
 
 /// Returns true for a zone file or a POSIX rule. `chrono` ignores any other value without an error.

@@ -45,11 +45,16 @@ pub struct ApplyArgs {
 
 pub async fn run(common: &GlobalArgs, args: ApplyArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let (desired, conditional) = topology_file::read_file(&args.file)?;
-    if args.prune && !args.allow_empty && desired.0 == v1::DesiredTopology::default() {
-        return Err(Failure::refused(format!(
-            "{} is empty, so --prune would delete the whole topology; add --allow-empty to confirm",
-            args.file.display()
-        )));
+    if !args.allow_empty && desired.0 == v1::DesiredTopology::default() {
+        let file = args.file.display();
+        if args.prune {
+            return Err(Failure::refused(format!(
+                "{file} is empty, so --prune would delete the whole topology; add --allow-empty to confirm"
+            )));
+        }
+        screen.print_diagnostic(&format!(
+            "warning: the file `{file}` has no objects; check the command that wrote it"
+        ));
     }
     let request = v1::ApplyRequest {
         request_id: args.request_id,

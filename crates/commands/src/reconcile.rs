@@ -95,7 +95,7 @@ const DEVICE_COLUMNS: [Column<Reconciled>; 7] = [
         };
         cell(&Vec::from_iter(result.drift.iter().chain(&result.others).map(describe)))
     }),
-    Column::new("PROBLEM", |result| cell(&result.problem)),
+    Column::new("PROBLEM", |result| cell(&result.problem).or_else(|| cell(negative_cause(result)?))),
 ];
 
 const DRIFT_COLUMNS: [Column<Drift>; 8] = [
@@ -118,6 +118,19 @@ const BUDGET_COLUMNS: [Column<AzureBudget>; 7] = [
     Column::new("THROTTLED UNTIL", |budget| cell(&budget.closed_until)),
     Column::new("READ-THROUGH", |budget| cell(&budget.read_through_per_minute)),
 ];
+
+/// Returns the reason why Azure has no usable hub for the device.
+fn negative_cause(result: &Reconciled) -> Option<&'static str> {
+    Some(match v1::NegativeKind::try_from(result.negative?.number()).ok()? {
+        v1::NegativeKind::Unspecified => return None,
+        v1::NegativeKind::Unknown => "Azure does not know the device",
+        v1::NegativeKind::Unassigned => "DPS has assigned no hub",
+        v1::NegativeKind::Enrolling => "DPS is still assigning a hub",
+        v1::NegativeKind::Disabled => "the device is disabled in Azure",
+        v1::NegativeKind::Failed => "the registration failed; its record in DPS has the error code",
+        v1::NegativeKind::Missing => "the hub has no identity for the device",
+    })
+}
 
 fn azure_hub(drift: &Drift) -> Cell {
     drift

@@ -142,7 +142,8 @@ pub(super) fn print_result(
     screen: &mut Screen,
 ) -> Result<u8, Failure> {
     if screen.format == Format::Table {
-        let done = describe_done(done);
+        let is_completing = migration.is_some_and(|after| after.phase() == v1::MigrationPhase::Completing);
+        let done = if done == done::COMPLETED && is_completing { "completing" } else { describe_done(done) };
         match migration {
             _ if dry_run => screen.print_text(&format!("{name}: would be {done}"))?,
             Some(migration) => {

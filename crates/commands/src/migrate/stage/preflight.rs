@@ -2,6 +2,7 @@
 //!
 //! The check is best effort. Staging validates every device again.
 
+use std::collections::BTreeMap;
 use std::time::Instant;
 
 use berth_client::{ApiError, v1};
@@ -36,8 +37,12 @@ impl Staging<'_> {
         // A plan has only a few samples per conflict. Read every device to report all rejected lines.
         let mut summary =
             StageSummary { header: response.header, taken: plan.members, ..StageSummary::default() };
+        let mut members = BTreeMap::<String, u64>::new();
         mappings::for_each(self.client, self.ids, screen, |line, id, mapping, screen| {
             summary.sent += 1;
+            if let Some(active) = mapping.as_ref().and_then(|mapping| mapping.r#move.as_ref()) {
+                *members.entry(active.migration.clone()).or_default() += 1;
+            }
             if let Some(problem) = rejection_reason(id, mapping, spec) {
                 summary.refused += 1;
                 summary.record_bad_line(self.ids, RefusedLine { line, problem });
@@ -54,6 +59,14 @@ impl Staging<'_> {
         summary.received = summary.sent;
         summary.seconds = started.elapsed().as_secs_f64();
         self.print_summary(&summary, None, screen)?;
+        // A repeated command finds all its devices in the migration of its first run.
+        if let Some((name, _)) = members.iter().find(|(_, devices)| **devices == summary.sent) {
+            let number = render::number(name);
+            return Err(Failure::refused(format!(
+                "migration {number} has all these devices, so nothing was written; `berth migrate watch {number}` \
+                 shows its progress"
+            )));
+        }
         Err(self.rejected_list(&summary))
     }
 }
