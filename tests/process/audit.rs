@@ -240,6 +240,7 @@ async fn refused_http_request_is_recorded_once_as_its_call() {
     let (form, large) = ("application/x-www-form-urlencoded", "x".repeat(20_000));
     let (cordon, assign) = ("POST /console/action?do=cordon&id=stamp:s", "PUT /v1/devices/d1");
     let (create, release) = ("POST /console/new-migration", "POST /v1/migrations/1/release");
+    let (roll_back, follow) = ("POST /v1/migrations/1/rollback", r#"{"follow": true}"#);
     let cases = [
         ("anonymous", assign, "{", 401, "UNAUTHENTICATED", "DeviceService/Assign"),
         ("anonymous", assign, &large, 401, "UNAUTHENTICATED", "DeviceService/Assign"),
@@ -248,6 +249,7 @@ async fn refused_http_request_is_recorded_once_as_its_call() {
         ("anonymous", create, "plan_token=1", 401, "UNAUTHENTICATED", "MigrationService/CreateMigration"),
         ("anonymous", create, "", 401, "UNAUTHENTICATED", "MigrationService/PlanMigration"),
         ("viewer", cordon, "", 403, "PERMISSION_DENIED", "TopologyService/SetState"),
+        ("viewer", roll_back, follow, 403, "PERMISSION_DENIED", "MigrationService/RollBackMigration"),
         ("operator", assign, "{", 400, "INVALID_ARGUMENT", "DeviceService/Assign"),
         ("operator", assign, r#"{"hub": "c"}"#, 404, "HUB_UNKNOWN", "DeviceService/Assign"),
         ("operator", cordon, "", 403, "CROSS_ORIGIN", "TopologyService/SetState"),
