@@ -260,7 +260,10 @@ async fn device_keeps_its_hub_unless_the_registry_lacks_it() {
         read_through::look_up(&mut bed, device).await.unwrap();
         let before = bed.server.get(device).await.unwrap();
         bed.clock.advance(Duration::from_secs(120));
-        let failed = ObservedRegistration::Failed { updated: Some(berth_core::Timestamp(bed.clock.now())) };
+        let failed = ObservedRegistration::Failed {
+            code: None,
+            updated: Some(berth_core::Timestamp(bed.clock.now())),
+        };
         bed.authority.set_registration(
             device,
             Ok(Some(if is_assigning { ObservedRegistration::Assigning } else { failed })),

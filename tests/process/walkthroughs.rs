@@ -42,11 +42,6 @@ fn fleet_page_prints_documented_output() {
 #[test]
 fn hub_returns_as_documented() {
     let (fleet, page) = (read_page("fleet.md"), read_page("migrations.md"));
-    let blocks = |text: &str| {
-        Vec::from_iter(
-            text.split("```sh\n").skip(1).map(|block| block.split("```").next().unwrap().to_owned()),
-        )
-    };
     let set_up =
         blocks(&fleet).into_iter().take(5).filter(|block| !block.contains("berth drill")).collect::<String>();
     let section = page.split("## When the hub returns").nth(1).unwrap().split("\n## ").next().unwrap();
@@ -86,6 +81,56 @@ until berth emulator status | grep prod-1.azure-devices.net | grep -q connected=
 [ "$(berth device list --hub prod-1.azure-devices.net --output jsonl | wc -l)" -eq 20 ]
 kill $SERVER $EMULATOR && wait
 "#;
+
+#[test]
+fn group_moves_and_returns_without_the_hook() {
+    let rehearsal = blocks(&read_page("fleet.md"))[..2].concat();
+    let readme = blocks(&read_page("../README.md"))[0]
+        .replace(
+            "--subscription ID",
+            &format!("--subscription {SUBSCRIPTION} --credential managed-identity $EMULATOR_FLAGS"),
+        )
+        .replace("meter-1 meter-2", "--from prod-1 --nudge reprovision");
+    let (load, run_move) = readme.trim_end().rsplit_once('\n').unwrap();
+    let plan = run_move.replace("migrate run", "migrate plan");
+    let output = run(&format!(
+        "{GROUP}{rehearsal}{load}\n{plan} >plan 2>&1\npaste_advice plan\n{run_move}\n{GROUP_RETURNS}"
+    ));
+    for text in ["redirects the whole group", "20 of 20 confirmed by Azure at the target", "ROLLED_BACK"] {
+        assert!(output.contains(text), "`{text}` is missing from:\n{output}");
+    }
+}
+
+const SUBSCRIPTION: &str = "00000000-0000-0000-0000-000000000000";
+/// Puts the devices in a group. `az` is replaced by the requests that it sends.
+const GROUP: &str = r#"
+sed -i 's/^devices = 20$/&\nenrollment_group = "meters"/' deploy/emulated/fleet.toml
+az() {
+    token=$(curl -fsS -H "X-IDENTITY-HEADER: $IDENTITY_HEADER" "$IDENTITY_ENDPOINT?api-version=2019-08-01&resource=https://azure-devices-provisioning.net" | jq -r .access_token)
+    host=$6 url=http://127.0.0.1:8080/enrollmentGroups/$8 hub=${10}
+    dps() { curl -fsS -H "Host: $host" -H "Authorization: Bearer $token" -H 'Content-Type: application/json' "$@"; }
+    keys=$(dps -X POST "$url/attestationmechanism?api-version=2021-10-01")
+    group=$(dps "$url?api-version=2021-10-01" | jq --argjson keys "$keys" --arg hub "$hub" '.attestation = $keys | .iotHubs = [$hub]')
+    dps -X PUT -H 'If-Match: *' -d "$group" -o /dev/null "$url?api-version=2021-10-01"
+}
+paste_advice() {
+    cat "$1"
+    eval "$(tr -s '\n ' ' ' <"$1" | grep -o 'az iot dps enrollment-group [^`]*' | head -n 1)"
+}
+"#;
+const GROUP_RETURNS: &str = r#"
+berth migrate rollback 1 >rollback 2>&1
+paste_advice rollback
+berth migrate watch 1
+until berth emulator status | grep prod-1.azure-devices.net | grep -q connected=20; do sleep 0.5; done
+[ "$(berth device list --hub prod-1 --output jsonl | wc -l)" -eq 20 ]
+kill $SERVER $EMULATOR && wait
+"#;
+
+/// Returns the `sh` blocks of a text.
+fn blocks(text: &str) -> Vec<String> {
+    text.split("```sh\n").skip(1).map(|block| block.split("```").next().unwrap().to_owned()).collect()
+}
 
 fn read_page(name: &str) -> String {
     fs::read_to_string(format!("{ROOT}/docs/{name}")).unwrap()

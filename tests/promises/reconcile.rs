@@ -58,7 +58,7 @@ fn any_registration() -> impl Strategy<Value = ObservedRegistration> {
         1 => Just(ObservedRegistration::Assigning),
         1 => Just(ObservedRegistration::Unassigned),
         1 => Just(ObservedRegistration::Disabled),
-        1 => at.prop_map(|updated| ObservedRegistration::Failed { updated }),
+        1 => at.prop_map(|updated| ObservedRegistration::Failed { updated, code: None }),
         1 => Just(ObservedRegistration::NotEnrolled),
     ]
 }
@@ -234,7 +234,7 @@ proptest! {
             member: None,
         };
         let older = match &registration {
-            ObservedRegistration::Assigned { updated, .. } | ObservedRegistration::Failed { updated } => {
+            ObservedRegistration::Assigned { updated, .. } | ObservedRegistration::Failed { updated, .. } => {
                 updated.is_none_or(|at| at.0 <= changed.0 + CLOCK_SKEW_MARGIN_MS)
             }
             _ => true,
@@ -285,7 +285,7 @@ proptest! {
             if located_hub(&registration, &identities).is_some() {
                 continue;
             }
-            if let ObservedRegistration::Assigned { updated, .. } | ObservedRegistration::Failed { updated } = &mut registration {
+            if let ObservedRegistration::Assigned { updated, .. } | ObservedRegistration::Failed { updated, .. } = &mut registration {
                 *updated = updated.map(|at| Timestamp(at.0.min(NOW + CLOCK_SKEW_MARGIN_MS)));
             }
             let before = model.devices[&device].clone();

@@ -127,7 +127,7 @@ fn negative_cause(result: &Reconciled) -> Option<&'static str> {
         v1::NegativeKind::Unassigned => "DPS has assigned no hub",
         v1::NegativeKind::Enrolling => "DPS is still assigning a hub",
         v1::NegativeKind::Disabled => "the device is disabled in Azure",
-        v1::NegativeKind::Failed => "the registration failed; its record in DPS has the error code",
+        v1::NegativeKind::Failed => "the registration failed",
         v1::NegativeKind::Missing => "the hub has no identity for the device",
     })
 }

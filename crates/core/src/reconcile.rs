@@ -56,6 +56,8 @@ pub enum ObservedRegistration {
     Disabled,
     Failed {
         updated: Option<Timestamp>,
+        /// DPS's error code.
+        code: Option<u32>,
     },
     /// DPS has neither a registration nor an individual enrollment.
     NotEnrolled,

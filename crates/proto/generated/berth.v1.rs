@@ -5510,7 +5510,7 @@ pub struct ReconcileDeviceResponse {
     /// Drift between Azure and the directory, if any.
     #[prost(message, optional, tag = "5")]
     pub drift: ::core::option::Option<DriftRecord>,
-    /// Reason that verification failed, at most 256 bytes.
+    /// Reason that verification failed, or the error of a failed registration. At most 256 bytes.
     #[prost(string, tag = "6")]
     pub problem: ::prost::alloc::string::String,
     /// Time for which this result is reused for reports about the device. Unset if it is not cached.

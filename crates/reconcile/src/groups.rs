@@ -119,7 +119,10 @@ impl Reconciler {
         } else if only_hub == Some(destination.no) && !policy.uses_webhook {
             GroupLever::Directed
         } else if !policy.uses_webhook {
-            GroupLever::Blocked(GROUP_ELSEWHERE.because(&point_advice(scope, group, &destination.name)), only_hub)
+            GroupLever::Blocked(
+                GROUP_ELSEWHERE.because(&point_advice(scope, group, &destination.name)),
+                only_hub,
+            )
         } else if self.has_hook(scope.no) {
             GroupLever::Directed
         } else {

@@ -82,6 +82,7 @@ impl Reconciler {
                 Some(id) => self.get_registration(term, purpose, scope, id).await?,
                 None => ObservedRegistration::NotEnrolled,
             };
+            self.remember_failure(term, device, &dps_state);
             Ok::<_, QueryError>((id, dps_state))
         };
         let first = read(id.cloned()).await?;

@@ -40,6 +40,8 @@ pub struct TermState {
     pub findings: EpochCache<DeviceId>,
     /// Recent findings for devices that are not in the directory.
     pub absent: EpochCache<(ScopeNo, DeviceId)>,
+    /// The error codes of failed registrations. They outlast a change of the mapping, so their epoch is 0.
+    pub failures: EpochCache<DeviceId, u32>,
     pub drifts: DriftList,
     /// Registration IDs that the directory does not store, each with the time it was read.
     pub ids: HashMap<(ScopeNo, DeviceId), (RegistrationId, u64)>,

@@ -1,6 +1,7 @@
 //! Compares single devices with Azure.
 
 pub mod device;
+mod failures;
 pub mod forward;
 mod freshness;
 mod identities;

@@ -181,7 +181,7 @@ impl Authority for ModelAuthority {
             match record {
                 DpsState::None | DpsState::Unassigned => None,
                 DpsState::Assigning => Some(ObservedRegistration::Assigning),
-                DpsState::Failed => Some(ObservedRegistration::Failed { updated }),
+                DpsState::Failed => Some(ObservedRegistration::Failed { updated, code: None }),
                 DpsState::Assigned(hub) => Some(ObservedRegistration::Assigned {
                     hub: HUBS[hub].parse().unwrap(),
                     device: id.as_str().parse().unwrap(),

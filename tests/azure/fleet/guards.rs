@@ -256,3 +256,14 @@ async fn history_records_a_twin_that_is_not_carried() {
     fleet.wait_for("migrate status 1 --verbose", "DPS does not carry its twin").await;
     fleet.stop().await;
 }
+
+#[tokio::test]
+async fn failed_registration_shows_the_error_code_of_dps() {
+    let mut fleet = Fleet::start(&[]).await;
+    fleet.set_outage(C, true).await;
+    assert!(!fleet.register(3).await);
+    fleet.set_outage(C, false).await;
+    let (_, output) = fleet.bed.try_berth("reconcile device m3").await;
+    assert!(output.contains("the registration failed with DPS error "), "{output}");
+    fleet.stop().await;
+}

@@ -96,7 +96,7 @@ impl Device {
     pub fn registration(&self) -> ObservedRegistration {
         match self {
             Self { assigning: Some(_), .. } => ObservedRegistration::Assigning,
-            Self { has_failed: true, .. } => ObservedRegistration::Failed { updated: None },
+            Self { has_failed: true, .. } => ObservedRegistration::Failed { updated: None, code: None },
             Self { has_record: false, .. } => ObservedRegistration::Unassigned,
             Self { hub, index, .. } => ObservedRegistration::Assigned {
                 hub: hub.parse().unwrap(),

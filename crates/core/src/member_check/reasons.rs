@@ -30,6 +30,10 @@ impl Hindrance {
         kind == NOT_RETURNED || transient.iter().any(|hindrance| hindrance.kind == kind)
     }
 
+    pub fn is_failed_registration(&self) -> bool {
+        self.kind == REGISTRATION_FAILED.kind || self.kind == SOURCE_MAY_BE_LOST.kind
+    }
+
     #[must_use]
     pub fn because(self, detail: &str) -> Self {
         Self { detail: Some(detail.into()), ..self }

@@ -98,7 +98,7 @@ impl KnownDevice<'_> {
                 self.judge_identity(identity)
             }
             ObservedRegistration::Disabled => self.judge_without_hub(Status::Disabled, None),
-            ObservedRegistration::Failed { updated }
+            ObservedRegistration::Failed { updated, .. }
                 if self.mapping.status == Status::Failed || self.is_newer(*updated) =>
             {
                 self.judge_without_hub(Status::Failed, *updated)

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_azure::dps::{
-    AllocationPolicy, EnrollmentGroup, IndividualEnrollment, InitialTwin, ProvisioningStatus, RegistrationState,
-    RegistrationStatus, ReprovisionPolicy,
+    AllocationPolicy, EnrollmentGroup, IndividualEnrollment, InitialTwin, ProvisioningStatus,
+    RegistrationState, RegistrationStatus, ReprovisionPolicy,
 };
 use berth_azure::hub::{MethodCall, TwinChange};
 use berth_azure::{
@@ -523,7 +523,7 @@ fn parse_registration(
         RegistrationStatus::Assigning => ObservedRegistration::Assigning,
         RegistrationStatus::Unassigned => ObservedRegistration::Unassigned,
         RegistrationStatus::Disabled => ObservedRegistration::Disabled,
-        RegistrationStatus::Failed => ObservedRegistration::Failed { updated },
+        RegistrationStatus::Failed => ObservedRegistration::Failed { updated, code: state.error_code },
         RegistrationStatus::Other(word) => {
             // Show only a plain word. Other text could echo a secret from the request.
             let is_plain =

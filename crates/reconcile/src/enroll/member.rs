@@ -144,6 +144,12 @@ impl Reconciler {
     }
 
     pub fn set_blocked_reason(&self, device: &DeviceId, epoch: Epoch, reason: Option<Hindrance>) {
+        let reason = match (reason, self.registration_failure(device)) {
+            (Some(reason), Some(failure)) if reason.is_failed_registration() => {
+                Some(reason.because(&failure))
+            }
+            (reason, _) => reason,
+        };
         let now_ms = self.clock.now_ms();
         self.with_current_term(|state| match reason {
             Some(reason) => state.blocked.put(device.clone(), epoch, reason, REASON_TTL_MS, now_ms),

@@ -156,6 +156,7 @@ impl Api {
             }
             Finding::Negative { kind, drift } => {
                 response.negative = absence_message(kind) as i32;
+                response.problem = self.reconciler.registration_failure(&device).unwrap_or_default();
                 (ReportFinding::Negative, drift)
             }
             Finding::NotVerified { problem, .. } => {

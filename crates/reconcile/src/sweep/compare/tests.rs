@@ -110,7 +110,7 @@ fn row(is_disabled: bool) -> EnrollmentRow {
 const HUBLESS: [ObservedRegistration; 5] = [
     ObservedRegistration::Assigning,
     ObservedRegistration::Unassigned,
-    ObservedRegistration::Failed { updated: None },
+    ObservedRegistration::Failed { updated: None, code: None },
     ObservedRegistration::Disabled,
     ObservedRegistration::NotEnrolled,
 ];
@@ -172,7 +172,7 @@ fn registration_that_differs_from_mapping_is_suspect() {
         (ObservedRegistration::Disabled, &[Disabled]),
         (ObservedRegistration::Assigning, &[Enrolling]),
         (ObservedRegistration::Unassigned, &[Unassigned, Enrolling]),
-        (ObservedRegistration::Failed { updated: None }, &[Failed]),
+        (ObservedRegistration::Failed { updated: None, code: None }, &[Failed]),
         (ObservedRegistration::NotEnrolled, &[]),
     ];
     for (state, agrees) in cases {
