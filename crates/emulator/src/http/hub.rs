@@ -311,16 +311,18 @@ fn execute(
     let object = |object: Object| Ok(ApiResponse::json(200, &Value::Object(object)));
     match operation {
         HubOperation::Get(target) => match &target.module {
-            None => object(hub.get(&target.device, now)?),
+            None => Ok(ApiResponse::identity(hub.get(&target.device, now)?)),
             Some(_) => object(hub.module(target.identity_ref())?),
         },
         HubOperation::Put(target) => {
-            let (mut body, if_match) = (request.object()?, request.if_match());
+            let mut body = request.object()?;
+            // A .NET client creates identities under an empty ETag.
+            let if_match = request.if_match().filter(|etag| !matches!(*etag, "" | "\"\""));
             if if_match.is_some() && !world.switches.identity_update_keeps_keys {
                 body.remove("authentication");
             }
             match &target.module {
-                None => object(hub.put(&target.device, body, if_match, &*random, now)?),
+                None => Ok(ApiResponse::identity(hub.put(&target.device, body, if_match, &*random, now)?)),
                 Some(module) => {
                     object(hub.put_module(&target.device, module, body, if_match, &*random, now)?)
                 }

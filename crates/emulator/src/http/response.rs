@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use crate::clock::{Randomness, Time, guid};
 use crate::world::{ArmApiError, DpsApiError, Envelope, HubApiError, HubCode, Page};
@@ -42,6 +42,13 @@ impl ApiResponse {
         Self::empty(status)
             .with_header("content-type", "application/json; charset=utf-8")
             .with_body(body.to_string())
+    }
+
+    /// A hub repeats an identity's `etag` in a header, in quotes.
+    pub(crate) fn identity(identity: Map<String, Value>) -> Self {
+        let body = Value::Object(identity);
+        let etag = body["etag"].as_str().unwrap_or_default();
+        Self::json(200, &body).with_header("etag", format!("\"{etag}\""))
     }
 
     pub(crate) fn with_header(mut self, name: &'static str, value: impl Into<String>) -> Self {

@@ -412,6 +412,13 @@ impl Hub {
         Ok(output)
     }
 
+    /// Empties the `parentScopes` of a new device. Its `deviceScope` still names its parent, if it has one.
+    pub(crate) fn unlist_child(&mut self, id: &str) {
+        if let Some(identity) = self.devices.get_mut(id) {
+            identity.is_unlisted_child = identity.parent_scope.is_some();
+        }
+    }
+
     pub(crate) fn delete(&mut self, id: &str, if_match: Option<&str>, now: Time) -> Result<(), HubApiError> {
         let if_match =
             if_match.ok_or_else(|| HubApiError::new(HubCode::PreconditionFailed, "Etag missing"))?;

@@ -40,6 +40,9 @@ pub(crate) struct Identity {
     /// The `deviceScope` of the IoT Edge device that is this device's parent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) parent_scope: Option<Box<str>>,
+    /// True for a child that a bulk call has created with only `deviceScope`. Its `parentScopes` is empty.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_unlisted_child: bool,
     pub(crate) twin: Twin,
     pub(crate) modules: Option<BTreeMap<Box<str>, Identity>>,
     /// Length of the device's message queue, which the hub holds.
@@ -76,6 +79,7 @@ impl Identity {
             authentication,
             iot_edge: false,
             parent_scope: None,
+            is_unlisted_child: false,
             twin,
             modules: None,
             queued: 0,
@@ -117,7 +121,7 @@ impl Identity {
         let Some(scope) = self.edge_scope(id).or(self.parent_scope.as_deref().map(str::to_owned)) else {
             return Object::new();
         };
-        let parents = json!(self.parent_scope.as_slice());
+        let parents = if self.is_unlisted_child { json!([]) } else { json!(self.parent_scope.as_slice()) };
         Object::from_iter([("deviceScope".to_owned(), json!(scope)), ("parentScopes".to_owned(), parents)])
     }
 
@@ -194,6 +198,7 @@ impl Identity {
         identity.authentication = authentication;
         identity.iot_edge = iot_edge;
         identity.parent_scope = parent.filter(|scope| !scope.is_empty()).map(Into::into);
+        identity.is_unlisted_child = false;
         identity.unknown_fields = fields.rest();
         Ok(identity.with_system_modules(random, now))
     }

@@ -263,9 +263,8 @@ fn tokenize(text: &str) -> Option<Vec<Token>> {
             let ends_number = |c: char| !(c.is_ascii_digit() || "+-.eE".contains(c));
             let end = rest.find(ends_number).unwrap_or(rest.len());
             (Token::Number(rest[..end].parse().ok()?), end)
-        } else if first.is_ascii_alphabetic() || first == '$' || first == '_' {
-            let ends_word = |c: char| !(c.is_ascii_alphanumeric() || "$_-.".contains(c));
-            let end = rest.find(ends_word).unwrap_or(rest.len());
+        } else if first.is_ascii_alphabetic() || first == '$' || first == '_' || rest.starts_with("[[") {
+            let (_, end) = read_path(rest)?;
             (Token::Word(rest[..end].to_owned()), end)
         } else {
             const SYMBOLS: [&str; 13] = ["<=", ">=", "!=", "<>", "=", "<", ">", "(", ")", "[", "]", ",", "*"];
@@ -276,6 +275,24 @@ fn tokenize(text: &str) -> Option<Vec<Token>> {
         rest = rest[length..].trim_start();
     }
     Some(tokens)
+}
+
+/// Returns the path at the start of `text`, and its length in bytes. A name in `[[` and `]]` can contain anything.
+fn read_path(text: &str) -> Option<(FieldPath, usize)> {
+    let ends_name = |c: char| !(c.is_ascii_alphanumeric() || "$_-".contains(c));
+    let mut path = Vec::new();
+    let mut rest = text;
+    loop {
+        let (name, after) = match rest.strip_prefix("[[") {
+            Some(escaped) => escaped.split_once("]]")?,
+            None => rest.split_at(rest.find(ends_name).unwrap_or(rest.len())),
+        };
+        path.push(name.to_owned());
+        match after.strip_prefix('.') {
+            Some(next) => rest = next,
+            None => return Some((path, text.len() - after.len())),
+        }
+    }
 }
 
 /// A recursive descent parser. Each method returns `None` if the input does not match.
@@ -435,7 +452,7 @@ impl QueryParser {
 
     fn path(&mut self) -> Option<FieldPath> {
         let Token::Word(word) = self.tokens.get(self.position)? else { return None };
-        let mut path: FieldPath = word.split('.').map(str::to_owned).collect();
+        let (mut path, _) = read_path(word)?;
         self.position += 1;
         // A `devices.` prefix is supported. Aliases, as in `SELECT c.deviceId FROM devices c`, are not.
         if path.len() > 1 && path.first().is_some_and(|first| first.eq_ignore_ascii_case("devices")) {

@@ -109,7 +109,7 @@ impl Twin {
     pub(crate) fn report_desired(&mut self, property: &str, now: Time) {
         let value = self.desired.as_deref().and_then(|desired| desired.values.get(property)).cloned();
         let reported = Object::from_iter(value.map(|value| (property.to_owned(), value)));
-        self.reported.get_or_insert_default().patch(&reported, now);
+        TwinSection::existing(&mut self.reported).patch(&reported, now);
         self.version += 1;
     }
 
@@ -125,7 +125,7 @@ impl Twin {
             merge(next.tags.get_or_insert_default(), tags);
         }
         if let Some(desired) = desired {
-            next.desired.get_or_insert_default().patch(desired, now);
+            TwinSection::existing(&mut next.desired).patch(desired, now);
         }
         next.check()?;
         next.version += 1;
@@ -171,6 +171,11 @@ impl Twin {
 }
 
 impl TwinSection {
+    /// Returns a section of an existing twin. An untouched one has version 1, so its first change makes version 2.
+    fn existing(section: &mut Option<Box<Self>>) -> &mut Self {
+        section.get_or_insert_with(|| Box::new(Self { version: 1, ..Self::default() }))
+    }
+
     fn patch(&mut self, patch: &Object, now: Time) {
         self.version += 1;
         self.updated = now;
@@ -286,11 +291,11 @@ mod tests {
         assert_eq!(twin.find(&["tags", "a", "d"]), Some(json!(3)));
         assert_eq!(twin.find(&["properties", "desired", "x"]), Some(json!(1)));
         assert_eq!(twin.etag(), "AAAAAAAAAAI=");
-        assert_eq!(twin.properties()["desired"]["$version"], 1);
+        assert_eq!(twin.properties()["desired"]["$version"], 2);
         twin.replace(None, Some(&object(json!({"y": 2}))), NOW).unwrap();
         assert_eq!(twin.tags(), json!({}));
         assert_eq!(twin.find(&["properties", "desired", "x"]), None);
-        assert_eq!(twin.properties()["desired"]["$version"], 2);
+        assert_eq!(twin.properties()["desired"]["$version"], 3);
     }
 
     #[test]

@@ -60,6 +60,16 @@ async fn query_finds_children_by_parent_scope() {
 }
 
 #[tokio::test]
+async fn child_from_a_bulk_call_has_no_parent_scopes() {
+    let bed = TestBed::new().await;
+    let scope = put(&bed, HUB_A, "gate", edge()).await["deviceScope"].take();
+    let items = json!([{ "id": "leaf", "importMode": "create", "deviceScope": scope }]);
+    bed.call("POST", HUB_A, "/devices", request().body(items)).await.expect(200);
+    let leaf = bed.call("GET", HUB_A, "/devices/leaf", request()).await.expect(200).body;
+    assert_eq!((&leaf["deviceScope"], &leaf["parentScopes"]), (&scope, &json!([])));
+}
+
+#[tokio::test]
 async fn agent_twin_lists_matching_deployments() {
     let (bed, hub) = (TestBed::from_toml(&format!("{CONFIG}{DEPLOYMENTS}")).await, "hub-c.azure-devices.net");
     let listed = bed.call("GET", hub, "/configurations", request()).await.expect(200).body;

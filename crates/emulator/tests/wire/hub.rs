@@ -195,3 +195,50 @@ async fn burst_is_delayed_then_rejected() {
     assert_eq!(rejected.header("iothub-errorcode"), Some("ThrottlingBacklogTimeout"));
     assert_eq!((rejected.header("retry-after"), rejected.header("connection")), (None, Some("close")));
 }
+
+#[tokio::test]
+async fn device_responses_have_an_etag_header() {
+    let bed = TestBed::new().await;
+    for (method, request) in [("PUT", device("d")), ("GET", request())] {
+        let response = bed.call(method, HUB_A, "/devices/d", request).await.expect(200);
+        let quoted = format!("\"{}\"", response.body["etag"].as_str().unwrap());
+        assert_eq!(response.header("etag"), Some(quoted.as_str()), "{method}");
+    }
+}
+
+#[tokio::test]
+async fn empty_if_match_creates_an_identity() {
+    let bed = TestBed::new().await;
+    for (id, etag) in [("quoted", "\"\""), ("bare", "")] {
+        for path in [format!("/devices/{id}"), format!("/devices/{id}/modules/m")] {
+            let create = || bed.call("PUT", HUB_A, &path, device(id).with_header("if-match", etag));
+            create().await.expect(200);
+            create().await.expect(409);
+        }
+    }
+}
+
+#[tokio::test]
+async fn first_change_raises_the_desired_version() {
+    let bed = TestBed::new().await;
+    bed.call("PUT", HUB_A, "/devices/d", device("d")).await.expect(200);
+    let twin = bed.call("GET", HUB_A, "/twins/d", request()).await.expect(200).body;
+    assert_eq!(twin["properties"]["desired"]["$version"], 1);
+    let change = request().body(json!({ "properties": { "desired": { "x": 1 } } }));
+    let twin = bed.call("PATCH", HUB_A, "/twins/d", change).await.expect(200).body;
+    assert_eq!(twin["properties"]["desired"]["$version"], 2);
+    assert_eq!(twin["properties"]["reported"]["$version"], 1);
+}
+
+#[tokio::test]
+async fn query_reads_names_in_double_brackets() {
+    let bed = TestBed::with_config(|config| config.hubs[0].query_lag_ms = 0).await;
+    let tags = json!({ "group": "a", "it's,(x)": { "from": 1 } });
+    let items = json!([{ "id": "d", "tags": tags }, { "id": "other" }]);
+    bed.call("POST", HUB_A, "/devices", request().body(items)).await.expect(200);
+    let query =
+        |text: &str| bed.call("POST", HUB_A, "/devices/query", request().body(json!({ "query": text })));
+    let found = query("SELECT tags.[[it's,(x)]].[[from]] FROM devices WHERE [[tags]].[[group]] = 'a'").await;
+    assert_eq!(found.expect(200).body, json!([{ "from": 1 }]));
+    query("SELECT * FROM devices WHERE tags.[[group = 'a'").await.expect(400);
+}
