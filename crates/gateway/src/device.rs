@@ -93,7 +93,12 @@ impl Proxy {
     ) -> Result<Response<Payload>, GatewayError> {
         let (operation, is_module_identity) = (route.operation, route.is_module_identity());
         let (segments, query) = (route.segments(), request.uri.query());
-        let headers = request.headers.clone();
+        let mut headers = request.headers.clone();
+        // A .NET client creates identities under an empty ETag, which a hub treats as none.
+        let has_empty_etag = headers.get(IF_MATCH).is_some_and(|etag| etag.is_empty() || etag == "\"\"");
+        if operation == Operation::PutIdentity && has_empty_etag {
+            headers.remove(IF_MATCH);
+        }
         let writes_identity = operation == Operation::PutIdentity && !is_module_identity;
         // A PUT without `If-Match` creates an identity and never updates one.
         let creates = writes_identity && !headers.contains_key(IF_MATCH);

@@ -6,10 +6,12 @@ use berth_emulator::Command;
 use berth_gateway::config::PlacementSettings;
 use berth_gateway::{Config, Gateway, Settings};
 use futures_util::future::join_all;
+use http::header::IF_MATCH;
+use http::{HeaderMap, HeaderValue, Method};
 use serde_json::{Value, json};
 
 use super::service_api::{bulk, call, create_at};
-use super::{GatewayTest, HUBS, KEY, app, settings};
+use super::{GatewayTest, HUBS, KEY, app, send, settings};
 use crate::test_bed::{SCOPE, fail};
 
 fn placement() -> Option<PlacementSettings> {
@@ -96,6 +98,28 @@ async fn concurrent_creates_get_one_hub() {
         assert!(hub_of(&test, &id).await.is_some());
     }
     second.shutdown().await;
+    test.stop().await;
+}
+
+async fn create_under_empty_etag(test: &GatewayTest, id: &str) -> u16 {
+    let headers = HeaderMap::from_iter([(IF_MATCH, HeaderValue::from_static("\"\""))]);
+    let body = json!({ "deviceId": id }).to_string();
+    send(&test.app, Method::PUT, &["devices", id], headers, &body).await.0
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn create_under_empty_etag_places_the_device() {
+    let test = start([2, 3]).await;
+    assert_eq!(create_under_empty_etag(&test, "d").await, 200);
+    assert_eq!(hub_of(&test, "d").await, Some(HUBS[1]));
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn create_under_empty_etag_finds_a_duplicate() {
+    let test = start([2, 3]).await;
+    create_at(&test, HUBS[2], "unmapped").await;
+    assert_eq!(create_under_empty_etag(&test, "unmapped").await, 409);
     test.stop().await;
 }
 

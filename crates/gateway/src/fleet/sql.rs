@@ -67,7 +67,7 @@ fn count_column(columns: &str) -> Result<Option<String>, &'static str> {
         (None, _) => return Ok(None),
         (Some([_, "(", ")", alias @ ..] | [_, "(", _, ")", alias @ ..]), None) => match alias {
             [] => Some("$1"),
-            [keyword, name] if is_any(keyword, &["as"]) => Some(*name),
+            [keyword, name] if is_any(keyword, &["as"]) => Some(name.trim_matches(['[', ']'])),
             _ => None,
         },
         _ => None,
@@ -80,10 +80,22 @@ fn group_fields(text: &str) -> Vec<&str> {
     let mut cursor = Cursor::new(text);
     while let Some(token) = cursor.next() {
         if is_any(token, &["group"]) && cursor.eat("by") {
-            return cursor.rest.split(',').map(str::trim).collect();
+            return split_at_commas(cursor);
         }
     }
     Vec::new()
+}
+
+/// Splits the rest of a query. A comma inside a name or a string does not count.
+fn split_at_commas(mut cursor: Cursor<'_>) -> Vec<&str> {
+    let mut items = Vec::new();
+    while !cursor.rest.is_empty() {
+        let start = cursor.rest;
+        let _comma = cursor.find(|token| *token == ",");
+        let item = start.strip_suffix(cursor.rest).unwrap_or(start);
+        items.push(item.trim_end().trim_end_matches(',').trim_end());
+    }
+    items
 }
 
 /// Adds the `groups` that `columns` lacks. Rows from different hubs cannot be matched without them.
@@ -162,6 +174,21 @@ fn is_any(token: &str, words: &[&str]) -> bool {
     words.iter().any(|word| token.eq_ignore_ascii_case(word))
 }
 
+/// Returns the length of the word or path at the start of `text`. A name in `[[` and `]]` can contain anything.
+fn path_length(text: &str) -> usize {
+    let mut rest = text;
+    loop {
+        rest = match rest.strip_prefix("[[") {
+            Some(escaped) => escaped.split_once("]]").unwrap_or_default().1,
+            None => rest.trim_start_matches(|char: char| char.is_alphanumeric() || matches!(char, '_' | '$')),
+        };
+        match rest.strip_prefix('.') {
+            Some(next) => rest = next,
+            None => return text.len() - rest.len(),
+        }
+    }
+}
+
 /// A position in a query. It yields words, symbols, and string literals as `''`.
 #[derive(Clone)]
 struct Cursor<'a> {
@@ -195,7 +222,6 @@ impl<'a> Iterator for Cursor<'a> {
     type Item = &'a str;
 
     fn next(&mut self) -> Option<&'a str> {
-        let is_word_char = |char: char| char.is_alphanumeric() || matches!(char, '_' | '$' | '.');
         let mut chars = self.rest.chars();
         let (token, rest) = match chars.next()? {
             quote @ ('\'' | '"') => {
@@ -205,10 +231,7 @@ impl<'a> Iterator for Cursor<'a> {
                 }
                 ("''", chars.as_str())
             }
-            first if is_word_char(first) => {
-                self.rest.split_at(self.rest.find(|char| !is_word_char(char)).unwrap_or(self.rest.len()))
-            }
-            symbol => self.rest.split_at(symbol.len_utf8()),
+            first => self.rest.split_at(path_length(self.rest).max(first.len_utf8())),
         };
         *self = Self::new(rest);
         Some(token)
@@ -265,6 +288,26 @@ mod tests {
         {
             assert!(HubQuery::new(query).is_err(), "{query}");
         }
+    }
+
+    #[test]
+    fn name_in_double_brackets_is_no_keyword() {
+        for name in ["from", "order by", "max(", "it's", "a,b"] {
+            let query = format!("SELECT deviceId, tags.[[{name}]].a FROM devices WHERE [[{name}]] IN [1]");
+            assert_eq!(HubQuery::new(&query).unwrap().text, query);
+            assert!(HubQuery::new(&format!("{query} ORDER BY a")).is_err(), "{name}");
+        }
+    }
+
+    #[test]
+    fn count_accepts_names_in_double_brackets() {
+        let rest = "FROM devices GROUP BY tags.[[a,b]] , status";
+        let query = HubQuery::new(&format!("SELECT status, COUNT() AS [[count]] {rest}")).unwrap();
+        assert_eq!(
+            query.text,
+            format!("SELECT status, COUNT() AS [[count]], tags.[[a,b]] AS berthGroup0 {rest}")
+        );
+        assert_eq!(query.count.as_deref(), Some("count"));
     }
 
     proptest! {
