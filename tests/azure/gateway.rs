@@ -9,7 +9,7 @@ mod placement;
 mod queries;
 mod routing;
 mod sdk_requests;
-mod service_api;
+pub(crate) mod service_api;
 mod standby;
 
 use std::cell::Cell;

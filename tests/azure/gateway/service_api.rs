@@ -9,7 +9,7 @@ use super::{GatewayTest, device, reimport, send};
 use crate::test_bed::{DPS, HUBS};
 
 /// Sends a request such as `GET /twins/d1`. Returns the status, headers and JSON body.
-pub(super) async fn call(app: &Service, request: &str, body: Value) -> (u16, HeaderMap, Value) {
+pub(crate) async fn call(app: &Service, request: &str, body: Value) -> (u16, HeaderMap, Value) {
     let (method, path) = request.split_once(" /").unwrap();
     let path: Vec<&str> = path.split('/').collect();
     let body = if body.is_null() { String::new() } else { body.to_string() };

@@ -9,6 +9,7 @@ use berth_tests::process::eventually;
 use serde_json::json;
 
 use super::MigrationTest;
+use crate::gateway::service_api::call;
 use crate::test_bed::{HUBS, TestBed, fail};
 
 const QUOTA_FACTOR: u32 = 100;
@@ -266,6 +267,47 @@ async fn edge_guard_holds_each_device_that_a_move_would_harm() {
         assert_eq!(test.identity(0, no).await.etag, etag, "device {no} was written");
     }
     test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn edge_guard_finds_child_from_a_bulk_call() {
+    let mut test = MigrationTest::stubborn_fleet(1, |config| {
+        config.fleets[0].iot_edge = true;
+        config.hubs[0].query_lag_ms = 0;
+    })
+    .await;
+    let scope = test.identity(0, 0).await.device_scope.unwrap();
+    let items = json!([{ "id": "leaf", "importMode": "create", "deviceScope": scope }]);
+    assert_eq!(call(&test.bed.hubs[HUBS[0]], "POST /devices", items).await.0, 200);
+    test.start_handover(v1::MigrationSpec::default()).await;
+    test.set_nudge(Some(disconnect(10))).await;
+    assert_eq!(test.wait_for_reason("IoT Edge children").await, sim(0));
+    test.bed.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn edge_guard_queries_children_of_device_with_a_quote_in_its_id() {
+    let fleet = r#"
+        [[fleets]]
+        id_scope = "0ne00000001"
+        devices = 1
+        prefix = "o'hara-"
+        registration_prefix = "sim-"
+        iot_edge = true
+        back_off = { start_spread_ms = 1 }
+    "#;
+    let edit = |config: &mut Config| {
+        config.dps[0].retry_after_s = 1;
+        config.hubs[0].query_lag_ms = 0;
+    };
+    let mut test = MigrationTest::new(TestBed::configured_in_real_time(fleet, QUOTA_FACTOR, edit).await);
+    test.wait_for_connected(0, 1).await;
+    test.bed.assign("o'hara-", HUBS[0], 1).await;
+    test.start_handover(v1::MigrationSpec::default()).await;
+    test.set_nudge(Some(disconnect(10))).await;
+    // This reason comes after the query for children.
+    assert_eq!(test.wait_for_reason("no deployment sets").await, "o'hara-000000");
+    test.bed.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

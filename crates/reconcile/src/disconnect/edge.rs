@@ -22,7 +22,7 @@ hindrances! {
     HAS_PARENT = "it is not disconnected, because it has an IoT Edge parent; move the hierarchy yourself";
     HAS_CHILDREN = "it is not disconnected, because it has IoT Edge children; move the hierarchy yourself";
     SET_BY_HAND = "it is not disconnected, because no deployment sets its IoT Edge modules, and a move would remove them; create a deployment at both hubs";
-    NO_DEPLOYMENT = "it is not disconnected, because its destination lacks one of its IoT Edge deployments; copy them with `az iot hub state migrate --aspects configurations`";
+    NO_DEPLOYMENT = "it is not disconnected, because its destination lacks one of its IoT Edge deployments; copy them with `az iot hub state migrate --aspects configurations --auth-type login`";
 }
 
 impl Reconciler {
@@ -50,7 +50,11 @@ impl Reconciler {
             // The search for markers needs the rest of this budget.
             self.query_gate(term, old).wait_for_spare(1).await?;
             // An ID can contain a single quote, but no double quote.
-            let condition = format!("array_contains(parentScopes, \"{scope}\")");
+            let listed = format!("array_contains(parentScopes, \"{scope}\")");
+            // A child that a bulk call has created can have the scope only in `deviceScope`.
+            let unlisted =
+                format!("deviceScope = \"{scope}\" AND deviceId != \"{}\"", identities.id.as_str());
+            let condition = format!("{listed} OR ({unlisted})");
             let children = self.query_devices(term, old, &condition, None).await?;
             if !children.rows.is_empty() || children.malformed > 0 || children.next.is_some() {
                 return Ok(Some(HAS_CHILDREN));
