@@ -146,3 +146,17 @@ async fn copy_refuses_a_standby_that_may_be_in_use() {
     bed.cluster.kill(0);
     bed.assert_no_import("Berth did not confirm");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn copy_omits_the_etags_of_the_source() {
+    let bed = Bed::start().await;
+    let exported = r#"{"id":"a","eTag":"MA==","twinETag":"AAAAAAAAAAI=","tags":{"x":1.0,"eTag":"mine"}}
+{"tags":{"x":1,"eTag":"mine"},"eTag":"MA==","twinETag":null,"id":"b"}
+"#;
+    let imported = r#"{"id":"a","tags":{"x":1.0,"eTag":"mine"}}
+{"tags":{"x":1,"eTag":"mine"},"id":"b"}
+"#;
+    bed.write("export", exported);
+    bed.copy("east.example", CONTAINER, 0, "has the identities and twins");
+    assert_eq!(bed.read("imported"), imported);
+}

@@ -141,7 +141,8 @@ impl HubFacts {
             sources.iter().filter(|(source, _)| admission::are_disjoint(&source.resource.properties, target));
         let add_routes = "compare its routes with `az iot hub show -n SOURCE --query properties.routing`";
         let add_group = "`az iot hub consumer-group create --hub-name TARGET -n GROUP`";
-        let copy = "`az iot hub state migrate --origin-hub SOURCE --destination-hub TARGET --aspects configurations`";
+        let copy = "delete any differing one at TARGET, then copy with `az iot hub state migrate --origin-hub SOURCE \
+                    --destination-hub TARGET --aspects configurations --auth-type login`";
         let review = "check that devices and apps do not need this, or change the hub's settings";
         let checks = [
             names(excluded.map(|(source, _)| source.name.as_str())).map(|hubs| {
