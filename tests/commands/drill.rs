@@ -1,5 +1,6 @@
 //! Runs `berth drill` as a process against emulators.
 
+mod group;
 mod proxy;
 mod site;
 
@@ -73,6 +74,22 @@ fn drill_runs_and_cleans_up_in_each_environment() {
 }
 
 #[test]
+fn group_drill_runs_and_cleans_up_in_each_environment() {
+    let case = |name, configure: Configure, test: fn(&Site)| Case {
+        name,
+        configure: Box::new(configure),
+        test: Box::new(test),
+    };
+    site::run_all(&[
+        case("default", |_| (), group::confirms_move_and_changes_no_other_group),
+        case("stays", |c| c.switches.reprovision_changes_hub = false, group::reports_member_that_stays),
+        case("signal", |c| c.dps[0].assigning_ms = 1_000, group::signal_leaves_no_group),
+        case("killed", |c| c.dps[0].assigning_ms = 1_000, group::clean_removes_group_without_the_flag),
+        case("rights", |_| (), group::missing_right_is_named),
+    ]);
+}
+
+#[test]
 fn drill_reports_each_broken_assumption() {
     site::run_all(&BREAKS.map(|(configure, broken)| Case {
         name: broken[0],
@@ -128,6 +145,9 @@ fn confirms_assumptions_and_names_no_other_device(site: &Site) {
         let name = name.trim_matches('`');
         let expected = match checked.strip_prefix("No: ") {
             Some(reason) => format!("NOT CHECKED  {name:19}  {text} Reason: {reason}."),
+            None if checked == "With `--group`" => {
+                format!("NOT CHECKED  {name:19}  {text} Reason: the drill ran without --group.")
+            }
             None => format!("CONFIRMED    {name:19}  {text}"),
         };
         assert_eq!(lines.next(), Some(expected.as_str()));

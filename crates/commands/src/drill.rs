@@ -52,6 +52,9 @@ pub struct DrillArgs {
     /// Hub credential with RegistryRead, RegistryWrite and ServiceConnect; repeat it for each hub's connection string
     #[arg(long, value_name = "REF", required = true, value_delimiter = ',')]
     hub_credential: Vec<String>,
+    /// Enroll the device through a temporary enrollment group, and move it by changing the group's hub
+    #[arg(long)]
+    group: bool,
     /// Do not ask for confirmation; required without a terminal
     #[arg(long, short)]
     yes: bool,
@@ -80,7 +83,7 @@ fn drill_name(text: &str) -> Result<String, String> {
     }
 }
 
-/// One run of the drill. `name` names the enrollment, the device and the migration.
+/// One run of the drill. `name` names the enrollment or group, the device and the migration.
 struct Drill {
     name: String,
     args: DrillArgs,
@@ -154,9 +157,10 @@ impl Drill {
 
     async fn confirm(&self) -> Result<(), Failure> {
         let Self { name, args: DrillArgs { from, to, .. }, .. } = self;
+        let enrollment = if self.args.group { "an enrollment group" } else { "an enrollment" };
         for line in [
             format!("The drill creates these, all named {name}, and removes them afterwards:"),
-            format!("  an enrollment and a registration record in {}", self.azure.dps.host()),
+            format!("  {enrollment} and a registration record in {}", self.azure.dps.host()),
             format!("  a device identity in {from} and in {to}"),
             "  a device and a migration in the directory".to_owned(),
         ] {

@@ -1,11 +1,12 @@
-//! The drill's calls to Azure. None names or changes another device.
+//! The drill's calls to Azure. None names or changes another device or group.
 
 use berth_azure::dps::{
-    self, AllocationPolicy, Attestation, Capabilities, IndividualEnrollment, InitialProperties, InitialTwin,
-    ProvisioningStatus, RegistrationState, RegistrationStatus, ReprovisionPolicy,
+    self, AllocationPolicy, Attestation, Capabilities, EnrollmentGroup, IndividualEnrollment,
+    InitialProperties, InitialTwin, ProvisioningStatus, RegistrationState, RegistrationStatus,
+    ReprovisionPolicy,
 };
 use berth_azure::hub::{self, DeviceStatus, Identity, MOVE_MARKER, TwinChange};
-use berth_azure::id::{DeviceId, HostName, IdError, IdScope, RegistrationId};
+use berth_azure::id::{DeviceId, EnrollmentGroupId, HostName, IdError, IdScope, RegistrationId};
 use berth_azure::{
     AzureError, Client, CredentialError, CredentialLoader, DeviceKey, IfMatch, LoadError, Missing, Query,
     Secret, SharedKey, Unknown,
@@ -45,7 +46,10 @@ pub(super) struct Azure {
     pub device_id: DeviceId,
     device: dps::Device,
     enrollment: IndividualEnrollment,
-    /// The enrollment's primary key.
+    group_id: EnrollmentGroupId,
+    /// If true, a group with the enrollment's keys and settings takes the enrollment's place.
+    uses_group: bool,
+    /// The device's primary key.
     key: Secret,
 }
 
@@ -68,8 +72,13 @@ impl Azure {
         let new_key =
             || Secret::new(format!("{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>()));
         let key = new_key();
-        let held =
-            DeviceKey::Held(SharedKey::decode(&key).map_err(|error| Failure::refused(error.to_string()))?);
+        let mut device_key = SharedKey::decode(&key).map_err(|error| Failure::refused(error.to_string()))?;
+        if args.group {
+            device_key = device_key.derive(&id);
+        }
+        let attestation = Attestation::symmetric(key, new_key());
+        let key = device_key.encode();
+        let held = DeviceKey::Held(device_key);
         // The instance's own host also serves devices, in every cloud and behind a private endpoint.
         let device =
             dps::Device::new(client.clone(), host.clone(), IdScope::new(&scope.name)?, id.clone(), held)?;
@@ -86,7 +95,7 @@ impl Azure {
             }),
             provisioning_status: Some(ProvisioningStatus::Enabled),
             reprovision_policy: Some(ReprovisionPolicy::migrate()),
-            ..IndividualEnrollment::new(id.clone(), Attestation::symmetric(key.clone(), new_key()))
+            ..IndividualEnrollment::new(id.clone(), attestation)
         };
         let hubs = [hub(&args.from).await?, hub(&args.to).await?];
         Ok(Self {
@@ -96,6 +105,8 @@ impl Azure {
             device_id,
             device,
             enrollment,
+            group_id: EnrollmentGroupId::new(name)?,
+            uses_group: args.group,
             key,
         })
     }
@@ -103,6 +114,9 @@ impl Azure {
     /// Makes the clean-up's calls while the device does not exist, so that the drill creates nothing it cannot remove.
     pub async fn check_access(&self) -> Result<(), Failure> {
         self.delete_enrollment().await?;
+        if self.uses_group {
+            self.delete_group().await?;
+        }
         self.record().await?;
         self.delete_record(&IfMatch::Any).await?;
         for hub in &self.hubs {
@@ -111,11 +125,24 @@ impl Azure {
         Ok(())
     }
 
-    /// Writes the enrollment with `host` as its only hub. Returns the precondition for the next write.
+    /// Writes the enrollment or group with `host` as its only hub. Returns the precondition for the next write.
     pub async fn put_enrollment(&self, host: &HubName, if_match: &IfMatch) -> Result<IfMatch, AzureError> {
         let iot_hubs = Some(Vec::from_iter(HostName::new(host.as_str()).ok()));
         let enrollment = IndividualEnrollment { iot_hubs, ..self.enrollment.clone() };
-        Ok(etag(&self.dps.put_enrollment(&enrollment, if_match).await?))
+        let etag = if self.uses_group {
+            let group = EnrollmentGroup {
+                iot_hubs: enrollment.iot_hubs,
+                allocation_policy: enrollment.allocation_policy,
+                initial_twin: enrollment.initial_twin,
+                provisioning_status: enrollment.provisioning_status,
+                reprovision_policy: enrollment.reprovision_policy,
+                ..EnrollmentGroup::new(self.group_id.clone(), enrollment.attestation)
+            };
+            self.dps.put_group(&group, if_match).await?.etag
+        } else {
+            self.dps.put_enrollment(&enrollment, if_match).await?.etag
+        };
+        Ok(etag.map_or(IfMatch::Any, IfMatch::Etag))
     }
 
     /// Points the enrollment at a hub, which DPS may link by its classic name or its device name.
@@ -131,6 +158,9 @@ impl Azure {
     }
 
     pub async fn is_enrolled(&self) -> Result<bool, AzureError> {
+        if self.uses_group {
+            return Ok(found(self.dps.group(&self.group_id).await)?.is_some());
+        }
         Ok(found(self.dps.enrollment(&self.id).await.map(drop))?.is_some())
     }
 
@@ -225,6 +255,10 @@ impl Azure {
         deleted(self.dps.delete_enrollment(&self.id, &IfMatch::Any).await)
     }
 
+    pub async fn delete_group(&self) -> Result<(), AzureError> {
+        deleted(self.dps.delete_group(&self.group_id, &IfMatch::Any).await)
+    }
+
     pub async fn delete_record(&self, if_match: &IfMatch) -> Result<(), AzureError> {
         match self.dps.delete_registration(&self.id, if_match).await {
             Err(error @ AzureError::PreconditionFailed { .. }) if *if_match != IfMatch::Any => Err(error),
@@ -235,10 +269,6 @@ impl Azure {
     pub async fn delete_identity(&self, hub: &Hub) -> Result<(), AzureError> {
         deleted(hub.service.delete_identity(&self.device_id, &IfMatch::Any).await)
     }
-}
-
-pub(super) fn etag(enrollment: &IndividualEnrollment) -> IfMatch {
-    enrollment.etag.clone().map_or(IfMatch::Any, IfMatch::Etag)
 }
 
 fn primary_key(identity: &Identity) -> Option<&Secret> {
@@ -305,8 +335,9 @@ impl From<AzureError> for Failure {
             return Self::refused(error.to_string());
         };
         let (flag, right) = match told.place.operation {
-            "get enrollment" => ("dps", "EnrollmentRead"),
+            "get enrollment" | "get group" => ("dps", "EnrollmentRead"),
             "put enrollment" | "delete enrollment" | "get attestation" => ("dps", "EnrollmentWrite"),
+            "put group" | "delete group" => ("dps", "EnrollmentWrite"),
             "get registration" => ("dps", "RegistrationStatusRead"),
             "delete registration" => ("dps", "RegistrationStatusWrite"),
             "get identity" => ("hub", "RegistryRead"),

@@ -26,6 +26,13 @@ impl Drill {
         let (azure, dps) = (&self.azure, self.azure.dps.host());
         note("the migration", self.remove_migrations().await);
         note(&format!("the enrollment in {dps}"), azure.delete_enrollment().await.map_err(Failure::from));
+        // `--clean` cannot know whether the earlier drill had a group.
+        if self.args.group || self.args.clean.is_some() {
+            note(
+                &format!("the enrollment group in {dps}"),
+                azure.delete_group().await.map_err(Failure::from),
+            );
+        }
         note(&format!("the registration in {dps}"), self.remove_record().await);
         for hub in &azure.hubs {
             note(

@@ -115,8 +115,13 @@ pub(super) const CONFIGURATION_RIGHT: Assumption = Assumption {
     text: "The hub credential may list configurations.",
     consequence: "With this credential, --disconnect holds every IoT Edge device, and plans cannot compare configurations.",
 };
+pub(super) const GROUP_MOVE: Assumption = Assumption {
+    name: "group-move",
+    text: "A member of a group follows a change of the group's hubs.",
+    consequence: "Pointing a group at a hub does not move its devices, so do not migrate groups in that way.",
+};
 
-const CHECKED: [Assumption; 20] = [
+const CHECKED: [Assumption; 21] = [
     FIELDS,
     REPROVISIONING,
     RECORD,
@@ -137,6 +142,7 @@ const CHECKED: [Assumption; 20] = [
     EXISTING_TWIN,
     EXISTING_KEYS,
     CONFIGURATION_RIGHT,
+    GROUP_MOVE,
 ];
 
 /// The name and text of each assumption that no drill checks, and the reason.
@@ -149,7 +155,7 @@ const UNCHECKED: [[&str; 3]; 9] = [
     [
         "other-enrollments",
         "Group, X.509 and TPM enrollments behave in the same way.",
-        "the drill uses one individual enrollment with a symmetric key",
+        "the drill uses a symmetric key, and a group only with --group",
     ],
     [
         "quota",

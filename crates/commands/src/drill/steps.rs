@@ -12,7 +12,7 @@ use berth_json::migration::number;
 use berth_ops::read;
 use serde_json::Value;
 
-use super::azure::{Hub, INITIAL_TAG, etag, lacks_twins};
+use super::azure::{Hub, INITIAL_TAG, lacks_twins};
 use super::report::{self, Assumption, Findings};
 use super::{Drill, POLL_INTERVAL, REASON, has_ended, next_poll};
 use crate::failure::Failure;
@@ -41,14 +41,20 @@ enum Expected<'a> {
 impl Drill {
     pub(super) async fn run_steps(&self, findings: &mut Findings) -> Result<(), Failure> {
         let [from, to] = &self.azure.hubs;
+        if self.args.group {
+            findings.skip(&report::FIELDS, "Berth does not update a group");
+            findings.skip(&report::REPROVISIONING, "the drill ran with --group");
+        } else {
+            findings.skip(&report::GROUP_MOVE, "the drill ran without --group");
+        }
         self.begin(1, &format!("register the device at {}", from.name))?;
-        let original = self.register_first().await?;
+        let (first_etag, original) = self.register_first().await?;
 
         self.begin(2, &format!("hand it over to {}", to.name))?;
         let has_twins = self.azure.set_tag(from, "handover").await?;
         let migration = self.start_handover().await?;
-        self.await_enrollment(&migration, &original, from, to, findings).await?;
-        self.register_at(&report::REPROVISIONING, to, findings).await?;
+        self.redirect(&migration, original.as_ref(), from, to, findings).await?;
+        self.register_at(self.reprovisioning(), to, findings).await?;
         self.check_move(from, to, findings).await?;
         let has_twins = has_twins && self.check_twin(&report::TWIN, to, "handover", findings).await?;
         let old_record = self.azure.record().await?.and_then(|record| record.etag);
@@ -59,7 +65,7 @@ impl Drill {
         self.client
             .roll_back_migration(v1::RollBackMigrationRequest { name, reason, ..Default::default() })
             .await?;
-        self.await_enrollment(&migration, &original, to, from, findings).await?;
+        self.redirect(&migration, original.as_ref(), to, from, findings).await?;
         self.move_disabled(to, from, has_twins, findings).await?;
         self.check_move(to, from, findings).await?;
         if has_twins {
@@ -80,8 +86,8 @@ impl Drill {
         }
 
         self.begin(4, "register it without a registration record, and at hubs that have a copy")?;
-        self.check_etags(&original, old_record.map(IfMatch::Etag), findings).await?;
-        let current = self.enroll(to, &etag(&self.azure.dps.enrollment(&self.azure.id).await?)).await?;
+        self.check_etags(&first_etag, old_record.map(IfMatch::Etag), findings).await?;
+        let current = self.enroll(to, &IfMatch::Any).await?;
         self.register_without_record(has_twins, findings).await?;
         let current = self.register_onto_copies(&current, has_twins, findings).await?;
 
@@ -96,13 +102,15 @@ impl Drill {
         Ok(())
     }
 
-    /// Enrolls and registers the device, and adds it to the directory. Returns the enrollment as it was created.
-    async fn register_first(&self) -> Result<IndividualEnrollment, Failure> {
+    /// Enrolls and registers the device, and adds it to the directory.
+    ///
+    /// Returns the first ETag, and the enrollment as it was created unless it is a group.
+    async fn register_first(&self) -> Result<(IfMatch, Option<IndividualEnrollment>), Failure> {
         let [from, to] = &self.azure.hubs;
         // Naming the target first reveals at once whether DPS links both hubs.
         let created = self.enroll(to, &IfMatch::Absent).await?;
         self.await_state(Expected::Enrolled).await?;
-        let original = self.azure.read_enrollment().await?;
+        let original = if self.args.group { None } else { Some(self.azure.read_enrollment().await?) };
         self.enroll(from, &created).await?;
         let assigned = self.azure.register().await?;
         if !from.is(&assigned) {
@@ -112,7 +120,7 @@ impl Drill {
             )));
         }
         self.assign(false).await?;
-        Ok(original)
+        Ok((created, original))
     }
 
     pub(super) async fn assign(&self, validate_only: bool) -> Result<(), Failure> {
@@ -178,15 +186,33 @@ impl Drill {
         Ok(name)
     }
 
-    /// Waits for the cluster to point the enrollment at `new`.
-    async fn await_enrollment(
+    /// Points the group at `new` as an operator would, or waits for the cluster to update the `original` enrollment.
+    async fn redirect(
         &self,
         migration: &str,
-        original: &IndividualEnrollment,
+        original: Option<&IndividualEnrollment>,
         old: &Hub,
         new: &Hub,
         findings: &mut Findings,
     ) -> Result<(), Failure> {
+        if let Some(original) = original {
+            self.await_enrollment(migration, new).await?;
+            findings.record(&report::FIELDS, changed_fields(original, &self.azure.read_enrollment().await?));
+        } else {
+            self.enroll(new, &IfMatch::Any).await?;
+        }
+        if let Some(early) = self.await_state(Expected::Record(old)).await? {
+            findings.record(&report::RECORD, Some(format!("before the device registered again, {early}")));
+        }
+        Ok(())
+    }
+
+    /// Returns the assumption that a device follows its enrollment or group.
+    fn reprovisioning(&self) -> &'static Assumption {
+        if self.args.group { &report::GROUP_MOVE } else { &report::REPROVISIONING }
+    }
+
+    async fn await_enrollment(&self, migration: &str, new: &Hub) -> Result<(), Failure> {
         let start = Instant::now();
         while !self
             .azure
@@ -199,10 +225,6 @@ impl Drill {
             .any(|hub| new.is(hub))
         {
             self.wait_for_cluster(migration, start, "update the enrollment").await?;
-        }
-        findings.record(&report::FIELDS, changed_fields(original, &self.azure.read_enrollment().await?));
-        if let Some(early) = self.await_state(Expected::Record(old)).await? {
-            findings.record(&report::RECORD, Some(format!("before the device registered again, {early}")));
         }
         Ok(())
     }
@@ -231,7 +253,7 @@ impl Drill {
         if refusal.is_some() {
             // The other assumptions do not depend on this one.
             keeps_keys &= self.azure.set_disabled(old, false).await?;
-            self.register_at(&report::REPROVISIONING, new, findings).await?;
+            self.register_at(self.reprovisioning(), new, findings).await?;
         }
         let arrived = new.service.identity(&self.azure.device_id).await?;
         if !arrived.is_enabled() {
@@ -282,12 +304,12 @@ impl Drill {
     /// Repeats the writes of step 4 under ETags from before the rollback.
     async fn check_etags(
         &self,
-        original: &IndividualEnrollment,
+        first_etag: &IfMatch,
         old_record: Option<IfMatch>,
         findings: &mut Findings,
     ) -> Result<(), Failure> {
         let is_stale = |error: &AzureError| matches!(error, AzureError::PreconditionFailed { .. });
-        let update = self.azure.enroll(&self.azure.hubs[1], &etag(original)).await.map(drop);
+        let update = self.azure.enroll(&self.azure.hubs[1], first_etag).await.map(drop);
         let deletion = match old_record {
             Some(if_match) => {
                 unexpected("the deletion", self.azure.delete_record(&if_match).await, is_stale)?
@@ -331,7 +353,7 @@ impl Drill {
         let [from, to] = &self.azure.hubs;
         let has_twins = has_twins && self.azure.set_tag(to, "return").await?;
         let current = self.enroll(from, current).await?;
-        self.register_at(&report::REPROVISIONING, from, findings).await?;
+        self.register_at(self.reprovisioning(), from, findings).await?;
         self.azure.delete_identity(to).await?;
         to.service.put_identity(&Identity::new(self.azure.device_id.clone()), &IfMatch::Absent).await?;
         if has_twins {
@@ -381,7 +403,9 @@ impl Drill {
         let request = v1::ListMembersRequest { parent: name.to_owned(), ..Default::default() };
         let member = self.client.members(request).next().await?.unwrap_or_default().members.pop();
         let v1::MigrationMember { hindrance, hindrance_kind, .. } = member.unwrap_or_default();
-        let may_pass = hindrance_kind.is_empty() || Hindrance::is_transient(&hindrance_kind);
+        // The leader needs some time to notice that the drill has changed its group.
+        let may_pass =
+            self.args.group || hindrance_kind.is_empty() || Hindrance::is_transient(&hindrance_kind);
         if may_pass && next_poll(start, self.args.time_limit).await {
             return Ok(());
         }
