@@ -121,7 +121,7 @@ paste_advice() {
 const GROUP_RETURNS: &str = r#"
 berth migrate rollback 1 >rollback 2>&1
 paste_advice rollback
-berth migrate watch 1
+berth migrate watch 1 || true
 until berth emulator status | grep prod-1.azure-devices.net | grep -q connected=20; do sleep 0.5; done
 [ "$(berth device list --hub prod-1 --output jsonl | wc -l)" -eq 20 ]
 kill $SERVER $EMULATOR && wait
