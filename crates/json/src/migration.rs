@@ -99,11 +99,20 @@ documents! {
     }
 
     /// A migration, and what its pending members are waiting for.
-    MigrationStatus(migration: &v1::Migration, waiting: Vec<Waiting>, header: &Option<v1::ResponseHeader>) {
+    MigrationStatus(migration: &v1::Migration, waiting: Vec<Waiting>, response: &v1::GetMigrationResponse) {
         #[serde(flatten)]
         migration: Migration = Migration::new(migration),
         waiting: Vec<Waiting> = waiting,
-        header: Option<Header> = Header::of(header),
+        /// The limit that has recently slowed the migration.
+        awaited_quota: Option<AwaitedQuota> = response.awaited_quota.as_ref().map(AwaitedQuota::new),
+        header: Option<Header> = Header::of(&response.header),
+    }
+
+    /// A limit that a migration waits for.
+    AwaitedQuota(quota: &v1::AwaitedQuota) {
+        /// `DPS_OPERATIONS`, `DPS_REGISTRATIONS`, `HUB_REGISTRY`, `HUB_QUERIES` or `RATE`. Later releases may add kinds.
+        kind: String = quota.kind.clone(),
+        text: String = quota.text.clone(),
     }
 
     /// The result of an action on a migration.

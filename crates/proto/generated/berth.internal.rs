@@ -1600,9 +1600,9 @@ pub mod forward_request {
         /// Reads the hubs and some members of a planned move.
         #[prost(message, tag = "14")]
         SurveyMove(super::SurveyMove),
-        /// Asks whether the rollback of the migration with this number is idle.
+        /// Asks what the migration with this number waits for.
         #[prost(uint32, tag = "20")]
-        ReadRollbackIdle(u32),
+        ReadActivity(u32),
         /// Tells the receiver which back-offs to observe if it becomes the leader. The response is empty.
         #[prost(message, tag = "30")]
         BackOffs(super::BackOffs),
@@ -1687,7 +1687,7 @@ pub struct ForwardResponse {
     /// Set if the leader currently cannot verify any report for the scope.
     #[prost(message, optional, tag = "6")]
     pub no_leave: ::core::option::Option<NoLeave>,
-    #[prost(oneof = "forward_response::Answer", tags = "1, 2, 5, 7, 8, 12, 13, 14, 20")]
+    #[prost(oneof = "forward_response::Answer", tags = "1, 2, 5, 7, 8, 12, 13, 14, 21")]
     pub answer: ::core::option::Option<forward_response::Answer>,
 }
 /// Nested message and enum types in `ForwardResponse`.
@@ -1718,9 +1718,9 @@ pub mod forward_response {
         /// The risks of a planned move.
         #[prost(message, tag = "14")]
         MoveSurveyed(super::MoveSurveyed),
-        /// True if the rollback is idle.
-        #[prost(bool, tag = "20")]
-        RollbackIdle(bool),
+        /// What a migration waits for.
+        #[prost(message, tag = "21")]
+        Activity(super::MigrationActivity),
     }
 }
 /// Checks that the targets of a plan can serve its devices.
@@ -1761,6 +1761,16 @@ pub struct SurveyMove {
     #[prost(bool, tag = "8")]
     pub is_urgent: bool,
 }
+/// What the leader knows about the pace of a migration.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MigrationActivity {
+    /// True if its rollback is idle.
+    #[prost(bool, tag = "1")]
+    pub rollback_idle: bool,
+    /// The limit that has recently slowed it.
+    #[prost(message, optional, tag = "2")]
+    pub awaited_quota: ::core::option::Option<super::v1::AwaitedQuota>,
+}
 /// One member of a planned move.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SampledMember {
@@ -1789,6 +1799,12 @@ pub struct MoveSurveyed {
     /// Origins that responded.
     #[prost(string, repeated, tag = "4")]
     pub origins_up: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Number of sampled members that belong to an enrollment group.
+    #[prost(uint32, tag = "5")]
+    pub in_groups: u32,
+    /// Number of sampled members whose individual enrollment has no keys to read.
+    #[prost(uint32, tag = "6")]
+    pub without_keys: u32,
 }
 /// Learns missing registration IDs. Only nodes of earlier releases set its fields, and get an empty sample.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

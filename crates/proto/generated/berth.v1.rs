@@ -7775,6 +7775,17 @@ pub struct Risk {
     #[prost(uint32, tag = "6")]
     pub found: u32,
 }
+/// A limit that a migration waits for.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AwaitedQuota {
+    /// `DPS_OPERATIONS`, `DPS_REGISTRATIONS`, `HUB_REGISTRY`, `HUB_QUERIES` or `RATE`. Later releases may add kinds.
+    #[prost(string, tag = "1")]
+    pub kind: ::prost::alloc::string::String,
+    /// Description, with the scope or hub and the rate.
+    #[prost(string, tag = "2")]
+    pub text: ::prost::alloc::string::String,
+}
 /// How much attention a finding needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -8317,6 +8328,9 @@ pub struct GetMigrationResponse {
     /// can, each first nudge has ended, and no device has returned for 15 s. False if the leader does not respond.
     #[prost(bool, tag = "3")]
     pub rollback_idle: bool,
+    /// The limit that has recently slowed the migration. Unset if none has, or if the leader does not respond.
+    #[prost(message, optional, tag = "4")]
+    pub awaited_quota: ::core::option::Option<AwaitedQuota>,
 }
 /// Request for `ListMigrations`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

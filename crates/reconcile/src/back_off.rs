@@ -82,6 +82,7 @@ fn to_message((key, remaining): (BudgetKey, Duration)) -> Option<BackOff> {
         // Azure throttles no call under these keys.
         BudgetKey::Registrations(_)
         | BudgetKey::ReadThrough(_)
+        | BudgetKey::Polls(_)
         | BudgetKey::Grants(_)
         | BudgetKey::Disconnects(_)
         | BudgetKey::Writes(_) => {

@@ -226,6 +226,12 @@ impl Reconciler {
             .with_rate(Some((BudgetKey::Writes(scope.no), self.quotas.scope_rate(scope))))
     }
 
+    /// Limits the registrations that migrations cause.
+    pub(super) fn arrival_gate<'a>(&'a self, term: u64, scope: &'a Scope) -> AzureGate<'a> {
+        let rate = (BudgetKey::Registrations(scope.no), self.quotas.0.registration_budget(scope));
+        self.gate(term, scope.name.as_str(), rate)
+    }
+
     pub(super) fn registry_gate<'a>(&'a self, term: u64, hub: &'a Hub) -> AzureGate<'a> {
         self.gate(term, hub.name.as_str(), (BudgetKey::Hub(hub.no), self.quotas.registry_rate(hub)))
     }

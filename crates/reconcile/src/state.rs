@@ -15,6 +15,7 @@ pub mod sweep;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use berth_core::member_check::{CachedEnrollment, Hindrance};
 use berth_core::{DeviceId, HubNo, MigrationNo, RegistrationId, ScopeNo};
@@ -29,6 +30,7 @@ use self::hubs::HubReads;
 use self::nudges::NudgeHistory;
 use self::rollbacks::RollbackActivity;
 use self::scans::ScanState;
+use crate::quota_waits::Quota;
 
 /// The state that belongs to one term of leadership.
 #[derive(Default)]
@@ -45,6 +47,8 @@ pub struct TermState {
     pub drifts: DriftList,
     /// Registration IDs that the directory does not store, each with the time it was read.
     pub ids: HashMap<(ScopeNo, DeviceId), (RegistrationId, u64)>,
+    /// The monotonic time at which a migration last waited for a limit.
+    pub quota_waits: BTreeMap<(MigrationNo, Quota), Duration>,
     pub rollbacks: BTreeMap<MigrationNo, RollbackActivity>,
     pub scans: BTreeMap<ScopeNo, ScanState>,
     /// Each device's destination and the state of its enrollment.

@@ -159,6 +159,7 @@ impl Survey<'_> {
             enrollments: (!members.is_empty()).then_some(enrollments),
             origins_down: named(Health::is_down),
             origins_up: named(|health| health == Health::Up),
+            ..Default::default()
         }
     }
 

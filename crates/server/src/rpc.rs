@@ -48,7 +48,7 @@ pub use routes::services;
 use berth_consensus::directory::Directory;
 use berth_consensus::raft::peer_service::ForwardHandler;
 use berth_reconcile::hook::Allocator;
-use berth_reconcile::{Doctor, ROLLBACK_IDLE_AFTER, Reconciler};
+use berth_reconcile::{Doctor, Reconciler};
 use replies::LocalReplies;
 
 /// Implements all public services except `ClusterService`.
@@ -161,9 +161,8 @@ impl Api {
                 let checks = self.doctor.check_targets(request).await;
                 peer::forward_response::Answer::TargetsChecked(berth_proto::v1::DiagnoseResponse { checks })
             }
-            Some(peer::forward_request::Call::ReadRollbackIdle(no)) => {
-                let is_idle = self.reconciler.is_rollback_idle(MigrationNo(no), ROLLBACK_IDLE_AFTER);
-                peer::forward_response::Answer::RollbackIdle(is_idle)
+            Some(peer::forward_request::Call::ReadActivity(no)) => {
+                peer::forward_response::Answer::Activity(self.own_activity(MigrationNo(no)))
             }
             Some(peer::forward_request::Call::Probe(request)) => {
                 peer::forward_response::Answer::Probe(self.doctor.probe(request).await?)

@@ -91,16 +91,18 @@ pub(super) async fn status(client: &Client, args: StatusArgs, screen: &mut Scree
         name: args.migration.name,
         consistency: Some(args.read.consistency.clone()),
     };
-    let response = client.migration(request).await?;
-    let migration =
-        response.migration.ok_or_else(|| Failure::refused("invalid response: the migration is missing"))?;
+    let mut response = client.migration(request).await?;
+    let migration = response
+        .migration
+        .take()
+        .ok_or_else(|| Failure::refused("invalid response: the migration is missing"))?;
     let mut waiting = waiting::reasons(client, &migration, args.read.consistency).await;
     waiting.iter_mut().for_each(|group| group.reason = screen.stderr().with_flags(&group.reason));
     if screen.format == Format::Table {
-        render::print_status(&migration, &waiting, args.verbose, screen)?;
+        render::print_status(&migration, &waiting, response.awaited_quota.as_ref(), args.verbose, screen)?;
         return Ok(EXIT_DONE);
     }
-    screen.print_object(&MigrationStatus::new(&migration, waiting, &response.header))?;
+    screen.print_object(&MigrationStatus::new(&migration, waiting, &response))?;
     Ok(EXIT_DONE)
 }
 

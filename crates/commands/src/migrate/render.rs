@@ -53,6 +53,7 @@ fn bar(Progress { members: total, confirmed: done, .. }: Progress) -> String {
 pub(super) fn print_status(
     migration: &v1::Migration,
     waiting: &[Waiting],
+    quota: Option<&v1::AwaitedQuota>,
     verbose: bool,
     screen: &mut Screen,
 ) -> Result<(), Failure> {
@@ -61,6 +62,7 @@ pub(super) fn print_status(
     let operator = next::awaited_command(migration)
         .map(|command| screen.stderr().with_flags(&format!("an operator to run `{command}`")));
     fields.push(("waiting for", operator.or(super::waiting::describe(waiting))));
+    fields.push(("quota", quota.map(|quota| format!("waits for {}", quota.text))));
     let endpoints = Vec::from_iter(migration.traffic.iter().map(traffic::line));
     let lines = endpoints.chunks(if verbose { 1 } else { usize::MAX });
     fields.extend(lines.map(|line| ("traffic", Some(line.join("; ")))));

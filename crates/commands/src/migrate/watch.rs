@@ -77,7 +77,7 @@ pub(super) async fn run(
     };
     view.clear();
     if screen.format == Format::Table {
-        render::print_status(&migration, &[], verbose, screen)?;
+        render::print_status(&migration, &[], None, verbose, screen)?;
     } else {
         screen.print_object(&Migration::new(&migration))?;
     }

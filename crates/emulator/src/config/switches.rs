@@ -26,7 +26,7 @@ pub struct Switches {
     pub registrations_count_as_operations: bool,
     /// Page size of a DPS query that does not set one.
     pub query_page_default: usize,
-    /// Maximum page size of a DPS query.
+    /// Maximum page size that a query of DPS or a hub can request.
     pub query_page_max: usize,
     pub failed_registration: FailedRegistration,
     /// Reports a registration as `unassigned` after its enrollment's hubs change, until the device registers

@@ -360,7 +360,9 @@ fn execute(
             let body = request.object()?;
             let text = body.get("query").and_then(Value::as_str).unwrap_or_default();
             let field = if world.switches.query_finds_status_reason { "statusReason" } else { "notIndexed" };
-            Ok(ApiResponse::page(hub.query(&text.replace("statusReason", field), &request.page(), now)?))
+            let mut page = request.page();
+            page.rows_max = page.rows_max.map(|rows| rows.min(world.switches.query_page_max));
+            Ok(ApiResponse::page(hub.query(&text.replace("statusReason", field), &page, now)?))
         }
         HubOperation::Twin(target) => {
             let mut twin = hub.twin(target.identity_ref(), now)?;

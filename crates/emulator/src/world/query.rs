@@ -17,7 +17,7 @@ use crate::clock::Time;
 const QUERY_BYTES_MAX: usize = 16_384;
 
 /// Maximum total of columns, comparisons and `IN` values. Each is evaluated for every device.
-const TERMS_MAX: usize = 100;
+const TERMS_MAX: usize = 128;
 
 /// Bounds the parser's recursion on parentheses and `NOT`.
 const NESTING_MAX: usize = 32;

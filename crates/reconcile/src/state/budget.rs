@@ -58,6 +58,8 @@ pub enum BudgetKey {
     Disconnects(HubNo),
     /// The part of a scope's budget that read-through may use.
     ReadThrough(ScopeNo),
+    /// The part of a scope's budget for checks of devices that show no sign of a move.
+    Polls(ScopeNo),
     /// The part of a scope's budget that clients may be granted.
     Grants(ScopeNo),
     /// Enrollment writes, which also count against `Scope`. This bucket starts empty in every term.
@@ -130,6 +132,7 @@ impl BudgetKey {
             | Self::HubTwins(_)
             | Self::Disconnects(_)
             | Self::ReadThrough(_)
+            | Self::Polls(_)
             | Self::Grants(_)
             | Self::Registrations(_)
             | Self::Writes(_) => None,

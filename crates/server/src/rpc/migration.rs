@@ -1,9 +1,9 @@
 //! `MigrationService`: operator commands for migrations. The automatic steps are in `berth_migrate`.
 
+mod activity;
 mod basis;
 mod blocked;
 mod finalized;
-mod idle;
 mod members;
 mod moves;
 mod plan;
@@ -28,6 +28,7 @@ use berth_proto::convert::{
     phase_from, step_from,
 };
 use berth_proto::error::ApiError;
+use berth_proto::internal::MigrationActivity;
 use berth_proto::v1;
 use berth_proto::v1::migration_service_server::MigrationService;
 use berth_store::machine::{Snapshot, ViewQuery};
@@ -133,10 +134,15 @@ impl MigrationService for Api {
         let find =
             |snapshot: &Snapshot| snapshot.migrations().get(no).cloned().ok_or_else(|| unknown_migration(no));
         let (fresh, migration) = self.directory.find(consistency, find).await?;
-        let rollback_idle = self.is_rollback_idle(&migration).await;
+        let MigrationActivity { rollback_idle, awaited_quota } = self.activity(&migration).await;
         let migration = self.describe(&fresh.snapshot, &migration).await?;
         let header = Some(self.header(&fresh));
-        Ok(Response::new(v1::GetMigrationResponse { header, migration: Some(migration), rollback_idle }))
+        Ok(Response::new(v1::GetMigrationResponse {
+            header,
+            migration: Some(migration),
+            rollback_idle,
+            awaited_quota,
+        }))
     }
 
     async fn list_migrations(

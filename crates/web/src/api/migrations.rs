@@ -155,10 +155,10 @@ async fn list(call: Call, query: ListQuery, _: Empty) -> Result<Page<Vec<ListedM
 async fn read(call: Call, read: Read, _: Empty) -> Result<Versioned<MigrationStatus>, Problem> {
     let request =
         v1::GetMigrationRequest { name: call.migration()?, consistency: read.consistency.0.clone() };
-    let response = call.rpc.call(request).await?;
-    let migration = response.migration.ok_or_else(Problem::incomplete)?;
+    let mut response = call.rpc.call(request).await?;
+    let migration = response.migration.take().ok_or_else(Problem::incomplete)?;
     let waiting = queries::waiting(&call.rpc, &migration, read.consistency.0).await;
-    Ok(Versioned(MigrationStatus::new(&migration, waiting, &response.header), Some(migration.revision)))
+    Ok(Versioned(MigrationStatus::new(&migration, waiting, &response), Some(migration.revision)))
 }
 
 async fn members(call: Call, query: MemberQuery, _: Empty) -> Result<Page<Vec<Member>>, Problem> {

@@ -1,0 +1,97 @@
+//! Remembers which limit has recently slowed each migration, for its status.
+
+use std::time::Duration;
+
+use berth_core::{HubNo, MigrationNo, ScopeNo};
+use berth_proto::v1;
+
+use crate::gate::DPS_OPERATIONS;
+use crate::reconciler::Reconciler;
+
+/// A wait counts for this long. It outlasts a batch of members.
+const LIFETIME: Duration = Duration::from_secs(20);
+
+/// A limit that a migration can wait for. The first kind that has been awaited is the one that binds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Quota {
+    /// The migration's own limit, in devices a minute.
+    Rate(u64),
+    Registry(HubNo),
+    Registrations(ScopeNo),
+    Operations(ScopeNo),
+    Queries(HubNo),
+}
+
+impl Reconciler {
+    pub fn record_quota_wait(&self, no: MigrationNo, quota: Quota) {
+        let now = self.clock.monotonic();
+        self.with_current_term(|state| {
+            state.quota_waits.retain(|_, at| now < *at + LIFETIME);
+            state.quota_waits.insert((no, quota), now);
+        });
+    }
+
+    /// Records the budgets of a scope that a batch of members has used up.
+    pub fn record_spent_budgets(&self, term: u64, no: MigrationNo, scope: ScopeNo) {
+        let snapshot = self.directory.newest();
+        let Some(scope) = snapshot.topology().scope(scope) else { return };
+        let gates = [
+            (Quota::Registrations(scope.no), self.arrival_gate(term, scope)),
+            (Quota::Operations(scope.no), self.dps_gate(term, scope)),
+        ];
+        for (quota, gate) in gates {
+            if matches!(gate.time_until_spare(DPS_OPERATIONS), Ok(Some(_))) {
+                self.record_quota_wait(no, quota);
+            }
+        }
+    }
+
+    /// Returns `None` on a follower.
+    pub fn awaited_quota(&self, no: MigrationNo) -> Option<v1::AwaitedQuota> {
+        let now = self.clock.monotonic();
+        let quota = self.with_current_term(|state| {
+            let mut waits = state.quota_waits.iter();
+            waits
+                .find(|((migration, _), at)| *migration == no && now < **at + LIFETIME)
+                .map(|((_, quota), _)| *quota)
+        })??;
+        let snapshot = self.directory.newest();
+        let topology = snapshot.topology();
+        let (kind, text) = match quota {
+            Quota::Rate(rate) => ("RATE", format!("its own rate of {rate} devices a minute")),
+            Quota::Registry(no) => {
+                let hub = topology.hub(no)?;
+                let rate = self.quotas.0.hub_registry(hub);
+                ("HUB_REGISTRY", format!("the registry quota of {}, {rate} operations a minute", hub.name))
+            }
+            Quota::Registrations(no) => {
+                let scope = topology.scope(no)?;
+                let rate = self.quotas.0.registration_budget(scope);
+                (
+                    "DPS_REGISTRATIONS",
+                    format!(
+                        "Berth's share of the DPS registrations of scope {}, {rate} a minute",
+                        scope.name
+                    ),
+                )
+            }
+            Quota::Operations(no) => {
+                let scope = topology.scope(no)?;
+                let rate = self.quotas.scope_rate(scope);
+                (
+                    "DPS_OPERATIONS",
+                    format!("Berth's share of the DPS operations of scope {}, {rate} a minute", scope.name),
+                )
+            }
+            Quota::Queries(no) => {
+                let hub = topology.hub(no)?;
+                let rate = self.quotas.query_rate(hub);
+                ("HUB_QUERIES", format!("Berth's share of the queries of {}, {rate} a minute", hub.name))
+            }
+        };
+        let mut awaited = v1::AwaitedQuota::default();
+        awaited.kind = kind.to_owned();
+        awaited.text = text;
+        Some(awaited)
+    }
+}
