@@ -13,6 +13,7 @@ mod idle_rollbacks;
 mod lost_source;
 mod nudges;
 mod plans;
+mod quotas;
 mod registration_ids;
 mod retries;
 mod returns;

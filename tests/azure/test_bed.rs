@@ -52,6 +52,8 @@ endpoints = [
     { name = "green", target = "green.example.com", weight = 5, enabled = false },
 ]
 "#;
+/// The node rests after this many samples without a change.
+const QUIET_SAMPLES: u32 = 4;
 /// Measured in real time.
 pub(super) const SWEEP_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -149,6 +151,12 @@ fn emulator_config(fleet: &str) -> Config {
         linked.join(", ")
     );
     Config::from_toml(&text).unwrap()
+}
+
+/// Gives hub queries a lag, and all listings pages of 100 rows.
+pub(super) fn make_queries_realistic(config: &mut Config) {
+    config.switches.query_page_max = 100;
+    config.hubs.iter_mut().for_each(|hub| hub.query_lag_ms = 1_400);
 }
 
 fn topology() -> v1::DesiredTopology {
@@ -387,6 +395,20 @@ impl TestBed {
         let device = Some(v1::get_request::Device::DeviceId(id.to_owned()));
         let response = self.client.get(v1::GetRequest { device, consistency: None }).await;
         response.unwrap_or_else(|error| panic!("{id}: {error}")).mapping.unwrap()
+    }
+
+    /// Waits until Azure's call count and the log rest.
+    pub(super) async fn rest(&self) {
+        let mut quiet = 0;
+        let mut previous = None;
+        while quiet < QUIET_SAMPLES {
+            tokio::time::sleep(Duration::from_millis(3)).await;
+            let status = self.node.raft().status();
+            let sample = Some((self.azure.calls(), status.last_index));
+            let is_quiet = sample == previous && status.applied.map(|id| id.index) == status.last_index;
+            quiet = if is_quiet { quiet + 1 } else { 0 };
+            previous = sample;
+        }
     }
 
     /// Counts the calls that Azure throttled.

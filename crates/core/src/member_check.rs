@@ -1,6 +1,6 @@
 //! The state machine that moves one member of a migration.
 //!
-//! The leader checks each pending member repeatedly. It starts a [`MemberCheck`], performs its [`CheckRequest`] and
+//! The leader checks a pending member whenever it is due. It starts a [`MemberCheck`], performs its [`CheckRequest`] and
 //! passes the [`CheckObservation`] back, until no request is left. Each transition also returns [`CheckAction`]s,
 //! which need no response. A check holds no durable state, so the leader can drop it at any point.
 //!
@@ -11,6 +11,8 @@
 //!   ├────────┴─► Poll ─► ReadRegistration ─► ReadIdentity   (only if DPS cannot confirm a return)
 //!   └─► ReadRegistration ─► DeleteRegistration              (only if the origin is lost)
 //! ```
+//!
+//! A check that leaves Berth nothing to do makes the member [wait](MemberCheck::waits) for its device or an operator.
 //!
 //! The caller must run at most one check per member, and finish its actions before it starts the next.
 
@@ -43,8 +45,6 @@ use crate::reconcile::{
 use crate::risk::RiskKind;
 use crate::{HubName, MemberEvent, Topology};
 
-/// Time that a device gets to register before the first poll.
-pub const FIRST_POLL_DELAY: Duration = Duration::from_secs(3);
 /// Interval at which an enrollment is read again, in case another tool has overwritten it.
 const REREAD_INTERVAL: Duration = Duration::from_secs(300);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -55,8 +55,8 @@ pub struct MemberCheck {
     member: MoveState,
     has_hook: bool,
     enrollment: Option<CachedEnrollment>,
-    /// The age of the enrollment, if it came from the cache.
-    age: Option<Duration>,
+    /// True if the enrollment came from the cache.
+    is_cached: bool,
     /// Set for a member of a group.
     group: Option<GroupLever>,
     guard: Guard,
@@ -66,6 +66,8 @@ pub struct MemberCheck {
     is_prepared: bool,
     /// True if the poll that should confirm a return has found a failed registration.
     has_return_failed: bool,
+    /// True if another check is needed, whatever the device does.
+    stays_due: bool,
     request: Option<CheckRequest>,
     actions: Vec<CheckAction>,
 }
@@ -84,12 +86,13 @@ impl MemberCheck {
             member,
             has_hook,
             enrollment: cached.as_ref().map(|(enrollment, _)| enrollment.clone()),
-            age: cached.as_ref().map(|(_, age)| *age),
+            is_cached: cached.is_some(),
             group: None,
             guard: Guard::new(member, hubs),
             observed: None,
             is_prepared: false,
             has_return_failed: false,
+            stays_due: false,
             request: None,
             actions: Vec::new(),
         };
@@ -99,14 +102,14 @@ impl MemberCheck {
             // The device may still move without Berth's help.
             Some((CachedEnrollment::NoLever(_), _)) => check.send(CheckRequest::Poll),
             Some((CachedEnrollment::Group, _)) => check.send(CheckRequest::ReadGroup),
-            Some((_, age)) => check.resume(age),
+            Some(_) => check.resume(),
         }
         let actions = std::mem::take(&mut check.actions);
         (check, actions)
     }
 
     /// Continues from an enrollment that an earlier check has cached.
-    fn resume(&mut self, age: Duration) {
+    fn resume(&mut self) {
         if self.waits_for_group() || self.guard.hop.is_held() {
             self.send(CheckRequest::Poll);
         } else if self.member.needs_instruction() {
@@ -114,8 +117,6 @@ impl MemberCheck {
             self.accept_enrollment();
         } else if self.may_delete_registration() {
             self.send(CheckRequest::ReadRegistration);
-        } else if age < FIRST_POLL_DELAY && !self.member.is_back_at_source() {
-            self.emit(CheckAction::CountProgress);
         } else {
             self.send(CheckRequest::Poll);
         }
@@ -126,6 +127,11 @@ impl MemberCheck {
         self.request
     }
 
+    /// Returns true if the check has ended, and another could only poll until the device registers or an operator acts.
+    pub fn waits(&self) -> bool {
+        self.request.is_none() && !self.stays_due
+    }
+
     /// Handles the result of the current request. An observation that does not fit the request ends the check.
     pub fn observe(&mut self, topology: &Topology, observation: CheckObservation) -> Vec<CheckAction> {
         use CheckObservation::{
@@ -133,12 +139,12 @@ impl MemberCheck {
         };
         use CheckRequest::{
             DeleteRegistration, Poll, PrepareWrite, ReadEnrollment, ReadGroup, ReadIdentity,
-            ReadRegistration, Record, WriteEnrollment,
+            ReadRegistration, Record, ReserveRegistration, WriteEnrollment,
         };
 
         let Some(request) = self.request.take() else { return Vec::new() };
         match (request, observation) {
-            (Record(MemberEvent::Uninstructed), _) | (WriteEnrollment, Changed) => {}
+            (Record(MemberEvent::Uninstructed), _) | (WriteEnrollment, Changed) => self.stays_due = true,
             (ReadIdentity(hub), Identity(identity)) if hub == self.guard.origin => {
                 self.on_identity(topology, identity)
             }
@@ -157,25 +163,34 @@ impl MemberCheck {
                 self.cache(CachedEnrollment::NoLever(NOT_LINKED));
                 self.block(NOT_LINKED);
             }
+            (ReserveRegistration, Done) => self.on_reserved(),
             (PrepareWrite { .. }, Done) => self.on_prepared(),
             (Record(MemberEvent::Instructed), Done) if self.is_prepared => self.send(WriteEnrollment),
             (WriteEnrollment, Done) => self.on_written(),
             (Poll, Polled { result, may_be_stale }) if self.confirms_return() => {
                 self.on_return_poll(&result, may_be_stale)
             }
-            (Poll, Polled { result, .. }) => self.on_poll(&result),
-            (ReadRegistration, Registration { state, hub }) if self.has_return_failed => {
+            (Poll, Polled { result, may_be_stale }) => {
+                self.stays_due |= may_be_stale || result == PollResult::NoHub(NoHubReason::Enrolling);
+                self.on_poll(&result);
+            }
+            (ReadRegistration, Registration { state, hub, .. }) if self.has_return_failed => {
                 self.on_failed_return(topology, &state, hub.as_ref())
             }
-            (ReadRegistration, Registration { state, hub }) => {
+            (ReadRegistration, Registration { is_confirmed: true, .. }) if self.is_forward_at_target() => {
+                self.settle()
+            }
+            (ReadRegistration, Registration { state, hub, .. }) => {
                 self.on_registration(topology, &state, hub.as_ref())
             }
             (DeleteRegistration, Done) => {
-                self.emit(CheckAction::SchedulePoll);
+                self.emit(CheckAction::Watch);
+                // A rollback must still find the device at its source.
+                self.stays_due |= self.member.is_back_at_source();
                 self.nudge(false);
             }
-            (Record(_), Done) | (_, Changed) => self.emit(CheckAction::CountProgress),
-            _ => {}
+            (Record(_), Done) | (_, Changed) => self.check_again(),
+            _ => self.stays_due = true,
         }
         std::mem::take(&mut self.actions)
     }
@@ -185,6 +200,7 @@ impl MemberCheck {
             // The registration in progress may end at the target.
             return self.defer(DEFERRED, RETRY_DELAY);
         }
+        self.stays_due |= observed.registration == ObservedRegistration::Assigning;
         self.guard.observe(topology, &observed);
         let hop = &self.guard.hop;
         let redirects = match self.required_change(topology, &observed.policy, &observed.registration) {
@@ -203,10 +219,8 @@ impl MemberCheck {
 
     fn on_group(&mut self, lever: GroupLever) {
         self.group = Some(lever);
-        if let Some(age) = self.age
-            && !self.member.is_disabled
-        {
-            return self.resume(age);
+        if self.is_cached && !self.member.is_disabled {
+            return self.resume();
         }
         let is_away = self.member.direction.is_rollback() && self.member.is_at_target();
         let redirects = self.member.needs_instruction() || is_away || self.guard.hop.deletes_record;
@@ -265,6 +279,9 @@ impl MemberCheck {
             _ if self.may_delete_registration() && *registration != ObservedRegistration::Unassigned => {
                 self.send(CheckRequest::ReadRegistration);
             }
+            // Only a poll repairs the mapping, or explains a failure.
+            (Verdict::Write(_), _) => self.send(CheckRequest::Poll),
+            _ if matches!(registration, ObservedRegistration::Failed { .. }) => self.send(CheckRequest::Poll),
             _ if member.is_back_at_source() && *verdict != Verdict::Confirmed => {
                 self.send(CheckRequest::Poll)
             }
@@ -335,12 +352,13 @@ impl MemberCheck {
                 self.block(ENROLLMENT_DISABLED);
             }
         }
-        // The device may have moved between the read and the write, so a rollback needs a poll too.
-        self.emit(CheckAction::SchedulePoll);
+        // The device may have moved between the read and the write, so a rollback needs a poll.
+        self.stays_due |= self.member.is_back_at_source() || self.may_need_deletion();
+        self.emit(CheckAction::Watch);
     }
 
     fn on_poll(&mut self, result: &PollResult) {
-        let is_forward_at_target = self.member.is_at_target() && !self.member.direction.is_rollback();
+        let is_forward_at_target = self.is_forward_at_target();
         let may_be_lost = is_forward_at_target
             && self.member.is_evacuation
             && !self.guard.hop.deletes_record
@@ -413,7 +431,7 @@ impl MemberCheck {
     /// Ends a rollback if the failed registration has left the device at its source.
     fn on_failed_return(&mut self, topology: &Topology, state: &ObservedRegistration, hub: Option<&HubName>) {
         if !matches!(state, ObservedRegistration::Failed { .. }) {
-            return self.emit(CheckAction::CountProgress);
+            return self.check_again();
         }
         let Some(name) = hub else { return self.send(CheckRequest::ReadIdentity(self.member.source)) };
         if topology.resolve_hub(name).is_some_and(|hub| hub.no == self.member.source) {
@@ -455,7 +473,7 @@ impl MemberCheck {
             // The registration in progress may fail at the source, so the next check must not back off.
             ObservedRegistration::Assigning => {
                 self.show(Some(REGISTERING));
-                self.emit(CheckAction::CountProgress);
+                self.check_again();
             }
             _ => self.send(CheckRequest::Poll),
         }
@@ -468,6 +486,7 @@ impl MemberCheck {
         problem: String,
         retry_after: Duration,
     ) {
+        self.stays_due = true;
         let is_write = request == CheckRequest::WriteEnrollment;
         if request == CheckRequest::Poll && self.confirms_return() {
             let reason = match failure {
@@ -499,7 +518,7 @@ impl MemberCheck {
         }
     }
 
-    /// Ends the check of a member that DPS will assign to its destination without a write.
+    /// Continues with a member that DPS will assign to its destination without a write.
     fn accept_enrollment(&mut self) {
         self.show(None);
         if self.member.is_back_at_source() {
@@ -509,23 +528,27 @@ impl MemberCheck {
                 // The device's next registration would undo the rollback.
                 return self.block(reason);
             }
-            return self.emit(CheckAction::Record(MemberEvent::Uninstructed));
+            return self.finish(MemberEvent::Uninstructed);
         }
         if self.member.needs_instruction() {
-            self.actions.extend([
-                CheckAction::Record(MemberEvent::Instructed),
-                CheckAction::SchedulePoll,
-                CheckAction::CountStart,
-            ]);
-        } else {
-            self.emit(CheckAction::CountProgress);
+            return self.send(CheckRequest::ReserveRegistration);
         }
         // An instructed member is nudged too: the previous leader may have failed right after its write.
         self.nudge(false);
     }
 
+    fn on_reserved(&mut self) {
+        self.actions.extend([
+            CheckAction::Record(MemberEvent::Instructed),
+            CheckAction::Watch,
+            CheckAction::CountStart,
+        ]);
+        self.stays_due |= self.may_need_deletion();
+        self.nudge(true);
+    }
+
     /// True if the origin is lost, and DPS would send a device without a registration record to the destination.
-    fn may_delete_registration(&self) -> bool {
+    fn may_need_deletion(&self) -> bool {
         let is_directed = match self.enrollment {
             Some(CachedEnrollment::UpToDate | CachedEnrollment::Webhook) => true,
             Some(CachedEnrollment::Group) => self.group == Some(GroupLever::Directed),
@@ -534,8 +557,16 @@ impl MemberCheck {
         self.guard.may_be_on_lost_hub()
             && !self.guard.hop.is_held()
             && self.member.direction != MoveDirection::Paused
-            && self.member.is_instructed
             && is_directed
+    }
+
+    /// The instruction must be recorded first, so that a rollback knows of the deletion.
+    fn may_delete_registration(&self) -> bool {
+        self.member.is_instructed && self.may_need_deletion()
+    }
+
+    fn is_forward_at_target(&self) -> bool {
+        self.member.is_at_target() && !self.member.direction.is_rollback()
     }
 
     /// True if this check has read a disabled enrollment. That is never cached, because an operator may enable it.
@@ -556,7 +587,18 @@ impl MemberCheck {
 
     fn settle(&mut self) {
         self.show(None);
-        self.emit(CheckAction::Record(MemberEvent::Settled));
+        self.finish(MemberEvent::Settled);
+    }
+
+    /// Records the event that ends the member's checks. The member stays due in case the commit fails.
+    fn finish(&mut self, event: MemberEvent) {
+        self.stays_due = true;
+        self.emit(CheckAction::Record(event));
+    }
+
+    fn check_again(&mut self) {
+        self.stays_due = true;
+        self.emit(CheckAction::CountProgress);
     }
 
     fn block(&mut self, reason: Hindrance) {
@@ -566,6 +608,7 @@ impl MemberCheck {
 
     fn defer(&mut self, reason: Hindrance, delay: Duration) {
         self.show(Some(reason));
+        self.stays_due = true;
         self.emit(CheckAction::RetryAfter(delay));
     }
 
@@ -582,17 +625,16 @@ impl MemberCheck {
             return self.explain_risks();
         }
         self.explain_risks();
-        if !self.guard.allows_nudge() {
+        if !self.guard.allows_nudge() || self.member.hub_to_leave().is_none() {
             return;
         }
-        let hub = self.member.hub_to_leave();
         let is_directed = match self.enrollment {
             Some(CachedEnrollment::UpToDate) => true,
             Some(CachedEnrollment::Webhook) => self.has_hook,
             Some(CachedEnrollment::Group) => self.group == Some(GroupLever::Directed),
             Some(CachedEnrollment::NoLever(_)) | None => false,
         };
-        self.actions.extend(hub.map(|hub| CheckAction::Nudge { hub, is_charged, is_directed }));
+        self.emit(CheckAction::Nudge { is_charged, is_directed });
     }
 
     fn cache(&mut self, enrollment: CachedEnrollment) {

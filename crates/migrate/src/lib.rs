@@ -6,9 +6,8 @@
 //!
 //! All progress is in the directory. The tasks hold only cursors and timers, so a new leader just starts over.
 //!
-//! Each scope has a `ScopeWorker`, so a slow DPS delays only its own devices. Each leader starts polling at a different
-//! position, so frequent failovers do not starve the end of the list. Traffic Manager writes have no ETag, so `traffic`
-//! records the old value first.
+//! Each leader starts polling at a different position, so frequent failovers do not starve the end of the list. Traffic
+//! Manager writes have no ETag, so `traffic` records the old value first.
 //!
 //! Only an evacuation takes members from another migration. Abort rules do not count these as failures, because a
 //! rollback could send other devices back to the lost hub.
@@ -23,13 +22,8 @@
 //!   (`reconcile/sweep/restored`).
 
 mod arm;
-mod batch;
-mod blocked;
-mod chunk_index;
 mod driver;
 mod members;
-mod return_polls;
-mod schedule;
 mod stage;
 mod traffic;
 mod worker;

@@ -24,6 +24,11 @@ pub struct ActiveMigration {
 }
 
 impl ActiveMigration {
+    /// Returns true if at most the released waves differ from `earlier`.
+    pub fn continues(self, earlier: Self) -> bool {
+        Self { released_waves: earlier.released_waves, ..self } == earlier
+    }
+
     pub fn is_current(self, directory: &Directory) -> bool {
         active_migrations(&directory.newest()).contains(&self)
     }
@@ -45,6 +50,7 @@ pub fn active_migrations(snapshot: &Snapshot) -> Vec<ActiveMigration> {
 /// A member that needs a check.
 #[derive(Debug, Clone)]
 pub struct PendingMember {
+    pub chunk: u32,
     /// The position in its chunk.
     pub position: usize,
     pub device: DeviceId,

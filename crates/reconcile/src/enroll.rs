@@ -5,4 +5,5 @@ pub mod idle_rollback;
 mod lost_source;
 mod member;
 pub mod nudge;
+pub mod signs;
 pub mod writer;

@@ -79,6 +79,8 @@ pub use config::{AzureConfig, LiveHubCredentials};
 pub use doctor::Doctor;
 pub use enroll::enforce::Enforcement;
 pub use enroll::idle_rollback::{ROLLBACK_ENDS_AFTER, ROLLBACK_IDLE_AFTER};
+pub use enroll::nudge::NudgeNeed;
+pub use enroll::signs::{HubAnswer, HubRow, QUERY_DEVICES_MAX};
 pub use enroll::writer::EnrollmentUpdate;
 pub use hook_secrets::load_secrets as load_hook_secrets;
 pub use leader::while_leading;

@@ -136,6 +136,10 @@ impl Reconciler {
         let Some(mapping) = self.mapping(device)? else { return Ok(true) };
         let scope = dps_address(&self.directory.newest(), device, &mapping).map(|(scope, _)| scope.clone());
         let Ok(scope) = scope else { return Ok(true) };
+        // The wait ends with the term, which drops this future.
+        while let (0, wait) = self.take_turns(term, scope.no, 1) {
+            self.clock.sleep(wait).await;
+        }
         self.dps_gate(term, &scope).wait_for_spare(DPS_OPERATIONS).await?;
         let verification = self.verify_now(VerifyTrigger::Sweep, device, mapping.epoch).await;
         Ok(match verification.proof {

@@ -16,7 +16,7 @@ use berth_emulator::{Clock as _, Command, Config};
 
 use super::case::{DEVICES, HUB_COUNT, Kind, Trait};
 use super::checks::Invariant;
-use crate::test_bed::{DPS, HOOK_SECRET, HUBS, SCOPE, TestBed, device};
+use crate::test_bed::{DPS, HOOK_SECRET, HUBS, SCOPE, TestBed, device, make_queries_realistic};
 use crate::{KEY, OTHER_KEY};
 
 pub const ACTOR: &str = "operator";
@@ -24,8 +24,6 @@ const QUOTA_FACTOR: u32 = 100;
 /// An app gives up on a device that is offline or still moving.
 pub const APP_CALL: Call =
     Call { deadline: Duration::from_millis(150), repeatable: false, only_reads: false };
-/// The node rests after this many samples without a change.
-const QUIET_SAMPLES: u32 = 4;
 const TWIN_WARNINGS: [&str; 5] = [
     "will not carry twins",
     "will be overwritten",
@@ -97,6 +95,10 @@ impl Fleet {
     /// Like [`Self::start`], with changes to the emulator's configuration.
     pub async fn configured(traits: &[Trait], edit: impl FnOnce(&mut Config)) -> Self {
         let throttle = format!("[throttle]\nfactor = {QUOTA_FACTOR}.0\n");
+        let edit = |config: &mut Config| {
+            make_queries_realistic(config);
+            edit(config);
+        };
         let bed = TestBed::configured_in_real_time(&throttle, QUOTA_FACTOR, edit).await;
         let mut fleet = Self {
             app: resolver(&bed),
@@ -365,7 +367,7 @@ impl Fleet {
             if !is_waiting(self).await {
                 return;
             }
-            self.rest().await;
+            self.bed.rest().await;
             if is_waiting(self).await {
                 self.bed.clock.advance(Duration::from_secs(5));
             }
@@ -377,23 +379,9 @@ impl Fleet {
     pub async fn pass(&mut self, seconds: u64) {
         for _ in 0..4 {
             self.bed.clock.advance(Duration::from_secs(seconds) / 4);
-            self.rest().await;
+            self.bed.rest().await;
         }
         self.connect_all().await;
-    }
-
-    /// Waits until Azure's call count and the log rest.
-    pub async fn rest(&self) {
-        let mut quiet = 0;
-        let mut previous = None;
-        while quiet < QUIET_SAMPLES {
-            tokio::time::sleep(Duration::from_millis(3)).await;
-            let status = self.bed.node.raft().status();
-            let sample = Some((self.bed.azure.calls(), status.last_index));
-            let is_quiet = sample == previous && status.applied.map(|id| id.index) == status.last_index;
-            quiet = if is_quiet { quiet + 1 } else { 0 };
-            previous = sample;
-        }
     }
 
     pub async fn restart(self) -> Self {

@@ -237,7 +237,7 @@ impl Simulation {
                 hub if self.hubs_down.contains(hub) => ObservedIdentity::Unknown,
                 hub => device.identities.at(hub),
             }),
-            CheckRequest::PrepareWrite { .. } => CheckObservation::Done,
+            CheckRequest::PrepareWrite { .. } | CheckRequest::ReserveRegistration => CheckObservation::Done,
             CheckRequest::Record(event) if self.cluster.record(index, check.epoch, event) => {
                 CheckObservation::Done
             }
@@ -246,7 +246,10 @@ impl Simulation {
             CheckRequest::ReadRegistration => {
                 check.etag = device.record_etag;
                 let hub = device.has_record.then(|| device.hub.parse().unwrap());
-                CheckObservation::Registration { state: device.registration(), hub }
+                let state = device.registration();
+                let is_confirmed = matches!(state, ObservedRegistration::Assigned { .. })
+                    && self.judge(index, VerifyTrigger::Move) == Verdict::Confirmed;
+                CheckObservation::Registration { state, hub, is_confirmed }
             }
             CheckRequest::DeleteRegistration => self.delete_registration(index, check),
             // The report stays in flight, so its reply is delivered late and more than once.
@@ -358,7 +361,8 @@ impl Simulation {
                 CheckAction::Cache(enrollment) => self.cache(index, check, enrollment),
                 CheckAction::Record(event) => self.leader[index].queued = Some((check.epoch, event)),
                 CheckAction::ShowReason(reason) => self.leader[index].reason = reason,
-                CheckAction::Nudge { hub, is_directed, .. } => {
+                CheckAction::Nudge { is_directed, .. } => {
+                    let hub = check.state.hub_to_leave().unwrap();
                     assert_ne!(check.state.direction, MoveDirection::Paused, "nudged during a pause");
                     let is_down = self.hubs_down.contains(self.cluster.hub_name(check.state.destination));
                     assert!(

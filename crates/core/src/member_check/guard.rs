@@ -22,7 +22,7 @@ impl Guard {
             member.hub == member.destination || member.direction == MoveDirection::ImmediateRollback;
         let hop = Hop { is_disabled: member.is_disabled, switches_first, ..Hop::default() };
         let mut guard = Self { member, hubs, origin: member.origin(), hop };
-        guard.hop.destination.health = guard.health(guard.destination());
+        guard.hop.destination.health = guard.health(member.arrival_hub());
         guard.set_origin(member.origin());
         guard
     }
@@ -32,7 +32,7 @@ impl Guard {
         self.hop.enrollment.policy = policy.clone();
         self.hop.enrollment.is_disabled = *registration == ObservedRegistration::Disabled;
         let (record, origin) =
-            Record::locate(topology, registration, recorded_hub.as_ref(), self.destination());
+            Record::locate(topology, registration, recorded_hub.as_ref(), self.member.arrival_hub());
         // If nothing shows that the device has left its source, restoring its enrollment moves nothing.
         let has_stayed = record == Record::Absent || record == Record::Unknown && !self.member.is_unreachable;
         self.hop.record =
@@ -52,7 +52,7 @@ impl Guard {
     pub(super) fn is_lost(&self, hub: HubNo) -> bool {
         let is_own_source = self.member.is_source_lost && hub == self.member.source;
         let is_lost = is_own_source || self.hubs.get(&hub).is_some_and(|hub| hub.is_lost);
-        is_lost && hub != self.destination()
+        is_lost && hub != self.member.arrival_hub()
     }
 
     /// An evacuation takes over members of other migrations, so their records can name any hub.
@@ -71,17 +71,12 @@ impl Guard {
         if self.hop.has(RiskKind::Revoked) {
             Some(REVOKED)
         } else if self.hop.has(RiskKind::DestinationDown) {
-            Some(reasons::destination_down(&self.hubs.get(&self.destination())?.name))
+            Some(reasons::destination_down(&self.hubs.get(&self.member.arrival_hub())?.name))
         } else if self.hop.has(RiskKind::OriginDown) {
             Some(reasons::origin_down(&self.hubs.get(&self.origin)?.name))
         } else {
             None
         }
-    }
-
-    /// Unlike [`MoveState::destination`], this stays the same during a pause.
-    fn destination(&self) -> HubNo {
-        if self.member.direction.is_rollback() { self.member.source } else { self.member.target }
     }
 
     fn set_origin(&mut self, hub: HubNo) {

@@ -109,8 +109,13 @@ impl MoveState {
         if self.direction.is_rollback() { self.target } else { self.source }
     }
 
+    /// Returns the hub at which the device is expected. Unlike `destination`, this stays the same during a pause.
+    pub fn arrival_hub(&self) -> HubNo {
+        if self.direction.is_rollback() { self.source } else { self.target }
+    }
+
     /// Returns the hub that the device may still be connected to and has to leave.
-    pub(crate) fn hub_to_leave(&self) -> Option<HubNo> {
+    pub fn hub_to_leave(&self) -> Option<HubNo> {
         match self.direction {
             MoveDirection::Forward => Some(self.source),
             MoveDirection::Paused => None,

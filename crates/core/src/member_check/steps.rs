@@ -17,6 +17,8 @@ pub enum CheckRequest {
     ReadIdentity(HubNo),
     /// Read the enrollment's keys and reserve budget. Yields `Done`.
     PrepareWrite { reserves_registration: bool },
+    /// Reserve budget for the registration of a device whose enrollment needs no write. Yields `Done`.
+    ReserveRegistration,
     /// Commit the event at the member's epoch. Yields `Done`.
     Record(MemberEvent),
     /// Point the enrollment at the destination, if its etag, the epoch and the destination are unchanged. Clear the
@@ -43,6 +45,8 @@ pub enum CheckObservation {
     Registration {
         state: ObservedRegistration,
         hub: Option<HubName>,
+        /// The record names the hub that lookups return, and the mapping needs no change.
+        is_confirmed: bool,
     },
     Polled {
         result: PollResult,
@@ -107,15 +111,14 @@ pub enum CheckAction {
     Cache(CachedEnrollment),
     /// Commit the event at the member's epoch. It may wait for a batch.
     Record(MemberEvent),
-    /// Nudge the device at `hub`. `is_charged` is true if budget for its registration is already reserved.
+    /// Nudge the device at the hub that it must leave. `is_charged` is true if budget for its registration is already reserved.
     Nudge {
-        hub: HubNo,
         is_charged: bool,
         /// False if DPS may assign the same hub again. Such a device must not be disconnected.
         is_directed: bool,
     },
-    /// Check the member again after [`super::FIRST_POLL_DELAY`].
-    SchedulePoll,
+    /// The device may move within seconds, so look for that more often for a while.
+    Watch,
     /// Set or clear the reason that member listings show.
     ShowReason(Option<Hindrance>),
     /// Add the reason to the migration's history, because an operator has to act.

@@ -4,7 +4,7 @@
 
 use berth_consensus::fence::FenceError;
 use berth_core::member_check::CheckObservation;
-use berth_core::reconcile::{ObservedRegistration, VerifyTrigger};
+use berth_core::reconcile::{ObservedRegistration, Verdict, VerifyTrigger};
 use berth_core::{DeviceId, Epoch, HubNo};
 
 use crate::azure::authority::{RegistrationRecord, recorded_hub};
@@ -20,17 +20,15 @@ impl Reconciler {
         device: &DeviceId,
         epoch: Epoch,
     ) -> QueryResult<(CheckObservation, Option<RegistrationRecord>)> {
-        let DeviceQuery { scope, registration, .. } =
-            self.device_query(term, VerifyTrigger::Move, device, epoch)?;
-        let gate = self.dps_gate(term, &scope);
+        let query = self.device_query(term, VerifyTrigger::Move, device, epoch)?;
+        let DeviceQuery { scope, registration, .. } = &query;
+        let gate = self.dps_gate(term, scope);
         // The deletion must follow at once, because each registration attempt changes the etag.
         gate.wait_for_spare(2).await?;
-        let read = || self.authority.read_registration(&scope, &registration);
+        let read = || self.authority.read_registration(scope, registration);
         let Some(record) = gate.call("get registration", read).await? else {
-            return Ok((
-                CheckObservation::Registration { state: ObservedRegistration::Unassigned, hub: None },
-                None,
-            ));
+            let state = ObservedRegistration::Unassigned;
+            return Ok((CheckObservation::Registration { state, hub: None, is_confirmed: false }, None));
         };
         if record.body.device_id.as_ref().is_some_and(|named| named.as_str() != device.as_str()) {
             return Err(QueryError::permanent(
@@ -38,7 +36,11 @@ impl Reconciler {
             ));
         }
         let hub = recorded_hub(&record.body);
-        Ok((CheckObservation::Registration { state: record.state.clone(), hub }, Some(record)))
+        let state = record.state.clone();
+        self.remember_failure(term, device, &state);
+        let is_assigned = matches!(state, ObservedRegistration::Assigned { .. });
+        let is_confirmed = is_assigned && self.judge(&query, &state).await?.0 == Verdict::Confirmed;
+        Ok((CheckObservation::Registration { state, hub, is_confirmed }, Some(record)))
     }
 
     pub async fn delete_member_registration(

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use berth_core::member_check::{CheckObservation, Hindrance, NOT_RETURNED, ObservedEnrollment, PollResult};
 use berth_core::reconcile::{VerifyTrigger, judge_member_enrollment};
-use berth_core::{DeviceId, Epoch, HubNo, Status};
+use berth_core::{DeviceId, Epoch, HubNo, ScopeNo, Status};
 use tokio::time::Instant;
 
 use super::writer::EnrollmentUpdate;
@@ -14,14 +14,13 @@ use crate::azure::authority::EnrollmentRecord;
 use crate::gate::DPS_OPERATIONS;
 use crate::outcome::{Finding, QueryError, QueryResult};
 use crate::reconciler::Reconciler;
-use crate::state::budget::BudgetKey;
 use crate::state::drifts::DriftAspect;
 use crate::verify::device::DeviceQuery;
 
 /// Equals the call timeout. A shorter wait would only repeat the call at the same cost.
 const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(10);
-/// Lifetime of a member's reason. A later pass normally renews it long before.
-const REASON_TTL_MS: u64 = 6 * 3_600_000;
+/// Lifetime of a member's reason. In a large migration, a member that waits can go for days without a check.
+const REASON_TTL_MS: u64 = 30 * 86_400_000;
 
 impl Reconciler {
     /// Returns the time for which a new leader must still wait before it writes to Azure.
@@ -47,8 +46,12 @@ impl Reconciler {
         };
         // Spend no read unless a write can follow.
         self.fence.permit(term)?;
+        if self.is_unenrolled(&query) {
+            return Ok((CheckObservation::NoEnrollment, None));
+        }
         self.dps_gate(term, &query.scope).wait_for_spare(DPS_OPERATIONS).await?;
         let Some(record) = self.read_enrollment_exclusively(&query).await? else {
+            self.scan_for_groups(&query);
             return Ok((CheckObservation::NoEnrollment, None));
         };
         let (policy, registration) = (record.policy.clone(), record.state.clone());
@@ -106,10 +109,7 @@ impl Reconciler {
     ) -> QueryResult<()> {
         let (scope, record) = (&update.scope, &mut update.record);
         if reserves_registration {
-            let rate = (BudgetKey::Registrations(scope.no), self.quotas.0.registration_budget(scope));
-            let gate = self.gate(term, scope.name.as_str(), rate);
-            gate.wait_for_spare(1).await?;
-            gate.reserve()?;
+            self.reserve_registration(term, scope.no).await?;
         }
         if record.needs_keys() {
             let gate = self.dps_gate(term, scope);
@@ -117,6 +117,15 @@ impl Reconciler {
             gate.call("get attestation", || self.authority.read_keys(scope, record)).await?;
         }
         Ok(())
+    }
+
+    /// Waits for the budget of one registration, and charges it.
+    pub async fn reserve_registration(&self, term: u64, no: ScopeNo) -> QueryResult<()> {
+        let scope =
+            self.directory.newest().topology().scope(no).cloned().ok_or_else(QueryError::superseded)?;
+        let gate = self.arrival_gate(term, &scope);
+        gate.wait_for_spare(1).await?;
+        gate.reserve()
     }
 
     /// Reads a member's registration, and records the move if the device has changed hubs.

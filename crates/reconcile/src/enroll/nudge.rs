@@ -1,9 +1,6 @@
 //! Nudges: asks a device to register again, through a direct method, a desired property or a disconnect.
 //!
-//! A nudge often fails for a moment, because DPS assigns a device to a hub before the device connects to it. The first
-//! nudge is therefore retried within seconds. Later nudges follow a slow schedule that suits offline devices.
-
-use std::time::Duration;
+//! A method call costs two of the hub's daily messages even if the device is offline, so each nudge is sent once.
 
 use berth_core::hindrances;
 use berth_core::member_check::Hindrance;
@@ -17,8 +14,6 @@ use crate::state::budget::BudgetKey;
 use crate::state::nudges::{NUDGES_PER_MOVE_MAX, NudgeHistory, NudgeRequest};
 
 const OPERATION: &str = "nudge device";
-/// Delays before the delivery attempts of one nudge, in seconds.
-const ATTEMPT_DELAYS: [u64; 6] = [0, 1, 2, 4, 8, 16];
 
 /// How long the leader remembers a nudge.
 const HISTORY_TTL_MS: u64 = 30 * 86_400_000;
@@ -33,24 +28,45 @@ hindrances! {
 /// Result of one delivery attempt.
 enum Delivery {
     Delivered,
-    /// A budget, the write fence or throttling held the nudge back.
-    Deferred,
     Failed(Hindrance),
 }
 
+/// Whether the schedule of a device has a nudge now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NudgeNeed {
+    None,
+    /// The leader remembers no nudge for this move.
+    Unknown,
+    /// The first nudge was held back.
+    Unsent,
+    Repeat,
+}
+
 impl Reconciler {
+    pub fn nudge_need(&self, request: &NudgeRequest) -> NudgeNeed {
+        let history = self.with_current_term(|state| self.nudge_history(state, request)).flatten();
+        let Some(history) = history else { return NudgeNeed::Unknown };
+        match history.next(self.clock.now_ms()) {
+            None => NudgeNeed::None,
+            Some(NudgeHistory { count: 1, .. }) => NudgeNeed::Unsent,
+            Some(_) => NudgeNeed::Repeat,
+        }
+    }
+
+    fn nudge_history(&self, state: &TermState, request: &NudgeRequest) -> Option<NudgeHistory> {
+        let (history, _) = state.nudged.get(&request.device, request.epoch, self.clock.now_ms())?;
+        (history.purpose == Some(request.purpose())).then_some(history)
+    }
+
     /// Nudges a device if a nudge is due. `calls` limits concurrent calls to hubs.
-    pub async fn nudge(&self, mut request: NudgeRequest, calls: &Semaphore) {
+    pub async fn nudge(&self, request: NudgeRequest, calls: &Semaphore) {
         let Some(term) = self.leading_term() else { return };
-        let (device, epoch) = (request.device.clone(), request.epoch);
-        let (purpose, now_ms) =
-            (Some((request.migration, request.hub, request.revision)), self.clock.now_ms());
-        let stored = |state: &TermState| {
-            let entry = state.nudged.get(&device, epoch, self.clock.now_ms());
-            entry.map(|(history, _)| history).filter(|history| history.purpose == purpose)
-        };
+        let NudgeRequest { device, epoch, .. } = &request;
+        let purpose = Some(request.purpose());
+        let now_ms = self.clock.now_ms();
+        let stored = |state: &TermState| self.nudge_history(state, &request);
         let store = |state: &mut TermState, history| {
-            state.nudged.put(device.clone(), epoch, history, HISTORY_TTL_MS, now_ms)
+            state.nudged.put(device.clone(), *epoch, history, HISTORY_TTL_MS, now_ms)
         };
         // A nudge for a newer move may have replaced the entry.
         let update = |history| self.with_term(term, |state| stored(state).map(|_| store(state, history)));
@@ -58,7 +74,7 @@ impl Reconciler {
             let previous = stored(state).unwrap_or(NudgeHistory { purpose, ..NudgeHistory::default() });
             // A disconnect can wait for its turn for longer than the interval between nudges.
             let current =
-                previous.next(now_ms).filter(|_| !state.disconnects.running.contains_key(&device))?;
+                previous.next(now_ms).filter(|_| !state.disconnects.running.contains_key(device))?;
             store(state, current.clone());
             Some((previous, current))
         });
@@ -70,80 +86,77 @@ impl Reconciler {
             return;
         }
 
-        for delay in ATTEMPT_DELAYS {
-            self.clock.idle(Duration::from_secs(delay)).await;
-            let Ok(_permit) = calls.acquire().await else { return };
-            match self.deliver(term, &mut request, current.count).await {
-                // The migration may be paused. It must be able to nudge at once when it resumes.
-                None => break,
-                Some(Delivery::Deferred) => {}
-                Some(Delivery::Delivered) => {
-                    update(NudgeHistory { failure: None, ..current });
-                    return;
-                }
-                Some(Delivery::Failed(reason)) => {
-                    update(NudgeHistory { failure: Some(reason), ..current });
-                    if current.count > 1 || ATTEMPT_DELAYS.last() == Some(&delay) {
-                        return;
-                    }
-                }
-            }
-        }
-        update(previous);
+        let Ok(_permit) = calls.acquire().await else { return };
+        update(match self.deliver(term, &request, current.count).await {
+            // The nudge must be due at once when a paused migration resumes, or a budget has refilled.
+            None => previous,
+            Some(Delivery::Delivered) => NudgeHistory { failure: None, ..current },
+            Some(Delivery::Failed(reason)) => NudgeHistory { failure: Some(reason), ..current },
+        });
     }
 
-    /// Makes one delivery attempt. Returns `None` if the device must not leave the hub now.
-    async fn deliver(&self, term: u64, request: &mut NudgeRequest, count: u32) -> Option<Delivery> {
-        let (snapshot, device) = (self.directory.newest(), &request.device);
-        let mapping = snapshot.device(device).ok().flatten().filter(|now| now.epoch == request.epoch)?;
-        let is_replaced = snapshot.migrations().get(request.migration)?.nudge_revision() != request.revision;
-        let destination = snapshot.migrations().hub_to_register_at(&mapping)?;
-        if is_replaced
-            || destination == request.hub
-            || self.hub_health(snapshot.topology(), destination).is_down()
-        {
-            return None;
-        }
+    /// Returns `None` if the nudge was not sent: the device must not leave the hub now, or a budget is spent.
+    async fn deliver(&self, term: u64, request: &NudgeRequest, count: u32) -> Option<Delivery> {
+        let snapshot = self.directory.newest();
+        let device = &request.device;
         let hub = snapshot.topology().hub(request.hub)?;
         let at_hub = match request.nudge {
             Nudge::Method(_) => (BudgetKey::HubMethods(hub.no), self.quotas.method_rate(hub)),
             Nudge::Property(_) => (BudgetKey::HubTwins(hub.no), self.quotas.twin_rate(hub)),
             Nudge::Disconnect(_) => return None,
         };
-        let scope =
-            mapping.scope.and_then(|no| snapshot.topology().scope(no)).filter(|_| !request.is_charged);
-        let at_dps = scope.map(|scope| (BudgetKey::Scope(scope.no), self.quotas.scope_rate(scope)));
-        let gate = self.gate(term, hub.name.as_str(), at_hub).with_rate(at_dps);
+        let mut gate = self.gate(term, hub.name.as_str(), at_hub);
+        if !request.is_charged {
+            let scope = snapshot.topology().scope(snapshot.device(device).ok()??.scope?)?;
+            gate = gate.with_rate(Some((
+                BudgetKey::Registrations(scope.no),
+                self.quotas.0.registration_budget(scope),
+            )));
+        }
+        gate.charge_urgently(OPERATION).await.ok()?;
+        if !self.may_nudge(request) {
+            return None;
+        }
         let value = property_value(request, count);
         let result = match &request.nudge {
             Nudge::Method(method) => {
-                gate.call(OPERATION, || self.authority.invoke_method(&hub.name, device, method)).await
+                gate.send(OPERATION, self.authority.invoke_method(&hub.name, device, method)).await
             }
             Nudge::Property(name) => {
                 // A property persists, so a deposed leader must not write it.
                 let Ok(permit) = self.fence.permit(term) else {
                     self.metrics.record_azure_call(OPERATION, "fenced");
-                    return Some(Delivery::Deferred);
+                    return None;
                 };
                 let write =
-                    || self.authority.set_desired_property(&hub.name, device, (name, &value), permit.timeout);
-                gate.call(OPERATION, write).await
+                    self.authority.set_desired_property(&hub.name, device, (name, &value), permit.timeout);
+                gate.send(OPERATION, write).await
             }
             Nudge::Disconnect(_) => return None,
         };
         let Err(error) = result else { return Some(Delivery::Delivered) };
-        request.is_charged |= error.is_from_azure;
         tracing::debug!(%device, hub = %hub.name, error = error.problem, "nudge failed");
         let reason = match error.cause {
-            FailureCause::Superseded => return None,
             FailureCause::Undelivered => return Some(Delivery::Failed(NUDGE_UNDELIVERED)),
             FailureCause::Unavailable => NUDGE_UNANSWERED,
             FailureCause::NoHubAccess => NUDGE_UNAUTHORIZED,
             FailureCause::InvalidResponse => NUDGE_REFUSED,
             FailureCause::Throttled { .. } if error.is_from_azure => NUDGE_REFUSED,
-            _ => return Some(Delivery::Deferred),
+            _ => return None,
         };
         Some(Delivery::Failed(reason.because(&error.problem)))
+    }
+
+    /// Returns true if the request still holds, and the device's destination is not down.
+    fn may_nudge(&self, request: &NudgeRequest) -> bool {
+        let snapshot = self.directory.newest();
+        let Ok(Some(mapping)) = snapshot.device(&request.device) else { return false };
+        let Some(migration) = snapshot.migrations().get(request.migration) else { return false };
+        let Some(destination) = snapshot.migrations().hub_to_register_at(&mapping) else { return false };
+        mapping.epoch == request.epoch
+            && migration.nudge_revision() == request.revision
+            && destination != request.hub
+            && !self.hub_health(snapshot.topology(), destination).is_down()
     }
 }
 

@@ -9,12 +9,13 @@ use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::pass::EnrollmentPass;
+use super::pass::{EnrollmentPass, device_hash};
 use crate::azure::listing::{Cursor, EnrollmentRow, Listing, PAGES_MAX};
 use crate::outcome::{FailureCause, QueryError, QueryResult};
 use crate::reconciler::Reconciler;
 use crate::state::budget::millis;
 use crate::state::scans::{RunningScan, ScanCoverage};
+use crate::verify::device::DeviceQuery;
 
 /// How long after the start of a scan callers wait for it. The scan continues without them.
 const WAIT_MAX: Duration = Duration::from_secs(3);
@@ -22,6 +23,8 @@ const WAIT_MAX: Duration = Duration::from_secs(3);
 const BUDGET_DIVISOR: u64 = 10;
 /// Minimum time for which a scan counts as recent, in milliseconds per page.
 const RECENT_MS_MIN: u64 = 1_000;
+/// For this long after a scan, a device that it lacks counts as a member of a group.
+const ENROLLED_TTL_MS: u64 = 5 * 60_000;
 /// Maximum attempts to read one page.
 const ATTEMPTS_MAX: u32 = 8;
 
@@ -58,6 +61,32 @@ impl Reconciler {
                 self.start_scan(term, &scope, ScanFreshness::SameSize, None);
             }
         }
+    }
+
+    /// Returns true if a recent scan shows that the device has no individual enrollment.
+    pub(crate) fn is_unenrolled(&self, query: &DeviceQuery) -> bool {
+        self.is_in_recent_scan(query) == Some(false)
+    }
+
+    /// Starts a scan after a device had no enrollment, so that the other members of its group need no read.
+    pub(crate) fn scan_for_groups(&self, query: &DeviceQuery) {
+        if self.is_in_recent_scan(query).is_none() {
+            self.start_scan(query.term, &query.scope, ScanFreshness::Recent, None);
+        }
+    }
+
+    /// Returns `None` if no recent scan began after the last change of the mapping. The device may be newer.
+    fn is_in_recent_scan(&self, query: &DeviceQuery) -> Option<bool> {
+        let now_ms = self.clock.now_ms();
+        self.with_term(query.term, |state| {
+            let enrolled = state.scans.get(&query.scope.no)?.enrolled.as_ref()?;
+            if now_ms.abs_diff(enrolled.ended_ms) >= ENROLLED_TTL_MS
+                || enrolled.revision < query.mapping.revision
+            {
+                return None;
+            }
+            Some(enrolled.hashes.contains(&device_hash(&query.device)))
+        })?
     }
 
     /// Waits for a scan that includes `mapping`. An older scan is accepted if the new one is slow or fails.
@@ -138,12 +167,16 @@ impl Reconciler {
 
     async fn scan(&self, term: u64, scope: &Scope) -> QueryResult<()> {
         let (mut pass, mut cursor) = (EnrollmentPass::new(self, term, scope), None);
+        let mut malformed = 0;
         for _ in 0..PAGES_MAX {
             let page = self.scan_page(term, scope, cursor.as_ref()).await?;
+            malformed += page.malformed;
             pass.add_page(page.rows.iter().map(EnrollmentRow::ids).collect()).await?;
             cursor = page.next;
             if cursor.is_none() {
                 pass.finish();
+                let enrolled = if malformed == 0 { pass.into_enrolled() } else { None };
+                self.with_term(term, |state| state.scans.entry(scope.no).or_default().enrolled = enrolled);
                 return Ok(());
             }
             // Reports may depend on this scan, so it slows to half the budget instead of yielding to them.

@@ -8,6 +8,8 @@ use berth_core::{Backoff, DeviceId, Epoch, HubNo, MigrationNo, Revision};
 
 /// Minimum intervals between the nudges of a device.
 const INTERVALS: Backoff = Backoff::new(Duration::from_mins(1), Duration::from_mins(256));
+/// A first nudge can fail because the device has only just registered, so it is repeated sooner.
+const INTERVAL_AFTER_FIRST_FAILURE: Duration = Duration::from_secs(35);
 /// Maximum number of nudges for one move of a device. The last is sent after about a week.
 pub const NUDGES_PER_MOVE_MAX: u32 = 48;
 
@@ -29,11 +31,19 @@ pub struct NudgeRequest {
     pub is_charged: bool,
 }
 
+impl NudgeRequest {
+    pub(crate) fn purpose(&self) -> NudgePurpose {
+        (self.migration, self.hub, self.revision)
+    }
+}
+
+/// The migration, the hub to leave and the nudge's revision. A change of any of them starts a new schedule.
+type NudgePurpose = (MigrationNo, HubNo, Option<Revision>);
+
 /// The nudges sent for one move of a device.
 #[derive(Debug, Clone, Default)]
 pub struct NudgeHistory {
-    /// The migration, the hub to leave and the nudge's revision. A change of any of them starts a new schedule.
-    pub purpose: Option<(MigrationNo, HubNo, Option<Revision>)>,
+    pub purpose: Option<NudgePurpose>,
     pub count: u32,
     pub at_ms: u64,
     /// The nudges that disabled the identity.
@@ -45,7 +55,10 @@ pub struct NudgeHistory {
 impl NudgeHistory {
     /// Counts one more nudge, or returns `None` if none is due.
     pub fn next(&self, now_ms: u64) -> Option<Self> {
-        let interval = INTERVALS.delay(self.count.saturating_sub(1));
+        let interval = match self {
+            Self { count: 1, failure: Some(_), .. } => INTERVAL_AFTER_FIRST_FAILURE,
+            _ => INTERVALS.delay(self.count.saturating_sub(1)),
+        };
         let is_due = self.count == 0 || Duration::from_millis(now_ms.saturating_sub(self.at_ms)) >= interval;
         (is_due && self.count < NUDGES_PER_MOVE_MAX).then_some(Self {
             count: self.count + 1,

@@ -1,5 +1,7 @@
 //! The progress of the scans that find registration IDs.
 
+use std::collections::HashSet;
+
 use berth_core::{Mapping, Origin, Revision, ScopeNo};
 use berth_store::machine::Snapshot;
 use tokio::sync::watch;
@@ -11,7 +13,7 @@ use crate::outcome::QueryError;
 #[derive(Clone, Copy)]
 pub struct ScanCoverage {
     pub(crate) pages: u64,
-    revision: Revision,
+    pub(crate) revision: Revision,
     pub devices: u64,
     pub feature_level: u32,
 }
@@ -38,6 +40,15 @@ pub struct ScanState {
     /// The error and end time of the last scan, if it failed.
     pub failed: Option<(QueryError, u64)>,
     pub running: Option<RunningScan>,
+    pub(crate) enrolled: Option<EnrolledDevices>,
+}
+
+/// The devices that had an individual enrollment during a complete scan.
+pub(crate) struct EnrolledDevices {
+    pub(crate) hashes: HashSet<u64>,
+    /// The directory's revision when the scan began.
+    pub(crate) revision: Revision,
+    pub(crate) ended_ms: u64,
 }
 
 pub fn feature_level(snapshot: &Snapshot) -> u32 {

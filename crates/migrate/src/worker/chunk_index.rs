@@ -13,7 +13,7 @@ use berth_core::{MigrationNo, ScopeNo};
 use berth_store::machine::Snapshot;
 use parking_lot::Mutex;
 
-use super::members::{active_migrations, member_rows};
+use crate::members::{active_migrations, member_rows};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 

@@ -7,33 +7,24 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_consensus::raft::Clock;
 use berth_core::member_check::{
-    CheckAction, CheckFailure, CheckObservation, CheckRequest, FIRST_POLL_DELAY, KnownHubs, LeaderKnowledge,
-    MemberCheck,
+    CheckAction, CheckFailure, CheckObservation, CheckRequest, KnownHubs, LeaderKnowledge, MemberCheck,
 };
-use berth_core::migration::Nudge;
 use berth_core::reconcile::VerifyTrigger;
-use berth_core::{
-    DeviceId, Epoch, EvidenceSource, HubNo, MemberEvent, MemberUpdate, MigrationAction, Outcome, ScopeNo,
-};
-use berth_reconcile::{BULK_WRITE_MAX, EnrollmentUpdate, NudgeRequest, QueryError, Reconciler, millis};
+use berth_core::{DeviceId, Epoch, EvidenceSource, MemberEvent, MemberUpdate, MigrationAction, Outcome};
+use berth_reconcile::{BULK_WRITE_MAX, EnrollmentUpdate, NudgeNeed, NudgeRequest, QueryError};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt, stream};
-use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
 
+use super::Context;
 use super::blocked::BlockedMembers;
-use super::members::{ACTOR, ActiveMigration, PendingMember, propose};
+use crate::members::{ACTOR, ActiveMigration, PendingMember, propose};
 
 const CONCURRENT_CHECKS_MAX: usize = 16;
 const CONCURRENT_WRITES_MAX: usize = 4;
 /// Interval at which queued events are committed. On a small budget, a batch can take half a minute.
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 const COMMIT_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Maximum number of nudges in progress, including those that wait for a retry. The next pass sends any others.
-const NUDGES_MAX: usize = 16_384;
-const NUDGE_CALLS_MAX: usize = 256;
 
 type QueuedEvents = BTreeMap<MemberEvent, Vec<(DeviceId, Epoch)>>;
 
@@ -46,20 +37,18 @@ pub struct BatchSummary {
     /// The shortest retry delay of a deferred member.
     pub retry_after: Option<Duration>,
     pub suspends_scope: bool,
-    /// Members to poll soon, each with its due time on the monotonic clock.
-    pub first_polls: Vec<(u64, PendingMember)>,
+    pub checked: Vec<CheckedMember>,
 }
 
-/// The nudges of one scope. They outlive the batch that started them.
-pub struct NudgeTasks {
-    tasks: JoinSet<()>,
-    calls: Arc<Semaphore>,
-}
-
-impl Default for NudgeTasks {
-    fn default() -> Self {
-        Self { tasks: JoinSet::new(), calls: Arc::new(Semaphore::new(NUDGE_CALLS_MAX)) }
-    }
+/// The end of one check.
+pub struct CheckedMember {
+    /// It counts as instructed if the check has started its move.
+    pub member: PendingMember,
+    pub waits: bool,
+    /// The check has redirected the device, or sent its first nudge.
+    pub may_move_soon: bool,
+    /// Set if the device may be nudged. The value tells whether DPS would send it to its destination.
+    pub nudge_is_directed: Option<bool>,
 }
 
 /// A check in progress.
@@ -73,28 +62,21 @@ struct MemberJob {
 }
 
 pub struct BatchRunner<'a> {
-    pub reconciler: &'a Reconciler,
-    pub clock: &'a dyn Clock,
-    pub term: u64,
-    pub scope: Option<ScopeNo>,
+    pub context: &'a Context,
     pub migration: ActiveMigration,
     pub hubs: KnownHubs,
 }
 
 impl BatchRunner<'_> {
     /// Checks all `members`. Reads, writes and commits overlap, so that the budget stays in use.
-    pub async fn run(
-        &self,
-        members: Vec<PendingMember>,
-        nudges: &mut NudgeTasks,
-        blocked: &mut BlockedMembers,
-    ) -> BatchSummary {
+    pub async fn run(&self, members: Vec<PendingMember>, blocked: &mut BlockedMembers) -> BatchSummary {
         let mut checks = stream::iter(members)
             .map(|member| self.run_check(member))
             .buffer_unordered(CONCURRENT_CHECKS_MAX);
         let (mut writes, mut commits) = (FuturesUnordered::new(), FuturesUnordered::new());
         let (mut summary, mut events) = (BatchSummary::default(), QueuedEvents::new());
-        let (mut unwritten, mut is_read, mut committed_at) = (Vec::new(), false, self.clock.monotonic());
+        let (mut unwritten, mut is_read, mut committed_at) =
+            (Vec::new(), false, self.context.clock.monotonic());
         while !is_read || !writes.is_empty() || !commits.is_empty() {
             let mut jobs = Vec::new();
             tokio::select! {
@@ -105,18 +87,19 @@ impl BatchRunner<'_> {
                 Some(written) = writes.next() => jobs = written,
                 Some(has_changed) = commits.next() => summary.has_progress |= has_changed,
             }
-            for mut job in jobs {
-                self.perform_actions(&mut job, &mut summary, &mut events, nudges, blocked);
+            for job in jobs {
                 if job.check.request().is_some() {
                     unwritten.push(job);
+                } else {
+                    self.perform_actions(job, &mut summary, &mut events, blocked);
                 }
             }
             if commits.is_empty()
                 && !events.is_empty()
-                && self.clock.monotonic() >= committed_at + COMMIT_INTERVAL
+                && self.context.clock.monotonic() >= committed_at + COMMIT_INTERVAL
             {
                 commits.push(self.commit_all(std::mem::take(&mut events)));
-                committed_at = self.clock.monotonic();
+                committed_at = self.context.clock.monotonic();
             }
             if unwritten.len() >= BULK_WRITE_MAX || (is_read && !unwritten.is_empty()) {
                 writes.push(self.write(std::mem::take(&mut unwritten)));
@@ -131,11 +114,13 @@ impl BatchRunner<'_> {
         if !self.is_current() {
             return None;
         }
-        let (reconciler, term, epoch, destination) =
-            (self.reconciler, self.term, member.epoch, member.state.destination);
+        let Context { reconciler, term, scope, .. } = self.context;
+        let term = *term;
+        let epoch = member.epoch;
+        let destination = member.state.destination;
         let known = LeaderKnowledge {
             enrollment: reconciler.cached_enrollment(&member.device, epoch, destination),
-            has_hook: self.scope.is_some_and(|scope| reconciler.has_hook(scope)),
+            has_hook: scope.is_some_and(|scope| reconciler.has_hook(scope)),
             hubs: Arc::clone(&self.hubs),
         };
         let (check, actions) = MemberCheck::start(member.state, known);
@@ -158,6 +143,10 @@ impl BatchRunner<'_> {
                 CheckRequest::PrepareWrite { reserves_registration } => {
                     let result =
                         reconciler.prepare_update(term, job.update.as_mut()?, reserves_registration).await;
+                    result.map(|()| CheckObservation::Done)
+                }
+                CheckRequest::ReserveRegistration => {
+                    let result = reconciler.reserve_registration(term, (*scope)?).await;
                     result.map(|()| CheckObservation::Done)
                 }
                 CheckRequest::Record(event) => {
@@ -192,7 +181,7 @@ impl BatchRunner<'_> {
         self.record_requested(&mut jobs, MemberEvent::Instructed).await;
         let mut writers = jobs_requesting(&mut jobs, CheckRequest::WriteEnrollment);
         let updates = writers.iter_mut().filter_map(|job| job.update.take()).collect();
-        let mut results = self.reconciler.write_enrollments(self.term, updates).await;
+        let mut results = self.context.reconciler.write_enrollments(self.context.term, updates).await;
         for job in writers {
             let result = results.remove(&job.member.device).unwrap_or_else(|| Err(QueryError::superseded()));
             self.observe(job, result.map_or_else(Into::into, |()| CheckObservation::Done));
@@ -223,42 +212,42 @@ impl BatchRunner<'_> {
     }
 
     fn observe(&self, job: &mut MemberJob, observation: CheckObservation) {
-        job.actions.extend(job.check.observe(self.reconciler.directory.newest().topology(), observation));
+        job.actions
+            .extend(job.check.observe(self.context.reconciler.directory.newest().topology(), observation));
     }
 
     fn perform_actions(
         &self,
-        job: &mut MemberJob,
+        job: MemberJob,
         summary: &mut BatchSummary,
         events: &mut QueuedEvents,
-        nudges: &mut NudgeTasks,
         blocked: &mut BlockedMembers,
     ) {
-        let (member, device, epoch) = (&job.member, &job.member.device, job.member.epoch);
-        for action in job.actions.drain(..) {
+        let Context { reconciler, term, .. } = self.context;
+        let MemberJob { member, check, actions, .. } = job;
+        let PendingMember { device, epoch, state, .. } = &member;
+        let mut is_started = false;
+        let mut may_move_soon = false;
+        let mut nudge_is_directed = None;
+        for action in actions {
             match action {
                 CheckAction::Cache(enrollment) => {
-                    self.reconciler.cache_enrollment(
-                        self.term,
-                        device,
-                        epoch,
-                        member.state.destination,
-                        enrollment,
-                    );
+                    reconciler.cache_enrollment(*term, device, *epoch, state.destination, enrollment);
                 }
-                CheckAction::Record(event) => events.entry(event).or_default().push((device.clone(), epoch)),
-                CheckAction::Nudge { hub, is_charged, is_directed } => {
-                    self.nudge(nudges, member, hub, is_charged, is_directed)
+                CheckAction::Record(event) => events.entry(event).or_default().push((device.clone(), *epoch)),
+                CheckAction::Nudge { is_charged, is_directed } => {
+                    nudge_is_directed = Some(is_directed);
+                    if let Some(request) = self.context.nudge_request(&member, is_directed) {
+                        may_move_soon |=
+                            matches!(reconciler.nudge_need(&request), NudgeNeed::Unknown | NudgeNeed::Unsent);
+                        self.context.start_nudge(NudgeRequest { is_charged, ..request });
+                    }
                 }
-                CheckAction::SchedulePoll => {
-                    summary
-                        .first_polls
-                        .push((millis(self.clock.monotonic() + FIRST_POLL_DELAY), member.clone()));
-                }
-                CheckAction::ShowReason(reason) => self.reconciler.set_blocked_reason(device, epoch, reason),
+                CheckAction::Watch => may_move_soon = true,
+                CheckAction::ShowReason(reason) => reconciler.set_blocked_reason(device, *epoch, reason),
                 CheckAction::ReportBlocked(reason) => blocked.add(reason, device),
                 CheckAction::Remark(remark) => blocked.add(remark, device),
-                CheckAction::CountStart => summary.started += 1,
+                CheckAction::CountStart => is_started = true,
                 CheckAction::CountProgress => summary.has_progress = true,
                 CheckAction::RetryAfter(delay) => {
                     summary.deferred += 1;
@@ -267,36 +256,10 @@ impl BatchRunner<'_> {
                 CheckAction::SuspendScope => summary.suspends_scope = true,
             }
         }
-    }
-
-    /// Starts a nudge in the background, if the migration uses nudges.
-    fn nudge(
-        &self,
-        nudges: &mut NudgeTasks,
-        member: &PendingMember,
-        hub: HubNo,
-        is_charged: bool,
-        is_directed: bool,
-    ) {
-        while nudges.tasks.try_join_next().is_some() {}
-        let configured = self
-            .reconciler
-            .directory
-            .newest()
-            .migrations()
-            .get(self.migration.no)
-            .and_then(|migration| Some((migration.nudge()?.clone(), migration.nudge_revision())));
-        let Some((nudge, revision)) = configured else { return };
-        if nudges.tasks.len() >= NUDGES_MAX || matches!(nudge, Nudge::Disconnect(_)) && !is_directed {
-            return;
-        }
-        let migration = self.migration.no;
-        let (device, epoch, is_rollback) =
-            (member.device.clone(), member.epoch, self.migration.direction.is_rollback());
-        let request =
-            NudgeRequest { migration, device, epoch, hub, is_rollback, nudge, revision, is_charged };
-        let (reconciler, calls) = (self.reconciler.clone(), Arc::clone(&nudges.calls));
-        nudges.tasks.spawn(async move { reconciler.nudge(request, &calls).await });
+        summary.started += usize::from(is_started);
+        let mut checked = CheckedMember { member, waits: check.waits(), may_move_soon, nudge_is_directed };
+        checked.member.state.is_instructed |= is_started;
+        summary.checked.push(checked);
     }
 
     /// Returns true if any member changed.
@@ -316,7 +279,7 @@ impl BatchRunner<'_> {
         let (no, update) =
             (self.migration.no, MemberUpdate { event, evidence: EvidenceSource::Dps, members });
         match propose(
-            &self.reconciler.directory,
+            &self.context.reconciler.directory,
             (ACTOR, "observed in DPS"),
             no,
             None,
@@ -334,7 +297,7 @@ impl BatchRunner<'_> {
     }
 
     fn is_current(&self) -> bool {
-        self.migration.is_current(&self.reconciler.directory)
+        self.migration.is_current(&self.context.reconciler.directory)
     }
 }
 

@@ -6,7 +6,7 @@ use berth_core::member_check::MoveDirection;
 use berth_core::{MigrationNo, ScopeNo};
 use berth_reconcile::{ROLLBACK_IDLE_AFTER, Reconciler};
 
-use crate::batch::BatchSummary;
+use super::batch::BatchSummary;
 use crate::members::{ActiveMigration, PendingMember};
 
 #[derive(Debug)]

@@ -1,0 +1,427 @@
+//! Passes over the members that one migration has in one scope.
+//!
+//! Three passes take turns, one batch at a time. The first instructs members, the second checks or queries the others,
+//! and the third ends the wait of a few members in turn.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use berth_core::MigrationAction;
+use berth_core::member_check::{CachedEnrollment, GROUP_WITHOUT_HOOK, KnownHubs, MoveState};
+use berth_core::migration::Migration;
+use berth_reconcile::{BULK_WRITE_MAX, QUERY_DEVICES_MAX, millis, missing_dps_reason};
+use berth_store::machine::RowDamage;
+
+use super::batch::{BatchRunner, BatchSummary};
+use super::blocked::BlockedMembers;
+use super::marks::Marks;
+use super::pass::{MemberPass, PassKind};
+use super::return_polls::ReturnPolls;
+use super::start_limits::start_limits;
+use super::watch::Watch;
+use super::{Context, SLEEP_MAX};
+use crate::members::{ACTOR, ActiveMigration, MemberRow, PendingMember, member_rows, propose};
+
+/// Maximum batch size. The other passes and other migrations wait for a batch.
+pub(super) const BATCH_MAX: usize = 250;
+/// Minimum batch size, which keeps bulk writes full.
+const BATCH_MIN: usize = 2 * BULK_WRITE_MAX;
+/// A batch should take about this long, because arrivals go unnoticed in the meantime.
+const BATCH_SECONDS: u64 = 5;
+/// Estimated DPS operations to instruct one member.
+const OPERATIONS_PER_MEMBER: u64 = 3;
+/// A member gets no turn for this long after it was instructed. A query usually shows its arrival first.
+const TURN_DELAY: Duration = Duration::from_secs(10);
+/// Wait while the chunk index is incomplete.
+const INDEX_WAIT_MS: u64 = 50;
+/// Maximum delay between two batches of a pass.
+const BATCH_DELAY_MAX: Duration = Duration::from_secs(5);
+
+pub(super) struct Mover {
+    pub(super) context: Arc<Context>,
+    pub(super) migration: ActiveMigration,
+    pub(super) marks: Marks,
+    pub(super) watch: Watch,
+    pub(super) hubs: KnownHubs,
+    /// The version of the scope's enrollment groups, and whether DPS has called the hook.
+    levers: (Option<u64>, bool),
+    passes: BTreeMap<PassKind, MemberPass>,
+    /// The blocked members that each current pass has found.
+    blocked: BTreeMap<PassKind, BlockedMembers>,
+    returns: Option<ReturnPolls>,
+    round: Round,
+}
+
+#[derive(Default)]
+pub(super) struct Round {
+    pub(super) has_worked: bool,
+    pub(super) has_started: bool,
+}
+
+impl Mover {
+    pub(super) fn new(context: Arc<Context>, migration: ActiveMigration) -> Self {
+        Self {
+            returns: ReturnPolls::new(migration, context.scope),
+            context,
+            migration,
+            marks: Marks::default(),
+            watch: Watch::default(),
+            hubs: KnownHubs::default(),
+            levers: (None, false),
+            passes: BTreeMap::new(),
+            blocked: BTreeMap::new(),
+            round: Round::default(),
+        }
+    }
+
+    /// Returns `None` if the migration has no members in this scope.
+    pub(super) fn next_work_ms(&self) -> Option<u64> {
+        if self.chunk_count() == Some(0) {
+            return None;
+        }
+        self.passes.values().map(|pass| pass.not_before_ms).chain(self.watch.next_work_ms()).min()
+    }
+
+    /// Runs the batches that are due. `migration` may have released another wave.
+    pub(super) async fn run_round(&mut self, migration: ActiveMigration) -> Round {
+        if migration != self.migration {
+            self.migration = migration;
+            self.passes.clear();
+            self.blocked.clear();
+        }
+        self.observe_surroundings().await;
+        self.advance(PassKind::Instruct).await;
+        // A small hub allows one query at a time, so its two users alternate.
+        if self.watch.has_asked_last {
+            self.advance(PassKind::Poll).await;
+            self.round.has_worked |= self.watch_recent().await;
+        } else {
+            self.round.has_worked |= self.watch_recent().await;
+            self.advance(PassKind::Poll).await;
+        }
+        self.advance(PassKind::Turn).await;
+        std::mem::take(&mut self.round)
+    }
+
+    /// Makes all members due if a hub has failed or returned, a group has changed, or DPS has begun to call the hook.
+    async fn observe_surroundings(&mut self) {
+        let Context { reconciler, term, scope: Some(scope), .. } = &*self.context else { return };
+        if self.chunk_count() == Some(0) {
+            return;
+        }
+        let hubs = reconciler.watch_hubs(*term, self.migration.no).await;
+        let levers = (reconciler.watch_groups(*term, *scope).await, reconciler.has_hook(*scope));
+        let has_hub_changed = hubs.iter().any(|(no, hub)| self.hubs.get(no).is_some_and(|old| old != hub));
+        let has_lever_changed =
+            self.levers.0.is_some() && self.levers.0 != levers.0 || self.levers.1 != levers.1;
+        self.hubs = hubs;
+        self.levers = levers;
+        self.marks.unqueried_hubs = self.watch.unqueried_hubs(&self.hubs, self.context.now_ms());
+        if has_hub_changed || has_lever_changed {
+            self.marks.make_all_due();
+            self.passes.values_mut().for_each(MemberPass::hurry);
+        }
+    }
+
+    /// Runs the next batch of a pass if it is time, or starts the next pass.
+    async fn advance(&mut self, kind: PassKind) {
+        let context = Arc::clone(&self.context);
+        let reconciler = &context.reconciler;
+        let now_ms = context.now_ms();
+        let mut pass = self.passes.get(&kind).copied().unwrap_or_default();
+        let mut blocked = self.blocked.remove(&kind).unwrap_or_default();
+        if self.returns(kind).is_some_and(|returns| returns.is_due(reconciler)) {
+            pass.not_before_ms = now_ms;
+        }
+        match self.chunk_count() {
+            None => pass.wait(now_ms, INDEX_WAIT_MS),
+            Some(0) => pass.wait(now_ms, millis(SLEEP_MAX)),
+            Some(chunks) if pass.chunk_index >= chunks => {
+                if let Some(returns) = self.returns(kind) {
+                    returns.end_pass(reconciler, context.clock.monotonic());
+                }
+                if pass.has_woken {
+                    self.passes.entry(PassKind::Instruct).or_default().not_before_ms = 0;
+                }
+                pass = pass.next_pass(kind, now_ms);
+                self.report_blocked(std::mem::take(&mut blocked)).await;
+            }
+            Some(_) if now_ms < pass.not_before_ms => {}
+            Some(_) if kind == PassKind::Instruct && self.is_fully_instructed() => {
+                pass.wait(now_ms, millis(BATCH_DELAY_MAX))
+            }
+            Some(chunks) => match reconciler.write_fence_delay() {
+                // Every member of the batch would be deferred.
+                Some(delay) => pass.wait(now_ms, millis(delay)),
+                None => {
+                    self.run_next_batch(kind, chunks, &mut pass, &mut blocked).await;
+                    self.round.has_worked = true;
+                }
+            },
+        }
+        self.passes.insert(kind, pass);
+        self.blocked.insert(kind, blocked);
+    }
+
+    async fn run_next_batch(
+        &mut self,
+        kind: PassKind,
+        chunks: u32,
+        pass: &mut MemberPass,
+        blocked: &mut BlockedMembers,
+    ) {
+        let context = Arc::clone(&self.context);
+        let started_at = context.clock.monotonic();
+        let members = self.next_members(kind, chunks, pass, blocked).await;
+        let (members, summary) = match kind {
+            PassKind::Instruct => self.instruct(members, pass, blocked).await,
+            PassKind::Poll => {
+                let due = self.query_waiting(members, pass).await;
+                self.check_instructed(due, pass, blocked).await
+            }
+            PassKind::Turn => {
+                let due = self.take_turns(members, pass);
+                self.check_instructed(due, pass, blocked).await
+            }
+        };
+        if let Some(returns) = self.returns(kind) {
+            returns.end_batch(&context.reconciler, started_at, &members, &summary);
+        }
+        pass.has_progress |= summary.has_progress;
+        pass.has_deferred |= summary.deferred > 0;
+        // Deferred members wait for the next pass. They delay this one only if they are at least half of the batch.
+        if let Some(delay) = summary.retry_after.filter(|_| 2 * summary.deferred >= members.len()) {
+            pass.wait(context.now_ms(), millis(delay.min(BATCH_DELAY_MAX)));
+        }
+        if summary.suspends_scope {
+            // Ending the pass reports the reason at once.
+            pass.chunk_index = chunks;
+            pass.wait(context.now_ms(), millis(BATCH_DELAY_MAX));
+        }
+    }
+
+    /// Checks as many uninstructed members as the rate limits allow.
+    async fn instruct(
+        &mut self,
+        mut members: Vec<PendingMember>,
+        pass: &mut MemberPass,
+        blocked: &mut BlockedMembers,
+    ) -> (Vec<PendingMember>, BatchSummary) {
+        let context = Arc::clone(&self.context);
+        let limits =
+            members.first().map(|first| start_limits(&context.reconciler, self.migration, &first.state));
+        let limits = limits.unwrap_or_default();
+        let grant = context.limiter.lock().take(&limits, context.now_ms(), members.len());
+        if let Some(next) = members.get(grant.permits) {
+            pass.rewind(next);
+            pass.wait(context.now_ms(), grant.wait_ms);
+        }
+        if let Some(quota) = grant.awaited {
+            context.reconciler.record_quota_wait(self.migration.no, quota);
+        }
+        members.truncate(grant.permits);
+
+        let were_blocked = members.iter().any(|member| self.marks.is_woken(member));
+        let summary = self.check(members.clone(), blocked).await;
+        context.limiter.lock().refund(&limits, grant.permits.saturating_sub(summary.started));
+        self.round.has_started |= summary.started > 0;
+        if were_blocked && summary.started > 0 {
+            // The operator may have removed the obstacle of many members.
+            self.marks.make_uninstructed_due();
+        }
+        (members, summary)
+    }
+
+    /// Returns the members for which the budget has a turn now.
+    fn take_turns(&self, mut members: Vec<PendingMember>, pass: &mut MemberPass) -> Vec<PendingMember> {
+        let Context { reconciler, term, scope: Some(scope), .. } = &*self.context else { return Vec::new() };
+        let (turns, wait) = reconciler.take_turns(*term, *scope, members.len());
+        if let Some(next) = members.get(turns) {
+            pass.rewind(next);
+            pass.wait(self.context.now_ms(), millis(wait));
+        }
+        members.truncate(turns);
+        members
+    }
+
+    /// Leaves the uninstructed members to the pass that observes the rate limits.
+    async fn check_instructed(
+        &mut self,
+        mut members: Vec<PendingMember>,
+        pass: &mut MemberPass,
+        blocked: &mut BlockedMembers,
+    ) -> (Vec<PendingMember>, BatchSummary) {
+        for member in members.extract_if(.., |member| !member.state.is_instructed) {
+            self.marks.wake(&member);
+            pass.has_woken = true;
+        }
+        let summary = self.check(members.clone(), blocked).await;
+        (members, summary)
+    }
+
+    /// Runs one batch, and marks its members.
+    pub(super) async fn check(
+        &mut self,
+        members: Vec<PendingMember>,
+        blocked: &mut BlockedMembers,
+    ) -> BatchSummary {
+        // A member stays due if its check is dropped.
+        members.iter().for_each(|member| self.marks.wake(member));
+        let runner =
+            BatchRunner { context: &self.context, migration: self.migration, hubs: Arc::clone(&self.hubs) };
+        let mut summary = runner.run(members, blocked).await;
+        if let Some(scope) = self.context.scope
+            && (summary.has_progress || summary.deferred > 0)
+        {
+            self.context.reconciler.record_spent_budgets(self.context.term, self.migration.no, scope);
+        }
+        for checked in std::mem::take(&mut summary.checked) {
+            self.marks.set_checked(&checked.member, checked.waits);
+            self.marks.update(&checked.member, |mark| mark.nudge_is_directed = checked.nudge_is_directed);
+            if checked.may_move_soon {
+                self.start_watching(checked.member);
+            }
+        }
+        summary
+    }
+
+    /// Returns the next batch, and moves the pass beyond it.
+    async fn next_members(
+        &self,
+        kind: PassKind,
+        chunks: u32,
+        pass: &mut MemberPass,
+        blocked: &mut BlockedMembers,
+    ) -> Vec<PendingMember> {
+        let Context { term, scope, index, .. } = &*self.context;
+        let mut members = Vec::new();
+        // Skip finished chunks without giving up the turn, so that a new leader quickly finds the remaining members.
+        while members.is_empty() && pass.chunk_index < chunks {
+            let chunk = index.lock().chunk(self.migration.no, *scope, pass.chunk(kind, *term, chunks));
+            let Some(chunk) = chunk else { break };
+            pass.batch_chunk_index = pass.chunk_index;
+            let mut rest = None;
+            if kind != PassKind::Turn || self.marks.has_waiting(chunk) {
+                rest = self.collect(kind, chunk, pass, &mut members, blocked).unwrap_or_else(|damage| {
+                    tracing::error!(%damage, "a chunk of members cannot be read");
+                    None
+                });
+            }
+            pass.position = rest.unwrap_or(0);
+            pass.chunk_index += u32::from(rest.is_none());
+            tokio::task::yield_now().await;
+        }
+        members
+    }
+
+    /// Fills `members` from `chunk`. Returns the position at which the next batch starts, unless the chunk has ended.
+    fn collect(
+        &self,
+        kind: PassKind,
+        chunk: u32,
+        pass: &mut MemberPass,
+        members: &mut Vec<PendingMember>,
+        blocked: &mut BlockedMembers,
+    ) -> Result<Option<usize>, RowDamage> {
+        let snapshot = self.context.reconciler.directory.newest();
+        let checks_max = self.batch_size(kind);
+        let mut queried = 0;
+        for row in member_rows(&snapshot, self.migration.no, chunk, pass.position) {
+            let MemberRow { position, device, mapping, .. } = row?;
+            if mapping.scope != self.context.scope {
+                self.context.index.lock().add(self.migration.no, mapping.scope, chunk);
+                continue;
+            }
+            if members.len() - queried >= checks_max || queried >= QUERY_DEVICES_MAX {
+                return Ok(Some(position));
+            }
+            let Some(state) = MoveState::pending(snapshot.migrations(), &mapping) else { continue };
+            let member = PendingMember { chunk, position, device, epoch: mapping.epoch, state };
+            let is_due = self.marks.is_due(&member);
+            let is_selected = match kind {
+                PassKind::Instruct => is_due && !state.is_instructed,
+                PassKind::Poll => !is_due || state.is_instructed,
+                PassKind::Turn => !is_due,
+            };
+            if !is_selected {
+                continue;
+            }
+            match missing_dps_reason(&snapshot, &member.device, &mapping) {
+                None if !is_due && self.is_too_early(kind, &member) => pass.has_progress = true,
+                None => {
+                    queried += usize::from(kind == PassKind::Poll && !is_due);
+                    members.push(member);
+                }
+                Some(reason) if state.hub != state.destination || state.direction.is_rollback() => {
+                    blocked.add(reason, &member.device)
+                }
+                // The driver settles it.
+                Some(_) => {}
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns true if a pass should leave a waiting member to the frequent queries of `watch`.
+    fn is_too_early(&self, kind: PassKind, member: &PendingMember) -> bool {
+        if !self.marks.get(member).is_watched {
+            return false;
+        }
+        let cached =
+            self.context.reconciler.cached_enrollment(&member.device, member.epoch, member.state.destination);
+        let is_new = |(cached, age)| !matches!(cached, CachedEnrollment::NoLever(_)) && age < TURN_DELAY;
+        kind == PassKind::Poll || cached.is_some_and(is_new)
+    }
+
+    fn batch_size(&self, kind: PassKind) -> usize {
+        let reconciler = &self.context.reconciler;
+        let snapshot = reconciler.directory.newest();
+        let scope = self.context.scope.and_then(|no| snapshot.topology().scope(no));
+        let per_minute = scope.map_or(0, |scope| reconciler.quotas().operation_budget(scope));
+        let size = per_minute * BATCH_SECONDS / 60 / OPERATIONS_PER_MEMBER;
+        let size = usize::try_from(size).unwrap_or(BATCH_MAX).clamp(BATCH_MIN, BATCH_MAX);
+        // Instructing members gets most of the budget.
+        if kind == PassKind::Instruct { size } else { size / 2 }
+    }
+
+    /// Adds the new reasons of a finished pass to the migration's history.
+    async fn report_blocked(&self, mut blocked: BlockedMembers) {
+        let Context { reconciler, scope, .. } = &*self.context;
+        let no = self.migration.no;
+        // A new leader learns of the hook only when a device registers, which may have happened during the pass.
+        if scope.is_some_and(|scope| reconciler.has_hook(scope)) {
+            blocked.remove(&GROUP_WITHOUT_HOOK);
+        }
+        let directory = &reconciler.directory;
+        let remarks = directory.newest().migrations().get(no).map(|migration| blocked.remarks(migration));
+        for (reason, remark) in remarks.unwrap_or_default() {
+            tracing::warn!(migration = no.0, remark, %reason, "members need attention");
+            if let Err(error) = propose(directory, (ACTOR, &remark), no, None, MigrationAction::Remark).await
+            {
+                tracing::debug!(migration = no.0, %error, "cannot record remark; the next pass will retry");
+            }
+        }
+    }
+
+    /// Returns true if the migration moves forward and all members of its released waves are instructed.
+    fn is_fully_instructed(&self) -> bool {
+        let snapshot = self.context.reconciler.directory.newest();
+        let counts =
+            snapshot.migrations().get(self.migration.no).map(Migration::released_tally).unwrap_or_default();
+        !self.migration.direction.is_rollback() && counts.instructed() == counts.total()
+    }
+
+    /// Returns the number of chunks with members of this scope, or `None` while the index is incomplete.
+    fn chunk_count(&self) -> Option<u32> {
+        let snapshot = self.context.reconciler.directory.newest();
+        let chunks =
+            snapshot.migrations().get(self.migration.no).map_or(0, |migration| migration.head.chunks);
+        self.context.index.lock().count(self.migration.no, chunks, self.context.scope)
+    }
+
+    /// Returns `None` unless this is the polling pass of an immediate rollback.
+    fn returns(&mut self, kind: PassKind) -> Option<&mut ReturnPolls> {
+        if kind == PassKind::Poll { self.returns.as_mut() } else { None }
+    }
+}

@@ -1,0 +1,231 @@
+//! Queries the hubs about the members that wait. A query never confirms a move. It only makes a member due.
+//!
+//! A member that should move soon is queried every few seconds for a minute. The polling pass queries all others.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use berth_core::HubNo;
+use berth_core::hop::Health;
+use berth_core::member_check::{KnownHubs, MoveState};
+use berth_reconcile::{HubAnswer, HubRow, NudgeNeed, QUERY_DEVICES_MAX, Quota, millis};
+
+use super::blocked::BlockedMembers;
+use super::mover::{BATCH_MAX, Mover};
+use super::pass::MemberPass;
+use crate::members::PendingMember;
+
+const RECENT_INTERVAL_MS: u64 = 3_000;
+const RECENT_FOR_MS: u64 = 60_000;
+/// Maximum recent members. The polling pass covers any others.
+const RECENT_MAX: usize = 10_000;
+/// Maximum queries for recent members before the passes get their turn.
+const QUERIES_PER_ROUND_MAX: usize = 10;
+/// After a failed query, the members of that hub are checked in DPS for this long.
+const UNQUERIED_FOR_MS: u64 = 30_000;
+
+#[derive(Default)]
+pub(super) struct Watch {
+    /// Ordered by the time of the next query.
+    recent: VecDeque<Recent>,
+    /// The time at which a hub's budget allows the next query.
+    not_before_ms: u64,
+    /// True if the last query was for recent members, and false if it was for the polling pass.
+    pub(super) has_asked_last: bool,
+    /// The time of each hub's last failed query.
+    failures: BTreeMap<HubNo, u64>,
+}
+
+struct Recent {
+    member: PendingMember,
+    ask_at_ms: u64,
+    until_ms: u64,
+}
+
+/// The result of one query about a list of members.
+#[derive(Default)]
+struct Queried {
+    changed: Vec<PendingMember>,
+    /// The members that the query could not include, in their original order.
+    skipped: Vec<PendingMember>,
+}
+
+impl Watch {
+    pub(super) fn next_work_ms(&self) -> Option<u64> {
+        Some(self.recent.front()?.ask_at_ms.max(self.not_before_ms))
+    }
+
+    pub(super) fn unqueried_hubs(&self, hubs: &KnownHubs, now_ms: u64) -> BTreeSet<HubNo> {
+        let failed = self.failures.iter().filter(|(_, at_ms)| now_ms < **at_ms + UNQUERIED_FOR_MS);
+        let silent = hubs.iter().filter(|(_, hub)| hub.health == Health::Unresponsive);
+        failed.map(|(no, _)| *no).chain(silent.map(|(no, _)| *no)).collect()
+    }
+}
+
+impl Mover {
+    pub(super) fn start_watching(&mut self, member: PendingMember) {
+        if self.marks.get(&member).is_watched || self.watch.recent.len() >= RECENT_MAX {
+            return;
+        }
+        self.marks.update(&member, |mark| mark.is_watched = true);
+        let now_ms = self.context.now_ms();
+        let recent =
+            Recent { member, ask_at_ms: now_ms + RECENT_INTERVAL_MS, until_ms: now_ms + RECENT_FOR_MS };
+        self.watch.recent.push_back(recent);
+    }
+
+    /// Queries the recent members whose time has come, and checks those that are due. Returns false if there are none.
+    pub(super) async fn watch_recent(&mut self) -> bool {
+        let now_ms = self.context.now_ms();
+        let mut due = Vec::new();
+        let mut handled = Vec::new();
+        for _ in 0..QUERIES_PER_ROUND_MAX {
+            let mut entries = self.pop_recent(now_ms);
+            if entries.is_empty() {
+                break;
+            }
+            let members = entries.iter().map(|recent| recent.member.clone());
+            let (already_due, waiting) = members.partition::<Vec<_>, _>(|member| self.marks.is_due(member));
+            let Queried { changed, skipped } = self.query(waiting, true).await;
+            due.extend(already_due.into_iter().chain(changed));
+            let is_skipped =
+                |recent: &mut Recent| skipped.iter().any(|member| member.device == recent.member.device);
+            for recent in Vec::from_iter(entries.extract_if(.., is_skipped)).into_iter().rev() {
+                self.watch.recent.push_front(recent);
+            }
+            handled.extend(entries);
+            if due.len() >= BATCH_MAX {
+                break;
+            }
+        }
+        let has_worked = !handled.is_empty();
+        // The passes report blocked members.
+        self.check(due, &mut BlockedMembers::default()).await;
+        handled.into_iter().for_each(|recent| self.continue_watching(recent));
+        has_worked
+    }
+
+    /// Takes the members for one query, in their current state. Drops those that no longer need one.
+    fn pop_recent(&mut self, now_ms: u64) -> Vec<Recent> {
+        let snapshot = self.context.reconciler.directory.newest();
+        let mut entries = Vec::new();
+        while entries.len() < QUERY_DEVICES_MAX
+            && self.watch.next_work_ms().is_some_and(|at_ms| at_ms <= now_ms)
+            && let Some(mut recent) = self.watch.recent.pop_front()
+        {
+            let member = &mut recent.member;
+            let mapping = snapshot.device(&member.device).ok().flatten();
+            let mapping = mapping.filter(|mapping| mapping.epoch == member.epoch);
+            match mapping.and_then(|mapping| MoveState::pending(snapshot.migrations(), &mapping)) {
+                Some(state) if state.is_instructed => {
+                    member.state = state;
+                    entries.push(recent);
+                }
+                _ => self.marks.update(member, |mark| mark.is_watched = false),
+            }
+        }
+        entries.sort_by_key(|recent| recent.member.state.arrival_hub());
+        entries
+    }
+
+    fn continue_watching(&mut self, recent: Recent) {
+        let now_ms = self.context.now_ms();
+        // Without queries, each look would cost a DPS call.
+        if now_ms >= recent.until_ms || self.marks.unqueried_hubs.contains(&recent.member.state.arrival_hub())
+        {
+            self.marks.update(&recent.member, |mark| mark.is_watched = false);
+        } else {
+            self.watch.recent.push_back(Recent { ask_at_ms: now_ms + RECENT_INTERVAL_MS, ..recent });
+        }
+    }
+
+    /// Queries the waiting members of the polling pass's batch. Returns the members that are due.
+    pub(super) async fn query_waiting(
+        &mut self,
+        members: Vec<PendingMember>,
+        pass: &mut MemberPass,
+    ) -> Vec<PendingMember> {
+        let (mut due, waiting) =
+            members.into_iter().partition::<Vec<_>, _>(|member| self.marks.is_due(member));
+        let Queried { changed, skipped } = self.query(waiting, false).await;
+        if let Some(first) = skipped.first() {
+            pass.rewind(first);
+            pass.not_before_ms = pass.not_before_ms.max(self.watch.not_before_ms);
+            // The pass will reach these members again.
+            due.retain(|member| member.position < first.position);
+        }
+        due.extend(changed);
+        due
+    }
+
+    /// Sends one query to the destination of the first member.
+    async fn query(&mut self, members: Vec<PendingMember>, is_recent: bool) -> Queried {
+        let Some(hub) = members.first().map(|first| first.state.arrival_hub()) else {
+            return Queried::default();
+        };
+        let count = members.iter().take_while(|member| member.state.arrival_hub() == hub).count();
+        let devices = Vec::from_iter(members.iter().take(count).map(|member| &member.device));
+        let reconciler = &self.context.reconciler;
+        let rows = match reconciler.query_rows(self.context.term, hub, &devices).await {
+            HubAnswer::Rows(rows) => rows,
+            HubAnswer::NoBudget(wait) => {
+                reconciler.record_quota_wait(self.migration.no, Quota::Queries(hub));
+                self.watch.not_before_ms = self.context.now_ms() + millis(wait);
+                return Queried { changed: Vec::new(), skipped: members };
+            }
+            HubAnswer::Failed => {
+                self.watch.failures.insert(hub, self.context.now_ms());
+                self.marks.unqueried_hubs.insert(hub);
+                return Queried { changed: Vec::new(), skipped: members };
+            }
+        };
+        self.watch.has_asked_last = is_recent;
+        let mut members = members.into_iter();
+        let mut changed = Vec::new();
+        let mut unchanged = Vec::new();
+        for (row, member) in rows.into_iter().zip(members.by_ref()) {
+            if row == self.marks.get(&member).row {
+                unchanged.push(member);
+            } else {
+                self.marks.update(&member, |mark| mark.row = row);
+                self.marks.wake(&member);
+                changed.push(member);
+            }
+        }
+        self.repeat_nudges(unchanged).await;
+        Queried { changed, skipped: members.collect() }
+    }
+
+    /// Nudges the members whose next nudge is due. A repeated nudge needs a sign that the device is connected.
+    async fn repeat_nudges(&mut self, members: Vec<PendingMember>) {
+        let mut to_nudge = Vec::new();
+        let mut if_connected = BTreeMap::<HubNo, Vec<_>>::new();
+        for member in members {
+            let Some(is_directed) = self.marks.get(&member).nudge_is_directed else { continue };
+            let Some(request) = self.context.nudge_request(&member, is_directed) else { continue };
+            match self.context.reconciler.nudge_need(&request) {
+                NudgeNeed::Unsent => to_nudge.push((member, request)),
+                // The leader forgets the nudges of a large fleet.
+                NudgeNeed::Repeat | NudgeNeed::Unknown => {
+                    if_connected.entry(request.hub).or_default().push((member, request))
+                }
+                NudgeNeed::None => {}
+            }
+        }
+        for (hub, candidates) in if_connected {
+            if self.hubs.get(&hub).is_some_and(|hub| hub.health == Health::Unresponsive) {
+                continue;
+            }
+            let devices = Vec::from_iter(candidates.iter().map(|(member, _)| &member.device));
+            if let HubAnswer::Rows(rows) =
+                self.context.reconciler.query_rows(self.context.term, hub, &devices).await
+            {
+                let connected = candidates.into_iter().zip(rows).filter(|(_, row)| *row == HubRow::Connected);
+                to_nudge.extend(connected.map(|(candidate, _)| candidate));
+            }
+        }
+        for (member, request) in to_nudge {
+            self.context.start_nudge(request);
+            self.start_watching(member);
+        }
+    }
+}

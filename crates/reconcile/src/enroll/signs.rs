@@ -1,0 +1,132 @@
+//! Looks for cheap signs that a device has moved, so that DPS is asked only when the answer may have changed.
+//!
+//! One hub query covers 100 devices. Its rows can lag by 30 minutes, so each device also gets a DPS call in turn.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use berth_core::{DeviceId, Hub, HubNo, ScopeNo};
+use serde_json::Value;
+
+use crate::azure::client::{first_page, page_query};
+use crate::outcome::{QueryError, QueryResult, RETRY_DELAY};
+use crate::reconciler::Reconciler;
+use crate::state::budget::BudgetKey;
+
+/// A hub returns this many rows in a page (IoT Hub, query language).
+pub const QUERY_DEVICES_MAX: usize = 100;
+/// Maximum length of a query (IoT Hub, quotas and throttling).
+const QUERY_BYTES_MAX: usize = 8_192;
+const QUERY_START: &str = "SELECT deviceId, connectionState FROM devices WHERE deviceId IN [";
+/// A hub may split even a small result.
+const QUERY_PAGES_MAX: usize = 4;
+/// A hub that has no budget for longer than this is throttling Berth.
+const BUDGET_WAIT_MAX: Duration = Duration::from_secs(10);
+const OPERATION: &str = "query devices";
+/// The share of a scope's budget for checks of devices that show no sign.
+const TURNS_PERCENT: u64 = 5;
+
+/// What a hub's query shows of a device.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum HubRow {
+    #[default]
+    Absent,
+    Listed,
+    Connected,
+}
+
+#[derive(Debug)]
+pub enum HubAnswer {
+    /// One row for each of the first devices. Long IDs may not all fit into a query.
+    Rows(Vec<HubRow>),
+    /// The budget allows the query after this time.
+    NoBudget(Duration),
+    Failed,
+}
+
+impl Reconciler {
+    /// Sends one query on spare budget. It never waits for that budget.
+    pub async fn query_rows(&self, term: u64, no: HubNo, devices: &[&DeviceId]) -> HubAnswer {
+        let Some(hub) = self.directory.newest().topology().hub(no).cloned() else { return HubAnswer::Failed };
+        match self.query_gate(term, &hub).time_until_spare(1) {
+            Ok(None) => {}
+            Ok(Some(wait)) if wait <= BUDGET_WAIT_MAX => return HubAnswer::NoBudget(wait),
+            Ok(Some(_)) | Err(_) => return HubAnswer::Failed,
+        }
+        let (text, count) = query_text(devices);
+        let Ok(found) = self.read_rows(term, &hub, &text).await else { return HubAnswer::Failed };
+        let row = |device: &&DeviceId| found.get(device.as_str()).copied().unwrap_or_default();
+        HubAnswer::Rows(devices.iter().take(count).map(row).collect())
+    }
+
+    async fn read_rows(&self, term: u64, hub: &Hub, text: &str) -> QueryResult<HashMap<String, HubRow>> {
+        // Hub credentials are optional, so a missing one does not count as a failed call.
+        let service = self.authority.hub_service(&hub.name).await.map_err(QueryError::permanent)?;
+        let gate = self.query_gate(term, hub);
+        let mut rows = HashMap::new();
+        let mut cursor = None;
+        for _ in 0..QUERY_PAGES_MAX {
+            let read =
+                async { first_page(service.rows(page_query(text, cursor.as_ref())?), parse_row).await };
+            let page = gate.call(OPERATION, || Box::pin(read)).await?;
+            rows.extend(page.rows);
+            cursor = page.next;
+            if cursor.is_none() {
+                return Ok(rows);
+            }
+        }
+        Err(QueryError::temporary("the result has too many pages"))
+    }
+
+    /// Grants up to `wanted` checks of devices that show no sign. Also returns the time until the next one.
+    pub fn take_turns(&self, term: u64, no: ScopeNo, wanted: usize) -> (usize, Duration) {
+        let snapshot = self.directory.newest();
+        let Some(scope) = snapshot.topology().scope(no) else { return (0, RETRY_DELAY) };
+        let per_minute = (self.quotas.scope_rate(scope) * TURNS_PERCENT / 100).max(1);
+        let gate = self.gate(term, scope.name.as_str(), (BudgetKey::Polls(no), per_minute));
+        for granted in 0..wanted {
+            if let Err(error) = gate.reserve() {
+                return (granted, error.retry_after.max(RETRY_DELAY));
+            }
+        }
+        (wanted, Duration::ZERO)
+    }
+}
+
+/// Returns the query, and the number of devices that it names.
+fn query_text(devices: &[&DeviceId]) -> (String, usize) {
+    let mut ids = Vec::new();
+    let mut length = QUERY_START.len();
+    for device in devices.iter().take(QUERY_DEVICES_MAX) {
+        // An ID can contain a single quote, but no double quote.
+        let id = format!("\"{device}\"");
+        length += id.len() + 1;
+        if length > QUERY_BYTES_MAX {
+            break;
+        }
+        ids.push(id);
+    }
+    (format!("{QUERY_START}{}]", ids.join(",")), ids.len())
+}
+
+fn parse_row(row: &Value) -> Option<(String, HubRow)> {
+    let state = row["connectionState"].as_str().unwrap_or_default();
+    let is_connected = state.eq_ignore_ascii_case("connected");
+    Some((
+        row["deviceId"].as_str()?.to_owned(),
+        if is_connected { HubRow::Connected } else { HubRow::Listed },
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn query_of_long_ids_stays_within_the_length_limit() {
+        let device: DeviceId = "d".repeat(128).parse().unwrap();
+        let (text, count) = query_text(&[&device; QUERY_DEVICES_MAX]);
+        assert_eq!(count, 62);
+        assert!(text.len() <= QUERY_BYTES_MAX);
+    }
+}
