@@ -53,7 +53,7 @@ impl MigrationTest {
     /// Advances the clock in small steps, each after the node has come to rest. Returns the minutes that have passed.
     async fn step_until(&mut self, is_done: impl AsyncFn(&mut Self) -> bool) -> f64 {
         let started = self.bed.clock.now();
-        for _ in 0..5_000 {
+        for _ in 0..2_000 {
             self.bed.rest().await;
             if is_done(self).await {
                 return (self.bed.clock.now().micros() - started.micros()) as f64 / 60e6;
@@ -76,14 +76,11 @@ impl MigrationTest {
         self.step_until(async |test| test.get().await.members.unwrap().staged == 0).await;
     }
 
-    /// Starts a move of all devices. Its plan does not count.
-    async fn start_move(&mut self, options: &str) -> f64 {
-        self.bed.berth(&format!("migrate create --from {A} --to {B} {options}")).await;
-        self.step_until(async |test| test.get().await.phase() == v1::MigrationPhase::Staged).await;
-        self.pass(10).await;
+    /// Starts a handover of all devices, without a plan. Returns the count of costly calls before it.
+    async fn start_move(&mut self, nudge_method: &str) -> f64 {
         let before = self.costly_calls();
-        let request = v1::StartMigrationRequest { name: "migrations/1".to_owned(), ..Default::default() };
-        self.migrations.start_migration(request).await.unwrap();
+        let ramp = v1::MigrationRamp { nudge_method: nudge_method.to_owned(), ..Default::default() };
+        self.start_handover(v1::MigrationSpec { ramp: Some(ramp), ..Default::default() }).await;
         before
     }
 
@@ -118,7 +115,7 @@ async fn handover_of_individual_enrollments_costs_three_calls() {
     let mut test = MigrationTest::with_connected_devices("").await;
     let id = RegistrationId::new("unit-000000").unwrap();
     let keys = test.bed.dps.attestation(&id).await.unwrap();
-    let before = test.start_move("--nudge reprovision").await;
+    let before = test.start_move("reprovision").await;
     test.step_until_settled(DEVICES).await;
     let calls = test.calls_per_device(before);
     println!("{calls:.2} calls per device");
@@ -131,7 +128,7 @@ async fn handover_of_individual_enrollments_costs_three_calls() {
 async fn handover_of_a_group_costs_one_call_and_fits_the_quota() {
     let mut test = MigrationTest::with_connected_devices("enrollment_group = \"meters\"").await;
     test.point("meters", B).await;
-    let before = test.start_move("--nudge reprovision").await;
+    let before = test.start_move("reprovision").await;
     let quota = test.step_until_settled(DEVICES).await * QUOTA_PER_MINUTE;
     let calls = test.calls_per_device(before);
     let devices = f64::from(DEVICES) / quota;
@@ -174,7 +171,7 @@ async fn sleeping_devices_cost_a_small_share_and_no_copy_confirms_a_move() {
 #[tokio::test]
 async fn sleeping_device_gets_one_nudge() {
     let mut test = MigrationTest::with_sleeping_devices().await;
-    test.start_move("--nudge reprovision").await;
+    test.start_move("reprovision").await;
     test.step_until_instructed().await;
     test.pass(30).await;
     let methods = test.count("hub.method") / f64::from(DEVICES);
@@ -185,7 +182,7 @@ async fn sleeping_device_gets_one_nudge() {
 #[tokio::test]
 async fn device_that_connects_again_gets_another_nudge_without_a_dps_call() {
     let mut test = MigrationTest::with_sleeping_devices().await;
-    test.start_move("--nudge reprovision").await;
+    test.start_move("reprovision").await;
     test.step_until_instructed().await;
     for id in ids("unit-", DEVICES) {
         test.bed.run(Command::Connect { hub: A.to_owned(), device: id }).await;
