@@ -6,6 +6,7 @@
 mod disconnects;
 mod evacuations;
 mod faults;
+mod floods;
 mod former_members;
 mod groups;
 mod hosts;
