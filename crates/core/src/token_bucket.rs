@@ -63,6 +63,11 @@ impl TokenBucket {
         self.wait_for_units(rate, (rate.capacity / 2 + units(tokens)).min(rate.capacity))
     }
 
+    /// Like [`Self::wait`], but leaves three quarters of the capacity, so that spare tokens are used first.
+    pub fn wait_for_leftover(&self, rate: RefillRate, tokens: u64) -> Option<Duration> {
+        self.wait_for_units(rate, (rate.capacity * 3 / 4 + units(tokens)).min(rate.capacity))
+    }
+
     /// Takes `tokens`, going into debt if necessary.
     pub fn take(&mut self, tokens: u64) {
         self.units -= units(tokens);

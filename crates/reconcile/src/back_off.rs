@@ -81,6 +81,8 @@ fn to_message((key, remaining): (BudgetKey, Duration)) -> Option<BackOff> {
         BudgetKey::HubTwins(no) => Quota::HubTwins(no.0),
         // Azure throttles no call under these keys.
         BudgetKey::Registrations(_)
+        | BudgetKey::Reports(_)
+        | BudgetKey::HubReports(_)
         | BudgetKey::ReadThrough(_)
         | BudgetKey::Polls(_)
         | BudgetKey::Grants(_)

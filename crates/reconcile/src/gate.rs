@@ -10,7 +10,7 @@ use berth_core::{DeviceId, Hub, RegistrationId, Scope};
 use super::azure::authority::{AuthorityError, AuthorityFuture};
 use super::outcome::{FailureCause, QueryError, QueryResult};
 use super::reconciler::{FlightKey, Reconciler};
-use super::state::budget::{BudgetError, BudgetKey, Budgets, Rate, millis};
+use super::state::budget::{BudgetError, BudgetKey, Budgets, Priority, Rate, millis, report_share};
 
 /// The cost of reading a registration: its record and, if none exists, the enrollment. Both are charged up front.
 /// Otherwise a tight budget could be spent on repeating the first read.
@@ -144,6 +144,24 @@ impl AzureGate<'_> {
         refusal.map_or(Ok(()), |error| Err(self.refuse(operation, error)))
     }
 
+    /// Returns the priority at which a report can be charged now, which is at most `priority`. Charges nothing.
+    pub fn admit_report(
+        &self,
+        operation: &'static str,
+        count: u64,
+        priority: Priority,
+    ) -> QueryResult<Priority> {
+        let result = self
+            .with_budgets(|budgets, now_ms| budgets.admit_report(self.rates[0], priority, count, now_ms))?;
+        result.map_err(|error| self.refuse(operation, error))
+    }
+
+    /// Also charges each call to the share for which reports have priority.
+    fn with_report_share(self) -> Self {
+        let share = report_share(self.rates[0]);
+        self.with_rate(share)
+    }
+
     /// Charges one operation that a device will perform. It does not appear in the metrics.
     pub fn reserve(&self) -> QueryResult<()> {
         let result = self.with_budgets(|budgets, now_ms| budgets.take(&self.rates, 1, now_ms))?;
@@ -241,16 +259,31 @@ impl Reconciler {
     }
 
     fn registration_gate<'a>(&'a self, term: u64, purpose: VerifyTrigger, scope: &'a Scope) -> AzureGate<'a> {
-        let share = (BudgetKey::ReadThrough(scope.no), self.quotas.read_through_rate(scope));
-        self.dps_gate(term, scope).with_rate((purpose == VerifyTrigger::ReadThrough).then_some(share))
+        let gate = self.dps_gate(term, scope);
+        match purpose {
+            VerifyTrigger::Report => gate.with_report_share(),
+            VerifyTrigger::ReadThrough => {
+                gate.with_rate(Some((BudgetKey::ReadThrough(scope.no), self.quotas.read_through_rate(scope))))
+            }
+            VerifyTrigger::Sweep | VerifyTrigger::Revocation | VerifyTrigger::Move => gate,
+        }
     }
 
-    /// Fails cheaply if a registration read can neither join a query in flight nor be charged.
-    pub(super) fn admit(&self, key: &FlightKey, purpose: VerifyTrigger, scope: &Scope) -> QueryResult<()> {
+    /// Fails if a registration read cannot be charged now. Charges nothing.
+    pub(super) fn check_budget(&self, term: u64, purpose: VerifyTrigger, scope: &Scope) -> QueryResult<()> {
+        self.registration_gate(term, purpose, scope).check("get registration", DPS_OPERATIONS)
+    }
+
+    /// Fails cheaply if a registration read can neither join a query in flight nor pass `check_budget`.
+    pub(super) fn admit(
+        &self,
+        key: &FlightKey,
+        check_budget: impl FnOnce() -> QueryResult<()>,
+    ) -> QueryResult<()> {
         if self.flights.contains(key) {
             return Ok(());
         }
-        match self.registration_gate(key.0, purpose, scope).check("get registration", DPS_OPERATIONS) {
+        match check_budget() {
             // Another caller has just started the same query, and has spent the budget on it.
             Err(_) if self.flights.contains(key) => Ok(()),
             result => result,
@@ -282,12 +315,35 @@ impl Reconciler {
         hub: &Hub,
         device: &DeviceId,
     ) -> QueryResult<ObservedIdentity> {
-        let gate = self.registry_gate(term, hub);
+        self.get_identity_through(self.registry_gate(term, hub), hub, device).await
+    }
+
+    /// Like [`Self::get_identity`], within the part of the hub's budget that a report may use.
+    pub(super) async fn get_reported_identity(
+        &self,
+        term: u64,
+        hub: &Hub,
+        device: &DeviceId,
+        priority: Priority,
+    ) -> QueryResult<ObservedIdentity> {
+        let mut gate = self.registry_gate(term, hub);
+        if gate.admit_report("get identity", 1, priority)? == Priority::First {
+            gate = gate.with_report_share();
+        }
+        self.get_identity_through(gate, hub, device).await
+    }
+
+    async fn get_identity_through(
+        &self,
+        gate: AzureGate<'_>,
+        hub: &Hub,
+        device: &DeviceId,
+    ) -> QueryResult<ObservedIdentity> {
         gate.charge_when_filled("get identity", 1).await?;
         let identity = gate.send("get identity", self.authority.identity(&hub.name, device)).await?;
         if identity == ObservedIdentity::Marked {
             // After a restore, no migration may know that this hub has markers.
-            self.with_term(term, |state| state.disconnects.add_marked(hub.no, device));
+            self.with_term(gate.term, |state| state.disconnects.add_marked(hub.no, device));
         }
         Ok(identity)
     }

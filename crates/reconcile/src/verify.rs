@@ -6,6 +6,7 @@ pub mod forward;
 mod freshness;
 mod identities;
 pub mod operator;
+pub mod priority;
 mod read_through;
 mod registry;
 pub mod secondary;

@@ -1,5 +1,8 @@
 //! Rate limits for Azure calls: one token bucket per quota of each DPS instance and hub.
 //!
+//! Three priorities share a DPS or registry bucket. Reports may empty it, at up to half of its rate. Migrations and
+//! sweeps leave half of it. Further reports leave three quarters, so they get only what nothing else uses.
+//!
 //! The hub limits come from "IoT Hub quotas and throttling". A hub of unknown tier counts as the smallest.
 
 use std::collections::BTreeMap;
@@ -19,6 +22,8 @@ const TWINS_PER_SECOND: u64 = 50;
 const TWINS_PER_SECOND_TIER_2: u64 = 5;
 /// Per unit.
 const TWINS_PER_SECOND_TIER_3: u64 = 250;
+/// Reports have priority for one in this many operations of a budget.
+const REPORTS_ONE_IN: u32 = 2;
 /// The share of a scope's budget that read-through may use.
 const READ_THROUGH_PERCENT: u64 = 20;
 /// The share of a scope's budget that clients may be granted for direct DPS calls.
@@ -56,6 +61,10 @@ pub enum BudgetKey {
     HubTwins(HubNo),
     /// The disconnects that start at a hub. Their calls count against `Hub`.
     Disconnects(HubNo),
+    /// The part of a scope's budget for which reports have priority.
+    Reports(ScopeNo),
+    /// The same for a hub's registry budget.
+    HubReports(HubNo),
     /// The part of a scope's budget that read-through may use.
     ReadThrough(ScopeNo),
     /// The part of a scope's budget for checks of devices that show no sign of a move.
@@ -114,6 +123,23 @@ impl Quotas {
 /// A bucket and its operations per minute.
 pub type Rate = (BudgetKey, u64);
 
+/// Returns the part of a budget for which reports have priority. Reports use only DPS and registry budgets.
+pub fn report_share((key, per_minute): Rate) -> Option<Rate> {
+    let share = match key {
+        BudgetKey::Scope(no) => BudgetKey::Reports(no),
+        BudgetKey::Hub(no) => BudgetKey::HubReports(no),
+        _ => return None,
+    };
+    Some((share, per_minute / u64::from(REPORTS_ONE_IN)))
+}
+
+/// Whether a report may go before migrations and sweeps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Priority {
+    First,
+    Last,
+}
+
 /// The bucket that refused a charge, and the time until it can succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BudgetError {
@@ -122,6 +148,15 @@ pub enum BudgetError {
 }
 
 impl BudgetKey {
+    /// Returns a refill rate that holds `burst_ms` of the budget. The share of reports holds as much as the whole.
+    fn refill_rate(self, per_minute: u64, burst_ms: u32) -> RefillRate {
+        let burst_ms = match self {
+            Self::Reports(_) | Self::HubReports(_) => burst_ms * REPORTS_ONE_IN,
+            _ => burst_ms,
+        };
+        RefillRate::new(per_minute, burst_ms, OPERATIONS_MAX)
+    }
+
     /// Returns the scope if this bucket limits all calls to it.
     pub fn scope(self) -> Option<ScopeNo> {
         match self {
@@ -131,6 +166,8 @@ impl BudgetKey {
             | Self::HubMethods(_)
             | Self::HubTwins(_)
             | Self::Disconnects(_)
+            | Self::Reports(_)
+            | Self::HubReports(_)
             | Self::ReadThrough(_)
             | Self::Polls(_)
             | Self::Grants(_)
@@ -193,7 +230,7 @@ impl Budgets {
             if let Some(wait) = self.throttled_for(*key, now_ms) {
                 return Some(BudgetError::Throttled(*key, wait));
             }
-            Some(BudgetError::Spent(*key, bucket.wait(refill_rate(*per_minute), cost)?))
+            Some(BudgetError::Spent(*key, bucket.wait(key.refill_rate(*per_minute, BURST_MS), cost)?))
         });
         refusals.max_by_key(BudgetError::wait)
     }
@@ -248,8 +285,37 @@ impl Budgets {
     /// Checks that the bucket has `operations` on top of the reserve for reports. Otherwise returns the time
     /// to wait.
     pub fn spare(&mut self, (key, per_minute): Rate, operations: u64, now_ms: u64) -> Result<(), Duration> {
-        let wait = self.refill(key, per_minute, now_ms).wait_for_spare(refill_rate(per_minute), operations);
+        let rate = key.refill_rate(per_minute, BURST_MS);
+        let wait = self.refill(key, per_minute, now_ms).wait_for_spare(rate, operations);
         self.throttled_for(key, now_ms).or(wait).map_or(Ok(()), Err)
+    }
+
+    /// Returns the priority at which a report can be charged now, without charging it. That is `Last` whenever
+    /// possible, because only `First` uses up the share of reports.
+    pub fn admit_report(
+        &mut self,
+        budget: Rate,
+        priority: Priority,
+        operations: u64,
+        now_ms: u64,
+    ) -> Result<Priority, BudgetError> {
+        let (key, per_minute) = budget;
+        if let Some(wait) = self.throttled_for(key, now_ms) {
+            return Err(BudgetError::Throttled(key, wait));
+        }
+        let rate = key.refill_rate(per_minute, BURST_MS);
+        let Some(wait) = self.refill(key, per_minute, now_ms).wait_for_leftover(rate, operations) else {
+            return Ok(Priority::Last);
+        };
+        let Some(share) = report_share(budget).filter(|_| priority == Priority::First) else {
+            return Err(BudgetError::Spent(key, wait));
+        };
+        match self.refusal(&[budget, share], operations, now_ms) {
+            Some(error) if !self.is_warming_up(error, now_ms) => {
+                Err(BudgetError::Spent(key, wait.min(error.wait())))
+            }
+            _ => Ok(Priority::First),
+        }
     }
 
     /// Starts or extends a back-off after throttling, and returns its length.
@@ -276,11 +342,9 @@ impl Budgets {
             None if self.started_empty || matches!(key, BudgetKey::Writes(_)) => {
                 TokenBucket::empty(self.started_ms)
             }
-            None => {
-                TokenBucket::full(RefillRate::new(per_minute, FIRST_TERM_MS, OPERATIONS_MAX), self.started_ms)
-            }
+            None => TokenBucket::full(key.refill_rate(per_minute, FIRST_TERM_MS), self.started_ms),
         };
-        bucket.refill(refill_rate(per_minute), now_ms);
+        bucket.refill(key.refill_rate(per_minute, BURST_MS), now_ms);
         bucket
     }
 
@@ -290,10 +354,6 @@ impl Budgets {
         self.buckets.insert(key, bucket);
         bucket
     }
-}
-
-fn refill_rate(per_minute: u64) -> RefillRate {
-    RefillRate::new(per_minute, BURST_MS, OPERATIONS_MAX)
 }
 
 pub fn millis(duration: Duration) -> u64 {
@@ -409,6 +469,64 @@ mod tests {
                 prop_assert_eq!(budgets.throttled_for(SHARE, now), Some(Duration::from_millis(600_000 - now)));
             }
         }
+    }
+
+    /// Charges as many reports as the budget admits, and returns their number.
+    fn flood(budgets: &mut Budgets, budget: Rate, priority: Priority, now: u64) -> u64 {
+        let mut reports = 0;
+        while let Ok(admitted) = budgets.admit_report(budget, priority, 1, now) {
+            let share = report_share(budget).filter(|_| admitted == Priority::First);
+            budgets.take(&Vec::from_iter([budget].into_iter().chain(share)), 1, now).unwrap();
+            reports += 1;
+        }
+        reports
+    }
+
+    /// Returns the percentages of a budget that a flood of reports and a migration get in 100 minutes.
+    fn shares(budget: Rate, priority: Priority, has_migration: bool) -> (u64, u64) {
+        let mut budgets = Budgets::default().into_term(1, 0);
+        let (mut reports, mut moves) = (0, 0);
+        for now in (0..6_000_000).step_by(100) {
+            reports += flood(&mut budgets, budget, priority, now);
+            while has_migration && budgets.spare(budget, 1, now).is_ok() {
+                budgets.take(&[budget], 1, now).unwrap();
+                moves += 1;
+            }
+        }
+        let percent = |operations: u64| (operations + budget.1 / 2) / budget.1;
+        (percent(reports), percent(moves))
+    }
+
+    /// The default budgets of a DPS instance and of an S1 hub.
+    const BUDGETS: [Rate; 2] = [(SCOPE, 600), (BudgetKey::Hub(HubNo(1)), 60)];
+
+    #[test]
+    fn flood_leaves_half_of_a_budget_to_a_migration() {
+        for budget in BUDGETS {
+            assert_eq!(shares(budget, Priority::First, true), (50, 50), "{budget:?}");
+        }
+    }
+
+    #[test]
+    fn flood_of_the_last_priority_leaves_a_budget_to_a_migration() {
+        for budget in BUDGETS {
+            assert_eq!(shares(budget, Priority::Last, true), (0, 100), "{budget:?}");
+        }
+    }
+
+    #[test]
+    fn flood_gets_a_budget_that_nothing_else_uses() {
+        for budget in BUDGETS {
+            assert_eq!(shares(budget, Priority::First, false), (100, 0), "{budget:?}");
+            assert_eq!(shares(budget, Priority::Last, false), (100, 0), "{budget:?}");
+        }
+    }
+
+    #[test]
+    fn reports_may_empty_a_full_bucket() {
+        let mut budgets = Budgets::default().into_term(1, 0);
+        assert_eq!(flood(&mut budgets, (SCOPE, 600), Priority::Last, 60_000), 12);
+        assert_eq!(flood(&mut budgets, (SCOPE, 600), Priority::First, 60_000), 38);
     }
 
     #[test]

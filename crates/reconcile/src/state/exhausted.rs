@@ -1,6 +1,6 @@
 //! A follower's cache of scopes whose DPS budget is exhausted at the leader.
 //!
-//! While an entry is valid, the follower answers most reports itself, at the cost of a lookup.
+//! While an entry is valid, the follower answers most reports of its priority itself, at the cost of a lookup.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -10,6 +10,7 @@ use berth_consensus::raft::Leadership;
 use berth_core::ScopeNo;
 
 use crate::outcome::{FailureCause, QueryError, Verification};
+use crate::state::budget::Priority;
 
 /// Maximum lifetime of an entry, because an operator may raise the budget.
 const TTL_MAX: Duration = Duration::from_secs(1);
@@ -22,7 +23,7 @@ const FORWARD_ONE_IN: u32 = 16;
 #[derive(Debug, Default)]
 pub struct ExhaustedScopes {
     leadership: Option<Leadership>,
-    scopes: BTreeMap<ScopeNo, ExhaustedScope>,
+    scopes: BTreeMap<(ScopeNo, Priority), ExhaustedScope>,
 }
 
 #[derive(Debug)]
@@ -39,7 +40,7 @@ impl ExhaustedScopes {
     pub fn record(
         &mut self,
         leadership: Leadership,
-        scope: ScopeNo,
+        key: (ScopeNo, Priority),
         problem: &str,
         retry_after: Duration,
         sent: Instant,
@@ -58,7 +59,7 @@ impl ExhaustedScopes {
             expires_at,
             answered: 0,
         };
-        match self.scopes.entry(scope) {
+        match self.scopes.entry(key) {
             Entry::Occupied(mut existing) => {
                 // Concurrent responses describe the same period, so they must not reset the counter.
                 let answered = existing.get().answered;
@@ -72,11 +73,16 @@ impl ExhaustedScopes {
     }
 
     /// Returns the response that the leader would give, or `None` if the report should be forwarded.
-    pub fn answer(&mut self, leadership: Leadership, scope: ScopeNo, now: Instant) -> Option<Verification> {
+    pub fn answer(
+        &mut self,
+        leadership: Leadership,
+        key: (ScopeNo, Priority),
+        now: Instant,
+    ) -> Option<Verification> {
         if self.leadership != Some(leadership) {
             return None;
         }
-        let entry = self.scopes.get_mut(&scope).filter(|entry| now < entry.expires_at)?;
+        let entry = self.scopes.get_mut(&key).filter(|entry| now < entry.expires_at)?;
         entry.answered = entry.answered.wrapping_add(1);
         if entry.answered.is_multiple_of(FORWARD_ONE_IN) {
             return None;
@@ -94,7 +100,8 @@ mod tests {
     use crate::Finding;
 
     const LEADERSHIP: Leadership = Leadership { term: 3, leader: 1 };
-    const SCOPE: ScopeNo = ScopeNo(7);
+    const SCOPE: (ScopeNo, Priority) = (ScopeNo(7), Priority::Last);
+    const OTHER_SCOPE: (ScopeNo, Priority) = (ScopeNo(8), Priority::Last);
     const MS: Duration = Duration::from_millis(1);
 
     fn cache_with_entry(retry_after: Duration) -> (ExhaustedScopes, Instant) {
@@ -111,7 +118,13 @@ mod tests {
         assert_eq!((problem.as_str(), verification.retry_after), ("the budget is spent", 150 * MS));
         assert_eq!(cache.answer(LEADERSHIP, SCOPE, now + 199 * MS).unwrap().retry_after, MS);
         assert_eq!(cache.answer(LEADERSHIP, SCOPE, now + 200 * MS), None);
-        assert_eq!(cache.answer(LEADERSHIP, ScopeNo(8), now), None);
+        assert_eq!(cache.answer(LEADERSHIP, OTHER_SCOPE, now), None);
+    }
+
+    #[test]
+    fn refusal_of_the_last_priority_does_not_answer_the_first() {
+        let (mut cache, now) = cache_with_entry(200 * MS);
+        assert_eq!(cache.answer(LEADERSHIP, (SCOPE.0, Priority::First), now), None);
     }
 
     #[test]
@@ -128,8 +141,8 @@ mod tests {
         for other in [Leadership { term: 4, ..LEADERSHIP }, Leadership { leader: 2, ..LEADERSHIP }] {
             let (mut cache, now) = cache_with_entry(200 * MS);
             assert_eq!(cache.answer(other, SCOPE, now), None);
-            cache.record(other, ScopeNo(8), "closed", 200 * MS, now);
-            assert!(cache.answer(other, ScopeNo(8), now).is_some());
+            cache.record(other, OTHER_SCOPE, "closed", 200 * MS, now);
+            assert!(cache.answer(other, OTHER_SCOPE, now).is_some());
             assert_eq!(cache.answer(other, SCOPE, now), None, "the entry came from the previous leader");
         }
     }
@@ -145,9 +158,15 @@ mod tests {
     fn cache_is_bounded_and_evicts_expired_entries() {
         let (mut cache, now) = (ExhaustedScopes::default(), Instant::now());
         for no in 0..=SCOPES_MAX {
-            cache.record(LEADERSHIP, ScopeNo(u16::try_from(no).unwrap()), "spent", 200 * MS, now);
+            cache.record(
+                LEADERSHIP,
+                (ScopeNo(u16::try_from(no).unwrap()), Priority::Last),
+                "spent",
+                200 * MS,
+                now,
+            );
         }
-        let last = ScopeNo(u16::try_from(SCOPES_MAX).unwrap());
+        let last = (ScopeNo(u16::try_from(SCOPES_MAX).unwrap()), Priority::Last);
         assert_eq!((cache.scopes.len(), cache.answer(LEADERSHIP, last, now)), (SCOPES_MAX, None));
         cache.record(LEADERSHIP, last, "spent", 200 * MS, now + 200 * MS);
         assert!(cache.answer(LEADERSHIP, last, now + 200 * MS).is_some());

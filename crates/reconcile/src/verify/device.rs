@@ -84,7 +84,7 @@ impl Reconciler {
             Err(error) => return error.into(),
         };
         let key = query.flight_key();
-        if let Err(error) = self.admit(&key, purpose, &query.scope) {
+        if let Err(error) = self.admit(&key, || self.admit_query(&query).map(drop)) {
             // Another query may have filled the cache or changed the mapping since the reads above.
             let error = self.device_query(term, purpose, device, epoch).err().unwrap_or(error);
             return self.cached_finding(term, purpose, device, epoch).unwrap_or(error.into());
@@ -116,10 +116,11 @@ impl Reconciler {
         if let Some(cached) = self.cached_finding(term, query.purpose, device, epoch) {
             return Ok(cached);
         }
+        // Other queries may have spent the budget since the caller checked it.
+        let payer = self.admit_query(query)?;
         let verdict = async {
             let id = Some(&query.registration);
-            let (_, registration) =
-                self.read_registration(term, query.purpose, &query.scope, device, id).await?;
+            let (_, registration) = self.read_registration(term, payer, &query.scope, device, id).await?;
             self.judge(query, &registration).await
         };
         let (verdict, proof) =

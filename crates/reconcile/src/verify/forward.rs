@@ -9,9 +9,11 @@ use berth_proto::internal as peer;
 use berth_proto::v1::{ReportFinding, ReportRequest, ReportResponse};
 use berth_store::machine::Snapshot;
 
+use super::priority::report_priority;
 use super::registry::other_hub;
 use crate::outcome::{FailureCause, Finding, QueryError, Verification, overloaded_error};
 use crate::reconciler::{Reconciler, served_scope};
+use crate::state::budget::Priority;
 
 impl Reconciler {
     /// Forwards a call to the leader. Fails with [`ApiError::NoQuorum`] if no leader can be reached.
@@ -45,13 +47,18 @@ impl Reconciler {
             Err(problem) => return Some(QueryError::permanent(problem).into()),
         };
         let leadership = self.raft.leadership()?;
-        let verification = self.exhausted_scopes.lock().answer(leadership, scope, Instant::now())?;
+        let key = (scope, report_priority(snapshot, mapping));
+        let verification = self.exhausted_scopes.lock().answer(leadership, key, Instant::now())?;
         self.metrics.record_unforwarded_report();
         Some(verification)
     }
 
-    /// Forwards a report to the leader, and caches the response if the scope's budget is exhausted.
-    pub async fn forward_report(&self, request: ReportRequest) -> Result<ReportResponse, ApiError> {
+    /// Forwards a report to the leader, and caches the response if the scope has no budget for its priority.
+    pub async fn forward_report(
+        &self,
+        request: ReportRequest,
+        priority: Priority,
+    ) -> Result<ReportResponse, ApiError> {
         // Read both before the call: the leader may change during it, and its retry delay starts after this
         // point.
         let (leadership, sent) = (self.raft.leadership(), Instant::now());
@@ -66,7 +73,7 @@ impl Reconciler {
             && let Ok(retry_after) = Duration::try_from(retry_after)
         {
             let mut cache = self.exhausted_scopes.lock();
-            cache.record(leadership, ScopeNo(scope), &answer.problem, retry_after, sent);
+            cache.record(leadership, (ScopeNo(scope), priority), &answer.problem, retry_after, sent);
         }
         Ok(answer)
     }

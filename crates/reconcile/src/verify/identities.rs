@@ -3,6 +3,7 @@
 use berth_core::reconcile::{Identities, JudgeInput, ObservedIdentity, Verdict, VerifyTrigger, judge};
 use berth_core::{Hub, Topology};
 
+use super::priority::report_priority;
 use crate::outcome::{FailureCause, Proof, QueryError, QueryResult};
 use crate::reconciler::Reconciler;
 
@@ -37,11 +38,16 @@ impl Reconciler {
         let is_mapped = case.mapping.is_some_and(|mapping| mapping.hub == Some(hub.no));
         let is_assigned = case.registration.assigned_hub(topology, case.device) == Some(hub.no);
         let read = async {
+            let reported = case.mapping.filter(|_| case.trigger == VerifyTrigger::Report);
+            let priority = reported.map(|mapping| report_priority(&self.directory.newest(), mapping));
             // A search of all linked hubs must leave their budgets to reports.
             if !is_mapped && !is_assigned {
                 self.registry_gate(term, hub).wait_for_spare(1).await?;
             }
-            self.get_identity(term, hub, case.device).await
+            match priority {
+                Some(priority) => self.get_reported_identity(term, hub, case.device, priority).await,
+                None => self.get_identity(term, hub, case.device).await,
+            }
         };
         let error = match read.await {
             Err(error) => error,

@@ -130,7 +130,8 @@ impl Reconciler {
         let id =
             search.registration.as_ref().map_or_else(|| device.to_string(), RegistrationId::to_lowercase);
         let key = (search.term, search.scope.no, id);
-        if let Err(error) = self.admit(&key, search.purpose, &search.scope) {
+        let check_budget = || self.check_budget(search.term, search.purpose, &search.scope);
+        if let Err(error) = self.admit(&key, check_budget) {
             // Another query may have finished since the first cache lookup.
             return self.earlier_result(&search).unwrap_or(error.into());
         }

@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use crate::outcome::{Finding, QueryError, QueryResult, Verification};
 use crate::reconciler::{Reconciler, has_dps, move_kind};
+use crate::state::budget::Priority;
 
 /// The hub to which a member may have moved, and the event to record if it has.
 pub struct OtherHub {
@@ -70,7 +71,7 @@ impl Reconciler {
         let hubs = snapshot.topology().hub(other.current).zip(snapshot.topology().hub(other.hub));
         let (old_hub, new_hub) = hubs.ok_or_else(QueryError::superseded)?;
         let identity_at = |hub| async move {
-            self.get_identity(term, hub, device)
+            self.get_reported_identity(term, hub, device, Priority::First)
                 .await
                 .inspect_err(|error| self.cache_failure(term, device, epoch, error))
         };
