@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use berth_core::migration::{Migration, Phase};
+use berth_core::member_check::Hindrance;
+use berth_core::migration::{Migration, Mode, Phase};
 use berth_core::{Epoch, Mapping};
 use berth_proto::error::ApiError;
 use berth_proto::{internal as peer, v1};
@@ -13,6 +14,9 @@ use crate::rpc::{Api, parse_device_id};
 
 /// After this time, the members are listed without reasons.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+/// It shares the kind of a member whose check found no budget.
+pub(super) const QUEUED: Hindrance =
+    Hindrance::new("DEFERRED", "its enrollment update is queued behind the DPS, hub and --rate limits");
 
 /// True if the migration still waits for this device, in either direction.
 pub(super) fn is_pending(migration: &Migration, mapping: &Mapping) -> bool {
@@ -24,6 +28,13 @@ pub(super) fn is_pending(migration: &Migration, mapping: &Mapping) -> bool {
         Phase::RollingBack => is_at_target || member.is_instructed,
         _ => member.wave.0 < migration.head.released && !(is_at_target && member.is_settled),
     }
+}
+
+/// True if a cut-over has yet to direct this pending member to its target. Its phase does not show that.
+pub(super) fn is_queued(migration: &Migration, mapping: &Mapping) -> bool {
+    migration.spec.mode == Mode::CutOver
+        && matches!(migration.head.phase, Phase::Moving | Phase::Settling)
+        && mapping.member.is_some_and(|member| !member.is_instructed)
 }
 
 impl Api {

@@ -9,11 +9,11 @@ use berth_edge::scan_pool;
 use berth_proto::convert::{Consistency, Violations, member_message, member_phase_from, parse_enum};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
-use berth_reconcile::missing_dps_reason;
+use berth_reconcile::{has_dps, missing_dps_reason};
 use berth_store::machine::{RowDamage, Snapshot};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::blocked::is_pending;
+use super::blocked::{QUEUED, is_pending, is_queued};
 use super::{parse_migration_name, unknown_migration};
 use crate::rpc::Api;
 use crate::rpc::list::parse_token;
@@ -31,6 +31,7 @@ const HINDRANCE_BYTES: usize = 400;
 struct MemberRow {
     member: v1::MigrationMember,
     is_pending: bool,
+    is_queued: bool,
 }
 
 struct MemberFilter {
@@ -94,6 +95,10 @@ impl Api {
         let (mut members, next) = scan_pool::run(task).await?.map_err(|damage| data_loss(&damage))?;
         let pending = members.iter_mut().filter(|row| row.is_pending).map(|row| &mut row.member).collect();
         self.add_block_reasons(pending).await;
+        for row in members.iter_mut().filter(|row| row.is_queued && row.member.hindrance.is_empty()) {
+            row.member.hindrance = QUEUED.to_string();
+            row.member.hindrance_kind = QUEUED.kind.to_owned();
+        }
         let members = Vec::from_iter(members.into_iter().map(|row| row.member));
         let next_page_token = self.next_token(&holder, &fresh, from, next, hash)?;
         Ok(v1::ListMembersResponse { header: Some(self.header(&fresh)), members, next_page_token })
@@ -144,6 +149,9 @@ fn scan_members(
             if let Some(mut member) = message.filter(|member| filter.matches(member)) {
                 let destination = |mapping: &Mapping| snapshot.migrations().hub_to_register_at(mapping);
                 let is_pending = mapping.as_ref().is_some_and(|mapping| is_pending(migration, mapping));
+                let awaits_update =
+                    |mapping| is_queued(migration, mapping) && has_dps(snapshot, device, mapping);
+                let is_queued = is_pending && mapping.as_ref().is_some_and(awaits_update);
                 let must_move = |mapping: &Mapping| is_pending && destination(mapping) != mapping.hub;
                 let mapping = mapping.filter(must_move);
                 if let Some(reason) =
@@ -156,7 +164,7 @@ fn scan_members(
                 if is_pending {
                     bytes += HINDRANCE_BYTES;
                 }
-                members.push(MemberRow { member, is_pending });
+                members.push(MemberRow { member, is_pending, is_queued });
             }
         }
         cursor = ScanCursor { page: cursor.page + 1, row: 0 };
