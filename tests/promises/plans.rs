@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_core::limits::{DPS_OPERATIONS_PER_MINUTE, QuotaConfig};
 use berth_core::migration::{
-    Conflict, MemberSource, MigrationSpec, Mode, Population, Ramp, Selector, Target, WaveCursor, WaveSize,
-    choose_target,
+    Conflict, MemberSource, MigrationSpec, Mode, Nudge, Population, Ramp, Selector, Target, WaveCursor,
+    WaveSize, choose_target,
 };
 use berth_core::model::Model;
-use berth_core::plan::{CostChange, LimitKind, Plan, Planner};
+use berth_core::plan::{CostChange, EnrollmentMix, LimitKind, Plan, Planner};
 use berth_core::{
     Assign, ChunkNo, Command, Cost, DeviceId, Epoch, Evidence, EvidenceSource, HubNo, HubPatch, LabelSetNo,
     Labels, Mapping, MigrationAction, MigrationNo, MigrationStep, ObjectKind, ObjectPatch,
@@ -330,8 +330,12 @@ fn target(tier: Tier, units: u32) -> HubPatch {
     HubPatch { tier: Some(tier), units: Some(units), ..HubPatch::new("b.example".parse().unwrap()) }
 }
 
+fn nudged() -> Ramp {
+    Ramp { nudge: Some(Nudge::Method("reprovision".to_owned())), ..Ramp::default() }
+}
+
 fn default_plan(model: &Model, waves: Vec<WaveSize>, devices: u64) -> Plan {
-    plan_with(model, waves, devices, Ramp::default(), QuotaConfig::default())
+    plan_with(model, waves, devices, nudged(), QuotaConfig::default())
 }
 
 /// Plans a handover of identical devices from hub `a` to hub `b`.
@@ -381,7 +385,7 @@ fn estimate_counts_azure_operations() {
     let model = two_stamps(target(Tier::S3, 1));
     let plan = default_plan(&model, vec![WaveSize::Rest], 25_000);
     // Read, keys, arrival, a tenth of a write. Registrations have their own limit.
-    assert_eq!(limit(&plan, LimitKind::ScopeRegistrations), (25_000, 600, 2_500_000));
+    assert_eq!(limit(&plan, LimitKind::ScopeRegistrations), (25_000, 450, 3_333_334));
     assert_eq!(limit(&plan, LimitKind::ScopeShare), (77_500, 600, 7_750_000));
     assert_eq!(limit(&plan, LimitKind::ScopeQuota), (77_500, DPS_OPERATIONS_PER_MINUTE, 4_650_000));
     assert_eq!(limit(&plan, LimitKind::HubConnections), (25_000, 360_000, 4_167));
@@ -389,7 +393,7 @@ fn estimate_counts_azure_operations() {
     assert_eq!(
         plan.limits[0].arithmetic,
         [
-            "25,000 devices × 3 (enrollment read, keys read, arrival read) + 1 write for every 10 of them = 77,500 operations",
+            "25,000 devices need 25,000 enrollment reads + 25,000 key reads + 2,500 bulk writes + 25,000 arrival reads = 77,500 operations",
             "60 % of 1,000 a minute, Berth's share, = 600 a minute: 2 h 9 min",
         ]
     );
@@ -403,7 +407,7 @@ fn estimate_counts_azure_operations() {
     assert_eq!(plan.waves.iter().map(|wave| wave.duration_ms).collect::<Vec<_>>(), [4_700, 4_700]);
 
     // Raised quotas shorten the estimate, until the migration's own rate is the limit.
-    let ramp = Ramp { per_minute: Some(20_000), ..Ramp::default() };
+    let ramp = Ramp { per_minute: Some(20_000), ..nudged() };
     let plan = plan_with(
         &model,
         vec![WaveSize::Rest],
@@ -413,7 +417,7 @@ fn estimate_counts_azure_operations() {
     );
     assert_eq!(limit(&plan, LimitKind::ScopeShare), (77_500, 60_000, 77_500));
     assert_eq!(limit(&plan, LimitKind::Rate), (25_000, 20_000, 75_000));
-    let ramp = Ramp { per_minute: Some(5_000), ..Ramp::default() };
+    let ramp = Ramp { per_minute: Some(5_000), ..nudged() };
     let plan = plan_with(
         &model,
         vec![WaveSize::Rest],
@@ -424,11 +428,49 @@ fn estimate_counts_azure_operations() {
     assert_eq!((plan.limits[0].kind, plan.duration_ms), (LimitKind::Rate, 300_000));
 }
 
+/// Plans a nudged handover of 45,000 devices between large hubs, from a sample of 50.
+fn sampled_plan(in_groups: u32, without_keys: u32) -> Plan {
+    let model = two_stamps(target(Tier::S3, 1));
+    let mut plan = default_plan(&model, vec![WaveSize::Rest], 45_000);
+    let mix = EnrollmentMix { sampled: 50, in_groups, without_keys };
+    plan.estimate(model.topology(), &QuotaConfig::default(), mix);
+    plan
+}
+
+#[test]
+fn estimate_follows_a_mixed_sample() {
+    let plan = sampled_plan(10, 15);
+    assert_eq!(
+        plan.limits[0].arithmetic[0],
+        "45,000 devices need 36,000 enrollment reads + 22,500 key reads + 3,600 bulk writes + 45,000 arrival reads = 107,100 operations"
+    );
+    assert_eq!((plan.duration_ms, plan.waves[0].duration_ms), (10_710_000, 10_710_000));
+}
+
+#[test]
+fn registrations_limit_a_group() {
+    let plan = sampled_plan(50, 0);
+    assert_eq!(limit(&plan, LimitKind::ScopeShare), (45_000, 600, 4_500_000));
+    assert_eq!(plan.duration_ms, 6_000_000);
+    assert_eq!(
+        plan.limits[0].arithmetic[1],
+        "45 % of 1,000 operations a minute, Berth's limit for registrations, = 450 a minute: 1 h 40 min"
+    );
+}
+
+#[test]
+fn estimate_without_a_nudge_covers_only_the_updates() {
+    let model = two_stamps(target(Tier::S3, 1));
+    let plan = plan_with(&model, vec![WaveSize::Rest], 5_700, Ramp::default(), QuotaConfig::default());
+    assert_eq!(limit(&plan, LimitKind::ScopeShare), (11_970, 570, 1_260_000));
+    assert_eq!(plan.duration_ms, 1_260_000);
+}
+
 #[test]
 fn each_quota_is_raised_separately() {
     let model = two_stamps(target(Tier::S1, 1));
     let slowest = |quotas: &QuotaConfig| {
-        let plan = plan_with(&model, vec![WaveSize::Rest], 100, Ramp::default(), quotas.clone());
+        let plan = plan_with(&model, vec![WaveSize::Rest], 100, nudged(), quotas.clone());
         (plan.limits[0].kind, plan.limits[0].per_minute)
     };
     let mut quotas = QuotaConfig::default();

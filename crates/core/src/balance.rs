@@ -14,6 +14,8 @@ use self::solver::Solver;
 use crate::limits::QuotaConfig;
 use crate::migration::{Migrations, Phase};
 use crate::plan::CostChange;
+use crate::plan::estimate::estimate;
+use crate::plan::workload::{EnrollmentMix, Workload};
 use crate::{Hub, HubName, HubNo, Labels, Mapping, ScopeNo, Seats, StampNo, Status, Topology};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -117,6 +119,7 @@ pub struct BalanceMove {
     pub duration_ms: u64,
     /// Empty if the stamps have no cost per device, or if one of them has no cost at all.
     pub costs: Vec<CostChange>,
+    workload: Workload,
 }
 
 impl BalanceMove {
@@ -151,6 +154,21 @@ pub struct BalancePlan {
     /// Obstacles that an operator must remove.
     pub problems: Vec<String>,
     pub notes: Vec<String>,
+    workload: Workload,
+}
+
+impl BalancePlan {
+    /// Sets the durations, for devices with this mix of enrollments.
+    pub fn estimate(&mut self, topology: &Topology, quotas: &QuotaConfig, mix: EnrollmentMix) {
+        let duration_ms = |workload: &mut Workload| {
+            workload.mix = mix;
+            estimate(topology, quotas, workload).duration_ms()
+        };
+        self.duration_ms = duration_ms(&mut self.workload);
+        for planned in &mut self.moves {
+            planned.duration_ms = duration_ms(&mut planned.workload);
+        }
+    }
 }
 
 pub fn plan(fleet: &Fleet<'_>, spec: &BalanceSpec) -> BalancePlan {

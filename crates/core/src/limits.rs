@@ -16,6 +16,11 @@ pub const DPS_BULK_ENROLLMENTS_MAX: u64 = 10;
 pub const QUEUED_MESSAGES_MAX: u64 = 50;
 /// Berth's share of each hub quota, in percent. Devices that move need the rest.
 pub const HUB_PERCENT: u64 = 60;
+/// The most registrations that migrations may cause, in percent of DPS's operation quota. Azure may count a
+/// registration as an operation, and each one also needs a read.
+pub const REGISTRATIONS_PERCENT_MAX: u64 = 45;
+/// The share of a scope's budget for checks of devices that show no sign of a move, in percent.
+pub const POLLS_PERCENT: u64 = 5;
 /// Per hub unit, in tiers F1 to S2 (IoT Hub, quotas and throttling).
 const QUERIES_PER_MINUTE: u64 = 20;
 const QUERIES_PER_MINUTE_TIER_3: u64 = 1_000;
@@ -63,6 +68,11 @@ impl QuotaConfig {
 
     /// Returns the registrations per minute that migrations may cause.
     pub fn registration_budget(&self, scope: &Scope) -> u64 {
+        self.registration_share(scope).min(self.dps_operations(scope) * REGISTRATIONS_PERCENT_MAX / 100)
+    }
+
+    /// Returns the scope's share of the registration quota, before [`REGISTRATIONS_PERCENT_MAX`] applies.
+    pub(crate) fn registration_share(&self, scope: &Scope) -> u64 {
         self.dps_registrations(scope) * u64::from(scope.budget_percent) / 100
     }
 

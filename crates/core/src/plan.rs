@@ -9,20 +9,22 @@ mod pending;
 mod rollback;
 mod sample;
 mod targets;
+pub(crate) mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use self::estimate::{MovesByPair, Rates, UpdatesByScope};
 use self::pending::Pending;
 pub use self::rollback::RollbackEstimate;
 pub use self::sample::{DeviceGroup, EnrollmentSample, PLAN_ENROLLMENTS_MAX, SampleDevice};
 use self::targets::Targets;
+pub use self::workload::EnrollmentMix;
+use self::workload::{MovesByPair, Prompt, UpdatesByScope, Workload};
 use crate::limits::QuotaConfig;
 use crate::migration::{
     Conflict, HUB_PAIRS_MAX, MemberSource, MigrationSpec, Mode, Nudge, Population, Target, TrafficStep,
     WaveCursor, controlling_scope, device_digest, stable_hash,
 };
-use crate::risk::{Risk, Switch};
+use crate::risk::{Risk, RiskKind, Switch};
 use crate::{
     BATCH_DEVICES_MAX, Capacity, Command, Decision, DeviceId, HubName, HubNo, Labels, Mapping, ObjectKind,
     Proposal, Rejection, Revision, ScopeName, ScopeNo, Seats, Status, Timestamp, Topology, View, WaveNo,
@@ -119,7 +121,8 @@ pub struct PlannedLimit {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PlannedWave {
     pub devices: u64,
-    /// Time until the last device reaches its target, under the slowest limit.
+    /// Time until the last device reaches its target, under the slowest limit. If nothing makes the devices register
+    /// again, it is the time until the last enrollment is updated.
     pub duration_ms: u64,
 }
 
@@ -165,9 +168,29 @@ pub struct Plan {
     pub advice: Vec<Risk>,
     /// Reasons why staging would fail now.
     pub obstacles: Vec<Rejection>,
+    workload: Workload,
 }
 
 impl Plan {
+    /// Sets the limits, the durations and the advice that quotes them, for members with this mix of enrollments.
+    pub fn estimate(&mut self, topology: &Topology, quotas: &QuotaConfig, mix: EnrollmentMix) {
+        self.workload.mix = mix;
+        let estimate = estimate::estimate(topology, quotas, &self.workload);
+        let ttl_seconds = self.traffic.iter().filter_map(|planned| planned.ttl_seconds).max();
+        self.duration_ms = estimate.duration_ms().saturating_add(ttl_seconds.map_or(0, u64::from) * 1_000);
+        self.limits = estimate.limits;
+        self.waves = estimate.waves;
+        if self.workload.is_source_lost && self.members > 0 {
+            self.advice.retain(|advice| advice.kind != RiskKind::SourceLost);
+            self.advice.extend(messages::source_lost_advice(
+                topology,
+                quotas,
+                &self.limits,
+                self.duration_ms,
+            ));
+        }
+    }
+
     pub fn conflict_count(&self, conflict: Conflict) -> u64 {
         self.conflicts.get(&conflict).map_or(0, |group| group.devices)
     }
@@ -458,27 +481,28 @@ impl Planner {
             ttl_seconds: view.migrations().recorded_ttl(&step.profile),
         };
         let traffic: Vec<PlannedTraffic> = self.spec.traffic.iter().map(planned).collect();
-        let ttl_ms =
-            traffic.iter().filter_map(|planned| planned.ttl_seconds).max().map_or(0, u64::from) * 1_000;
         let name = |no: HubNo| topology.hub(no).map(|hub| hub.name.clone());
         let pairs = pairs.into_iter().filter_map(|((source, target), devices)| {
             Some(PlannedMove { source: name(source)?, target: name(target)?, devices })
         });
         let pairs = pairs.take(PLAN_PAIRS_MAX).collect();
-        let rates = Rates {
-            quotas: &self.quotas,
+        let advice = self.advice(topology, &seats, &traffic);
+        let prompt = if self.spec.ramp.nudge.is_some() || self.spec.is_source_lost {
+            Prompt::Given
+        } else {
+            Prompt::Missing { is_handover: self.spec.mode == Mode::Handover }
+        };
+        let workload = Workload {
+            by_wave: self.by_wave,
+            moves: self.moves,
+            scopes: self.scopes,
             per_minute: self.spec.ramp.per_minute,
             is_source_lost: self.spec.is_source_lost,
             disconnects: matches!(self.spec.ramp.nudge, Some(Nudge::Disconnect(_))),
+            prompt,
+            mix: EnrollmentMix::default(),
         };
-        let estimate = estimate::estimate(topology, rates, &self.by_wave, &self.moves, &self.scopes);
-        let duration_ms =
-            estimate.waves.iter().fold(ttl_ms, |sum, wave| sum.saturating_add(wave.duration_ms));
-        let mut advice = self.advice(topology, &seats, &traffic);
-        if self.spec.is_source_lost && self.members > 0 {
-            advice.extend(self.source_lost_advice(topology, &estimate.limits, duration_ms));
-        }
-        Plan {
+        let mut plan = Plan {
             candidates: self.candidates,
             members: self.members,
             digest: self.digest,
@@ -486,14 +510,17 @@ impl Planner {
             enrollment_sample: self.enrollment_sample,
             pairs,
             seats: seats.into_iter().take(PLAN_PLACES_MAX).collect(),
-            limits: estimate.limits,
-            duration_ms,
-            waves: estimate.waves,
+            limits: Vec::new(),
+            duration_ms: 0,
+            waves: Vec::new(),
             traffic,
             costs,
             advice,
             obstacles,
-        }
+            workload,
+        };
+        plan.estimate(topology, &self.quotas, EnrollmentMix::default());
+        plan
     }
 
     /// Returns the capacity needed at each target stamp, followed by its hubs.

@@ -68,6 +68,8 @@ struct Member<'s> {
     hop: Hop,
     /// Its group, if the operator has to point that at the destination.
     group_to_point: Option<GroupRow>,
+    /// True for an individual enrollment whose update needs no read of its keys.
+    lacks_keys: bool,
     /// The reason why DPS was not read.
     dps_error: Option<String>,
     /// Its queued cloud-to-device messages, if the origin reported them.
@@ -159,7 +161,8 @@ impl Survey<'_> {
             enrollments: (!members.is_empty()).then_some(enrollments),
             origins_down: named(Health::is_down),
             origins_up: named(|health| health == Health::Up),
-            ..Default::default()
+            in_groups: members.iter().filter(|member| member.hop.enrollment.is_group).count() as u32,
+            without_keys: members.iter().filter(|member| member.lacks_keys).count() as u32,
         }
     }
 
@@ -178,6 +181,7 @@ impl Survey<'_> {
             device,
             mapping,
             group_to_point: None,
+            lacks_keys: false,
             dps_error: None,
             messages: None,
         };
@@ -191,6 +195,7 @@ impl Survey<'_> {
             Ok(facts) => {
                 member.hop.enrollment = facts.enrollment;
                 member.hop.record = facts.record;
+                member.lacks_keys = facts.lacks_keys;
                 member.group_to_point = facts.group_to_point;
                 if let Some(hub) = facts.origin.filter(|hub| hub.no != member.origin.no) {
                     member.origin = hub;

@@ -6,8 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::solver::{HubState, Solver, Transfers};
 use super::{BalanceMove, BalancePlan, Cohort, Fleet, Goal, HubUsage, Mobility};
 use crate::plan::CostChange;
-use crate::plan::estimate::{MovesByPair, Rates, UpdatesByScope, costs, estimate};
+use crate::plan::estimate::costs;
 use crate::plan::messages::{format_count, format_duration, pluralize};
+use crate::plan::workload::{EnrollmentMix, MovesByPair, UpdatesByScope, Workload};
 use crate::secret::redact;
 use crate::{Cost, ScopeNo, WaveNo};
 
@@ -17,19 +18,20 @@ const NAMES_MAX: usize = 3;
 /// `unhurried` is the result without the time limit.
 pub(super) fn describe(fleet: &Fleet<'_>, solver: &Solver<'_>, unhurried: &Solver<'_>) -> BalancePlan {
     let transfers = solver.transfers();
-    let (duration_ms, costs) = effects(fleet, solver, &transfers);
+    let (workload, costs) = effects(fleet, solver, &transfers);
     let pending = fleet.cohorts.iter().filter(|(cohort, _)| matches!(cohort.mobility, Mobility::MovingTo(_)));
     let later_gains =
         solver.hubs.iter().zip(&unhurried.hubs).map(|(now, later)| (later.load - now.load).max(0));
     let mut plan = BalancePlan {
         moves: transfers.iter().map(|(pair, cohorts)| describe_move(fleet, solver, *pair, cohorts)).collect(),
         hubs: solver.hubs.iter().map(usage).collect(),
-        duration_ms,
+        workload,
         costs,
         pending: pending.map(|(_, devices)| devices).sum(),
         deferred: later_gains.sum::<i64>().unsigned_abs(),
         ..BalancePlan::default()
     };
+    plan.estimate(fleet.topology, fleet.quotas, EnrollmentMix::default());
     plan.moves.sort_by_key(|planned| Reverse(planned.devices()));
     let is_reachable = match solver.spec.goal {
         Goal::Even => check_even(unhurried, &mut plan),
@@ -52,7 +54,7 @@ fn describe_move(
     cohorts: &BTreeMap<Cohort, u64>,
 ) -> BalanceMove {
     let (source, target) = (&solver.hubs[pair.0], &solver.hubs[pair.1]);
-    let (duration_ms, costs) = effects(fleet, solver, &Transfers::from([(pair, cohorts.clone())]));
+    let (workload, costs) = effects(fleet, solver, &Transfers::from([(pair, cohorts.clone())]));
     let reason = format!(
         "the source {} {} and the target is at {}; after all moves, {} and {}",
         if solver.spec.goal == Goal::Even { "is at" } else { "is to be emptied from" },
@@ -62,7 +64,7 @@ fn describe_move(
         level(target, target.load),
     );
     let (source, target) = (source.hub.name.clone(), target.hub.name.clone());
-    BalanceMove { source, target, cohorts: cohorts.clone(), reason, duration_ms, costs }
+    BalanceMove { source, target, cohorts: cohorts.clone(), reason, duration_ms: 0, costs, workload }
 }
 
 /// Returns the cohort's scope if Berth can update its enrollments.
@@ -70,8 +72,8 @@ fn served_scope(fleet: &Fleet<'_>, cohort: &Cohort) -> Option<ScopeNo> {
     cohort.scope.filter(|no| fleet.topology.scope(*no).is_some_and(|scope| !scope.service_host.is_empty()))
 }
 
-/// Estimates time and cost as the plan of a migration does.
-fn effects(fleet: &Fleet<'_>, solver: &Solver<'_>, transfers: &Transfers) -> (u64, Vec<CostChange>) {
+/// Counts work and cost as the plan of a migration does.
+fn effects(fleet: &Fleet<'_>, solver: &Solver<'_>, transfers: &Transfers) -> (Workload, Vec<CostChange>) {
     let (mut moves, mut updates, mut pairs) = (MovesByPair::new(), UpdatesByScope::new(), BTreeMap::new());
     let mut is_cost_known = true;
     for (&(source, target), cohorts) in transfers {
@@ -88,10 +90,9 @@ fn effects(fleet: &Fleet<'_>, solver: &Solver<'_>, transfers: &Transfers) -> (u6
         }
         pairs.insert((source.hub.no, target.hub.no), counts.devices);
     }
-    let rates = Rates { quotas: fleet.quotas, per_minute: None, is_source_lost: false, disconnects: false };
-    let waves = estimate(fleet.topology, rates, &[pairs.values().sum()], &moves, &updates).waves;
+    let by_wave = vec![pairs.values().sum()];
     let costs = if is_cost_known { costs(fleet.topology, &pairs) } else { Vec::new() };
-    (waves.iter().map(|wave| wave.duration_ms).sum(), costs)
+    (Workload { by_wave, moves, scopes: updates, ..Workload::default() }, costs)
 }
 
 /// Reports why hubs stay full or uneven. Returns true if every pool is within the tolerance.

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
 use super::shortlist::{Candidate, Shortlist};
 use super::{BalanceSpec, Cohort, Fleet, Goal, Mobility};
 use crate::limits::hub_connection_limit;
-use crate::plan::estimate::devices_within_dps_operations;
+use crate::plan::workload::devices_within_dps_operations;
 use crate::{Capacity, Hub, HubNo, PlaceState, ScopeNo, Seats, Stamp, StampNo};
 
 /// The fill level of a hub at its capacity. Also the cap on all counts, so that their products fit in 63 bits.

@@ -4,41 +4,24 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::messages::{format_count, format_duration, pluralize};
+use super::workload::{Prompt, Workload};
 use super::{CostChange, LimitKind, LimitOwner, PLAN_LIMITS_MAX, PlannedLimit, PlannedWave};
 use crate::disconnect::CALLS_PER_DISCONNECT;
 use crate::limits::{
-    DPS_BULK_ENROLLMENTS_MAX, HUB_PERCENT, QuotaConfig, hub_connection_limit, hub_units, unit_registry_limit,
+    HUB_PERCENT, POLLS_PERCENT, QuotaConfig, REGISTRATIONS_PERCENT_MAX, hub_connection_limit, hub_units,
+    unit_registry_limit,
 };
 use crate::{Hub, HubNo, Scope, ScopeNo, Tier, Topology, WaveNo};
-
-/// Berth reads each device's enrollment, keys and registration from DPS.
-const READS_PER_DEVICE: u64 = 3;
-/// If the source is lost, Berth also reads and deletes each registration record.
-const RECORD_OPERATIONS: u64 = 2;
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct MoveCounts {
-    pub(crate) devices: u64,
-    pub(crate) enrollment_updates: u64,
-}
-
-/// Keyed by wave, source and target.
-pub(crate) type MovesByPair = BTreeMap<(WaveNo, HubNo, HubNo), MoveCounts>;
-/// Enrollment updates by wave and scope.
-pub(crate) type UpdatesByScope = BTreeMap<(WaveNo, ScopeNo), u64>;
 
 pub(crate) struct Estimate {
     pub(crate) limits: Vec<PlannedLimit>,
     pub(crate) waves: Vec<PlannedWave>,
 }
 
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Rates<'a> {
-    pub(crate) quotas: &'a QuotaConfig,
-    /// The migration's own limit, in devices.
-    pub(crate) per_minute: Option<u32>,
-    pub(crate) is_source_lost: bool,
-    pub(crate) disconnects: bool,
+impl Estimate {
+    pub(crate) fn duration_ms(&self) -> u64 {
+        self.waves.iter().fold(0, |sum, wave| sum.saturating_add(wave.duration_ms))
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,13 +37,7 @@ enum LimitKey {
 }
 
 /// Computes the load on each limit and the duration of each wave.
-pub(crate) fn estimate(
-    topology: &Topology,
-    rates: Rates<'_>,
-    by_wave: &[u64],
-    moves: &MovesByPair,
-    scopes: &UpdatesByScope,
-) -> Estimate {
+pub(crate) fn estimate(topology: &Topology, quotas: &QuotaConfig, load: &Workload) -> Estimate {
     // Device counts by limit and wave.
     let mut work: BTreeMap<LimitKey, BTreeMap<WaveNo, u64>> = BTreeMap::new();
     let mut add = |key, wave, devices| {
@@ -68,31 +45,34 @@ pub(crate) fn estimate(
             *work.entry(key).or_default().entry(wave).or_default() += devices;
         }
     };
-    for (&(wave, scope), devices) in scopes {
+    for (&(wave, scope), devices) in &load.scopes {
         add(LimitKey::Share(scope), wave, *devices);
         add(LimitKey::Quota(scope), wave, *devices);
         add(LimitKey::Registrations(scope), wave, *devices);
-        if rates.per_minute.is_some() {
+        if load.per_minute.is_some() {
             add(LimitKey::Rate, wave, *devices);
         }
     }
-    for (&(wave, source, target), counts) in moves {
-        if !rates.is_source_lost {
+    for (&(wave, source, target), counts) in &load.moves {
+        add(LimitKey::Connections(target), wave, counts.devices);
+        if load.prompt == (Prompt::Missing { is_handover: false }) {
+            continue;
+        }
+        if !load.is_source_lost {
             add(LimitKey::Departures(source), wave, counts.enrollment_updates);
         }
-        if rates.disconnects {
+        if load.disconnects {
             add(LimitKey::Disconnects(source), wave, counts.enrollment_updates);
         }
         add(LimitKey::Arrivals(target), wave, counts.enrollment_updates);
-        add(LimitKey::Connections(target), wave, counts.devices);
     }
     let mut waves: Vec<PlannedWave> =
-        by_wave.iter().map(|devices| PlannedWave { devices: *devices, duration_ms: 0 }).collect();
+        load.by_wave.iter().map(|devices| PlannedWave { devices: *devices, duration_ms: 0 }).collect();
     let mut limits: Vec<PlannedLimit> = Vec::new();
     for (key, devices_by_wave) in &work {
-        let Some(mut limit) = key.limit(topology, rates) else { continue };
+        let Some(mut limit) = key.limit(topology, quotas, load) else { continue };
         for (wave, devices) in devices_by_wave {
-            let units = key.units(rates, *devices);
+            let units = key.units(load, *devices);
             let duration_ms = time_ms(units, limit.per_minute);
             limit.units = limit.units.saturating_add(units);
             limit.duration_ms = limit.duration_ms.saturating_add(duration_ms);
@@ -100,8 +80,7 @@ pub(crate) fn estimate(
                 wave.duration_ms = wave.duration_ms.max(duration_ms);
             }
         }
-        let devices = devices_by_wave.values().fold(0, |sum: u64, devices| sum.saturating_add(*devices));
-        limit.arithmetic = key.arithmetic(topology, rates, devices, &limit);
+        limit.arithmetic = key.arithmetic(topology, quotas, load, devices_by_wave, &limit);
         limits.push(limit);
     }
     // The sort is stable, so ties keep the order of `LimitKey`.
@@ -115,30 +94,35 @@ pub(super) fn time_ms(units: u64, per_minute: u64) -> u64 {
     u64::try_from(ms).unwrap_or(u64::MAX)
 }
 
-/// Returns the DPS operations needed to update the enrollments and confirm the arrivals.
-fn dps_operations_for(devices: u64) -> u64 {
-    devices.saturating_mul(READS_PER_DEVICE).saturating_add(devices.div_ceil(DPS_BULK_ENROLLMENTS_MAX))
-}
-
-/// Returns the most devices that `operations` DPS operations can move.
-pub(crate) fn devices_within_dps_operations(operations: u64) -> u64 {
-    operations.saturating_mul(DPS_BULK_ENROLLMENTS_MAX) / dps_operations_for(DPS_BULK_ENROLLMENTS_MAX)
+/// Formats the DPS operations of all waves as a sum.
+fn describe_operations(load: &Workload, devices_by_wave: &BTreeMap<WaveNo, u64>) -> String {
+    let mut totals = load.dps_operations(0);
+    for devices in devices_by_wave.values() {
+        for ((_, total), (_, count)) in totals.iter_mut().zip(load.dps_operations(*devices)) {
+            *total = total.saturating_add(count);
+        }
+    }
+    let needed = totals.into_iter().filter(|(_, count)| *count > 0);
+    let terms = Vec::from_iter(
+        needed.map(|(kind, count)| format!("{} {}", format_count(count), pluralize(kind, count))),
+    );
+    if terms.is_empty() { "no enrollment updates".to_owned() } else { terms.join(" + ") }
 }
 
 impl LimitKey {
-    fn limit(self, topology: &Topology, rates: Rates<'_>) -> Option<PlannedLimit> {
+    fn limit(self, topology: &Topology, quotas: &QuotaConfig, load: &Workload) -> Option<PlannedLimit> {
         let at_scope = |no, kind, per_minute: fn(&QuotaConfig, &Scope) -> u64| {
             let scope = topology.scope(no)?;
-            Some((kind, LimitOwner::Scope(scope.name.clone()), per_minute(rates.quotas, scope)))
+            Some((kind, LimitOwner::Scope(scope.name.clone()), per_minute(quotas, scope)))
         };
         let at_hub = |no, kind, per_minute: fn(&QuotaConfig, &Hub) -> u64| {
             let hub = topology.hub(no)?;
-            Some((kind, LimitOwner::Hub(hub.name.clone()), per_minute(rates.quotas, hub)))
+            Some((kind, LimitOwner::Hub(hub.name.clone()), per_minute(quotas, hub)))
         };
         let (kind, place, per_minute) = match self {
             Self::Rate => {
                 let kind = LimitKind::Rate;
-                let (place, per_minute) = (LimitOwner::Migration, rates.per_minute?.into());
+                let (place, per_minute) = (LimitOwner::Migration, load.per_minute?.into());
                 return Some(PlannedLimit {
                     kind,
                     owner: place,
@@ -147,6 +131,11 @@ impl LimitKey {
                     duration_ms: 0,
                     arithmetic: Vec::new(),
                 });
+            }
+            Self::Share(no) if load.prompt != Prompt::Given => {
+                at_scope(no, LimitKind::ScopeShare, |quotas, scope| {
+                    quotas.operation_budget(scope) * (100 - POLLS_PERCENT) / 100
+                })
             }
             Self::Share(no) => at_scope(no, LimitKind::ScopeShare, QuotaConfig::operation_budget),
             Self::Quota(no) => at_scope(no, LimitKind::ScopeQuota, QuotaConfig::dps_operations),
@@ -171,12 +160,9 @@ impl LimitKey {
         })
     }
 
-    fn units(self, rates: Rates<'_>, devices: u64) -> u64 {
+    fn units(self, load: &Workload, devices: u64) -> u64 {
         match self {
-            Self::Share(_) | Self::Quota(_) if rates.is_source_lost => {
-                dps_operations_for(devices).saturating_add(devices.saturating_mul(RECORD_OPERATIONS))
-            }
-            Self::Share(_) | Self::Quota(_) => dps_operations_for(devices),
+            Self::Share(_) | Self::Quota(_) => load.dps_total(devices),
             Self::Disconnects(_) => devices.saturating_mul(CALLS_PER_DISCONNECT),
             Self::Registrations(_)
             | Self::Arrivals(_)
@@ -190,46 +176,55 @@ impl LimitKey {
     fn arithmetic(
         self,
         topology: &Topology,
-        rates: Rates<'_>,
-        devices: u64,
+        quotas: &QuotaConfig,
+        load: &Workload,
+        devices_by_wave: &BTreeMap<WaveNo, u64>,
         limit: &PlannedLimit,
     ) -> Vec<String> {
+        let devices = devices_by_wave.values().fold(0, |sum: u64, devices| sum.saturating_add(*devices));
         let (count, units, per_minute) =
             (format_count(devices), format_count(limit.units), format_count(limit.per_minute));
         let duration = format_duration(limit.duration_ms);
-        let (each, record) = match rates.is_source_lost {
-            true => (READS_PER_DEVICE + RECORD_OPERATIONS, "record read, record deletion, "),
-            false => (READS_PER_DEVICE, ""),
+        let operations = || {
+            format!(
+                "{count} devices need {} = {units} operations",
+                describe_operations(load, devices_by_wave)
+            )
         };
-        let formula = format!(
-            "{count} devices × {each} (enrollment read, keys read, {record}arrival read) + 1 write for every \
-             {DPS_BULK_ENROLLMENTS_MAX} of them"
-        );
-        let raised = |hub: &Hub| match rates.quotas.hub_factor(hub) {
+        let raised = |hub: &Hub| match quotas.hub_factor(hub) {
             1 => String::new(),
             factor => format!(" × {} as raised", format_count(factor)),
         };
         let share = |no, quota: fn(&QuotaConfig, &Scope) -> u64| {
             let (percent, quota) =
-                topology.scope(no).map_or((0, 0), |scope| (scope.budget_percent, quota(rates.quotas, scope)));
-            format!(
-                "{percent} % of {} a minute, Berth's share, = {per_minute} a minute: {duration}",
-                format_count(quota)
-            )
+                topology.scope(no).map_or((0, 0), |scope| (scope.budget_percent, quota(quotas, scope)));
+            format!("{percent} % of {} a minute, Berth's share", format_count(quota))
         };
         let hub = |no| topology.hub(no);
         match self {
             Self::Share(no) => {
-                vec![format!("{formula} = {units} operations"), share(no, QuotaConfig::dps_operations)]
+                let mut rate = share(no, QuotaConfig::dps_operations);
+                if load.prompt != Prompt::Given {
+                    rate += &format!(", less {POLLS_PERCENT} % of it for devices that have not moved");
+                }
+                vec![operations(), format!("{rate}, = {per_minute} a minute: {duration}")]
             }
-            Self::Quota(_) => vec![
-                format!("{formula} = {units} operations"),
-                format!("{per_minute} a minute for all callers: {duration}"),
-            ],
-            Self::Registrations(no) => vec![
-                format!("{count} devices register again = {units} registrations"),
-                share(no, QuotaConfig::dps_registrations),
-            ],
+            Self::Quota(_) => {
+                vec![operations(), format!("{per_minute} a minute for all callers: {duration}")]
+            }
+            Self::Registrations(no) => {
+                let rate = match topology.scope(no) {
+                    Some(scope) if limit.per_minute < quotas.registration_share(scope) => format!(
+                        "{REGISTRATIONS_PERCENT_MAX} % of {} operations a minute, Berth's limit for registrations",
+                        format_count(quotas.dps_operations(scope))
+                    ),
+                    _ => share(no, QuotaConfig::dps_registrations),
+                };
+                vec![
+                    format!("{count} devices register again = {units} registrations"),
+                    format!("{rate}, = {per_minute} a minute: {duration}"),
+                ]
+            }
             Self::Rate => {
                 vec![format!("{count} devices at {per_minute} a minute: {duration}")]
             }
@@ -261,7 +256,7 @@ impl LimitKey {
                 ),
                 format!(
                     "an IoT Edge device also needs a query, which limits those to {} a minute",
-                    format_count(hub(no).map_or(0, |hub| rates.quotas.query_budget(hub)))
+                    format_count(hub(no).map_or(0, |hub| quotas.query_budget(hub)))
                 ),
             ],
             Self::Connections(no) => {

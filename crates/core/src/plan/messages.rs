@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::estimate::time_ms;
 use super::{LimitKind, LimitOwner, PlannedLimit, PlannedSeats, PlannedTraffic, Planner};
-use crate::limits::{HUB_DEVICES_MAX, QUEUED_MESSAGES_MAX};
+use crate::limits::{HUB_DEVICES_MAX, QUEUED_MESSAGES_MAX, QuotaConfig};
 use crate::migration::{Conflict, HUB_PAIRS_MAX, Mode, Population, capacity_error};
 use crate::risk::{Risk, RiskKind, Severity};
 use crate::{HubNo, ObjectKind, Rejection, Topology};
@@ -57,7 +57,7 @@ impl Planner {
         }
         if members > 0 && self.spec.ramp.nudge.is_none() && !self.spec.is_evacuation() {
             let text = "connected devices stay on their old hub until they register again, and the estimate \
-                 assumes that they do so immediately; to prompt them, add a nudge, such as \
+                 covers only the updates of their enrollments; to prompt them, add a nudge, such as \
                  `--nudge METHOD` or `--disconnect 60s`";
             advice.push(Risk::new(RiskKind::NoNudge, text));
         }
@@ -65,10 +65,10 @@ impl Planner {
         if !self.scopes.is_empty() {
             let texts = [
                 "the plan detects re-provisioning policies, group enrollments and custom allocation only \
-                 in the enrollments that it sampled; the estimate assumes one symmetric key read and one \
-                 arrival check per device",
+                 in the enrollments that it sampled; the estimate assumes that the other members are enrolled \
+                 like those, or individually with symmetric keys if it sampled none",
                 "the estimate counts a bulk enrollment update as one DPS operation, which Azure does not document; if \
-                 each enrollment counts, the migration uses up to 29% more operations",
+                 each enrollment counts, each update costs 0.9 operations more",
             ];
             advice.extend(texts.map(|text| Risk::new(RiskKind::Assumption, text)));
         }
@@ -139,45 +139,6 @@ impl Planner {
         advice
     }
 
-    /// Explains the option `--source-lost`, and its alternative.
-    pub(super) fn source_lost_advice(
-        &self,
-        topology: &Topology,
-        limits: &[PlannedLimit],
-        duration_ms: u64,
-    ) -> Vec<Risk> {
-        let mut texts = vec![
-            "each device gets its enrollment's initial twin, or keeps a twin that the target already has; its current \
-             tags and properties are not copied"
-                .to_owned(),
-            "each device's old identity and twin stay on the lost hub; when that hub returns, save the twins before \
-             you move the devices back or delete those identities"
-                .to_owned(),
-        ];
-        let at_quota = limits.iter().filter_map(|limit| match (limit.kind, &limit.owner) {
-            (LimitKind::ScopeRegistrations, LimitOwner::Scope(name)) => {
-                let quota = self.quotas.dps_registrations(topology.scope_named(name)?);
-                Some((time_ms(limit.units, quota), quota))
-            }
-            _ => None,
-        });
-        texts.extend(at_quota.max().map(|(fastest_ms, quota)| {
-            format!(
-                "the devices need {} at DPS's quota of {} registrations a minute, and {} within Berth's budget and \
-                 the hubs' limits",
-                format_duration(fastest_ms),
-                format_count(quota),
-                format_duration(duration_ms)
-            )
-        }));
-        texts.push(
-            "the alternative is Azure's own hub failover (`az iot hub manual-failover`), which takes 10 minutes to 2 \
-             hours and keeps the host names, identities and twins"
-                .to_owned(),
-        );
-        texts.into_iter().map(|text| Risk::new(RiskKind::SourceLost, text)).collect()
-    }
-
     /// Warns about sources that still accept new devices, which the migration would leave behind.
     fn uncordoned_warning(&self, topology: &Topology) -> Option<String> {
         let Population::Selected(selector) = &self.spec.population else { return None };
@@ -201,6 +162,45 @@ impl Planner {
             )
         })
     }
+}
+
+/// Explains the option `--source-lost`, and its alternative.
+pub(super) fn source_lost_advice(
+    topology: &Topology,
+    quotas: &QuotaConfig,
+    limits: &[PlannedLimit],
+    duration_ms: u64,
+) -> Vec<Risk> {
+    let mut texts = vec![
+        "each device gets its enrollment's initial twin, or keeps a twin that the target already has; its current \
+         tags and properties are not copied"
+            .to_owned(),
+        "each device's old identity and twin stay on the lost hub; when that hub returns, save the twins before \
+         you move the devices back or delete those identities"
+            .to_owned(),
+    ];
+    let at_quota = limits.iter().filter_map(|limit| match (limit.kind, &limit.owner) {
+        (LimitKind::ScopeRegistrations, LimitOwner::Scope(name)) => {
+            let quota = quotas.dps_registrations(topology.scope_named(name)?);
+            Some((time_ms(limit.units, quota), quota))
+        }
+        _ => None,
+    });
+    texts.extend(at_quota.max().map(|(fastest_ms, quota)| {
+        format!(
+            "the devices need {} at DPS's quota of {} registrations a minute, and {} within Berth's budget and \
+             the hubs' limits",
+            format_duration(fastest_ms),
+            format_count(quota),
+            format_duration(duration_ms)
+        )
+    }));
+    texts.push(
+        "the alternative is Azure's own hub failover (`az iot hub manual-failover`), which takes 10 minutes to 2 \
+         hours and keeps the host names, identities and twins"
+            .to_owned(),
+    );
+    texts.into_iter().map(|text| Risk::new(RiskKind::SourceLost, text)).collect()
 }
 
 /// Returns a warning if adding devices leaves a hub above Azure's device limit.

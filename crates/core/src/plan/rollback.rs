@@ -1,7 +1,8 @@
 //! Estimates the size and duration of a rollback from the migration's counters.
 
 use super::PlannedMove;
-use super::estimate::{MoveCounts, MovesByPair, Rates, UpdatesByScope, estimate};
+use super::estimate::estimate;
+use super::workload::{EnrollmentMix, MoveCounts, MovesByPair, UpdatesByScope, Workload};
 use crate::limits::QuotaConfig;
 use crate::migration::{Migration, Mode, Nudge, Phase, Rollback};
 use crate::risk::{Risk, RiskKind, Switch};
@@ -11,17 +12,14 @@ use crate::{Topology, WaveNo};
 pub struct RollbackEstimate {
     /// The instructed members, each from its target to its source.
     pub pairs: Vec<PlannedMove>,
-    pub switch: Switch,
     pub advice: Vec<Risk>,
+    /// [`Self::estimate`] sets its duration.
+    pub switch: Switch,
+    workload: Workload,
 }
 
 impl RollbackEstimate {
-    pub fn new(
-        topology: &Topology,
-        migration: &Migration,
-        quotas: &QuotaConfig,
-        rollback: &Rollback,
-    ) -> Self {
+    pub fn new(topology: &Topology, migration: &Migration, rollback: &Rollback) -> Self {
         let mut moves = MovesByPair::new();
         let mut scopes = UpdatesByScope::new();
         for (&(source, target), counts) in migration.waves.iter().flat_map(|wave| &wave.pairs) {
@@ -40,8 +38,8 @@ impl RollbackEstimate {
         let tally = migration.tally();
         let nudge = rollback.nudge.as_ref().or(migration.nudge());
         let disconnects = matches!(nudge, Some(Nudge::Disconnect(_)));
-        let rates = Rates { quotas, per_minute: None, is_source_lost: false, disconnects };
-        let waves = estimate(topology, rates, &[tally.instructed()], &moves, &scopes).waves;
+        let by_wave = vec![tally.instructed()];
+        let workload = Workload { by_wave, moves, scopes, disconnects, ..Workload::default() };
 
         let no = migration.head.no;
         let is_cut_over = migration.spec.mode == Mode::CutOver;
@@ -52,9 +50,8 @@ impl RollbackEstimate {
             _ if is_cut_over => tally.unconfirmed(),
             _ => 0,
         };
-        let duration_ms = waves.first().map_or(0, |wave| wave.duration_ms);
         let switch =
-            Switch { devices, is_first, duration_ms, has_nudge: nudge.is_some(), rollback: Some(no) };
+            Switch { devices, is_first, duration_ms: 0, has_nudge: nudge.is_some(), rollback: Some(no) };
 
         let mut advice = Vec::new();
         if nudge.is_none() && tally.instructed() > 0 {
@@ -65,9 +62,15 @@ impl RollbackEstimate {
             advice.push(Risk::new(RiskKind::NoNudge, text));
         }
         let name = |no| topology.hub(no).map(|hub| hub.name.clone());
-        let pairs = moves.into_iter().filter_map(|((_, origin, destination), counts)| {
+        let pairs = workload.moves.iter().filter_map(|(&(_, origin, destination), counts)| {
             Some(PlannedMove { source: name(origin)?, target: name(destination)?, devices: counts.devices })
         });
-        Self { pairs: pairs.take(super::PLAN_PAIRS_MAX).collect(), switch, advice }
+        Self { pairs: pairs.take(super::PLAN_PAIRS_MAX).collect(), advice, switch, workload }
+    }
+
+    /// Sets the duration of the switch, for members with this mix of enrollments.
+    pub fn estimate(&mut self, topology: &Topology, quotas: &QuotaConfig, mix: EnrollmentMix) {
+        self.workload.mix = mix;
+        self.switch.duration_ms = estimate(topology, quotas, &self.workload).duration_ms();
     }
 }

@@ -33,6 +33,8 @@ pub(super) struct DpsFacts<'s> {
     pub(super) enrollment: Enrollment,
     /// The device's group, if it is known and only the operator can point it at the destination.
     pub(super) group_to_point: Option<GroupRow>,
+    /// True for an individual enrollment whose update needs no read of its keys.
+    pub(super) lacks_keys: bool,
     pub(super) record: Record,
     pub(super) origin: Option<&'s Hub>,
 }
@@ -62,6 +64,7 @@ impl Survey<'_> {
         if let Some(record) = self.reconciler.find_enrollment(self.term, scope, &member.device, id).await? {
             let mut facts = self.locate(member, &record.state, record.recorded_hub());
             facts.enrollment.is_disabled = record.state == ObservedRegistration::Disabled;
+            facts.lacks_keys = !record.needs_keys();
             facts.enrollment.policy = record.policy;
             return Ok(facts);
         }
@@ -84,7 +87,13 @@ impl Survey<'_> {
         let topology = self.snapshot.topology();
         let (record, origin) = Record::locate(topology, state, hub.as_ref(), member.destination.no);
         let origin = origin.and_then(|no| topology.hub(no));
-        DpsFacts { enrollment: Enrollment::default(), group_to_point: None, record, origin }
+        DpsFacts {
+            enrollment: Enrollment::default(),
+            group_to_point: None,
+            lacks_keys: false,
+            record,
+            origin,
+        }
     }
 
     async fn read_group(

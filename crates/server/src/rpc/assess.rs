@@ -1,5 +1,6 @@
 //! The one check that precedes every move. The plans of migrations, rollbacks and balances all call it.
 
+use berth_core::plan::EnrollmentMix;
 use berth_core::risk::{Outlook, Risk, RiskKind, Severity, Switch};
 use berth_proto::convert::{risk_message, target_not_checked, target_warning};
 use berth_proto::internal::forward_request::Call;
@@ -19,6 +20,23 @@ const STUCK: [RiskKind; 5] = [
 ];
 const UNEXPECTED: &str = "unexpected response from the leader";
 
+/// What Azure shows about a move.
+pub(super) struct Inspection {
+    survey: peer::MoveSurveyed,
+    target_checks: Vec<v1::Check>,
+    is_origin_lost: bool,
+}
+
+impl Inspection {
+    pub(super) fn mix(&self) -> EnrollmentMix {
+        EnrollmentMix {
+            sampled: self.survey.enrollments.as_ref().map_or(0, |enrollments| enrollments.read),
+            in_groups: self.survey.in_groups,
+            without_keys: self.survey.without_keys,
+        }
+    }
+}
+
 pub(super) struct Assessment {
     /// Findings of any severity.
     pub(super) findings: Vec<v1::Risk>,
@@ -30,19 +48,18 @@ pub(super) struct Assessment {
 }
 
 impl Api {
-    /// Never fails: a fact that cannot be read becomes a finding. `advice` has the findings from the directory.
-    pub(super) async fn assess(
-        &self,
-        mut request: peer::SurveyMove,
-        switch: Switch,
-        advice: Vec<Risk>,
-    ) -> Assessment {
-        request.switches_first = switch.is_first;
+    /// Never fails: a fact that cannot be read becomes a finding.
+    pub(super) async fn inspect(&self, request: peer::SurveyMove) -> Inspection {
         let is_origin_lost = request.is_origin_lost;
         let targets = peer::CheckTargets { pairs: request.pairs.clone(), is_evacuation: request.is_urgent };
         let (survey, target_checks) =
             tokio::join!(Box::pin(self.survey(request)), Box::pin(self.check_targets(targets)));
+        Inspection { survey, target_checks, is_origin_lost }
+    }
 
+    /// `advice` has the findings from the directory.
+    pub(super) fn assess(&self, inspection: Inspection, switch: Switch, advice: Vec<Risk>) -> Assessment {
+        let Inspection { survey, target_checks, is_origin_lost } = inspection;
         let mut findings = Vec::from_iter(advice.into_iter().map(risk_message));
         findings.extend(survey.risks);
         let stuck = findings.iter().filter(|risk| STUCK.iter().any(|kind| risk.is(*kind)));

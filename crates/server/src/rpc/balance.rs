@@ -3,6 +3,7 @@
 mod create;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::balance::{self, BalancePlan, BalanceSpec, Cohort, Fleet, Goal};
@@ -34,16 +35,20 @@ impl Api {
         let message = request.spec.unwrap_or_default();
         let (fresh, spec) =
             self.directory.find(consistency, |snapshot| parse_spec(snapshot, &message)).await?;
-        let planned = self.run_planner(&fresh.snapshot, spec.clone()).await?;
+        let mut planned = self.run_planner(&fresh.snapshot, spec.clone()).await?;
         let header = Some(self.header(&fresh));
-        let mut plan = plan_message(&planned);
-        let request = survey_request(&fresh.snapshot, &spec, &planned).await?;
+        let mut request = survey_request(&fresh.snapshot, &spec, &planned).await?;
+        request.switches_first = switch.is_first;
+        let topology = Arc::clone(&fresh.snapshot.meta().topology);
         drop(fresh);
+        let inspection = self.inspect(request).await;
+        planned.estimate(&topology, self.reconciler.quotas(), inspection.mix());
+        let mut plan = plan_message(&planned);
         if switch.is_first {
             switch.devices = plan.moves.iter().map(|planned| planned.devices).sum();
             switch.duration_ms = planned.duration_ms;
         }
-        let assessment = self.assess(request, switch, Vec::new()).await;
+        let assessment = self.assess(inspection, switch, Vec::new());
         plan.target_checks = assessment.target_checks;
         (plan.risks, _) = split_risks(assessment.findings);
         // Clients of earlier releases find this risk in the notes.

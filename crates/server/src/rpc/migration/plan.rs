@@ -84,20 +84,22 @@ impl Api {
             }
             Population::Selected(_) => add_selected(&snapshot, planner).await?,
         };
-        let plan = snapshot.view(FinishPlan(planner)).map_err(|damage| data_loss(&damage))?;
+        let mut plan = snapshot.view(FinishPlan(planner)).map_err(|damage| data_loss(&damage))?;
+        let revision = snapshot.revision().0;
+        let inputs_hash = basis(&snapshot, &requested)?;
+        let header = self.header(&fresh);
+        let obstacles = obstacles(&snapshot, &spec, &plan)?;
+        drop(fresh);
+        let mut message = self.assess_plan(snapshot, &spec, None, &mut plan, start.enrollments_max).await;
+        message.obstacles = obstacles.into_iter().map(Into::into).collect();
         let token = PlanToken {
-            revision: snapshot.revision().0,
-            inputs_hash: basis(&snapshot, &requested)?,
+            revision,
+            inputs_hash,
             members: plan.members,
             digest: plan.digest,
             duration_ms: plan.duration_ms,
             candidates: plan.candidates,
         };
-        let header = self.header(&fresh);
-        let obstacles = obstacles(&snapshot, &spec, &plan)?;
-        drop(fresh);
-        let mut message = self.assess_plan(snapshot, &spec, None, &plan, start.enrollments_max).await;
-        message.obstacles = obstacles.into_iter().map(Into::into).collect();
         Ok(v1::PlanMigrationResponse {
             header: Some(header),
             plan: Some(message),
@@ -116,10 +118,11 @@ impl Api {
         let quotas = self.reconciler.quotas();
         let begin = |snapshot: &Snapshot| {
             let migration = snapshot.migrations().get(no).ok_or_else(|| unknown_migration(no))?;
-            let planner = snapshot
-                .view(StartRemainingPlan(&migration.spec, quotas))
-                .map_err(|damage| data_loss(&damage))?;
-            Ok((planner, migration.head.chunks, migration.spec.clone()))
+            let mut spec = MigrationSpec::clone(&migration.spec);
+            spec.ramp.nudge = migration.nudge().cloned();
+            let planner =
+                snapshot.view(StartRemainingPlan(&spec, quotas)).map_err(|damage| data_loss(&damage))?;
+            Ok((planner, migration.head.chunks, spec))
         };
         let (fresh, (mut planner, chunks, spec)) = self.directory.find(consistency, begin).await?;
         for chunk in 0..chunks {
@@ -127,10 +130,10 @@ impl Api {
             let task = move || add_unsettled(&snapshot, planner, no, chunk);
             planner = scan_pool::run(task).await?.map_err(|damage| data_loss(&damage))?;
         }
-        let plan = fresh.snapshot.view(FinishPlan(planner)).map_err(|damage| data_loss(&damage))?;
+        let mut plan = fresh.snapshot.view(FinishPlan(planner)).map_err(|damage| data_loss(&damage))?;
         let header = Some(self.header(&fresh));
         let plan = if sample_size > 0 {
-            self.assess_plan(fresh.snapshot, &spec, Some(no), &plan, sample_size).await
+            self.assess_plan(fresh.snapshot, &spec, Some(no), &mut plan, sample_size).await
         } else {
             let warnings = plan.advice.iter().map(|advice| advice.text.clone()).collect();
             v1::MigrationPlan { warnings, ..plan_message(&plan) }

@@ -1,12 +1,15 @@
 //! Adds the risks to the plan of a migration, and fills the older fields that repeat them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::migration::{Conflict, MigrationSpec};
 use berth_core::plan::Plan;
 use berth_core::risk::{Affected, RiskKind, open_migrations};
 use berth_core::{DeviceId, MigrationNo, PlaceState};
-use berth_proto::convert::{CONFLICT_RISKS, duration_message, plan_message, risk_message, split_risks};
+use berth_proto::convert::{
+    CONFLICT_RISKS, duration_message, pair_message, plan_message, risk_message, split_risks,
+};
 use berth_proto::{internal as peer, v1};
 use berth_store::machine::Snapshot;
 
@@ -16,18 +19,17 @@ use crate::rpc::Api;
 const UNREACHABLE_NOTES: [RiskKind; 3] = [RiskKind::Unreachable, RiskKind::SourceLost, RiskKind::OriginDown];
 
 impl Api {
-    /// `migration` is set if it exists already.
+    /// Also estimates `plan` again, from its sample. `migration` is set if it exists already.
     pub(super) async fn assess_plan(
         &self,
         snapshot: Snapshot,
         spec: &MigrationSpec,
         migration: Option<MigrationNo>,
-        plan: &Plan,
+        plan: &mut Plan,
         sample_size: u32,
     ) -> v1::MigrationPlan {
-        let topology = snapshot.topology();
-        let mut message = plan_message(plan);
-        let mut pairs = message.pairs.clone();
+        let topology = &Arc::clone(&snapshot.meta().topology);
+        let mut pairs = Vec::from_iter(plan.pairs.iter().map(pair_message));
         if pairs.is_empty() {
             // Members can be staged later.
             let targets = topology
@@ -49,17 +51,20 @@ impl Api {
             evacuated: evacuated.map(|hub| hub.name.to_string()).collect(),
             migration: migration.map_or(0, |no| no.0),
             is_urgent: spec.is_evacuation(),
-            ..Default::default()
+            switches_first: plan.switch(spec).is_first,
         };
-        let mut advice = plan.advice.clone();
+        let mut overlaps = Vec::new();
         if migration.is_none() {
-            advice.extend(open_migrations(topology, snapshot.migrations(), spec));
+            overlaps.extend(open_migrations(topology, snapshot.migrations(), spec));
         }
         // The snapshot must not stay pinned while Azure responds.
         drop(snapshot);
+        let inspection = self.inspect(request).await;
+        plan.estimate(topology, self.reconciler.quotas(), inspection.mix());
         let switch = plan.switch(spec);
-        let assessment = self.assess(request, switch, advice).await;
+        let assessment = self.assess(inspection, switch, [plan.advice.clone(), overlaps].concat());
 
+        let mut message = plan_message(plan);
         let mut findings = assessment.findings;
         add_sampled_conflicts(&mut message, plan, &findings);
         add_directory_risks(&mut findings, plan, &assessment.enrollments.clone().unwrap_or_default());

@@ -1,5 +1,6 @@
 //! Plans a rollback, which is a move with the hubs swapped.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use berth_consensus::directory::data_loss;
@@ -27,8 +28,8 @@ impl Api {
     ) -> Result<v1::PlanRollbackResponse, ApiError> {
         let fresh = self.directory.barrier().await?;
         let migration = fresh.snapshot.migrations().get(no).ok_or_else(|| unknown_migration(no))?;
-        let estimate =
-            RollbackEstimate::new(fresh.snapshot.topology(), migration, self.reconciler.quotas(), rollback);
+        let topology = Arc::clone(&fresh.snapshot.meta().topology);
+        let mut estimate = RollbackEstimate::new(&topology, migration, rollback);
         let tally = migration.tally();
         let chunks = migration.head.chunks;
         let mut response = v1::PlanRollbackResponse::default();
@@ -41,9 +42,12 @@ impl Api {
             population: tally.instructed(),
             migration: no.0,
             is_urgent: true,
+            switches_first: estimate.switch.is_first,
             ..Default::default()
         };
-        let assessment = self.assess(request, estimate.switch, estimate.advice).await;
+        let inspection = self.inspect(request).await;
+        estimate.estimate(&topology, self.reconciler.quotas(), inspection.mix());
+        let assessment = self.assess(inspection, estimate.switch, estimate.advice);
         response.devices = tally.not_returned();
         response.unreachable = estimate.switch.devices;
         response.takes = assessment.duration_ms.map(|ms| duration_message(Duration::from_millis(ms)));
