@@ -4,6 +4,7 @@
 //! first, and each mapping after its device has registered at the target.
 
 mod disconnects;
+mod durations;
 mod evacuations;
 mod faults;
 mod floods;

@@ -59,10 +59,11 @@ impl MigrationTest {
     }
 
     /// Waits for `count` enrollment updates. Returns the updates and the DPS calls so far.
-    async fn wait_for_updates(&self, count: u64) -> (u64, u64) {
+    pub(super) async fn wait_for_updates(&self, count: u64) -> (u64, u64) {
         let mut updates = self.enrollment_writes().await.0;
         while updates < count {
-            let more = eventually(|| async { Some(self.enrollment_writes().await.0).filter(|now| *now > updates) });
+            let more =
+                eventually(|| async { Some(self.enrollment_writes().await.0).filter(|now| *now > updates) });
             updates = more.await.unwrap_or_else(|| panic!("the move has stopped after {updates} updates"));
         }
         (updates, self.dps_calls())
@@ -117,6 +118,17 @@ async fn report_repairs_another_device_while_members_are_reported() {
     let calls = test.dps_calls() - calls_before;
     let seconds = test.bed.clock.now().since(started).as_secs() + 1;
     assert!(calls <= (seconds + 5) * OPERATIONS_PER_SECOND, "{calls} calls in {seconds} s");
+    drop(flood);
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_does_not_blame_devices_whose_updates_are_queued() {
+    let test = MigrationTest::evacuating().await;
+    let flood = test.flood("other-").await;
+    test.wait_for_updates(10).await;
+    let status = test.bed.berth("migrate status 1").await;
+    assert!(status.contains("its enrollment update is queued"), "{status}");
     drop(flood);
     test.stop().await;
 }
