@@ -59,7 +59,7 @@ impl MigrationTest {
     }
 
     /// Waits for `count` enrollment updates. Returns the updates and the DPS calls so far.
-    pub(super) async fn wait_for_updates(&self, count: u64) -> (u64, u64) {
+    async fn wait_for_updates(&self, count: u64) -> (u64, u64) {
         let mut updates = self.enrollment_writes().await.0;
         while updates < count {
             let more =

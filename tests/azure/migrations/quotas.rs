@@ -11,7 +11,7 @@ use berth_emulator::{Clock as _, Command, Tier};
 use super::MigrationTest;
 use crate::test_bed::{DPS, HUBS, SCOPE, TestBed, device, fail, ids, make_queries_realistic};
 
-const DEVICES: u32 = 300;
+pub(super) const DEVICES: u32 = 300;
 const QUOTA_PER_MINUTE: f64 = 1_000.0;
 const BUDGET_PER_MINUTE: f64 = 600.0;
 const STEP: Duration = Duration::from_millis(400);
@@ -20,7 +20,7 @@ const B: &str = HUBS[1];
 
 impl MigrationTest {
     /// Starts with S3 hubs, so that DPS is the limit.
-    async fn with_large_hubs(config: &str) -> Self {
+    pub(super) async fn with_large_hubs(config: &str) -> Self {
         let bed = TestBed::configured_in_real_time(config, 1, |config| {
             make_queries_realistic(config);
             config.hubs.iter_mut().for_each(|hub| hub.tier = Tier::S3);
@@ -32,7 +32,7 @@ impl MigrationTest {
         Self::new(bed)
     }
 
-    async fn with_connected_devices(settings: &str) -> Self {
+    pub(super) async fn with_connected_devices(settings: &str) -> Self {
         let config = format!(
             "[[fleets]]\nid_scope = \"{SCOPE}\"\ndevices = {DEVICES}\nprefix = \"unit-\"\n{settings}\n\
              [fleets.back_off]\nstart_spread_ms = 30000\nfirst_ms = 4000\nmax_ms = 20000\n"
@@ -44,14 +44,14 @@ impl MigrationTest {
         test
     }
 
-    async fn with_sleeping_devices() -> Self {
+    pub(super) async fn with_sleeping_devices() -> Self {
         let test = Self::with_large_hubs("").await;
         test.bed.seed_and_assign("unit-", A, DEVICES).await;
         test
     }
 
     /// Advances the clock in small steps, each after the node has come to rest. Returns the minutes that have passed.
-    async fn step_until(&mut self, is_done: impl AsyncFn(&mut Self) -> bool) -> f64 {
+    pub(super) async fn step_until(&mut self, is_done: impl AsyncFn(&mut Self) -> bool) -> f64 {
         let started = self.bed.clock.now();
         for _ in 0..2_000 {
             self.bed.rest().await;
@@ -68,7 +68,7 @@ impl MigrationTest {
         self.step_until(async |test| test.bed.clock.now() >= end).await
     }
 
-    async fn step_until_settled(&mut self, count: u32) -> f64 {
+    pub(super) async fn step_until_settled(&mut self, count: u32) -> f64 {
         self.step_until(async |test| test.get().await.members.unwrap().settled == u64::from(count)).await
     }
 
