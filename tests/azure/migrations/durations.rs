@@ -1,10 +1,13 @@
 //! Compares the duration in a plan with the emulator's, for each kind of move.
 
+use std::time::Duration;
+
 use berth_azure::IfMatch;
 use berth_azure::dps::{Attestation, AttestationKind};
 use berth_azure::id::RegistrationId;
+use berth_client::v1;
 use berth_emulator::Command;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::MigrationTest;
 use super::quotas::DEVICES;
@@ -15,12 +18,16 @@ const B: &str = HUBS[1];
 
 impl MigrationTest {
     /// Plans and starts a move of all devices. Returns its planned duration in minutes.
-    async fn start_planned(&mut self, options: &str) -> f64 {
-        let plan = self.bed.berth(&format!("migrate plan --from {A} --to {B} {options} --json")).await;
-        let plan: Value = serde_json::from_str(&plan).unwrap();
-        self.start_move(options).await;
-        plan["takes_ms"].as_f64().unwrap() / 60_000.0
+    async fn start_planned(&mut self, spec: v1::MigrationSpec) -> f64 {
+        let plan = self.plan_with(spec.clone(), 10).await;
+        self.start_handover(spec).await;
+        Duration::try_from(plan.takes.unwrap()).unwrap().as_secs_f64() / 60.0
     }
+}
+
+fn nudged() -> v1::MigrationSpec {
+    let ramp = v1::MigrationRamp { nudge_method: "reprovision".to_owned(), ..Default::default() };
+    v1::MigrationSpec { ramp: Some(ramp), ..Default::default() }
 }
 
 fn assert_close(planned: f64, emulated: f64) {
@@ -32,7 +39,7 @@ fn assert_close(planned: f64, emulated: f64) {
 #[tokio::test]
 async fn handover_of_individual_enrollments_takes_as_planned() {
     let mut test = MigrationTest::with_connected_devices("").await;
-    let planned = test.start_planned("--nudge reprovision").await;
+    let planned = test.start_planned(nudged()).await;
     assert_close(planned, test.step_until_settled(DEVICES).await);
     test.stop().await;
 }
@@ -41,7 +48,7 @@ async fn handover_of_individual_enrollments_takes_as_planned() {
 async fn handover_of_a_group_takes_as_planned() {
     let mut test = MigrationTest::with_connected_devices("enrollment_group = \"meters\"").await;
     test.point("meters", B).await;
-    let planned = test.start_planned("--nudge reprovision").await;
+    let planned = test.start_planned(nudged()).await;
     assert_close(planned, test.step_until_settled(DEVICES).await);
     test.stop().await;
 }
@@ -50,7 +57,14 @@ async fn handover_of_a_group_takes_as_planned() {
 async fn evacuation_of_a_lost_hub_takes_as_planned() {
     let mut test = MigrationTest::with_connected_devices("").await;
     test.bed.run(Command::Outage { service: A.to_owned(), out: true }).await;
-    let planned = test.start_planned("--cut-over --cordon-source --source-lost").await;
+    let spec = v1::MigrationSpec {
+        mode: v1::MigrationMode::CutOver.into(),
+        automatic: true,
+        cordon_source: true,
+        source_lost: true,
+        ..Default::default()
+    };
+    let planned = test.start_planned(spec).await;
     assert_close(planned, test.step_until_settled(DEVICES).await);
     test.bed.stop().await;
 }
@@ -58,7 +72,7 @@ async fn evacuation_of_a_lost_hub_takes_as_planned() {
 #[tokio::test]
 async fn updates_of_sleeping_devices_take_as_planned() {
     let mut test = MigrationTest::with_sleeping_devices().await;
-    let planned = test.start_planned("").await;
+    let planned = test.start_planned(v1::MigrationSpec::default()).await;
     let emulated = test.step_until(async |test| test.enrollment_writes().await.0 == u64::from(DEVICES)).await;
     assert_close(planned, emulated);
     test.stop().await;

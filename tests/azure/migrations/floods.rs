@@ -71,8 +71,9 @@ impl MigrationTest {
 
     /// Returns the enrollment updates per DPS call. A flood uses every operation that the move leaves.
     async fn pace(&self, count: u64) -> f64 {
-        // The first updates use the full bucket.
-        let (updates_before, calls_before) = self.wait_for_updates(50).await;
+        // The move and the reports each begin with a burst.
+        let after_bursts = self.enrollment_writes().await.0 + 50;
+        let (updates_before, calls_before) = self.wait_for_updates(after_bursts).await;
         let (updates, calls) = self.wait_for_updates(updates_before + count).await;
         let pace = (updates - updates_before) as f64 / (calls - calls_before) as f64;
         println!("{pace:.2} updates per operation");

@@ -12,12 +12,21 @@ use crate::test_bed::{HUBS, ids};
 impl MigrationTest {
     /// Plans a handover from the first hub to the second, sampling at most `enrollments_max` enrollments.
     pub(super) async fn plan(&mut self, enrollments_max: u32) -> v1::MigrationPlan {
+        self.plan_with(v1::MigrationSpec::default(), enrollments_max).await
+    }
+
+    /// Like [`Self::plan`], with the options of `spec`.
+    pub(super) async fn plan_with(
+        &mut self,
+        spec: v1::MigrationSpec,
+        enrollments_max: u32,
+    ) -> v1::MigrationPlan {
         let selector = v1::DeviceSelector { hub: HUBS[0].to_owned(), ..Default::default() };
         let target = v1::migration_place::Place::Hub(HUBS[1].to_owned());
         let spec = v1::MigrationSpec {
             population: Some(v1::migration_spec::Population::Selector(selector)),
             target: Some(v1::MigrationPlace { place: Some(target) }),
-            ..Default::default()
+            ..spec
         };
         let start = v1::PlanMigrationStart { spec: Some(spec), enrollments_max, ..Default::default() };
         let messages = [v1::PlanMigrationRequest { message: Some(Message::Start(start)) }];
