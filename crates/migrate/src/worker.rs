@@ -15,6 +15,7 @@ mod mover;
 mod nudges;
 mod pass;
 mod return_polls;
+mod select;
 mod start_limits;
 mod watch;
 

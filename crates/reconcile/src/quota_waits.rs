@@ -5,7 +5,6 @@ use std::time::Duration;
 use berth_core::{HubNo, MigrationNo, ScopeNo};
 use berth_proto::v1;
 
-use crate::gate::DPS_OPERATIONS;
 use crate::reconciler::Reconciler;
 
 /// A wait counts for this long. It outlasts a batch of members.
@@ -35,12 +34,22 @@ impl Reconciler {
     pub fn record_spent_budgets(&self, term: u64, no: MigrationNo, scope: ScopeNo) {
         let snapshot = self.directory.newest();
         let Some(scope) = snapshot.topology().scope(scope) else { return };
-        let gates = [
-            (Quota::Registrations(scope.no), self.arrival_gate(term, scope)),
-            (Quota::Operations(scope.no), self.dps_gate(term, scope)),
+        let budgets = [
+            (
+                Quota::Registrations(scope.no),
+                self.arrival_gate(term, scope),
+                self.quotas.0.registration_budget(scope),
+            ),
+            (Quota::Operations(scope.no), self.dps_gate(term, scope), self.quotas.scope_rate(scope)),
         ];
-        for (quota, gate) in gates {
-            if matches!(gate.time_until_spare(DPS_OPERATIONS), Ok(Some(_))) {
+        for (quota, gate, per_minute) in budgets {
+            // Less than a second of the budget is spare.
+            if matches!(gate.time_until_spare(per_minute.div_ceil(60)), Ok(Some(_))) {
+                // The start limits begin empty, so they delay the first batch even if DPS sets the pace.
+                let is_start_limit = |quota| matches!(quota, Quota::Rate(_) | Quota::Registry(_));
+                self.with_term(term, |state| {
+                    state.quota_waits.retain(|key, _| key.0 != no || !is_start_limit(key.1))
+                });
                 self.record_quota_wait(no, quota);
             }
         }

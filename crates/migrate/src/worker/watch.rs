@@ -10,8 +10,9 @@ use berth_core::member_check::{KnownHubs, MoveState};
 use berth_reconcile::{HubAnswer, HubRow, NudgeNeed, QUERY_DEVICES_MAX, Quota, millis};
 
 use super::blocked::BlockedMembers;
-use super::mover::{BATCH_MAX, Mover};
+use super::mover::Mover;
 use super::pass::MemberPass;
+use super::select::BATCH_MAX;
 use crate::members::PendingMember;
 
 const RECENT_INTERVAL_MS: u64 = 3_000;

@@ -5,6 +5,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use berth_core::limits::POLLS_PERCENT;
 use berth_core::{DeviceId, Hub, HubNo, ScopeNo};
 use serde_json::Value;
 
@@ -23,8 +24,6 @@ const QUERY_PAGES_MAX: usize = 4;
 /// A hub that has no budget for longer than this is throttling Berth.
 const BUDGET_WAIT_MAX: Duration = Duration::from_secs(10);
 const OPERATION: &str = "query devices";
-/// The share of a scope's budget for checks of devices that show no sign.
-const TURNS_PERCENT: u64 = 5;
 
 /// What a hub's query shows of a device.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -82,7 +81,7 @@ impl Reconciler {
     pub fn take_turns(&self, term: u64, no: ScopeNo, wanted: usize) -> (usize, Duration) {
         let snapshot = self.directory.newest();
         let Some(scope) = snapshot.topology().scope(no) else { return (0, RETRY_DELAY) };
-        let per_minute = (self.quotas.scope_rate(scope) * TURNS_PERCENT / 100).max(1);
+        let per_minute = (self.quotas.scope_rate(scope) * POLLS_PERCENT / 100).max(1);
         let gate = self.gate(term, scope.name.as_str(), (BudgetKey::Polls(no), per_minute));
         for granted in 0..wanted {
             if let Err(error) = gate.reserve() {
