@@ -1,5 +1,7 @@
 //! Sweeps against the Azure emulator: drift detection, Azure failures and enforcement.
 
+mod first_load;
+
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 

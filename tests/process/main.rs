@@ -69,6 +69,7 @@ mod damage;
 mod doctor;
 mod environment;
 mod faults;
+mod first_load;
 mod foreign;
 mod forks;
 mod forwarding;

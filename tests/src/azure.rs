@@ -39,6 +39,15 @@ impl Azure {
 
     /// Like [`Self::start`]. `fleet` is TOML for the fleet's other settings.
     pub async fn start_fleet(hubs: &[String], devices: u64, fleet: &str) -> Self {
+        let tables =
+            format!("[[fleets]]\nid_scope = \"{SCOPE}\"\ndevices = {devices}\nprefix = \"sim-\"\n{fleet}\n");
+        let azure = Self::start_with(hubs, &tables).await;
+        azure.wait_until(|status| status["hubs"][0]["connected"] == devices).await;
+        azure
+    }
+
+    /// Starts the emulator and waits for no device. `tables` is appended to its configuration.
+    pub async fn start_with(hubs: &[String], tables: &str) -> Self {
         let policy = format!("primary_key = \"{KEY}\"\n");
         let mut text = format!("listen_http = \"127.0.0.1:0\"\n[throttle]\nfactor = {QUOTA_FACTOR}.0\n");
         for hub in hubs {
@@ -48,16 +57,13 @@ impl Azure {
         let linked: Vec<String> = hubs.iter().map(|hub| format!("{{ host = \"{hub}\" }}")).collect();
         text += &format!(
             "[[dps]]\nid_scope = \"{SCOPE}\"\nhost = \"{DPS}\"\nallocation = \"static\"\nassigning_ms = 0\n\
-             hubs = [{}]\n[[dps.policies]]\nname = \"provisioningserviceowner\"\n{policy}\
-             [[fleets]]\nid_scope = \"{SCOPE}\"\ndevices = {devices}\nprefix = \"sim-\"\n{fleet}\n",
+             hubs = [{}]\n[[dps.policies]]\nname = \"provisioningserviceowner\"\n{policy}{tables}",
             linked.join(", ")
         );
         let config = Config::from_toml(&text).unwrap();
         let running =
             Emulator::start(config, Arc::new(WallClock::new()), Arc::new(SystemRandomness)).await.unwrap();
-        let azure = Self { running, secrets_dir: tempfile::tempdir().unwrap(), hubs: hubs.to_vec() };
-        azure.wait_until(|status| status["hubs"][0]["connected"] == devices).await;
-        azure
+        Self { running, secrets_dir: tempfile::tempdir().unwrap(), hubs: hubs.to_vec() }
     }
 
     pub fn running(&self) -> &RunningEmulator {

@@ -17,6 +17,8 @@ use crate::screen::Screen;
 use crate::table::{Column, cell};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often `--watch` starts its sweep again after a leader change.
+const RESTARTS_MAX: usize = 3;
 
 /// Flags of `berth reconcile sweep`.
 #[derive(Debug, Args)]
@@ -72,6 +74,13 @@ pub(super) async fn run(common: &GlobalArgs, args: SweepArgs, screen: &mut Scree
             "the current leader has started no sweep; start one with `berth reconcile sweep`".to_owned();
         sweep.ok_or(Failure { code: EXIT_NOT_FOUND, message })
     };
+    let request = v1::StartSweepRequest {
+        reason: args.reason.clone(),
+        validate_only: args.dry_run,
+        scope: args.scope.unwrap_or_default(),
+        hub: args.hub.unwrap_or_default(),
+        ..Default::default()
+    };
     let mut sweep = match (args.status, args.cancel) {
         (true, _) => require(client.sweep().await?.sweep)?,
         (false, true) => {
@@ -79,22 +88,17 @@ pub(super) async fn run(common: &GlobalArgs, args: SweepArgs, screen: &mut Scree
             require(client.cancel_sweep(request).await?.sweep)?
         }
         (false, false) => {
-            let request = v1::StartSweepRequest {
-                reason: args.reason,
-                validate_only: args.dry_run,
-                scope: args.scope.unwrap_or_default(),
-                hub: args.hub.unwrap_or_default(),
-                ..Default::default()
-            };
-            let response = client.start_sweep(request).await?;
+            let response = client.start_sweep(request.clone()).await?;
             if args.dry_run {
                 return print_plan(&response, screen);
             }
             response.sweep.ok_or_else(|| Failure::refused("invalid response: the sweep is missing"))?
         }
     };
-    if args.watch {
+    if args.watch && (args.status || args.cancel) {
         sweep = watch(&client, sweep, screen).await?;
+    } else if args.watch {
+        sweep = watch_and_restart(&client, sweep, &request, screen).await?;
     }
     screen.print_result(&summary_lines(&sweep).join("\n"), &Sweep::new(&sweep))?;
     Ok(match sweep.state() {
@@ -110,7 +114,7 @@ fn print_plan(response: &v1::StartSweepResponse, screen: &mut Screen) -> Result<
     let calls = response.calls;
     screen.print_table(&PLAN_COLUMNS, &rows)?;
     screen.print_result(
-        &format!("Estimate: {calls} calls and at least {seconds} s. Each mismatch needs extra calls."),
+        &format!("Estimate: {calls} calls and {seconds} s for the devices in the directory. New devices and mismatches need more."),
         &json!({ "calls": calls, "seconds": seconds, "plan": rows }),
     )?;
     Ok(EXIT_DONE)
@@ -130,6 +134,27 @@ fn seconds(duration: Option<prost_types::Duration>) -> u64 {
     duration.as_ref().map_or(0, present::millis) / 1_000
 }
 
+/// Watches a sweep that this command has started, and repeats `request` if a leader change interrupts it.
+async fn watch_and_restart(
+    client: &Client,
+    started: v1::Sweep,
+    request: &v1::StartSweepRequest,
+    screen: &mut Screen,
+) -> Result<v1::Sweep, Failure> {
+    let mut sweep = watch(client, started, screen).await?;
+    for _ in 0..RESTARTS_MAX {
+        if sweep.state() != v1::SweepState::Interrupted {
+            break;
+        }
+        // If the new leader refuses, for example because it runs a sweep of its own, the interruption is the result.
+        let response = client.start_sweep(request.clone()).await;
+        let Some(next) = response.ok().and_then(|response| response.sweep) else { break };
+        screen.print_diagnostic("the leader changed, so the sweep starts again; its changes so far are kept");
+        sweep = watch(client, next, screen).await?;
+    }
+    Ok(sweep)
+}
+
 /// Polls until the sweep ends. The start time distinguishes it from another leader's sweep with the same
 /// number.
 async fn watch(client: &Client, mut sweep: v1::Sweep, screen: &mut Screen) -> Result<v1::Sweep, Failure> {
@@ -138,8 +163,11 @@ async fn watch(client: &Client, mut sweep: v1::Sweep, screen: &mut Screen) -> Re
     while sweep.state() == v1::SweepState::Running {
         let phase = present::sweep_phase(sweep.phase);
         let drift: u64 = sweep.found.iter().map(|class| class.count).sum();
-        let suffix = format!("; {phase}, {} devices verified, {drift} with drift", sweep.verified);
-        progress.estimate_total(Some(sweep.pages_expected));
+        let suffix = format!(
+            "; {phase}, {} devices verified, {} added, {drift} with drift",
+            sweep.verified, sweep.adopted
+        );
+        progress.estimate_total(sweep.left.map(|_| sweep.pages_expected));
         progress.set_time_left(sweep.left.and_then(|left| left.try_into().ok()));
         progress.update_with_suffix(sweep.pages, &suffix, screen);
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -162,15 +190,17 @@ fn summary_lines(sweep: &v1::Sweep) -> Vec<String> {
         (_, hub) => format!(" of hub {hub}"),
     };
     let state = present::sweep_state(sweep.state);
-    let end = match sweep.ended {
-        Some(_) => format!("ended {}", time(sweep.ended)),
-        None => format!("about {} s left", seconds(sweep.left)),
+    let end = match (sweep.ended, sweep.left) {
+        (Some(_), _) => format!("ended {}", time(sweep.ended)),
+        (None, Some(_)) => format!("about {} s left", seconds(sweep.left)),
+        (None, None) => "time left unknown".to_owned(),
     };
+    let expected = sweep.left.map(|_| format!(" of about {}", sweep.pages_expected)).unwrap_or_default();
     let mut lines =
         vec![format!("Sweep {}{filter} is {state}: started {}, {end}.", sweep.number, time(sweep.began))];
     lines.push(format!(
-        "Azure listed {} entries on {} of about {} pages; {} devices were verified individually.",
-        sweep.rows, sweep.pages, sweep.pages_expected, sweep.verified
+        "Azure listed {} entries on {}{expected} pages; {} devices were verified individually.",
+        sweep.rows, sweep.pages, sweep.verified
     ));
     let list_nonzero = |counts: &[(u64, &str)]| {
         let nonzero = counts.iter().filter(|(count, _)| *count > 0);
@@ -205,6 +235,18 @@ fn summary_lines(sweep: &v1::Sweep) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn summary_invents_no_estimate() {
+        let sweep = v1::Sweep {
+            state: v1::SweepState::Running.into(),
+            pages: 70,
+            pages_expected: 4,
+            ..Default::default()
+        };
+        let lines = summary_lines(&sweep);
+        assert!(lines[0].ends_with("time left unknown.") && lines[1].contains("on 70 pages"), "{lines:?}");
+    }
 
     #[test]
     fn summary_omits_zero_counters() {

@@ -1,4 +1,4 @@
-//! Pages of Azure's listings. Rows can be stale, so callers verify them before acting.
+//! Pages of Azure's listings. Rows can be stale, so callers verify them before they change a mapping.
 
 use berth_core::member_check::EnrollmentPolicy;
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
@@ -7,7 +7,13 @@ use berth_core::{DeviceId, HubName, RegistrationId};
 /// Requested page size. IoT Hub allows at most 1,000. DPS documents no limit and may return fewer rows.
 pub const PAGE_ROWS: u32 = 1_000;
 
-/// Maximum pages of one listing: ten times the largest hub, if pages are full (IoT Hub, quotas).
+/// The page size that estimates assume. IoT Hub documents it, and users report it for DPS.
+pub const EXPECTED_PAGE_ROWS: u64 = 100;
+
+/// Maximum rows of one listing in a sweep: ten times the largest hub (IoT Hub, quotas).
+pub const ROWS_MAX: usize = 10_000_000;
+
+/// Maximum pages of one scan for registration IDs.
 pub const PAGES_MAX: u32 = 10_000;
 
 /// Maximum enrollment groups. DPS allows 100 per attestation type (DPS, quotas and limits).

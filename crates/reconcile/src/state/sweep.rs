@@ -68,12 +68,15 @@ impl SweepPlan {
     }
 
     pub fn duration_ms(&self) -> u64 {
-        time_for_calls_ms(self.pages, self.per_minute)
+        self.pages.saturating_mul(60_000) / self.per_minute.max(1)
     }
-}
 
-pub(crate) fn time_for_calls_ms(calls: u64, per_minute: u64) -> u64 {
-    calls.saturating_mul(60_000) / per_minute.max(1)
+    /// Estimates a whole sweep, which lists its scopes concurrently and then its hubs.
+    pub fn total_ms<'a>(plans: impl Iterator<Item = &'a Self> + Clone) -> u64 {
+        let longest =
+            |is_hub| plans.clone().filter(|plan| plan.is_hub() == is_hub).map(Self::duration_ms).max();
+        longest(false).unwrap_or(0) + longest(true).unwrap_or(0)
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -118,8 +121,8 @@ pub struct SweepReport {
     /// Listings ignored because a sample contradicted them.
     pub distrusted: u64,
     pub problems: Vec<String>,
-    /// Estimated time for the remaining pages.
-    pub(crate) listing_ms: u64,
+    /// Estimated time for the remaining pages. `None` if their number is unknown.
+    pub(crate) listing_ms: Option<u64>,
     /// Estimated time for the waiting suspects.
     pub(crate) verifying_ms: u64,
     /// The last time at which no suspect waited, and the number finished since.
@@ -127,9 +130,10 @@ pub struct SweepReport {
 }
 
 impl SweepReport {
-    /// Returns the estimated remaining time of a running sweep.
+    /// Returns the estimated remaining time of a running sweep, if it can be known.
     pub fn remaining_ms(&self) -> Option<u64> {
-        (self.state == SweepState::Running).then_some(self.listing_ms + self.verifying_ms)
+        let listing_ms = self.listing_ms.filter(|_| self.state == SweepState::Running)?;
+        Some(listing_ms + self.verifying_ms)
     }
 
     pub fn drift_total(&self) -> u64 {

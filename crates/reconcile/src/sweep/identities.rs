@@ -1,6 +1,6 @@
 //! Verifies a listed hub identity that differs from the directory.
 
-use berth_core::reconcile::{NoHubReason, ObservedIdentity, VerifyTrigger};
+use berth_core::reconcile::{DriftClass, NoHubReason, ObservedIdentity, VerifyTrigger};
 use berth_core::{DeviceId, HubNo, Scope};
 use berth_store::machine::Snapshot;
 
@@ -52,6 +52,10 @@ impl SweepRun {
                 Finding::Confirmed | Finding::Drift(_) | Finding::Negative { .. } => {}
             }
             let class = stray_class(&verification);
+            if class == Some(DriftClass::Orphan) && self.may_lack_ids(snapshot.topology(), no) {
+                self.update_report(|report| report.unverified += 1);
+                return Ok(());
+            }
             let check =
                 || self.reconciler.check_stray_identity(self.term, (device, mapping.as_ref()), hub, class);
             let result = self.retry(&[self.hub_cost(hub)], check).await?;
@@ -75,7 +79,8 @@ impl SweepRun {
         let unknown = Finding::negative(NoHubReason::Unknown);
         let is_linked = |scope: &&Scope| !scope.service_host.is_empty() && scope.linked_hubs.contains(&hub);
         for scope in snapshot.topology().scopes().filter(is_linked) {
-            let verification = self.search(device, scope, None).await?;
+            let registration = self.unknown.lock().registration(scope.no, device);
+            let verification = self.search(device, scope, registration).await?;
             if verification.finding != unknown {
                 return Ok(verification);
             }

@@ -2,7 +2,9 @@
 
 use berth_core::reconcile::{DriftClass, ObservedIdentity, ObservedRegistration};
 use berth_core::{DeviceId, Hub, RegistrationId, Scope};
+use berth_store::machine::Snapshot;
 
+use super::add::Addition;
 use super::compare::{
     Suspect, compare_enrolled_hub, compare_enrollment, compare_identity, compare_registration,
 };
@@ -10,7 +12,7 @@ use super::names::hash;
 use super::retry::PageBackoff;
 use super::run::{SweepError, SweepRun, damaged};
 use crate::azure::authority::AuthorityFuture;
-use crate::azure::listing::{EnrollmentRow, GROUPS_MAX, Listing, PAGES_MAX};
+use crate::azure::listing::{Cursor, EnrollmentRow, GROUPS_MAX, Listing, PAGE_ROWS, ROWS_MAX};
 use crate::gate::AzureGate;
 use crate::learn::pass::EnrollmentPass;
 use crate::outcome::FailureCause;
@@ -24,7 +26,7 @@ impl SweepRun {
     /// Lists a target and returns the hashes of its names.
     pub(super) async fn list(&self, target: SweepTarget) -> Result<Vec<u64>, SweepError> {
         let snapshot = self.reconciler.directory.newest();
-        match target {
+        let result = match target {
             SweepTarget::Scope(no) => match snapshot.topology().scope(no) {
                 Some(scope) => self.list_scope(scope).await,
                 None => Err(SweepError::Skipped("the scope was deleted".to_owned())),
@@ -33,17 +35,23 @@ impl SweepRun {
                 Some(hub) => self.list_hub(hub).await,
                 None => Err(SweepError::Skipped("the hub was deleted".to_owned())),
             },
-        }
+        };
+        self.update_forecast(|forecast| forecast.finish(target));
+        result
     }
 
     async fn list_hub(&self, hub: &Hub) -> Result<Vec<u64>, SweepError> {
         let target = SweepTarget::Hub(hub.no);
         let rate = (BudgetKey::HubQueries(hub.no), self.reconciler.quotas.query_rate(hub));
         let gate = self.reconciler.gate(self.term, hub.name.as_str(), rate);
-        let (mut progress, mut cursor) = (ListingProgress::default(), None);
-        for _ in 0..PAGES_MAX {
-            let fetch = || self.reconciler.authority.identities(&hub.name, cursor.as_ref());
+        let mut progress = ListingProgress::default();
+        let mut position = Position::default();
+        let mut malformed = 0;
+        while !position.is_at_end {
+            let fetch = || self.reconciler.authority.identities(&hub.name, position.cursor.as_ref());
             let page = self.read_page(target, &gate, "query identities", fetch).await?;
+            position.advance(&page)?;
+            malformed += page.malformed;
             let snapshot = self.reconciler.directory.newest();
             for row in page.rows {
                 let mapping = snapshot.device(&row.device).map_err(damaged)?;
@@ -53,15 +61,17 @@ impl SweepRun {
                     self.reconciler
                         .with_term(self.term, |state| state.disconnects.add_marked(hub.no, &row.device));
                 }
-                progress.suspects.extend(compare_identity(hub.no, &row, mapping.as_ref()));
+                if mapping.is_some() || !self.unknown.lock().defer(hub.no, &row) {
+                    progress.suspects.extend(compare_identity(hub.no, &row, mapping.as_ref()));
+                }
             }
-            cursor = page.next;
-            self.finish_page(&mut progress, cursor.is_none()).await?;
-            if cursor.is_none() {
-                return Ok(progress.hashes);
-            }
+            self.finish_page(&mut progress, position.is_at_end).await?;
         }
-        Err(too_many_pages())
+        // A malformed row may be a second identity of any device.
+        if malformed == 0 {
+            self.complete.lock().insert(target);
+        }
+        Ok(progress.hashes)
     }
 
     async fn list_scope(&self, scope: &Scope) -> Result<Vec<u64>, SweepError> {
@@ -71,6 +81,7 @@ impl SweepRun {
         for group in self.groups(scope).await? {
             self.list_registrations(scope, &group, &mut pass, &mut progress).await?;
         }
+        self.complete.lock().insert(SweepTarget::Scope(scope.no));
         Ok(progress.hashes)
     }
 
@@ -81,12 +92,13 @@ impl SweepRun {
         progress: &mut ListingProgress,
     ) -> Result<(), SweepError> {
         let (target, gate) = (SweepTarget::Scope(scope.no), self.reconciler.dps_gate(self.term, scope));
-        let mut cursor = None;
-        for _ in 0..PAGES_MAX {
-            let fetch = || self.reconciler.authority.enrollments(scope, cursor.as_ref());
+        let mut position = Position::default();
+        while !position.is_at_end {
+            let fetch = || self.reconciler.authority.enrollments(scope, position.cursor.as_ref());
             let page = self.read_page(target, &gate, "query enrollments", fetch).await?;
+            position.advance(&page)?;
             self.learn(pass, page.rows.iter().map(EnrollmentRow::ids).collect()).await?;
-            if page.next.is_none() {
+            if position.is_at_end {
                 pass.finish();
             }
             let snapshot = self.reconciler.directory.newest();
@@ -99,19 +111,24 @@ impl SweepRun {
                     progress.hashes.push(hash(self.seed, target, &stored.to_lowercase()));
                 }
                 let suspect = compare_enrollment(snapshot.topology(), scope, &row, mapping.as_ref());
-                progress.suspects.extend(suspect);
+                match (suspect, &row.state) {
+                    (Some(suspect), Some(state)) if !row.is_disabled => {
+                        self.queue(&snapshot, scope, state, suspect, progress)
+                    }
+                    (Some(suspect), _) => progress.suspects.push(suspect),
+                    (None, None) if mapping.is_none() => {
+                        self.unknown.lock().insert(snapshot.topology(), scope, &row)
+                    }
+                    (None, _) => {}
+                }
                 let mapping = mapping.filter(|mapping| mapping.scope == Some(scope.no));
                 progress.suspects.extend(
                     mapping.and_then(|mapping| compare_enrolled_hub(snapshot.topology(), &row, &mapping)),
                 );
             }
-            cursor = page.next;
-            self.finish_page(progress, cursor.is_none()).await?;
-            if cursor.is_none() {
-                return Ok(());
-            }
+            self.finish_page(progress, position.is_at_end).await?;
         }
-        Err(too_many_pages())
+        Ok(())
     }
 
     async fn groups(&self, scope: &Scope) -> Result<Vec<String>, SweepError> {
@@ -137,10 +154,11 @@ impl SweepRun {
         progress: &mut ListingProgress,
     ) -> Result<(), SweepError> {
         let (target, gate) = (SweepTarget::Scope(scope.no), self.reconciler.dps_gate(self.term, scope));
-        let mut cursor = None;
-        for _ in 0..PAGES_MAX {
-            let fetch = || self.reconciler.authority.registrations(scope, group, cursor.as_ref());
+        let mut position = Position::default();
+        while !position.is_at_end {
+            let fetch = || self.reconciler.authority.registrations(scope, group, position.cursor.as_ref());
             let page = self.read_page(target, &gate, "query registrations", fetch).await?;
+            position.advance(&page)?;
             let mut ids = Vec::new();
             for row in &page.rows {
                 if let ObservedRegistration::Assigned { device, .. } = &row.state {
@@ -159,22 +177,39 @@ impl SweepRun {
                 };
                 let mapping = snapshot.device(device).map_err(damaged)?;
                 let topology = snapshot.topology();
-                progress.suspects.extend(compare_registration(
+                let suspect = compare_registration(
                     topology,
                     scope,
                     &row.registration,
                     &row.state,
                     &enrolled,
                     mapping.as_ref(),
-                ));
+                );
+                if let Some(suspect) = suspect {
+                    self.queue(&snapshot, scope, &row.state, suspect, progress);
+                }
             }
-            cursor = page.next;
-            self.finish_page(progress, cursor.is_none()).await?;
-            if cursor.is_none() {
-                return Ok(());
-            }
+            self.finish_page(progress, position.is_at_end).await?;
         }
-        Err(too_many_pages())
+        Ok(())
+    }
+
+    /// Queues the suspect of a registration record. The record is enough to add an unknown device.
+    fn queue(
+        &self,
+        snapshot: &Snapshot,
+        scope: &Scope,
+        record: &ObservedRegistration,
+        suspect: Suspect,
+        progress: &mut ListingProgress,
+    ) {
+        if let Suspect::Unmapped(_, id, _) = &suspect
+            && let Some(assign) = self.judge_unknown(snapshot, scope, id, record)
+        {
+            progress.additions.push((assign, suspect));
+        } else {
+            progress.suspects.push(suspect);
+        }
     }
 
     /// Stores the registration IDs of a page and counts the duplicates among them.
@@ -201,11 +236,13 @@ impl SweepRun {
         Ok(())
     }
 
-    /// Checks the memory limit. Verifies the suspects if the batch is full or the listing has ended.
+    /// Checks the memory limit and adds the page's devices. Verifies the suspects if the batch is full or the listing has ended.
     async fn finish_page(&self, progress: &mut ListingProgress, is_last: bool) -> Result<(), SweepError> {
         let more = progress.hashes.len() - progress.counted;
         progress.counted = progress.hashes.len();
         self.reserve_hashes(more)?;
+        let rejected = self.add(std::mem::take(&mut progress.additions)).await?;
+        progress.suspects.extend(rejected);
         if is_last || progress.suspects.len() >= SUSPECTS_MAX {
             self.verify_suspects(std::mem::take(&mut progress.suspects)).await?;
         }
@@ -249,7 +286,9 @@ impl SweepRun {
                 "listing has malformed rows; their devices are verified individually"
             );
         }
-        self.page_read(target);
+        if page.next.is_some() {
+            self.update_forecast(|forecast| forecast.add_page(target, rows));
+        }
         self.update_report(|report| {
             report.pages += 1;
             report.rows += rows;
@@ -258,14 +297,53 @@ impl SweepRun {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct ListingProgress {
     hashes: Vec<u64>,
     /// Hashes already counted against the memory limit.
     counted: usize,
+    additions: Vec<Addition>,
     suspects: Vec<Suspect>,
 }
 
-pub(super) fn too_many_pages() -> SweepError {
-    SweepError::Skipped(format!("it has more than {PAGES_MAX} pages"))
+/// The position in a listing.
+#[derive(Debug, Default)]
+pub(super) struct Position {
+    pub(super) cursor: Option<Cursor>,
+    pub(super) is_at_end: bool,
+    rows: usize,
+}
+
+impl Position {
+    /// Moves past `page`. An empty page counts as a full one, so that every listing ends.
+    pub(super) fn advance<T>(&mut self, page: &Listing<T>) -> Result<(), SweepError> {
+        self.rows += if page.rows.is_empty() { PAGE_ROWS as usize } else { page.rows.len() };
+        if self.rows > ROWS_MAX {
+            return Err(SweepError::Skipped(format!("its listing has not ended after {ROWS_MAX} rows")));
+        }
+        self.cursor.clone_from(&page.next);
+        self.is_at_end = page.next.is_none();
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pages_accepted(rows: usize) -> usize {
+        let page = Listing { rows: vec![(); rows], malformed: 0, next: Some(Cursor("next".to_owned())) };
+        let mut position = Position::default();
+        std::iter::from_fn(|| position.advance(&page).ok()).count()
+    }
+
+    #[test]
+    fn small_pages_do_not_shorten_a_listing() {
+        assert_eq!(pages_accepted(50) * 50, ROWS_MAX);
+    }
+
+    #[test]
+    fn empty_pages_end_a_listing() {
+        assert_eq!(pages_accepted(0), 10_000);
+    }
 }

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use berth_core::reconcile::event_after_restore;
 use berth_core::{Command, EvidenceSource, MemberUpdate, MigrationAction, MigrationStep, Scope};
 
-use super::list::too_many_pages;
+use super::list::Position;
 use super::run::{SweepError, SweepRun, damaged};
-use crate::azure::listing::{EnrollmentRow, PAGES_MAX};
+use crate::azure::listing::EnrollmentRow;
 use crate::state::sweep::{SweepPlan, SweepTarget};
 
 impl SweepRun {
@@ -27,18 +27,16 @@ impl SweepRun {
     }
 
     async fn update_scope(&self, scope: &Scope) -> Result<(), SweepError> {
-        let (gate, mut cursor) = (self.reconciler.dps_gate(self.term, scope), None);
-        for _ in 0..PAGES_MAX {
-            let fetch = || self.reconciler.authority.enrollments(scope, cursor.as_ref());
+        let gate = self.reconciler.dps_gate(self.term, scope);
+        let mut position = Position::default();
+        while !position.is_at_end {
+            let fetch = || self.reconciler.authority.enrollments(scope, position.cursor.as_ref());
             let page =
                 self.read_page(SweepTarget::Scope(scope.no), &gate, "query enrollments", fetch).await?;
             self.record_events(scope, &page.rows).await?;
-            cursor = page.next;
-            if cursor.is_none() {
-                return Ok(());
-            }
+            position.advance(&page)?;
         }
-        Err(too_many_pages())
+        Ok(())
     }
 
     /// The rows need no verification. Either event only makes a migration read the enrollment before it ends.

@@ -1,6 +1,6 @@
 //! Runs one sweep: lists the targets, then scans the directory for devices that the listings lack.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeSet, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use berth_core::{DeviceId, Revision, ScopeNo};
@@ -9,11 +9,11 @@ use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
 
 use super::compare::{Suspect, compare_unlisted};
+use super::forecast::Forecast;
 use super::names::{HASHES_MAX, ListedNames, hash};
+use super::unknown::UnknownEnrollments;
 use crate::reconciler::{Reconciler, feature_level};
-use crate::state::sweep::{
-    SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState, SweepTarget, time_for_calls_ms,
-};
+use crate::state::sweep::{SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState, SweepTarget};
 
 /// Maximum concurrent listings. Each target has its own budget.
 const TARGETS_MAX: usize = 16;
@@ -30,8 +30,10 @@ pub(super) struct SweepRun {
     /// Hashes in memory, over all current listings.
     hash_count: AtomicUsize,
     verified: Mutex<HashSet<u64>>,
-    /// Remaining pages and pages per minute, by target.
-    expected: Mutex<BTreeMap<SweepTarget, (u64, u64)>>,
+    forecast: Mutex<Forecast>,
+    pub(super) unknown: Mutex<UnknownEnrollments>,
+    /// The targets whose listings have ended, and have no known gap.
+    pub(super) complete: Mutex<BTreeSet<SweepTarget>>,
 }
 
 impl Reconciler {
@@ -46,10 +48,11 @@ impl Reconciler {
             started_ms,
             hash_count: AtomicUsize::new(0),
             verified: Mutex::default(),
-            expected: Mutex::new(
-                plan.iter().map(|item| (item.target, (item.pages, item.per_minute))).collect(),
-            ),
+            forecast: Mutex::new(Forecast::new(&plan)),
+            unknown: Mutex::default(),
+            complete: Mutex::default(),
         };
+        run.update_forecast(|_| ());
         let has_restored_members = snapshot.meta().azure_hold.is_some()
             && feature_level(&snapshot) >= 5
             && snapshot.migrations().open().next().is_some();
@@ -64,6 +67,9 @@ impl Reconciler {
             Ok(()) if options.scope.is_none() && options.hub.is_none() => run.recheck().await,
             result => result,
         };
+        // A sweep that ends early can have millions of enrollments to free.
+        let unknown = run.unknown.into_inner();
+        tokio::task::spawn_blocking(move || drop(unknown));
         let now_ms = self.clock.now_ms();
         self.sweeps.update_report(|report| {
             let state = match result {
@@ -112,7 +118,7 @@ impl SweepRun {
                 self.sweep_group(group).await?;
             }
         }
-        Ok(())
+        self.add_unknown().await
     }
 
     /// Lists a group concurrently. A target that exceeds the memory limit is listed again on its own.
@@ -213,7 +219,11 @@ impl SweepRun {
         let problem = format!("{kind} `{}` could not be compared: {problem}", plan.name);
         tracing::warn!(%problem, "sweep skipped a target");
         self.update_report(|report| report.add_problem(problem));
-        self.expected.lock().remove(&plan.target);
+        self.complete.lock().remove(&plan.target);
+    }
+
+    pub(super) fn is_complete(&self, target: SweepTarget) -> bool {
+        self.complete.lock().contains(&target)
     }
 
     /// Counts `more` hashes against the memory limit.
@@ -222,13 +232,12 @@ impl SweepRun {
         if hash_count > HASHES_MAX { Err(SweepError::MemoryLimit) } else { Ok(()) }
     }
 
-    pub(super) fn page_read(&self, target: SweepTarget) {
-        let mut expected = self.expected.lock();
-        if let Some((pages, _)) = expected.get_mut(&target) {
-            *pages = pages.saturating_sub(1);
-        }
-        let longest = expected.values().map(|(pages, rate)| time_for_calls_ms(*pages, *rate)).max();
-        self.update_report(|report| report.listing_ms = longest.unwrap_or(0));
+    /// Changes the forecast, and the time left in the report.
+    pub(super) fn update_forecast(&self, change: impl FnOnce(&mut Forecast)) {
+        let unknown = self.unknown.lock().count();
+        let mut forecast = self.forecast.lock();
+        change(&mut forecast);
+        self.update_report(|report| report.listing_ms = forecast.remaining_ms(report.adopted + unknown));
     }
 
     /// Returns true the first time that this sweep encounters the device.

@@ -8,7 +8,7 @@ use futures_util::future::BoxFuture;
 use tokio::time::timeout;
 
 use super::names::hash;
-use crate::azure::listing::PAGE_ROWS;
+use crate::azure::listing::EXPECTED_PAGE_ROWS;
 use crate::leader::while_leading;
 use crate::reconciler::Reconciler;
 use crate::state::budget::millis;
@@ -129,7 +129,7 @@ impl Reconciler {
     pub fn sweep_plan(&self, snapshot: &Snapshot, options: &SweepOptions) -> Vec<SweepPlan> {
         let topology = snapshot.topology();
         let selected_scope = options.scope.and_then(|no| topology.scope(no));
-        let pages = |devices: u64| devices / u64::from(PAGE_ROWS) + 1;
+        let pages = |devices: u64| devices / EXPECTED_PAGE_ROWS + 1;
         let scopes = topology.scopes().filter(|scope| {
             let is_selected = options.hub.is_none() && options.scope.is_none_or(|no| no == scope.no);
             is_selected && !scope.service_host.is_empty()

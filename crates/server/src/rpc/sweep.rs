@@ -35,7 +35,7 @@ impl Api {
         );
         let order = SweepOptions { scope, hub, request_id: write.request_id() };
         let plan = self.reconciler.sweep_plan(&fresh.snapshot, &order);
-        let duration_ms = plan.iter().map(SweepPlan::duration_ms).max().unwrap_or_default();
+        let duration_ms = SweepPlan::total_ms(plan.iter());
         let calls = plan.iter().map(|entry| entry.pages).sum();
         let sweep = match write.validate_only() {
             true => None,

@@ -1,0 +1,173 @@
+//! Finds the hubs of unknown devices that have individual enrollments.
+//!
+//! A page of enrollments does not say where a device has registered. The sweep therefore keeps these enrollments until
+//! it has listed the hubs. It adds a device if the listings leave only one hub, and asks DPS about the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
+use berth_core::{
+    Assign, DeviceId, Evidence, EvidenceSource, HubNo, Provenance, RegistrationId, Scope, ScopeNo, Timestamp,
+    Topology,
+};
+use berth_store::machine::Snapshot;
+
+use super::compare::Suspect;
+use super::run::{SweepError, SweepRun};
+use crate::azure::listing::{EnrollmentRow, IdentityRow};
+use crate::reconciler::feature_level;
+use crate::state::sweep::{SweepPhase, SweepTarget};
+
+/// Twice Azure's limit for one DPS instance.
+const ENROLLMENTS_MAX: usize = 2_000_000;
+/// Devices per commit.
+const BATCH_DEVICES: usize = 1_000;
+/// Number of registration IDs of unknown devices that the leader caches outside a sweep.
+const CACHED_IDS_MAX: usize = 100_000;
+
+#[derive(Clone)]
+struct UnknownEnrollment {
+    scope: ScopeNo,
+    /// `None` if several enrollments of the scope name the device.
+    registration: Option<RegistrationId>,
+    /// The hubs at which a listing is enough to add the device. Empty if DPS must decide.
+    hubs: Arc<[HubNo]>,
+    /// The first hub that has listed an enabled identity.
+    listed_at: Option<HubNo>,
+}
+
+/// The individual enrollments whose devices are not in the directory.
+#[derive(Default)]
+pub(super) struct UnknownEnrollments {
+    devices: BTreeMap<DeviceId, UnknownEnrollment>,
+    /// Most enrollments allow the same hubs, so they share one list.
+    hub_lists: BTreeSet<Arc<[HubNo]>>,
+    has_overflowed: bool,
+}
+
+impl UnknownEnrollments {
+    pub(super) fn count(&self) -> u64 {
+        self.devices.len() as u64
+    }
+
+    pub(super) fn insert(&mut self, topology: &Topology, scope: &Scope, row: &EnrollmentRow) {
+        if let Some(first) = self.devices.get_mut(&row.device) {
+            if first.scope != scope.no {
+                first.hubs = Arc::default();
+            } else if first.registration.as_ref() != Some(&row.registration) {
+                first.registration = None;
+            }
+            return;
+        }
+        if self.devices.len() >= ENROLLMENTS_MAX {
+            self.has_overflowed = true;
+            return;
+        }
+        let named = &row.policy.hubs;
+        let linked = scope.linked_hubs.iter().filter_map(|no| topology.hub(*no));
+        let allowed =
+            linked.filter(|hub| named.is_empty() || named.iter().any(|name| name.same_hub(&hub.name)));
+        let hubs: Arc<[HubNo]> = allowed.filter(|_| !row.is_disabled).map(|hub| hub.no).collect();
+        let hubs = self.hub_lists.get(&hubs).cloned().unwrap_or(hubs);
+        self.hub_lists.insert(hubs.clone());
+        let registration = Some(row.registration.clone());
+        let enrollment = UnknownEnrollment { scope: scope.no, registration, hubs, listed_at: None };
+        self.devices.insert(row.device.clone(), enrollment);
+    }
+
+    /// Notes that `hub` lists an unknown device. Returns false if the caller must verify the row now.
+    pub(super) fn defer(&mut self, hub: HubNo, row: &IdentityRow) -> bool {
+        let Some(enrollment) = self.devices.get_mut(&row.device) else { return false };
+        if row.identity == ObservedIdentity::Enabled && enrollment.listed_at.is_none_or(|first| first == hub)
+        {
+            enrollment.listed_at = Some(hub);
+            return true;
+        }
+        enrollment.hubs = Arc::default();
+        false
+    }
+
+    pub(super) fn registration(&self, scope: ScopeNo, device: &DeviceId) -> Option<RegistrationId> {
+        self.devices.get(device).filter(|enrollment| enrollment.scope == scope)?.registration.clone()
+    }
+
+    fn first_batch(&self) -> Vec<(DeviceId, UnknownEnrollment)> {
+        let first = self.devices.iter().take(BATCH_DEVICES);
+        first.map(|(device, enrollment)| (device.clone(), enrollment.clone())).collect()
+    }
+}
+
+impl SweepRun {
+    /// Adds or verifies each unknown device that a hub has listed. Call this after the last listing.
+    pub(super) async fn add_unknown(&self) -> Result<(), SweepError> {
+        self.update_report(|report| report.phase = SweepPhase::Listing);
+        loop {
+            let batch = self.unknown.lock().first_batch();
+            if batch.is_empty() {
+                return Ok(());
+            }
+            let snapshot = self.reconciler.directory.newest();
+            let mut additions = Vec::new();
+            let mut suspects = Vec::new();
+            for (device, enrollment) in &batch {
+                let Some(hub) = enrollment.listed_at else { continue };
+                let row = IdentityRow { device: device.clone(), identity: ObservedIdentity::Enabled };
+                match self.infer_mapping(&snapshot, device, enrollment) {
+                    Some(assign) => additions.push((assign, Suspect::Identity(hub, row))),
+                    None => suspects.push(Suspect::Identity(hub, row)),
+                }
+            }
+            drop(snapshot);
+            suspects.extend(self.add(additions).await?);
+            // The verifications need the registration IDs, so the batch is removed after them.
+            self.verify_suspects(suspects).await?;
+            for _ in &batch {
+                self.unknown.lock().devices.pop_first();
+            }
+            tokio::task::yield_now().await;
+            self.ensure_running()?;
+        }
+    }
+
+    /// Returns the assignment that adds a device, if the listings leave no other hub or scope for it.
+    fn infer_mapping(
+        &self,
+        snapshot: &Snapshot,
+        device: &DeviceId,
+        enrollment: &UnknownEnrollment,
+    ) -> Option<Assign> {
+        let topology = snapshot.topology();
+        let scope = topology.scope(enrollment.scope)?;
+        let hub = topology.hub(enrollment.listed_at.filter(|no| enrollment.hubs.contains(no))?)?;
+        let has_all_hubs = scope.linked_hubs.iter().all(|no| self.is_complete(SweepTarget::Hub(*no)));
+        if !has_all_hubs || !self.has_listed_scopes_of(topology, hub.no) {
+            return None;
+        }
+        let state =
+            ObservedRegistration::Assigned { hub: hub.name.clone(), device: device.clone(), updated: None };
+        let mut assign = self.judge_unknown(snapshot, scope, enrollment.registration.as_ref()?, &state)?;
+        // Like an export, the listings can miss a recent move. Any DPS record overrides an import.
+        assign.evidence = EvidenceSource::Import;
+        if feature_level(snapshot) >= 7 {
+            // A provenance exempts the device from its hub's state and limits, like one that DPS has confirmed.
+            let evidence =
+                Evidence { source: assign.evidence, at: Timestamp(self.reconciler.clock.now_ms()) };
+            assign.provenance = Some(Provenance { origin: assign.origin, evidence, had_scope: true });
+        }
+        Some(assign)
+    }
+
+    fn has_listed_scopes_of(&self, topology: &Topology, hub: HubNo) -> bool {
+        let served = topology.scopes().filter(|scope| !scope.service_host.is_empty());
+        let mut linked = served.filter(|scope| scope.linked_hubs.contains(&hub));
+        linked.all(|scope| self.is_complete(SweepTarget::Scope(scope.no)))
+    }
+
+    /// Returns true if a device of `hub` may be enrolled under an ID for which the leader had no room.
+    pub(super) fn may_lack_ids(&self, topology: &Topology, hub: HubNo) -> bool {
+        let has_overflowed = self.unknown.lock().has_overflowed;
+        let cached = self.reconciler.with_term(self.term, |state| state.ids.len()).unwrap_or_default();
+        cached >= CACHED_IDS_MAX && (has_overflowed || !self.has_listed_scopes_of(topology, hub))
+    }
+}
