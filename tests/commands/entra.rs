@@ -284,7 +284,8 @@ fn plan_uses_the_quota_of_each_scope_and_hub() {
         let limits = plan["limits"].as_array().unwrap().iter().filter(|limit| limit["kind"] == kind);
         limits.map(|limit| limit["per_minute"].clone()).collect()
     };
-    assert_eq!(rates("SCOPE_SHARE"), [300_000]);
+    // Without a nudge, the updates get 95% of the budget.
+    assert_eq!(rates("SCOPE_SHARE"), [285_000]);
     assert_eq!(rates("SCOPE_REGISTRATIONS"), [1_200]);
     assert_eq!(rates("HUB_REGISTRY"), [100, 300]);
     assert!(plan["warnings"].to_string().contains("bulk enrollment update as one"), "{plan}");
