@@ -24,8 +24,10 @@ use super::outcome::{QueryError, QueryResult};
 use super::reconciler::{Reconciler, served_scope};
 use super::state::scans::feature_level;
 
-/// Maximum number of cached IDs. Devices that are not in the directory may fill half of the cache.
+/// Maximum number of cached IDs.
 const CACHE_MAX: usize = 200_000;
+/// The part of the cache that devices outside the directory may fill.
+pub(crate) const UNKNOWN_IDS_MAX: usize = CACHE_MAX / 2;
 
 impl Reconciler {
     /// Returns the best known registration ID of a device: stored, cached or guessed.
@@ -150,7 +152,7 @@ impl Reconciler {
         for (device, id) in ids {
             let mapping = snapshot.device(&device).ok().flatten();
             let is_stored = holder(&snapshot, scope.no, &id).is_some_and(|(holder, _)| holder == device);
-            let limit = if mapping.is_some() { CACHE_MAX } else { CACHE_MAX / 2 };
+            let limit = if mapping.is_some() { CACHE_MAX } else { UNKNOWN_IDS_MAX };
             self.with_term(term, |state| {
                 let key = (scope.no, device);
                 let cached = state.ids.remove(&key);

@@ -13,8 +13,8 @@ pub const EXPECTED_PAGE_ROWS: u64 = 100;
 /// Maximum rows of one listing in a sweep: ten times the largest hub (IoT Hub, quotas).
 pub const ROWS_MAX: usize = 10_000_000;
 
-/// Maximum pages of one scan for registration IDs.
-pub const PAGES_MAX: u32 = 10_000;
+/// Maximum pages of one scan for registration IDs: twice those of a full DPS instance.
+pub const PAGES_MAX: u32 = 20_000;
 
 /// Maximum enrollment groups. DPS allows 100 per attestation type (DPS, quotas and limits).
 pub const GROUPS_MAX: usize = 1_000;

@@ -16,6 +16,7 @@ use berth_store::machine::Snapshot;
 use super::compare::Suspect;
 use super::run::{SweepError, SweepRun};
 use crate::azure::listing::{EnrollmentRow, IdentityRow};
+use crate::learn::UNKNOWN_IDS_MAX;
 use crate::reconciler::feature_level;
 use crate::state::sweep::{SweepPhase, SweepTarget};
 
@@ -23,8 +24,6 @@ use crate::state::sweep::{SweepPhase, SweepTarget};
 const ENROLLMENTS_MAX: usize = 2_000_000;
 /// Devices per commit.
 const BATCH_DEVICES: usize = 1_000;
-/// Number of registration IDs of unknown devices that the leader caches outside a sweep.
-const CACHED_IDS_MAX: usize = 100_000;
 
 #[derive(Clone)]
 struct UnknownEnrollment {
@@ -168,6 +167,6 @@ impl SweepRun {
     pub(super) fn may_lack_ids(&self, topology: &Topology, hub: HubNo) -> bool {
         let has_overflowed = self.unknown.lock().has_overflowed;
         let cached = self.reconciler.with_term(self.term, |state| state.ids.len()).unwrap_or_default();
-        cached >= CACHED_IDS_MAX && (has_overflowed || !self.has_listed_scopes_of(topology, hub))
+        cached >= UNKNOWN_IDS_MAX && (has_overflowed || !self.has_listed_scopes_of(topology, hub))
     }
 }
