@@ -54,6 +54,7 @@ endpoints = [
 "#;
 /// The node rests after this many samples without a change.
 const QUIET_SAMPLES: u32 = 4;
+const QUERY_LAG_MS: u64 = 1_400;
 /// Measured in real time.
 pub(super) const SWEEP_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -156,7 +157,7 @@ fn emulator_config(fleet: &str) -> Config {
 /// Gives hub queries a lag, and all listings pages of 100 rows.
 pub(super) fn make_queries_realistic(config: &mut Config) {
     config.switches.query_page_max = 100;
-    config.hubs.iter_mut().for_each(|hub| hub.query_lag_ms = 1_400);
+    config.hubs.iter_mut().for_each(|hub| hub.query_lag_ms = QUERY_LAG_MS);
 }
 
 fn topology() -> v1::DesiredTopology {
@@ -409,6 +410,11 @@ impl TestBed {
             quiet = if is_quiet { quiet + 1 } else { 0 };
             previous = sample;
         }
+    }
+
+    /// Lets hub queries catch up with the changes so far.
+    pub(super) fn pass_query_lag(&self) {
+        self.clock.advance(Duration::from_millis(QUERY_LAG_MS));
     }
 
     /// Counts the calls that Azure throttled.

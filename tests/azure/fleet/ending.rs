@@ -72,6 +72,7 @@ impl Fleet {
 
     pub async fn sweep(&mut self) {
         self.log("a sweep runs");
+        self.bed.pass_query_lag();
         self.bed.client.start_sweep(v1::StartSweepRequest::default()).await.unwrap();
         self.check_sweep().await;
     }

@@ -119,6 +119,7 @@ impl Fleet {
                 self.bed.hubs[A].relay(&call, std::time::Duration::from_secs(60)).await.map(drop).unwrap();
             }
         }
+        self.bed.pass_query_lag();
     }
 
     /// Sends JSON to the API, or a form to the console. Returns the body of the response.

@@ -224,6 +224,11 @@ impl Fleet {
         if step.pick(&[false, false, true])? {
             return self.operate(&format!("reconcile sweep --hub {}", HUBS[step.hub])).await;
         }
+        if step.pick(&[false, false, true])? {
+            // The hubs may still list what the last step has changed, so this sweep proves nothing.
+            return self.operate("reconcile sweep").await;
+        }
+        self.bed.pass_query_lag();
         self.operate("reconcile sweep").await?;
         // A sweep waits an hour for a hub that is down, so it then runs beside the next steps.
         if self.hubs_down.is_empty() {

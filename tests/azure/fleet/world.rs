@@ -122,6 +122,7 @@ impl Fleet {
         }
         fleet.use_hook().await;
         if !fleet.has(Trait::Unloaded) {
+            fleet.bed.pass_query_lag();
             fleet.bed.client.start_sweep(v1::StartSweepRequest::default()).await.unwrap();
             fleet.finish_sweep().await;
         }

@@ -13,8 +13,8 @@ use berth_core::member_check::{
 };
 use berth_core::migration::{MemberOutcome, Nudge};
 use berth_core::reconcile::{
-    EnrollmentVerdict, ObservedIdentity, Verdict, VerifyTrigger, event_after_restore, judge_enrollment,
-    judge_removed_member,
+    EnrollmentVerdict, ObservedIdentity, ObservedRegistration, Verdict, VerifyTrigger, event_after_restore,
+    judge_enrollment, judge_removed_member,
 };
 use berth_core::{Command, Epoch, HubNo, MemberEvent, Timestamp};
 
