@@ -3,6 +3,7 @@
 use berth_core::member_check::EnrollmentPolicy;
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_core::{DeviceId, HubName, RegistrationId};
+use xxhash_rust::xxh3::xxh3_64;
 
 /// Requested page size. IoT Hub allows at most 1,000. DPS documents no limit and may return fewer rows.
 pub const PAGE_ROWS: u32 = 1_000;
@@ -18,6 +19,11 @@ pub const PAGES_MAX: u32 = 20_000;
 
 /// Maximum enrollment groups. DPS allows 100 per attestation type (DPS, quotas and limits).
 pub const GROUPS_MAX: usize = 1_000;
+
+/// Hashes an ID without its case, which DPS ignores.
+pub(crate) fn id_hash(id: &str) -> u64 {
+    xxh3_64(id.to_ascii_lowercase().as_bytes())
+}
 
 /// An opaque continuation token.
 #[derive(Debug, Clone, PartialEq, Eq)]

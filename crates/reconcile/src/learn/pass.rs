@@ -10,7 +10,7 @@ use crate::gate::DPS_OPERATIONS;
 use crate::outcome::QueryResult;
 use crate::reconciler::{Reconciler, directory_side};
 use crate::state::drifts::DriftAspect;
-use crate::state::scans::{EnrolledDevices, ScanCoverage};
+use crate::state::scans::ScanCoverage;
 
 /// Maximum number of devices tracked for duplicates. DPS allows 1,000,000 individual enrollments.
 const TRACKED_MAX: usize = 1_500_000;
@@ -52,7 +52,8 @@ impl<'a> EnrollmentPass<'a> {
         self.coverage.pages += 1;
         let (mut learned, mut conflicts) = (Vec::new(), Vec::new());
         for (device, id) in rows {
-            let is_repeat = self.devices.len() < TRACKED_MAX && !self.devices.insert(device_hash(&device));
+            let is_repeat =
+                self.devices.len() < TRACKED_MAX && !self.devices.insert(xxh3_64(device.as_str().as_bytes()));
             let mapping = self.reconciler.mapping(&device)?;
             let stored = mapping
                 .as_ref()
@@ -81,17 +82,6 @@ impl<'a> EnrollmentPass<'a> {
             state.ids.retain(|(scope, _), (_, read_ms)| *scope != no || *read_ms >= self.started_ms);
             state.scans.entry(no).or_default().completed = Some((self.coverage, now_ms));
         });
-    }
-
-    /// Returns the devices that the pass has seen, unless they were too many to track.
-    pub(crate) fn into_enrolled(self) -> Option<EnrolledDevices> {
-        let ended_ms = self.reconciler.clock.now_ms();
-        let is_complete = self.devices.len() < TRACKED_MAX;
-        is_complete.then_some(EnrolledDevices {
-            hashes: self.devices,
-            revision: self.coverage.revision,
-            ended_ms,
-        })
     }
 
     fn is_duplicate(&self, device: &DeviceId) -> bool {
@@ -138,8 +128,4 @@ impl<'a> EnrollmentPass<'a> {
             _ => (RegistrationMatch::Enrolled, DriftSide { hub: None, status: Some(Status::Unassigned) }),
         })
     }
-}
-
-pub(super) fn device_hash(device: &DeviceId) -> u64 {
-    xxh3_64(device.as_str().as_bytes())
 }

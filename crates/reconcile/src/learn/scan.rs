@@ -9,12 +9,12 @@ use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::pass::{EnrollmentPass, device_hash};
+use super::pass::EnrollmentPass;
 use crate::azure::listing::{Cursor, EnrollmentRow, Listing, PAGES_MAX};
 use crate::outcome::{FailureCause, QueryError, QueryResult};
 use crate::reconciler::Reconciler;
 use crate::state::budget::millis;
-use crate::state::scans::{RunningScan, ScanCoverage};
+use crate::state::scans::{EnrolledIds, RunningScan, ScanCoverage};
 use crate::verify::device::DeviceQuery;
 
 /// How long after the start of a scan callers wait for it. The scan continues without them.
@@ -65,27 +65,25 @@ impl Reconciler {
 
     /// Returns true if a recent scan shows that the device has no individual enrollment.
     pub(crate) fn is_unenrolled(&self, query: &DeviceQuery) -> bool {
-        self.is_in_recent_scan(query) == Some(false)
+        let lacks_device =
+            |ids: &EnrolledIds| ids.lacks(query.device.as_str()) && ids.lacks(query.registration.as_str());
+        self.with_recent_scan(query, lacks_device) == Some(true)
     }
 
     /// Starts a scan after a device had no enrollment, so that the other members of its group need no read.
     pub(crate) fn scan_for_groups(&self, query: &DeviceQuery) {
-        if self.is_in_recent_scan(query).is_none() {
+        if self.with_recent_scan(query, |_| ()).is_none() {
             self.start_scan(query.term, &query.scope, ScanFreshness::Recent, None);
         }
     }
 
-    /// Returns `None` if no recent scan began after the last change of the mapping. The device may be newer.
-    fn is_in_recent_scan(&self, query: &DeviceQuery) -> Option<bool> {
+    /// Returns `None` if no recent scan covers the device.
+    fn with_recent_scan<T>(&self, query: &DeviceQuery, read: impl FnOnce(&EnrolledIds) -> T) -> Option<T> {
         let now_ms = self.clock.now_ms();
         self.with_term(query.term, |state| {
-            let enrolled = state.scans.get(&query.scope.no)?.enrolled.as_ref()?;
-            if now_ms.abs_diff(enrolled.ended_ms) >= ENROLLED_TTL_MS
-                || enrolled.revision < query.mapping.revision
-            {
-                return None;
-            }
-            Some(enrolled.hashes.contains(&device_hash(&query.device)))
+            let (ids, ended_ms) = state.scans.get(&query.scope.no)?.enrolled.as_ref()?;
+            let is_usable = now_ms.abs_diff(*ended_ms) < ENROLLED_TTL_MS && ids.covers(&query.mapping);
+            is_usable.then(|| read(ids))
         })?
     }
 
@@ -167,15 +165,15 @@ impl Reconciler {
 
     async fn scan(&self, term: u64, scope: &Scope) -> QueryResult<()> {
         let (mut pass, mut cursor) = (EnrollmentPass::new(self, term, scope), None);
-        let mut malformed = 0;
+        let mut enrolled = EnrolledIds::new(self.directory.newest().revision());
         for _ in 0..PAGES_MAX {
             let page = self.scan_page(term, scope, cursor.as_ref()).await?;
-            malformed += page.malformed;
+            enrolled.add_page(&page);
             pass.add_page(page.rows.iter().map(EnrollmentRow::ids).collect()).await?;
             cursor = page.next;
             if cursor.is_none() {
                 pass.finish();
-                let enrolled = if malformed == 0 { pass.into_enrolled() } else { None };
+                let enrolled = Some((enrolled, self.clock.now_ms()));
                 self.with_term(term, |state| state.scans.entry(scope.no).or_default().enrolled = enrolled);
                 return Ok(());
             }

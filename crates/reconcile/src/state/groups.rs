@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 use berth_core::RegistrationId;
-use xxhash_rust::xxh3::xxh3_64;
 
-use crate::azure::listing::{Cursor, GroupRow, Listing, RegistrationRow};
+use crate::azure::listing::{Cursor, GroupRow, Listing, RegistrationRow, id_hash};
 use crate::outcome::{QueryError, QueryResult};
 
 /// Maximum registrations whose group is remembered. DPS allows 1,000,000.
@@ -56,8 +55,8 @@ impl ScopeGroups {
         if let Some(error) = &self.failure {
             return Err(error.clone());
         }
-        let known = self.registrations.get(&hash(id.as_str()));
-        if let Some(row) = self.rows.iter().find(|row| Some(&hash(&row.name)) == known) {
+        let known = self.registrations.get(&id_hash(id.as_str()));
+        if let Some(row) = self.rows.iter().find(|row| Some(&id_hash(&row.name)) == known) {
             return Ok(vec![row.clone()]);
         }
         self.listings.retain(|_, listing| listing.complete_until.is_none_or(|until| now < until));
@@ -78,8 +77,9 @@ impl ScopeGroups {
     }
 
     pub fn add_page(&mut self, group: String, page: Listing<RegistrationRow>, now: Duration) {
-        let group_hash = hash(&group);
-        self.registrations.extend(page.rows.iter().map(|row| (hash(row.registration.as_str()), group_hash)));
+        let group_hash = id_hash(&group);
+        self.registrations
+            .extend(page.rows.iter().map(|row| (id_hash(row.registration.as_str()), group_hash)));
         let listing = self.listings.entry(group).or_default();
         listing.pages = listing.pages.saturating_add(1);
         listing.next = page.next;
@@ -91,9 +91,4 @@ impl ScopeGroups {
     fn is_listed(&self, row: &GroupRow) -> bool {
         self.listings.get(&row.name).is_some_and(|listing| listing.complete_until.is_some())
     }
-}
-
-/// DPS ignores case in registration IDs and group names.
-fn hash(id: &str) -> u64 {
-    xxh3_64(id.to_ascii_lowercase().as_bytes())
 }

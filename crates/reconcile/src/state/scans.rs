@@ -7,13 +7,17 @@ use berth_store::machine::Snapshot;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::azure::listing::{EnrollmentRow, Listing, id_hash};
 use crate::outcome::QueryError;
+
+/// Two IDs for each enrollment of a full DPS instance.
+const ENROLLED_IDS_MAX: usize = 2_000_000;
 
 /// The size of a pass, and the state of the directory when it began.
 #[derive(Clone, Copy)]
 pub struct ScanCoverage {
     pub(crate) pages: u64,
-    pub(crate) revision: Revision,
+    revision: Revision,
     pub devices: u64,
     pub feature_level: u32,
 }
@@ -40,15 +44,40 @@ pub struct ScanState {
     /// The error and end time of the last scan, if it failed.
     pub failed: Option<(QueryError, u64)>,
     pub running: Option<RunningScan>,
-    pub(crate) enrolled: Option<EnrolledDevices>,
+    /// The result of the last complete scan, and its end time.
+    pub(crate) enrolled: Option<(EnrolledIds, u64)>,
 }
 
-/// The devices that had an individual enrollment during a complete scan.
-pub(crate) struct EnrolledDevices {
-    pub(crate) hashes: HashSet<u64>,
+/// The device IDs and registration IDs of the individual enrollments that one scan has seen.
+pub(crate) struct EnrolledIds {
+    hashes: HashSet<u64>,
+    /// False if a row could not be read, or there were too many.
+    is_complete: bool,
     /// The directory's revision when the scan began.
-    pub(crate) revision: Revision,
-    pub(crate) ended_ms: u64,
+    revision: Revision,
+}
+
+impl EnrolledIds {
+    pub(crate) fn new(revision: Revision) -> Self {
+        Self { hashes: HashSet::new(), is_complete: true, revision }
+    }
+
+    pub(crate) fn add_page(&mut self, page: &Listing<EnrollmentRow>) {
+        self.is_complete &= page.malformed == 0 && self.hashes.len() < ENROLLED_IDS_MAX;
+        if self.is_complete {
+            let ids = page.rows.iter().flat_map(|row| [row.device.as_str(), row.registration.as_str()]);
+            self.hashes.extend(ids.map(id_hash));
+        }
+    }
+
+    /// Returns false if the mapping has changed since the scan began, because the device may then be newer.
+    pub(crate) fn covers(&self, mapping: &Mapping) -> bool {
+        mapping.revision <= self.revision
+    }
+
+    pub(crate) fn lacks(&self, id: &str) -> bool {
+        self.is_complete && !self.hashes.contains(&id_hash(id))
+    }
 }
 
 pub fn feature_level(snapshot: &Snapshot) -> u32 {
