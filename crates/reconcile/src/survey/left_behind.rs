@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use berth_core::member_check::EnrollmentPolicy;
 use berth_core::migration::Migration;
 use berth_core::reconcile::DriftClass;
 use berth_core::risk::Affected;
@@ -74,9 +75,8 @@ impl Survey<'_> {
         let authority = &self.reconciler.authority;
         let mut rows = self.first_rows(scope, "query enrollments", authority.enrollments(scope, None)).await;
         rows.retain(|row| !row.is_disabled && !self.is_accounted_for(&row.device));
-        let (sent_there, mut others): (Vec<_>, Vec<_>) = rows
-            .into_iter()
-            .partition(|row| !row.policy.hubs.is_empty() && row.policy.hubs.iter().all(&is_evacuated));
+        let (sent_there, mut others): (Vec<_>, Vec<_>) =
+            rows.into_iter().partition(|row| allows_only(&row.policy, &is_evacuated));
         let mut devices = Vec::from_iter(sent_there.into_iter().map(|row| row.device));
 
         // The listing omits the registrations.
@@ -110,7 +110,7 @@ impl Survey<'_> {
         is_assigned || has_drift == Some(true) || is_counted(&self.snapshot, ended, device)
     }
 
-    /// Returns the devices of groups whose registrations name an evacuated hub.
+    /// Returns the devices of groups that allow only evacuated hubs, and those whose registrations name one.
     async fn registered_at(&self, scope: &Scope, is_evacuated: impl Fn(&HubName) -> bool) -> Vec<DeviceId> {
         let authority = &self.reconciler.authority;
         let mut groups = self.first_rows(scope, "query groups", authority.groups(scope, None)).await;
@@ -122,7 +122,9 @@ impl Survey<'_> {
         for group in groups {
             let listing = authority.registrations(scope, &group.name, None);
             let mut rows = self.first_rows(scope, "query registrations", listing).await;
-            rows.retain(|row| row.recorded_hub.as_ref().is_some_and(&is_evacuated));
+            if group.is_disabled || !allows_only(&group.policy, &is_evacuated) {
+                rows.retain(|row| row.recorded_hub.as_ref().is_some_and(&is_evacuated));
+            }
             devices.extend(rows.into_iter().map(|row| row.device));
         }
         devices
@@ -161,4 +163,8 @@ impl Survey<'_> {
             format!("the other enrollments of scope {} for devices that the evacuation omits", scope.name);
         self.note_gap(facts, &format!("{cause}; a sweep lists such devices as drift"));
     }
+}
+
+fn allows_only(policy: &EnrollmentPolicy, is_evacuated: impl Fn(&HubName) -> bool) -> bool {
+    !policy.hubs.is_empty() && policy.hubs.iter().all(is_evacuated)
 }
