@@ -1,4 +1,6 @@
-//! The client and its retry loop: node selection, leader hints, backoff and unknown outcomes.
+//! The client and its retry loop. The loop selects nodes and waits, and `retries` decides what follows a failure.
+
+mod retries;
 
 use std::future::Future;
 use std::sync::Arc;
@@ -13,20 +15,17 @@ use tokio::time::Instant;
 use tonic::Code;
 use tracing::Instrument as _;
 
+use self::retries::{ClusterFacts, Next, Retries};
 use crate::budget::RetryBudget;
 use crate::counters::ClientCounters;
 use crate::credentials::Credentials;
-use crate::error::{AttemptError, ConnectFailures, Error, RetryClass};
+use crate::error::{AttemptError, Error, RetryClass};
 use crate::node::{Node, NodePool};
 use crate::options::Options;
 use crate::request::{AnyResponse, Request};
 use crate::request_id::RequestIdGenerator;
 use crate::session::{ReadPosition, Session};
 
-/// Maximum leader hints followed without a delay. Two nodes that name each other must not cause a busy loop.
-const HINTS_MAX: u32 = 4;
-/// Maximum attempts while no node is reachable, which suggests wrong addresses or a stopped cluster.
-const UNREACHABLE_ATTEMPTS_MAX: u32 = 24;
 /// Caps deadlines, so that callers can pass `Duration::MAX` for "no deadline".
 pub(crate) const DEADLINE_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// How far past the cluster's expiry cutoff a replacement ID is dated: half the tolerated clock lead.
@@ -60,6 +59,19 @@ pub(crate) enum CallKind<'a> {
     Admin,
     /// Sent once to this node.
     OnceAt(&'a Arc<Node>),
+}
+
+impl<'a> CallKind<'a> {
+    fn needs_leader(self) -> bool {
+        matches!(self, Self::Write(_) | Self::Admin)
+    }
+
+    fn pinned_node(self) -> Option<&'a Arc<Node>> {
+        match self {
+            Self::ReadAt(node) | Self::OnceAt(node) => Some(node),
+            Self::Read | Self::Lookup | Self::Write(_) | Self::Admin => None,
+        }
+    }
 }
 
 impl Client {
@@ -184,177 +196,112 @@ impl Client {
         let options = self.options();
         let started = Instant::now();
         let deadline = started + self.deadline;
+        let remaining = || deadline.saturating_duration_since(Instant::now());
         self.budget.record_call(started);
+        let mut retries = Retries::new(kind, options.attempts_max);
         let mut backoff = Backoff::new(options.backoff_first, options.backoff_max);
-        let mut node = match kind {
-            CallKind::Read | CallKind::Lookup => self.nodes.any(),
-            CallKind::ReadAt(node) | CallKind::OnceAt(node) => Arc::clone(node),
-            CallKind::Write(_) | CallKind::Admin => self.nodes.leader(),
-        };
-        let reachable_max = if matches!(kind, CallKind::OnceAt(_)) { 1 } else { options.attempts_max.max(1) };
-        let mut attempts_max = reachable_max.min(UNREACHABLE_ATTEMPTS_MAX);
-        let (mut tried_in_round, mut hints, mut is_unknown) = (0, 0, false);
-        let mut last = None;
-        let mut connect_failures = ConnectFailures::default();
-        // A write may scan millions of devices, so its attempt timeout doubles after each timeout.
         let mut attempt_timeout = options.attempt_timeout;
-        let mut attempts = 0;
-        while attempts < attempts_max {
-            if matches!(kind, CallKind::Write(_) | CallKind::Admin) {
-                node = self.node_for_write(node, deadline.saturating_duration_since(Instant::now())).await;
+        let mut node = self.select_node(kind, kind.needs_leader());
+        loop {
+            if kind.needs_leader() {
+                node = self.node_for_write(node, remaining()).await;
             }
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            if remaining.is_zero() {
+            let time_left = remaining();
+            if time_left.is_zero() {
                 break;
             }
-            attempts += 1;
             let response = match kind {
                 CallKind::Lookup | CallKind::Read | CallKind::ReadAt(_) if request.may_hedge => {
-                    let (response, responder) = self.hedged(kind, &node, request, remaining).await;
+                    let (response, responder) = self.hedged(kind, &node, request, time_left).await;
                     node = responder;
                     response
                 }
                 // A hung node must not consume time in which another node could respond.
                 CallKind::Read | CallKind::Write(_) if self.nodes.count() > 1 => {
-                    self.attempt(&node, request, remaining.min(attempt_timeout)).await
+                    self.attempt(&node, request, time_left.min(attempt_timeout)).await
                 }
-                _ => self.attempt(&node, request, remaining).await,
+                _ => self.attempt(&node, request, time_left).await,
             };
-            let attempt = match response {
+            let failure = match response {
                 Ok(response) => {
                     node.record_success();
-                    if matches!(kind, CallKind::Write(_) | CallKind::Admin)
-                        && !self.observe_forwarding(&node, response.metadata())
-                    {
+                    if kind.needs_leader() && !self.observe_forwarding(&node, response.metadata()) {
                         self.nodes.set_leader(&node);
                     }
                     return Ok((response.into_inner(), node));
                 }
-                Err(attempt) => attempt,
+                Err(failure) => failure,
             };
-            if !attempt.unreachable || attempt.retry == RetryClass::Unknown {
-                attempts_max = reachable_max;
+
+            let mut hint = None;
+            if kind.needs_leader() {
+                hint = self.hinted_leader(&failure.reason, remaining()).await;
             }
-            let retry_after = attempt.reason.retry_after();
-            let hint = match kind {
-                CallKind::Write(_) | CallKind::Admin => {
-                    self.hinted_leader(&attempt.reason, deadline.saturating_duration_since(Instant::now()))
-                        .await
-                }
-                _ => None,
-            };
-            if (attempt.timed_out || attempt.code == Code::DeadlineExceeded)
-                && matches!(kind, CallKind::Write(_))
+            // A write may scan millions of devices, so its attempt timeout doubles after each timeout.
+            if matches!(kind, CallKind::Write(_))
+                && (failure.timed_out || failure.code == Code::DeadlineExceeded)
             {
                 attempt_timeout = attempt_timeout.saturating_mul(2);
             }
-            let retry = attempt.retry;
-            let lacks_quorum = matches!(kind, CallKind::Read | CallKind::Lookup)
-                && matches!(attempt.reason, ApiError::NoQuorum { .. });
-            match (retry, kind) {
-                // This rejection does not show whether an earlier attempt was applied.
-                (RetryClass::Final, CallKind::Write(id)) if is_unknown && !is_conclusive(&attempt.reason) => {
-                    return Err(CallError::outcome_unknown(id, attempt.cause()));
-                }
-                (RetryClass::Final, _) => return Err(CallError::Final(attempt)),
-                (RetryClass::RequestId, CallKind::Write(id)) if is_unknown => {
-                    return Err(CallError::outcome_unknown(id, attempt.cause()));
-                }
-                (RetryClass::RequestId, _) => return Err(CallError::RequestId(attempt)),
-                (RetryClass::Unknown, CallKind::Admin) => {
-                    return Err(CallError::Final(to_outcome_unknown(attempt)));
-                }
-                (RetryClass::Unknown, CallKind::Write(id)) => is_unknown |= !id.is_empty(),
-                _ => {}
-            }
-            connect_failures.record(&attempt);
-            last = Some(attempt.or_earlier(last));
-            if let Some(failure) = &self.last_failure {
-                *failure.lock() =
-                    Some(self.final_error(kind, attempts, is_unknown, last.clone()).into_error());
-            }
-
-            let is_pinned = matches!(kind, CallKind::ReadAt(_) | CallKind::OnceAt(_));
-            tried_in_round += 1;
-            let is_hinted = hint.is_some() && hints < HINTS_MAX;
-            let next_node = || match (&hint, kind) {
-                (_, CallKind::ReadAt(node) | CallKind::OnceAt(node)) => Arc::clone(node),
-                (Some(leader), _) => Arc::clone(leader),
-                (None, CallKind::Write(_) | CallKind::Admin) if retry == RetryClass::Later => {
-                    self.nodes.leader()
-                }
-                _ => self.nodes.any(),
+            let retry_after = failure.reason.retry_after();
+            let stays_with_leader = kind.needs_leader() && failure.retry == RetryClass::Later;
+            let needs_quorum = matches!(kind, CallKind::Read | CallKind::Lookup)
+                && matches!(failure.reason, ApiError::NoQuorum { .. });
+            let cluster = ClusterFacts {
+                nodes: self.nodes.count(),
+                has_hint: hint.is_some(),
+                lacks_quorum: self.nodes.all_lack_quorum(Instant::now()),
             };
-            if is_hinted {
-                hints += 1;
-                node = next_node();
-                continue;
+            let next = retries.after(failure, cluster);
+            if !matches!(next, Next::Stop(_))
+                && let Some(last_failure) = &self.last_failure
+            {
+                *last_failure.lock() = Some(retries.error(|| self.nodes.addresses()).into_error());
             }
-            let all_wrong_cluster =
-                matches!(&last, Some(AttemptError { reason: ApiError::WrongCluster { .. }, .. }))
-                    && (is_pinned || tried_in_round >= self.nodes.count());
-            let candidates = if is_pinned { 1 } else { self.nodes.count() };
-            if attempts >= attempts_max || all_wrong_cluster || connect_failures.is_final(candidates) {
+            let may_retry = match next {
+                Next::Stop(error) => return Err(error),
+                Next::GiveUp => false,
+                Next::FollowHint => true,
+                Next::OtherNode => self.wait_to_retry(&retries, Duration::ZERO, deadline).await,
+                Next::BackOff => {
+                    let wait = backoff.next_jittered(rand::random(), retry_after);
+                    self.wait_to_retry(&retries, wait, deadline).await
+                }
+            };
+            if !may_retry {
                 break;
-            }
-            // Try the next node without a delay, unless no node has a quorum.
-            let skip_backoff = retry != RetryClass::Later
-                && !is_pinned
-                && tried_in_round < self.nodes.count()
-                && !self.nodes.all_lack_quorum(Instant::now());
-            let wait = if skip_backoff {
-                Duration::ZERO
-            } else {
-                (tried_in_round, hints) = (0, 0);
-                backoff.next_jittered(rand::random(), retry_after)
-            };
-            // The retry budget spaces out the retries of concurrent callers.
-            let now = Instant::now();
-            let Some(budget_wait) = self.budget.take(now, deadline.saturating_duration_since(now)) else {
-                break;
-            };
-            self.counters.retries.fetch_add(1, Ordering::Relaxed);
-            let wait = wait.max(budget_wait);
-            tracing::debug!(
-                attempts,
-                ?wait,
-                error = last.as_ref().map(AttemptError::cause),
-                "retrying a call"
-            );
-            if !wait.is_zero() {
-                tokio::time::sleep(wait.min(deadline.saturating_duration_since(now))).await;
             }
             // Without a quorum, one caller probes while the others wait.
-            while lacks_quorum && self.nodes.all_lack_quorum(Instant::now()) && Instant::now() < deadline {
-                let wait = backoff.next_jittered(rand::random(), None);
-                tokio::time::sleep(wait.min(deadline.saturating_duration_since(Instant::now()))).await;
+            while needs_quorum && self.nodes.all_lack_quorum(Instant::now()) && !remaining().is_zero() {
+                tokio::time::sleep(backoff.next_jittered(rand::random(), None).min(remaining())).await;
             }
-            node = next_node();
+            node = hint.unwrap_or_else(|| self.select_node(kind, stays_with_leader));
         }
-        Err(self.final_error(kind, attempts, is_unknown, last))
+        Err(retries.error(|| self.nodes.addresses()))
     }
 
-    fn final_error(
-        &self,
-        kind: CallKind<'_>,
-        attempts: u32,
-        is_unknown: bool,
-        last: Option<AttemptError>,
-    ) -> CallError {
-        let cause = last.as_ref().map_or_else(|| "no time left".to_owned(), AttemptError::cause);
-        match (kind, last) {
-            (CallKind::Write(id), _) if is_unknown => CallError::outcome_unknown(id, cause),
-            (_, Some(attempt))
-                if attempt.is_tls_failure()
-                    || attempt.explains_outage()
-                    || !matches!(attempt.reason, ApiError::Foreign { .. }) =>
-            {
-                CallError::Final(attempt)
-            }
-            _ => {
-                CallError::Failed(Error::Unavailable { attempts, tried: self.nodes.addresses(), last: cause })
-            }
+    fn select_node(&self, kind: CallKind<'_>, prefers_leader: bool) -> Arc<Node> {
+        match kind.pinned_node() {
+            Some(node) => Arc::clone(node),
+            None if prefers_leader => self.nodes.leader(),
+            None => self.nodes.any(),
         }
+    }
+
+    /// Waits for at least `wait`. Returns false if the retry budget has no room before the deadline.
+    async fn wait_to_retry(&self, retries: &Retries<'_>, wait: Duration, deadline: Instant) -> bool {
+        let now = Instant::now();
+        let remaining = deadline.saturating_duration_since(now);
+        // The retry budget spaces out the retries of concurrent callers.
+        let Some(budget_wait) = self.budget.take(now, remaining) else { return false };
+        self.counters.retries.fetch_add(1, Ordering::Relaxed);
+        let wait = wait.max(budget_wait);
+        let error = || retries.last.as_ref().map(AttemptError::cause);
+        tracing::debug!(attempts = retries.attempts, ?wait, error = error(), "retrying a call");
+        if !wait.is_zero() {
+            tokio::time::sleep(wait.min(remaining)).await;
+        }
+        true
     }
 }
 
@@ -391,22 +338,4 @@ pub(crate) fn header_from_details(details: &[u8]) -> Option<v1::ResponseHeader> 
 /// The error that replaces a response from a foreign cluster.
 fn foreign_cluster_error() -> ApiError {
     ApiError::NotServing { state: "it belongs to another cluster than most of the endpoints".to_owned() }
-}
-
-/// Reports a broken admin call as an unknown outcome. The caller must check the state before retrying.
-fn to_outcome_unknown(attempt: AttemptError) -> AttemptError {
-    let timed_out = attempt.code == Code::DeadlineExceeded;
-    let reason = match attempt.reason {
-        ApiError::Foreign { message, .. } => {
-            ApiError::OutcomeUnknown { request_id: None, cause: message, timed_out }
-        }
-        other => other,
-    };
-    AttemptError { reason, ..attempt }
-}
-
-/// Returns true if the rejection proves that no earlier attempt was applied. Either the request is invalid,
-/// or the directory rejected it. The directory would have replayed the outcome of an applied request.
-fn is_conclusive(rejection: &ApiError) -> bool {
-    matches!(rejection, ApiError::Rejected(_) | ApiError::BatchRefused { .. } | ApiError::Invalid(_))
 }
