@@ -9,7 +9,7 @@ use super::conditions::warning;
 const DAY: i64 = 86_400;
 
 /// The folders of the settings `tls` and `http_tls`.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Certificates {
     pub(crate) node: Option<Tls>,
     pub(crate) http: Option<Tls>,
