@@ -41,7 +41,7 @@ fn fleet_page_prints_documented_output() {
 /// Runs the section once for each way home. Each time, the rehearsal of the fleet page first loses its hub.
 #[test]
 fn hub_returns_as_documented() {
-    let (fleet, page) = (read_page("fleet.md"), read_page("migrations.md"));
+    let (fleet, page) = (read_page("fleet.md"), read_page("standby.md"));
     let set_up =
         blocks(&fleet).into_iter().take(5).filter(|block| !block.contains("berth drill")).collect::<String>();
     let section = page.split("## When the hub returns").nth(1).unwrap().split("\n## ").next().unwrap();
