@@ -45,7 +45,9 @@ fn everyday_commands_work_in_order() {
                 break output;
             }
         };
-        assert_eq!(output.code, 0, "{args:?}: {}{}", output.out, output.err);
+        // The sample devices have no DPS, so Azure cannot confirm their move.
+        let is_unconfirmed = matches!(args[..], ["migrate", "run", ..]) && !args.contains(&"--dry-run");
+        assert_eq!(output.code, u8::from(is_unconfirmed), "{args:?}: {}{}", output.out, output.err);
     }
     bed.json(&["hub", "uncordon", "test-1.azure-devices.net"]);
     let again = bed.json(&["import", &devices]);
