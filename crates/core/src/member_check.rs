@@ -16,7 +16,9 @@
 //!
 //! The caller must run at most one check per member, and finish its actions before it starts the next.
 
+mod group;
 mod guard;
+mod lost_hub;
 mod reasons;
 mod state;
 mod steps;
@@ -217,19 +219,6 @@ impl MemberCheck {
         self.direct_individual(topology, &observed);
     }
 
-    fn on_group(&mut self, lever: GroupLever) {
-        self.group = Some(lever);
-        if self.is_cached && !self.member.is_disabled {
-            return self.resume();
-        }
-        let is_away = self.member.direction.is_rollback() && self.member.is_at_target();
-        let redirects = self.member.needs_instruction() || is_away || self.guard.hop.deletes_record;
-        if self.guard.needs_identity(redirects) {
-            return self.send(CheckRequest::ReadIdentity(self.guard.origin));
-        }
-        self.direct_group_member();
-    }
-
     /// Continues with the identity at the hub that the device leaves.
     fn on_identity(&mut self, topology: &Topology, identity: ObservedIdentity) {
         self.guard.hop.origin.identity = identity;
@@ -314,21 +303,6 @@ impl MemberCheck {
             return RequiredChange::Impossible(THIRD_HUB);
         }
         policy.required_change(destination)
-    }
-
-    fn direct_group_member(&mut self) {
-        let is_held = self.guard.hop.is_held();
-        // A member that waits for its destination has yet to show its identity.
-        if !is_held || self.member.is_disabled {
-            self.cache(CachedEnrollment::Group);
-        }
-        if self.may_delete_registration() {
-            self.send(CheckRequest::ReadRegistration);
-        } else if is_held || self.member.is_instructed || self.waits_for_group() {
-            self.send(CheckRequest::Poll);
-        } else {
-            self.accept_enrollment();
-        }
     }
 
     fn on_prepared(&mut self) {
@@ -451,34 +425,6 @@ impl MemberCheck {
         self.explain_risks();
     }
 
-    /// Deletes a record that would make DPS call a lost hub. Without a record, DPS knows no previous hub.
-    fn on_registration(&mut self, topology: &Topology, state: &ObservedRegistration, hub: Option<&HubName>) {
-        let names_lost_hub =
-            hub.and_then(|name| topology.resolve_hub(name)).is_some_and(|hub| self.guard.is_lost(hub.no));
-        match state {
-            ObservedRegistration::Unassigned if !self.member.is_back_at_source() => {
-                self.show(None);
-                self.nudge(false);
-            }
-            ObservedRegistration::Assigned { .. } | ObservedRegistration::Failed { .. } if names_lost_hub => {
-                self.show(None);
-                self.emit(CheckAction::CountProgress);
-                self.send(CheckRequest::DeleteRegistration);
-            }
-            // The record of a failure may omit the previous hub.
-            ObservedRegistration::Failed { .. } if hub.is_none() && self.guard.hop.deletes_record => {
-                self.show(Some(REGISTRATION_FAILED));
-                self.send(CheckRequest::DeleteRegistration);
-            }
-            // The registration in progress may fail at the source, so the next check must not back off.
-            ObservedRegistration::Assigning => {
-                self.show(Some(REGISTERING));
-                self.check_again();
-            }
-            _ => self.send(CheckRequest::Poll),
-        }
-    }
-
     fn on_failure(
         &mut self,
         request: CheckRequest,
@@ -547,24 +493,6 @@ impl MemberCheck {
         self.nudge(true);
     }
 
-    /// True if the origin is lost, and DPS would send a device without a registration record to the destination.
-    fn may_need_deletion(&self) -> bool {
-        let is_directed = match self.enrollment {
-            Some(CachedEnrollment::UpToDate | CachedEnrollment::Webhook) => true,
-            Some(CachedEnrollment::Group) => self.group == Some(GroupLever::Directed),
-            Some(CachedEnrollment::NoLever(_)) | None => false,
-        };
-        self.guard.may_be_on_lost_hub()
-            && !self.guard.hop.is_held()
-            && self.member.direction != MoveDirection::Paused
-            && is_directed
-    }
-
-    /// The instruction must be recorded first, so that a rollback knows of the deletion.
-    fn may_delete_registration(&self) -> bool {
-        self.member.is_instructed && self.may_need_deletion()
-    }
-
     fn is_forward_at_target(&self) -> bool {
         self.member.is_at_target() && !self.member.direction.is_rollback()
     }
@@ -577,12 +505,6 @@ impl MemberCheck {
     /// True if both the mapping and the enrollment point at the source again, so that a poll can end the rollback.
     fn confirms_return(&self) -> bool {
         self.member.is_back_at_source() && !matches!(self.enrollment, Some(CachedEnrollment::NoLever(_)))
-    }
-
-    /// True if the member's handover cannot start until its group changes, or DPS calls the allocation hook.
-    fn waits_for_group(&self) -> bool {
-        let is_undirected = self.group.as_ref().is_some_and(|lever| *lever != GroupLever::Directed);
-        is_undirected && self.member.needs_instruction() && !self.member.is_at_target()
     }
 
     fn settle(&mut self) {

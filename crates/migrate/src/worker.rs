@@ -95,7 +95,7 @@ impl MemberMover {
     }
 }
 
-/// What the migrations of one scope share during one term.
+/// The state that the migrations of one scope share during one term.
 struct Context {
     reconciler: Reconciler,
     clock: Arc<dyn Clock>,

@@ -1,4 +1,4 @@
-//! What moves cost, in the emulator's counts of calls. All tests use Azure's quotas and Berth's default budget.
+//! The cost of moves, in the emulator's counts of calls. All tests use Azure's quotas and Berth's default budget.
 
 use std::time::Duration;
 

@@ -28,7 +28,7 @@ pub(super) struct Retries<'a> {
     pub(super) last: Option<AttemptError>,
 }
 
-/// What the client knows about the cluster after a failure.
+/// The client's view of the cluster after a failure.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ClusterFacts {
     pub(super) nodes: usize,

@@ -120,18 +120,7 @@ impl LimitKey {
             Some((kind, LimitOwner::Hub(hub.name.clone()), per_minute(quotas, hub)))
         };
         let (kind, place, per_minute) = match self {
-            Self::Rate => {
-                let kind = LimitKind::Rate;
-                let (place, per_minute) = (LimitOwner::Migration, load.per_minute?.into());
-                return Some(PlannedLimit {
-                    kind,
-                    owner: place,
-                    per_minute,
-                    units: 0,
-                    duration_ms: 0,
-                    arithmetic: Vec::new(),
-                });
-            }
+            Self::Rate => Some((LimitKind::Rate, LimitOwner::Migration, load.per_minute?.into())),
             Self::Share(no) if load.prompt != Prompt::Given => {
                 at_scope(no, LimitKind::ScopeShare, |quotas, scope| {
                     quotas.operation_budget(scope) * (100 - POLLS_PERCENT) / 100

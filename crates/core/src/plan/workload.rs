@@ -27,7 +27,7 @@ pub struct EnrollmentMix {
     pub without_keys: u32,
 }
 
-/// What makes the devices register again.
+/// The cause that makes the devices register again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum Prompt {
     /// A nudge, a disconnect or the loss of their hub.

@@ -180,7 +180,9 @@ impl Mover {
         pass.has_progress |= summary.has_progress;
         pass.has_deferred |= summary.deferred > 0;
         // Deferred members wait for the next pass. They delay this one only if they are at least half of the batch.
-        if let Some(delay) = summary.retry_after.filter(|_| 2 * summary.deferred >= members.len()) {
+        if let Some(delay) = summary.retry_after
+            && 2 * summary.deferred >= members.len()
+        {
             pass.wait(context.now_ms(), millis(delay.min(BATCH_DELAY_MAX)));
         }
         if summary.suspends_scope {

@@ -73,8 +73,10 @@ impl Reconciler {
         let claim = self.with_term(term, |state| {
             let previous = stored(state).unwrap_or(NudgeHistory { purpose, ..NudgeHistory::default() });
             // A disconnect can wait for its turn for longer than the interval between nudges.
-            let current =
-                previous.next(now_ms).filter(|_| !state.disconnects.running.contains_key(device))?;
+            if state.disconnects.running.contains_key(device) {
+                return None;
+            }
+            let current = previous.next(now_ms)?;
             store(state, current.clone());
             Some((previous, current))
         });

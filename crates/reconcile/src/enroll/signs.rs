@@ -25,7 +25,7 @@ const QUERY_PAGES_MAX: usize = 4;
 const BUDGET_WAIT_MAX: Duration = Duration::from_secs(10);
 const OPERATION: &str = "query devices";
 
-/// What a hub's query shows of a device.
+/// The state of a device in a hub's query result.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum HubRow {
     #[default]

@@ -307,7 +307,7 @@ impl Budgets {
         let Some(wait) = self.refill(key, per_minute, now_ms).wait_for_leftover(rate, operations) else {
             return Ok(Priority::Last);
         };
-        let Some(share) = report_share(budget).filter(|_| priority == Priority::First) else {
+        let (Priority::First, Some(share)) = (priority, report_share(budget)) else {
             return Err(BudgetError::Spent(key, wait));
         };
         match self.refusal(&[budget, share], operations, now_ms) {
@@ -475,7 +475,7 @@ mod tests {
     fn flood(budgets: &mut Budgets, budget: Rate, priority: Priority, now: u64) -> u64 {
         let mut reports = 0;
         while let Ok(admitted) = budgets.admit_report(budget, priority, 1, now) {
-            let share = report_share(budget).filter(|_| admitted == Priority::First);
+            let share = if admitted == Priority::First { report_share(budget) } else { None };
             budgets.take(&Vec::from_iter([budget].into_iter().chain(share)), 1, now).unwrap();
             reports += 1;
         }
@@ -485,7 +485,8 @@ mod tests {
     /// Returns the percentages of a budget that a flood of reports and a migration get in 100 minutes.
     fn shares(budget: Rate, priority: Priority, has_migration: bool) -> (u64, u64) {
         let mut budgets = Budgets::default().into_term(1, 0);
-        let (mut reports, mut moves) = (0, 0);
+        let mut reports = 0;
+        let mut moves = 0;
         for now in (0..6_000_000).step_by(100) {
             reports += flood(&mut budgets, budget, priority, now);
             while has_migration && budgets.spare(budget, 1, now).is_ok() {

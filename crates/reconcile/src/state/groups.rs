@@ -1,4 +1,4 @@
-//! What the leader knows about a scope's enrollment groups and their devices.
+//! The leader's cache of a scope's enrollment groups and their devices.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;

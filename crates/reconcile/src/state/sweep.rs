@@ -132,8 +132,10 @@ pub struct SweepReport {
 impl SweepReport {
     /// Returns the estimated remaining time of a running sweep, if it can be known.
     pub fn remaining_ms(&self) -> Option<u64> {
-        let listing_ms = self.listing_ms.filter(|_| self.state == SweepState::Running)?;
-        Some(listing_ms + self.verifying_ms)
+        if self.state != SweepState::Running {
+            return None;
+        }
+        Some(self.listing_ms? + self.verifying_ms)
     }
 
     pub fn drift_total(&self) -> u64 {

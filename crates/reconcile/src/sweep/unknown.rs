@@ -67,7 +67,8 @@ impl UnknownEnrollments {
         let linked = scope.linked_hubs.iter().filter_map(|no| topology.hub(*no));
         let allowed =
             linked.filter(|hub| named.is_empty() || named.iter().any(|name| name.same_hub(&hub.name)));
-        let hubs: Arc<[HubNo]> = allowed.filter(|_| !row.is_disabled).map(|hub| hub.no).collect();
+        let hubs: Arc<[HubNo]> =
+            if row.is_disabled { Arc::default() } else { allowed.map(|hub| hub.no).collect() };
         let hubs = self.hub_lists.get(&hubs).cloned().unwrap_or(hubs);
         self.hub_lists.insert(hubs.clone());
         let registration = Some(row.registration.clone());

@@ -20,7 +20,7 @@ const STUCK: [RiskKind; 5] = [
 ];
 const UNEXPECTED: &str = "unexpected response from the leader";
 
-/// What Azure shows about a move.
+/// The facts about a move that were read from Azure.
 pub(super) struct Inspection {
     survey: peer::MoveSurveyed,
     target_checks: Vec<v1::Check>,

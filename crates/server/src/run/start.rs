@@ -51,7 +51,7 @@ impl Node {
     }
 }
 
-/// What all steps share.
+/// The state that all steps share.
 struct Starter {
     config: Config,
     deps: Dependencies,
