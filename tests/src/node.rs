@@ -13,7 +13,8 @@ use berth_proto::v1;
 use berth_proto::v1::topology_service_client::TopologyServiceClient;
 use berth_server::config::{Config, Settings};
 use berth_server::health::Readiness;
-use berth_server::run::{Dependencies, Node};
+use berth_server::run::{Dependencies, Node, StartError};
+use berth_store::log::LogError;
 use futures_util::future::{BoxFuture, join_all};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -58,8 +59,15 @@ impl NodeBuilder {
                 http_listen: any_port(),
                 ..Settings::default()
             };
-            let config = Config::from_settings([self.settings.clone(), defaults]).unwrap();
-            let node = Node::start(config, self.dependencies.clone()).await.unwrap();
+            let config = || Config::from_settings([self.settings.clone(), defaults.clone()]).unwrap();
+            // A node that was halted in this process can still have a thread that holds its log.
+            let started = eventually(|| async {
+                match Node::start(config(), self.dependencies.clone()).await {
+                    Err(StartError::Log(LogError::Locked { .. })) => None,
+                    result => Some(result),
+                }
+            });
+            let node = started.await.expect("the log stays locked").unwrap();
             let running = RunningNode { node, builder: self };
             running.wait_until_ready().await;
             running
