@@ -148,8 +148,22 @@ impl Reconciler {
     async fn refresh_groups(&self, term: u64, scope: &Scope, groups: &mut ScopeGroups, read_since: Duration) {
         if groups.read_at.is_none_or(|read_at| read_at < read_since) {
             let rows = self.list_groups(term, scope).await;
+            let version = groups.version;
             groups.set_rows(rows, self.clock.monotonic());
+            if groups.version != version {
+                self.forget_group_advice(term, scope.no);
+            }
         }
+    }
+
+    /// The operator may have followed the advice. Rate limits can delay a member's next check by hours.
+    fn forget_group_advice(&self, term: u64, scope: ScopeNo) {
+        let is_in_scope = |device: &DeviceId| matches!(self.mapping(device), Ok(Some(mapping)) if mapping.scope == Some(scope));
+        self.with_term(term, |state| {
+            state
+                .blocked
+                .retain(|device, reason| reason.kind != GROUP_ELSEWHERE.kind || !is_in_scope(device));
+        });
     }
 
     async fn list_groups(&self, term: u64, scope: &Scope) -> QueryResult<Vec<GroupRow>> {

@@ -45,7 +45,7 @@ impl Reconciler {
         for (quota, gate, per_minute) in budgets {
             // Less than a second of the budget is spare.
             if matches!(gate.time_until_spare(per_minute.div_ceil(60)), Ok(Some(_))) {
-                // The start limits begin empty, so they delay the first batch even if DPS sets the pace.
+                // The start limits begin empty, so they delay the first batches even if DPS sets the pace.
                 let is_start_limit = |quota| matches!(quota, Quota::Rate(_) | Quota::Registry(_));
                 self.with_term(term, |state| {
                     state.quota_waits.retain(|key, _| key.0 != no || !is_start_limit(key.1))

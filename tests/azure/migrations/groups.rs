@@ -5,6 +5,7 @@ use berth_azure::dps::InitialTwin;
 use berth_azure::id::{EnrollmentGroupId, HostName};
 use berth_client::v1;
 use berth_emulator::Command;
+use berth_tests::process::eventually;
 use serde_json::json;
 
 use super::MigrationTest;
@@ -90,6 +91,21 @@ async fn members_are_nudged_only_after_their_group_is_pointed() {
     test.point("meters", B).await;
     test.wait_for_phase(v1::MigrationPhase::Completed).await;
     test.wait_for_connected(1, DEVICES).await;
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn queued_members_drop_the_command_once_it_has_run() {
+    let mut test = MigrationTest::with_groups(&["meters"], "").await;
+    test.bed.berth(&format!("migrate create --from {A} --to {B} --automatic --rate 4")).await;
+    test.wait_for_reason(&command("meters", B)).await;
+    test.point("meters", B).await;
+    let is_dropped = eventually(|| async {
+        let members = test.bed.berth("migrate members 1 --json").await;
+        (!members.contains("GROUP_ELSEWHERE")).then_some(())
+    });
+    is_dropped.await.expect("the members still show the command");
+    assert!(test.get().await.members.unwrap().staged > 0);
     test.stop().await;
 }
 

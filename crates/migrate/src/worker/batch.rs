@@ -47,7 +47,7 @@ pub struct CheckedMember {
     pub waits: bool,
     /// The check has redirected the device, or sent its first nudge.
     pub may_move_soon: bool,
-    /// Set if the device may be nudged. The value tells whether DPS would send it to its destination.
+    /// `None` if the device must not be nudged. Otherwise true if DPS would send it to its destination.
     pub nudge_is_directed: Option<bool>,
 }
 

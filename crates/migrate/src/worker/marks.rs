@@ -30,7 +30,7 @@ pub(super) struct Mark {
     is_woken: bool,
     /// The destination's row that the last complete check has answered.
     pub(super) row: HubRow,
-    /// Set if that check allowed a nudge. The value tells whether DPS would send the device to its destination.
+    /// `None` if that check allowed no nudge. Otherwise true if DPS would send the device to its destination.
     pub(super) nudge_is_directed: Option<bool>,
     /// The member is in the queue of `watch`.
     pub(super) is_watched: bool,

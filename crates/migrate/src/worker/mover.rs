@@ -39,6 +39,8 @@ pub(super) struct Mover {
     /// The blocked members that each current pass has found.
     blocked: BTreeMap<PassKind, BlockedMembers>,
     returns: Option<ReturnPolls>,
+    /// True once a member has started. Until then, no start limit has slowed the move.
+    has_started: bool,
     round: Round,
 }
 
@@ -60,6 +62,7 @@ impl Mover {
             levers: (None, false),
             passes: BTreeMap::new(),
             blocked: BTreeMap::new(),
+            has_started: false,
             round: Round::default(),
         }
     }
@@ -208,7 +211,9 @@ impl Mover {
             pass.rewind(next);
             pass.wait(context.now_ms(), grant.wait_ms);
         }
-        if let Some(quota) = grant.awaited {
+        if let Some(quota) = grant.awaited
+            && self.has_started
+        {
             context.reconciler.record_quota_wait(self.migration.no, quota);
         }
         members.truncate(grant.permits);
@@ -217,6 +222,7 @@ impl Mover {
         let summary = self.check(members.clone(), blocked).await;
         context.limiter.lock().refund(&limits, grant.permits.saturating_sub(summary.started));
         self.round.has_started |= summary.started > 0;
+        self.has_started |= summary.started > 0;
         if were_blocked && summary.started > 0 {
             // The operator may have removed the obstacle of many members.
             self.marks.make_uninstructed_due();

@@ -74,7 +74,7 @@ impl Mover {
         self.watch.recent.push_back(recent);
     }
 
-    /// Queries the recent members whose time has come, and checks those that are due. Returns false if there are none.
+    /// Runs the scheduled queries of recent members, and checks those that are due. Returns false if none ran.
     pub(super) async fn watch_recent(&mut self) -> bool {
         let now_ms = self.context.now_ms();
         let mut due = Vec::new();

@@ -40,6 +40,12 @@ impl<K: Clone + Eq + Hash, V: Clone> EpochCache<K, V> {
         self.entries.remove(device);
     }
 
+    pub fn retain(&mut self, keep: impl Fn(&K, &V) -> bool) {
+        let FifoMap { by_device, by_age, .. } = &mut self.entries;
+        by_device.retain(|device, (_, entry)| keep(device, &entry.value));
+        by_age.retain(|_, device| by_device.contains_key(device));
+    }
+
     /// Returns the value for `epoch` with its remaining lifetime. A value is invalid if the clock has gone
     /// back past its insertion.
     pub fn get(&self, device: &K, epoch: Epoch, now_ms: u64) -> Option<(V, Duration)> {
