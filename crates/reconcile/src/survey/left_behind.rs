@@ -1,6 +1,6 @@
 //! Finds the devices that DPS has on an evacuated hub or sends there, and that no migration moves.
 //!
-//! It uses the drift list, the first page of each listing in DPS, and the registrations of unconfirmed mappings.
+//! It uses the drift list, the first page of each listing in DPS, and the registrations of unconfirmed devices.
 
 use std::collections::BTreeSet;
 
@@ -84,8 +84,10 @@ impl Survey<'_> {
         let ended = Vec::from_iter(migrations.filter(|migration| migration.unreachable_stragglers() > 0));
         others.retain(|row| self.is_unconfirmed(&row.device, &ended));
         if others.len() > RECORDS_MAX {
+            // Most devices without a mapping have never registered.
+            others.sort_by_key(|row| matches!(self.snapshot.device(&row.device), Ok(None)));
             others.truncate(RECORDS_MAX);
-            self.note_unlisted(scope, "it has more unconfirmed mappings than a plan reads");
+            self.note_unlisted(scope, "it has more unconfirmed devices than a plan reads");
         }
         let reads = others.iter().map(|row| {
             self.read(scope, "get registration", authority.read_registration(scope, &row.registration))
@@ -100,9 +102,9 @@ impl Survey<'_> {
         devices
     }
 
-    /// Returns true if an operator or a cut-over has chosen the device's hub, and Azure has not confirmed it.
+    /// Returns true if the device has no mapping, or Azure has not confirmed the hub that an operator or a cut-over chose.
     fn is_unconfirmed(&self, device: &DeviceId, ended: &[&Migration]) -> bool {
-        let Ok(Some(mapping)) = self.snapshot.device(device) else { return false };
+        let Ok(Some(mapping)) = self.snapshot.device(device) else { return true };
         let is_assigned =
             mapping.evidence.source == EvidenceSource::Operator && mapping.origin != Origin::Migrated;
         let has_drift =
