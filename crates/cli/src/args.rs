@@ -80,7 +80,7 @@ impl Cli {
                     (format!(" --{}", id.replace('_', "-")), Vec::from_iter(values).join(","));
                 let is_path = std::path::Path::new(&value).exists();
                 let value = if is_path { &value } else { berth_core::secret::redact(&value) };
-                cli.connection_flags += &berth_text::shell::option(&flag, value);
+                cli.connection_flags += &berth_io::shell::option(&flag, value);
             }
         }
         Ok(cli)

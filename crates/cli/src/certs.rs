@@ -14,7 +14,7 @@ use berth_auth::tls::{CA_FILE, DEFAULT_NODE_NAME};
 use berth_commands::failure::Failure;
 use berth_commands::options::GlobalArgs;
 use berth_commands::screen::Screen;
-use berth_text::shell;
+use berth_io::shell;
 use clap::{Args, Subcommand};
 use rustls::pki_types::ServerName;
 use serde_json::json;

@@ -74,7 +74,7 @@ fn execute(
         Err(usage) => {
             let (mut stream, code) = if usage.use_stderr() { (err, EXIT_USAGE) } else { (out, EXIT_DONE) };
             // A closed pipe is not an error when printing help.
-            let _ = write!(stream, "{}", berth_text::terminal::escape_lines(&usage.render().to_string()));
+            let _ = write!(stream, "{}", berth_io::terminal::escape_lines(&usage.render().to_string()));
             let _ = stream.flush();
             return code;
         }

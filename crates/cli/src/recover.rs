@@ -9,9 +9,9 @@ use berth_commands::options::GlobalArgs;
 use berth_commands::screen::Screen;
 use berth_consensus::raft::identity::{Identity, read_identity};
 use berth_consensus::raft::{Clock, SystemClock};
+use berth_io::shell;
 use berth_store::disk::{DiskError, Replacement};
 use berth_store::machine::Image;
-use berth_text::shell;
 use clap::Args;
 use serde_json::{Value, json};
 

@@ -6,8 +6,8 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use berth_fs::{MODE_DEFAULT, MODE_PRIVATE, Replacement, Step, write_options};
-use berth_text::terminal::escape_lines;
+use berth_io::fs::{MODE_DEFAULT, MODE_PRIVATE, Replacement, Step, write_options};
+use berth_io::terminal::escape_lines;
 
 use crate::failure::Failure;
 use crate::screen::Screen;

@@ -97,7 +97,7 @@ impl From<berth_client::Error> for Failure {
                 Some(ApiError::Foreign { message, .. }) if error.is_access_denied() => message.clone(),
                 // Migrations store the rejection's text, so only the displayed advice changes.
                 Some(ApiError::Rejected(berth_core::Rejection::Closed { hub, kind, name, state })) => {
-                    let operand = berth_text::shell::operand(name);
+                    let operand = berth_io::shell::operand(name);
                     format!(
                         "hub `{hub}` accepts no new devices: the {kind} `{name}` is {state}; choose another hub or run \
                          `berth {kind} uncordon {operand}`"

@@ -5,7 +5,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use berth_text::terminal::escape;
+use berth_io::terminal::escape;
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::screen::{Format, Screen, stderr_is_terminal};

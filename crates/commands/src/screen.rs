@@ -6,7 +6,7 @@ use std::fmt;
 use std::io::{self, BufWriter, IsTerminal, Write};
 use std::sync::Arc;
 
-use berth_text::terminal::{escape, escape_lines};
+use berth_io::terminal::{escape, escape_lines};
 use clap::ValueEnum;
 use parking_lot::Mutex;
 use serde::Serialize;

@@ -1,6 +1,6 @@
 //! Tables of typed rows.
 
-use berth_text::terminal::escape;
+use berth_io::terminal::escape;
 use comfy_table::presets;
 use serde::Serialize;
 use serde_json::Value;

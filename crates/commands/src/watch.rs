@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use berth_client::v1::watch_request::Start;
 use berth_client::{ApiError, Error, v1};
+use berth_io::shell;
 use berth_json::format::hex;
-use berth_text::shell;
 use clap::Args;
 use parking_lot::Mutex;
 use tonic::Code;

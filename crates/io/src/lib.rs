@@ -1,9 +1,14 @@
-//! Reads files, secrets and host names with limits, and explains TLS errors.
+//! Helpers for input and output: bounded reads of files, secrets and host names, atomic file replacement,
+//! and escaping for terminals and shells.
 //!
 //! `berth-client` exposes [`KeySource`], [`Secret`] and [`CredentialError`], so they are part of its stable API.
 
 pub mod blocking;
+pub mod fs;
+mod names;
 mod secret;
+pub mod shell;
+pub mod terminal;
 pub mod text;
 pub mod tls;
 

@@ -1,7 +1,7 @@
 //! Warnings about changes that leave Azure unchanged, and the `az` commands that complete them.
 
+use berth_io::shell;
 use berth_proto::v1;
-use berth_text::shell;
 
 pub const STATUS_WARNING: &str = "Azure is unchanged, and the next lookup or sweep restores the status of the device's \
     identity; to revoke a device, disable its enrollment in DPS and its identity at the hub";

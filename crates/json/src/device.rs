@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use berth_io::shell;
 use berth_proto::v1;
-use berth_text::shell;
 
 use crate::azure_advice::{REMOVAL_WARNING, STATUS_WARNING};
 use crate::common::{CapacityWarning, Header};

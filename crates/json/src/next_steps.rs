@@ -1,7 +1,7 @@
 //! Suggests the next commands for a migration.
 
+use berth_io::shell;
 use berth_proto::v1;
-use berth_text::shell;
 use v1::migration_spec::Population;
 use v1::{MigrationPhase as Phase, MigrationVerb as Verb};
 

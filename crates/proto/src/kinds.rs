@@ -1,7 +1,7 @@
 //! The kinds of conditions and checks. Messages carry them as strings, because a later version can add kinds.
 
 // A test compares these with the table in docs/reference/runbooks.md.
-berth_text::named_enum!(ConditionKind {
+berth_io::named_enum!(ConditionKind {
     NoQuorum = "NO_QUORUM",
     NodeNotReady = "NODE_NOT_READY",
     NodeUnreachable = "NODE_UNREACHABLE",
@@ -34,7 +34,7 @@ berth_text::named_enum!(ConditionKind {
     AzureHold = "AZURE_HOLD",
 });
 
-berth_text::named_enum!(
+berth_io::named_enum!(
     /// The kinds of checks that code acts on. The doctor has further kinds, which are only displayed.
     CheckKind {
         NotChecked = "NOT_CHECKED",

@@ -11,7 +11,7 @@ use berth_core::member_check::{
 };
 use berth_core::reconcile::VerifyTrigger;
 use berth_core::{DeviceId, Epoch, Hub, HubName, HubNo, RegistrationId, Scope, ScopeNo, Topology};
-use berth_text::shell;
+use berth_io::shell;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
 

@@ -187,9 +187,9 @@ impl DiskError {
     }
 }
 
-impl From<berth_fs::Error> for DiskError {
-    fn from(berth_fs::Error { step, path, source }: berth_fs::Error) -> Self {
-        use berth_fs::Step;
+impl From<berth_io::fs::Error> for DiskError {
+    fn from(berth_io::fs::Error { step, path, source }: berth_io::fs::Error) -> Self {
+        use berth_io::fs::Step;
         let action = match step {
             Step::Sync | Step::SyncDir => return Self::Sync { path, source },
             Step::Create => "create",

@@ -205,7 +205,7 @@ fn fail(problem: &Problem, frame: Frame, may_reload: bool) -> Response<Content> 
 
 fn html(page: Page, frame: Frame) -> Response<Content> {
     // maud escapes markup, but not the characters that reorder a line.
-    let document = berth_text::terminal::escape_page(&layout::document(&page, frame).0).into_owned();
+    let document = berth_io::terminal::escape_page(&layout::document(&page, frame).0).into_owned();
     let mut response = respond(page.status, "text/html; charset=utf-8", document);
     response.headers_mut().insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(POLICY));
     // `no-referrer` would also hide the origin of the console's own forms.

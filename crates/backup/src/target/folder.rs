@@ -6,7 +6,7 @@ use std::io::{self, Read, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 
-use berth_fs::{MODE_PRIVATE, Replacement, sync_parent, write_options};
+use berth_io::fs::{MODE_PRIVATE, Replacement, sync_parent, write_options};
 
 use super::{Store, Upload};
 

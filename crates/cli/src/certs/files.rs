@@ -141,5 +141,5 @@ pub(super) fn create_folder(folder: &Path, mode: u32, files: &[(&str, &str)]) ->
 }
 
 pub(super) fn rename(from: &Path, to: &Path) -> Result<(), Failure> {
-    berth_fs::rename(from, to).map_err(|e| Failure::file("write", to, &e.source))
+    berth_io::fs::rename(from, to).map_err(|e| Failure::file("write", to, &e.source))
 }

@@ -328,7 +328,7 @@ fn id_layout(
                 "line {} is either a device or the header of an unknown column `{name:.40}`; use \
                  {} if it is a header, or {literal} if it is a device",
                 first.number,
-                berth_text::shell::option("--id-column", &format!("{name:.40}"))
+                berth_io::shell::option("--id-column", &format!("{name:.40}"))
             ));
         }
         if lines.len() > 2 && most_lines(&|line| DeviceId::parse(unquote(&unpadded(line))).is_err()) {

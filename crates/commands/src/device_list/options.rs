@@ -1,6 +1,6 @@
 //! Flags that override the detection of a list's layout.
 
-use berth_text::shell;
+use berth_io::shell;
 use clap::{Args, ValueEnum};
 use encoding_rs::Encoding;
 

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use berth_client::{STAGE_CHUNK_IDS_MAX, v1};
 use berth_core::DeviceId;
+use berth_io::shell;
 use berth_json::migration::RefusedLine;
-use berth_text::shell;
 use clap::Args;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;

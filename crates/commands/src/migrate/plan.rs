@@ -5,11 +5,11 @@ pub(super) mod text;
 use std::sync::Arc;
 
 use berth_client::{Client, Error, v1};
+use berth_io::shell;
 use berth_json::plan::{ENROLLMENTS_MAX, Plan, PlanContext};
 use berth_json::risk::RiskKind;
 use berth_ops::review::Planner;
 use berth_ops::start::Disconnect;
-use berth_text::shell;
 use clap::Args;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;

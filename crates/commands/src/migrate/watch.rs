@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use berth_client::{Client, v1};
+use berth_io::terminal::escape;
 use berth_json::migration::Migration;
 use berth_json::progress::{Progress, Returns};
-use berth_text::terminal::escape;
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget};
 
 use super::next::awaited_command;

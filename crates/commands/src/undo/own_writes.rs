@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use berth_client::{Client, Error, v1};
-use berth_text::shell;
+use berth_io::shell;
 use tokio::task::JoinHandle;
 
 use super::plan::Planner;

@@ -3,9 +3,9 @@
 use std::io::{self, Write};
 
 use berth_client::v1;
+use berth_io::terminal::escape;
 use berth_json::history::{Subject, WatchEvent, watch_events};
 use berth_ops::position::Zone;
-use berth_text::terminal::escape;
 
 use crate::position;
 use crate::screen::{Format, Screen};

@@ -78,7 +78,7 @@ pub enum IdentityError {
     #[error(
         "{path} shows that this data directory belongs to node {found:?}, not {expected:?}; use the \
          correct directory, or start with {}",
-        berth_text::shell::option("--node-name", found)
+        berth_io::shell::option("--node-name", found)
     )]
     WrongName { path: PathBuf, found: String, expected: String },
     #[error(

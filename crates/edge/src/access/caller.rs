@@ -5,9 +5,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
 
+use berth_io::named_enum;
 use berth_proto::method::Permission;
 pub use berth_proto::method::Role;
-use berth_text::named_enum;
 
 /// An authenticated or anonymous caller.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use berth_azure::Timestamp;
+use berth_io::terminal::escape;
 use berth_proto::disk::decode_proposal;
-use berth_text::terminal::escape;
 use serde::Serialize;
 use serde_json::Value;
 

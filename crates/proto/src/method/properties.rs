@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use berth_text::named_enum;
+use berth_io::named_enum;
 
 /// One row of the table.
 #[derive(Debug, Clone, Copy)]

@@ -45,7 +45,7 @@ impl<'a> ScopeLinks<'a> {
         let Some(instance) = instances.iter().find(has_id) else {
             let instance = instances.iter().find(|instance| has_host(instance, self.scope));
             let id = instance.and_then(|instance| instance.id_scope.as_ref()).ok_or(unlisted)?;
-            let (host, operand) = (&self.scope.service_host, berth_text::shell::operand(id));
+            let (host, operand) = (&self.scope.service_host, berth_io::shell::operand(id));
             let fix = format!(
                 "run `berth scope create {operand} --service-host {host} --credential-ref REFERENCE` and use that scope, \
                  or `berth scope update {name} --service-host HOST`"

@@ -9,7 +9,7 @@ const KIND: &str = "SECRET_IN_TOPOLOGY";
 
 pub fn check(topology: &Topology) -> Vec<Check> {
     let check = |StoredSecret { kind, name, field }| {
-        let operand = berth_text::shell::operand(name);
+        let operand = berth_io::shell::operand(name);
         let (subject, message) =
             (Subject::new(&kind.to_string(), name), format!("`{field}` holds what looks like a secret"));
         let fix =

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use berth_core::migration::{Migration, Phase};
+use berth_io::shell;
 use berth_proto::internal::ChangeLog;
 use berth_proto::kinds::ConditionKind;
 use berth_proto::v1::{Condition, PlaceFill};
 use berth_store::machine::AzureHold;
-use berth_text::shell;
 
 use crate::metrics::NodeHealth;
 

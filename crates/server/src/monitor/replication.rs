@@ -1,9 +1,9 @@
 //! Conditions of the replication: diverged replicas, blocked elections and missing voters.
 
 use berth_consensus::raft::Divergence;
+use berth_io::shell;
 use berth_proto::kinds::ConditionKind;
 use berth_proto::v1::Condition;
-use berth_text::shell;
 
 use super::conditions::{no_quorum, warning};
 use crate::metrics::NodeHealth;

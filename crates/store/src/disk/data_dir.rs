@@ -2,7 +2,7 @@
 
 use super::stats::FreeSpace;
 use super::{DiskError, tree};
-use berth_fs::{MODE_DEFAULT, replace_file};
+use berth_io::fs::{MODE_DEFAULT, replace_file};
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::DirBuilderExt;
@@ -307,7 +307,7 @@ impl DataDir {
 
 /// Makes the entries of a directory durable.
 pub(crate) fn sync_dir(dir: &Path) -> Result<(), DiskError> {
-    Ok(berth_fs::sync_dir(dir)?)
+    Ok(berth_io::fs::sync_dir(dir)?)
 }
 
 fn pages_number(pages: &Path) -> Result<u64, DiskError> {

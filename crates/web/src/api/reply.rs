@@ -157,7 +157,7 @@ pub(crate) fn to_json(document: &impl Serialize) -> Vec<u8> {
 
 /// Escapes the control characters that JSON allows, because `curl` may print the line on a terminal.
 fn into_line(mut json: String) -> Vec<u8> {
-    if let std::borrow::Cow::Owned(escaped) = berth_text::terminal::escape(&json) {
+    if let std::borrow::Cow::Owned(escaped) = berth_io::terminal::escape(&json) {
         json = escaped;
     }
     (json + "\n").into_bytes()

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use berth_fs::{MODE_PRIVATE, replace_file};
+use berth_io::fs::{MODE_PRIVATE, replace_file};
 use berth_proto::v1::AcceptState;
 use parking_lot::{Mutex, MutexGuard};
 use ring::hmac;

@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use berth_fs::{MODE_DEFAULT, replace_file};
+use berth_io::fs::{MODE_DEFAULT, replace_file};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 

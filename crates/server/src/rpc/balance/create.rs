@@ -168,7 +168,7 @@ impl Api {
         self.execute(write, Command::Topology(edit)).await?;
         Ok(Some(format!(
             "the {kind} is now cordoned; `berth {kind} uncordon {}` reopens it",
-            berth_text::shell::operand(&name)
+            berth_io::shell::operand(&name)
         )))
     }
 }
