@@ -7,6 +7,7 @@ mod imports;
 mod lookups;
 mod migrations;
 mod reports;
+mod secrets;
 mod stall;
 mod topology;
 mod watch;
