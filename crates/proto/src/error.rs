@@ -3,6 +3,8 @@
 mod metadata;
 mod rejection;
 mod status;
+mod table;
+mod variants;
 
 use std::time::Duration;
 

@@ -2,22 +2,17 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::Display;
-use std::str::FromStr;
-use std::time::Duration;
 
-use berth_core::migration::Phase;
-use berth_core::{ObjectKind, PlaceState};
+use super::table::Field;
 
 /// Maximum length of a value. Eight rejected items with three values each must fit in a header list.
 pub(super) const TEXT_BYTES_MAX: usize = 300;
 
-/// A string map that prepends `prefix` to every key that it reads or writes.
+/// A string map. The keys of a batch's rejected item have a prefix.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ErrorMetadata {
     values: BTreeMap<String, String>,
     prefix: String,
-    /// Fallback for a description that the sender omitted.
-    message: Option<String>,
 }
 
 impl ErrorMetadata {
@@ -25,35 +20,22 @@ impl ErrorMetadata {
         Self { values: values.into_iter().collect(), ..Self::default() }
     }
 
-    pub(super) fn fall_back_to(&mut self, message: &str) {
-        self.message = Some(message.to_owned());
+    /// Makes later reads and writes use the keys of the `n`th reported item.
+    pub(super) fn select_item(&mut self, n: usize) {
+        self.prefix = format!("item{n}_");
     }
 
-    pub(super) fn set_if_absent(self, key: &str, value: Option<impl Display>) -> Self {
-        if self.has(key) { self } else { self.set_some(key, value) }
-    }
-
-    /// Returns the value, or the status message if the key is absent.
-    pub(super) fn text_or_message(&self, key: &str) -> Option<String> {
-        self.text(key).or_else(|| self.message.clone())
-    }
-
-    /// Replaces the key prefix for later reads and writes.
-    pub(super) fn with_prefix(mut self, prefix: String) -> Self {
-        self.prefix = prefix;
-        self
-    }
-
-    pub(super) fn set(mut self, key: &str, value: impl Display) -> Self {
-        self.values.insert(format!("{}{key}", self.prefix), truncate_text(value.to_string()));
-        self
-    }
-
-    pub(super) fn set_some(self, key: &str, value: Option<impl Display>) -> Self {
-        match value {
-            Some(value) => self.set(key, value),
-            None => self,
+    /// Returns a copy in which each of `keys` that is absent has `value`.
+    pub(super) fn with_defaults(&self, keys: &[&str], value: &str) -> Self {
+        let mut copy = self.clone();
+        for key in keys {
+            copy.values.entry(format!("{}{key}", self.prefix)).or_insert_with(|| value.to_owned());
         }
+        copy
+    }
+
+    pub(super) fn set(&mut self, key: &str, value: impl Display) {
+        self.values.insert(format!("{}{key}", self.prefix), truncate_text(value.to_string()));
     }
 
     pub(super) fn to_map(&self) -> HashMap<String, String> {
@@ -64,35 +46,12 @@ impl ErrorMetadata {
         self.text(key).is_some()
     }
 
-    pub(super) fn text(&self, key: &str) -> Option<String> {
-        self.values.get(&format!("{}{key}", self.prefix)).cloned()
+    pub(super) fn text(&self, key: &str) -> Option<&str> {
+        self.values.get(&format!("{}{key}", self.prefix)).map(String::as_str)
     }
 
-    pub(super) fn parsed<T: FromStr>(&self, key: &str) -> Option<T> {
-        self.text(key).and_then(|text| text.parse().ok())
-    }
-
-    pub(super) fn number(&self, key: &str) -> Option<u64> {
-        self.parsed(key)
-    }
-
-    pub(super) fn millis(&self, key: &str) -> Option<Duration> {
-        self.number(key).map(Duration::from_millis)
-    }
-
-    pub(super) fn kind(&self, key: &str) -> Option<ObjectKind> {
-        let text = self.text(key)?;
-        (0..=u8::MAX).filter_map(ObjectKind::from_byte).find(|kind| kind.to_string() == text)
-    }
-
-    pub(super) fn phase(&self, key: &str) -> Option<Phase> {
-        let text = self.text(key)?;
-        Phase::ALL.iter().copied().find(|phase| phase.name() == text)
-    }
-
-    pub(super) fn state(&self, key: &str) -> Option<PlaceState> {
-        let text = self.text(key)?;
-        PlaceState::ALL.iter().copied().find(|state| state.to_string() == text)
+    pub(super) fn get<T: Field>(&self, key: &str) -> Option<T> {
+        T::read(self, key)
     }
 }
 
