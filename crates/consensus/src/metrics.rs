@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use berth_edge::metrics::Histogram;
+use berth_io::metrics_struct;
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
-use prometheus_client::registry::Registry;
 
 /// Bucket bounds for commands per entry and reads per round.
 const SIZES: [u64; 11] = [1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1_000];
@@ -25,17 +25,25 @@ pub enum LookupOutcome {
     Refused,
 }
 
-#[derive(Debug)]
-pub struct WorkMetrics {
-    lookups: Arc<LookupCounts>,
-    routes: Counter,
-    writes: Counter,
-    devices: Counter,
-    writes_refused: Family<[(&'static str, &'static str); 1], Counter>,
-    group_commands: Arc<Histogram>,
-    read_rounds: Counter,
-    peer_reads: Counter,
-    reads_per_round: Arc<Histogram>,
+metrics_struct! {
+    pub struct WorkMetrics {
+        lookups: Shared<LookupCounts> => "lookups", "Devices looked up, by outcome";
+        routes: Counter => "route_lookups", "Routes looked up";
+        writes: Counter => "writes_accepted", "Accepted write commands, including no-ops";
+        devices: Counter => "writes_devices", "Devices in accepted write commands";
+        writes_refused: Family<[(&'static str, &'static str); 1], Counter>
+            => "writes_refused", "Write commands that were rejected or whose outcome is unknown";
+        group_commands: Shared<Histogram> = size_histogram()
+            => "write_group_commands", "Client commands per Raft log entry";
+        read_rounds: Counter => "read_index_rounds", "Read index rounds for reads on this node";
+        peer_reads: Counter
+            => "read_index_asked", "Read index requests from other nodes that this node confirmed as leader";
+        reads_per_round: Shared<Histogram> = size_histogram() => "read_index_sharers", "Reads per read index round";
+    }
+}
+
+fn size_histogram() -> Shared<Histogram> {
+    Shared(Arc::new(Histogram::new(&SIZES, 1.0)))
 }
 
 impl LookupOutcome {
@@ -52,51 +60,8 @@ impl LookupOutcome {
 }
 
 impl WorkMetrics {
-    pub fn register(registry: &mut Registry) -> Self {
-        let work = Self {
-            lookups: Arc::default(),
-            routes: Counter::default(),
-            writes: Counter::default(),
-            devices: Counter::default(),
-            writes_refused: Family::default(),
-            group_commands: Arc::new(Histogram::new(&SIZES, 1.0)),
-            read_rounds: Counter::default(),
-            peer_reads: Counter::default(),
-            reads_per_round: Arc::new(Histogram::new(&SIZES, 1.0)),
-        };
-        registry.register(
-            "lookups",
-            "Devices looked up, by outcome",
-            SharedMetric(Arc::clone(&work.lookups)),
-        );
-        registry.register("route_lookups", "Routes looked up", work.routes.clone());
-        registry.register(
-            "writes_accepted",
-            "Accepted write commands, including no-ops",
-            work.writes.clone(),
-        );
-        registry.register("writes_devices", "Devices in accepted write commands", work.devices.clone());
-        registry.register(
-            "writes_refused",
-            "Write commands that were rejected or whose outcome is unknown",
-            work.writes_refused.clone(),
-        );
-        let help = "Client commands per Raft log entry";
-        registry.register("write_group_commands", help, SharedMetric(Arc::clone(&work.group_commands)));
-        registry.register(
-            "read_index_rounds",
-            "Read index rounds for reads on this node",
-            work.read_rounds.clone(),
-        );
-        let help = "Read index requests from other nodes that this node confirmed as leader";
-        registry.register("read_index_asked", help, work.peer_reads.clone());
-        let help = "Reads per read index round";
-        registry.register("read_index_sharers", help, SharedMetric(Arc::clone(&work.reads_per_round)));
-        work
-    }
-
     pub fn record_lookups(&self, outcome: LookupOutcome, devices: u64) {
-        let [hit, unknown, unavailable, refused] = &self.lookups.0;
+        let [hit, unknown, unavailable, refused] = &self.lookups.0.counts;
         let counter = match outcome {
             LookupOutcome::Hit => hit,
             LookupOutcome::Unknown => unknown,
@@ -123,13 +88,13 @@ impl WorkMetrics {
 
     /// Records the number of client commands in a log entry.
     pub fn record_group(&self, commands: u64) {
-        self.group_commands.observe(commands);
+        self.group_commands.0.observe(commands);
     }
 
     /// Counts a read index round and the reads that shared it.
     pub fn record_read_round(&self, reads: u64) {
         self.read_rounds.inc();
-        self.reads_per_round.observe(reads);
+        self.reads_per_round.0.observe(reads);
     }
 
     /// Counts a read index request that this leader confirmed for another node.
@@ -139,18 +104,20 @@ impl WorkMetrics {
 
     /// Returns local lookups plus other nodes' read index requests. Its growth measures the read load.
     pub fn total_reads(&self) -> u64 {
-        let lookups: u64 = self.lookups.0.iter().map(|counter| counter.load(Ordering::Relaxed)).sum();
+        let lookups: u64 = self.lookups.0.counts.iter().map(|counter| counter.load(Ordering::Relaxed)).sum();
         lookups.wrapping_add(self.peer_reads.get())
     }
 }
 
 /// Lookup counts by outcome. A `Family` would take a lock for each update.
 #[derive(Debug, Default)]
-struct LookupCounts([AtomicU64; LookupOutcome::ALL.len()]);
+struct LookupCounts {
+    counts: [AtomicU64; LookupOutcome::ALL.len()],
+}
 
 impl EncodeMetric for LookupCounts {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> Result<(), fmt::Error> {
-        for (outcome, count) in LookupOutcome::ALL.iter().zip(&self.0) {
+        for (outcome, count) in LookupOutcome::ALL.iter().zip(&self.counts) {
             let labels = [("outcome", outcome.name())];
             ConstCounter::new(count.load(Ordering::Relaxed)).encode(encoder.encode_family(&labels)?)?;
         }
@@ -163,10 +130,16 @@ impl EncodeMetric for LookupCounts {
 }
 
 /// A metric that its owner shares with the registry.
-#[derive(Debug)]
-struct SharedMetric<M>(Arc<M>);
+#[derive(Debug, Default)]
+struct Shared<M>(Arc<M>);
 
-impl<M: EncodeMetric> EncodeMetric for SharedMetric<M> {
+impl<M> Clone for Shared<M> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<M: EncodeMetric> EncodeMetric for Shared<M> {
     fn encode(&self, encoder: MetricEncoder<'_>) -> Result<(), fmt::Error> {
         self.0.encode(encoder)
     }

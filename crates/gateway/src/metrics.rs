@@ -29,16 +29,27 @@ type Labels<const N: usize> = [(&'static str, &'static str); N];
 
 pub(crate) struct Metrics {
     registry: Mutex<Registry>,
-    calls: Family<Labels<2>, Histogram, fn() -> Histogram>,
-    in_flight: Gauge,
-    hub_requests: Family<Labels<2>, Counter>,
-    followed: Family<Labels<1>, Counter>,
-    shed: Family<Labels<1>, Counter>,
-    key_reads: Family<Labels<1>, Counter>,
-    pub(crate) connections: Gauge,
+    pub(crate) calls: CallMetrics,
     pub(crate) messages: MessageMetrics,
     certificate: OnceLock<Tls>,
     expiry: Family<Labels<1>, Gauge>,
+}
+
+berth_io::metrics_struct! {
+    pub(crate) struct CallMetrics {
+        durations: Family<Labels<2>, Histogram, fn() -> Histogram>
+            = Family::new_with_constructor(|| Histogram::new(DURATION_BUCKETS))
+            => "call_duration" in Seconds, "Duration of calls, from request headers to the end of the response";
+        in_flight: Gauge => "calls_in_flight", "Number of calls in progress";
+        pub(crate) connections: Gauge => "connections", "Number of open client connections";
+        hub_requests: Family<Labels<2>, Counter>
+            => "hub_requests", "Requests sent to hubs; one call to a moving device can send several";
+        followed: Family<Labels<1>, Counter>
+            => "followed", "Calls that a hub answered on a retry, after the device was not found or was offline";
+        shed: Family<Labels<1>, Counter> => "shed", "Calls rejected at a limit";
+        key_reads: Family<Labels<1>, Counter>
+            => "token_key_reads", "Attempts to load the Microsoft Entra ID token signing keys";
+    }
 }
 
 /// Measures a call and holds its permit until the last byte of the response is sent.
@@ -63,39 +74,17 @@ impl Metrics {
         let mut registry = Registry::default();
         let root = registry.sub_registry_with_prefix("berth");
         root.register("build", "Build information", Info::new([("version", env!("CARGO_PKG_VERSION"))]));
-        let (certificate, expiry) = (OnceLock::new(), Family::default());
+        let expiry = Family::default();
         let help = "Time until the TLS certificate expires; negative after that";
         root.register_with_unit("certificate_expiry", help, Unit::Seconds, Family::clone(&expiry));
-        let berth = root.sub_registry_with_prefix("gateway");
-        let calls: Family<_, _, fn() -> Histogram> =
-            Family::new_with_constructor(|| Histogram::new(DURATION_BUCKETS));
-        let help = "Duration of calls, from request headers to the end of the response";
-        berth.register_with_unit("call_duration", help, Unit::Seconds, calls.clone());
-        let (in_flight, connections) = (Gauge::default(), Gauge::default());
-        berth.register("calls_in_flight", "Number of calls in progress", in_flight.clone());
-        berth.register("connections", "Number of open client connections", connections.clone());
-        let (hub_requests, followed, shed) = (Family::default(), Family::default(), Family::default());
-        let key_reads = Family::default();
-        let help = "Requests sent to hubs; one call to a moving device can send several";
-        berth.register("hub_requests", help, Family::clone(&hub_requests));
-        let help = "Calls that a hub answered on a retry, after the device was not found or was offline";
-        berth.register("followed", help, Family::clone(&followed));
-        berth.register("shed", "Calls rejected at a limit", Family::clone(&shed));
-        let help = "Attempts to load the Microsoft Entra ID token signing keys";
-        berth.register("token_key_reads", help, Family::clone(&key_reads));
-        let messages = MessageMetrics::register(berth);
-        let registry = Mutex::new(registry);
+        let gateway = root.sub_registry_with_prefix("gateway");
+        let calls = CallMetrics::register(gateway);
+        let messages = MessageMetrics::register(gateway);
         Arc::new(Self {
-            registry,
+            registry: Mutex::new(registry),
             calls,
-            in_flight,
-            hub_requests,
-            followed,
-            shed,
-            key_reads,
-            connections,
             messages,
-            certificate,
+            certificate: OnceLock::new(),
             expiry,
         })
     }
@@ -115,7 +104,7 @@ impl Metrics {
 
     /// Starts measuring a call. `operation` is `None` if routing failed.
     pub(crate) fn begin(self: &Arc<Self>, operation: Option<Operation>) -> CallGuard {
-        self.in_flight.inc();
+        self.calls.in_flight.inc();
         let operation = operation.map_or("none", Operation::name);
         CallGuard {
             metrics: Arc::clone(self),
@@ -127,12 +116,12 @@ impl Metrics {
     }
 
     pub(crate) fn record_hub_request(&self, operation: Operation, outcome: &'static str) {
-        self.hub_requests.get_or_create(&[("operation", operation.name()), ("outcome", outcome)]).inc();
+        self.calls.hub_requests.get_or_create(&[("operation", operation.name()), ("outcome", outcome)]).inc();
     }
 
     /// Counts a call that succeeded after the device was first not found or offline.
     pub(crate) fn record_followed(&self, operation: Operation) {
-        self.followed.get_or_create(&[("operation", operation.name())]).inc();
+        self.calls.followed.get_or_create(&[("operation", operation.name())]).inc();
     }
 
     /// Exports the counters of a resolver and its clones.
@@ -147,12 +136,12 @@ impl Metrics {
 
     /// Counts a call rejected at a concurrency limit.
     pub(crate) fn record_shed(&self, limit: &'static str) {
-        self.shed.get_or_create(&[("limit", limit)]).inc();
+        self.calls.shed.get_or_create(&[("limit", limit)]).inc();
     }
 
     pub(crate) fn record_key_refresh(&self, succeeded: bool) {
         let outcome = if succeeded { "ok" } else { "failed" };
-        self.key_reads.get_or_create(&[("outcome", outcome)]).inc();
+        self.calls.key_reads.get_or_create(&[("outcome", outcome)]).inc();
     }
 
     /// Encodes all metrics as OpenMetrics text.
@@ -184,9 +173,9 @@ impl CallGuard {
 
 impl Drop for CallGuard {
     fn drop(&mut self) {
-        self.metrics.in_flight.dec();
+        self.metrics.calls.in_flight.dec();
         let labels = [("operation", self.operation), ("status", status_label(self.status))];
-        self.metrics.calls.get_or_create(&labels).observe(self.started.elapsed().as_secs_f64());
+        self.metrics.calls.durations.get_or_create(&labels).observe(self.started.elapsed().as_secs_f64());
     }
 }
 

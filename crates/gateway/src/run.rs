@@ -172,7 +172,7 @@ impl Gateway {
             socket,
             certificate: certificate.clone(),
             permits: Arc::clone(&permits),
-            connections: metrics.connections.clone(),
+            connections: metrics.calls.connections.clone(),
         };
         let calls = serve_apps(listener(calls.0), amqp.0.map(listener), handler, messages.clone(), stopped);
         let calls = AbortOnDrop::spawn(calls);

@@ -1,10 +1,11 @@
 //! Helpers for input and output: bounded reads of files, secrets and host names, atomic file replacement,
-//! and escaping for terminals and shells.
+//! escaping for terminals and shells, and tables of metrics.
 //!
 //! `berth-client` exposes [`KeySource`], [`Secret`] and [`CredentialError`], so they are part of its stable API.
 
 pub mod blocking;
 pub mod fs;
+mod metrics;
 mod names;
 mod secret;
 pub mod shell;

@@ -4,59 +4,43 @@ use std::collections::BTreeMap;
 
 use berth_core::reconcile::DriftClass;
 use berth_edge::metrics::gauge_value;
+use berth_io::metrics_struct;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
-use prometheus_client::registry::Registry;
 
-/// Most of these change only on the leader.
-#[derive(Debug, Default)]
-pub struct ReconcileMetrics {
-    calls: Family<[(&'static str, &'static str); 2], Counter>,
-    budget: Family<[(&'static str, String); 1], Gauge<i64>>,
-    joined: Counter,
-    remembered: Counter,
-    answered_for_leader: Counter,
-    drift: Family<[(&'static str, &'static str); 1], Gauge<i64>>,
-    unreachable: Gauge<i64>,
-    disabled: Gauge<i64>,
-    odd_rows: Counter,
-    distrusted: Family<[(&'static str, String); 1], Counter>,
-    /// End of the last complete sweep of each target, in Unix milliseconds.
-    swept_ms: Mutex<BTreeMap<String, u64>>,
-    sweep_age: Family<[(&'static str, String); 1], Gauge<i64>>,
+type Labels<const N: usize> = [(&'static str, &'static str); N];
+/// A label that names a scope or a hub.
+type PlaceLabel = [(&'static str, String); 1];
+
+metrics_struct! {
+    /// Most of these change only on the leader.
+    pub struct ReconcileMetrics {
+        calls: Family<Labels<2>, Counter>
+            => "azure_calls", "Azure API calls, including calls not sent because the budget was exhausted";
+        budget: Family<PlaceLabel, Gauge>
+            => "azure_budget_left", "Operations left in the budget of each scope or hub, as of its last Azure call";
+        joined: Counter => "reconcile_flights_joined", "Reports that joined a verification already in progress";
+        remembered: Counter => "reconcile_remembered", "Reports answered from a cached verification";
+        answered_for_leader: Counter => "reconcile_answered_for_leader",
+            "Reports that a follower answered because the leader's Azure budget was exhausted";
+        drift: Family<Labels<1>, Gauge> => "reconcile_drift", "Devices with known drift (leader only)";
+        unreachable: Gauge => "unreachable_devices",
+            "Devices that Azure has not seen at the hub that lookups return (complete only on the leader)";
+        disabled: Gauge => "disconnected_devices",
+            "Devices that the disconnect nudge has disabled and not yet enabled (leader only)";
+        odd_rows: Counter => "azure_odd_rows", "Malformed rows in Azure listings";
+        distrusted: Family<PlaceLabel, Counter>
+            => "azure_listings_distrusted", "Azure listings that a sweep ignored because they were incomplete";
+        sweep_age: Family<PlaceLabel, Gauge> => "reconcile_sweep_age_seconds",
+            "Time since this node last completed a sweep of a scope, a hub or all devices";
+        /// End of the last complete sweep of each target, in Unix milliseconds.
+        swept_ms: Mutex<BTreeMap<String, u64>>;
+    }
 }
 
 impl ReconcileMetrics {
-    pub fn register(registry: &mut Registry) -> Self {
-        let metrics = Self::default();
-        let help = "Azure API calls, including calls not sent because the budget was exhausted";
-        registry.register("azure_calls", help, metrics.calls.clone());
-        let help = "Operations left in the budget of each scope or hub, as of its last Azure call";
-        registry.register("azure_budget_left", help, metrics.budget.clone());
-        let help = "Reports that joined a verification already in progress";
-        registry.register("reconcile_flights_joined", help, metrics.joined.clone());
-        let help = "Reports answered from a cached verification";
-        registry.register("reconcile_remembered", help, metrics.remembered.clone());
-        let help = "Reports that a follower answered because the leader's Azure budget was exhausted";
-        registry.register("reconcile_answered_for_leader", help, metrics.answered_for_leader.clone());
-        let help = "Devices with known drift (leader only)";
-        registry.register("reconcile_drift", help, metrics.drift.clone());
-        let help =
-            "Devices that Azure has not seen at the hub that lookups return (complete only on the leader)";
-        registry.register("unreachable_devices", help, metrics.unreachable.clone());
-        let help = "Devices that the disconnect nudge has disabled and not yet enabled (leader only)";
-        registry.register("disconnected_devices", help, metrics.disabled.clone());
-        let help = "Malformed rows in Azure listings";
-        registry.register("azure_odd_rows", help, metrics.odd_rows.clone());
-        let help = "Azure listings that a sweep ignored because they were incomplete";
-        registry.register("azure_listings_distrusted", help, metrics.distrusted.clone());
-        let help = "Time since this node last completed a sweep of a scope, a hub or all devices";
-        registry.register("reconcile_sweep_age_seconds", help, metrics.sweep_age.clone());
-        metrics
-    }
-
     /// `operation` and `outcome` must come from fixed sets.
     pub fn record_azure_call(&self, operation: &'static str, outcome: &'static str) {
         self.calls.get_or_create(&[("operation", operation), ("outcome", outcome)]).inc();

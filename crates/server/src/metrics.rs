@@ -32,6 +32,7 @@ pub struct Metrics {
     pub monitor: MonitorMetrics,
     pub raft: RaftMetrics,
     pub store: StoreMetrics,
+    pub scrubs: ScrubMetrics,
     pub audit: AuditMetrics,
 }
 
@@ -50,6 +51,7 @@ impl Metrics {
             monitor,
             raft: registry.register(RaftMetrics::register),
             store: registry.register(StoreMetrics::register),
+            scrubs: registry.register(ScrubMetrics::register),
             audit: registry.register(AuditMetrics::register),
             registry,
         })

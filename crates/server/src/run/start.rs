@@ -312,7 +312,7 @@ impl Starter {
             ballast_bytes: config.ballast_bytes,
             scrub_interval: config.scrub_interval,
             monitor: Arc::clone(&monitor),
-            scrubs: metrics.store.scrubs.clone(),
+            scrubs: metrics.scrubs.clone(),
             corruption: corruption.clone(),
             space: replica.space.clone(),
         };
