@@ -71,7 +71,7 @@ pub enum Record {
 }
 
 impl Record {
-    /// Also returns the origin if the record names it. That hub can differ from the one in the directory.
+    /// Classifies a registration record. For `Origin`, it also returns the hub, which can differ from the mapped one.
     pub fn locate(
         topology: &Topology,
         state: &ObservedRegistration,
@@ -131,7 +131,9 @@ impl Hop {
     /// Twin risks hold no device, because the loss can be intended. Once lookups have switched, DPS must follow them
     /// even to a hub that is down.
     pub fn is_held(&self) -> bool {
-        let would_strand = self.destination.health == Health::Unresponsive && !self.switches_first;
-        self.has(RiskKind::Revoked) || would_strand && self.has(RiskKind::DestinationDown)
+        let would_strand = self.destination.health == Health::Unresponsive
+            && !self.switches_first
+            && self.has(RiskKind::DestinationDown);
+        would_strand || self.has(RiskKind::Revoked)
     }
 }

@@ -129,7 +129,7 @@ impl MemberCheck {
         self.request
     }
 
-    /// Returns true if the check has ended, and another could only poll until the device registers or an operator acts.
+    /// Returns true if the check has ended, and Berth has nothing to do until the device registers or an operator acts.
     pub fn waits(&self) -> bool {
         self.request.is_none() && !self.stays_due
     }
@@ -205,11 +205,12 @@ impl MemberCheck {
         self.stays_due |= observed.registration == ObservedRegistration::Assigning;
         self.guard.observe(topology, &observed);
         let hop = &self.guard.hop;
+        let may_delete_record = hop.deletes_record && hop.record != HopRecord::Absent;
         let redirects = match self.required_change(topology, &observed.policy, &observed.registration) {
             RequiredChange::Write => true,
             RequiredChange::Impossible(_) => false,
             RequiredChange::Nothing | RequiredChange::Webhook => {
-                self.member.needs_instruction() || hop.deletes_record && hop.record != HopRecord::Absent
+                self.member.needs_instruction() || may_delete_record
             }
         };
         if self.guard.needs_identity(redirects) {

@@ -18,7 +18,8 @@ impl MemberCheck {
 
     pub(super) fn direct_group_member(&mut self) {
         let is_held = self.guard.hop.is_held();
-        // A member that waits for its destination has yet to show its identity.
+        // With a cached group, later checks read the identity only if the mapping is disabled. A held member still
+        // needs that read.
         if !is_held || self.member.is_disabled {
             self.cache(CachedEnrollment::Group);
         }

@@ -34,34 +34,45 @@ impl Guard {
         let (record, origin) =
             Record::locate(topology, registration, recorded_hub.as_ref(), self.member.arrival_hub());
         // If nothing shows that the device has left its source, restoring its enrollment moves nothing.
-        let has_stayed = record == Record::Absent || record == Record::Unknown && !self.member.is_unreachable;
+        let has_stayed = match record {
+            Record::Absent => true,
+            Record::Unknown => !self.member.is_unreachable,
+            Record::Origin | Record::Destination => false,
+        };
         self.hop.record =
             if self.member.is_back_at_source() && has_stayed { Record::Destination } else { record };
         self.set_origin(origin.unwrap_or(self.origin));
     }
 
     /// Returns true if the identity at the origin could hold the device, or could end a stored revocation.
+    ///
+    /// `redirects` is true if the check is about to send the device to its destination.
     pub(super) fn needs_identity(&self, redirects: bool) -> bool {
         if self.hop.record == Record::Destination || self.hop.enrollment.is_disabled {
             return false;
         }
-        self.hop.is_disabled || redirects && !self.hop.is_held()
+        self.hop.is_disabled || (redirects && !self.hop.is_held())
     }
 
     /// Returns true if the operator has allowed Berth to delete a registration record that names `hub`.
     pub(super) fn is_lost(&self, hub: HubNo) -> bool {
-        let is_own_source = self.member.is_source_lost && hub == self.member.source;
-        let is_lost = is_own_source || self.hubs.get(&hub).is_some_and(|hub| hub.is_lost);
-        is_lost && hub != self.member.arrival_hub()
+        if hub == self.member.arrival_hub() {
+            return false;
+        }
+        let is_lost_source = self.member.is_source_lost && hub == self.member.source;
+        is_lost_source || self.hubs.get(&hub).is_some_and(|known| known.is_lost)
     }
 
-    /// An evacuation takes over members of other migrations, so their records can name any hub.
+    /// Returns true if the device's registration record may name a lost hub.
     pub(super) fn may_be_on_lost_hub(&self) -> bool {
-        self.is_lost(self.origin)
-            || self.member.is_evacuation && self.hubs.keys().any(|hub| self.is_lost(*hub))
+        if self.is_lost(self.origin) {
+            return true;
+        }
+        // An evacuation takes over members of other migrations, so their records can name any hub.
+        self.member.is_evacuation && self.hubs.keys().any(|hub| self.is_lost(*hub))
     }
 
-    /// A nudged device drops its connection, so DPS must be able to register it.
+    /// Returns true if DPS can register the device. A nudge makes the device drop its connection.
     pub(super) fn allows_nudge(&self) -> bool {
         !self.hop.enrollment.is_disabled && !self.hop.is_held() && !self.hop.destination.health.is_down()
     }
