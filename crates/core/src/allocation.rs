@@ -183,8 +183,11 @@ impl<V: View> Allocator<'_, V> {
 
     /// Returns the hub at which a mapped device was last seen. A cut-over changes the mapping before the device moves.
     fn last_hub(&self, mapping: &Mapping) -> Option<HubName> {
-        let unsettled = mapping.member.filter(|member| !member.is_settled);
-        let mapped = self.view.topology().hub(unsettled.map(|member| member.source).or(mapping.hub)?)?;
+        let no = match mapping.member {
+            Some(member) if !member.is_settled => member.source,
+            _ => mapping.hub?,
+        };
+        let mapped = self.view.topology().hub(no)?;
         Some(self.request.current_hub.clone().unwrap_or_else(|| mapped.name.clone()))
     }
 

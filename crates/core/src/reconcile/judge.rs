@@ -70,7 +70,7 @@ impl KnownDevice<'_> {
         Ok(verdict)
     }
 
-    /// Handles a device for which DPS names no hub. An identity keeps its mapping, or takes it to its own hub.
+    /// Handles a device for which DPS names no hub. The registry of the mapped hub decides, and then the other registries.
     fn judge_by_registry(&self) -> Judgement {
         let identity = match self.mapping.hub {
             Some(hub) => self.input.identity(hub)?,
@@ -133,7 +133,7 @@ impl KnownDevice<'_> {
         }
     }
 
-    /// Returns the membership, unless the device is judged like any other.
+    /// Returns the membership if a migration is moving the device. A staged member is judged like any other device.
     fn moving_member(&self) -> Option<Member> {
         match self.input.move_kind? {
             MoveKind::Staged => None,
@@ -141,31 +141,39 @@ impl KnownDevice<'_> {
         }
     }
 
+    /// Returns the device's status at a hub other than the mapped one.
+    fn status_at(&self, hub: HubNo) -> Result<Status, Unread> {
+        if self.mapping.status == Status::Disabled {
+            return Ok(self.input.identity(hub)?.status().unwrap_or(Status::Disabled));
+        }
+        // Registry calls are scarce, so the identity is read only if it is likely to matter.
+        if self.input.trigger == VerifyTrigger::Revocation || self.input.identities.contains_key(&hub) {
+            return Ok(self.input.identity(hub)?.status().unwrap_or(Status::Assigned));
+        }
+        Ok(Status::Assigned)
+    }
+
     /// Handles a device that Azure has on a linked hub other than the mapped one.
     fn judge_other_hub(&self, hub: &Hub, takes_precedence: bool) -> Judgement {
-        let was_disabled = self.mapping.status == Status::Disabled;
-        let mut status = if was_disabled { Status::Disabled } else { Status::Assigned };
-        // Registry calls are scarce, so the identity is read only if it is likely to matter.
-        if was_disabled
-            || self.input.trigger == VerifyTrigger::Revocation
-            || self.input.identities.contains_key(&hub.no)
-        {
-            status = self.input.identity(hub.no)?.status().unwrap_or(status);
-        }
+        let status = self.status_at(hub.no)?;
         // Only its migration moves a member between its two hubs.
         let is_on_its_way =
             self.moving_member().is_some_and(|member| [member.source, member.target].contains(&hub.no));
         // A device without a hub has no mapping to protect or to enforce.
         let has_hub = self.mapping.hub.is_some();
         let is_enforced = has_hub && self.input.scope.repair == RepairRule::Enforce;
-        let class = if is_on_its_way || has_hub && !takes_precedence {
+        let may_be_stale = has_hub && !takes_precedence;
+        let class = if is_on_its_way || may_be_stale {
             DriftClass::Pending
         } else if is_enforced || !self.input.may_be_at(self.topology, hub)? {
             DriftClass::WrongHub
         } else {
             return Ok(self.write(Some(&hub.name), status, EvidenceSource::Dps));
         };
-        if has_hub && was_disabled != (status == Status::Disabled) {
+        // The mapping keeps its hub, but a revocation and its end are still stored.
+        let was_disabled = self.mapping.status == Status::Disabled;
+        let is_disabled = status == Status::Disabled;
+        if has_hub && was_disabled != is_disabled {
             return Ok(self.change_status(status, self.input.trigger.evidence()));
         }
         Ok(self.drift(class, Some(&hub.name), Some(Status::Assigned)))
@@ -208,12 +216,16 @@ impl KnownDevice<'_> {
     fn judge_without_hub(&self, status: Status, updated: Option<Timestamp>) -> Verdict {
         let has_hub = self.mapping.hub.is_some();
         // Only an enabled identity ends a revocation.
-        if self.mapping.status == status || has_hub && self.mapping.status == Status::Disabled {
+        let is_revoked = has_hub && self.mapping.status == Status::Disabled;
+        if is_revoked || self.mapping.status == status {
             return self.negative(None, None);
         }
         // The DPS record may be older than the assignment, so report the status without storing it.
         if has_hub && !self.dps_takes_precedence(updated) {
-            return self.negative((status != Status::Enrolling).then_some(DriftClass::Pending), Some(status));
+            return match status {
+                Status::Enrolling => self.negative(None, None),
+                _ => self.negative(Some(DriftClass::Pending), Some(status)),
+            };
         }
         if self.moving_member().is_some() {
             return self.negative(None, None);
