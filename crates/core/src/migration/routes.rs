@@ -18,11 +18,17 @@ impl Migration {
 
     /// Returns both hubs of each member that has yet to move.
     pub fn pending_hubs(&self) -> BTreeSet<HubNo> {
-        let pending = self.routes().filter(|(.., members)| match self.head.phase {
-            Phase::RollingBack => members.not_returned() > 0,
-            _ => members.settled() < members.total(),
-        });
-        pending.flat_map(|(origin, destination, _)| [origin, destination]).collect()
+        let mut hubs = BTreeSet::new();
+        for (origin, destination, members) in self.routes() {
+            let is_pending = match self.head.phase {
+                Phase::RollingBack => members.not_returned() > 0,
+                _ => members.settled() < members.total(),
+            };
+            if is_pending {
+                hubs.extend([origin, destination]);
+            }
+        }
+        hubs
     }
 }
 

@@ -480,10 +480,8 @@ impl Migrations {
                 Phase::RollingBack | Phase::RolledBack | Phase::Cancelling | Phase::Cancelled
             );
             // An evacuation may roll back to its own source.
-            migration.is_none_or(|own| other.head.no != own.head.no)
-                && !had_ended
-                && !is_undone
-                && other.spec.evacuates(topology, hub)
+            let is_own = migration.is_some_and(|own| own.head.no == other.head.no);
+            !is_own && !had_ended && !is_undone && other.spec.evacuates(topology, hub)
         })
     }
 

@@ -102,10 +102,12 @@ fn describe_operations(load: &Workload, devices_by_wave: &BTreeMap<WaveNo, u64>)
             *total = total.saturating_add(count);
         }
     }
-    let needed = totals.into_iter().filter(|(_, count)| *count > 0);
-    let terms = Vec::from_iter(
-        needed.map(|(kind, count)| format!("{} {}", format_count(count), pluralize(kind, count))),
-    );
+    let mut terms = Vec::new();
+    for (kind, count) in totals {
+        if count > 0 {
+            terms.push(format!("{} {}", format_count(count), pluralize(kind, count)));
+        }
+    }
     if terms.is_empty() { "no enrollment updates".to_owned() } else { terms.join(" + ") }
 }
 

@@ -186,15 +186,15 @@ pub(super) fn source_lost_advice(
         }
         _ => None,
     });
-    texts.extend(at_quota.max().map(|(fastest_ms, quota)| {
-        format!(
+    if let Some((fastest_ms, quota)) = at_quota.max() {
+        texts.push(format!(
             "the devices need {} at DPS's quota of {} registrations a minute, and {} within Berth's budget and \
              the hubs' limits",
             format_duration(fastest_ms),
             format_count(quota),
             format_duration(duration_ms)
-        )
-    }));
+        ));
+    }
     texts.push(
         "the alternative is Azure's own hub failover (`az iot hub manual-failover`), which takes 10 minutes to 2 \
          hours and keeps the host names, identities and twins"

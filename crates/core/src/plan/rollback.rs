@@ -20,30 +20,13 @@ pub struct RollbackEstimate {
 
 impl RollbackEstimate {
     pub fn new(topology: &Topology, migration: &Migration, rollback: &Rollback) -> Self {
-        let mut moves = MovesByPair::new();
-        let mut scopes = UpdatesByScope::new();
-        for (&(source, target), counts) in migration.waves.iter().flat_map(|wave| &wave.pairs) {
-            let devices = counts.active.instructed();
-            let entry: &mut MoveCounts = moves.entry((WaveNo(0), target, source)).or_default();
-            entry.devices += devices;
-            entry.enrollment_updates += devices;
-            // The counters do not show the members' scopes, so assume that one scope serves each pair.
-            if let Some(scope) = topology
-                .scopes()
-                .find(|scope| [source, target].iter().all(|hub| scope.linked_hubs.contains(hub)))
-            {
-                *scopes.entry((WaveNo(0), scope.no)).or_default() += devices;
-            }
-        }
         let tally = migration.tally();
         let nudge = rollback.nudge.as_ref().or(migration.nudge());
-        let disconnects = matches!(nudge, Some(Nudge::Disconnect(_)));
-        let by_wave = vec![tally.instructed()];
-        let workload = Workload { by_wave, moves, scopes, disconnects, ..Workload::default() };
+        let workload = return_workload(topology, migration, nudge);
 
         let no = migration.head.no;
         let is_cut_over = migration.spec.mode == Mode::CutOver;
-        let is_first = rollback.at_once || is_cut_over && !rollback.follows;
+        let is_first = rollback.at_once || (is_cut_over && !rollback.follows);
         let devices = match migration.head.phase {
             _ if is_first => tally.instructed(),
             Phase::RollingBack => tally.unconfirmed_at_source(),
@@ -73,4 +56,25 @@ impl RollbackEstimate {
         self.workload.mix = mix;
         self.switch.duration_ms = estimate(topology, quotas, &self.workload).duration_ms();
     }
+}
+
+/// Returns the work of moving all instructed members back to their sources, in one wave.
+fn return_workload(topology: &Topology, migration: &Migration, nudge: Option<&Nudge>) -> Workload {
+    let mut moves = MovesByPair::new();
+    let mut scopes = UpdatesByScope::new();
+    for (&(source, target), counts) in migration.waves.iter().flat_map(|wave| &wave.pairs) {
+        let devices = counts.active.instructed();
+        let entry: &mut MoveCounts = moves.entry((WaveNo(0), target, source)).or_default();
+        entry.devices += devices;
+        entry.enrollment_updates += devices;
+        // The counters do not show the members' scopes, so assume that one scope serves each pair.
+        if let Some(scope) =
+            topology.scopes().find(|scope| [source, target].iter().all(|hub| scope.linked_hubs.contains(hub)))
+        {
+            *scopes.entry((WaveNo(0), scope.no)).or_default() += devices;
+        }
+    }
+    let by_wave = vec![migration.tally().instructed()];
+    let disconnects = matches!(nudge, Some(Nudge::Disconnect(_)));
+    Workload { by_wave, moves, scopes, disconnects, ..Workload::default() }
 }

@@ -8,7 +8,8 @@ use crate::plan::messages::{format_count, format_duration, pluralize};
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Switch {
     pub devices: u64,
-    /// False if the lookups follow the devices, and an earlier switch has left these behind.
+    /// True if lookups switch before the devices move. Otherwise `devices` counts those that an earlier switch has
+    /// left unreachable.
     pub is_first: bool,
     /// The time that Azure's quotas need for the devices that switch together.
     pub duration_ms: u64,
@@ -29,7 +30,8 @@ pub struct Outlook {
 }
 
 impl Switch {
-    /// Also returns the time until the last device that Berth can redirect has registered, if anything limits it.
+    /// Returns the risks, and the time until the last device that Berth can redirect has registered. The time is `None`
+    /// if nothing limits it.
     pub fn risks(&self, outlook: &Outlook) -> (Vec<Risk>, Option<u64>) {
         let (period, duration_ms) = self.period(outlook);
         if self.devices == 0 {
@@ -46,7 +48,9 @@ impl Switch {
             None => format!("{devices} will be unreachable {period}"),
         };
         let mut risks = vec![Risk { devices: self.devices, ..Risk::new(RiskKind::Unreachable, text) }];
-        if self.is_first && (1..self.devices).contains(&outlook.stuck) {
+        // If all devices are stuck, the first risk already says so.
+        let are_some_stuck = outlook.stuck > 0 && outlook.stuck < self.devices;
+        if self.is_first && are_some_stuck {
             let text = format!(
                 "Berth cannot redirect {} of the members through DPS; they are unreachable until you move them yourself",
                 format_count(outlook.stuck)
@@ -60,7 +64,8 @@ impl Switch {
         let time = format_duration(self.duration_ms);
         let bounded = |text| (text, Some(self.duration_ms));
         let unbounded = |text: &str| (text.to_owned(), None);
-        if self.is_first && outlook.stuck >= self.devices.max(1) {
+        let are_all_stuck = outlook.stuck > 0 && outlook.stuck >= self.devices;
+        if self.is_first && are_all_stuck {
             return unbounded(
                 "until you move them to the target yourself, because Berth cannot redirect them through DPS",
             );
