@@ -25,19 +25,24 @@ pub(super) struct Marks {
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Mark {
     /// The state in which the member began to wait.
-    waits_in: Option<Stamp>,
+    waits_in: Option<MemberVersion>,
     /// Something has ended its wait.
     is_woken: bool,
-    /// The destination's row that the last complete check has answered.
+    /// The device's row in the last query of its destination. A different row makes the member due.
     pub(super) row: HubRow,
-    /// `None` if that check allowed no nudge. Otherwise true if DPS would send the device to its destination.
+    /// `None` if the last check allowed no nudge. Otherwise true if DPS would send the device to its destination.
     pub(super) nudge_is_directed: Option<bool>,
     /// The member is in the queue of `watch`.
     pub(super) is_watched: bool,
 }
 
-/// The low bits of a member's epoch, and whether it is instructed.
-type Stamp = (u16, bool);
+/// The part of a member's state that shows a change of its mapping.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct MemberVersion {
+    /// The low bits of the epoch. If two epochs share them, the member's turn finds the change.
+    epoch: u16,
+    is_instructed: bool,
+}
 
 impl Marks {
     pub(super) fn get(&self, member: &PendingMember) -> Mark {
@@ -58,14 +63,14 @@ impl Marks {
     pub(super) fn is_due(&self, member: &PendingMember) -> bool {
         let mark = self.get(member);
         mark.is_woken
-            || mark.waits_in != Some(stamp(member))
+            || mark.waits_in != Some(version(member))
             || self.unqueried_hubs.contains(&member.state.arrival_hub())
     }
 
     /// Returns true if the member has waited, and is due again although its mapping is the same.
     pub(super) fn is_woken(&self, member: &PendingMember) -> bool {
         let mark = self.get(member);
-        mark.is_woken && mark.waits_in == Some(stamp(member))
+        mark.is_woken && mark.waits_in == Some(version(member))
     }
 
     /// Returns false if no member of the chunk waits. This needs no read of the directory.
@@ -77,7 +82,7 @@ impl Marks {
     /// Records the end of a check. `member` has the state that the check should have left.
     pub(super) fn set_checked(&mut self, member: &PendingMember, waits: bool) {
         self.update(member, |mark| {
-            mark.waits_in = waits.then(|| stamp(member));
+            mark.waits_in = if waits { Some(version(member)) } else { None };
             mark.is_woken = false;
         });
     }
@@ -92,13 +97,12 @@ impl Marks {
 
     pub(super) fn make_uninstructed_due(&mut self) {
         for mark in self.chunks.values_mut().flatten() {
-            mark.waits_in.take_if(|(_, is_instructed)| !*is_instructed);
+            mark.waits_in.take_if(|version| !version.is_instructed);
         }
     }
 }
 
-/// Two epochs can share their low bits. The member's turn then finds the change.
-fn stamp(member: &PendingMember) -> Stamp {
+fn version(member: &PendingMember) -> MemberVersion {
     let [low, high, ..] = member.epoch.0.to_le_bytes();
-    (u16::from_le_bytes([low, high]), member.state.is_instructed)
+    MemberVersion { epoch: u16::from_le_bytes([low, high]), is_instructed: member.state.is_instructed }
 }

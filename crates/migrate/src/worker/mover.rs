@@ -33,8 +33,10 @@ pub(super) struct Mover {
     pub(super) marks: Marks,
     pub(super) watch: Watch,
     pub(super) hubs: KnownHubs,
-    /// The version of the scope's enrollment groups, and whether DPS has called the hook.
-    levers: (Option<u64>, bool),
+    /// The version of the scope's enrollment groups in the last round.
+    groups_version: Option<u64>,
+    /// True if DPS had called the allocation hook by the last round.
+    has_hook: bool,
     passes: BTreeMap<PassKind, MemberPass>,
     /// The blocked members that each current pass has found.
     blocked: BTreeMap<PassKind, BlockedMembers>,
@@ -59,7 +61,8 @@ impl Mover {
             marks: Marks::default(),
             watch: Watch::default(),
             hubs: KnownHubs::default(),
-            levers: (None, false),
+            groups_version: None,
+            has_hook: false,
             passes: BTreeMap::new(),
             blocked: BTreeMap::new(),
             has_started: false,
@@ -84,7 +87,7 @@ impl Mover {
         }
         self.observe_surroundings().await;
         self.advance(PassKind::Instruct).await;
-        // A small hub allows one query at a time, so its two users alternate.
+        // A small hub's budget allows one query at a time, so the polling pass and the watch take turns to go first.
         if self.watch.has_asked_last {
             self.advance(PassKind::Poll).await;
             self.round.has_worked |= self.watch_recent().await;
@@ -103,14 +106,16 @@ impl Mover {
             return;
         }
         let hubs = reconciler.watch_hubs(*term, self.migration.no).await;
-        let levers = (reconciler.watch_groups(*term, *scope).await, reconciler.has_hook(*scope));
+        let groups_version = reconciler.watch_groups(*term, *scope).await;
+        let has_hook = reconciler.has_hook(*scope);
         let has_hub_changed = hubs.iter().any(|(no, hub)| self.hubs.get(no).is_some_and(|old| old != hub));
-        let has_lever_changed =
-            self.levers.0.is_some() && self.levers.0 != levers.0 || self.levers.1 != levers.1;
+        let has_group_changed = self.groups_version.is_some() && self.groups_version != groups_version;
+        let has_hook_changed = self.has_hook != has_hook;
         self.hubs = hubs;
-        self.levers = levers;
+        self.groups_version = groups_version;
+        self.has_hook = has_hook;
         self.marks.unqueried_hubs = self.watch.unqueried_hubs(&self.hubs, self.context.now_ms());
-        if has_hub_changed || has_lever_changed {
+        if has_hub_changed || has_group_changed || has_hook_changed {
             self.marks.make_all_due();
             self.passes.values_mut().for_each(MemberPass::hurry);
         }
@@ -203,9 +208,10 @@ impl Mover {
         blocked: &mut BlockedMembers,
     ) -> (Vec<PendingMember>, BatchSummary) {
         let context = Arc::clone(&self.context);
-        let limits =
-            members.first().map(|first| start_limits(&context.reconciler, self.migration, &first.state));
-        let limits = limits.unwrap_or_default();
+        let limits = match members.first() {
+            Some(first) => start_limits(&context.reconciler, self.migration, &first.state),
+            None => Vec::new(),
+        };
         let grant = context.limiter.lock().take(&limits, context.now_ms(), members.len());
         if let Some(next) = members.get(grant.permits) {
             pass.rewind(next);
@@ -221,11 +227,13 @@ impl Mover {
         let were_blocked = members.iter().any(|member| self.marks.is_woken(member));
         let summary = self.check(members.clone(), blocked).await;
         context.limiter.lock().refund(&limits, grant.permits.saturating_sub(summary.started));
-        self.round.has_started |= summary.started > 0;
-        self.has_started |= summary.started > 0;
-        if were_blocked && summary.started > 0 {
-            // The operator may have removed the obstacle of many members.
-            self.marks.make_uninstructed_due();
+        if summary.started > 0 {
+            self.round.has_started = true;
+            self.has_started = true;
+            if were_blocked {
+                // The operator may have removed the obstacle of many members.
+                self.marks.make_uninstructed_due();
+            }
         }
         (members, summary)
     }
@@ -242,7 +250,7 @@ impl Mover {
         members
     }
 
-    /// Leaves the uninstructed members to the pass that observes the rate limits.
+    /// Checks the instructed members. Makes the others due for the instructing pass, which observes the rate limits.
     async fn check_instructed(
         &mut self,
         mut members: Vec<PendingMember>,
@@ -264,7 +272,9 @@ impl Mover {
         blocked: &mut BlockedMembers,
     ) -> BatchSummary {
         // A member stays due if its check is dropped.
-        members.iter().for_each(|member| self.marks.wake(member));
+        for member in &members {
+            self.marks.wake(member);
+        }
         let runner =
             BatchRunner { context: &self.context, migration: self.migration, hubs: Arc::clone(&self.hubs) };
         let is_large = members.len() >= BULK_WRITE_MAX;
