@@ -24,7 +24,7 @@ pub struct ActiveMigration {
 }
 
 impl ActiveMigration {
-    /// Returns true if at most the released waves differ from `earlier`.
+    /// Returns true if the migration equals `earlier`, apart from its released waves.
     pub fn continues(self, earlier: Self) -> bool {
         Self { released_waves: earlier.released_waves, ..self } == earlier
     }

@@ -42,7 +42,7 @@ pub struct BatchSummary {
 
 /// The end of one check.
 pub struct CheckedMember {
-    /// It counts as instructed if the check has started its move.
+    /// The member counts as instructed if the check has started its move.
     pub member: PendingMember,
     pub waits: bool,
     /// The check has redirected the device, or sent its first nudge.
@@ -75,8 +75,9 @@ impl BatchRunner<'_> {
             .buffer_unordered(CONCURRENT_CHECKS_MAX);
         let (mut writes, mut commits) = (FuturesUnordered::new(), FuturesUnordered::new());
         let (mut summary, mut events) = (BatchSummary::default(), QueuedEvents::new());
-        let (mut unwritten, mut is_read, mut committed_at) =
-            (Vec::new(), false, self.context.clock.monotonic());
+        let mut unwritten = Vec::new();
+        let mut is_read = false;
+        let mut committed_at = self.context.clock.monotonic();
         while !is_read || !writes.is_empty() || !commits.is_empty() {
             let mut jobs = Vec::new();
             tokio::select! {
@@ -224,7 +225,7 @@ impl BatchRunner<'_> {
         blocked: &mut BlockedMembers,
     ) {
         let Context { reconciler, term, .. } = self.context;
-        let MemberJob { member, check, actions, .. } = job;
+        let MemberJob { mut member, check, actions, .. } = job;
         let PendingMember { device, epoch, state, .. } = &member;
         let mut is_started = false;
         let mut may_move_soon = false;
@@ -256,10 +257,16 @@ impl BatchRunner<'_> {
                 CheckAction::SuspendScope => summary.suspends_scope = true,
             }
         }
-        summary.started += usize::from(is_started);
-        let mut checked = CheckedMember { member, waits: check.waits(), may_move_soon, nudge_is_directed };
-        checked.member.state.is_instructed |= is_started;
-        summary.checked.push(checked);
+        if is_started {
+            summary.started += 1;
+            member.state.is_instructed = true;
+        }
+        summary.checked.push(CheckedMember {
+            member,
+            waits: check.waits(),
+            may_move_soon,
+            nudge_is_directed,
+        });
     }
 
     /// Returns true if any member changed.

@@ -46,8 +46,12 @@ impl Mover {
                     None
                 });
             }
-            pass.position = rest.unwrap_or(0);
-            pass.chunk_index += u32::from(rest.is_none());
+            if let Some(position) = rest {
+                pass.position = position;
+            } else {
+                pass.chunk_index += 1;
+                pass.position = 0;
+            }
             tokio::task::yield_now().await;
         }
         members
@@ -71,7 +75,8 @@ impl Mover {
                 self.context.index.lock().add(self.migration.no, mapping.scope, chunk);
                 continue;
             }
-            if members.len() - queried >= checks_max || queried >= QUERY_DEVICES_MAX {
+            let checked = members.len() - queried;
+            if checked >= checks_max || queried >= QUERY_DEVICES_MAX {
                 return Ok(Some(position));
             }
             let Some(state) = MoveState::pending(snapshot.migrations(), &mapping) else { continue };
@@ -88,7 +93,9 @@ impl Mover {
             match missing_dps_reason(&snapshot, &member.device, &mapping) {
                 None if !is_due && self.is_too_early(kind, &member) => pass.has_progress = true,
                 None => {
-                    queried += usize::from(kind == PassKind::Poll && !is_due);
+                    if kind == PassKind::Poll && !is_due {
+                        queried += 1;
+                    }
                     members.push(member);
                 }
                 Some(reason) if state.hub != state.destination || state.direction.is_rollback() => {
@@ -106,10 +113,14 @@ impl Mover {
         if !self.marks.get(member).is_watched {
             return false;
         }
-        let cached =
-            self.context.reconciler.cached_enrollment(&member.device, member.epoch, member.state.destination);
-        let is_new = |(cached, age)| !matches!(cached, CachedEnrollment::NoLever(_)) && age < TURN_DELAY;
-        kind == PassKind::Poll || cached.is_some_and(is_new)
+        if kind == PassKind::Poll {
+            return true;
+        }
+        let reconciler = &self.context.reconciler;
+        match reconciler.cached_enrollment(&member.device, member.epoch, member.state.destination) {
+            Some((CachedEnrollment::NoLever(_), _)) | None => false,
+            Some((_, age)) => age < TURN_DELAY,
+        }
     }
 
     fn batch_size(&self, kind: PassKind) -> usize {

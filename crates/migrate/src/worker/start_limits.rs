@@ -30,19 +30,20 @@ pub(super) fn start_limits(
         return Vec::new();
     }
     let spec = &stored.spec;
-    let mut limits =
-        Vec::from_iter(spec.ramp.per_minute.map(|rate| (StartLimit::Ramp(migration), rate.into())));
+    let mut limits = Vec::new();
+    if let Some(rate) = spec.ramp.per_minute {
+        limits.push((StartLimit::Ramp(migration), u64::from(rate)));
+    }
     if spec.mode == Mode::Handover || stored.nudge().is_some() {
         let hubs = [member.source, member.target].into_iter().filter_map(|no| snapshot.topology().hub(no));
         limits.extend(hubs.map(|hub| (StartLimit::Registry(hub.no), reconciler.quotas().hub_registry(hub))));
     }
     // Members that wait for their disconnect would only cost polls, and count as late.
-    if let (Some(Nudge::Disconnect(_)), Some(hub)) = (stored.nudge(), snapshot.topology().hub(member.source))
+    if matches!(stored.nudge(), Some(Nudge::Disconnect(_)))
+        && let Some(hub) = snapshot.topology().hub(member.source)
     {
-        limits.push((
-            StartLimit::Disconnects(hub.no),
-            reconciler.quotas().registry_budget(hub) / CALLS_PER_DISCONNECT,
-        ));
+        let rate = reconciler.quotas().registry_budget(hub) / CALLS_PER_DISCONNECT;
+        limits.push((StartLimit::Disconnects(hub.no), rate));
     }
     limits
 }
@@ -62,8 +63,9 @@ pub(super) enum StartLimit {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Grant {
     pub(super) permits: usize,
-    /// Both are set if there are no permits.
+    /// The time until `awaited` has permits again.
     pub(super) wait_ms: u64,
+    /// The limit that has refused the request, if any.
     pub(super) awaited: Option<Quota>,
 }
 

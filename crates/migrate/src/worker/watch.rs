@@ -80,7 +80,7 @@ impl Mover {
         let mut due = Vec::new();
         let mut handled = Vec::new();
         for _ in 0..QUERIES_PER_ROUND_MAX {
-            let mut entries = self.pop_recent(now_ms);
+            let entries = self.pop_recent(now_ms);
             if entries.is_empty() {
                 break;
             }
@@ -89,11 +89,13 @@ impl Mover {
             let Queried { changed, skipped } = self.query(waiting, true).await;
             due.extend(already_due.into_iter().chain(changed));
             let is_skipped =
-                |recent: &mut Recent| skipped.iter().any(|member| member.device == recent.member.device);
-            for recent in Vec::from_iter(entries.extract_if(.., is_skipped)).into_iter().rev() {
+                |recent: &Recent| skipped.iter().any(|member| member.device == recent.member.device);
+            let (postponed, done) = entries.into_iter().partition::<Vec<_>, _>(is_skipped);
+            // Skipped members return to the front of the queue, in their order.
+            for recent in postponed.into_iter().rev() {
                 self.watch.recent.push_front(recent);
             }
-            handled.extend(entries);
+            handled.extend(done);
             if due.len() >= BATCH_MAX {
                 break;
             }
@@ -101,7 +103,9 @@ impl Mover {
         let has_worked = !handled.is_empty();
         // The passes report blocked members.
         self.check(due, &mut BlockedMembers::default()).await;
-        handled.into_iter().for_each(|recent| self.continue_watching(recent));
+        for recent in handled {
+            self.continue_watching(recent);
+        }
         has_worked
     }
 
@@ -130,9 +134,9 @@ impl Mover {
 
     fn continue_watching(&mut self, recent: Recent) {
         let now_ms = self.context.now_ms();
-        // Without queries, each look would cost a DPS call.
-        if now_ms >= recent.until_ms || self.marks.unqueried_hubs.contains(&recent.member.state.arrival_hub())
-        {
+        // If the hub cannot be queried, watching the member would cost a DPS call each time.
+        let is_unqueried = self.marks.unqueried_hubs.contains(&recent.member.state.arrival_hub());
+        if now_ms >= recent.until_ms || is_unqueried {
             self.marks.update(&recent.member, |mark| mark.is_watched = false);
         } else {
             self.watch.recent.push_back(Recent { ask_at_ms: now_ms + RECENT_INTERVAL_MS, ..recent });
@@ -183,6 +187,7 @@ impl Mover {
         let mut members = members.into_iter();
         let mut changed = Vec::new();
         let mut unchanged = Vec::new();
+        // The rows cover only the first members. The others stay in `members`, and are skipped.
         for (row, member) in rows.into_iter().zip(members.by_ref()) {
             if row == self.marks.get(&member).row {
                 unchanged.push(member);
