@@ -219,7 +219,7 @@ impl MembershipManager {
             self.check_leader()?;
             let NodeStatus { id, mut members, .. } = self.status();
             members.retain(|member| member.voter && member.id != id);
-            // In an idle cluster, a dead voter can still have the full log.
+            // In an idle cluster, a dead voter can still have the full log, so the most recent response breaks a tie.
             members.sort_by_key(|member| {
                 (Reverse(member.matched), member.response_age.unwrap_or(Duration::MAX))
             });
@@ -227,14 +227,14 @@ impl MembershipManager {
             for member in &members {
                 answers.push_back(async { (member.id, self.check_may_lead(member.id, &member.node).await) });
             }
-            let mut refusal = None;
+            let mut first_refusal = None;
             while let Some((heir, answer)) = answers.next().await {
                 match answer {
                     Ok(()) => return self.transfer(heir).await.map(|()| heir),
-                    Err(error) => refusal = refusal.or(Some(error)),
+                    Err(error) => first_refusal = first_refusal.or(Some(error)),
                 }
             }
-            Err(refusal.unwrap_or(MembershipError::LastVoter(id)))
+            Err(first_refusal.unwrap_or(MembershipError::LastVoter(id)))
         })
     }
 

@@ -84,8 +84,8 @@ impl Hub {
         match mode.to_ascii_lowercase().as_str() {
             "create" => {
                 self.put_identity(target, item, None, random, now)?;
-                if module.is_none() && field(item, "parentScopes").and_then(|scopes| scopes.get(0)).is_none()
-                {
+                let listed_parent = field(item, "parentScopes").and_then(|scopes| scopes.get(0));
+                if module.is_none() && listed_parent.is_none() {
                     self.unlist_child(id);
                 }
                 self.write_item_twin(target, item, None, now)

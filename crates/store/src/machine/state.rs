@@ -368,7 +368,7 @@ impl RaftSnapshotBuilder<BerthConfig> for CheckpointBuilder {
             }
             self.shared.checkpoint_deferrals.send_replace(true);
             tokio::time::sleep(SPACE_RETRY_INTERVAL).await;
-            // Only a deferral notifies the watchers.
+            // The closure returns false, so the flag is cleared without notifying the watchers.
             self.shared.checkpoint_deferrals.send_if_modified(|is_deferred| {
                 *is_deferred = false;
                 false

@@ -14,7 +14,8 @@ use super::rows::StoredRow;
 use super::seek::{HistoryError, Start, log_from, seek};
 use crate::machine::{RowDamage, Snapshot};
 
-/// A message ends after this many bytes of events, and so does a step. A stalled stream holds a step, often as JSON.
+/// A message ends after this many bytes of events, and so does a step. The limit is small, because a stalled stream
+/// keeps one step in memory, often as JSON.
 const BYTES_PER_STEP: usize = 4 * 1024;
 /// A step also ends after this many rows and groups, which take a few milliseconds.
 const WORK_PER_STEP: u32 = 2_048;
