@@ -39,7 +39,7 @@ pub struct Client {
     request_ids: Arc<RequestIdGenerator>,
     pub(crate) budget: Arc<RetryBudget>,
     pub(crate) counters: Arc<ClientCounters>,
-    /// Receives the error of a call after each failed attempt, for those who stop waiting before the call ends.
+    /// Receives the error of a call after each failed attempt, for callers that stop waiting before the call ends.
     pub(crate) last_failure: Option<Arc<Mutex<Option<Error>>>>,
     deadline: Duration,
 }
@@ -237,10 +237,9 @@ impl Client {
             if kind.needs_leader() {
                 hint = self.hinted_leader(&failure.reason, remaining()).await;
             }
+            let timed_out = failure.timed_out || failure.code == Code::DeadlineExceeded;
             // A write may scan millions of devices, so its attempt timeout doubles after each timeout.
-            if matches!(kind, CallKind::Write(_))
-                && (failure.timed_out || failure.code == Code::DeadlineExceeded)
-            {
+            if timed_out && matches!(kind, CallKind::Write(_)) {
                 attempt_timeout = attempt_timeout.saturating_mul(2);
             }
             let retry_after = failure.reason.retry_after();

@@ -27,12 +27,12 @@ calls! {
 impl Client {
     /// Returns the cluster status as seen by the node at `endpoint`. Fails if that node belongs to another cluster.
     pub async fn status_of(&self, endpoint: &str) -> Result<v1::StatusResponse, Error> {
-        match self.nodes.find(endpoint) {
-            Some(node) => {
-                self.send(CallKind::OnceAt(&node), Request::new(v1::StatusRequest {})).await?.0.downcast()
-            }
-            None => Ok(self.check_address(endpoint).await?.1),
-        }
+        let Some(node) = self.nodes.find(endpoint) else {
+            let (_, status) = self.check_address(endpoint).await?;
+            return Ok(status);
+        };
+        let (response, _) = self.send(CallKind::OnceAt(&node), Request::new(v1::StatusRequest {})).await?;
+        response.downcast()
     }
 
     /// Returns the digest of the replica at `endpoint`. Fails if that node belongs to another cluster.

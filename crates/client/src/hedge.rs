@@ -90,6 +90,7 @@ impl Client {
     ) -> Hedged {
         let started = pending.started();
         let mut deadline = started + pending.timeout();
+        // Each response carries the index of its call. A call becomes `None` when it ends.
         let mut calls = vec![Some((Arc::clone(node), pending))];
         let mut responses = FuturesUnordered::from_iter([first.map(|response| (0, response)).boxed()]);
         let mut target = Arc::clone(node);
@@ -110,13 +111,11 @@ impl Client {
                         target = next;
                         let index = calls.len();
                         let node = Arc::clone(&target);
-                        calls.push(Some((Arc::clone(&node), node.begin_call(deadline - now))));
+                        let time_limit = deadline - now;
+                        calls.push(Some((Arc::clone(&node), node.begin_call(time_limit))));
                         responses.push(Box::pin(async move {
-                            (
-                                index,
-                                self.send_request(&node, request, self.read_metadata(kind), deadline - now)
-                                    .await,
-                            )
+                            let metadata = self.read_metadata(kind);
+                            (index, self.send_request(&node, request, metadata, time_limit).await)
                         }));
                     }
                     hedge_at = now + pause.min(deadline - started);
@@ -134,10 +133,7 @@ impl Client {
                     failure = Some((attempt.or_earlier(failure.map(|(earlier, _)| earlier)), responder));
                 }
                 result => {
-                    let overtaken = calls[..index].iter().flatten();
-                    for (node, pending) in overtaken.filter(|(node, _)| !Arc::ptr_eq(node, &responder)) {
-                        node.record_lost_hedge(pending.started().elapsed() >= self.options().attempt_timeout);
-                    }
+                    self.record_overtaken(&calls[..index], &responder);
                     return (result, responder);
                 }
             }
@@ -146,10 +142,21 @@ impl Client {
             let attempt = self.record_failure(&timeout_status(deadline - started), &node, pending);
             failure = Some((attempt.or_earlier(failure.map(|(earlier, _)| earlier)), node));
         }
-        let timed_out =
-            || (AttemptError::from_status(&timeout_status(deadline - started), &target.address), target);
-        let (attempt, node) = failure.unwrap_or_else(timed_out);
-        (Err(attempt), node)
+        if let Some((attempt, node)) = failure {
+            return (Err(attempt), node);
+        }
+        let attempt = AttemptError::from_status(&timeout_status(deadline - started), &target.address);
+        (Err(attempt), target)
+    }
+
+    /// Records a lost hedge for each other node that has not answered its earlier call.
+    fn record_overtaken(&self, earlier: &[Option<(Arc<Node>, PendingCall)>], responder: &Arc<Node>) {
+        for (node, pending) in earlier.iter().flatten() {
+            if !Arc::ptr_eq(node, responder) {
+                let is_overdue = pending.started().elapsed() >= self.options().attempt_timeout;
+                node.record_lost_hedge(is_overdue);
+            }
+        }
     }
 
     fn hedge_delay(&self, kind: CallKind<'_>) -> Duration {
@@ -167,7 +174,8 @@ impl Client {
             return Some(other);
         }
         // Many clients that start or recover together must not multiply the load of one node.
-        (previous.has_succeeded() || waited >= self.options().attempt_timeout).then(|| Arc::clone(previous))
+        let may_repeat = previous.has_succeeded() || waited >= self.options().attempt_timeout;
+        if may_repeat { Some(Arc::clone(previous)) } else { None }
     }
 
     /// Lookups are not audited, so they omit the actor.

@@ -283,8 +283,9 @@ impl NodePool {
     pub(crate) fn any_configured(&self) -> Arc<Node> {
         let known = self.known.read();
         let now = Instant::now();
+        let healthy = known.iter().find(|node| !node.is_discovered && node.is_healthy(now));
         // Configured nodes come first, and are never removed.
-        Arc::clone(known.iter().find(|node| !node.is_discovered && node.is_healthy(now)).unwrap_or(&known[0]))
+        Arc::clone(healthy.unwrap_or(&known[0]))
     }
 
     /// Returns a healthy node other than `node`.

@@ -105,7 +105,7 @@ impl<'a> Retries<'a> {
         let has_tried_all = self.tried_in_round >= candidates;
         let is_wrong_cluster =
             matches!(self.last, Some(AttemptError { reason: ApiError::WrongCluster { .. }, .. }));
-        if is_wrong_cluster && has_tried_all || self.connect_failures.is_final(candidates) {
+        if (is_wrong_cluster && has_tried_all) || self.connect_failures.is_final(candidates) {
             return Next::GiveUp;
         }
         if retry != RetryClass::Later && !has_tried_all && !cluster.lacks_quorum {
@@ -126,18 +126,18 @@ impl<'a> Retries<'a> {
         let cause = self.last.as_ref().map_or_else(|| "no time left".to_owned(), AttemptError::cause);
         match (self.kind, &self.last) {
             (CallKind::Write(id), _) if self.is_unknown => CallError::outcome_unknown(id, cause),
-            (_, Some(attempt))
-                if attempt.is_tls_failure()
-                    || attempt.explains_outage()
-                    || !matches!(attempt.reason, ApiError::Foreign { .. }) =>
-            {
-                CallError::Final(attempt.clone())
-            }
+            (_, Some(attempt)) if is_specific(attempt) => CallError::Final(attempt.clone()),
             _ => {
                 CallError::Failed(Error::Unavailable { attempts: self.attempts, tried: tried(), last: cause })
             }
         }
     }
+}
+
+/// Returns true if the failure tells the caller more than [`Error::Unavailable`] would.
+fn is_specific(attempt: &AttemptError) -> bool {
+    let is_foreign = matches!(attempt.reason, ApiError::Foreign { .. });
+    !is_foreign || attempt.is_tls_failure() || attempt.explains_outage()
 }
 
 /// Reports a broken admin call as an unknown outcome. The caller must check the state before retrying.
