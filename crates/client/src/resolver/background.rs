@@ -18,20 +18,25 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs until the resolver is dropped.
 pub(super) async fn run(shared: Weak<ResolverState>, cache: Arc<LastKnownCache>) {
-    // The calls of the upkeep are slow in an outage, so they must not delay the probes.
-    tokio::join!(keep_up(&shared, cache), async {
-        while live(&shared).inspect(ResolverState::watch_outage).is_some() {
-            tokio::time::sleep(jittered(TICK)).await;
-        }
-    });
+    // The calls in `maintain` are slow in an outage, so they must not delay the probes.
+    tokio::join!(maintain(&shared, cache), watch_outages(&shared));
 }
 
-/// Abandoned lookups can keep the state alive after the resolver is dropped.
+async fn watch_outages(shared: &Weak<ResolverState>) {
+    while let Some(state) = live(shared) {
+        state.watch_outage();
+        drop(state);
+        tokio::time::sleep(jittered(TICK)).await;
+    }
+}
+
+/// Returns `None` once the resolver is dropped, even if abandoned lookups keep its state alive.
 fn live(shared: &Weak<ResolverState>) -> Option<Arc<ResolverState>> {
     shared.upgrade().filter(|shared| shared.handles.strong_count() > 0)
 }
 
-async fn keep_up(shared: &Weak<ResolverState>, cache: Arc<LastKnownCache>) {
+/// Discovers nodes, renews DPS grants and saves the cache.
+async fn maintain(shared: &Weak<ResolverState>, cache: Arc<LastKnownCache>) {
     let mut discover_at = Instant::now();
     let mut save_after = Instant::now();
     let mut save_at = Instant::now() + SAVE_INTERVAL;

@@ -82,6 +82,7 @@ pub(super) struct Waiter {
 pub(super) struct CallPermit {
     shared: Arc<ResolverState>,
     class: ReadClass,
+    /// True if the call serves several callers.
     is_shared: bool,
 }
 
@@ -133,10 +134,13 @@ impl ResolverState {
             reply.start_timer();
         }
         state.queue.push_back(Waiter { device_id, consistency, deadline, trace, reply });
-        let is_watched = std::mem::replace(&mut state.is_watched, true);
-        state.has_progress &= is_watched;
+        let starts_watchdog = !state.is_watched;
+        if starts_watchdog {
+            state.is_watched = true;
+            state.has_progress = false;
+        }
         drop(state);
-        if !is_watched {
+        if starts_watchdog {
             tokio::spawn(Watchdog { shared: Arc::clone(self), class, is_finished: false }.run());
         }
         if has_slot {
@@ -155,9 +159,10 @@ impl ResolverState {
     fn flush(self: &Arc<Self>, class: ReadClass, uses_extra_slots: bool) {
         loop {
             let mut state = self.lane(class).batcher.lock();
-            let has_slot = match uses_extra_slots {
-                true => state.in_flight < CALLS_MAX,
-                false => state.has_slot(class, Instant::now()),
+            let has_slot = if uses_extra_slots {
+                state.in_flight < CALLS_MAX
+            } else {
+                state.has_slot(class, Instant::now())
             };
             if state.queue.is_empty() || !has_slot {
                 return;
@@ -180,8 +185,8 @@ impl ResolverState {
 impl BatcherState {
     fn has_slot(&self, class: ReadClass, now: Instant) -> bool {
         let slots = if class == ReadClass::Token { CALLS_MAX } else { CALLS };
-        self.in_flight < slots
-            && (self.queue.len() >= HOLD_WAITERS_MAX || self.held_until.is_none_or(|until| now >= until))
+        let is_held = self.queue.len() < HOLD_WAITERS_MAX && self.held_until.is_some_and(|until| now < until);
+        self.in_flight < slots && !is_held
     }
 
     fn take_slot(&mut self, shared: &Arc<ResolverState>, class: ReadClass, is_shared: bool) -> CallPermit {
@@ -266,7 +271,8 @@ impl Watchdog {
                 state.has_progress
             };
             // More calls do not help in an outage.
-            self.shared.flush(self.class, !has_progress && lane.client.nodes.any_has_succeeded());
+            let uses_extra_slots = !has_progress && lane.client.nodes.any_has_succeeded();
+            self.shared.flush(self.class, uses_extra_slots);
             lane.batcher.lock().has_progress = false;
         }
     }

@@ -24,7 +24,7 @@ use super::{Resolver, ResolverState};
 use crate::error::Error;
 use crate::options::bounded;
 
-/// The patience with a bounded read. A node serves it from memory, so it takes one round trip.
+/// How long a caller waits for a bounded read. A node serves it from memory, so it takes one round trip.
 const BOUNDED_PATIENCE: Duration = Duration::from_millis(500);
 
 /// The lookup of one caller.
@@ -116,8 +116,9 @@ impl<'a> Query<'a> {
             return result.unwrap_or_else(|| Err(self.lane.outage(self.started))).map(Answer::Cluster);
         }
         // The bounded read starts before the caller falls back, so that its answer is there in time.
-        let prepare_at = (self.lane.waiting_since(self.started) + self.shared.options.patience * 3 / 5)
-            .min(self.started + self.wait_max() * 3 / 5);
+        let by_patience = self.lane.waiting_since(self.started) + self.shared.options.patience * 3 / 5;
+        let by_timeout = self.started + self.wait_max() * 3 / 5;
+        let prepare_at = by_patience.min(by_timeout);
         let mut lookup = self.submit(self.consistency, prepare_at);
         match lookup.wait(prepare_at).await {
             Some(result) if !is_outage(&result) => result.map(Answer::Cluster),
@@ -188,7 +189,8 @@ impl<'a> Query<'a> {
                 }
             }
         };
-        let (bounded, ()) = join(self.bounded_read((is_cached || needs_dps).then_some(latest)), wait).await;
+        let bounded_until = if is_cached || needs_dps { Some(latest) } else { None };
+        let (bounded, ()) = join(self.bounded_read(bounded_until), wait).await;
         if let Some(result) = bounded {
             return Some(result.map(Answer::Cluster));
         }

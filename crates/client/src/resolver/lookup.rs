@@ -30,7 +30,7 @@ use crate::trace;
 /// Maximum concurrent single lookups for devices that a batch reported as having no hub. Only a single lookup
 /// triggers a read-through.
 pub(super) const READ_THROUGHS_MAX: usize = 32;
-/// Maximum devices in the batches of callers that can go on without their callers.
+/// Maximum total of devices in the batches that continue after their callers stop waiting.
 pub(super) const BATCH_DEVICES_MAX: usize = WAITERS_MAX;
 /// A smaller batch counts as this many devices, which limits the number of calls to 250.
 const BATCH_WEIGHT_MIN: usize = 400;
@@ -165,7 +165,8 @@ impl ResolverState {
     }
 }
 
-/// The batch has proved the quorum, so its result stands. Only an unknown device may still be in DPS.
+/// Returns the result of a read-through that got no answer. The batch has proved the quorum, so its result stands.
+/// Only an unknown device may still be in DPS.
 fn unverified(no_hub: NoHub) -> ResolveError {
     if no_hub.kind != v1::NegativeKind::Unknown {
         return no_hub.into();
@@ -215,18 +216,20 @@ async fn monotonic_read(
     };
     let age_max = match consistency.and_then(|consistency| consistency.level.as_ref()) {
         // Linearizable reads are always monotonic.
-        None | Some(Level::Linearizable(_)) => None,
+        None | Some(Level::Linearizable(_)) => return call(consistency.cloned()).await,
         Some(Level::AtLeast(token)) => {
             let newer = client.session.newer_than(token);
             return call(newer.map_or_else(|| consistency.cloned(), at_least)).await;
         }
-        Some(Level::Bounded(age)) => Some(response::duration(*age)),
-        Some(Level::Local(_)) => Some(Duration::MAX),
+        Some(Level::Bounded(age)) => response::duration(*age),
+        Some(Level::Local(_)) => Duration::MAX,
     };
-    let floor = age_max.and_then(|_| client.session.newest());
+    let floor = client.session.newest();
     let response = call(consistency.cloned()).await?;
-    let (Some(age_max), Some((position, token))) = (age_max, floor) else { return Ok(response) };
-    if !response.header().is_some_and(|header| ReadPosition::from_header(header).is_before(&position)) {
+    let Some((position, token)) = floor else { return Ok(response) };
+    let is_older =
+        response.header().is_some_and(|header| ReadPosition::from_header(header).is_before(&position));
+    if !is_older {
         return Ok(response);
     }
     let response = match call(at_least(token)).await {

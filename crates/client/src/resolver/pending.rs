@@ -24,6 +24,7 @@ pub(super) type LookupResult = Result<Rows, Error>;
 
 pub(super) enum PendingLookup {
     /// The caller drives the call, which saves a task. `call` is `None` once it has ended.
+    /// With `goes_on`, a task finishes the call if the caller stops waiting.
     Direct { call: Option<BoxFuture<'static, LookupResult>>, goes_on: bool },
     /// The batcher sends the call. `is_delayed` is true once it has reported a delay.
     Queued { receiver: oneshot::Receiver<Message>, is_delayed: bool },
@@ -51,10 +52,13 @@ pub(super) fn channel() -> (Reply, PendingLookup) {
 impl Reply {
     /// Makes the caller enforce its deadline.
     pub(super) fn start_timer(&mut self) {
-        if !std::mem::replace(&mut self.has_timer, true) {
-            let (sender, receiver) = oneshot::channel();
-            let _ = std::mem::replace(&mut self.sender, sender).send(Message::Delayed(receiver));
+        if self.has_timer {
+            return;
         }
+        self.has_timer = true;
+        let (sender, receiver) = oneshot::channel();
+        let previous = std::mem::replace(&mut self.sender, sender);
+        let _ = previous.send(Message::Delayed(receiver));
     }
 
     pub(super) fn is_abandoned(&self) -> bool {
@@ -77,9 +81,10 @@ impl PendingLookup {
                 Some(result)
             }
             Self::Queued { receiver, is_delayed } => loop {
-                let message = match is_delayed {
-                    true => timeout_at(until, &mut *receiver).await.ok()?,
-                    false => (&mut *receiver).await,
+                let message = if *is_delayed {
+                    timeout_at(until, &mut *receiver).await.ok()?
+                } else {
+                    (&mut *receiver).await
                 };
                 match message {
                     Ok(Message::Result(result)) => return Some(result),
