@@ -142,6 +142,7 @@ impl Api {
                 peer::forward_response::Answer::Allocated(response)
             }
             Some(peer::forward_request::Call::ReadEnrollments(request)) => {
+                // An empty request comes from `learn_registrations`. Only older nodes send other requests.
                 if request == peer::ReadEnrollments::default() {
                     self.reconciler.learn_registrations().await;
                 }

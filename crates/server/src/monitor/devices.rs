@@ -58,7 +58,7 @@ pub(super) fn leader_conditions(reconciler: &Reconciler) -> Vec<Condition> {
     unreachable.into_iter().chain(disabled).chain(down).collect()
 }
 
-/// Only a cut-over flips waves.
+/// Reports the members that are still unconfirmed [`GRACE`] after their wave flipped. Only a cut-over flips waves.
 fn overdue_cut_over(migration: &Migration, now: Timestamp) -> Option<Condition> {
     let overdue = migration.waves.iter().filter(|wave| {
         wave.state.flips % 2 == 1

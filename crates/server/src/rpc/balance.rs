@@ -81,16 +81,18 @@ async fn survey_request(
     plan: &BalancePlan,
 ) -> Result<peer::SurveyMove, ApiError> {
     let mut request = peer::SurveyMove::default();
-    let mut lists = Vec::new().into_iter();
+    let mut lists = Vec::new();
     if !plan.moves.is_empty() && snapshot.topology().has_dps() {
-        lists = create::pick_members(snapshot, spec, &plan.moves, PLAN_ENROLLMENTS_MAX).await?.into_iter();
+        lists = create::pick_members(snapshot, spec, &plan.moves, PLAN_ENROLLMENTS_MAX).await?;
     }
+    let mut lists = lists.into_iter();
     let total: u64 = plan.moves.iter().map(|planned| planned.devices()).sum();
     for planned in plan.moves.iter().take(PLAN_PAIRS_MAX) {
         let from = planned.source.to_string();
         let to = planned.target.to_string();
         let share = (planned.devices() * PLAN_ENROLLMENTS_MAX as u64).div_ceil(total.max(1));
-        for (device, _) in lists.next().into_iter().flatten().take(share as usize) {
+        let members = lists.next().unwrap_or_default();
+        for (device, _) in members.into_iter().take(share as usize) {
             if matches!(snapshot.device(&device), Ok(Some(mapping)) if has_dps(snapshot, &device, &mapping)) {
                 request.sample.push(peer::SampledMember {
                     device_id: device.to_string(),

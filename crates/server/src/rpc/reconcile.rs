@@ -467,16 +467,14 @@ fn adoption_response(
     let Outcome::Assigned { epoch, over_soft, .. } = outcome else { return Err(unexpected_outcome(outcome)) };
     let warnings = over_soft.iter().map(warning_message).collect();
     let end = DriftEnd::Adopted as i32;
-    Ok((
-        v1::ResolveDriftResponse {
-            header: Some(header),
-            end,
-            epoch: epoch.0,
-            warnings,
-            azure_prevails: false,
-        },
-        *epoch,
-    ))
+    let response = v1::ResolveDriftResponse {
+        header: Some(header),
+        end,
+        epoch: epoch.0,
+        warnings,
+        azure_prevails: false,
+    };
+    Ok((response, *epoch))
 }
 
 fn unresolved(device: &DeviceId, problem: impl Into<String>) -> ApiError {

@@ -20,7 +20,8 @@ pub(super) struct LeaderLink {
     pub(super) identity_store: SharedIdentity,
     pub(super) view: Arc<dyn MachineView>,
     pub(super) dial: Arc<dyn Dial>,
-    /// The shared channels, by peer address and by whether they carry bulk data. That must not delay single writes.
+    /// The shared channels, by peer address and by whether they carry bulk data. Bulk data must not delay
+    /// single writes.
     pub(super) channels: Mutex<HashMap<(String, bool), Channel>>,
 }
 

@@ -14,7 +14,7 @@ use crate::rpc::{Api, parse_device_id};
 
 /// After this time, the members are listed without reasons.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(1);
-/// It shares the kind of a member whose check found no budget.
+/// The hindrance of a queued member. A member whose check found no budget has the same kind.
 pub(super) const QUEUED: Hindrance =
     Hindrance::new("DEFERRED", "its enrollment update is queued behind the DPS, hub and --rate limits");
 
@@ -90,6 +90,7 @@ impl Api {
         let members: Result<Vec<_>, ApiError> =
             members.map(|(device, epoch)| Ok((parse_device_id(device)?, Epoch(*epoch)))).collect();
         let mut response = peer::HindrancesRead::default();
+        // Each reason is sent once. A member's place counts from 1 in `reasons`, and is 0 if it has no reason.
         let mut places = BTreeMap::new();
         for reason in self.reconciler.blocked_reasons(&members?) {
             let Some(reason) = reason else {

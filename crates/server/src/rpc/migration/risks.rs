@@ -19,7 +19,9 @@ use crate::rpc::Api;
 const UNREACHABLE_NOTES: [RiskKind; 3] = [RiskKind::Unreachable, RiskKind::SourceLost, RiskKind::OriginDown];
 
 impl Api {
-    /// Also estimates `plan` again, from its sample. `migration` is set if it exists already.
+    /// Surveys the move in Azure, and returns the plan with its risks. Also updates the estimates in `plan`.
+    ///
+    /// `migration` is set if the migration already exists.
     pub(super) async fn assess_plan(
         &self,
         snapshot: Snapshot,
@@ -29,30 +31,7 @@ impl Api {
         sample_size: u32,
     ) -> v1::MigrationPlan {
         let topology = &Arc::clone(&snapshot.meta().topology);
-        let mut pairs = Vec::from_iter(plan.pairs.iter().map(pair_message));
-        if pairs.is_empty() {
-            // Members can be staged later.
-            let targets = topology
-                .hubs()
-                .filter(|hub| hub.state == PlaceState::Active && spec.is_at_target(topology, hub.no));
-            pairs.extend(
-                targets.map(|hub| v1::PlannedPair { to: hub.name.to_string(), ..Default::default() }),
-            );
-        }
-        let sample = plan.enrollment_sample.samples().take(sample_size as usize);
-        let evacuated = topology.hubs().filter(|hub| spec.evacuates(topology, hub));
-        let request = peer::SurveyMove {
-            sample: sample
-                .filter_map(|sampled| route(&snapshot, &pairs, migration, &sampled.device))
-                .collect(),
-            pairs,
-            population: plan.enrollment_sample.population,
-            is_origin_lost: spec.is_source_lost,
-            evacuated: evacuated.map(|hub| hub.name.to_string()).collect(),
-            migration: migration.map_or(0, |no| no.0),
-            is_urgent: spec.is_evacuation(),
-            switches_first: plan.switch(spec).is_first,
-        };
+        let request = survey_request(&snapshot, spec, migration, plan, sample_size);
         let mut overlaps = Vec::new();
         if migration.is_none() {
             overlaps.extend(open_migrations(topology, snapshot.migrations(), spec));
@@ -88,6 +67,38 @@ impl Api {
     }
 }
 
+fn survey_request(
+    snapshot: &Snapshot,
+    spec: &MigrationSpec,
+    migration: Option<MigrationNo>,
+    plan: &Plan,
+    sample_size: u32,
+) -> peer::SurveyMove {
+    let topology = snapshot.topology();
+    let mut pairs = Vec::from_iter(plan.pairs.iter().map(pair_message));
+    if pairs.is_empty() {
+        // Members can be staged later, so the survey checks each active hub of the target.
+        for hub in topology.hubs() {
+            if hub.state == PlaceState::Active && spec.is_at_target(topology, hub.no) {
+                pairs.push(v1::PlannedPair { to: hub.name.to_string(), ..Default::default() });
+            }
+        }
+    }
+    let sampled = plan.enrollment_sample.samples().take(sample_size as usize);
+    let sample = sampled.filter_map(|member| route(snapshot, &pairs, migration, &member.device)).collect();
+    let evacuated = topology.hubs().filter(|hub| spec.evacuates(topology, hub));
+    peer::SurveyMove {
+        sample,
+        pairs,
+        population: plan.enrollment_sample.population,
+        is_origin_lost: spec.is_source_lost,
+        evacuated: evacuated.map(|hub| hub.name.to_string()).collect(),
+        migration: migration.map_or(0, |no| no.0),
+        is_urgent: spec.is_evacuation(),
+        switches_first: plan.switch(spec).is_first,
+    }
+}
+
 /// Returns the hubs of a sampled member. Before staging has chosen its hub in a stamp, this takes the likeliest.
 fn route(
     snapshot: &Snapshot,
@@ -102,6 +113,7 @@ fn route(
         return Some(peer::SampledMember { device_id, from: name(member.source)?, to: name(member.target)? });
     }
     let from = name(mapping.hub?)?;
+    // The largest pair from the device's hub wins, or else the largest of all.
     let to = pairs.iter().max_by_key(|pair| (pair.from == from, pair.devices))?.to.clone();
     Some(peer::SampledMember { device_id, from, to })
 }
@@ -144,9 +156,8 @@ fn add_directory_risks(findings: &mut Vec<v1::Risk>, plan: &Plan, sample: &v1::P
         if is_needed && !findings.iter().any(|risk| risk.is(kind) && has_found_more(risk)) {
             findings.retain(|risk| !risk.is(kind));
             let examples = group.samples.iter().map(|sample| sample.device.clone()).collect();
-            findings.push(risk_message(
-                Affected { devices: group.devices, examples, ..Affected::default() }.into_risk(kind),
-            ));
+            let affected = Affected { devices: group.devices, examples, ..Affected::default() };
+            findings.push(risk_message(affected.into_risk(kind)));
         }
     }
 }
