@@ -1,29 +1,23 @@
 use std::sync::Arc;
 
-use berth_core::migration::{
-    MigrationChange, MigrationHead, MigrationSpec, Mode, Phase, Population, Ramp, Target, WaveSize,
-};
+use berth_core::migration::{MigrationChange, MigrationHead, Phase};
 use berth_core::{MigrationNo, Revision};
+use berth_proto::convert::evacuation_from;
+use berth_proto::v1;
 
 use super::*;
 
 /// Returns `count` migrations in one phase, each with `population` members.
 fn migrations(count: u32, phase: Phase, population: u64) -> Migrations {
-    let spec = Arc::new(MigrationSpec {
-        name: String::new(),
-        mode: Mode::CutOver,
-        population: Population::Listed,
-        target: Target::Hub("west.example.net".parse().unwrap()),
-        waves: vec![WaveSize::Rest],
-        routes: Vec::new(),
-        traffic: Vec::new(),
-        cordons_source: false,
-        overcommits: false,
-        is_automatic: false,
-        ramp: Ramp::default(),
-        planned: None,
-        is_source_lost: false,
-    });
+    let hub =
+        |name: &str| Some(v1::MigrationPlace { place: Some(v1::migration_place::Place::Hub(name.into())) });
+    let request = v1::EvacuateRequest {
+        reason: "r".into(),
+        source: hub("a.x"),
+        target: hub("b.x"),
+        ..Default::default()
+    };
+    let spec = Arc::new(evacuation_from(&request).unwrap());
     let mut migrations = Migrations::default();
     for no in (1..=count).map(MigrationNo) {
         let head = MigrationHead { phase, population, ..MigrationHead::planned(no, Revision(1)) };
