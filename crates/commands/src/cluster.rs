@@ -250,8 +250,8 @@ async fn digest(client: &Client, args: DigestArgs, screen: &mut Screen) -> Resul
     };
     let log_end = later.filter(|later| later.leader_id == later.node_id).map(|later| later.last_log_index);
     let is_ahead = log_end.is_some_and(|end| digests.iter().any(|response| response.applied_index > end));
-    let differ =
-        differ || status.conditions.iter().any(|condition| condition.kind == ConditionKind::HistoryForked);
+    let is_forked = status.conditions.iter().any(|condition| condition.kind == ConditionKind::HistoryForked);
+    let differ = differ || is_forked;
     if screen.format == Format::Table {
         screen.print_table(&DIGEST_COLUMNS, &results)?;
     } else {

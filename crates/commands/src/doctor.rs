@@ -95,9 +95,8 @@ async fn azure_checks(
     time_limit: Duration,
 ) -> Result<Vec<Check>, Failure> {
     let fix = "the checks need a leader that runs this version; see `berth cluster status`";
-    if status.leader_id == 0
-        || status.conditions.iter().any(|condition| condition.kind == ConditionKind::NoQuorum)
-    {
+    let lacks_quorum = status.conditions.iter().any(|condition| condition.kind == ConditionKind::NoQuorum);
+    if status.leader_id == 0 || lacks_quorum {
         return Ok(vec![incomplete("Azure", &"the cluster has no leader", fix)]);
     }
     match client.diagnose(v1::DiagnoseRequest { time_limit: Some(duration_message(time_limit)) }).await {

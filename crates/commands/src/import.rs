@@ -256,9 +256,15 @@ pub(crate) async fn run(common: &GlobalArgs, args: ImportArgs, screen: &mut Scre
     let stderr = screen.stderr();
     let undo_line =
         undo_command.as_ref().map(|command| format!("To undo {extent}: {}", stderr.command(command)));
-    let summary = result.inspect_err(|_| undo_line.iter().for_each(|line| stderr.data(line)))?;
-    let mut summary = ImportSummary { undo_command, ..summary };
-    summary.warnings.extend(undo_line.clone().filter(|_| args.lacks_earlier_runs()));
+    if result.is_err()
+        && let Some(line) = &undo_line
+    {
+        stderr.data(line);
+    }
+    let mut summary = ImportSummary { undo_command, ..result? };
+    if args.lacks_earlier_runs() {
+        summary.warnings.extend(undo_line.clone());
+    }
     screen.print_result(&summary.text(), &summary)?;
     if let Some(line) = &undo_line {
         screen.print_data(line)?;

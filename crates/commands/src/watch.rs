@@ -62,11 +62,9 @@ pub async fn run(common: &GlobalArgs, args: WatchArgs, screen: &mut Screen) -> R
     let print_resume = {
         let resume = resume.clone();
         move || {
-            resume
-                .lock()
-                .take()
-                .iter()
-                .for_each(|command| stderr.data(&format!("To resume: {}", stderr.command(command))))
+            if let Some(command) = resume.lock().take() {
+                stderr.data(&format!("To resume: {}", stderr.command(&command)));
+            }
         }
     };
     // An interrupted `--stop-at-head` has printed only a part of its result.

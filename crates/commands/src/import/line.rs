@@ -49,8 +49,8 @@ impl Converter {
             text if text.eq_ignore_ascii_case("enabled") => v1::MappingStatus::Assigned,
             text => crate::parse::status(&text[..text.floor_char_boundary(64)])?,
         };
-        if status == v1::MappingStatus::Disabled && !device.is_from_azure && device.mapping_origin.is_empty()
-        {
+        let is_exported = device.is_from_azure || !device.mapping_origin.is_empty();
+        if status == v1::MappingStatus::Disabled && !is_exported {
             self.warnings.add("disabled", || {
                 format!(
                     "device `{}` is disabled only in the directory; if it has a scope, {STATUS_WARNING}",

@@ -248,8 +248,13 @@ fn print_plan(plan: &v1::BalancePlan, verbose: bool, screen: &mut Screen) -> io:
         let effects = describe_effects(total_devices(plan), plan.takes, &plan.costs);
         screen.print_text(&format!("Total: {effects}"))?;
     }
-    let mut notes = plan.notes.iter().filter(|note| !plan.risks.iter().any(|risk| risk.text == **note));
-    notes.try_for_each(|note| screen.print_text(&format!("Note: {note}")))
+    for note in &plan.notes {
+        // The review has already shown the risks.
+        if !plan.risks.iter().any(|risk| risk.text == *note) {
+            screen.print_text(&format!("Note: {note}"))?;
+        }
+    }
+    Ok(())
 }
 
 /// Formats the size, time and cost of a move or a plan.

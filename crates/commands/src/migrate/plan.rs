@@ -112,17 +112,16 @@ impl<'a> ListPlanner<'a> {
             .plan
             .as_ref()
             .ok_or_else(|| Failure::refused("invalid response: the plan is missing"))?;
-        let capacity = match plan.costs.is_empty() {
-            true => v1::GetCapacityResponse::default(),
-            false => berth_ops::read::capacity(self.client, v1::GetCapacityRequest::default()).await?,
+        let capacity = if plan.costs.is_empty() {
+            v1::GetCapacityResponse::default()
+        } else {
+            berth_ops::read::capacity(self.client, v1::GetCapacityRequest::default()).await?
         };
-        let context = PlanContext {
-            line: &|ordinal| {
-                self.listed.map(|_| self.line_index.lock().line(ordinal)).filter(|line| *line > 0)
-            },
-            capacity: &capacity,
-            next_steps: Vec::new(),
+        let line = |ordinal: u64| {
+            let line = self.line_index.lock().line(ordinal);
+            if self.listed.is_some() && line > 0 { Some(line) } else { None }
         };
+        let context = PlanContext { line: &line, capacity: &capacity, next_steps: Vec::new() };
         Ok(Plan::new(plan, response, context))
     }
 }

@@ -195,7 +195,8 @@ fn summary_lines(sweep: &v1::Sweep) -> Vec<String> {
         (None, Some(_)) => format!("about {} s left", seconds(sweep.left)),
         (None, None) => "time left unknown".to_owned(),
     };
-    let expected = sweep.left.map(|_| format!(" of about {}", sweep.pages_expected)).unwrap_or_default();
+    let expected =
+        if sweep.left.is_some() { format!(" of about {}", sweep.pages_expected) } else { String::new() };
     let mut lines =
         vec![format!("Sweep {}{filter} is {state}: started {}, {end}.", sweep.number, time(sweep.began))];
     lines.push(format!(

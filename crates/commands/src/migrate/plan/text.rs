@@ -74,16 +74,20 @@ pub(super) fn print(mode: Mode, plan: &Plan, verbose: bool, screen: &mut Screen)
         notes.retain(|note| note.is(RiskKind::TargetCheck));
     }
 
-    let is_risk = |conflict: &Conflict| {
-        CONFLICT_RISKS
-            .iter()
-            .any(|(class, kind)| *class == conflict.class() && plan.risks.iter().any(|risk| risk.is(*kind)))
-    };
-    warnings.extend(plan.conflicts.iter().filter(|conflict| !is_risk(conflict)).map(describe_conflict));
+    let conflicts = plan.conflicts.iter().filter(|conflict| !repeats_risk(conflict, plan));
+    warnings.extend(conflicts.map(describe_conflict));
     for (label, lines) in [("Note", &texts(notes)), ("Warning", &warnings), ("Obstacle", &plan.obstacles)] {
         lines.iter().try_for_each(|line| screen.print_text(&format!("{label}: {line}")))?;
     }
     plan.next_steps.iter().try_for_each(|step| screen.print_command("Next", step))
+}
+
+/// Returns true if one of the plan's risks already describes the conflict.
+fn repeats_risk(conflict: &Conflict, plan: &Plan) -> bool {
+    let Some((_, kind)) = CONFLICT_RISKS.into_iter().find(|(class, _)| *class == conflict.class()) else {
+        return false;
+    };
+    plan.risks.iter().any(|risk| risk.is(kind))
 }
 
 fn brief(mode: Mode, plan: &Plan) -> [(&'static str, Cell); 7] {
