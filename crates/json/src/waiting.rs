@@ -58,12 +58,12 @@ impl<'a> Sample<'a> {
     pub fn add(&mut self, page: &v1::ListMembersResponse) -> bool {
         for member in &page.members {
             let Some(reason) = reason(self.migration, member) else { continue };
-            // Azure's text can differ for each member.
-            let key = if member.hindrance_kind.is_empty() { &reason } else { &member.hindrance_kind };
-            let group = self.groups.entry(key.clone());
-            group
-                .or_insert_with(|| Waiting { reason, members: 0, example: member.device_id.clone() })
-                .members += 1;
+            // Members are grouped by kind, because Azure's text can differ for each member.
+            let key =
+                if member.hindrance_kind.is_empty() { reason.clone() } else { member.hindrance_kind.clone() };
+            let example = member.device_id.clone();
+            let group = self.groups.entry(key).or_insert(Waiting { reason, members: 0, example });
+            group.members += 1;
         }
         self.pages += 1;
         let members: u32 = self.groups.values().map(|group| group.members).sum();

@@ -58,6 +58,7 @@ impl Planner for ListPlanner<'_> {
         let requests = Vec::from_iter(requests.into_iter().map(|plan| {
             let mut request = v1::PlanWithNudgeRequest::default();
             request.plan = Some(plan);
+            // Only the first request carries the nudge.
             request.nudge = nudge.take();
             request
         }));
@@ -74,7 +75,7 @@ impl<'a> ListPlanner<'a> {
         let plan = response.plan.as_ref().ok_or_else(Problem::incomplete)?;
         let capacity =
             if plan.costs.is_empty() { Default::default() } else { capacity(self.rpc, "").await? };
-        let line = |ordinal| self.ids.map(|_| ordinal + 1);
+        let line = |ordinal: u64| if self.ids.is_some() { Some(ordinal + 1) } else { None };
         Ok(Plan::new(
             plan,
             response,

@@ -136,8 +136,9 @@ impl Rpc {
         match self.unsettled() {
             Some(intent) if intent.path == path => self.settle(),
             Some(intent) => {
-                let allowed = self.probe(intent.path, None).await;
-                allowed.map_err(|denial| intent.denial.get_or_init(|| denial).clone())?;
+                if let Err(denial) = self.probe(intent.path, None).await {
+                    return Err(intent.denial.get_or_init(|| denial).clone());
+                }
             }
             None => {}
         }

@@ -68,14 +68,12 @@ pub(super) fn table_of(visit: &Visit, records: &[v1::DriftRecord]) -> Markup {
             @let verb = names::resolution(*how).to_lowercase();
             (action(&words(&verb), "small", &[("do", &verb), ("id", &record.device_id)]))
         } } };
-        row(&[
-            &object("device", &record.device_id),
-            &class,
-            &side(record.ours.as_ref()),
-            &html! { @if record.second_identity { "Also on " } (side(record.theirs.as_ref()))
-            @if let Some(advice) = azure_advice::for_copy(record) { small { (advice) } } },
-            &buttons,
-        ])
+        let in_azure = html! {
+            @if record.second_identity { "Also on " }
+            (side(record.theirs.as_ref()))
+            @if let Some(advice) = azure_advice::for_copy(record) { small { (advice) } }
+        };
+        row(&[&object("device", &record.device_id), &class, &side(record.ours.as_ref()), &in_azure, &buttons])
     });
     table("Drift records", columns, rows.collect())
 }

@@ -59,17 +59,16 @@ impl Form {
             spec: Some(self.spec()?),
             plan_token: self.plan_token.clone(),
         };
-        let seconds = text(self.disconnect.trim()).map(|seconds| seconds.parse()).transpose();
-        let invalid = |_| {
-            Problem::invalid(
-                "disconnect",
-                format_args!("`{}` is not a number of seconds from 10 to 1,800", self.disconnect),
-            )
+        Ok(NewMove { request: Request::Create(Box::new(request)), disconnect: self.disconnect()? })
+    }
+
+    fn disconnect(&self) -> Result<Option<Disconnect>, Problem> {
+        let Some(seconds) = text(self.disconnect.trim()) else { return Ok(None) };
+        let Ok(seconds) = seconds.parse() else {
+            let problem = format!("`{}` is not a number of seconds from 10 to 1,800", self.disconnect);
+            return Err(Problem::invalid("disconnect", problem));
         };
-        Ok(NewMove {
-            request: Request::Create(Box::new(request)),
-            disconnect: seconds.map_err(invalid)?.map(Disconnect),
-        })
+        Ok(Some(Disconnect(seconds)))
     }
 
     async fn plan(&self, visit: &Visit) -> Result<(Plan, Review), Problem> {
@@ -147,8 +146,10 @@ pub(super) async fn serve(visit: &Visit) -> Result<View, Problem> {
     // A retry must repeat the first request exactly. Any other request needs a new ID.
     if !failure.as_ref().is_some_and(can_resend) {
         change.request_id.clear();
-        form.plan_token =
-            planned.iter().flatten().find_map(|(plan, _)| plan.plan_token.clone()).unwrap_or_default();
+        form.plan_token = match &planned {
+            Some(Ok((plan, _))) => plan.plan_token.clone().unwrap_or_default(),
+            _ => String::new(),
+        };
     }
     let places = queries::capacity(&visit.rpc, "").await?;
     let content = html! {
@@ -180,8 +181,8 @@ async fn create(visit: &Visit, form: &Form, change: &Change) -> Result<String, P
         ));
     }
     let Change { request_id, reason, .. } = change.clone();
-    let migration =
-        form.new_move(change)?.create(&visit.rpc, false).await?.migration.ok_or_else(Problem::incomplete)?;
+    let outcome = form.new_move(change)?.create(&visit.rpc, false).await?;
+    let migration = outcome.migration.ok_or_else(Problem::incomplete)?;
     if accepts_members(&migration) && !form.ids().is_empty() {
         let (name, on_error) = (migration.name.clone(), v1::OnError::Continue.into());
         let start =
