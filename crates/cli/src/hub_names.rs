@@ -49,13 +49,13 @@ impl ShortNames {
         let names_existing_hub = matches!(&path[..], [noun, verb] if noun == "hub" && verb != "create");
         let mut names = Vec::new();
         for arg in command.get_arguments() {
-            let takes_stamp =
-                match arg.get_value_names().unwrap_or_default().first().map(|name| name.as_str()) {
-                    Some("HUB|STAMP") => true,
-                    Some("HUB") => false,
-                    Some("NAME") if names_existing_hub && arg.is_positional() => false,
-                    _ => continue,
-                };
+            let value_names = arg.get_value_names().unwrap_or_default();
+            let takes_stamp = match value_names.first().map(|name| name.as_str()) {
+                Some("HUB|STAMP") => true,
+                Some("HUB") => false,
+                Some("NAME") if names_existing_hub && arg.is_positional() => false,
+                _ => continue,
+            };
             let values = matches.get_raw(arg.get_id().as_str()).into_iter().flatten();
             for typed in values.filter_map(|raw| raw.to_str()).filter(|typed| !typed.contains('.')) {
                 names.push(ShortName { arg: arg.get_id().clone(), typed: typed.to_owned(), takes_stamp });

@@ -47,7 +47,7 @@ pub(crate) fn warnings(command: &str, matches: &ArgMatches) -> Vec<String> {
     lists.chain(expressions).chain(zone).collect()
 }
 
-/// Questions a label whose value seems to hold an operator, a pattern or quotes.
+/// Returns a warning for a label whose value seems to hold an operator, a pattern or quotes.
 fn expression_warning(label: &str) -> Option<String> {
     let (_, value) = redact(label).split_once('=')?;
     if !value.starts_with(['=', '~', '!', '<', '>', '\'', '"', ' ']) && !value.contains('*') {

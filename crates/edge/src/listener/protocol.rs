@@ -51,11 +51,8 @@ impl Http2Settings {
         Self { streams_max: 1_024, stream_window: 4 * 1_024 * 1_024, connection_window: 16 * 1_024 * 1_024 };
 
     pub fn hyper(self) -> http2::Builder<TaskExecutor> {
-        let mut builder = http2::Builder::new(if self == Self::PEERS {
-            TaskExecutor::Streams
-        } else {
-            TaskExecutor::Plain
-        });
+        let executor = if self == Self::PEERS { TaskExecutor::Streams } else { TaskExecutor::Plain };
+        let mut builder = http2::Builder::new(executor);
         builder
             .timer(TokioTimer::new())
             .adaptive_window(false)

@@ -55,9 +55,10 @@ impl ControlApiArgs {
         let (status, body) = sent.map_err(|error| unavailable(error.to_string()))?;
         if status != http::StatusCode::OK {
             let error = serde_json::from_slice::<Value>(&body).unwrap_or_default();
-            let message = error["message"]
-                .as_str()
-                .map_or_else(|| String::from_utf8_lossy(&body).trim().to_owned(), str::to_owned);
+            let message = match error["message"].as_str() {
+                Some(message) => message.to_owned(),
+                None => String::from_utf8_lossy(&body).trim().to_owned(),
+            };
             let unknown = status == http::StatusCode::NOT_FOUND && is_unknown_name(&error);
             let code = if unknown { EXIT_NOT_FOUND } else { berth_commands::failure::EXIT_REFUSED };
             return Err(Failure { code, message });

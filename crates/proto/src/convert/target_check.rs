@@ -4,9 +4,14 @@ use crate::kinds::CheckKind;
 use crate::v1::{Check, CheckStatus};
 
 pub fn target_not_checked(cause: &str) -> Check {
-    let [kind, subject, fix] = [CheckKind::NotChecked.as_str(), "target", "try again"].map(str::to_owned);
-    let (status, message) = (CheckStatus::Incomplete.into(), format!("not checked: {cause}"));
-    Check { status, kind, subject, message, fix, ..Check::default() }
+    Check {
+        status: CheckStatus::Incomplete.into(),
+        kind: CheckKind::NotChecked.as_str().to_owned(),
+        subject: "target".to_owned(),
+        message: format!("not checked: {cause}"),
+        fix: "try again".to_owned(),
+        ..Check::default()
+    }
 }
 
 /// Formats a result for a list of warnings. Returns `None` if the check passed.
