@@ -152,8 +152,7 @@ impl Reconciler {
             let starts =
                 (BudgetKey::Disconnects(old.no), self.quotas.registry_rate(old) / CALLS_PER_DISCONNECT);
             let scope = mapping.scope.and_then(|no| topology.scope(no)).filter(|_| !request.is_charged);
-            let registrations = scope
-                .map(|scope| (BudgetKey::Registrations(scope.no), self.quotas.0.registration_budget(scope)));
+            let registrations = scope.map(|scope| self.quotas.registration_bucket(scope));
             self.registry_gate(term, old)
                 .with_rate(Some(starts))
                 .with_rate(registrations)

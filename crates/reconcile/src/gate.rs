@@ -246,8 +246,7 @@ impl Reconciler {
 
     /// Limits the registrations that migrations cause.
     pub(super) fn arrival_gate<'a>(&'a self, term: u64, scope: &'a Scope) -> AzureGate<'a> {
-        let rate = (BudgetKey::Registrations(scope.no), self.quotas.0.registration_budget(scope));
-        self.gate(term, scope.name.as_str(), rate)
+        self.gate(term, scope.name.as_str(), self.quotas.registration_bucket(scope))
     }
 
     pub(super) fn registry_gate<'a>(&'a self, term: u64, hub: &'a Hub) -> AzureGate<'a> {

@@ -110,10 +110,7 @@ impl Reconciler {
         let mut gate = self.gate(term, hub.name.as_str(), at_hub);
         if !request.is_charged {
             let scope = snapshot.topology().scope(snapshot.device(device).ok()??.scope?)?;
-            gate = gate.with_rate(Some((
-                BudgetKey::Registrations(scope.no),
-                self.quotas.0.registration_budget(scope),
-            )));
+            gate = gate.with_rate(Some(self.quotas.registration_bucket(scope)));
         }
         gate.charge_urgently(OPERATION).await.ok()?;
         if !self.may_nudge(request) {

@@ -92,6 +92,11 @@ impl Quotas {
         self.scope_rate(scope) * GRANTS_PERCENT / 100
     }
 
+    /// Returns the bucket that limits the registrations that migrations cause in a scope.
+    pub fn registration_bucket(&self, scope: &Scope) -> Rate {
+        (BudgetKey::Registrations(scope.no), self.0.registration_budget(scope))
+    }
+
     pub fn query_rate(&self, hub: &Hub) -> u64 {
         self.0.query_budget(hub)
     }
