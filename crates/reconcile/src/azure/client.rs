@@ -25,7 +25,7 @@ use super::authority::{
     Authority, AuthorityError, AuthorityFuture, EnrollmentRecord, MayWrite, RegistrationRecord,
     SkippedWrites, WriteMethod, classify_error, classify_hub_error, observe_identity, recorded_hub,
 };
-use super::enrollment_writer::{EnrollmentWriter, listed_hubs};
+use super::enrollment_writer::{EnrollmentWriter, listed_hubs, parse_hubs};
 use super::listing::{Cursor, EnrollmentRow, GroupRow, IdentityRow, Listing, PAGE_ROWS, RegistrationRow};
 use crate::{AllowedCredentials, AzureConfig, LiveHubCredentials};
 
@@ -441,14 +441,14 @@ fn enrollment_policy(enrollment: &IndividualEnrollment) -> EnrollmentPolicy {
 }
 
 fn group_policy(group: &EnrollmentGroup) -> EnrollmentPolicy {
-    let hosts = group.iot_hubs.iter().flatten().chain(&group.iot_hub_host_name);
     EnrollmentPolicy {
-        hubs: hosts.filter_map(|host| HubName::parse(host.name()).ok()).collect(),
+        hubs: parse_hubs(group.iot_hubs.as_deref(), group.iot_hub_host_name.as_ref()),
         uses_webhook: group.allocation_policy == Some(AllocationPolicy::Custom),
         ..reprovisioning(group.reprovision_policy.as_ref())
     }
 }
 
+/// Returns true if the twin has a tag or a desired property. Keys that start with `$` are metadata.
 fn has_values(twin: &InitialTwin) -> bool {
     let desired = twin.properties.as_ref().and_then(|properties| properties.desired.as_ref());
     let mut parts = twin.tags.iter().chain(desired).filter_map(Value::as_object);

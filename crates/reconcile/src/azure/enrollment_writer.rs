@@ -245,7 +245,12 @@ impl EnrollmentWriter {
 
 /// Returns the host names that an enrollment allows. An empty list allows every linked hub.
 pub(super) fn listed_hubs(enrollment: &IndividualEnrollment) -> Vec<HubName> {
-    let hosts = enrollment.iot_hubs.iter().flatten().chain(&enrollment.iot_hub_host_name);
+    parse_hubs(enrollment.iot_hubs.as_deref(), enrollment.iot_hub_host_name.as_ref())
+}
+
+/// Parses the `iotHubs` and the `iotHubHostName` of an enrollment or a group. Skips invalid names.
+pub(super) fn parse_hubs(list: Option<&[id::HostName]>, single: Option<&id::HostName>) -> Vec<HubName> {
+    let hosts = list.into_iter().flatten().chain(single);
     hosts.filter_map(|host| HubName::parse(host.name()).ok()).collect()
 }
 
