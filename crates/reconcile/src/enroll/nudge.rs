@@ -25,12 +25,6 @@ hindrances! {
     NUDGE_UNAUTHORIZED = "the last nudge failed: the hub credential is missing or lacks ServiceConnect; check azure.hub_credentials";
 }
 
-/// Result of one delivery attempt.
-enum Delivery {
-    Delivered,
-    Failed(Hindrance),
-}
-
 /// Whether the schedule of a device has a nudge now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NudgeNeed {
@@ -89,16 +83,16 @@ impl Reconciler {
         }
 
         let Ok(_permit) = calls.acquire().await else { return };
-        update(match self.deliver(term, &request, current.count).await {
+        let history = match self.deliver(term, &request, current.count).await {
+            Some(result) => NudgeHistory { failure: result.err(), ..current },
             // The nudge must be due at once when a paused migration resumes, or a budget has refilled.
             None => previous,
-            Some(Delivery::Delivered) => NudgeHistory { failure: None, ..current },
-            Some(Delivery::Failed(reason)) => NudgeHistory { failure: Some(reason), ..current },
-        });
+        };
+        update(history);
     }
 
     /// Returns `None` if the nudge was not sent: the device must not leave the hub now, or a budget is spent.
-    async fn deliver(&self, term: u64, request: &NudgeRequest, count: u32) -> Option<Delivery> {
+    async fn deliver(&self, term: u64, request: &NudgeRequest, count: u32) -> Option<Result<(), Hindrance>> {
         let snapshot = self.directory.newest();
         let device = &request.device;
         let hub = snapshot.topology().hub(request.hub)?;
@@ -133,17 +127,17 @@ impl Reconciler {
             }
             Nudge::Disconnect(_) => return None,
         };
-        let Err(error) = result else { return Some(Delivery::Delivered) };
+        let Err(error) = result else { return Some(Ok(())) };
         tracing::debug!(%device, hub = %hub.name, error = error.problem, "nudge failed");
         let reason = match error.cause {
-            FailureCause::Undelivered => return Some(Delivery::Failed(NUDGE_UNDELIVERED)),
+            FailureCause::Undelivered => return Some(Err(NUDGE_UNDELIVERED)),
             FailureCause::Unavailable => NUDGE_UNANSWERED,
             FailureCause::NoHubAccess => NUDGE_UNAUTHORIZED,
             FailureCause::InvalidResponse => NUDGE_REFUSED,
             FailureCause::Throttled { .. } if error.is_from_azure => NUDGE_REFUSED,
             _ => return None,
         };
-        Some(Delivery::Failed(reason.because(&error.problem)))
+        Some(Err(reason.because(&error.problem)))
     }
 
     /// Returns true if the request still holds, and the device's destination is not down.
