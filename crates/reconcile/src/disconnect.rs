@@ -118,7 +118,8 @@ impl Reconciler {
             None => {}
         }
         // A device that has gone to a third hub has taken the marker along.
-        if identities.is_revoked() || machine.is_releasing() && identities.are_missing() {
+        let has_left_both_hubs = machine.is_releasing() && identities.are_missing();
+        if has_left_both_hubs || identities.is_revoked() {
             self.verify_identity(device).await;
         }
         failure.map_or(Ok(identities.obstacle().filter(|_| !machine.is_releasing())), Err)

@@ -51,8 +51,11 @@ impl<'a> Identities<'a> {
 
     /// Returns the reason why the identity at the old hub cannot be disabled, if any.
     pub(super) fn obstacle(&self) -> Option<Hindrance> {
-        self.old()
-            .map_or(Some(IDENTITY_MISSING), |identity| (!identity.is_enabled()).then_some(IDENTITY_DISABLED))
+        match self.old() {
+            None => Some(IDENTITY_MISSING),
+            Some(identity) if identity.is_enabled() => None,
+            Some(_) => Some(IDENTITY_DISABLED),
+        }
     }
 
     /// Returns true if one of the identities is disabled without the marker.

@@ -82,10 +82,11 @@ impl Reconciler {
         loop {
             if self.directory.azure_hold().is_some() {
                 is_restored = true;
-            } else if std::mem::take(&mut is_restored) {
+            } else if is_restored {
+                is_restored = false;
                 self.watch_all_hubs(term);
             }
-            let mut hubs = self.hubs_of(|migration| migration.head.trial.is_some());
+            let mut hubs = self.hubs_with_trials();
             self.with_term(term, |state| hubs.extend(state.disconnects.hubs.keys()));
             for hub in hubs.into_iter().filter(|hub| served.insert(*hub)) {
                 tasks.spawn(self.clone().tend_hub(term, hub));
@@ -94,7 +95,7 @@ impl Reconciler {
         }
     }
 
-    /// A backup does not know the disconnects that began after it, so any hub may have markers.
+    /// Starts a search of every hub. A backup lacks the disconnects that began after it, so any hub may have markers.
     fn watch_all_hubs(&self, term: u64) {
         let snapshot = self.directory.newest();
         if !snapshot.topology().has_dps() {
@@ -104,6 +105,18 @@ impl Reconciler {
         self.with_term(term, |state| {
             snapshot.topology().hubs().for_each(|hub| state.disconnects.hub(hub.no).watched_until = until);
         });
+    }
+
+    /// Returns true if a device has arrived disabled at the hub, or a migration may have disabled one there.
+    fn needs_watching(&self, term: u64, no: HubNo) -> bool {
+        let now = Timestamp(self.clock.now_ms());
+        let has_disabled =
+            self.with_term(term, |state| !state.disconnects.hub(no).arrived_disabled.is_empty());
+        has_disabled == Some(true) || self.hubs_of(|migration| migration.may_have_disabled(now)).contains(&no)
+    }
+
+    fn hubs_with_trials(&self) -> BTreeSet<HubNo> {
+        self.hubs_of(|migration| migration.head.trial.is_some())
     }
 
     fn hubs_of(&self, filter: impl Fn(&Migration) -> bool) -> BTreeSet<HubNo> {
@@ -129,26 +142,19 @@ impl Reconciler {
             let now = self.clock.monotonic();
             let is_restored =
                 self.with_term(term, |state| now < state.disconnects.hub(no).watched_until) == Some(true);
-            let is_watched = || {
-                let now = Timestamp(self.clock.now_ms());
-                is_restored
-                    || self.with_term(term, |state| !state.disconnects.hub(no).arrived_disabled.is_empty())
-                        == Some(true)
-                    || self.hubs_of(|migration| migration.may_have_disabled(now)).contains(&no)
-            };
-            // The hub may have been opened after the backup.
-            let is_due = (hub.state != PlaceState::Offline || is_restored)
-                && searched.is_none_or(|at| now >= at + SEARCH_INTERVAL && is_watched());
-            let mut search = if is_due { self.search_markers(term, &hub).await } else { Ok(()) };
-            // Hub credentials are optional for a cluster that has never used the disconnect nudge.
-            let lacks_access = matches!(&search, Err(error) if error.cause == FailureCause::NoHubAccess);
-            if lacks_access
-                && !is_restored
-                && !self.hubs_of(|migration| migration.head.trial.is_some()).contains(&no)
-            {
-                search = Ok(());
-            }
+            // A hub that is offline in the backup may have been opened since.
+            let is_searchable = hub.state != PlaceState::Offline || is_restored;
+            let is_watched = || is_restored || self.needs_watching(term, no);
+            let is_due =
+                is_searchable && searched.is_none_or(|at| now >= at + SEARCH_INTERVAL && is_watched());
+            let mut search = Ok(());
             if is_due {
+                search = self.search_markers(term, &hub).await;
+                // Hub credentials are optional for a cluster that has never used the disconnect nudge.
+                let lacks_access = matches!(&search, Err(error) if error.cause == FailureCause::NoHubAccess);
+                if lacks_access && !is_restored && !self.hubs_with_trials().contains(&no) {
+                    search = Ok(());
+                }
                 searched = search.is_ok().then_some(now);
             }
             let result =
@@ -201,7 +207,7 @@ impl Reconciler {
 
     /// Returns true if the identity no longer has the marker.
     async fn release(&self, term: u64, hub: &Hub, device: &DeviceId) -> QueryResult<bool> {
-        // Reads without a write would take the budget of the sweep that ends a hold.
+        // Spend no read unless a write can follow. The sweep that ends a hold needs the same budget.
         self.fence.permit(term)?;
         let (mut machine, mut identities) =
             (Disconnect::release(), Identities::new(self, term, device, hub, hub)?);
