@@ -46,18 +46,13 @@ impl Reconciler {
         }
         let hubs = Vec::from_iter(numbers.into_iter().filter_map(|no| topology.hub(no)));
         stream::iter(&hubs).for_each_concurrent(PROBES_MAX, |hub| self.probe_if_due(term, hub)).await;
-        let describe = |hub: &Hub| {
+        let mut known = BTreeMap::new();
+        for hub in hubs {
             let health = self.hub_health(topology, hub.no);
-            (
-                hub.no,
-                KnownHub {
-                    name: hub.name.clone(),
-                    health,
-                    is_lost: self.is_lost(&snapshot, hub, Some(migration)),
-                },
-            )
-        };
-        Arc::new(hubs.into_iter().map(describe).collect())
+            let is_lost = self.is_lost(&snapshot, hub, Some(migration));
+            known.insert(hub.no, KnownHub { name: hub.name.clone(), health, is_lost });
+        }
+        Arc::new(known)
     }
 
     /// Returns the hubs that are down, each with a migration that waits for it. A follower knows none.
@@ -68,14 +63,15 @@ impl Reconciler {
         if self.leading_term().is_none() || !topology.has_dps() {
             return awaited;
         }
-        for migration in
-            snapshot.migrations().open().filter(|open| MoveDirection::from_migration(open).is_some())
-        {
+        for migration in snapshot.migrations().open() {
+            if MoveDirection::from_migration(migration).is_none() {
+                continue;
+            }
             for hub in migration.pending_hubs().into_iter().filter_map(|no| topology.hub(no)) {
                 let is_destination = migration.routes().any(|(_, destination, _)| destination == hub.no);
                 let is_own_loss = migration.spec.is_source_lost && migration.spec.evacuates(topology, hub);
-                let is_needed =
-                    is_destination || !is_own_loss && !self.is_lost(&snapshot, hub, Some(migration));
+                let is_lost = is_own_loss || self.is_lost(&snapshot, hub, Some(migration));
+                let is_needed = is_destination || !is_lost;
                 if is_needed && self.hub_health(topology, hub.no).is_down() {
                     awaited.entry(hub.name.clone()).or_insert(migration.head.no);
                 }
@@ -84,7 +80,7 @@ impl Reconciler {
         awaited
     }
 
-    /// Uses the last probe.
+    /// Returns a hub's health according to the topology and the last probe.
     pub(crate) fn hub_health(&self, topology: &Topology, no: HubNo) -> Health {
         match self.responds(no) {
             Some(false) => Health::Unresponsive,
@@ -107,8 +103,11 @@ impl Reconciler {
     async fn probe_if_due(&self, term: u64, hub: &Hub) {
         let now = self.clock.monotonic();
         let due = self.with_term(term, |state| state.hubs.entry(hub.no).or_default().probe_due);
-        let Some(overdue) = due.and_then(|due| now.checked_sub(due)) else { return };
-        if self.responds(hub.no) == Some(false) && overdue < PROBE_INTERVAL {
+        let Some(due) = due else { return };
+        if now < due {
+            return;
+        }
+        if self.responds(hub.no) == Some(false) && now < due + PROBE_INTERVAL {
             // The timeouts of a silent hub must not delay other members.
             self.start_probe(term, hub);
         } else {
@@ -138,31 +137,33 @@ impl Reconciler {
     }
 
     async fn run_probe(&self, term: u64, hub: &Hub) {
-        let attempts = async {
-            let service = self.authority.hub_service(&hub.name).await.ok()?;
-            let id = id::DeviceId::new(PROBE_DEVICE).ok()?;
-            // One failed call is no outage. A probe ignores the budget, because the calls of an outage can spend it.
-            for _ in 0..2 {
-                match service.twin(&id).await {
-                    Err(AzureError::Credential { .. }) => return None,
-                    Err(error) if is_outage(&error) => self.metrics.record_azure_call(OPERATION, "away"),
-                    _ => {
-                        self.metrics.record_azure_call(OPERATION, "ok");
-                        return Some(true);
-                    }
-                }
-            }
-            Some(false)
-        };
         if self.leading_term() != Some(term) {
             return;
         }
-        let responds = timeout(PROBE_TIMEOUT, attempts).await.unwrap_or(Some(false));
+        let responds = timeout(PROBE_TIMEOUT, self.ping(hub)).await.unwrap_or(Some(false));
         self.with_term(term, |state| {
             let reads = state.hubs.entry(hub.no).or_default();
             reads.responds = responds;
             reads.probe_due = self.clock.monotonic() + PROBE_INTERVAL;
         });
+    }
+
+    /// Returns whether the hub responds, or `None` if Berth cannot call it.
+    async fn ping(&self, hub: &Hub) -> Option<bool> {
+        let service = self.authority.hub_service(&hub.name).await.ok()?;
+        let id = id::DeviceId::new(PROBE_DEVICE).ok()?;
+        // One failed call is no outage. A probe ignores the budget, because the calls of an outage can spend it.
+        for _ in 0..2 {
+            match service.twin(&id).await {
+                Err(AzureError::Credential { .. }) => return None,
+                Err(error) if is_outage(&error) => self.metrics.record_azure_call(OPERATION, "away"),
+                _ => {
+                    self.metrics.record_azure_call(OPERATION, "ok");
+                    return Some(true);
+                }
+            }
+        }
+        Some(false)
     }
 
     /// Returns `Unknown` if the hub is down, or does not show twins to Berth. Fails on a transient error.
