@@ -182,6 +182,12 @@ impl AzureGate<'_> {
         })
     }
 
+    /// Returns true if less than one second of the budget is spare.
+    pub fn is_nearly_spent(&self) -> bool {
+        let (_, per_minute) = self.rates[0];
+        matches!(self.time_until_spare(per_minute.div_ceil(60)), Ok(Some(_)))
+    }
+
     /// Waits for spare budget, without charging it. Fails if the wait would exceed [`SPARE_WAIT_MAX`].
     pub async fn wait_for_spare(&self, count: u64) -> QueryResult<()> {
         let clock = &self.reconciler.clock;

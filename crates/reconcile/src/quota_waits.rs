@@ -10,7 +10,7 @@ use crate::reconciler::Reconciler;
 /// A wait counts for this long. It outlasts a batch of members.
 const LIFETIME: Duration = Duration::from_secs(20);
 
-/// A limit that a migration can wait for. The first kind that has been awaited is the one that binds.
+/// A limit that a migration can wait for. If it waits for several, its status shows the first in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Quota {
     /// The migration's own limit, in devices a minute.
@@ -35,20 +35,17 @@ impl Reconciler {
         let snapshot = self.directory.newest();
         let Some(scope) = snapshot.topology().scope(scope) else { return };
         let budgets = [
-            (
-                Quota::Registrations(scope.no),
-                self.arrival_gate(term, scope),
-                self.quotas.0.registration_budget(scope),
-            ),
-            (Quota::Operations(scope.no), self.dps_gate(term, scope), self.quotas.scope_rate(scope)),
+            (Quota::Registrations(scope.no), self.arrival_gate(term, scope)),
+            (Quota::Operations(scope.no), self.dps_gate(term, scope)),
         ];
-        for (quota, gate, per_minute) in budgets {
-            // Less than a second of the budget is spare.
-            if matches!(gate.time_until_spare(per_minute.div_ceil(60)), Ok(Some(_))) {
+        for (quota, gate) in budgets {
+            if gate.is_nearly_spent() {
                 // The start limits begin empty, so they delay the first batches even if DPS sets the pace.
                 let is_start_limit = |quota| matches!(quota, Quota::Rate(_) | Quota::Registry(_));
                 self.with_term(term, |state| {
-                    state.quota_waits.retain(|key, _| key.0 != no || !is_start_limit(key.1))
+                    state
+                        .quota_waits
+                        .retain(|(migration, limit), _| *migration != no || !is_start_limit(*limit))
                 });
                 self.record_quota_wait(no, quota);
             }
@@ -59,10 +56,12 @@ impl Reconciler {
     pub fn awaited_quota(&self, no: MigrationNo) -> Option<v1::AwaitedQuota> {
         let now = self.clock.monotonic();
         let quota = self.with_current_term(|state| {
-            let mut waits = state.quota_waits.iter();
-            waits
-                .find(|((migration, _), at)| *migration == no && now < **at + LIFETIME)
-                .map(|((_, quota), _)| *quota)
+            for ((migration, quota), at) in &state.quota_waits {
+                if *migration == no && now < *at + LIFETIME {
+                    return Some(*quota);
+                }
+            }
+            None
         })??;
         let snapshot = self.directory.newest();
         let topology = snapshot.topology();
@@ -76,21 +75,16 @@ impl Reconciler {
             Quota::Registrations(no) => {
                 let scope = topology.scope(no)?;
                 let rate = self.quotas.0.registration_budget(scope);
-                (
-                    "DPS_REGISTRATIONS",
-                    format!(
-                        "Berth's share of the DPS registrations of scope {}, {rate} a minute",
-                        scope.name
-                    ),
-                )
+                let name = &scope.name;
+                let text = format!("Berth's share of the DPS registrations of scope {name}, {rate} a minute");
+                ("DPS_REGISTRATIONS", text)
             }
             Quota::Operations(no) => {
                 let scope = topology.scope(no)?;
                 let rate = self.quotas.scope_rate(scope);
-                (
-                    "DPS_OPERATIONS",
-                    format!("Berth's share of the DPS operations of scope {}, {rate} a minute", scope.name),
-                )
+                let name = &scope.name;
+                let text = format!("Berth's share of the DPS operations of scope {name}, {rate} a minute");
+                ("DPS_OPERATIONS", text)
             }
             Quota::Queries(no) => {
                 let hub = topology.hub(no)?;

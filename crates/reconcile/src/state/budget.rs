@@ -153,7 +153,9 @@ pub enum BudgetError {
 }
 
 impl BudgetKey {
-    /// Returns a refill rate that holds `burst_ms` of the budget. The share of reports holds as much as the whole.
+    /// Returns the refill rate of a bucket that holds `burst_ms` of its budget.
+    ///
+    /// The bucket for reports refills more slowly than that of the whole budget, but has the same capacity.
     fn refill_rate(self, per_minute: u64, burst_ms: u32) -> RefillRate {
         let burst_ms = match self {
             Self::Reports(_) | Self::HubReports(_) => burst_ms * REPORTS_ONE_IN,
@@ -312,9 +314,10 @@ impl Budgets {
         let Some(wait) = self.refill(key, per_minute, now_ms).wait_for_leftover(rate, operations) else {
             return Ok(Priority::Last);
         };
-        let (Priority::First, Some(share)) = (priority, report_share(budget)) else {
+        if priority == Priority::Last {
             return Err(BudgetError::Spent(key, wait));
-        };
+        }
+        let share = report_share(budget).ok_or(BudgetError::Spent(key, wait))?;
         match self.refusal(&[budget, share], operations, now_ms) {
             Some(error) if !self.is_warming_up(error, now_ms) => {
                 Err(BudgetError::Spent(key, wait.min(error.wait())))
