@@ -244,11 +244,15 @@ impl Reconciler {
         let Ok(Some(result)) = result.as_deref() else {
             return QueryError::temporary("the query was aborted").into();
         };
-        // A migration poll queries no hub, and only the check of a revocation always queries the hub that DPS names.
-        let is_thorough = result.purpose != VerifyTrigger::Move && purpose != VerifyTrigger::Revocation;
-        let is_sufficient = is_thorough
-            || [result.purpose, VerifyTrigger::Move].contains(&purpose)
-            || matches!(result.verification.finding, Finding::Changed | Finding::Superseded);
+        let serves_purpose = match purpose {
+            VerifyTrigger::Move => true,
+            // Only the check of a revocation always queries the hub that DPS names.
+            VerifyTrigger::Revocation => result.purpose == VerifyTrigger::Revocation,
+            // A migration poll queries no hub.
+            _ => result.purpose != VerifyTrigger::Move,
+        };
+        let is_sufficient =
+            serves_purpose || matches!(result.verification.finding, Finding::Changed | Finding::Superseded);
         if is_sufficient && (&result.device, result.epoch) == (device, epoch) {
             return result.verification.clone();
         }

@@ -130,7 +130,7 @@ impl Reconciler {
             return Err(QueryError::superseded());
         }
         if proof != Proof::Full && query.purpose != VerifyTrigger::Move {
-            // The device may now depend on an identity that was listed as spare.
+            // The device may now depend on an identity that was listed as a duplicate.
             self.with_term(term, |state| {
                 state.drifts.retain(device, |aspect, drift| !is_second_identity(aspect, drift))
             });
@@ -166,7 +166,8 @@ impl Reconciler {
         if assigned_hub.is_some() && assigned_hub == query.mapping.hub {
             self.with_term(query.term, |state| {
                 state.drifts.retain(&query.device, |aspect, drift| {
-                    aspect != DriftAspect::Main || !drift.is_elsewhere() && drift.class != DriftClass::Pending
+                    let is_refuted = drift.is_elsewhere() || drift.class == DriftClass::Pending;
+                    aspect != DriftAspect::Main || !is_refuted
                 });
             });
         }

@@ -38,8 +38,12 @@ impl Reconciler {
         let is_mapped = case.mapping.is_some_and(|mapping| mapping.hub == Some(hub.no));
         let is_assigned = case.registration.assigned_hub(topology, case.device) == Some(hub.no);
         let read = async {
-            let reported = case.mapping.filter(|_| case.trigger == VerifyTrigger::Report);
-            let priority = reported.map(|mapping| report_priority(&self.directory.newest(), mapping));
+            let priority = match case.mapping {
+                Some(mapping) if case.trigger == VerifyTrigger::Report => {
+                    Some(report_priority(&self.directory.newest(), mapping))
+                }
+                _ => None,
+            };
             // A search of all linked hubs must leave their budgets to reports.
             if !is_mapped && !is_assigned {
                 self.registry_gate(term, hub).wait_for_spare(1).await?;
@@ -50,8 +54,8 @@ impl Reconciler {
             }
         };
         let error = match read.await {
+            Ok(identity) => return Ok(identity),
             Err(error) => error,
-            identity => return identity,
         };
         let lacks_access = error.cause == FailureCause::NoHubAccess;
         let can_continue = if is_mapped && is_assigned {

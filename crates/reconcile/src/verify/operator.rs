@@ -227,9 +227,10 @@ impl Reconciler {
     ) -> QueryResult<Verification> {
         let mapping = self.mapping(device)?;
         let class = match &mapping {
-            Some(mapping) => stray_class(
-                &self.verify_now(VerifyTrigger::Sweep, device, mapping.epoch).await.into_result()?,
-            ),
+            Some(mapping) => {
+                let verification = self.verify_now(VerifyTrigger::Sweep, device, mapping.epoch).await;
+                stray_class(&verification.into_result()?)
+            }
             None => {
                 let aspect = DriftAspect::StrayIdentity(hub.no);
                 self.with_term(term, |state| Some(state.drifts.get(device, aspect)?.drift.class)).flatten()
