@@ -27,7 +27,7 @@ use crate::hubs::{PROBES_MAX, twin_identity};
 use crate::outcome::{QueryError, QueryResult};
 use crate::reconciler::Reconciler;
 
-/// It is shorter than a follower's timeout for forwarded calls.
+/// Time limit for a survey. It must be shorter than a follower's timeout for forwarded calls.
 const TIME_LIMIT: Duration = Duration::from_secs(4);
 const URGENT_TIME_LIMIT: Duration = Duration::from_secs(2);
 /// Maximum concurrent reads at one scope or hub.
@@ -82,19 +82,14 @@ impl Reconciler {
         Box::pin(async move {
             let time_limit = if request.is_urgent { URGENT_TIME_LIMIT } else { TIME_LIMIT };
             let snapshot = self.directory.newest();
+            let topology = snapshot.topology();
+            let scopes = topology.scopes().map(|scope| (scope.no, dps::ScopeReads::default())).collect();
+            let twin_reads = topology.hubs().map(|hub| (hub.no, Semaphore::new(CONCURRENCY_MAX))).collect();
             let survey = Survey {
                 reconciler: self,
                 term: self.leading_term().unwrap_or_default(),
-                scopes: snapshot
-                    .topology()
-                    .scopes()
-                    .map(|scope| (scope.no, dps::ScopeReads::default()))
-                    .collect(),
-                twin_reads: snapshot
-                    .topology()
-                    .hubs()
-                    .map(|hub| (hub.no, Semaphore::new(CONCURRENCY_MAX)))
-                    .collect(),
+                scopes,
+                twin_reads,
                 silent_hubs: Mutex::default(),
                 snapshot,
                 request,
@@ -132,27 +127,7 @@ impl Survey<'_> {
             self.add_hub_facts(&mut member.hop, Some(member.origin), member.destination);
         }
         let enrollments = self.summarize(&members);
-        let mut affected = self.tally(&members, enrollments.read);
-        for (kind, devices) in [(RiskKind::LeftBehind, left_behind), (RiskKind::TwinOverwritten, unmapped)] {
-            if devices.devices > 0 {
-                affected.entry(kind).or_insert(devices);
-            }
-        }
-        if let Some(advice) = self.advise_on_groups(&members) {
-            affected.entry(RiskKind::OfGroup).or_default().advice = Some(advice);
-        }
-        let mut risks = Vec::from_iter(affected.into_iter().map(|(kind, devices)| devices.into_risk(kind)));
-        if enrollments.messages > 0 {
-            let text = format!(
-                "about {} queued messages will stay on the old hub; let the devices receive them first",
-                enrollments.messages
-            );
-            risks.push(Risk::new(RiskKind::QueuedMessages, text));
-        }
-        let gap = |(facts, cause)| {
-            Risk::new(RiskKind::NotChecked, format!("Berth could not check {facts}: {cause}"))
-        };
-        risks.extend(self.gaps.lock().iter().map(gap));
+        let risks = self.list_risks(&members, &enrollments, left_behind, unmapped);
         let named = |is_wanted: fn(Health) -> bool| {
             origins.iter().filter(|hub| is_wanted(self.health(hub))).map(|hub| hub.name.to_string()).collect()
         };
@@ -224,8 +199,40 @@ impl Survey<'_> {
         hop.origin.health = self.health(origin);
         let is_source = self.request.pairs.iter().any(|pair| pair.from == origin.name.as_str());
         let migration = self.snapshot.migrations().get(MigrationNo(self.request.migration));
-        hop.deletes_record = self.request.is_origin_lost && is_source
-            || self.reconciler.is_lost(&self.snapshot, origin, migration);
+        let is_lost_source = self.request.is_origin_lost && is_source;
+        hop.deletes_record = is_lost_source || self.reconciler.is_lost(&self.snapshot, origin, migration);
+    }
+
+    /// Returns the risks of the move, followed by the facts that could not be checked.
+    fn list_risks(
+        &self,
+        members: &[Member<'_>],
+        enrollments: &v1::PlannedEnrollments,
+        left_behind: Affected,
+        unmapped: Affected,
+    ) -> Vec<Risk> {
+        let mut affected = self.tally(members, enrollments.read);
+        if left_behind.devices > 0 {
+            affected.entry(RiskKind::LeftBehind).or_insert(left_behind);
+        }
+        if unmapped.devices > 0 {
+            affected.entry(RiskKind::TwinOverwritten).or_insert(unmapped);
+        }
+        if let Some(advice) = self.advise_on_groups(members) {
+            affected.entry(RiskKind::OfGroup).or_default().advice = Some(advice);
+        }
+        let mut risks = Vec::from_iter(affected.into_iter().map(|(kind, devices)| devices.into_risk(kind)));
+        if enrollments.messages > 0 {
+            let text = format!(
+                "about {} queued messages will stay on the old hub; let the devices receive them first",
+                enrollments.messages
+            );
+            risks.push(Risk::new(RiskKind::QueuedMessages, text));
+        }
+        for (facts, cause) in self.gaps.lock().iter() {
+            risks.push(Risk::new(RiskKind::NotChecked, format!("Berth could not check {facts}: {cause}")));
+        }
+        risks
     }
 
     /// Groups the hops by risk. `read` is the number of members that were read in DPS.
@@ -238,9 +245,11 @@ impl Survey<'_> {
             let origin = self.hub(&pair.from);
             let mut hop = Hop::default();
             self.add_hub_facts(&mut hop, origin, destination);
-            for kind in
-                hop.risks().into_iter().filter(|kind| !is_complete || *kind == RiskKind::DestinationDown)
-            {
+            for kind in hop.risks() {
+                // If the sample has every member, the members' own hops give the other risks.
+                if is_complete && kind != RiskKind::DestinationDown {
+                    continue;
+                }
                 let affected = by_kind.entry(kind).or_default();
                 affected.devices += pair.devices;
                 affected.origins.extend(origin.map(|hub| hub.name.clone()));

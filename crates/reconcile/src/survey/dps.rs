@@ -49,7 +49,9 @@ impl Survey<'_> {
             return Err(QueryError::temporary(format!("scope {} is not responding", scope.name)));
         }
         let result = self.read_records(scope, member, &id).await;
-        reads.failures.fetch_add(result.is_err().into(), Ordering::Relaxed);
+        if result.is_err() {
+            reads.failures.fetch_add(1, Ordering::Relaxed);
+        }
         result
     }
 

@@ -18,8 +18,9 @@ impl Survey<'_> {
             };
             let destination = &member.destination.name;
             // A device that is at its destination needs no change, unless the group would take it away again.
-            if member.hop.record != Record::Destination || group.policy.hub_instead_of(destination).is_some()
-            {
+            let has_arrived = member.hop.record == Record::Destination;
+            let would_leave = group.policy.hub_instead_of(destination).is_some();
+            if !has_arrived || would_leave {
                 let step = point_advice(scope, group, destination);
                 steps.entry((scope.no, &group.name)).or_default().insert(step);
             }

@@ -34,22 +34,25 @@ impl Survey<'_> {
             Ok(Some(twin)) => {
                 hop.origin.identity = twin_identity(&twin);
                 hop.is_edge = twin.capabilities.is_some_and(|capabilities| capabilities.iot_edge);
+                let has_parent_scope = twin.parent_scopes.is_some_and(|scopes| !scopes.is_empty());
+                let has_scope = twin.device_scope.is_some_and(|scope| !scope.is_empty());
                 // The scope of a device that does not run IoT Edge is that of its parent.
-                hop.has_parent = twin.parent_scopes.is_some_and(|scopes| !scopes.is_empty())
-                    || !hop.is_edge && twin.device_scope.is_some_and(|scope| !scope.is_empty());
+                hop.has_parent = has_parent_scope || (has_scope && !hop.is_edge);
                 member.messages = twin.cloud_to_device_message_count;
             }
-            // A hub may also hide the twin of a disabled device.
-            Ok(None)
-                if self.reconciler.registry_gate(self.term, member.origin).time_until_spare(1)
-                    == Ok(None) =>
-            {
-                let read = self.reconciler.get_identity(self.term, member.origin, &member.device);
-                hop.origin.identity = self.in_time(read).await.unwrap_or(ObservedIdentity::Missing);
-            }
-            Ok(None) => hop.origin.identity = ObservedIdentity::Missing,
+            Ok(None) => hop.origin.identity = self.identity_without_twin(member.origin, &member.device).await,
             Err(error) => self.note_gap(devices_at(member.origin), &error.problem),
         }
+    }
+
+    /// Reads the registry if it has spare budget, because a hub may hide the twin of a disabled device.
+    async fn identity_without_twin(&self, hub: &Hub, device: &DeviceId) -> ObservedIdentity {
+        let has_budget = self.reconciler.registry_gate(self.term, hub).time_until_spare(1) == Ok(None);
+        if !has_budget {
+            return ObservedIdentity::Missing;
+        }
+        let read = self.reconciler.get_identity(self.term, hub, device);
+        self.in_time(read).await.unwrap_or(ObservedIdentity::Missing)
     }
 
     /// Returns the sampled devices that have modules.
@@ -83,7 +86,6 @@ impl Survey<'_> {
             return affected;
         }
         let text = "SELECT COUNT() AS total FROM devices";
-
         let queries = destinations
             .iter()
             .take(PROBES_MAX)
@@ -99,7 +101,7 @@ impl Survey<'_> {
         affected
     }
 
-    /// An unconfirmed member can be on the hub that its lookup does not name.
+    /// Counts the devices that are mapped to the hub, and the unconfirmed members that may be there too.
     fn expected_identities(&self, hub: &Hub) -> u64 {
         let waves = self.snapshot.migrations().open().flat_map(|migration| &migration.waves);
         let in_transit = waves.flat_map(|wave| &wave.pairs).map(|((source, target), counts)| match hub.no {
@@ -120,7 +122,10 @@ impl Survey<'_> {
         let cached = reconciler
             .with_term(self.term, |state| state.hubs.get(&hub.no)?.queries.get(&kind).cloned())
             .flatten();
-        if let Some(cached) = cached.filter(|cached| cached.text == text && now < cached.expires)
+        // The cache serves a query only if the budget is spent.
+        if let Some(cached) = cached
+            && cached.text == text
+            && now < cached.expires
             && gate.check(OPERATION, 1).is_err()
         {
             return Some(cached);
