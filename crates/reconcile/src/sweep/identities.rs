@@ -15,7 +15,7 @@ use crate::verify::secondary::stray_class;
 const PASSES_MAX: usize = 3;
 
 impl SweepRun {
-    /// Verifies the device until its mapping rests. Then lists the identity if it is at another hub.
+    /// Verifies the device until its mapping stops changing. Then lists the identity if it is at another hub.
     pub(super) async fn verify_identity(
         &self,
         no: HubNo,
@@ -35,7 +35,9 @@ impl SweepRun {
             if compare_identity(no, row, mapping.as_ref()).is_none() {
                 return Ok(());
             }
-            let is_counted = !std::mem::take(&mut is_first_visit) && self.has_drift(device);
+            // The report must count the drift of a device only once.
+            let is_counted = !is_first_visit && self.has_drift(device);
+            is_first_visit = false;
             if is_counted && !is_revoked {
                 return Ok(());
             }
@@ -43,7 +45,9 @@ impl SweepRun {
                 Some(mapping) => self.verify(purpose, &snapshot, device, mapping).await?,
                 None => self.search_linked_scopes(&snapshot, device, no).await?,
             };
-            if !is_counted || !matches!(verification.finding, Finding::Drift(_) | Finding::Negative { .. }) {
+            let is_drift = matches!(verification.finding, Finding::Drift(_) | Finding::Negative { .. });
+            let is_repeat = is_counted && is_drift;
+            if !is_repeat {
                 self.count(&verification, mapping.is_some());
             }
             match verification.finding {

@@ -61,7 +61,8 @@ impl SweepRun {
                     self.reconciler
                         .with_term(self.term, |state| state.disconnects.add_marked(hub.no, &row.device));
                 }
-                if mapping.is_some() || !self.unknown.lock().defer(hub.no, &row) {
+                let is_deferred = mapping.is_none() && self.unknown.lock().defer(hub.no, &row);
+                if !is_deferred {
                     progress.suspects.extend(compare_identity(hub.no, &row, mapping.as_ref()));
                 }
             }

@@ -52,6 +52,7 @@ impl Reconciler {
             unknown: Mutex::default(),
             complete: Mutex::default(),
         };
+        // Put the first estimate into the report.
         run.update_forecast(|_| ());
         let has_restored_members = snapshot.meta().azure_hold.is_some()
             && feature_level(&snapshot) >= 5

@@ -139,7 +139,10 @@ impl SweepRun {
     ) -> Option<Assign> {
         let topology = snapshot.topology();
         let scope = topology.scope(enrollment.scope)?;
-        let hub = topology.hub(enrollment.listed_at.filter(|no| enrollment.hubs.contains(no))?)?;
+        let hub = topology.hub(enrollment.listed_at?)?;
+        if !enrollment.hubs.contains(&hub.no) {
+            return None;
+        }
         let has_all_hubs = scope.linked_hubs.iter().all(|no| self.is_complete(SweepTarget::Hub(*no)));
         if !has_all_hubs || !self.has_listed_scopes_of(topology, hub.no) {
             return None;
