@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use berth_azure::resources::DpsProperties;
 use berth_core::{Hub, HubName, Scope, Topology};
 use berth_proto::convert::target_not_checked;
 use berth_proto::internal::CheckTargets;
@@ -11,6 +12,7 @@ use futures_util::future::{BoxFuture, join_all};
 use tokio::time::Instant;
 
 use super::check::{Subject, merge, names};
+use super::findings::HubFacts;
 use super::links::ScopeLinks;
 use super::survey::{GRANT_READER, Survey};
 use super::{Doctor, has_dps};
@@ -50,37 +52,14 @@ impl Doctor {
         }));
 
         let moves = Vec::from_iter(pairs.iter().filter_map(|pair| Some((find(&pair.from), find(&pair.to)?))));
-        let mut scopes = Vec::new();
-        // The results quote the scope's host.
-        for scope in topology
-            .scopes()
-            .filter(|scope| has_dps(scope) && scope.redacted().service_host == scope.service_host)
-        {
-            let served = moves.iter().filter(|(source, target)| serves(topology, scope, *source, target));
-            let targets = BTreeSet::from_iter(served.map(|(_, target)| target.name.clone()));
-            if !targets.is_empty() {
-                scopes.push((scope, targets));
-            }
-        }
+        let scopes = targets_by_scope(topology, &moves);
         let (reads, instances) = tokio::join!(
             join_all(hubs.iter().map(|hub| survey.hub(hub, true))),
             join_all(scopes.iter().map(|(scope, _)| survey.instances(scope))),
         );
         let facts = || reads.iter().filter_map(|(facts, _)| facts.as_ref());
         for ((scope, targets), instances) in scopes.into_iter().zip(instances) {
-            let links = ScopeLinks::new(topology, scope).for_targets(targets.clone());
-            if let Ok(instances) = &instances {
-                let read = facts().filter(|facts| targets.iter().any(|name| name.as_str() == facts.name));
-                checks.extend(read.filter_map(|target| links.refused_key(instances, target)));
-            }
-            match instances.and_then(|instances| links.compare(&instances)) {
-                Ok(found) => checks.extend(found),
-                Err(cause) => {
-                    let message = format!("links not checked: {cause}");
-                    let fix = format!("check its linked hubs in the Azure portal, {GRANT_READER}");
-                    checks.push(Subject::new("scope", &scope.name).skipped(&message, &fix));
-                }
-            }
+            checks.extend(check_links(topology, scope, &targets, instances, facts()));
         }
         for target in facts().filter(|facts| find(&facts.name).is_some_and(is_target)) {
             let sources = pairs.iter().filter(|pair| pair.to == target.name).filter_map(|pair| {
@@ -93,6 +72,54 @@ impl Doctor {
         checks.extend(reads.into_iter().flat_map(|(_, gaps)| gaps));
         if checks.is_empty() { vec![subject.ok("TARGET", "the check found nothing")] } else { checks }
     }
+}
+
+/// Returns each scope whose DPS has to reach a target, with those targets. A move is a source and a target.
+fn targets_by_scope<'a>(
+    topology: &'a Topology,
+    moves: &[(Option<&Hub>, &Hub)],
+) -> Vec<(&'a Scope, BTreeSet<HubName>)> {
+    let mut scopes = Vec::new();
+    for scope in topology.scopes() {
+        // The results quote the scope's host, so it must not look like a secret.
+        if !has_dps(scope) || scope.redacted().service_host != scope.service_host {
+            continue;
+        }
+        let served = moves.iter().filter(|(source, target)| serves(topology, scope, *source, target));
+        let targets = BTreeSet::from_iter(served.map(|(_, target)| target.name.clone()));
+        if !targets.is_empty() {
+            scopes.push((scope, targets));
+        }
+    }
+    scopes
+}
+
+/// Checks the links from a scope's DPS to `targets`. `hubs` has the settings of all hubs that were read.
+fn check_links<'a>(
+    topology: &Topology,
+    scope: &Scope,
+    targets: &BTreeSet<HubName>,
+    instances: Result<Vec<DpsProperties>, String>,
+    hubs: impl Iterator<Item = &'a HubFacts>,
+) -> Vec<Check> {
+    let links = ScopeLinks::new(topology, scope).for_targets(targets.clone());
+    let mut checks = Vec::new();
+    if let Ok(instances) = &instances {
+        for hub in hubs {
+            if targets.iter().any(|name| name.as_str() == hub.name) {
+                checks.extend(links.refused_key(instances, hub));
+            }
+        }
+    }
+    match instances.and_then(|instances| links.compare(&instances)) {
+        Ok(found) => checks.extend(found),
+        Err(cause) => {
+            let message = format!("links not checked: {cause}");
+            let fix = format!("check its linked hubs in the Azure portal, {GRANT_READER}");
+            checks.push(Subject::new("scope", &scope.name).skipped(&message, &fix));
+        }
+    }
+    checks
 }
 
 /// Returns true if the scope's DPS has to reach `target`.
