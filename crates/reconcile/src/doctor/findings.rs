@@ -112,6 +112,16 @@ impl HubFacts {
         size.into_iter().chain(routing).collect()
     }
 
+    /// Returns a problem if this target admits none of the addresses that one of its sources admits.
+    fn check_excluded(&self, sources: &[(&Self, f64)]) -> Option<Check> {
+        let target = &self.resource.properties;
+        let excluded =
+            sources.iter().filter(|(source, _)| admission::are_disjoint(&source.resource.properties, target));
+        let hubs = names(excluded.map(|(source, _)| source.name.as_str()))?;
+        let message = format!("no device of {hubs} can connect: it admits none of their addresses");
+        Some(Subject::new("hub", &self.name).problem("DEVICE_ACCESS", &message, OPEN_NETWORK))
+    }
+
     /// Returns what this target lacks. Each source comes with the share of its devices that moves here.
     pub fn compare_sources(&self, sources: &[(&Self, f64)], now_ms: u64) -> Vec<Check> {
         let (subject, hub) = (Subject::new("hub", &self.name), resource_name(&self.name));
@@ -137,18 +147,13 @@ impl HubFacts {
         let groups = |source: &Self| missing(source.groups(), self.groups());
         let deployed = |source: &Self| missing(source.deployed(), self.deployed());
         let features = |source: &Self| missing(Some(source.features()), Some(self.features()));
-        let excluded =
-            sources.iter().filter(|(source, _)| admission::are_disjoint(&source.resource.properties, target));
         let add_routes = "compare its routes with `az iot hub show -n SOURCE --query properties.routing`";
         let add_group = "`az iot hub consumer-group create --hub-name TARGET -n GROUP`";
         let copy = "delete any differing one at TARGET, then copy with `az iot hub state migrate --origin-hub SOURCE \
                     --destination-hub TARGET --aspects configurations --auth-type login`";
         let review = "check that devices and apps do not need this, or change the hub's settings";
         let checks = [
-            names(excluded.map(|(source, _)| source.name.as_str())).map(|hubs| {
-                let message = format!("no device of {hubs} can connect: it admits none of their addresses");
-                subject.problem("DEVICE_ACCESS", &message, OPEN_NETWORK)
-            }),
+            self.check_excluded(sources),
             compare("ROUTE_MISSING", "does not deliver", &deliveries, add_routes),
             compare("CONSUMER_GROUP_MISSING", "lacks the consumer groups", &groups, add_group),
             compare("CONFIGURATION_DIFFERS", "has no configuration equal to", &deployed, copy),

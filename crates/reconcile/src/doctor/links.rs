@@ -45,7 +45,8 @@ impl<'a> ScopeLinks<'a> {
         let Some(instance) = instances.iter().find(has_id) else {
             let instance = instances.iter().find(|instance| has_host(instance, self.scope));
             let id = instance.and_then(|instance| instance.id_scope.as_ref()).ok_or(unlisted)?;
-            let (host, operand) = (&self.scope.service_host, berth_io::shell::operand(id));
+            let host = &self.scope.service_host;
+            let operand = berth_io::shell::operand(id);
             let fix = format!(
                 "run `berth scope create {operand} --service-host {host} --credential-ref REFERENCE` and use that scope, \
                  or `berth scope update {name} --service-host HOST`"
@@ -100,7 +101,9 @@ impl<'a> ScopeLinks<'a> {
             let links = instance.iot_hubs.iter().flatten().filter(|link| link.uses_key() == uses_key);
             self.canonical(links.map(|link| link.name.as_str()))
         };
-        let needs_key = hubs_with(true).difference(&hubs_with(false)).any(|name| name.as_str() == hub.name);
+        let with_key = hubs_with(true);
+        let with_identity = hubs_with(false);
+        let needs_key = with_key.difference(&with_identity).any(|name| name.as_str() == hub.name);
         if !needs_key || !hub.resource.properties.disable_local_auth {
             return None;
         }

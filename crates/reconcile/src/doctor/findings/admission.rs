@@ -66,15 +66,22 @@ fn private_endpoints(hub: &HubProperties) -> usize {
     states.filter_map(|state| state["status"].as_str()).filter(|status| same(status, "Approved")).count()
 }
 
-/// In each list of rules, the first match decides.
 fn admits(hub: &HubProperties, address: Ipv4Addr) -> bool {
-    let matches = |rule: &&IpRule| network(rule).is_some_and(|network| network.contains(&address));
-    let allows = |rules: &[IpRule], default| {
-        rules.iter().find(matches).map_or(default, |rule| !same(&rule.action, "Reject"))
-    };
-    !same(&hub.public_network_access, "Disabled")
-        && allows(&hub.ip_filter_rules, true)
-        && hub.network_rule_sets.iter().all(|set| allows(&set.ip_rules, same(&set.default_action, "Allow")))
+    if same(&hub.public_network_access, "Disabled") || !allows(&hub.ip_filter_rules, address, true) {
+        return false;
+    }
+    let Some(set) = &hub.network_rule_sets else { return true };
+    allows(&set.ip_rules, address, same(&set.default_action, "Allow"))
+}
+
+/// Returns the decision of the first rule that matches, or else `default`.
+fn allows(rules: &[IpRule], address: Ipv4Addr, default: bool) -> bool {
+    for rule in rules {
+        if network(rule).is_some_and(|network| network.contains(&address)) {
+            return !same(&rule.action, "Reject");
+        }
+    }
+    default
 }
 
 /// Lists the ranges of selected addresses. `selects` must change only where a rule of `hubs` starts or ends.

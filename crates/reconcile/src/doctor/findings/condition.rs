@@ -85,7 +85,11 @@ fn ordered_comparison(tokens: &[&str]) -> Option<String> {
 fn operands<'a>(tokens: &'a [&'a str], operator: &str) -> Vec<&'a [&'a str]> {
     let mut open = 0;
     let parts = tokens.split(|token| {
-        open += i32::from(*token == "(") - i32::from(*token == ")");
+        match *token {
+            "(" => open += 1,
+            ")" => open -= 1,
+            _ => {}
+        }
         open == 0 && *token == operator
     });
     parts.collect()
