@@ -20,8 +20,8 @@ mod forward;
 mod intake;
 mod limit;
 mod limit_metrics;
-mod measure;
 mod method;
+mod observer;
 mod origin;
 mod protocol;
 mod receive;
@@ -32,14 +32,14 @@ mod send;
 mod services;
 mod share;
 mod stream;
-mod trace;
+mod supervise;
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use futures_util::{FutureExt, TryFutureExt};
 use http::{Request, Response};
 use hyper::body::Incoming;
 use tonic::Status;
@@ -136,18 +136,15 @@ impl ClientEdge {
             .boxed()
         });
         let stack = ServiceBuilder::new()
-            .layer(trace::TraceLayer) // opens a span and logs failures
-            .layer(measure::MeasureLayer(rpc)) // also counts refusals of the layers below
-            .layer(catch::CatchLayer) // turns a panic into INTERNAL
-            .layer(deadline::DeadlineLayer) // bounds every wait
             .layer(access::AccessLayer(access)) // checks roles before the body is read
             .service(receive);
         let handler: Handler = Arc::new(move |request, account| {
             let call = Call::new(request, Arc::clone(&account));
-            let (method, backlog) = (call.method, call.backlog.clone());
+            let method = call.method;
+            let backlog = call.backlog.clone();
             let meter = move |body| send::meter(body, method, account, backlog);
-            // Every layer is always ready: it refuses excess load with a response.
-            stack.clone().call(call).map_ok(|response| response.map(meter)).boxed()
+            // `supervise` also counts and bounds the work of the layers.
+            supervise::supervise(&rpc, call, stack.clone()).map(|response| Ok(response.map(meter))).boxed()
         });
         Self { handler, limits }
     }

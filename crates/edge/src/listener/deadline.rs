@@ -1,17 +1,11 @@
 //! Enforces call deadlines. `body_timeout` takes over once the handler has returned a stream.
 
-use std::convert::Infallible;
-use std::future::Future;
-use std::pin::Pin;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use http::{HeaderMap, Response};
-use pin_project_lite::pin_project;
-use tokio::time::{Instant, Sleep};
+use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
-use tower::{Layer, Service};
 
 use super::body_timeout::{StreamActivity, TimeoutBody};
 use super::call::Call;
@@ -24,40 +18,22 @@ const TIMEOUT_DIGITS_MAX: usize = 8;
 /// Timeout for the response headers of a stream that has no idle timeout.
 const HEADERS_TIMEOUT: Duration = Duration::from_secs(60);
 
-#[derive(Debug, Clone, Copy)]
-pub struct DeadlineLayer;
-
-#[derive(Debug, Clone)]
-pub struct DeadlineService<S> {
-    inner: S,
+/// The time limits of one call.
+pub(super) struct Deadline {
+    method: Method,
+    arrived: Instant,
+    /// The client's own timeout.
+    requested: Option<Duration>,
+    /// The time allowed for the response headers.
+    timeout: Duration,
+    activity: Option<StreamActivity>,
 }
 
-impl<S> Layer<S> for DeadlineLayer {
-    type Service = DeadlineService<S>;
-
-    fn layer(&self, inner: S) -> Self::Service {
-        DeadlineService { inner }
-    }
-}
-
-impl<S, B> Service<Call<B>> for DeadlineService<S>
-where
-    S: Service<Call<B>, Response = Response<Body>, Error = Infallible>,
-{
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = DeadlineFuture<S::Future>;
-
-    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.inner.poll_ready(cx)
-    }
-
-    fn call(&mut self, mut call: Call<B>) -> Self::Future {
+impl Deadline {
+    /// Reads the call's timeout. A write stream also gets a [`StreamActivity`] for its handler.
+    pub(super) fn start<B>(call: &mut Call<B>) -> Result<Self, Box<Status>> {
         let method = call.method;
-        let requested = match requested_timeout(call.request.headers()) {
-            Ok(requested) => requested,
-            Err(status) => return DeadlineFuture::Rejected { status: Some(*status) },
-        };
+        let requested = requested_timeout(call.request.headers())?;
         let timeout = if method.is_upload() {
             // The response may follow millions of input rows. The handler enforces its own idle timeout.
             let max = method.class.deadline_max();
@@ -68,14 +44,23 @@ where
         } else {
             requested.unwrap_or(method.class.deadline_default()).min(method.class.deadline_max())
         };
-        let deadline = call.arrived + timeout;
         let activity = (method.mutates && method.streams()).then(StreamActivity::default);
         if let Some(activity) = &activity {
             call.request.extensions_mut().insert(activity.clone());
         }
-        let client_deadline = requested.map(|requested| (call.arrived + requested, requested));
-        let inner = self.inner.call(call);
-        DeadlineFuture::Running { inner, sleep: None, deadline, timeout, client_deadline, method, activity }
+        Ok(Self { method, arrived: call.arrived, requested, timeout, activity })
+    }
+
+    /// Waits for the deadline. The timer starts at the first poll, so a call that completes at once needs none.
+    pub(super) async fn exceeded(&self) -> Status {
+        tokio::time::sleep_until(self.arrived + self.timeout).await;
+        errors::deadline_exceeded(self.method, self.timeout, self.activity.as_ref())
+    }
+
+    /// Applies the client's deadline and the idle timeout to a streamed response.
+    pub(super) fn limit_body(&self, response: Response<Body>) -> Response<Body> {
+        let client_deadline = self.requested.map(|requested| (self.arrived + requested, requested));
+        TimeoutBody::wrap(response, self.method, client_deadline, self.activity.clone())
     }
 }
 
@@ -113,69 +98,6 @@ fn parse(text: &[u8]) -> Option<Duration> {
         b'u' => Some(Duration::from_micros(count)),
         b'n' => Some(Duration::from_nanos(count)),
         _ => None,
-    }
-}
-
-pin_project! {
-    #[project = DeadlineFutureProjection]
-    #[doc(hidden)]
-    #[allow(clippy::large_enum_variant)]
-    pub enum DeadlineFuture<F> {
-        Running {
-            #[pin]
-            inner: F,
-            // Created on the first `Pending`, so calls that complete immediately need no timer.
-            #[pin]
-            sleep: Option<Sleep>,
-            deadline: Instant,
-            timeout: Duration,
-            client_deadline: Option<(Instant, Duration)>,
-            method: Method,
-            activity: Option<StreamActivity>,
-        },
-        Rejected { status: Option<Status> },
-    }
-}
-
-impl<F> Future for DeadlineFuture<F>
-where
-    F: Future<Output = Result<Response<Body>, Infallible>>,
-{
-    type Output = Result<Response<Body>, Infallible>;
-
-    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        match self.project() {
-            DeadlineFutureProjection::Running {
-                inner,
-                mut sleep,
-                deadline,
-                timeout,
-                client_deadline,
-                method,
-                activity,
-            } => {
-                if let Poll::Ready(result) = inner.poll(cx) {
-                    let wrap =
-                        |response| TimeoutBody::wrap(response, *method, *client_deadline, activity.take());
-                    return Poll::Ready(result.map(wrap));
-                }
-                if sleep.is_none() {
-                    sleep.set(Some(tokio::time::sleep_until(*deadline)));
-                }
-                match sleep.as_pin_mut().map(|sleep| sleep.poll(cx)) {
-                    Some(Poll::Ready(())) => Poll::Ready(Ok(errors::response(errors::deadline_exceeded(
-                        *method,
-                        *timeout,
-                        activity.as_ref(),
-                    )))),
-                    _ => Poll::Pending,
-                }
-            }
-            DeadlineFutureProjection::Rejected { status } => match status.take() {
-                Some(status) => Poll::Ready(Ok(errors::response(status))),
-                None => Poll::Pending,
-            },
-        }
     }
 }
 
