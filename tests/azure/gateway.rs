@@ -103,7 +103,7 @@ impl GatewayTest {
         bed.run(Command::Throttle { enabled: false, factor: 1.0 }).await;
         let mut settings = settings(&bed);
         edit(&mut settings);
-        let gateway = Gateway::start(Config::from_settings([settings]).unwrap()).await.unwrap();
+        let gateway = Gateway::start(Config::from_settings(settings).unwrap()).await.unwrap();
         gateway.ready().await;
         let app = app(&bed, &gateway, "owner", KEY);
         Self { bed, gateway, app }

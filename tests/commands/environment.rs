@@ -54,6 +54,32 @@ fn server_warns_about_log_level_and_shared_directory() {
     assert!(!log.contains("BERTH_LOG") && !log.contains("is not empty"), "{log}");
 }
 
+/// Returns the exit code of `SERVICE --check` with a configuration file and further flags.
+fn check(bed: &TestBed, service: &str, file: &str, flags: &str) -> Option<i32> {
+    bed.file("checked.toml", file);
+    let line = format!("{service} --check --config checked.toml {flags}");
+    berth(bed, line.trim()).output().unwrap().status.code()
+}
+
+#[test]
+fn flag_overrides_only_its_own_setting() {
+    let bed = TestBed::new();
+    let policy = format!("[policies.app]\n{POLICY}");
+    for (service, tables) in [("server", ""), ("gateway", policy.as_str())] {
+        let file = format!("listen = \"invalid\"\n{tables}");
+        assert_eq!(check(&bed, service, &file, "--listen 127.0.0.1:0"), Some(0), "{service}");
+        assert_eq!(check(&bed, service, &file, "--http-listen 127.0.0.1:0"), Some(2), "{service}");
+    }
+}
+
+#[test]
+fn join_flag_overrides_bootstrap_in_file() {
+    let bed = TestBed::new();
+    let file = "bootstrap = \"invalid\"";
+    assert_eq!(check(&bed, "server", file, ""), Some(2));
+    assert_eq!(check(&bed, "server", file, "--join 127.0.0.1:9"), Some(0));
+}
+
 #[test]
 fn fatal_error_is_json_even_with_logging_off() {
     let bed = TestBed::new();

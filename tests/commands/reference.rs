@@ -226,7 +226,7 @@ fn metrics_page_is_current() {
     let intro = "\
 Nodes and gateways serve OpenMetrics text at `/metrics` on their `http_listen` address, and agents on their only address.
 A metric with labels may be absent until its first sample. No label contains a device ID.";
-    let config = Config::from_settings([Settings::default()]).unwrap();
+    let config = Config::from_settings(Settings::default()).unwrap();
     let node = metrics_table(&Metrics::example(&config.limits).text().unwrap());
     let gateway = metrics_table(&berth_gateway::example_metrics().unwrap());
     let agent = metrics_table(&berth_agent::example_metrics());

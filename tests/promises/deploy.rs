@@ -25,9 +25,9 @@ fn example_config_requires_tls_and_otherwise_matches_defaults() {
         let path = path.as_ref().expect("the example sets `tls` and `access`").to_str().unwrap();
         assert!(UNIT.contains(path), "berth.service does not install {path}");
     }
-    let config = Config::from_settings([example]).expect("the example is valid");
+    let config = Config::from_settings(example).expect("the example is valid");
     assert!(config.requires_tls());
-    let default = Config::from_settings([minimal]).expect("the defaults are valid");
+    let default = Config::from_settings(minimal).expect("the defaults are valid");
     assert_eq!(config, default);
 }
 
@@ -41,8 +41,7 @@ fn example_config_lists_every_setting() {
 #[test]
 fn emulator_config_matches_example_topology() {
     let emulator = berth_emulator::Config::from_toml(EMULATOR).expect("the emulator's file parses");
-    let node =
-        Config::from_settings([Settings::from_toml(EMULATED).expect("the node's file parses")]).unwrap();
+    let node = Config::from_settings(Settings::from_toml(EMULATED).expect("the node's file parses")).unwrap();
     for hub in &emulator.hubs {
         assert!(TOPOLOGY.contains(&format!("[[hubs]]\nname = \"{}\"", hub.host)), "{}", hub.host);
         assert!(
@@ -71,11 +70,11 @@ fn gateway_example_is_complete_and_matches_defaults() {
     let example: berth_gateway::Settings = from_toml(GATEWAY).expect("the example parses");
     let berth_gateway::Settings { policies, tls, directory, .. } = example.clone();
     assert!(tls.certificate_file.is_some() && directory.tls.is_some());
-    let config = berth_gateway::Config::from_settings([example]).expect("the example is valid");
+    let config = berth_gateway::Config::from_settings(example).expect("the example is valid");
     let minimal = berth_gateway::Settings { policies, tls, directory, ..Default::default() };
     assert_eq!(
         config,
-        berth_gateway::Config::from_settings([minimal]).expect("the other settings have defaults")
+        berth_gateway::Config::from_settings(minimal).expect("the other settings have defaults")
     );
     let complete: berth_gateway::Settings =
         from_toml(&uncommented(GATEWAY)).expect("the whole example parses");

@@ -50,16 +50,13 @@ impl NodeBuilder {
     /// Starts the node and waits until it serves reads and writes.
     pub fn start(self) -> BoxFuture<'static, RunningNode> {
         Box::pin(async move {
-            let any_port = || Some("127.0.0.1:0".to_owned());
-            let defaults = Settings {
-                node_name: Some("n1".to_owned()),
-                data_dir: Some(self.dir.path().join("data")),
-                listen: any_port(),
-                peer_listen: any_port(),
-                http_listen: any_port(),
-                ..Settings::default()
-            };
-            let config = || Config::from_settings([self.settings.clone(), defaults.clone()]).unwrap();
+            let mut settings = self.settings.clone();
+            settings.node_name.get_or_insert_with(|| "n1".to_owned());
+            settings.data_dir.get_or_insert_with(|| self.dir.path().join("data"));
+            for address in [&mut settings.listen, &mut settings.peer_listen, &mut settings.http_listen] {
+                address.get_or_insert_with(|| "127.0.0.1:0".to_owned());
+            }
+            let config = || Config::from_settings(settings.clone()).unwrap();
             // A node that was halted in this process can still have a thread that holds its log.
             let started = eventually(|| async {
                 match Node::start(config(), self.dependencies.clone()).await {

@@ -15,6 +15,7 @@ use clap::Args;
 use tokio::net::TcpListener;
 
 use crate::backup::refused;
+use crate::service::apply_flag;
 
 /// Flags of `berth agent`.
 #[derive(Debug, Args)]
@@ -53,12 +54,11 @@ pub(crate) struct FallbackArgs {
 }
 
 impl FallbackArgs {
-    pub(crate) fn settings(&self) -> FallbackSettings {
-        FallbackSettings {
-            cache_file: self.cache_file.clone(),
-            dps: self.dps.clone(),
-            dps_credentials: self.dps_credential.clone(),
-        }
+    /// Overrides `settings` with the flags that are set.
+    pub(crate) fn apply(&self, settings: &mut FallbackSettings) {
+        apply_flag(&mut settings.cache_file, &self.cache_file);
+        apply_flag(&mut settings.dps, &self.dps);
+        apply_flag(&mut settings.dps_credentials, &self.dps_credential);
     }
 }
 
@@ -73,7 +73,9 @@ fn loopback(text: &str) -> Result<SocketAddr, String> {
 }
 
 pub(crate) async fn run(common: &GlobalArgs, args: Box<AgentArgs>) -> Result<u8, Failure> {
-    let fallback = args.fallback.settings().resolve().map_err(|error| Failure::usage(error.to_string()))?;
+    let mut settings = FallbackSettings::default();
+    args.fallback.apply(&mut settings);
+    let fallback = settings.resolve().map_err(|error| Failure::usage(error.to_string()))?;
     berth_commands::logging::start();
     let mut signals = Signals::new().map_err(refused)?;
     let listener = TcpListener::bind(args.listen).await.map_err(|error| {

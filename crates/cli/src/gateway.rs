@@ -9,11 +9,11 @@ use berth_commands::failure::{EXIT_DONE, Failure};
 use berth_commands::options::GlobalArgs;
 use berth_commands::screen::Screen;
 use berth_commands::signals::Signals;
-use berth_gateway::config::{DirectorySettings, TlsSettings};
 use berth_gateway::{Config, Gateway, Settings};
-use berth_server::config::from_file;
 use berth_server::notify::Notifier;
 use clap::{Args, Subcommand};
+
+use crate::service::{apply_flag, read_settings};
 
 /// Flags of `berth gateway`. Precedence: flag, environment, file, default.
 #[derive(Debug, Args)]
@@ -67,35 +67,31 @@ impl GatewayArgs {
         self.command.is_none() && !self.check
     }
 
-    /// Returns the settings in order of precedence.
-    fn settings(&self, common: &GlobalArgs) -> Result<Vec<Settings>, Failure> {
-        let flags = Settings {
-            listen: self.listen.clone(),
-            amqp_listen: self.amqp_listen.clone(),
-            http_listen: self.http_listen.clone(),
-            endpoints: common.endpoints_given.then(|| common.endpoints.clone()),
-            directory: DirectorySettings {
-                tls: common.tls.clone(),
-                tls_name: common.tls_name.clone(),
-                token: common.token.as_ref().map(|source| match source {
-                    KeySource::File(path) => format!("file:{}", path.display()),
-                    KeySource::Environment(name) => format!("env:{name}"),
-                }),
-            },
-            fallback: self.fallback.settings(),
-            hosts: self.hosts.clone(),
-            insecure: self.insecure.then_some(true),
-            tls: TlsSettings {
-                certificate_file: self.certificate_file.clone(),
-                key_file: self.key_file.clone(),
-            },
-            ..Settings::default()
-        };
-        let mut sources = vec![flags];
-        if let Some(file) = &self.config {
-            sources.push(from_file(file).map_err(|error| Failure::usage(error.to_string()))?);
+    /// Reads the file's settings, and overrides them with the flags that are set.
+    fn settings(&self, common: &GlobalArgs) -> Result<Settings, Failure> {
+        let mut settings: Settings = read_settings(self.config.as_deref())?;
+        apply_flag(&mut settings.listen, &self.listen);
+        apply_flag(&mut settings.amqp_listen, &self.amqp_listen);
+        apply_flag(&mut settings.http_listen, &self.http_listen);
+        apply_flag(&mut settings.hosts, &self.hosts);
+        apply_flag(&mut settings.tls.certificate_file, &self.certificate_file);
+        apply_flag(&mut settings.tls.key_file, &self.key_file);
+        apply_flag(&mut settings.directory.tls, &common.tls);
+        apply_flag(&mut settings.directory.tls_name, &common.tls_name);
+        self.fallback.apply(&mut settings.fallback);
+        if let Some(source) = &common.token {
+            settings.directory.token = Some(match source {
+                KeySource::File(path) => format!("file:{}", path.display()),
+                KeySource::Environment(name) => format!("env:{name}"),
+            });
         }
-        Ok(sources)
+        if common.endpoints_given {
+            settings.endpoints = Some(common.endpoints.clone());
+        }
+        if self.insecure {
+            settings.insecure = Some(true);
+        }
+        Ok(settings)
     }
 }
 

@@ -35,7 +35,7 @@ pub(crate) struct RestoreArgs {
 pub(crate) async fn run(common: &GlobalArgs, args: RestoreArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let started_ms = SystemClock.now_ms();
     let settings = Settings { node_name: Some(args.node_name.clone()), ..Settings::default() };
-    Config::from_settings([settings]).map_err(|error| Failure::usage(error.to_string()))?;
+    Config::from_settings(settings).map_err(|error| Failure::usage(error.to_string()))?;
     // Fail before a long download. The check is repeated under the lock.
     if !Replacement::is_unfinished(&args.data_dir) {
         check_empty(&args.data_dir)?;

@@ -6,13 +6,13 @@ use berth_commands::failure::{EXIT_DONE, Failure};
 use berth_commands::options::GlobalArgs;
 use berth_commands::screen::Screen;
 use berth_commands::signals::Signals;
-use berth_server::config::{AzureSettings, Config, Settings};
+use berth_server::config::{Config, Settings};
 use berth_server::health::Readiness;
 use berth_server::notify::Notifier;
 use berth_server::run::{Dependencies, Node};
 use clap::Args;
 
-use crate::service;
+use crate::service::{self, apply_flag};
 
 /// Flags of `berth server`. Precedence: flag, environment, file, default.
 #[derive(Debug, Args)]
@@ -79,41 +79,36 @@ pub(crate) struct ServerArgs {
 }
 
 impl ServerArgs {
-    fn settings(&self, common: &GlobalArgs) -> Settings {
-        Settings {
-            data_dir: self.data_dir.clone(),
-            node_name: self.node_name.clone(),
-            listen: self.listen.clone(),
-            peer_listen: self.peer_listen.clone(),
-            http_listen: self.http_listen.clone(),
-            advertise: self.advertise.clone(),
-            peer_advertise: self.peer_advertise.clone(),
-            bootstrap: self.bootstrap.clone(),
-            join: self.join.clone(),
-            insecure: self.insecure,
-            tls: common.tls.clone(),
-            tls_name: common.tls_name.clone(),
-            http_tls: self.http_tls.clone(),
-            http_hosts: self.http_hosts.clone(),
-            hook_listen: self.hook_listen.clone(),
-            access: self.access.clone(),
-            audit_file: self.audit_file.clone(),
-            forward_to_leader: self.forward_to_leader,
-            azure: AzureSettings {
-                allowed_credentials: self.allowed_credentials.clone(),
-                ..Default::default()
-            },
-            ..Settings::default()
+    /// Overrides `settings` with the flags that are set.
+    fn apply(&self, common: &GlobalArgs, settings: &mut Settings) {
+        // `bootstrap` and `join` are mutually exclusive, so either flag overrides both settings.
+        if self.bootstrap.is_some() || self.join.is_some() {
+            settings.bootstrap.clone_from(&self.bootstrap);
+            settings.join.clone_from(&self.join);
         }
+        apply_flag(&mut settings.data_dir, &self.data_dir);
+        apply_flag(&mut settings.node_name, &self.node_name);
+        apply_flag(&mut settings.listen, &self.listen);
+        apply_flag(&mut settings.peer_listen, &self.peer_listen);
+        apply_flag(&mut settings.http_listen, &self.http_listen);
+        apply_flag(&mut settings.hook_listen, &self.hook_listen);
+        apply_flag(&mut settings.advertise, &self.advertise);
+        apply_flag(&mut settings.peer_advertise, &self.peer_advertise);
+        apply_flag(&mut settings.insecure, &self.insecure);
+        apply_flag(&mut settings.tls, &common.tls);
+        apply_flag(&mut settings.tls_name, &common.tls_name);
+        apply_flag(&mut settings.http_tls, &self.http_tls);
+        apply_flag(&mut settings.http_hosts, &self.http_hosts);
+        apply_flag(&mut settings.access, &self.access);
+        apply_flag(&mut settings.audit_file, &self.audit_file);
+        apply_flag(&mut settings.forward_to_leader, &self.forward_to_leader);
+        apply_flag(&mut settings.azure.allowed_credentials, &self.allowed_credentials);
     }
 
     fn config(&self, common: &GlobalArgs) -> Result<Config, Failure> {
-        let usage_error = |error: berth_server::config::ConfigError| Failure::usage(error.to_string());
-        let mut sources = vec![self.settings(common)];
-        if let Some(file) = &self.config {
-            sources.push(Settings::from_file(file).map_err(usage_error)?);
-        }
-        let config = Config::from_settings(sources).map_err(usage_error)?;
+        let mut settings = service::read_settings(self.config.as_deref())?;
+        self.apply(common, &mut settings);
+        let config = Config::from_settings(settings).map_err(|error| Failure::usage(error.to_string()))?;
         Ok(Config { file: service::reloadable(self.config.as_deref()), ..config })
     }
 }

@@ -1,4 +1,4 @@
-//! Starts and stops a node or a gateway so that a signal always ends the process.
+//! Configures, starts and stops a node or a gateway. A signal always ends the process.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -7,6 +7,7 @@ use berth_commands::failure::{EXIT_DONE, Failure};
 use berth_commands::screen::Screen;
 use berth_commands::signals::Signals;
 use futures_util::future::BoxFuture;
+use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
@@ -14,6 +15,19 @@ use tokio::sync::oneshot;
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longer than the limits of all steps of a graceful stop together.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Reads the settings of the configuration file, if there is one.
+pub(crate) fn read_settings<T: DeserializeOwned + Default>(file: Option<&Path>) -> Result<T, Failure> {
+    let Some(file) = file else { return Ok(T::default()) };
+    berth_server::config::from_file(file).map_err(|error| Failure::usage(error.to_string()))
+}
+
+/// Overrides `setting` if `flag` is set.
+pub(crate) fn apply_flag<T: Clone>(setting: &mut Option<T>, flag: &Option<T>) {
+    if flag.is_some() {
+        setting.clone_from(flag);
+    }
+}
 
 /// Runs `start` on a thread that may block, because a service reads its files when it starts. Returns the name of a
 /// signal that arrives first.

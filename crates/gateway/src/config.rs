@@ -21,9 +21,9 @@ pub use validated::{
 };
 
 impl Config {
-    /// Merges the sources, applies defaults and validates the result. Earlier sources take precedence.
-    pub fn from_settings(sources: impl IntoIterator<Item = Settings>) -> Result<Self, ConfigError> {
-        sources.into_iter().fold(Settings::default(), Settings::or).resolve()
+    /// Applies the defaults and validates the result.
+    pub fn from_settings(settings: Settings) -> Result<Self, ConfigError> {
+        settings.resolve()
     }
 }
 

@@ -117,9 +117,8 @@ impl Default for RaftTimers {
 }
 
 impl Config {
-    /// Merges `sources`, applies the defaults and validates the result. Earlier sources take precedence.
-    pub fn from_settings(sources: impl IntoIterator<Item = Settings>) -> Result<Self, ConfigError> {
-        let settings = sources.into_iter().fold(Settings::default(), Settings::or);
+    /// Applies the defaults and validates the result.
+    pub fn from_settings(settings: Settings) -> Result<Self, ConfigError> {
         settings.resolve()
     }
 

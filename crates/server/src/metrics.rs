@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn example_includes_every_registered_metric() {
-        let metrics = Metrics::example(&Config::from_settings([Settings::default()]).unwrap().limits);
+        let metrics = Metrics::example(&Config::from_settings(Settings::default()).unwrap().limits);
         let text = metrics.text().unwrap();
         // The registry has no iterator. Only its debug output lists empty families.
         let registry = format!("{:?}", metrics.registry);

@@ -56,7 +56,7 @@ async fn every_mix_of_host_names_reaches_the_hub() {
         });
     }
     bed.client.apply(v1::ApplyRequest { desired: Some(desired), ..Default::default() }).await.unwrap();
-    let gateway = Gateway::start(Config::from_settings([settings]).unwrap()).await.unwrap();
+    let gateway = Gateway::start(Config::from_settings(settings).unwrap()).await.unwrap();
     gateway.ready().await;
     let (app, authority) = (app(&bed, &gateway, "owner", KEY), AzureAuthority::new(&server).unwrap());
     let client = berth_azure::Client::new(

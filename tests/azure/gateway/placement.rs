@@ -83,7 +83,7 @@ async fn new_devices_fill_the_eligible_hubs() {
 async fn concurrent_creates_get_one_hub() {
     let test = start([50, 50]).await;
     let settings = Settings { placement: placement(), ..settings(&test.bed) };
-    let second = Gateway::start(Config::from_settings([settings]).unwrap()).await.unwrap();
+    let second = Gateway::start(Config::from_settings(settings).unwrap()).await.unwrap();
     let apps = [&test.app, &app(&test.bed, &second, "owner", KEY)];
     for round in 0..12 {
         // Two gateways race, or refused creates remove their mappings between the others.

@@ -33,15 +33,11 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
     is_valid.then_some(ttl).ok_or_else(|| "the lifetime must be between 1s and 8760h".to_owned())
 }
 
-pub(super) fn run(args: &TokenArgs, sources: Vec<Settings>, screen: &mut Screen) -> Result<u8, Failure> {
+pub(super) fn run(args: &TokenArgs, settings: Settings, screen: &mut Screen) -> Result<u8, Failure> {
     // Listener settings are ignored: they may be valid only with the flags of the running gateway.
-    let sources = sources.into_iter().map(|Settings { hosts, policies, entra, .. }| Settings {
-        hosts,
-        policies,
-        entra,
-        ..Settings::default()
-    });
-    let config = Config::from_settings(sources).map_err(|error| Failure::usage(error.to_string()))?;
+    let Settings { hosts, policies, entra, .. } = settings;
+    let settings = Settings { hosts, policies, entra, ..Settings::default() };
+    let config = Config::from_settings(settings).map_err(|error| Failure::usage(error.to_string()))?;
     let keys = config.policies.iter().filter_map(|policy| Some((policy.name.as_str(), policy.keys.first()?)));
     let mut matching =
         keys.clone().filter(|(name, _)| args.policy.as_deref().is_none_or(|requested| requested == *name));

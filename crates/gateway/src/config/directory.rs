@@ -17,14 +17,6 @@ pub struct DirectorySettings {
 }
 
 impl DirectorySettings {
-    pub(super) fn or(self, fallback: Self) -> Self {
-        Self {
-            tls: self.tls.or(fallback.tls),
-            tls_name: self.tls_name.or(fallback.tls_name),
-            token: self.token.or(fallback.token),
-        }
-    }
-
     pub(crate) fn load_credentials(&self) -> Result<Credentials, CredentialError> {
         let mut credentials = Credentials::default();
         if let Some(folder) = &self.tls {

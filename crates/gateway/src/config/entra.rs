@@ -26,17 +26,6 @@ pub struct EntraSettings {
 }
 
 impl EntraSettings {
-    /// Fills unset values from `fallback`.
-    pub(super) fn or(self, fallback: Self) -> Self {
-        Self {
-            tenant: self.tenant.or(fallback.tenant),
-            audiences: self.audiences.or(fallback.audiences),
-            issuers: self.issuers.or(fallback.issuers),
-            keys_url: self.keys_url.or(fallback.keys_url),
-            keys_file: self.keys_file.or(fallback.keys_file),
-        }
-    }
-
     /// Returns `None` if no tenant is set, which disables access tokens.
     pub(crate) fn resolve(self) -> Result<Option<EntraConfig>, ConfigError> {
         let Some(tenant) = self.tenant else { return Ok(None) };

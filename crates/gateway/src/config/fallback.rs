@@ -35,14 +35,6 @@ pub struct FallbackConfig {
 }
 
 impl FallbackSettings {
-    pub(super) fn or(self, other: Self) -> Self {
-        Self {
-            cache_file: self.cache_file.or(other.cache_file),
-            dps: self.dps.or(other.dps),
-            dps_credentials: self.dps_credentials.or(other.dps_credentials),
-        }
-    }
-
     pub fn resolve(self) -> Result<FallbackConfig, ConfigError> {
         // An invalid value may be a misplaced connection string.
         let invalid = |setting, problem: &str| ConfigError::new(setting, "(not shown)", problem);

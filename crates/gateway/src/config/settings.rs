@@ -1,4 +1,4 @@
-//! Raw settings from one source, and their validation.
+//! Raw settings, and their validation.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ const HOSTS_MAX: usize = 16;
 const AMQP_PORT: u16 = 5_671;
 const DEFAULT_HOSTS: [&str; 2] = ["localhost", "127.0.0.1"];
 
-/// Settings of one source: flags and environment, or a file.
+/// The settings of a file. The command line overrides some of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
@@ -97,47 +97,6 @@ pub struct AzureSettings {
 }
 
 impl Settings {
-    /// Fills unset values from `fallback`.
-    #[must_use]
-    pub fn or(self, fallback: Self) -> Self {
-        let (limits, azure) = (self.limits, self.azure);
-        Self {
-            listen: self.listen.or(fallback.listen),
-            amqp_listen: self.amqp_listen.or(fallback.amqp_listen),
-            http_listen: self.http_listen.or(fallback.http_listen),
-            endpoints: self.endpoints.or(fallback.endpoints),
-            directory: self.directory.or(fallback.directory),
-            fallback: self.fallback.or(fallback.fallback),
-            hosts: self.hosts.or(fallback.hosts),
-            insecure: self.insecure.or(fallback.insecure),
-            timeout_seconds: self.timeout_seconds.or(fallback.timeout_seconds),
-            tls: TlsSettings {
-                certificate_file: self.tls.certificate_file.or(fallback.tls.certificate_file),
-                key_file: self.tls.key_file.or(fallback.tls.key_file),
-            },
-            policies: self.policies.or(fallback.policies),
-            placement: self.placement.or(fallback.placement),
-            entra: self.entra.or(fallback.entra),
-            limits: LimitSettings {
-                calls: limits.calls.or(fallback.limits.calls),
-                methods: limits.methods.or(fallback.limits.methods),
-                fleet_reads: limits.fleet_reads.or(fallback.limits.fleet_reads),
-                messages: limits.messages.or(fallback.limits.messages),
-                message_buffer_mib: limits.message_buffer_mib.or(fallback.limits.message_buffer_mib),
-                connections: limits.connections.or(fallback.limits.connections),
-                connections_per_hub: limits.connections_per_hub.or(fallback.limits.connections_per_hub),
-            },
-            azure: AzureSettings {
-                cloud: azure.cloud.or(fallback.azure.cloud),
-                authority_file: azure.authority_file.or(fallback.azure.authority_file),
-                all_at: azure.all_at.or(fallback.azure.all_at),
-                addresses: azure.addresses.or(fallback.azure.addresses),
-                plain_http: azure.plain_http.or(fallback.azure.plain_http),
-                hub_credentials: azure.hub_credentials.or(fallback.azure.hub_credentials),
-            },
-        }
-    }
-
     pub(super) fn resolve(self) -> Result<Config, ConfigError> {
         let insecure = self.insecure.unwrap_or(false);
         let tls = self.tls.resolve()?;

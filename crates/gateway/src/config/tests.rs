@@ -8,7 +8,7 @@ fn config_with(edit: impl FnOnce(&mut Settings)) -> Result<Config, ConfigError> 
     let mut settings =
         Settings { policies: Some(BTreeMap::from([("service".to_owned(), policy)])), ..Settings::default() };
     edit(&mut settings);
-    Config::from_settings([settings])
+    Config::from_settings(settings)
 }
 
 #[test]
@@ -16,7 +16,7 @@ fn defaults_need_only_a_policy_and_use_loopback() {
     let config = config_with(|_| ()).unwrap();
     assert!(config.listen.ip().is_loopback() && config.http_listen.ip().is_loopback());
     assert_eq!(config.timeout, Duration::from_secs(30));
-    let error = Config::from_settings([]).unwrap_err().to_string();
+    let error = Config::from_settings(Settings::default()).unwrap_err().to_string();
     assert!(error.contains("policies are required"), "{error}");
 }
 
@@ -40,25 +40,6 @@ fn amqp_address_follows_listen_and_is_validated() {
         let error = config_with(|s| s.amqp_listen = Some(invalid.to_owned())).unwrap_err();
         assert_eq!(error.setting, "amqp_listen");
     }
-}
-
-#[test]
-fn earlier_source_takes_precedence() {
-    let first = Settings { timeout_seconds: Some(5), ..Settings::default() };
-    let config = Config::from_settings([
-        first,
-        Settings {
-            timeout_seconds: Some(9),
-            listen: Some("127.0.0.1:1".to_owned()),
-            policies: Some(BTreeMap::from([(
-                "p".to_owned(),
-                PolicySettings { primary_key: Some("file:k".to_owned()), ..PolicySettings::default() },
-            )])),
-            ..Settings::default()
-        },
-    ]);
-    let config = config.unwrap();
-    assert_eq!((config.timeout, config.listen.port()), (Duration::from_secs(5), 1));
 }
 
 #[test]

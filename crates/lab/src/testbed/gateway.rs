@@ -73,7 +73,7 @@ pub(crate) async fn start(
         },
         ..Settings::default()
     };
-    let config = Config::from_settings([settings]).map_err(|e| start_error(&e))?;
+    let config = Config::from_settings(settings).map_err(|e| start_error(&e))?;
     let gateway = Gateway::start(config).await.map_err(|e| start_error(&e))?;
     gateway.ready().await;
     let app = connect_plain(dir, gateway.addresses().calls)?;

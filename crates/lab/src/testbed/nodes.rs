@@ -186,7 +186,7 @@ fn configure_nodes(dir: &Path, azure: &AzureSettings) -> Result<Vec<LocalNode>, 
                 azure: azure.clone(),
                 ..Settings::default()
             };
-            let config = Config::from_settings([settings]).map_err(|e| Failure::refused(e.to_string()))?;
+            let config = Config::from_settings(settings).map_err(|e| Failure::refused(e.to_string()))?;
             Ok(LocalNode { config, running: None })
         })
         .collect()

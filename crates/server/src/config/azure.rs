@@ -46,28 +46,6 @@ pub struct AzureSettings {
 }
 
 impl AzureSettings {
-    pub(super) fn or(self, fallback: Self) -> Self {
-        Self {
-            cloud: self.cloud.or(fallback.cloud),
-            authority_file: self.authority_file.or(fallback.authority_file),
-            all_at: self.all_at.or(fallback.all_at),
-            addresses: self.addresses.or(fallback.addresses),
-            plain_http: self.plain_http.or(fallback.plain_http),
-            hub_credentials: self.hub_credentials.or(fallback.hub_credentials),
-            allowed_credentials: self.allowed_credentials.or(fallback.allowed_credentials),
-            sweep_every: self.sweep_every.or(fallback.sweep_every),
-            traffic_margin_seconds: self.traffic_margin_seconds.or(fallback.traffic_margin_seconds),
-            quota_factor: self.quota_factor.or(fallback.quota_factor),
-            dps_operations_per_minute: self.dps_operations_per_minute.or(fallback.dps_operations_per_minute),
-            dps_registrations_per_minute: self
-                .dps_registrations_per_minute
-                .or(fallback.dps_registrations_per_minute),
-            hub_quota_factors: self.hub_quota_factors.or(fallback.hub_quota_factors),
-            hook_secret: self.hook_secret.or(fallback.hook_secret),
-            arm_credential: self.arm_credential.or(fallback.arm_credential),
-        }
-    }
-
     pub(super) fn resolve(self) -> Result<AzureConfig, ConfigError> {
         let host = |setting: &'static str, text: &str| {
             HostName::new(text).map_err(|error| invalid_value(setting, text, error.to_string()))

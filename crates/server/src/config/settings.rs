@@ -1,4 +1,4 @@
-//! Unvalidated settings from a single source. Every setting is optional.
+//! Unvalidated settings. Every setting is optional.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use super::backup::BackupSettings;
 use super::security::SecurityConfig;
 use super::{CheckpointConfig, Config, ConfigError, Limits, RaftTimers, StartMode, invalid_value};
 
-/// Settings of one source: flags and environment, or a file.
+/// The settings of a file. The command line overrides some of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
@@ -94,79 +94,15 @@ pub struct StoreSettings {
     pub history_warn_hours: Option<u64>,
 }
 
-/// Reads a TOML configuration file. The gateway's configuration also uses this.
+/// Reads the TOML file of a node or a gateway. Unknown settings are errors, so that a typo cannot silently select a default.
 pub fn from_file<T: DeserializeOwned>(path: &Path) -> Result<T, ConfigError> {
     let text = read_text(path).map_err(|source| ConfigError::Read { path: path.to_owned(), source })?;
     from_toml(&text).map_err(|problem| ConfigError::Parse { path: path.to_owned(), problem })
 }
 
 impl Settings {
-    /// Reads a TOML file. Unknown settings are errors, so that a typo cannot silently select a default.
-    pub fn from_file(path: &Path) -> Result<Self, ConfigError> {
-        from_file(path)
-    }
-
     pub fn from_toml(text: &str) -> Result<Self, String> {
         from_toml(text)
-    }
-
-    /// Fills unset settings from `fallback`.
-    #[must_use]
-    pub fn or(self, fallback: Self) -> Self {
-        let (has_join, has_bootstrap) = (self.join.is_some(), self.bootstrap.is_some());
-        Self {
-            data_dir: self.data_dir.or(fallback.data_dir),
-            node_name: self.node_name.or(fallback.node_name),
-            listen: self.listen.or(fallback.listen),
-            peer_listen: self.peer_listen.or(fallback.peer_listen),
-            http_listen: self.http_listen.or(fallback.http_listen),
-            advertise: self.advertise.or(fallback.advertise),
-            peer_advertise: self.peer_advertise.or(fallback.peer_advertise),
-            // `join` and `bootstrap` are mutually exclusive, so setting either one overrides both in
-            // `fallback`.
-            bootstrap: if has_join { self.bootstrap } else { self.bootstrap.or(fallback.bootstrap) },
-            join: if has_bootstrap { self.join } else { self.join.or(fallback.join) },
-            forward_to_leader: self.forward_to_leader.or(fallback.forward_to_leader),
-            insecure: self.insecure.or(fallback.insecure),
-            tls: self.tls.or(fallback.tls),
-            tls_name: self.tls_name.or(fallback.tls_name),
-            http_tls: self.http_tls.or(fallback.http_tls),
-            http_hosts: self.http_hosts.or(fallback.http_hosts),
-            hook_listen: self.hook_listen.or(fallback.hook_listen),
-            access: self.access.or(fallback.access),
-            audit_file: self.audit_file.or(fallback.audit_file),
-            raft: RaftSettings {
-                heartbeat_ms: self.raft.heartbeat_ms.or(fallback.raft.heartbeat_ms),
-                election_min_ms: self.raft.election_min_ms.or(fallback.raft.election_min_ms),
-                election_max_ms: self.raft.election_max_ms.or(fallback.raft.election_max_ms),
-            },
-            checkpoint: CheckpointSettings {
-                log_mib: self.checkpoint.log_mib.or(fallback.checkpoint.log_mib),
-                seconds: self.checkpoint.seconds.or(fallback.checkpoint.seconds),
-                mib_per_second: self.checkpoint.mib_per_second.or(fallback.checkpoint.mib_per_second),
-            },
-            limits: LimitSettings {
-                lookups: self.limits.lookups.or(fallback.limits.lookups),
-                streams: self.limits.streams.or(fallback.limits.streams),
-                writes: self.limits.writes.or(fallback.limits.writes),
-                bulk: self.limits.bulk.or(fallback.limits.bulk),
-                admin: self.limits.admin.or(fallback.limits.admin),
-                connections: self.limits.connections.or(fallback.limits.connections),
-                connections_per_address: self
-                    .limits
-                    .connections_per_address
-                    .or(fallback.limits.connections_per_address),
-                buffer_mib: self.limits.buffer_mib.or(fallback.limits.buffer_mib),
-            },
-            store: StoreSettings {
-                ballast_mib: self.store.ballast_mib.or(fallback.store.ballast_mib),
-                history_mib: self.store.history_mib.or(fallback.store.history_mib),
-                history_warn_hours: self.store.history_warn_hours.or(fallback.store.history_warn_hours),
-                scrub_hours: self.store.scrub_hours.or(fallback.store.scrub_hours),
-            },
-            azure: self.azure.or(fallback.azure),
-            backup: self.backup.or(fallback.backup),
-        }
     }
 
     pub(super) fn resolve(self) -> Result<Config, ConfigError> {

@@ -8,7 +8,7 @@ fn flags(edit: impl FnOnce(&mut Settings)) -> Settings {
 
 #[test]
 fn default_is_single_node_on_loopback() {
-    let config = Config::from_settings([]).unwrap();
+    let config = Config::from_settings(Settings::default()).unwrap();
     assert_eq!(config.start, StartMode::Single);
     assert_eq!(config.data_dir, PathBuf::from("berth-data"));
     assert!(
@@ -23,25 +23,10 @@ fn file_with_too_many_tables_is_refused() {
 }
 
 #[test]
-fn earlier_source_takes_precedence() {
-    let file =
-        Settings::from_toml("node_name = \"file\"\nlisten = \"127.0.0.1:1\"\n[limits]\nbulk = 3").unwrap();
-    let config = Config::from_settings([flags(|s| s.node_name = Some("flag".into())), file]).unwrap();
-    assert_eq!((config.node_name.as_str(), config.listen.port(), config.limits.bulk), ("flag", 1, 3));
-}
-
-#[test]
-fn join_flag_overrides_bootstrap_in_file() {
-    let file = Settings::from_toml("bootstrap = \"n1=127.0.0.1:1\"").unwrap();
-    let config = Config::from_settings([flags(|s| s.join = Some("127.0.0.1:9".into())), file]).unwrap();
-    assert_eq!(config.start, StartMode::Join(vec!["127.0.0.1:9".into()]));
-}
-
-#[test]
 fn quota_out_of_range_is_rejected() {
     for setting in ["dps_operations_per_minute", "dps_registrations_per_minute", "hub_quota_factors"] {
         let settings = Settings::from_toml(&format!("[azure.{setting}]\nname = 0")).unwrap();
-        let error = Config::from_settings([settings]).unwrap_err().to_string();
+        let error = Config::from_settings(settings).unwrap_err().to_string();
         assert!(error.contains(setting) && error.contains("for `name`"), "{error}");
     }
 }
@@ -64,7 +49,7 @@ fn errors_name_setting_and_problem() {
         (flags(|s| s.limits.lookups = Some(0)), "limits.lookups", "1 to"),
     ];
     for (settings, setting, part) in cases {
-        let text = Config::from_settings([settings]).unwrap_err().to_string();
+        let text = Config::from_settings(settings).unwrap_err().to_string();
         assert!(text.contains(setting) && text.contains(part), "{text}");
     }
 }
@@ -72,12 +57,12 @@ fn errors_name_setting_and_problem() {
 #[test]
 fn wildcard_address_requires_advertise() {
     let wildcard = |s: &mut Settings| (s.listen, s.insecure) = (Some("0.0.0.0:7400".into()), Some(true));
-    assert!(Config::from_settings([flags(wildcard)]).is_err());
+    assert!(Config::from_settings(flags(wildcard)).is_err());
     let advertised = flags(|s| {
         wildcard(s);
         s.advertise = Some("berth-1.example:7400".into());
     });
-    assert!(Config::from_settings([advertised]).is_ok());
+    assert!(Config::from_settings(advertised).is_ok());
 }
 
 #[test]
@@ -107,7 +92,7 @@ fn parse_error_names_line_and_setting_but_no_value() {
         assert!(problem.starts_with(expected) && !problem.contains("topsecret"), "{problem}");
     }
     let hub = "[azure.hub_credentials]\n'HostName=h;SharedAccessKey=topsecret' = 'env:A'";
-    let problem = Config::from_settings([Settings::from_toml(hub).unwrap()]).unwrap_err().to_string();
+    let problem = Config::from_settings(Settings::from_toml(hub).unwrap()).unwrap_err().to_string();
     assert!(problem.contains("azure.hub_credentials") && !problem.contains("topsecret"), "{problem}");
 }
 
@@ -116,7 +101,7 @@ fn inline_secret_is_rejected_and_not_echoed() {
     let secret = "the-secret-itself-0123456789";
     for setting in ["hook_secret", "arm_credential"] {
         let text = format!("[azure]\n{setting} = \"{secret}\"");
-        let message = Config::from_settings([Settings::from_toml(&text).unwrap()]).unwrap_err().to_string();
+        let message = Config::from_settings(Settings::from_toml(&text).unwrap()).unwrap_err().to_string();
         assert!(message.contains(&format!("azure.{setting}")) && message.contains("env:NAME"), "{message}");
         assert!(!message.contains(secret), "{message}");
     }

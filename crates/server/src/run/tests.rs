@@ -132,7 +132,7 @@ impl NodeCluster {
             machine: MachineOptions { feature_level, ..MachineOptions::default() },
             ..Dependencies::default()
         };
-        Node::start(Config::from_settings([settings]).unwrap(), deps).await
+        Node::start(Config::from_settings(settings).unwrap(), deps).await
     }
 
     async fn wait_until_ready(&self) {
@@ -310,7 +310,7 @@ fn single_node_config(dir: &TempDir) -> Config {
         http_listen: any(),
         ..Settings::default()
     };
-    Config::from_settings([settings]).unwrap()
+    Config::from_settings(settings).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -83,7 +83,7 @@ async fn busy_amqp_port_is_an_error_only_if_configured() {
     let test = GatewayTest::start().await;
     let busy = test.gateway.addresses().amqp.unwrap();
     let config =
-        |amqp_listen| Config::from_settings([Settings { amqp_listen, ..settings(&test.bed) }]).unwrap();
+        |amqp_listen| Config::from_settings(Settings { amqp_listen, ..settings(&test.bed) }).unwrap();
     let error = Gateway::start(config(Some(busy.to_string()))).await.unwrap_err();
     assert!(matches!(error, StartError::Listen { address, .. } if address == busy), "{error}");
     let mut by_default = config(None);

@@ -78,7 +78,7 @@ async fn thousand_sends_follow_handover_cut_over_and_rollback() {
     let mut settings = settings(&bed);
     // Up to 200 messages wait for moving devices.
     settings.limits.messages = Some(400);
-    let gateway = Gateway::start(Config::from_settings([settings]).unwrap()).await.unwrap();
+    let gateway = Gateway::start(Config::from_settings(settings).unwrap()).await.unwrap();
     let mut sender = NumberedSender { app: connect(&gateway).await, allowed: Vec::new() };
     sender.start(&[A]).await.unwrap();
 

@@ -71,7 +71,7 @@ impl HangingAzureBed {
             ..Settings::default()
         };
         let deps = Dependencies { authority: Some(Arc::new(azure.clone())), ..Dependencies::default() };
-        let node = Node::start(Config::from_settings([settings]).unwrap(), deps).await.unwrap();
+        let node = Node::start(Config::from_settings(settings).unwrap(), deps).await.unwrap();
         until("the node is ready", || {
             node.directory().serving().check().is_ok() && node.directory().check_writes().is_ok()
         })
