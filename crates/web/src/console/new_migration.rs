@@ -79,6 +79,14 @@ impl Form {
         Ok((planner.describe(&planned?).await?, review))
     }
 
+    /// Returns true if the move has a risk that a person must accept.
+    async fn needs_consent(&self, visit: &Visit) -> Result<bool, Problem> {
+        let ids = self.ids();
+        let planner = ListPlanner { rpc: &visit.rpc, ids: (!ids.is_empty()).then_some(&ids) };
+        let planned = self.new_move(&Change::default())?.plan(&planner).await;
+        Ok(Review::of_plan(&planned).needs_consent())
+    }
+
     fn spec(&self) -> Result<v1::MigrationSpec, Problem> {
         let labels = input::labels("labels", input::words(&self.labels))?;
         let mut selector = SelectorInput { labels, percent: text(self.percent.trim()), ..Default::default() };
@@ -174,7 +182,7 @@ pub(super) async fn serve(visit: &Visit) -> Result<View, Problem> {
 
 /// Returns the name of the new migration. Listed devices are staged, except those that the plan showed as excluded.
 async fn create(visit: &Visit, form: &Form, change: &Change) -> Result<String, Problem> {
-    if !form.accepts_risks && form.plan(visit).await.is_ok_and(|(_, review)| review.needs_consent()) {
+    if !form.accepts_risks && form.needs_consent(visit).await? {
         return Err(Problem::invalid(
             "plan",
             "the move can cut devices off or lose data; remove the cause, or accept the risks below",
