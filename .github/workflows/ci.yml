@@ -36,6 +36,16 @@ jobs:
         with: { init-shell: none }
       - run: apt-get update && apt-get install -y --no-install-recommends python3-pip python3-venv
       - run: rustup component add clippy rustfmt
+      # Keeps the compiled dependencies, but not Berth's own crates.
+      - uses: Swatinem/rust-cache@v2
+        with: { save-if: "${{ github.ref == 'refs/heads/main' }}" }
+      # Keeps the SDKs, linters and servers that the stages install.
+      - uses: actions/cache@v4
+        with:
+          path: |
+            ~/.cache/berth-sdks
+            ~/.cache/berth-azurite
+          key: tools-${{ hashFiles('**/requirements.txt', '**/package.json', 'tests/sdk/common.sh', '.ci/blob') }}
       # The runner's user owns the checkout, and the container runs as root.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: echo "$STAGES" | xargs .ci/run
