@@ -1718,7 +1718,7 @@ pub mod forward_response {
         /// The risks of a planned move.
         #[prost(message, tag = "14")]
         MoveSurveyed(super::MoveSurveyed),
-        /// What a migration waits for.
+        /// Reads the quota that a migration waits for.
         #[prost(message, tag = "21")]
         Activity(super::MigrationActivity),
     }
@@ -1761,7 +1761,7 @@ pub struct SurveyMove {
     #[prost(bool, tag = "8")]
     pub is_urgent: bool,
 }
-/// What the leader knows about the pace of a migration.
+/// The pace of a migration, as the leader sees it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MigrationActivity {
     /// True if its rollback is idle.

@@ -5899,7 +5899,7 @@ pub struct Sweep {
     /// Problems encountered, at most 32.
     #[prost(string, repeated, tag = "20")]
     pub problems: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Estimated time remaining. Unset after the sweep ends.
+    /// Estimated time remaining. Unset if it is unknown, or after the sweep ends.
     #[prost(message, optional, tag = "21")]
     pub left: ::core::option::Option<::prost_types::Duration>,
     /// Number of enrollment updates in scopes with the ENFORCE rule.
