@@ -6,7 +6,6 @@ mod balance;
 mod changes;
 mod checker;
 mod deploy;
-mod fuzz;
 mod histories;
 mod identity;
 mod learn;

@@ -17,8 +17,8 @@ use prost::Message;
 use rand::RngExt;
 use tonic::{Code, Status};
 
-use super::Fuzzer;
-use super::commands::{decide_and_check, populated_model, proposal_corpus};
+use crate::Fuzzer;
+use crate::commands::{decide_and_check, populated_model, proposal_corpus};
 
 const CORPUS_SIZE: usize = 24;
 

@@ -4,7 +4,7 @@ use berth_core::allocation::allocate;
 use berth_core::model::Model;
 use berth_reconcile::hook::HookCall;
 
-use super::Fuzzer;
+use crate::Fuzzer;
 
 const QUERY: &str = "scope=0ne00000001&code=a%2Fsecret&label=region:weu";
 const INDIVIDUAL: &str = r#"{"individualEnrollment":{"registrationId":"pump-1","deviceId":"Pump#1","attestation":{"type":"symmetricKey"},"reprovisionPolicy":{"updateHubAssignment":false,"migrateDeviceData":false},"initialTwin":{"tags":{"a":[1,2.5e3,null,"\u00e9"]}}},"deviceRuntimeContext":{"registrationId":"pump-1","currentIotHubHostName":"hub-1.azure-devices.net","currentDeviceId":"Pump#1","symmetricKey":{},"payload":{"deep":[[[[1]]]]}},"linkedHubs":["hub-1.azure-devices.net","hub-2.azure-devices.net"]}"#;

@@ -16,10 +16,10 @@ use prost::Message;
 use rand::RngExt;
 use uuid::Uuid;
 
-use super::Fuzzer;
-use super::commands::proposal_corpus;
-use super::log::TestMachine;
-use super::migrations::model_with_migrations;
+use crate::Fuzzer;
+use crate::commands::proposal_corpus;
+use crate::log::TestMachine;
+use crate::migrations::model_with_migrations;
 
 /// A snapshot split into its pages and its manifest.
 #[derive(Clone)]

@@ -11,9 +11,9 @@ use rand::RngExt;
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Fuzzer;
+use crate::Fuzzer;
 
-const CONFIGURATION: &str = include_str!("../../../deploy/berth.toml");
+const CONFIGURATION: &str = include_str!("../../deploy/berth.toml");
 
 #[test]
 fn mutated_identity_is_rejected_or_round_trips() {
@@ -107,7 +107,7 @@ fn mutated_configuration_never_panics() {
         let Ok(text) = std::str::from_utf8(&bytes) else { continue };
         // Validation must reject oversized values before anything is allocated for them.
         if let Ok(settings) = Settings::from_toml(text) {
-            let _ = Config::from_settings(settings);
+            let _ = Config::from_settings([settings]);
         }
     }
 }

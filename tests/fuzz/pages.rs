@@ -6,7 +6,7 @@ use berth_store::pages::{
 };
 use rand::RngExt;
 
-use super::Fuzzer;
+use crate::Fuzzer;
 
 /// Number of rows in each generated table.
 const ROWS: u32 = 150;

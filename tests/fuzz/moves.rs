@@ -18,9 +18,9 @@ use berth_tests::process::WAIT_TIMEOUT;
 use berth_tests::strategies::{START_TIME, anonymous, small_world};
 use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
 
-use super::Fuzzer;
-use super::commands::REPLIES_MAX;
-use super::log::{TestMachine, raise_level};
+use crate::Fuzzer;
+use crate::commands::REPLIES_MAX;
+use crate::log::{TestMachine, raise_level};
 
 /// Number of commands per round.
 const STEPS: u32 = 200;

@@ -27,8 +27,8 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use rand::RngExt;
 
-use super::Fuzzer;
-use super::commands::{REPLIES_MAX, check_round_trip, decide_and_check};
+use crate::Fuzzer;
+use crate::commands::{REPLIES_MAX, check_round_trip, decide_and_check};
 
 /// Number of commands used to populate a model.
 const STEPS: u32 = 150;

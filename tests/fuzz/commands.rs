@@ -14,8 +14,8 @@ use berth_tests::strategies::{START_TIME, anonymous, command, hostile_proposal};
 use proptest::prelude::any;
 use rand::RngExt;
 
-use super::Fuzzer;
-use super::migrations::check_change;
+use crate::Fuzzer;
+use crate::migrations::check_change;
 
 const CORPUS_SIZE: usize = 60;
 /// Number of commands used to populate a model.

@@ -6,6 +6,7 @@
 //!
 //! Each test makes small changes to valid encodings, so that it reaches most of a decoder. The default run
 //! takes a few seconds. Set `BERTH_FUZZ_ROUNDS=N` for a longer run, or `BERTH_SEED=S` to replay one.
+#![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "tests print their seed and statistics")]
 
 mod api;

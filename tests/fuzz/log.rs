@@ -26,9 +26,9 @@ use rand::RngExt;
 use tempfile::TempDir;
 use uuid::Uuid;
 
-use super::Fuzzer;
-use super::commands::{REPLIES_MAX, proposal_corpus, random_timestamp};
-use super::moves::effective_mappings;
+use crate::Fuzzer;
+use crate::commands::{REPLIES_MAX, proposal_corpus, random_timestamp};
+use crate::moves::effective_mappings;
 
 /// Number of entries in the log file that gets corrupted.
 const ENTRIES: u64 = 30;

@@ -11,11 +11,11 @@ use bytes::Bytes;
 use openraft::storage::{RaftSnapshotBuilder, RaftStateMachine};
 use rand::RngExt;
 
-use super::Fuzzer;
-use super::commands::REPLIES_MAX;
-use super::log::{TestMachine, genesis, raise_level};
-use super::migrations::model_with_migrations;
-use super::moves::effective_mappings;
+use crate::Fuzzer;
+use crate::commands::REPLIES_MAX;
+use crate::log::{TestMachine, genesis, raise_level};
+use crate::migrations::model_with_migrations;
+use crate::moves::effective_mappings;
 
 /// Number of devices in a bulk assignment, enough to fill several pages.
 const BATCH_SIZE: u32 = 250;

@@ -17,8 +17,8 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-use super::Fuzzer;
-use super::wire::{assignments, desired, packed};
+use crate::Fuzzer;
+use crate::wire::{assignments, desired, packed};
 
 /// Detects a node that hangs.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -228,7 +228,7 @@ impl Write for CapturedOutput {
     }
 }
 
-const TOPOLOGY: &str = include_str!("../../../deploy/topology.toml");
+const TOPOLOGY: &str = include_str!("../../deploy/topology.toml");
 
 const TOPOLOGY_YAML: &str = "
 stamps:
