@@ -2,6 +2,7 @@
 
 mod contents;
 mod damage;
+mod deadlock;
 mod rules;
 mod snapshots;
 

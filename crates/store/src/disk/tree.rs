@@ -312,17 +312,6 @@ impl PageTree {
 mod tests {
     use super::*;
 
-    /// sled deadlocks if a writer queues more buffers than sled has I/O threads.
-    #[test]
-    fn writer_at_the_limit_leaves_nothing_queued_in_sled() {
-        let dir = tempfile::tempdir().unwrap();
-        let tree = PageTree::create(dir.path()).unwrap();
-        let mut batch = sled::Batch::default();
-        batch.insert(&[0; KEY_BYTES], vec![1; 4_000]);
-        tree.apply(batch, UNFLUSHED_BYTES_MAX, &[]).unwrap();
-        assert!(tree.raw().flush().unwrap() < 4_000, "the writer ran ahead of the disk");
-    }
-
     #[test]
     fn watchdog_reports_panic_as_damage_and_hang_as_timeout() {
         let dir = Path::new("nowhere");
