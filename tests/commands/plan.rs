@@ -151,7 +151,12 @@ fn automatic_moves_suggest_watch_and_rollback() {
         "evacuate test-1 --to prod-1 --reason test --yes",
     ] {
         let out = bed.berth(&Vec::from_iter(line.split(' '))).out;
-        assert!(out.contains("migrate rollback") && !out.contains("migrate cancel"), "{out}");
+        let steps = Vec::from_iter(
+            out.lines().filter(|line| line.starts_with("Next: ") || line.starts_with("  or: ")),
+        );
+        assert!(steps.first().is_some_and(|step| step.contains("migrate watch")), "{out}");
+        assert!(steps.iter().any(|step| step.contains("migrate rollback")), "{out}");
+        assert!(!out.contains("migrate cancel"), "{out}");
     }
 }
 

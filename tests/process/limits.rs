@@ -293,6 +293,18 @@ async fn summarized_watch_is_audited() {
     let cluster = start().await;
     let request = v1::WatchRequest { summarize: true, stop_at_head: true, ..Default::default() };
     watch(connect(cluster.nodes()[0].client), &request).await.unwrap().collect().await.unwrap();
-    let is_audited = || async { cluster.log(0).contains("WatchService/Watch").then_some(()) };
-    eventually(is_audited).await.expect("an audit line");
+    let audit_line = || async {
+        let log = cluster.log(0);
+        let mut records = log.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
+        records.find(|record| {
+            record["target"] == "berth::audit"
+                && record["fields"]["rpc"].to_string().contains("WatchService/Watch")
+        })
+    };
+    let fields = &eventually(audit_line).await.expect("an audit line")["fields"];
+    assert_eq!(
+        (fields["object"].as_str(), fields["result"].as_str()),
+        (Some("devices"), Some("OK")),
+        "{fields}"
+    );
 }

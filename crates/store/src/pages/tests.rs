@@ -385,21 +385,46 @@ fn detached_page_outlives_its_root_and_retains_nothing_else() {
     assert_eq!(rows, [(&b"d"[..], &b"old"[..])]);
 }
 
+/// Returns the address of each page's newest version.
+fn page_addresses(root: &Root<()>) -> Vec<usize> {
+    let pages =
+        (0..root.page_count(TableId::Devices)).filter_map(|no| root.newest_page(TableId::Devices, no));
+    pages.map(|page| page.as_ptr().addr()).collect()
+}
+
 #[test]
 fn defragmenting_beside_the_writer_changes_no_root() {
     let mut pages = Pages::new(HashKey([3; 16]), |key, _, row| page_hash(key, row), ());
     for round in 0..100_u8 {
         let old = std::sync::Arc::clone(pages.root());
-        let root = std::sync::Arc::clone(&old);
-        let defragmenter = std::thread::spawn(move || root.defragment());
-        let mut working = pages.working();
-        for key in (0..20).map(|row| [round % 50, row]) {
-            working
-                .put(TableId::Devices, working.hash_of(TableId::Devices, &key), &key, &[round; 60])
-                .unwrap();
-        }
-        let new = working.publish(());
-        defragmenter.join().unwrap();
+        // Holding the originals keeps the allocator from reusing their addresses.
+        let originals = Vec::from_iter(old.detached_pages());
+        let before = page_addresses(&old);
+        old.defragment();
+        assert!(round == 0 || page_addresses(&old) != before, "no page moved in round {round}");
+        drop(originals);
+
+        let is_written = AtomicBool::new(false);
+        let new = std::thread::scope(|scope| {
+            scope.spawn(|| {
+                while !is_written.load(Ordering::Relaxed) {
+                    old.defragment();
+                }
+            });
+            let mut working = pages.working();
+            for key in (0..20).map(|row| [round % 50, row]) {
+                working
+                    .put(TableId::Devices, working.hash_of(TableId::Devices, &key), &key, &[round; 60])
+                    .unwrap();
+            }
+            let new = working.publish(());
+            is_written.store(true, Ordering::Relaxed);
+            new
+        });
+        let key = [round % 50, 0];
+        let row = new.get(TableId::Devices, new.hash_of(TableId::Devices, &key), &key);
+        assert_eq!(row.as_deref(), Some(&[round; 60][..]), "a copy replaced the written page");
+        drop(row);
         assert_eq!([old.recompute_digest(), new.recompute_digest()], [old.digest(), new.digest()]);
         drop(old);
         pages.release();
