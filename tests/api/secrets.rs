@@ -31,6 +31,9 @@ const HUBS: [&str; 4] = [
     "hub-wrong-env.azure-devices.net",
 ];
 
+/// openraft's trace is megabytes a second, which starves a node on a busy machine. It knows only the log entries, which
+/// the tests scan on disk.
+const LOG_FILTER: &str = "trace,openraft=info";
 /// Trace logging slows the nodes down, so they need longer timers.
 const SLOW_RAFT: &str = "[raft]\nheartbeat_ms = 250\nelection_min_ms = 1000\nelection_max_ms = 2000\n\n";
 
@@ -91,7 +94,7 @@ fn cluster_options(dir: &Path, azure: &str, secrets: &PlantedSecrets) -> Cluster
         HUBS[3],
     );
     let environment = [
-        ("BERTH_LOG", "trace".to_owned()),
+        ("BERTH_LOG", LOG_FILTER.to_owned()),
         ("PLANTED_HUB", connection_string(HUBS[1], &secrets.hubs[1])),
         ("PLANTED_WRONG", secrets.hubs[3].clone()),
     ];

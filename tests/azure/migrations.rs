@@ -326,16 +326,15 @@ async fn unresponsive_dps_does_not_block_other_scopes() {
     };
     let desired = Some(v1::DesiredTopology { scopes: vec![silent], ..Default::default() });
     test.bed.client.apply(v1::ApplyRequest { desired, ..Default::default() }).await.unwrap();
-    test.bed.assign_in(SILENT, "silent-", HUBS[0], 1_000).await;
+    test.bed.assign_in(SILENT, "silent-", HUBS[0], 5_000).await;
     for (number, scope) in [(1, SILENT), (2, SCOPE)] {
         let selector =
             v1::DeviceSelector { hub: HUBS[0].to_owned(), scope: scope.to_owned(), ..Default::default() };
         test.start_migration(number, selector, v1::MigrationSpec::default()).await;
     }
-    // Each group of concurrent queries to the silent DPS times out after 4 s, so one pass would take a
-    // minute.
-    let updated = tokio::time::timeout(Duration::from_secs(30), test.wait_for_enrollments(HUBS[1]));
-    updated.await.expect("the unresponsive DPS blocked the other handover");
+    // Each group of concurrent queries to the silent DPS times out after 4 s. One pass would take five
+    // minutes, which is longer than this wait.
+    test.wait_for_enrollments(HUBS[1]).await;
     test.stop().await;
 }
 

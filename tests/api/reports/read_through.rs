@@ -259,6 +259,12 @@ async fn unadoptable_device_returns_drift_error() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn waiter_limit_does_not_block_other_lookups() {
+    /// The default deadline could end the first calls before the last ones arrive.
+    fn patient_lookup() -> tonic::Request<v1::LookupRequest> {
+        let mut request = tonic::Request::new(lookup_request("new-1", Consistency::Linearizable));
+        request.set_timeout(Duration::from_secs(30));
+        request
+    }
     /// Maximum number of calls that wait for one query.
     const WAITERS_MAX: usize = 1_024;
     let mut bed = TestBed::start().await;
@@ -271,9 +277,7 @@ async fn waiter_limit_does_not_block_other_lookups() {
         let client = v1::lookup_service_client::LookupServiceClient::connect(address.clone()).await.unwrap();
         lookups.extend((0..100).map(|_| {
             let mut client = client.clone();
-            tokio::spawn(
-                async move { client.lookup(lookup_request("new-1", Consistency::Linearizable)).await },
-            )
+            tokio::spawn(async move { client.lookup(patient_lookup()).await })
         }));
     }
     let joined = "berth_reconcile_flights_joined_total";
@@ -292,10 +296,8 @@ async fn waiter_limit_does_not_block_other_lookups() {
     }
     while bed.metric(joined).await < WAITERS_MAX as u64 {
         let mut client = bed.server.lookups.clone();
-        lookups.push(tokio::spawn(async move {
-            client.lookup(lookup_request("new-1", Consistency::Linearizable)).await
-        }));
-        tokio::task::yield_now().await;
+        lookups.push(tokio::spawn(async move { client.lookup(patient_lookup()).await }));
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
     bed.authority.release();
     let (mut found, mut rejected) = (0, 0);

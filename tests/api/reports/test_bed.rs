@@ -14,6 +14,7 @@ use berth_proto::v1::report_response::Result as ReportOutcome;
 use berth_server::config::{AzureSettings, Settings};
 use berth_server::run::{Dependencies, Node};
 use berth_tests::node::RunningNode;
+use berth_tests::process::eventually;
 use futures_util::future::BoxFuture;
 use tonic::transport::Channel;
 
@@ -148,9 +149,8 @@ impl TestBed {
     }
 
     pub async fn wait_for_metric(&self, name: &str, at_least: u64) {
-        while self.metric(name).await < at_least {
-            tokio::task::yield_now().await;
-        }
+        let reached = eventually(|| async { (self.metric(name).await >= at_least).then_some(()) });
+        reached.await.unwrap_or_else(|| panic!("{name} stays below {at_least}"));
     }
 
     pub async fn stop(self) {

@@ -12,7 +12,7 @@ use berth_tests::process::{Cli, Cluster, ClusterOptions, Security, files_below};
 use serde_json::json;
 
 use super::scanner::SecretScanner;
-use super::{SLOW_RAFT, binary};
+use super::{LOG_FILTER, SLOW_RAFT, binary};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_key_and_tokens_never_leak() {
@@ -29,7 +29,7 @@ async fn node_key_and_tokens_never_leak() {
         security: Security::Tls,
         access: Some(fs::read_to_string(&roles).unwrap()),
         settings: format!("audit_file = {audit:?}\n"),
-        environment: vec![("BERTH_LOG".to_owned(), "trace".to_owned())],
+        environment: vec![("BERTH_LOG".to_owned(), LOG_FILTER.to_owned())],
         extra_config: SLOW_RAFT.to_owned(),
         ..ClusterOptions::default()
     };

@@ -31,11 +31,15 @@ fn fleet() -> impl Iterator<Item = (String, String)> {
 
 /// Starts a node at a feature level, beside simulated devices on the first hub. The directory is empty.
 async fn enrolled(level: u32) -> MigrationTest {
+    enrolled_with(level, "start_spread_ms = 1").await
+}
+
+async fn enrolled_with(level: u32, back_off: &str) -> MigrationTest {
     let mut config = "[throttle]\nfactor = 100.0\n[switches]\nquery_page_max = 4\n".to_owned();
     for (device, id) in KINDS {
         config += &format!(
             "[[fleets]]\nid_scope = \"{SCOPE}\"\ndevices = {PER_KIND}\nprefix = \"{device}\"\n\
-             registration_prefix = \"{id}\"\nback_off = {{ start_spread_ms = 1 }}\n"
+             registration_prefix = \"{id}\"\nback_off = {{ {back_off} }}\n"
         );
     }
     let bed = TestBed::real_time(&config, 100).await.recreate_at_level(level).await;
@@ -121,8 +125,10 @@ async fn assert_learned(bed: &TestBed) {
 #[tokio::test(flavor = "multi_thread")]
 async fn sweep_learns_ids_and_reports_only_real_drift() {
     for level in [1, 2] {
-        let test = imported(level).await;
+        // A device without an identity would soon register again, which ends its drift.
+        let test = enrolled_with(level, "start_spread_ms = 1, hub_attempts = 255").await;
         let (bed, gone) = (&test.bed, "boiler-000001");
+        import(bed).await;
         let epoch = bed.mapping("boiler-000000").await.epoch;
         bed.hubs[HUBS[0]].delete_identity(&device(gone), &IfMatch::Any).await.unwrap();
         assert_eq!(drift_after_sweep(bed).await, [(gone.to_owned(), DriftClass::Missing)]);

@@ -50,6 +50,14 @@ pub async fn eventually<T, F: Future<Output = Option<T>>>(mut probe: impl FnMut(
     }
 }
 
+async fn is_serving(channel: Channel, health: Health) -> bool {
+    let request = HealthCheckRequest { service: health.service().to_owned() };
+    match HealthClient::new(channel).check(request).await {
+        Ok(response) => response.into_inner().status() == ServingStatus::Serving,
+        Err(_) => false,
+    }
+}
+
 impl Cluster {
     /// Returns a lazy channel with a short timeout.
     pub fn channel(&self, index: usize) -> Channel {
@@ -68,15 +76,13 @@ impl Cluster {
     }
 
     pub async fn is_healthy(&self, index: usize, health: Health) -> bool {
-        let request = HealthCheckRequest { service: health.service().to_owned() };
-        match HealthClient::new(self.channel(index)).check(request).await {
-            Ok(response) => response.into_inner().status() == ServingStatus::Serving,
-            Err(_) => false,
-        }
+        is_serving(self.channel(index), health).await
     }
 
     pub async fn wait_ready(&self, index: usize, health: Health) {
-        let value = eventually(|| async { self.is_healthy(index, health).await.then_some(()) }).await;
+        // A slow node would never answer if each probe gave up on its connection and opened another.
+        let channel = self.long_timeout_channel(index);
+        let value = eventually(|| async { is_serving(channel.clone(), health).await.then_some(()) }).await;
         assert!(
             value.is_some(),
             "{} never became healthy for {health:?}\n{}",

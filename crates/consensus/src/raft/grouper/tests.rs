@@ -102,22 +102,26 @@ async fn entries_respect_size_limits() {
     assert_eq!(too_large, WriteError::TooLarge(COMMAND_BYTES_MAX + 1));
 }
 
+/// Submits `count` copies of `command`, and returns the error of one more.
+///
+/// The grouping task cannot run meanwhile, so no command leaves the queue, even on a slow machine.
+fn error_after(count: usize, command: Bytes) -> Option<WriteError> {
+    let (grouper, _replicator) = start(0);
+    for _ in 0..count {
+        assert!(grouper.propose(command.clone()).now_or_never().is_none(), "rejected below the limit");
+    }
+    grouper.propose(command).now_or_never()?.err()
+}
+
 #[tokio::test]
 async fn excess_commands_are_rejected_immediately() {
-    let (grouper, replicator) = start(0);
-    let waiting: Vec<_> = (0..IN_FLIGHT_COMMANDS_MAX).map(|_| propose(&grouper, b"w".to_vec())).collect();
-    until("the commands are queued", || grouper.in_flight().0 == IN_FLIGHT_COMMANDS_MAX).await;
-    assert_eq!(grouper.propose(Bytes::from_static(b"x")).await.unwrap_err(), WriteError::Overloaded);
-    replicator.permits.add_permits(10_000);
-    for proposal in waiting {
-        proposal.await.unwrap().unwrap();
-    }
-    let (grouper, _replicator) = start(0);
-    let heavy = vec![0; COMMAND_BYTES_MAX];
-    let waiting: Vec<_> =
-        (0..IN_FLIGHT_BYTES_MAX / COMMAND_BYTES_MAX).map(|_| propose(&grouper, heavy.clone())).collect();
-    until("the commands are queued", || grouper.in_flight().0 == waiting.len()).await;
-    assert_eq!(grouper.propose(heavy.into()).await.unwrap_err(), WriteError::Overloaded);
+    assert_eq!(error_after(IN_FLIGHT_COMMANDS_MAX, Bytes::from_static(b"w")), Some(WriteError::Overloaded));
+}
+
+#[tokio::test]
+async fn excess_bytes_are_rejected_immediately() {
+    let heavy = Bytes::from(vec![0; COMMAND_BYTES_MAX]);
+    assert_eq!(error_after(IN_FLIGHT_BYTES_MAX / COMMAND_BYTES_MAX, heavy), Some(WriteError::Overloaded));
 }
 
 #[tokio::test]
