@@ -32,7 +32,7 @@ const WATCHED: u64 = 200;
 /// Minimum successful batch lookups. It is low because a node is down most of the time.
 const LOOKUPS_MIN: u64 = 20;
 /// Without a pause, the monitor takes a core from the nodes under test.
-const LOOKUP_PAUSE: Duration = Duration::from_millis(10);
+const LOOKUP_PAUSE: Duration = Duration::from_millis(30);
 const INTERLEAVED_KILLS: u32 = 5;
 const MOVES_BETWEEN_KILLS: u64 = 20;
 /// Cut-over and rollback rounds with a paused follower.

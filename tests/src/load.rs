@@ -44,6 +44,8 @@ pub const AZURE_DEVICES: u32 = HANDOVER_WORKERS * HANDOVER_DEVICES;
 const BATCH: usize = 8;
 /// How long workers keep retrying after the load is stopped.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum pause after an operation. Without it, the load takes all CPU time from the tests beside it.
+const PAUSE_MS_MAX: u64 = 10;
 const RETRY_DELAY: Duration = Duration::from_millis(8);
 /// Maximum operations that one worker records. Bounds the test's memory.
 const OPS_MAX: usize = 400_000;
@@ -263,6 +265,8 @@ impl LoadWorker {
                     self.look_up(node, (from..from + 32).collect(), true).await;
                 }
             }
+            let pause = self.random.random_range(0..=PAUSE_MS_MAX);
+            tokio::time::sleep(Duration::from_millis(pause)).await;
         }
         self.ops
     }
