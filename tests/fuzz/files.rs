@@ -107,7 +107,7 @@ fn mutated_configuration_never_panics() {
         let Ok(text) = std::str::from_utf8(&bytes) else { continue };
         // Validation must reject oversized values before anything is allocated for them.
         if let Ok(settings) = Settings::from_toml(text) {
-            let _ = Config::from_settings([settings]);
+            let _ = Config::from_settings(settings);
         }
     }
 }
