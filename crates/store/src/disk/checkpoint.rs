@@ -9,13 +9,13 @@ use super::snapshot::{DiskHandle, RewriteUrgency};
 use super::staging::{StagingDir, remove_dir};
 use super::tree::{BATCH_OPS_MAX, PageTree};
 use super::{DiskError, seal, tree};
-use crate::pages::{LOADED_VERSION, PAGE_TARGET_BYTES, PageView, Root, TableId};
+use crate::pages::{LOADED_VERSION, PageView, Root, TableId};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Limits the batch size so that one batch does not stall sled's background thread.
-const BATCH_BYTES_MAX: usize = 128 << 10;
+/// Limits the batch size, so that one batch neither stalls sled's background thread nor fills more than a few of its buffers.
+const BATCH_BYTES_MAX: usize = 256 << 10;
 /// Maximum size of the active directory after an in-place checkpoint, in percent of the live bytes.
 ///
 /// A checkpoint that would exceed it becomes a rewrite. Pages written in order take about 1.5 times their
@@ -451,9 +451,7 @@ impl<'a> BatchWriter<'a> {
         if self.batch_ops == 0 {
             return Ok(());
         }
-        // A removal also makes sled rewrite a node from time to time.
-        let bytes = self.batch_bytes.max(self.batch_ops * PAGE_TARGET_BYTES as usize);
-        self.tree.apply(std::mem::take(&mut self.batch), bytes, &std::mem::take(&mut self.inserted))?;
+        self.tree.apply(std::mem::take(&mut self.batch), &std::mem::take(&mut self.inserted))?;
         (self.batch_ops, self.batch_bytes) = (0, 0);
         if let Some(rate) = self.paced_by.and_then(DiskHandle::write_rate) {
             throttle(self.started, self.bytes, rate);

@@ -7,7 +7,6 @@ use rustix::fs::FlockOperation;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -20,11 +19,6 @@ const CACHE_BYTES: u64 = 1 << 20;
 const EXTRA_LOOKUPS: usize = 2;
 /// The same for written values. A new node has eight, so sled evicts it as soon as the next one is full.
 const WRITE_LOOKUPS: usize = 8;
-/// A writer waits for the disk once the process has this many unflushed bytes, which fill about four of sled's buffers.
-///
-/// sled queues its buffers without a limit. It can deadlock once they occupy all seven of its I/O threads: the writer
-/// holds a lock that they need, and waits for a truncation that is queued behind them.
-const UNFLUSHED_BYTES_MAX: usize = 512 << 10;
 /// Interval of sled's background flush and garbage collection. Without that thread, the file only grows.
 const FLUSH_MS: u64 = 200;
 /// Maximum wait for sled to unlock its file after a drop. sled defers its cleanup.
@@ -33,34 +27,14 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 const READ_AHEAD_BYTES: usize = 128 << 10;
 /// The error for a read at an invalid offset.
 const EINVAL: i32 = rustix::io::Errno::INVAL.raw_os_error();
-/// Large enough to amortize the cost of a batch. sled holds several copies of a batch, and the allocator keeps that memory.
-pub(crate) const BATCH_OPS_MAX: usize = 32;
+/// Large enough to amortize a batch's wait for the disk. sled holds several copies of a batch, and the allocator keeps that memory.
+pub(crate) const BATCH_OPS_MAX: usize = 128;
 
 pub(crate) struct PageTree {
     db: sled::Db,
     dir: PathBuf,
     /// A separate descriptor for sled's file. It syncs the same inode and receives its write-back errors.
     file: File,
-    unflushed: Unflushed,
-}
-
-/// The unflushed bytes of all trees, which share sled's I/O threads.
-static UNFLUSHED_BYTES: AtomicUsize = AtomicUsize::new(0);
-
-/// One tree's part of [`UNFLUSHED_BYTES`].
-#[derive(Default)]
-struct Unflushed(AtomicUsize);
-
-impl Unflushed {
-    fn release(&self) {
-        UNFLUSHED_BYTES.fetch_sub(self.0.swap(0, Ordering::Relaxed), Ordering::Relaxed);
-    }
-}
-
-impl Drop for Unflushed {
-    fn drop(&mut self) {
-        self.release();
-    }
 }
 
 impl PageTree {
@@ -88,7 +62,7 @@ impl PageTree {
             }
         };
         let file = File::open(&path).map_err(|e| DiskError::io("open", &path, e))?;
-        Ok(Self { db, dir: dir.to_path_buf(), file, unflushed: Unflushed::default() })
+        Ok(Self { db, dir: dir.to_path_buf(), file })
     }
 
     /// Creates a tree in an empty directory and syncs the new files and their directory entries.
@@ -106,25 +80,17 @@ impl PageTree {
         &self.dir
     }
 
-    /// Applies a batch that writes about `bytes` and inserts the keys `inserted`. It is durable after the next
-    /// [`PageTree::sync`].
-    pub(crate) fn apply(
-        &self,
-        batch: sled::Batch,
-        bytes: usize,
-        inserted: &[[u8; KEY_BYTES]],
-    ) -> Result<(), DiskError> {
+    /// Applies a batch that inserts the keys `inserted`. It is durable after the next [`PageTree::sync`].
+    pub(crate) fn apply(&self, batch: sled::Batch, inserted: &[[u8; KEY_BYTES]]) -> Result<(), DiskError> {
         self.db.apply_batch(batch).map_err(|e| store_error("write", &self.dir, &e))?;
-        let total = UNFLUSHED_BYTES.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        self.unflushed.0.fetch_add(bytes, Ordering::Relaxed);
-        if total >= UNFLUSHED_BYTES_MAX {
-            self.flush()?;
-        }
+        // Even a small batch queues two buffers. sled can deadlock once buffers occupy all seven of its I/O threads: the
+        // writer holds a lock that they need, and waits for a truncation that is queued behind them.
+        self.flush()?;
         inserted.iter().try_for_each(|key| self.touch(key, WRITE_LOOKUPS))
     }
 
     fn flush(&self) -> Result<(), DiskError> {
-        self.db.flush().map(|_| self.unflushed.release()).map_err(|e| store_error("flush", &self.dir, &e))
+        self.db.flush().map(drop).map_err(|e| store_error("flush", &self.dir, &e))
     }
 
     fn touch(&self, key: &[u8], lookups: usize) -> Result<(), DiskError> {
@@ -144,7 +110,7 @@ impl PageTree {
     /// Closes the tree and syncs its files, which then no longer change. Returns `false` if it is still in
     /// use.
     pub(crate) fn close(self) -> Result<bool, DiskError> {
-        let Self { db, dir, file, .. } = self;
+        let Self { db, dir, file } = self;
         drop(db);
         // sled holds the file lock while any of its threads can still write.
         let deadline = Instant::now() + LOCK_WAIT;

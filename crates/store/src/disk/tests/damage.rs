@@ -210,7 +210,7 @@ fn pages_of_incomplete_checkpoint_are_never_loaded() {
     seal::seal(PartKey { generation: fixture.second.1 + 1, ..old.0 }, &page, |key, value| {
         batch.insert(&key.encode(), value);
     });
-    tree.apply(batch, 0, &[]).unwrap();
+    tree.apply(batch, &[]).unwrap();
     tree.sync().unwrap();
     drop(tree);
     let (mut node, source) = fixture.open(fixture.temp_dir.path()).unwrap();

@@ -1,4 +1,4 @@
-//! Reproduces the deadlock of sled that `UNFLUSHED_BYTES_MAX` prevents.
+//! Reproduces the deadlock of sled that `PageTree::apply` prevents.
 //!
 //! The deadlock needs a disk that falls behind the writer. sled has no hook for its I/O, but its threads log each step,
 //! so a logger can hold them. The messages are those of the pinned version.
@@ -9,27 +9,27 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::time::{Duration, Instant};
 
 use crate::disk::keys::KEY_BYTES;
-use crate::disk::tree::PageTree;
+use crate::disk::tree::{BATCH_OPS_MAX, PageTree};
 
 /// The disk lags by this many buffers, which is more than sled has I/O threads.
 const BUFFERS_BEHIND: usize = 10;
-const VALUE_BYTES: usize = 4_000;
-/// Without the limit, sled deadlocks after about 5,000 values.
-const VALUES: usize = 16_000;
+const VALUE_BYTES: usize = 2_000;
+/// A writer that never waits for the disk deadlocks after about 75 batches.
+const BATCHES: usize = 200;
 /// The disk completes a write once the writer has waited this long.
-const WRITER_WAITS: Duration = Duration::from_millis(20);
-const DEADLOCKED: Duration = Duration::from_secs(40);
+const WRITER_WAITS: Duration = Duration::from_millis(30);
+const DEADLOCKED: Duration = Duration::from_secs(60);
 const IS_CHILD: &str = "BERTH_TEST_SLOW_DISK";
 
 static DISK: SlowDisk = SlowDisk {
-    values: AtomicUsize::new(0),
+    batches: AtomicUsize::new(0),
     queued: AtomicUsize::new(0),
     awaits_truncation: AtomicBool::new(false),
 };
 
 struct SlowDisk {
     /// The writer's progress.
-    values: AtomicUsize,
+    batches: AtomicUsize,
     /// Buffers that the disk has not written yet.
     queued: AtomicUsize,
     /// The disk stands still while a truncation is queued.
@@ -39,12 +39,12 @@ struct SlowDisk {
 impl SlowDisk {
     /// Polls `is_done`. Returns false if the writer makes no progress for `patience` first.
     fn wait_while_writer_runs(&self, patience: Duration, is_done: impl Fn() -> bool) -> bool {
-        let mut values = self.values.load(Relaxed);
+        let mut batches = self.batches.load(Relaxed);
         let mut progressed = Instant::now();
         while !is_done() {
             std::thread::sleep(Duration::from_millis(1));
-            if self.values.load(Relaxed) != values {
-                values = self.values.load(Relaxed);
+            if self.batches.load(Relaxed) != batches {
+                batches = self.batches.load(Relaxed);
                 progressed = Instant::now();
             } else if progressed.elapsed() > patience {
                 return false;
@@ -104,12 +104,15 @@ fn writer_that_outruns_the_disk_does_not_deadlock() {
     let dir = tempfile::tempdir().unwrap();
     let tree = PageTree::create(dir.path()).unwrap();
     let writer = std::thread::spawn(move || {
-        for value in 0..VALUES {
+        for round in 0..BATCHES {
             // Overwriting a few keys frees the end of the file, which sled then truncates.
             let mut batch = sled::Batch::default();
-            batch.insert(&[(value % 16) as u8; KEY_BYTES], vec![(value / 16) as u8; VALUE_BYTES]);
-            tree.apply(batch, VALUE_BYTES, &[]).unwrap();
-            DISK.values.fetch_add(1, Relaxed);
+            for key in 0..BATCH_OPS_MAX {
+                let key = (round % 2 * BATCH_OPS_MAX + key) as u8;
+                batch.insert(&[key; KEY_BYTES], vec![round as u8; VALUE_BYTES]);
+            }
+            tree.apply(batch, &[]).unwrap();
+            DISK.batches.fetch_add(1, Relaxed);
         }
     });
     assert!(DISK.wait_while_writer_runs(DEADLOCKED, || writer.is_finished()), "sled is deadlocked");
