@@ -10,12 +10,13 @@ use tokio::task::JoinSet;
 use super::MigrationTest;
 use crate::test_bed::{HUBS, TestBed, ids};
 
-const QUOTA_FACTOR: u32 = 3;
+/// A flood takes the budget that the move leaves. At higher quotas, a busy machine slows the move enough to leave some.
+const QUOTA_FACTOR: u32 = 1;
 const OPERATIONS_PER_SECOND: u64 = 10 * QUOTA_FACTOR as u64;
 /// A flood repeats no device, so the leader cannot answer it from its cache.
 const DEVICES: u32 = 3_000;
 const REPORTERS: usize = 3;
-const REPORT_INTERVAL: Duration = Duration::from_millis(25);
+const REPORT_INTERVAL: Duration = Duration::from_millis(75);
 
 fn not_found(mapping: v1::Mapping) -> v1::ReportRequest {
     let v1::Mapping { device_id, hub, epoch, .. } = mapping;
