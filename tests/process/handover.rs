@@ -20,7 +20,7 @@ use crate::crash::finish_and_verify;
 use crate::moves::{HUBS, LookupMonitor, create_migration, fill, get_migration};
 
 /// Default population size. `BERTH_HANDED_OVER` overrides it.
-const DEVICES: u64 = 800;
+const DEVICES: u64 = 1_500;
 const FIRST_WAVE_DIVISOR: u64 = 20;
 /// Limit for the shortest time from a kill to the next enrollment update. The election, the new leader's
 /// fence delay and its first reads take 3.1 to 3.3 s on an idle machine.

@@ -32,7 +32,7 @@ const WATCHED: u64 = 200;
 /// Minimum successful batch lookups. It is low because a node is down most of the time.
 const LOOKUPS_MIN: u64 = 20;
 /// Without a pause, the monitor takes a core from the nodes under test.
-const LOOKUP_PAUSE: Duration = Duration::from_millis(30);
+const LOOKUP_PAUSE: Duration = Duration::from_millis(10);
 const INTERLEAVED_KILLS: u32 = 5;
 const MOVES_BETWEEN_KILLS: u64 = 20;
 /// Cut-over and rollback rounds with a paused follower.
@@ -387,6 +387,8 @@ impl LookupMonitor {
                 }
                 let mut client = LookupServiceClient::new(channels[index].clone());
                 let request = v1::BatchLookupRequest { device_ids: ids.clone(), ..Default::default() };
+                // A failed call also pauses. Otherwise this task would keep a failed test from ending.
+                tokio::time::sleep(LOOKUP_PAUSE).await;
                 // The node may be restarting.
                 let Ok(response) = client.batch_lookup(request).await else { continue };
                 let moves = check_mappings(&response.into_inner(), &mut last_epochs, &mut initial_epochs);
@@ -394,7 +396,6 @@ impl LookupMonitor {
                     assert_atomic(&moves);
                 }
                 counter.fetch_add(1, Ordering::Relaxed);
-                tokio::time::sleep(LOOKUP_PAUSE).await;
             }
         });
         Self { stopped, lookups, task }
