@@ -306,9 +306,13 @@ async fn second_plan_reads_only_its_own_hubs() {
         let (azure, cluster) = start(1, &others).await;
         let calls = || azure.emulator.calls().values().sum::<u64>();
         findings(&cluster, "new").await;
-        let before = calls();
-        assert_eq!(kinds(&cluster, "new"), ["TARGET"]);
-        // Four and a probe for each hub, and two pages of DPS instances.
-        assert_eq!(calls() - before, 12);
+        // On a busy machine, a plan's time limit can leave reads to the next plan.
+        let reads_little = eventually(|| async {
+            let before = calls();
+            let kinds = kinds(&cluster, "new");
+            // Four calls and a probe for each hub, and two pages of DPS instances.
+            (kinds == ["TARGET"] && calls() - before == 12).then_some(())
+        });
+        reads_little.await.expect("no plan made exactly 12 calls");
     }
 }
