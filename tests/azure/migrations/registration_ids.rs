@@ -128,7 +128,7 @@ async fn sweep_learns_ids_and_reports_only_real_drift() {
         // A device without an identity would soon register again, which ends its drift.
         let test = enrolled_with(level, "start_spread_ms = 1, hub_attempts = 255").await;
         let (bed, gone) = (&test.bed, "boiler-000001");
-        import(bed).await;
+        assert_eq!(import(bed).await.created, u64::from(DEVICES));
         let epoch = bed.mapping("boiler-000000").await.epoch;
         bed.hubs[HUBS[0]].delete_identity(&device(gone), &IfMatch::Any).await.unwrap();
         assert_eq!(drift_after_sweep(bed).await, [(gone.to_owned(), DriftClass::Missing)]);
