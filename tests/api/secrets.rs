@@ -94,7 +94,8 @@ fn cluster_options(dir: &Path, azure: &str, secrets: &PlantedSecrets) -> Cluster
         HUBS[3],
     );
     let environment = [
-        ("BERTH_LOG", LOG_FILTER.to_owned()),
+        // h2 traces each step of each heartbeat, which also starves a node. `credentials` scans that trace on one node.
+        ("BERTH_LOG", format!("{LOG_FILTER},h2=debug")),
         ("PLANTED_HUB", connection_string(HUBS[1], &secrets.hubs[1])),
         ("PLANTED_WRONG", secrets.hubs[3].clone()),
     ];

@@ -12,7 +12,6 @@ mod sdk_requests;
 pub(crate) mod service_api;
 mod standby;
 
-use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -327,22 +326,22 @@ async fn excess_calls_are_shed() {
     let id = device("a-000000");
     test.app.twin(&id).await.unwrap();
     let end = Instant::now() + Duration::from_secs(60);
-    let (served, shed) = (Cell::new(0), Cell::new(0));
-    // Run four callers per slot, without backoff.
-    let caller = async || {
-        while served.get().min(shed.get()) < 50 {
-            assert!(Instant::now() < end, "{served:?} served, {shed:?} shed");
-            match test.app.twin(&id).await {
-                Ok(_) => served.set(served.get() + 1),
+    let mut served = 0;
+    let mut shed = 0;
+    // Each round has four calls per slot. Callers that retried at once would starve the admitted calls.
+    while served.min(shed) < 50 {
+        assert!(Instant::now() < end, "{served} served, {shed} shed");
+        for result in futures_util::future::join_all((0..4 * LIMIT).map(|_| test.app.twin(&id))).await {
+            match result {
+                Ok(_) => served += 1,
                 Err(AzureError::Throttled { told }) => {
                     assert_eq!(told.retry_after, Some(Duration::from_secs(1)));
-                    shed.set(shed.get() + 1);
+                    shed += 1;
                 }
                 Err(other) => panic!("{other}"),
             }
         }
-    };
-    futures_util::future::join_all((0..4 * LIMIT).map(|_| caller())).await;
+    }
     // All slots are free again immediately.
     let after = futures_util::future::join_all((0..PER_HUB_LIMIT).map(|_| test.app.twin(&id))).await;
     assert!(after.iter().all(Result::is_ok), "{after:?}");

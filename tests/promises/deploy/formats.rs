@@ -30,6 +30,13 @@ fn rows(text: &str) -> Value {
     text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()).collect()
 }
 
+/// Omits the rows that only name the current revision, which each new remark raises.
+fn changes(history: &str) -> Value {
+    let mut changes = rows(history);
+    changes.as_array_mut().unwrap().retain(|row| row["type"] != "progress");
+    changes
+}
+
 /// Compares stored values. A later version may add fields and suggest other next steps.
 fn assert_preserved(old: &Value, new: &Value, path: &str) {
     match (old, new) {
@@ -89,8 +96,9 @@ async fn open_and_compare(format: &str) -> tempfile::TempDir {
 async fn compare_with_history(format: &str) {
     let dir = open_and_compare(format).await;
     let node = start(dir.path()).await;
-    let old = rows(&fs::read_to_string(fixture(format).join("history.jsonl")).unwrap());
-    assert_preserved(&old, &rows(&berth(&node, "watch --from-oldest --stop-at-head").unwrap()), "history");
+    let old = changes(&fs::read_to_string(fixture(format).join("history.jsonl")).unwrap());
+    let new = changes(&berth(&node, "watch --from-oldest --stop-at-head").unwrap());
+    assert_preserved(&old, &new, "history");
     node.shutdown().await;
 }
 

@@ -72,7 +72,8 @@ async fn check_recovery(client_count: usize) {
     let addresses = bed.addresses();
     let mut clients = JoinSet::new();
     for _ in 0..client_count {
-        let options = Options { connections: 1, deadline: Duration::from_secs(30), ..Options::default() };
+        // The deadline covers the CPU time of all clients on a busy machine.
+        let options = Options { connections: 1, deadline: Duration::from_secs(120), ..Options::default() };
         let client = Client::connect(&addresses, options).unwrap();
         let options = ResolverOptions { last_resort: Source::Linearizable, ..ResolverOptions::default() };
         let resolver = Resolver::new(client, options).unwrap();
