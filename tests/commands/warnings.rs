@@ -1,5 +1,7 @@
 //! Warnings and notes of moves, and of changes that Azure does not follow.
 
+use berth_proto::convert::pack_ids;
+use berth_proto::v1;
 use serde_json::{Value, json};
 
 use super::TestBed;
@@ -40,9 +42,27 @@ fn evacuate_mentions_manual_failover() {
     }
 }
 
+/// Adds devices to the first hub. In a debug build, packed IDs load much faster than a file.
+fn add_devices(bed: &TestBed, count: usize) {
+    let ids = Vec::from_iter((0..count).map(|no| format!("e{no}")));
+    bed.node.runtime.block_on(async {
+        let client = bed.node.client();
+        for batch in ids.chunks(10_000) {
+            let packed = v1::PackedAssignment {
+                hub: "h1.example".to_owned(),
+                packed_device_ids: pack_ids(batch),
+                ..Default::default()
+            };
+            let request = v1::BatchAssignRequest { packed: vec![packed], ..Default::default() };
+            client.batch_assign(request).await.unwrap();
+        }
+    });
+}
+
 #[test]
 fn commands_warn_above_one_million_devices_per_hub() {
-    let bed = bed_with_devices(999_999);
+    let bed = bed_with_devices(1);
+    add_devices(&bed, 999_998);
     let rows = "device_id,hub\na,h2.example\nb,h2.example\nc,h3.example\n";
     bed.json(&["import", &bed.file("more.csv", rows)]);
     let run = |line: &str| bed.json(&split_args(line));

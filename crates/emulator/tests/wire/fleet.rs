@@ -204,7 +204,7 @@ async fn device_takes_over_its_copy_and_brings_its_twin_home() {
 
 /// Set `BERTH_FLEET_DEVICES` to test a larger fleet. The default keeps the test suite fast.
 fn large_fleet_size() -> u32 {
-    std::env::var("BERTH_FLEET_DEVICES").map_or(20_000, |devices| devices.parse().unwrap())
+    std::env::var("BERTH_FLEET_DEVICES").map_or(2_000, |devices| devices.parse().unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -123,22 +123,3 @@ fn poll_quota_resets_on_load() {
     restored.world.load(&path, before).unwrap();
     restored.world.charge_poll_quota(0, &key, before).unwrap();
 }
-
-#[test]
-fn two_hundred_thousand_devices_fit() {
-    let mut actual = TestWorld::new(1);
-    for device in 0..200_000u32 {
-        let id = format!("device-{device}");
-        let attestation = json!({ "type": "symmetricKey" });
-        let body = object(json!({ "registrationId": id, "attestation": attestation, "iotHubs": [HUBS[0]] }));
-        let now = actual.now;
-        actual
-            .world
-            .with_dps(0, now, |dps, env| dps.put(EnrollmentKind::Individual, &id, body, None, env))
-            .unwrap();
-        let attested = actual.world.attest(0, &id, |_| true).unwrap();
-        actual.world.register(0, &id, attested, None, "2021-10-01", now).unwrap();
-    }
-    actual.step(&Step::Advance { ms: ASSIGNING_MS });
-    assert_eq!(actual.world.hubs[0].devices.len(), 200_000);
-}

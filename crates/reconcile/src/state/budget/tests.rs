@@ -39,7 +39,7 @@ proptest! {
         }
         let burst = (per_minute * u64::from(BURST_MS / 1_000)).div_ceil(60).max(OPERATIONS_MAX) + 1;
         for (at, first) in taken.iter().enumerate() {
-            let in_minute = taken[at..].iter().take_while(|t| **t < first + 60_000).count() as u64;
+            let in_minute = taken[at..].partition_point(|time| *time < first + 60_000) as u64;
             prop_assert!(in_minute <= per_minute + burst, "{in_minute} of {per_minute}");
         }
     }
