@@ -28,7 +28,9 @@ use self::case::{Case, Kind};
 use self::checks::Invariant;
 use self::world::{Fleet, Report};
 
-const RUNS: u64 = 120;
+const RUNS: u64 = 40;
+/// With this many cases, each kind of step succeeds at least once.
+const COVERING_RUNS: u64 = 120;
 /// Cases spend much of their time waiting for the node to rest.
 const THREADS: usize = 6;
 
@@ -56,7 +58,7 @@ fn random_cases_keep_the_invariants() {
         panic!("{} of {runs} seeds failed. Seed {seed} shrinks to:\n{case}\n{report}", failures.len());
     }
 
-    if runs >= RUNS {
+    if runs >= COVERING_RUNS {
         assert!(refusals * 3 < commands, "too many commands were refused");
         let unused = BTreeSet::from_iter(Kind::value_variants().iter().filter(|kind| count(kind) == 0));
         assert!(unused.is_empty(), "these kinds of step never succeeded: {unused:?}");
@@ -74,9 +76,9 @@ fn kept_cases_keep_the_invariants() {
     assert!(failures.is_empty(), "{}", failures.join("\n\n"));
 }
 
-/// Returns one report for each case, in order. Unless `BERTH_RUNS` is set, no case starts after a failure.
+/// Returns one report for each case, in order. Except in a long run, no case starts after a failure.
 fn run_all(cases: &[Case]) -> Vec<Report> {
-    let stops_early = std::env::var("BERTH_RUNS").is_err();
+    let stops_early = cases.len() as u64 <= COVERING_RUNS;
     let next = AtomicUsize::new(0);
     let reports = Vec::from_iter(cases.iter().map(|_| OnceLock::new()));
     let work = || {

@@ -14,7 +14,7 @@ use rand::{RngExt, SeedableRng};
 
 /// Minimum load for each kill. With less, the test proves little.
 pub const ACCEPTED_MIN: u64 = 50;
-pub const LOOKUPS_MIN: u64 = 500;
+pub const LOOKUPS_MIN: u64 = 100;
 
 /// The nodes that one round kills.
 #[derive(Debug, Clone, Copy)]

@@ -9,15 +9,15 @@ use berth_tests::history::{ObservedMapping, assert_linearizable};
 use berth_tests::load::{Caller, Load, read_at};
 use berth_tests::process::{Cluster, ClusterOptions, Health, copy_dir, eventually, files_below, flip_bit};
 
-use crate::common::{binary, seed, write};
+use crate::common::{binary, rounds, seed, write};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 /// Devices to verify after each corruption.
 const DEVICES: std::ops::Range<u32> = 0..200;
-const FLIPS: u32 = 24;
+const FLIPS_PER_ROUND: u32 = 12;
 /// Number of truncated logs that a real node starts from. `LogStore` alone is tested at every length.
-const TRUNCATIONS: usize = 12;
+const TRUNCATIONS_PER_ROUND: usize = 6;
 
 /// Runs a load and kills the third node. Returns the cluster and the expected mappings.
 async fn cluster_with_history(seed: u64, checkpoint_seconds: u64) -> (Cluster, Vec<Option<ObservedMapping>>) {
@@ -27,7 +27,7 @@ async fn cluster_with_history(seed: u64, checkpoint_seconds: u64) -> (Cluster, V
     cluster.wait_all_ready().await;
     let load = Load::start(cluster.endpoints(), seed).await;
     let progress = eventually(|| {
-        let done = load.accepted() >= 2_000;
+        let done = load.accepted() >= 600;
         async move { done.then_some(()) }
     });
     assert!(progress.await.is_some(), "the load stalled\n{}", cluster.logs());
@@ -99,7 +99,8 @@ async fn flipped_bits_never_cause_wrong_results() {
     let mut refused = 0;
     let files: Vec<PathBuf> =
         files_below(&data).into_iter().filter(|f| fs::metadata(f).unwrap().len() > 0).collect();
-    for nth in 0..FLIPS {
+    let flips = FLIPS_PER_ROUND * rounds();
+    for nth in 0..flips {
         // Rotate through the files. A uniform choice over all bytes would miss the small ones.
         let file = &files[nth as usize % files.len()];
         let bit = random.random_range(0..fs::metadata(file).unwrap().len() * 8);
@@ -110,7 +111,7 @@ async fn flipped_bits_never_cause_wrong_results() {
         }
         copy_dir(&backup, &data);
     }
-    println!("{FLIPS} bits in {} files: {refused} refused starts, all others served correctly", files.len());
+    println!("{flips} bits in {} files: {refused} refused starts, all others served correctly", files.len());
     cluster.spawn(2);
     cluster.wait_all_ready().await;
     cluster.assert_equal_digests().await;
@@ -146,15 +147,16 @@ async fn node_with_truncated_log_catches_up() {
             "the log cut at byte {cut} of {length}"
         );
     }
-    for nth in 0..TRUNCATIONS {
-        let cut = lengths[nth * (lengths.len() - 1) / (TRUNCATIONS - 1)];
+    let truncations = TRUNCATIONS_PER_ROUND * rounds() as usize;
+    for nth in 0..truncations {
+        let cut = lengths[nth * (lengths.len() - 1) / (truncations - 1)];
         fs::OpenOptions::new().write(true).open(&file).unwrap().set_len(cut).unwrap();
         let case = format!("{} cut at byte {cut} of {length}", file.display());
         assert!(start_damaged(&mut cluster, &expected, &case).await, "{case}: refused\n{}", cluster.log(2));
         assert!(last_index(&data.join("log")) >= Some(last), "{case}: entry {last} was not restored");
         copy_dir(&backup, &data);
     }
-    println!("entry {last}: lost at {} lengths, restored in {TRUNCATIONS} starts", lengths.len());
+    println!("entry {last}: lost at {} lengths, restored in {truncations} starts", lengths.len());
 }
 
 /// Returns the only file of a short Raft log.

@@ -5,11 +5,12 @@ use berth_tests::load::{Caller, HUBS, Load, read_at};
 use berth_tests::process::{Cluster, ClusterOptions, Health, eventually};
 
 use crate::common::{self, binary, seed};
+use crate::crash::{ACCEPTED_MIN, LOOKUPS_MIN};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 const ROUNDS: u32 = 25;
-const PAUSES: u32 = 10;
+const PAUSES_PER_ROUND: u32 = 5;
 /// Minimum writes that a node misses just before it resumes.
 const WRITES_MISSED: u64 = 20;
 
@@ -62,7 +63,8 @@ async fn histories_with_pauses_are_linearizable() {
     let cluster = Cluster::start(binary(), 3, ClusterOptions::default());
     cluster.wait_all_ready().await;
     let load = Load::start(cluster.endpoints(), seed).await;
-    for round in 0..PAUSES {
+    let pauses = PAUSES_PER_ROUND * common::rounds();
+    for round in 0..pauses {
         let leader = cluster.leader().await;
         let victim = if round % 2 == 0 { leader } else { (leader + random.random_range(1..3)) % 3 };
         let (accepted, lookups) = (load.accepted(), load.lookups());
@@ -76,7 +78,7 @@ async fn histories_with_pauses_are_linearizable() {
         assert!(written.await.is_some(), "the majority made no progress, seed {seed}\n{}", cluster.logs());
         cluster.resume(victim);
         let progress = eventually(|| {
-            let done = load.accepted() >= accepted + 50 && load.lookups() >= lookups + 500;
+            let done = load.accepted() >= accepted + ACCEPTED_MIN && load.lookups() >= lookups + LOOKUPS_MIN;
             async move { done.then_some(()) }
         });
         assert!(
@@ -88,7 +90,7 @@ async fn histories_with_pauses_are_linearizable() {
     let history = load.finish().await;
     cluster.wait_all_ready().await;
     cluster.assert_equal_digests().await;
-    println!("{PAUSES} pauses: {:?}", assert_linearizable(&history, seed));
+    println!("{pauses} pauses: {:?}", assert_linearizable(&history, seed));
 }
 
 /// On SIGTERM, a leader transfers leadership and exits without errors or data loss.

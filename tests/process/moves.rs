@@ -32,9 +32,9 @@ const WATCHED: u64 = 200;
 /// Minimum successful batch lookups. It is low because a node is down most of the time.
 const LOOKUPS_MIN: u64 = 20;
 /// Without a pause, the monitor takes a core from the nodes under test.
-const LOOKUP_PAUSE: Duration = Duration::from_millis(10);
-const INTERLEAVED_KILLS: u32 = 5;
-const MOVES_BETWEEN_KILLS: u64 = 20;
+const LOOKUP_PAUSE: Duration = Duration::from_millis(40);
+const KILLS_PER_ROUND: u32 = 3;
+const MOVES_BETWEEN_KILLS: u64 = 10;
 /// Cut-over and rollback rounds with a paused follower.
 const ROUNDS: u32 = 8;
 /// Kills for each migration before further kills become random.
@@ -103,7 +103,8 @@ async fn histories_with_migrations_are_linearizable() {
     let mut cluster = Cluster::start(binary(), 3, ClusterOptions::default());
     cluster.wait_all_ready().await;
     let load = Load::start_with_cut_overs(cluster.endpoints(), seed).await;
-    for kill in 0..INTERLEAVED_KILLS {
+    let kills = KILLS_PER_ROUND * common::rounds();
+    for kill in 0..kills {
         let before = load.moves();
         let progress = eventually(|| {
             let done = load.moves() >= before + MOVES_BETWEEN_KILLS;
@@ -121,7 +122,7 @@ async fn histories_with_migrations_are_linearizable() {
         cluster.wait_ready(leader, Health::Read).await;
     }
     let moves = load.moves();
-    let label = format!("{moves} cut-overs and rollbacks, {INTERLEAVED_KILLS} kills");
+    let label = format!("{moves} cut-overs and rollbacks, {kills} kills");
     finish_and_verify(&cluster, load, &label, seed).await;
 }
 

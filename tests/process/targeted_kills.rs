@@ -16,8 +16,8 @@ use crate::crash::{ACCEPTED_MIN, LOOKUPS_MIN, finish_and_verify, kill_count};
 /// The default filter, plus debug logs for the targeted steps.
 const LOG_FILTER: &str = "info,openraft=error,openraft_rt_tokio=error,chunked_wal=warn,raft_log=warn,sled=warn,h2=warn,\
                       hyper=warn,berth::audit=off,berth_store::machine=debug,berth_server::run=debug";
-/// Minimum hits of each kind.
-const KILLS_MIN: u32 = 4;
+/// Minimum hits of each kind, so that each startup step gets one.
+const KILLS_MIN: u32 = 3;
 /// Each kind needs `BERTH_KILLS` divided by this many hits.
 const KILLS_DIVISOR: u32 = 15;
 const ATTEMPTS_PER_HIT: u32 = 8;

@@ -45,7 +45,7 @@ const BATCH: usize = 8;
 /// How long workers keep retrying after the load is stopped.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum pause after an operation. Without it, the load takes all CPU time from the tests beside it.
-const PAUSE_MS_MAX: u64 = 10;
+const PAUSE_MS_MAX: u64 = 40;
 const RETRY_DELAY: Duration = Duration::from_millis(8);
 /// Maximum operations that one worker records. Bounds the test's memory.
 const OPS_MAX: usize = 400_000;
