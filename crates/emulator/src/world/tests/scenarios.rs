@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::super::{Dps, DpsContext, DpsKey, EnrollmentKind, PageRequest, Time, write_state};
-use super::{ASSIGNING_MS, HUBS, KEY, Step, TestWorld, object};
+use super::{ASSIGNING_MS, KEY, Step, TestWorld, object};
 
 #[test]
 fn group_query_returns_only_its_registrations() {
