@@ -22,7 +22,7 @@ const DATE = /\d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC/;
 const DESKTOP = { width: 1360, height: 860 };
 const PHONE = { width: 390, height: 844 };
 const RULES = ['wcag2a', 'wcag2aa', 'wcag21a', 'wcag21aa', 'wcag22aa', 'best-practice'];
-const COLOR_RULES = ['cat.color'];
+const COLOR_RULES = ['color-contrast', 'link-in-text-block'];
 const cluster = new Cluster();
 const base = `https://${cluster.address(0)}/console/`;
 /** @type {Record<string, string>} */
@@ -70,9 +70,10 @@ async function audit(page, name) {
   if (isLive) await toggle.dispatchEvent('click');
   for (const colorScheme of /** @type {const} */ (['dark', 'light'])) {
     await page.emulateMedia({ colorScheme });
+    const builder = new AxeBuilder({ page }).setLegacyMode();
     // The schemes differ only in their colors.
-    const tags = colorScheme === 'light' ? RULES : COLOR_RULES;
-    const { violations } = await new AxeBuilder({ page }).setLegacyMode().withTags(tags).analyze();
+    const checker = colorScheme === 'light' ? builder.withTags(RULES) : builder.withRules(COLOR_RULES);
+    const { violations } = await checker.analyze();
     const findings = violations.flatMap(({ id, nodes }) => nodes.map((node) => `${id}: ${node.html}`));
     assert.deepEqual(findings, [], `${name}, ${colorScheme}`);
     const folder = process.env.BERTH_SCREENSHOTS;
