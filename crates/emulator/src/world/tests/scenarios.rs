@@ -1,4 +1,4 @@
-//! Scenarios outside the model: groups, state files and large fleets.
+//! Scenarios outside the model: groups and state files.
 
 use serde_json::{Value, json};
 
