@@ -6,6 +6,7 @@
 
 use arc_swap::{ArcSwapAny, Guard};
 use parking_lot::Mutex;
+use std::mem::ManuallyDrop;
 use std::sync::Arc;
 use triomphe::ThinArc;
 
@@ -118,11 +119,20 @@ impl PageGuard {
 }
 
 /// The newest version of one page.
-pub(crate) struct Slot(ArcSwapAny<Option<PageVersion>>);
+pub(crate) struct Slot(ManuallyDrop<ArcSwapAny<Option<PageVersion>>>);
+
+impl Drop for Slot {
+    /// `ArcSwap`'s own drop visits every thread of the process, even for an empty slot. Most slots of a small table are empty.
+    fn drop(&mut self) {
+        if self.0.load().is_some() {
+            self.0.store(None);
+        }
+    }
+}
 
 impl Slot {
     fn empty() -> Self {
-        Self(ArcSwapAny::new(None))
+        Self(ManuallyDrop::new(ArcSwapAny::new(None)))
     }
 
     /// The newest page version that is visible to a root of `version`.
