@@ -5,20 +5,8 @@ use std::time::Duration;
 use berth_client::{
     Client, DpsAccess, LastKnownOptions, Options, ResolveError, Resolver, ResolverOptions, Source,
 };
-use berth_tests::node::RunningNode;
-use tokio::net::TcpSocket;
 
 use crate::test_bed::{HUBS, SCOPE, TestBed};
-
-/// Returns a socket that refuses connections. Without it, a node of another test could take the port.
-async fn stop_and_keep_port(node: RunningNode) -> TcpSocket {
-    let address = node.addresses().client;
-    node.shutdown().await;
-    let socket = TcpSocket::new_v4().unwrap();
-    socket.set_reuseaddr(true).unwrap();
-    socket.bind(address).unwrap();
-    socket
-}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dps_fallback_stays_within_its_grant() {
@@ -50,7 +38,7 @@ async fn dps_fallback_stays_within_its_grant() {
     while resolver.stats().dps_operations_left < 2 {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    let _port = stop_and_keep_port(bed.node).await;
+    bed.node.shutdown().await;
 
     let left = resolver.stats().dps_operations_left;
     for _ in 0..20 {
@@ -80,7 +68,7 @@ async fn dps_fallback_does_not_return_the_device_host() {
         (resolver.stats().dps_operations_left > 0).then_some(())
     });
     granted.await.expect("the cluster grants operations");
-    let _port = stop_and_keep_port(bed.node).await;
+    bed.node.shutdown().await;
     let resolved = resolver.resolve("d-000000").await.unwrap();
     assert_eq!((resolved.hub.as_str(), resolved.source), (HUBS[0], Source::Dps));
 }

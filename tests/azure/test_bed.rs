@@ -20,7 +20,7 @@ use berth_emulator::{
 use berth_reconcile::AzureAuthority;
 use berth_server::config::{AzureConfig, AzureSettings, Settings};
 use berth_server::run::Dependencies;
-use berth_tests::node::{NodeBuilder, RunningNode};
+use berth_tests::node::{NodeBuilder, RunningNode, free_address};
 use futures_util::future::BoxFuture;
 use tempfile::TempDir;
 
@@ -266,6 +266,8 @@ impl TestBed {
         std::fs::write(&hook_secret, HOOK_SECRET).unwrap();
         std::fs::write(&authorities, azure.ca_pem()).unwrap();
         let settings = Settings {
+            // Some tests call the node after it has stopped. On its own IP, no node of another test can answer.
+            listen: Some(free_address()),
             // Disable scheduled sweeps, which a clock jump would trigger in the middle of a test.
             azure: AzureSettings {
                 sweep_every: Some("0".to_owned()),

@@ -238,7 +238,7 @@ impl RunningCluster {
 
 /// Returns a free loopback address. Each call uses a different IP, so another test cannot take the port
 /// before the node binds it.
-fn free_address() -> String {
+pub fn free_address() -> String {
     static HOSTS: AtomicU16 = AtomicU16::new(1);
     let [high, low] = HOSTS.fetch_add(1, Ordering::Relaxed).to_be_bytes();
     let listener = TcpListener::bind(SocketAddr::from(([127, 1, high, low], 0))).unwrap();
