@@ -18,6 +18,7 @@ use berth_proto::internal::AllocationRefusal;
 use berth_store::machine::ViewQuery;
 use futures_util::future::BoxFuture;
 
+use super::guard::member_destination;
 use crate::Reconciler;
 
 /// Maximum attempts per allocation. An attempt is repeated if a concurrent write invalidates its decision.
@@ -107,7 +108,7 @@ impl Allocator {
 
     async fn decide(&self, request: &AllocationRequest) -> Result<HubAllocation, AllocateError> {
         let mut is_verified = false;
-        let mut is_checked = false;
+        let mut checked_hub = None;
         for _ in 0..ATTEMPTS_MAX {
             let fresh = self.directory.barrier().await?;
             if fresh.role != Role::Leader {
@@ -127,12 +128,15 @@ impl Allocator {
                 .snapshot
                 .view(AllocationQuery { request, is_verified })
                 .map_err(|damage| data_loss(&damage))?;
-            if !is_checked
-                && let Ok(Allocation::Existing { device, .. } | Allocation::Instruct { device, .. }) =
-                    &decision
+            // A wave may be released between two attempts, so a check holds only for its destination.
+            if let Ok(Allocation::Existing { device, .. } | Allocation::Instruct { device, .. }) = &decision
+                && let Some(destination) = member_destination(&fresh.snapshot, device)
+                && checked_hub != Some(destination)
             {
-                is_checked = true;
-                if let Some(hub) = self.reconciler.held_at(&fresh.snapshot, device, request).await {
+                checked_hub = Some(destination);
+                if let Some(hub) =
+                    self.reconciler.held_at(&fresh.snapshot, device, destination, request).await
+                {
                     return Ok(HubAllocation { hub, placed: false });
                 }
                 // A rollback may have begun during that read.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use berth_core::allocation::AllocationRequest;
 use berth_core::hop::{Hop, Record};
-use berth_core::{DeviceId, HubName};
+use berth_core::{DeviceId, HubName, HubNo};
 use berth_store::machine::Snapshot;
 
 use crate::Reconciler;
@@ -12,17 +12,23 @@ use crate::Reconciler;
 /// Time limit for the identity. DPS and the device wait for the hook's response.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Returns the hub at which a device must register, if it is a member of a migration.
+pub(super) fn member_destination(snapshot: &Snapshot, device: &DeviceId) -> Option<HubNo> {
+    let mapping = snapshot.device(device).ok()?.filter(|mapping| mapping.member.is_some())?;
+    snapshot.migrations().hub_to_register_at(&mapping)
+}
+
 impl Reconciler {
     /// Returns the current hub of a member that must not move now.
     pub(super) async fn held_at(
         &self,
         snapshot: &Snapshot,
         device: &DeviceId,
+        destination: HubNo,
         request: &AllocationRequest,
     ) -> Option<HubName> {
         let topology = snapshot.topology();
-        let mapping = snapshot.device(device).ok()?.filter(|mapping| mapping.member.is_some())?;
-        let destination = snapshot.migrations().hub_to_register_at(&mapping)?;
+        let mapping = snapshot.device(device).ok()??;
         let origin =
             topology.resolve_hub(request.current_hub.as_ref()?).filter(|hub| hub.no != destination)?;
         if !request.linked_hubs.iter().any(|offered| offered.same_hub(&origin.name)) {
