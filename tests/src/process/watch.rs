@@ -15,6 +15,7 @@ use tonic_health::pb::health_client::HealthClient;
 use super::{Cluster, WAIT_TIMEOUT, admin_channel};
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(15);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(100);
 /// Short, because the node may be paused.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
@@ -37,16 +38,19 @@ impl Health {
 }
 
 /// Polls `probe` until it returns a value. Returns `None` on timeout.
+///
+/// A long wait polls less often, because a probe may open a connection or run a command.
 pub async fn eventually<T, F: Future<Output = Option<T>>>(mut probe: impl FnMut() -> F) -> Option<T> {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
+    let started = Instant::now();
     loop {
         if let Some(value) = probe().await {
             return Some(value);
         }
-        if Instant::now() > deadline {
+        let waited = started.elapsed();
+        if waited > WAIT_TIMEOUT {
             return None;
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep((waited / 20).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX)).await;
     }
 }
 
