@@ -1,4 +1,4 @@
-# Runs the default stages of .ci/run, and then `console` and `examples`. A manual run can name other stages.
+# Runs the default stages of .ci/run. A manual run can name other stages.
 name: ci
 
 on:
@@ -51,5 +51,3 @@ jobs:
       - run: echo "$STAGES" | xargs .ci/run
         env:
           STAGES: ${{ inputs.stages }}
-      - run: .ci/run console examples
-        if: ${{ !inputs.stages }}

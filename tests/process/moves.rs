@@ -34,7 +34,7 @@ const LOOKUPS_MIN: u64 = 20;
 /// Without a pause, the monitor takes a core from the nodes under test.
 const LOOKUP_PAUSE: Duration = Duration::from_millis(40);
 const KILLS_PER_ROUND: u32 = 3;
-const MOVES_BETWEEN_KILLS: u64 = 10;
+const MOVES_BETWEEN_KILLS: u64 = 20;
 /// Cut-over and rollback rounds with a paused follower.
 const ROUNDS: u32 = 8;
 /// Kills for each migration before further kills become random.

@@ -202,11 +202,6 @@ impl Load {
     }
 }
 
-/// Lookups cause most of a load's CPU time. `BERTH_READ_PAUSE_MS` slows them without slowing the writes.
-fn read_pause_ms_max() -> u64 {
-    std::env::var("BERTH_READ_PAUSE_MS").map_or(PAUSE_MS_MAX, |pause| pause.parse().unwrap())
-}
-
 enum WorkerRole {
     Write(Vec<Device>),
     BatchWrite(Vec<Device>),
@@ -234,8 +229,6 @@ impl LoadWorker {
     }
 
     async fn run(mut self, role: WorkerRole) -> Vec<Op> {
-        let is_reader = matches!(role, WorkerRole::Read { .. } | WorkerRole::BatchRead);
-        let pause_ms_max = if is_reader { read_pause_ms_max() } else { PAUSE_MS_MAX };
         while !self.shared.stopped.load(Ordering::Relaxed) && self.ops.len() < OPS_MAX {
             match &role {
                 WorkerRole::Write(devices) => {
@@ -272,7 +265,7 @@ impl LoadWorker {
                     self.look_up(node, (from..from + 32).collect(), true).await;
                 }
             }
-            let pause = self.random.random_range(0..=pause_ms_max);
+            let pause = self.random.random_range(0..=PAUSE_MS_MAX);
             tokio::time::sleep(Duration::from_millis(pause)).await;
         }
         self.ops
