@@ -3,8 +3,10 @@
 import asyncio
 import contextlib
 import dataclasses
+import http.client
 import json
 import pickle
+import re
 import socket
 import threading
 import unittest
@@ -14,9 +16,9 @@ from typing import Any
 
 from berth_client import AsyncBerth, Berth, BerthError, Location, Move
 
-from tests.sdk.scenarios.cluster import HUB_A, WAIT_SECONDS
+from tests.sdk.scenarios.cluster import HUB_A, WAIT_SECONDS, WORK, wait_until
 
-from .cluster import AGENT_PORT, Scenario, berth, create_devices
+from .cluster import AGENT_PORT, DPS, ENDPOINTS, SCOPE, TOKEN_FILE, Process, Scenario, berth, create_devices, nodes
 
 AGENT = f"127.0.0.1:{AGENT_PORT}"
 # More than all slots of `AsyncBerth`.
@@ -148,3 +150,33 @@ class Scripted(unittest.TestCase):
             server.close()
 
         asyncio.run(run())
+
+
+class Fallback(Scenario):
+    def test_async_lookups_reach_dps_at_any_concurrency(self) -> None:
+        devices = create_devices(203)
+        agent = Process(
+            "dps-agent",
+            AGENT_PORT + 1,
+            *("agent", f"--listen=127.0.0.1:{AGENT_PORT + 1}", f"--endpoints={ENDPOINTS}", f"--tls={WORK}/ca"),
+            *(f"--token-file={TOKEN_FILE}", f"--dps={SCOPE}={DPS}", f"--dps-credential=file:{WORK}/dps"),
+            *("--all-at=127.0.0.1:443", f"--authority-file={WORK}/azure.pem"),
+        )
+        agent.start()
+        self.addCleanup(agent.kill)
+
+        async def read_sources(devices: list[str]) -> list[str]:
+            async with AsyncBerth(f"127.0.0.1:{agent.port}") as client:
+                return [at.source for at in await asyncio.gather(*map(client.lookup, devices))]
+
+        def has_dps_budget() -> bool:
+            with contextlib.closing(http.client.HTTPConnection("127.0.0.1", agent.port)) as connection:
+                connection.request("GET", "/metrics")
+                left = re.search(rb"dps_operations_left (\d+)", connection.getresponse().read())
+            return left is not None and int(left[1]) >= 6
+
+        asyncio.run(read_sources(devices[:200]))
+        wait_until("the agent may query DPS", has_dps_budget)
+        for node in nodes.values():
+            node.kill()
+        self.assertEqual(asyncio.run(read_sources(devices)), ["LAST_KNOWN"] * 200 + ["DPS"] * 3)

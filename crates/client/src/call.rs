@@ -24,7 +24,7 @@ use crate::node::{Node, NodePool};
 use crate::options::Options;
 use crate::request::{AnyResponse, Request};
 use crate::request_id::RequestIdGenerator;
-use crate::session::{ReadPosition, Session};
+use crate::session::Session;
 
 /// Caps deadlines, so that callers can pass `Duration::MAX` for "no deadline".
 pub(crate) const DEADLINE_MAX: Duration = Duration::from_secs(24 * 3_600);
@@ -130,43 +130,6 @@ impl Client {
         self.deadline
     }
 
-    /// Returns the error that replaces a response that [`Client::accept_response`] rejected.
-    pub(crate) fn rejection(&self, header: Option<&v1::ResponseHeader>) -> ApiError {
-        self.check_restore_epoch(header).err().unwrap_or_else(foreign_cluster_error)
-    }
-
-    /// Records a response in the session. Returns false if it came from a foreign cluster or a superseded
-    /// node, and must be ignored.
-    pub(crate) fn accept_response(&self, header: Option<&v1::ResponseHeader>, node: &Arc<Node>) -> bool {
-        let Some(header) = header.filter(|header| !header.token.is_empty()) else { return true };
-        let position = ReadPosition::from_header(header);
-        node.set_cluster(position.cluster);
-        if self.session.observe_position(position, &header.token) {
-            return true;
-        }
-        // The cluster may have been recreated.
-        if self.check_restore_epoch(Some(header)).is_ok() && self.nodes.has_majority_in(position.cluster) {
-            tracing::warn!(cluster = %position.cluster, "the endpoints now belong to another cluster; switching to it");
-            self.nodes.remove_discovered(|_| true);
-            self.session.switch_cluster(position, &header.token);
-            return true;
-        }
-        self.nodes.distrust(node);
-        false
-    }
-
-    /// Like [`Client::accept_response`], for a message that cannot be requested from another node.
-    pub(crate) fn observe_message(
-        &self,
-        header: Option<&v1::ResponseHeader>,
-        node: &Arc<Node>,
-    ) -> Result<(), Error> {
-        if self.accept_response(header, node) {
-            return Ok(());
-        }
-        Err(Error::Refused { code: Code::Unavailable, reason: Box::new(self.rejection(header)) })
-    }
-
     pub(crate) fn sync_clock(&self, attempt: &AttemptError) {
         match &attempt.reason {
             ApiError::Rejected(berth_core::Rejection::RequestIdExpired { kept_since, .. }) => {
@@ -201,11 +164,9 @@ impl Client {
         let mut retries = Retries::new(kind, options.attempts_max);
         let mut backoff = Backoff::new(options.backoff_first, options.backoff_max);
         let mut attempt_timeout = options.attempt_timeout;
+        self.choose_cluster().await.map_err(CallError::Failed)?;
         let mut node = self.select_node(kind, kind.needs_leader());
         loop {
-            if kind.needs_leader() {
-                node = self.node_for_write(node, remaining()).await;
-            }
             let time_left = remaining();
             if time_left.is_zero() {
                 break;
@@ -222,14 +183,8 @@ impl Client {
                 }
                 _ => self.attempt(&node, request, time_left).await,
             };
-            let failure = match response {
-                Ok(response) => {
-                    node.record_success();
-                    if kind.needs_leader() && !self.observe_forwarding(&node, response.metadata()) {
-                        self.nodes.set_leader(&node);
-                    }
-                    return Ok((response.into_inner(), node));
-                }
+            let failure = match response.and_then(|response| self.finish(kind, response, &node)) {
+                Ok(response) => return Ok((response, node)),
                 Err(failure) => failure,
             };
 
@@ -252,11 +207,7 @@ impl Client {
                 lacks_quorum: self.nodes.all_lack_quorum(Instant::now()),
             };
             let next = retries.after(failure, cluster);
-            if !matches!(next, Next::Stop(_))
-                && let Some(last_failure) = &self.last_failure
-            {
-                *last_failure.lock() = Some(retries.error(|| self.nodes.addresses()).into_error());
-            }
+            self.publish_failure(&retries, &next);
             let may_retry = match next {
                 Next::Stop(error) => return Err(error),
                 Next::GiveUp => false,
@@ -274,9 +225,44 @@ impl Client {
             while needs_quorum && self.nodes.all_lack_quorum(Instant::now()) && !remaining().is_zero() {
                 tokio::time::sleep(backoff.next_jittered(rand::random(), None).min(remaining())).await;
             }
+            if !self.session.has_cluster() {
+                let choice = self.with_deadline(remaining()).choose_cluster().await;
+                choice.map_err(|error| retries.interrupt(error))?;
+            }
             node = hint.unwrap_or_else(|| self.select_node(kind, stays_with_leader));
         }
         Err(retries.error(|| self.nodes.addresses()))
+    }
+
+    /// Records a response. Fails if another node must repeat the read.
+    fn finish(
+        &self,
+        kind: CallKind<'_>,
+        response: tonic::Response<AnyResponse>,
+        node: &Arc<Node>,
+    ) -> Result<AnyResponse, AttemptError> {
+        let (metadata, mut response, _) = response.into_parts();
+        if matches!(kind, CallKind::Read | CallKind::Lookup) {
+            self.accept_response(response.header(), node).map_err(AttemptError::rejected)?;
+        }
+        node.record_success();
+        if kind.needs_leader() && !self.observe_forwarding(node, &metadata) {
+            self.nodes.set_leader(node);
+        }
+        response.metadata = metadata;
+        Ok(response)
+    }
+
+    /// Updates `last_failure`. A call that has not tried every node yet may know less than an earlier one.
+    fn publish_failure(&self, retries: &Retries<'_>, next: &Next) {
+        let Some(last_failure) = &self.last_failure else { return };
+        let error = retries.error(|| self.nodes.addresses()).into_error();
+        let mut last_failure = last_failure.lock();
+        match next {
+            Next::Stop(_) => {}
+            Next::OtherNode if last_failure.is_some() && error.api_error().is_none() => {}
+            _ => *last_failure = Some(error),
+        }
     }
 
     fn select_node(&self, kind: CallKind<'_>, prefers_leader: bool) -> Arc<Node> {
@@ -332,9 +318,4 @@ impl CallError {
 pub(crate) fn header_from_details(details: &[u8]) -> Option<v1::ResponseHeader> {
     let token = token_from_details(details)?.encode();
     Some(v1::ResponseHeader { token, ..Default::default() })
-}
-
-/// The error that replaces a response from a foreign cluster.
-fn foreign_cluster_error() -> ApiError {
-    ApiError::NotServing { state: "it belongs to another cluster than most of the endpoints".to_owned() }
 }

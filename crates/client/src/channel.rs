@@ -27,8 +27,8 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Flow-control window of one stream. It fits a batch response.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-/// Flow-control window of a watch. A process holds this much for each watch that it does not read.
-const WATCH_WINDOW_BYTES: u32 = 32 << 10;
+/// Flow-control window of a watch. A watch moves this much per round trip, and holds it while it is not read.
+const WATCH_WINDOW_BYTES: u32 = 256 << 10;
 /// Flow-control window of one connection: four such streams.
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 

@@ -27,12 +27,8 @@ calls! {
 impl Client {
     /// Returns the cluster status as seen by the node at `endpoint`. Fails if that node belongs to another cluster.
     pub async fn status_of(&self, endpoint: &str) -> Result<v1::StatusResponse, Error> {
-        let Some(node) = self.nodes.find(endpoint) else {
-            let (_, status) = self.check_address(endpoint).await?;
-            return Ok(status);
-        };
-        let (response, _) = self.send(CallKind::OnceAt(&node), Request::new(v1::StatusRequest {})).await?;
-        response.downcast()
+        let (_, status) = self.check_address(endpoint).await?;
+        Ok(status)
     }
 
     /// Returns the digest of the replica at `endpoint`. Fails if that node belongs to another cluster.

@@ -12,19 +12,17 @@ use berth_proto::v1;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tonic::Code;
 use tonic::metadata::MetadataMap;
 
 use crate::call::{CallKind, Client};
 use crate::dispatch::Pending;
-use crate::error::Error;
+use crate::error::{AttemptError, Error};
 use crate::node::{NODES_MAX, Node};
 use crate::request::Request;
+use crate::trust::{NOT_JOINED, cluster_of, not_serving};
 
 /// Minimum time between two checks of a leader to which a follower has forwarded a call.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// A write goes to an advertised address only this soon after the address has shown the cluster's ID.
-const WRITE_TRUST: Duration = Duration::from_secs(1);
 
 /// Enforces [`PROBE_INTERVAL`].
 #[derive(Debug, Default)]
@@ -81,19 +79,6 @@ impl Client {
         client.node_at(&leader.address).await.ok()
     }
 
-    /// Returns `node` if it may get a write, or else a configured node. An address can pass to another cluster at any
-    /// time. The response to a read shows that, but for a write it would be too late.
-    pub(crate) async fn node_for_write(&self, node: Arc<Node>, limit: Duration) -> Arc<Node> {
-        if !node.is_discovered || node.has_named_cluster_within(WRITE_TRUST) {
-            return node;
-        }
-        let client = self.with_deadline(limit.min(self.options().attempt_timeout));
-        match client.check_address(&node.address).await {
-            Ok((_, status)) if !status.cluster_id.is_empty() => node,
-            _ => self.nodes.any_configured(),
-        }
-    }
-
     /// Returns whether `node` forwarded the call that `response` belongs to. If so, checks the leader's address in the
     /// background. Until that succeeds, calls keep going through the follower.
     pub(crate) fn observe_forwarding(&self, node: &Arc<Node>, response: &MetadataMap) -> bool {
@@ -129,33 +114,14 @@ impl Client {
             if status.cluster_id.is_empty() {
                 return Ok((node, status));
             }
-            let own = match self.session.position() {
-                Some(position) => position.cluster.to_string(),
-                None => self.status(v1::StatusRequest {}).await?.cluster_id,
-            };
-            if status.cluster_id != own {
-                self.nodes.distrust(&node);
-                return Err(foreign_address(&node, &status.cluster_id, &own));
+            if node.is_discovered && !self.session.has_cluster() {
+                let own = self.status(v1::StatusRequest {}).await?;
+                self.session.choose(cluster_of(&own).ok_or_else(|| not_serving(NOT_JOINED.to_owned()))?);
             }
-            node.set_cluster(own.parse().unwrap_or_default());
+            self.accept_status(&status, &node)
+                .map_err(|reason| AttemptError::rejected(reason).into_error())?;
             self.nodes.admit(&node);
             Ok((node, status))
         })
     }
-}
-
-fn foreign_address(node: &Node, theirs: &str, own: &str) -> Error {
-    let message = format!(
-        "the address {} leads to cluster {theirs}, but the endpoints belong to cluster {own}; check the nodes' \
-         advertised addresses",
-        node.address
-    );
-    if node.is_first_warning() {
-        tracing::warn!("{message}");
-    }
-    not_serving(message)
-}
-
-fn not_serving(state: String) -> Error {
-    Error::Refused { code: Code::Unavailable, reason: Box::new(ApiError::NotServing { state }) }
 }

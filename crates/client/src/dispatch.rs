@@ -5,13 +5,9 @@
 
 use std::sync::Arc;
 
-use berth_core::Backoff;
 use berth_proto::method::{Caller, Kind, Method};
-use futures_util::TryFutureExt;
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
-use tokio::time::Instant;
-use tonic::Code;
 
 use crate::call::{CallError, CallKind, Client};
 use crate::error::Error;
@@ -80,7 +76,7 @@ impl Client {
         })
     }
 
-    /// Runs the retry loop, and also returns the node that responded. Does not advance the session.
+    /// Runs the retry loop, and also returns the node that responded. Only a read at any node advances the session.
     #[inline(never)]
     pub(crate) fn send<'a>(
         &'a self,
@@ -91,43 +87,10 @@ impl Client {
     }
 
     fn read<'a>(&'a self, kind: CallKind<'a>, request: Request) -> Pending<'a> {
-        Box::pin(self.read_from_own_cluster(kind, request).map_ok(|(response, _)| response))
-    }
-
-    /// Starts a list, and also returns the node that holds its snapshot.
-    #[inline(never)]
-    pub(crate) fn first_page(&self, request: Request) -> Pending<'_, (AnyResponse, Arc<Node>)> {
-        Box::pin(self.read_from_own_cluster(CallKind::Read, request))
-    }
-
-    /// Repeats a read until a node of the session's cluster responds. An address may have been reassigned to
-    /// another cluster that maps the same devices differently.
-    async fn read_from_own_cluster(
-        &self,
-        kind: CallKind<'_>,
-        request: Request,
-    ) -> Result<(AnyResponse, Arc<Node>), Error> {
-        let (deadline, options) = (Instant::now() + self.deadline(), self.options());
-        let mut backoff = Backoff::new(options.backoff_first, options.backoff_max);
-        let mut retry_client = None;
-        loop {
-            let client = retry_client.as_ref().unwrap_or(self);
-            let (response, node) = client.run(kind, &request).await.map_err(CallError::into_error)?;
-            if self.accept_response(response.header(), &node) {
-                return Ok((response, node));
-            }
-            // The other nodes may be in an election, so back off.
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            tokio::time::sleep(backoff.next_jittered(rand::random(), None).min(remaining)).await;
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            if remaining.is_zero() {
-                return Err(Error::Refused {
-                    code: Code::Unavailable,
-                    reason: Box::new(self.rejection(response.header())),
-                });
-            }
-            retry_client = Some(self.with_deadline(remaining));
-        }
+        Box::pin(async move {
+            let (response, _) = self.run(kind, &request).await.map_err(CallError::into_error)?;
+            Ok(response)
+        })
     }
 
     #[inline(never)]

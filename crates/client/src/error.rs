@@ -214,6 +214,17 @@ impl AttemptError {
         Self { code: status.code(), reason, retry, unreachable, timed_out }
     }
 
+    /// The client has rejected a node's answer, or the node itself.
+    pub(crate) fn rejected(reason: ApiError) -> Self {
+        Self {
+            code: Code::Unavailable,
+            reason,
+            retry: RetryClass::OtherNode,
+            unreachable: false,
+            timed_out: false,
+        }
+    }
+
     /// Returns the error to report. A node's reason for an outage is more useful than a later timeout or
     /// a failed connection to another node. A TLS failure is more useful than other transport errors.
     pub(crate) fn or_earlier(self, earlier: Option<Self>) -> Self {

@@ -1,6 +1,7 @@
-//! Sends one attempt of a call. A slow read is hedged: it is sent again, and the first response wins.
+//! Sends one attempt of a call. A read that meets silence is hedged: it is sent again, and the first response wins.
 //!
 //! No request is cancelled to make room for another, so a read succeeds even if all nodes are slow.
+//! A large message that is under way is not silence. A copy would only compete with it for the link.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::time::{Instant, timeout, timeout_at};
-use tonic::{Code, Response, Status};
+use tonic::{Response, Status};
 
 use crate::breaker::PendingCall;
 use crate::call::{CallKind, Client, header_from_details};
@@ -24,6 +25,8 @@ use crate::trace;
 
 /// Keeps a `hedge_after` of zero from causing a busy loop.
 const HEDGE_PAUSE_MIN: Duration = Duration::from_millis(10);
+/// A larger request may still be on its way after `hedge_after`.
+const SMALL_REQUEST_BYTES_MAX: usize = 32 << 10;
 
 type Sent = Result<Response<AnyResponse>, Status>;
 /// The result of an attempt, and the node that gave it.
@@ -52,6 +55,14 @@ impl Client {
         time_limit: Duration,
     ) -> Result<Response<AnyResponse>, AttemptError> {
         let pending = node.begin_call(time_limit);
+        if let Err(status) = self.check_cluster_within(node, request.trust, time_limit).await {
+            // The request has not been sent, so its outcome is known.
+            return Err(AttemptError {
+                retry: RetryClass::OtherNode,
+                ..self.record_failure(&status, node, pending)
+            });
+        }
+        let time_limit = time_limit.saturating_sub(pending.started().elapsed());
         let response =
             timeout(time_limit, self.send_request(node, request, self.request_with_actor(()), time_limit))
                 .await;
@@ -69,7 +80,7 @@ impl Client {
         time_limit: Duration,
     ) -> Hedged {
         let pending = node.begin_call(time_limit);
-        let mut first = pin!(self.send_request(node, request, self.read_metadata(kind), time_limit));
+        let mut first = pin!(self.send_read(kind, node, request, time_limit));
         let hedge_at = pending.started() + self.hedge_delay(kind).min(time_limit);
         match timeout_at(hedge_at, &mut first).await {
             Ok(response) => {
@@ -104,6 +115,7 @@ impl Client {
                 Err(_) => {
                     let now = Instant::now();
                     if now < deadline
+                        && self.is_silent(request, now - started)
                         && let Some(next) = self.hedge_target(kind, &target, now - started)
                         && self.budget.try_take_for_hedge(now)
                     {
@@ -114,8 +126,7 @@ impl Client {
                         let time_limit = deadline - now;
                         calls.push(Some((Arc::clone(&node), node.begin_call(time_limit))));
                         responses.push(Box::pin(async move {
-                            let metadata = self.read_metadata(kind);
-                            (index, self.send_request(&node, request, metadata, time_limit).await)
+                            (index, self.send_read(kind, &node, request, time_limit).await)
                         }));
                     }
                     hedge_at = now + pause.min(deadline - started);
@@ -159,6 +170,13 @@ impl Client {
         }
     }
 
+    /// Returns false while the request or a response may be under way.
+    fn is_silent(&self, request: &Request, waited: Duration) -> bool {
+        let patience = self.options().attempt_timeout;
+        let may_be_sending = waited < patience && request.bytes() > SMALL_REQUEST_BYTES_MAX;
+        !may_be_sending && !request.last_heard.is_within(patience)
+    }
+
     fn hedge_delay(&self, kind: CallKind<'_>) -> Duration {
         match kind {
             CallKind::Lookup => self.options().hedge_after,
@@ -178,12 +196,22 @@ impl Client {
         if may_repeat { Some(Arc::clone(previous)) } else { None }
     }
 
-    /// Lookups are not audited, so they omit the actor.
-    fn read_metadata(&self, kind: CallKind<'_>) -> tonic::Request<()> {
-        match kind {
+    async fn send_read(
+        &self,
+        kind: CallKind<'_>,
+        node: &Arc<Node>,
+        request: &Request,
+        time_limit: Duration,
+    ) -> Sent {
+        if let Some(trust) = request.trust {
+            self.check_cluster(node, trust).await?;
+        }
+        // Lookups are not audited, so they omit the actor.
+        let metadata = match kind {
             CallKind::Lookup => tonic::Request::new(()),
             _ => self.request_with_actor(()),
-        }
+        };
+        self.send_request(node, request, metadata, time_limit).await
     }
 
     /// Classifies a failure and updates the node's health.
@@ -193,13 +221,8 @@ impl Client {
             self.session.observe_restore(asked, actual);
         }
         let header = header_from_details(status.details());
-        if !self.accept_response(header.as_ref(), node) {
-            attempt = AttemptError {
-                code: Code::Unavailable,
-                reason: self.rejection(header.as_ref()),
-                retry: RetryClass::OtherNode,
-                ..attempt
-            };
+        if let Err(reason) = self.accept_response(header.as_ref(), node) {
+            attempt = AttemptError::rejected(reason);
         }
         tracing::debug!(address = %node.address, error = %attempt.reason, "attempt failed");
         let is_node_fault = node.record_failure(&attempt, pending, self.options().attempt_timeout);
@@ -227,6 +250,6 @@ impl Client {
     }
 }
 
-fn timeout_status(time_limit: Duration) -> Status {
+pub(crate) fn timeout_status(time_limit: Duration) -> Status {
     Status::deadline_exceeded(format!("no response within {} ms", time_limit.as_millis()))
 }

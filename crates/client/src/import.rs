@@ -17,6 +17,7 @@ use crate::call::Client;
 use crate::dispatch::{Callback, Pending};
 use crate::error::{AttemptError, ConnectFailures, Error, RetryClass};
 use crate::node::Node;
+use crate::trust::TRUST;
 
 /// Recommended maximum rows per chunk: enough to amortize a disk sync, and few enough for one log entry.
 pub const CHUNK_ROWS_MAX: usize = 2_000;
@@ -123,7 +124,10 @@ impl Client {
         let mut connect_failures = ConnectFailures::default();
         loop {
             let chunks_before = state.totals.chunks;
-            let node = self.node_for_write(self.nodes.leader(), self.deadline()).await;
+            if state.maybe_written == 0 {
+                self.choose_cluster().await?;
+            }
+            let node = self.nodes.leader();
             let status = match state.run_stream(&node, &start, &mut chunks, &on_ack, self).await {
                 Ok(()) => {
                     if !state.is_forwarded {
@@ -233,6 +237,7 @@ impl ImportState {
         on_ack: &Callback<v1::ImportResponse>,
         client: &Client,
     ) -> Result<(), StreamInterruption> {
+        client.check_cluster_within(node, Some(TRUST), client.deadline()).await.map_err(interruption)?;
         // The start and all unacknowledged chunks fit, so that sending never waits.
         let (requests, queue) = mpsc::channel(CHUNKS_IN_FLIGHT_MAX + 1);
         let mut requests = Some(requests);
@@ -281,8 +286,8 @@ impl ImportState {
                     }
                     Err(status) => return Err(interruption(status)),
                     Ok(Some(ack)) => {
-                        if !client.accept_response(ack.header.as_ref(), node) {
-                            return Err(interruption(client.rejection(ack.header.as_ref()).into()));
+                        if let Err(reason) = client.accept_response(ack.header.as_ref(), node) {
+                            return Err(interruption(reason.into()));
                         }
                         self.record_ack(&ack)?;
                         let has_refused = ack.refused > 0;

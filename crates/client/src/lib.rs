@@ -25,6 +25,7 @@ mod breaker;
 mod budget;
 mod call;
 mod channel;
+mod choice;
 mod cluster;
 mod counters;
 mod credentials;
@@ -51,6 +52,7 @@ mod routing;
 mod session;
 mod topology;
 mod trace;
+mod trust;
 mod watch;
 
 pub use berth_azure::{CredentialError, KeySource};

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use berth_proto::convert::NO_READ_THROUGH_KEY;
 use berth_proto::v1;
 use berth_proto::v1::lookup_service_client::LookupServiceClient;
 use tokio::sync::mpsc;
@@ -9,13 +10,20 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use crate::call::{CallKind, Client};
-use crate::dispatch::calls;
+use crate::dispatch::{Pending, calls};
 use crate::error::{AttemptError, Error};
 use crate::node::Node;
 use crate::request::{Request, stream_request};
 
 /// Capacity of a stream's send queue. The server processes at most 256 lookups of a stream at a time.
 const STREAM_QUEUE_MAX: usize = 256;
+
+#[derive(Debug)]
+pub(crate) struct BatchAnswer {
+    pub(crate) response: v1::BatchLookupResponse,
+    /// False if the node has said that it would not search DPS for the unknown devices.
+    pub(crate) may_read_through: bool,
+}
 
 calls! {
     /// Like [`Client::lookup`], with a prepared request.
@@ -25,7 +33,6 @@ calls! {
     ///
     /// Fails with ABORTED if the epoch is newer than the mapping's, and with NOT_FOUND for an unknown device.
     pub report(ReportRequest) -> ReportResponse;
-    send_batch(BatchLookupRequest) -> BatchLookupResponse;
     send_route(LookupRouteRequest) -> LookupRouteResponse;
 }
 
@@ -59,20 +66,33 @@ impl Client {
         &self,
         request: v1::BatchLookupRequest,
     ) -> Result<v1::BatchLookupResponse, Error> {
+        Ok(self.send_batch(request).await?.response)
+    }
+
+    /// This function is not generic, so the encoder and the decoder are compiled in this crate.
+    #[inline(never)]
+    fn start_batch(&self, request: v1::BatchLookupRequest) -> Pending<'_> {
+        self.start(request)
+    }
+
+    pub(crate) async fn send_batch(&self, request: v1::BatchLookupRequest) -> Result<BatchAnswer, Error> {
         let ids = request.device_ids.len();
         let is_packed = !request.packed_device_ids.is_empty();
-        let response = self.send_batch(request).await?;
+        let response = self.start_batch(request).await?;
+        let may_read_through = !response.metadata.contains_key(NO_READ_THROUGH_KEY);
+        let response: v1::BatchLookupResponse = response.downcast()?;
         let rows = response.hub_numbers.len();
         if response.epochs.len() != rows || response.revisions.len() != rows || (!is_packed && rows != ids) {
             let problem = format!("{rows} results for {ids} IDs");
             return Err(Error::Protocol { problem });
         }
-        Ok(response)
+        Ok(BatchAnswer { response, may_read_through })
     }
 
     /// Opens a stream of tagged lookups to one node. The stream does not fail over: open a new one if it
     /// breaks.
     pub async fn lookup_stream(&self) -> Result<LookupStream, Error> {
+        self.choose_cluster().await?;
         let node = self.nodes.any();
         let (requests, queue) = mpsc::channel(STREAM_QUEUE_MAX);
         // The receiver can be used only once, so the call makes a single attempt.

@@ -171,6 +171,7 @@ impl Client {
         nudge: Option<v1::Nudge>,
         chunks: impl Fn() -> mpsc::Receiver<v1::StageMigrationChunk>,
     ) -> Result<v1::PlanMigrationResponse, Error> {
+        self.choose_cluster().await?;
         let client = self.with_deadline(PLAN_TIMEOUT);
         let mut nodes_left = self.nodes.count().max(1);
         loop {

@@ -13,7 +13,7 @@ use crate::breaker::{Admission, Breaker, PendingCall};
 use crate::channel::{Channel, Dialer};
 use crate::credentials::Credentials;
 use crate::discovery::ProbeLimiter;
-use crate::error::{AttemptError, EndpointError};
+use crate::error::{AttemptError, EndpointError, Error};
 use crate::options::Options;
 
 /// Maximum known nodes, including discovered ones. A cluster has far fewer.
@@ -42,6 +42,10 @@ pub(crate) struct Node {
     pub(crate) is_discovered: bool,
     /// The cluster ID in the node's last response, and the time of that response.
     cluster: Mutex<Option<(Uuid, Instant)>>,
+    /// Held while the client asks the node for its cluster, so that concurrent calls ask once.
+    pub(crate) cluster_check: tokio::sync::Mutex<()>,
+    /// Set while the node has not answered the client's first request. It may be frozen.
+    pub(crate) is_awaited: AtomicBool,
     has_warned: AtomicBool,
 }
 
@@ -63,6 +67,9 @@ impl Drop for ChannelGuard<'_> {
 pub(crate) struct NodePool {
     options: Options,
     pub(crate) dialer: Dialer,
+    pub(crate) configured: Vec<Arc<Node>>,
+    /// Locked while the endpoints choose the cluster. It then has their disagreement, if any.
+    pub(crate) choice: Arc<tokio::sync::Mutex<Option<Error>>>,
     known: RwLock<Vec<Arc<Node>>>,
     /// Advertised addresses that have not shown the cluster's ID. They get no call but `Status`.
     candidates: Mutex<Vec<Arc<Node>>>,
@@ -92,6 +99,8 @@ impl Node {
             lost_hedges: AtomicU32::new(0),
             is_discovered,
             cluster: Mutex::default(),
+            cluster_check: tokio::sync::Mutex::default(),
+            is_awaited: AtomicBool::new(false),
             has_warned: AtomicBool::new(false),
         })
     }
@@ -143,6 +152,10 @@ impl Node {
         if attempt.timed_out {
             return self.breaker.record_timeout(pending, threshold, now) || pending.timeout() >= threshold;
         }
+        if attempt.unreachable {
+            // Another cluster may take over the address.
+            *self.cluster.lock() = None;
+        }
         match attempt.reason {
             ApiError::NoQuorum { .. } => self.quorum.record_failure(now),
             // Also avoid a node that is starting or stopping.
@@ -165,8 +178,8 @@ impl Node {
         *self.cluster.lock() = Some((cluster, Instant::now()));
     }
 
-    pub(crate) fn has_named_cluster_within(&self, time: Duration) -> bool {
-        self.cluster.lock().is_some_and(|(_, at)| at.elapsed() < time)
+    pub(crate) fn has_named_within(&self, cluster: Uuid, time: Duration) -> bool {
+        self.cluster.lock().is_some_and(|(id, at)| id == cluster && at.elapsed() < time)
     }
 
     pub(crate) fn is_first_warning(&self) -> bool {
@@ -195,7 +208,7 @@ impl Node {
     }
 
     fn is_healthy(&self, now: Instant) -> bool {
-        !self.is_backed_off(now) && !self.lacks_quorum(now)
+        !self.is_backed_off(now) && !self.lacks_quorum(now) && !self.is_awaited.load(Ordering::Relaxed)
     }
 
     /// Returns true if both breakers admit a call. The call may become a probe.
@@ -230,6 +243,8 @@ impl NodePool {
         Ok(Self {
             options,
             dialer,
+            configured: known.clone(),
+            choice: Arc::default(),
             known: RwLock::new(known),
             candidates: Mutex::default(),
             leader: RwLock::new(None),
@@ -272,20 +287,8 @@ impl NodePool {
 
     /// Returns true if most of the configured endpoints last responded as members of `cluster`.
     pub(crate) fn has_majority_in(&self, cluster: Uuid) -> bool {
-        let known = self.known.read();
-        let configured = Vec::from_iter(known.iter().filter(|node| !node.is_discovered));
-        let matching =
-            configured.iter().filter(|node| node.cluster.lock().is_some_and(|(id, _)| id == cluster));
-        2 * matching.count() > configured.len()
-    }
-
-    /// Returns a configured node, and prefers a healthy one.
-    pub(crate) fn any_configured(&self) -> Arc<Node> {
-        let known = self.known.read();
-        let now = Instant::now();
-        let healthy = known.iter().find(|node| !node.is_discovered && node.is_healthy(now));
-        // Configured nodes come first, and are never removed.
-        Arc::clone(healthy.unwrap_or(&known[0]))
+        let matching = self.configured.iter().filter(|node| node.has_named_within(cluster, Duration::MAX));
+        2 * matching.count() > self.configured.len()
     }
 
     /// Returns a healthy node other than `node`.

@@ -37,7 +37,7 @@ macro_rules! pages {
                     return Ok(None);
                 }
                 let (page, node) = match &self.node {
-                    None => self.client.first_page(self.request()).await?,
+                    None => self.client.send(CallKind::Read, self.request()).await?,
                     Some(node) => self.client.send(CallKind::ReadAt(node), self.request()).await?,
                 };
                 self.client.observe_message(page.header(), &node)?;

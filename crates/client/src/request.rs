@@ -3,17 +3,25 @@
 
 use std::any::Any;
 use std::sync::Arc;
+use std::time::Duration;
 
 use berth_proto::method::{HasHeader, Kind, Method, MethodInfo};
 use berth_proto::v1;
 use futures_util::future::BoxFuture;
 use http::uri::PathAndQuery;
+use http_body_util::BodyExt as _;
+use parking_lot::Mutex;
 use prost::{DecodeError, EncodeError, Message};
+use tokio::time::Instant;
+use tonic::body::Body;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::metadata::MetadataMap;
 use tonic::{Response, Status};
+use tower::ServiceExt as _;
 
 use crate::channel::Channel;
 use crate::error::Error;
+use crate::trust::TRUST;
 
 type Attempt = Result<Response<AnyResponse>, Status>;
 type OpenStream = dyn Fn(Channel, tonic::Request<()>) -> BoxFuture<'static, Attempt> + Send + Sync;
@@ -28,7 +36,34 @@ pub(crate) struct Request {
     pub(crate) may_stall: bool,
     /// False if a second copy of a slow read would cost a node too much.
     pub(crate) may_hedge: bool,
+    /// How recently a node must have named the chosen cluster to get this request. It is `None` if every answer names
+    /// its cluster, and the call changes nothing.
+    pub(crate) trust: Option<Duration>,
+    pub(crate) last_heard: LastHeard,
     payload: Payload,
+}
+
+/// When a part of a unary response last arrived.
+#[derive(Clone, Default)]
+pub(crate) struct LastHeard(Arc<Mutex<Option<Instant>>>);
+
+impl LastHeard {
+    pub(crate) fn is_within(&self, time: Duration) -> bool {
+        self.0.lock().is_some_and(|at| at.elapsed() < time)
+    }
+
+    fn set(&self, at: Option<Instant>) {
+        *self.0.lock() = at;
+    }
+
+    fn observe(self, response: http::Response<Body>) -> http::Response<Body> {
+        self.set(Some(Instant::now()));
+        let observe_frame = move |frame| {
+            self.set(Some(Instant::now()));
+            frame
+        };
+        response.map(|body| Body::new(body.map_frame(observe_frame)))
+    }
 }
 
 enum Payload {
@@ -57,14 +92,29 @@ impl Request {
         method: &'static MethodInfo,
         message: impl Message + 'static,
     ) -> Self {
-        let codec = AnyCodec(|buffer| Ok(AnyResponse(Box::new(R::decode(buffer)?))));
+        let codec = AnyCodec(|buffer| Ok(AnyResponse::new(R::decode(buffer)?)));
         let if_superseded = match method.kind {
             Kind::Read | Kind::Lookup => IfSuperseded::Return,
             Kind::Leader => IfSuperseded::Retry,
             Kind::Write | Kind::Admin => IfSuperseded::Unknown,
         };
+        let trust = match method.kind {
+            Kind::Lookup => None,
+            Kind::Read if method.path == v1::StatusRequest::INFO.path => None,
+            // Only an error does not name its cluster.
+            Kind::Read => Some(Duration::MAX),
+            Kind::Leader | Kind::Write | Kind::Admin => Some(TRUST),
+        };
         let payload = Payload::Unary(method, AnyMessage(Arc::new(message)), codec);
-        Self { name: method.request_type, if_superseded, may_stall: false, may_hedge: true, payload }
+        Self {
+            name: method.request_type,
+            if_superseded,
+            may_stall: false,
+            may_hedge: true,
+            trust,
+            last_heard: LastHeard::default(),
+            payload,
+        }
     }
 
     /// Creates a request for a streaming method. Each attempt calls `open` with its metadata.
@@ -77,13 +127,15 @@ impl Request {
     {
         let open: Box<OpenStream> = Box::new(move |channel, metadata| {
             let opening = open(channel, metadata);
-            Box::pin(async move { Ok(opening.await?.map(|response| AnyResponse(Box::new(response)))) })
+            Box::pin(async move { Ok(opening.await?.map(AnyResponse::new)) })
         });
         Self {
             name,
             if_superseded: IfSuperseded::Return,
             may_stall: false,
             may_hedge: true,
+            trust: Some(TRUST),
+            last_heard: LastHeard::default(),
             payload: Payload::Stream(open),
         }
     }
@@ -96,7 +148,7 @@ impl Request {
     where
         F: Future<Output = Result<Response<R>, Status>> + Send + 'static,
     {
-        let open = parking_lot::Mutex::new(Some(open));
+        let open = Mutex::new(Some(open));
         Self::stream(name, move |channel, metadata| {
             let opening = open.lock().take().map(|open| open(channel, metadata));
             async move { opening.ok_or_else(|| Status::internal("the stream was opened twice"))?.await }
@@ -111,9 +163,19 @@ impl Request {
         Self { if_superseded: IfSuperseded::Retry, ..self }
     }
 
+    /// Returns the size of a unary request, or 0 for a stream.
+    pub(crate) fn bytes(&self) -> usize {
+        match &self.payload {
+            Payload::Unary(_, message, _) => message.0.bytes(),
+            Payload::Stream(_) => 0,
+        }
+    }
+
     pub(crate) async fn send(&self, channel: Channel, metadata: tonic::Request<()>) -> Attempt {
         match &self.payload {
             Payload::Unary(method, message, codec) => {
+                let last_heard = self.last_heard.clone();
+                let channel = channel.map_response(|response| last_heard.observe(response));
                 let mut grpc = tonic::client::Grpc::new(channel)
                     .max_encoding_message_size(method.request_bytes_max)
                     .max_decoding_message_size(method.response_bytes_max);
@@ -121,7 +183,9 @@ impl Request {
                     .await
                     .map_err(|error| Status::unknown(format!("Service was not ready: {error}")))?;
                 let path = PathAndQuery::from_static(method.path);
-                grpc.unary(metadata.map(|()| message.clone()), path, *codec).await
+                let response = grpc.unary(metadata.map(|()| message.clone()), path, *codec).await;
+                self.last_heard.set(None);
+                response
             }
             Payload::Stream(open) => open(channel, metadata).await,
         }
@@ -158,16 +222,24 @@ pub(crate) fn stream_request<Q>(mut metadata: tonic::Request<()>, messages: Q) -
 }
 
 /// A decoded message, or an open stream.
-pub(crate) struct AnyResponse(Box<dyn HasHeader>);
+pub(crate) struct AnyResponse {
+    message: Box<dyn HasHeader>,
+    /// The retry loop fills this in.
+    pub(crate) metadata: MetadataMap,
+}
 
 impl AnyResponse {
+    fn new(message: impl HasHeader) -> Self {
+        Self { message: Box::new(message), metadata: MetadataMap::new() }
+    }
+
     pub(crate) fn header(&self) -> Option<&v1::ResponseHeader> {
-        self.0.header()
+        self.message.header()
     }
 
     /// `R` must be the response type that the [`Request`] was created with.
     pub(crate) fn downcast<R: HasHeader>(self) -> Result<R, Error> {
-        let response: Box<dyn Any> = self.0;
+        let response: Box<dyn Any> = self.message;
         match response.downcast() {
             Ok(response) => Ok(*response),
             Err(_) => Err(Error::Protocol { problem: "the response has an unexpected type".to_owned() }),
@@ -180,10 +252,15 @@ impl AnyResponse {
 struct AnyMessage(Arc<dyn Encode>);
 
 trait Encode: Send + Sync {
+    fn bytes(&self) -> usize;
     fn encode_into(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), EncodeError>;
 }
 
 impl<M: Message> Encode for M {
+    fn bytes(&self) -> usize {
+        self.encoded_len()
+    }
+
     fn encode_into(&self, buffer: &mut EncodeBuf<'_>) -> Result<(), EncodeError> {
         self.encode(buffer)
     }

@@ -1,5 +1,7 @@
 //! Tracks the newest read token that the client has seen, for monotonic reads.
 
+use std::sync::OnceLock;
+
 use berth_proto::token::ReadToken;
 use berth_proto::v1;
 use parking_lot::Mutex;
@@ -8,6 +10,8 @@ use uuid::Uuid;
 
 #[derive(Debug, Default)]
 pub(crate) struct Session {
+    /// The cluster that the client chose first. `newest` overrides it.
+    first_cluster: OnceLock<Uuid>,
     newest: Mutex<Option<SessionState>>,
     /// Number of times that the restore epoch rose.
     pub(crate) restores: watch::Sender<u64>,
@@ -62,12 +66,26 @@ impl ReadPosition {
 }
 
 impl Session {
+    /// Chooses `cluster`, unless the session has one. Returns the first choice.
+    pub(crate) fn choose(&self, cluster: Uuid) -> Uuid {
+        *self.first_cluster.get_or_init(|| cluster)
+    }
+
+    pub(crate) fn has_cluster(&self) -> bool {
+        self.first_cluster.get().is_some()
+    }
+
+    pub(crate) fn cluster(&self) -> Option<Uuid> {
+        self.position().map(|position| position.cluster).or(self.first_cluster.get().copied())
+    }
+
     /// Advances the session. Returns false if the position belongs to a foreign cluster or a superseded node.
     pub(crate) fn observe_position(&self, position: ReadPosition, token: &[u8]) -> bool {
         let mut newest = self.newest.lock();
         let superseded =
             newest.as_ref().map(|newest| newest.position).filter(|old| old.is_superseded_by(&position));
         match newest.as_mut() {
+            None if self.choose(position.cluster) != position.cluster => return false,
             Some(newest) if position.is_superseded_by(&newest.position) => return false,
             Some(newest) if newest.position.cluster != position.cluster => return false,
             Some(newest) if newest.position >= position => {}
@@ -97,6 +115,7 @@ impl Session {
 
     /// Resumes the session of an earlier process.
     pub(crate) fn resume(&self, position: ReadPosition) {
+        self.choose(position.cluster);
         let mut newest = self.newest.lock();
         if newest.as_ref().is_none_or(|newest| newest.position.is_before(&position)) {
             *newest = Some(SessionState::new(position, position.token().as_ref()));

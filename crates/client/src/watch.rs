@@ -102,7 +102,7 @@ impl Watch {
             *silent_at = None;
             let ended = || Status::unavailable("the watch stream ended or went silent");
             let error = match received.and_then(|message| message.ok_or_else(ended)) {
-                Ok(message) => match self.client.observe_message(message.header.as_ref(), node) {
+                Ok(message) => match self.client.observe_message(Some(&position_of(&message)), node) {
                     Ok(()) if message.history.is_some() && !is_first => continue,
                     Ok(()) => return Ok(self.advance(message)),
                     Err(rejection) => rejection,
@@ -141,6 +141,15 @@ impl Watch {
         self.is_complete = message.complete;
         message
     }
+}
+
+/// Returns a header with the message's read token. The initial devices have theirs outside the header.
+fn position_of(message: &v1::WatchResponse) -> v1::ResponseHeader {
+    let mut header = message.header.clone().unwrap_or_default();
+    if header.token.is_empty() {
+        header.token.clone_from(&message.initial_token);
+    }
+    header
 }
 
 fn open(request: v1::WatchRequest) -> Request {

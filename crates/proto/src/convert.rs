@@ -57,6 +57,8 @@ pub const NODE_KEY: &str = "berth-node-id";
 pub const LEADER_KEY: &str = "berth-leader";
 /// Response metadata of a forwarded call: the cluster's ID.
 pub const CLUSTER_KEY: &str = "berth-cluster-id";
+/// Response metadata of a batch with negative results: no scope reads through, so `Lookup` finds no further device.
+pub const NO_READ_THROUGH_KEY: &str = "berth-no-read-through";
 
 /// Maximum number of violations collected for one request.
 const VIOLATIONS_MAX: usize = 16;

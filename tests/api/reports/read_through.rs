@@ -343,3 +343,22 @@ async fn shared_query_does_not_verify_a_different_device() {
     assert_eq!(alone.finding(), ReportFinding::Confirmed, "{alone:?}");
     bed.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn resolver_repeats_an_unknown_device_only_if_a_scope_reads_through() {
+    const UNKNOWN: &str = "berth_lookups_total{outcome=\"unknown\"}";
+    let mut bed = TestBed::start().await;
+    let options = berth_client::Options { hedge_after: Duration::from_secs(60), ..Default::default() };
+    let client = berth_client::Client::connect(&[bed.server.node.endpoint()], options).unwrap();
+    let resolver = berth_client::Resolver::new(client, Default::default()).unwrap();
+    for (read_through, lookups) in [(false, 1), (true, 2)] {
+        let mut topology = topology();
+        topology.scopes[0].read_through = Some(read_through);
+        bed.server.topology.apply(apply(topology)).await.unwrap();
+        let before = bed.metric(UNKNOWN).await;
+        let error = resolver.resolve("stranger").await.unwrap_err();
+        assert!(matches!(&error, berth_client::ResolveError::NoHub(no_hub) if no_hub.confirmed), "{error}");
+        assert_eq!(bed.metric(UNKNOWN).await - before, lookups);
+    }
+    bed.stop().await;
+}

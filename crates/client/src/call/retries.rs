@@ -121,6 +121,14 @@ impl<'a> Retries<'a> {
             && (self.has_reached_node || self.attempts < UNREACHABLE_ATTEMPTS_MAX)
     }
 
+    /// Returns the result of a call that `error` ends between two attempts.
+    pub(super) fn interrupt(&self, error: Error) -> CallError {
+        match self.kind {
+            CallKind::Write(id) if self.is_unknown => CallError::outcome_unknown(id, error.to_string()),
+            _ => CallError::Failed(error),
+        }
+    }
+
     /// Returns the result of a call that ends now. `tried` lists the addresses.
     pub(super) fn error(&self, tried: impl FnOnce() -> String) -> CallError {
         let cause = self.last.as_ref().map_or_else(|| "no time left".to_owned(), AttemptError::cause);

@@ -123,58 +123,79 @@ impl Resolver {
             attempt.runs = attempt.runs.saturating_add(1);
             kind
         };
-        let at = attempt.at.clone();
+        let at = &attempt.at;
         tracing::debug!(device = at.device_id, hub = at.hub, seen = ?kind, runs = attempt.runs, "hub operation failed");
         attempt.offline_since =
             (kind == HubFailureKind::Offline).then(|| attempt.offline_since.unwrap_or(attempt.started));
-        let history = RetryHistory {
+        let mut history = RetryHistory {
             retried_immediately: attempt.retried_immediately,
+            is_repeated_report: false,
             offline_for: attempt.offline_since.map(|since| since.elapsed()).unwrap_or_default(),
         };
-        let (action, outcome) = match rules::action_for_error(kind, call.repeatable) {
-            Some(action) => (action, ReportOutcome::default()),
-            None => {
-                let outcome = self.report_failure(&at, kind, deadline).await;
-                (rules::action_after_report(kind, &at, &outcome, history), outcome)
-            }
-        };
-        let again_after = rules::retry_hint(kind, &at, &outcome, action);
         let may_read_previous =
             call.only_reads && !attempt.has_tried_previous_hub && kind == HubFailureKind::NotFound;
-        if may_read_previous && outcome.previous_hub.is_some() {
-            return Ok(Attempt {
-                previous_hub: outcome.previous_hub,
-                has_tried_previous_hub: true,
-                ..attempt
-            });
+        loop {
+            let (action, outcome) = match rules::action_for_error(kind, call.repeatable) {
+                Some(action) => (action, ReportOutcome::default()),
+                None => {
+                    let outcome = self.report_failure(&attempt.at, kind, deadline).await;
+                    (rules::action_after_report(kind, &attempt.at, &outcome, history), outcome)
+                }
+            };
+            if may_read_previous && outcome.previous_hub.is_some() {
+                return Ok(Attempt {
+                    previous_hub: outcome.previous_hub,
+                    has_tried_previous_hub: true,
+                    ..attempt
+                });
+            }
+            let next = self.wait_for_mapping(&mut attempt, kind, action, outcome, deadline).await?;
+            let is_same_hub = next.hub == attempt.at.hub;
+            let is_unchanged = is_same_hub && next.epoch <= attempt.at.epoch;
+            attempt.at = next;
+            if is_unchanged && matches!(action, RetryAction::ReportAfter(_)) {
+                history.is_repeated_report = true;
+                continue;
+            }
+            if is_same_hub {
+                attempt.retried_immediately |= action == RetryAction::RetryNow;
+            } else {
+                attempt.offline_since = None;
+            }
+            return Ok(Attempt { started: Instant::now(), ..attempt });
         }
+    }
+
+    /// Waits as `action` requires, and returns the device's mapping after that.
+    async fn wait_for_mapping(
+        &self,
+        attempt: &mut Attempt,
+        kind: HubFailureKind,
+        action: RetryAction,
+        outcome: ReportOutcome,
+        deadline: Instant,
+    ) -> Result<Resolved, RetriesEnded> {
+        let at = Box::new(attempt.at.clone());
+        let again_after = rules::retry_hint(kind, &at, &outcome, action);
         // Give up if the next attempt would start after the deadline.
-        let Some(wait) = self.delay(&mut attempt, action, deadline).filter(|wait| {
+        let Some(wait) = self.delay(attempt, action, deadline).filter(|wait| {
             attempt.runs < RUNS_MAX && *wait < deadline.saturating_duration_since(Instant::now())
         }) else {
-            return Err(RetriesEnded { at: Box::new(at), again_after });
+            return Err(RetriesEnded { at, again_after });
         };
-        tracing::debug!(device = at.device_id, ?wait, "retrying a hub operation");
-        let mut next = outcome.next.and_then(Result::ok);
-        attempt.retried_immediately |=
-            action == RetryAction::RetryNow && next.as_ref().is_none_or(|next| next.hub == at.hub);
-        if !wait.is_zero() {
-            tokio::time::sleep(wait).await;
-            next = None;
+        tracing::debug!(device = at.device_id, ?action, ?wait, "retrying a hub operation");
+        if wait.is_zero()
+            && let Some(Ok(next)) = outcome.next
+        {
+            return Ok(next);
         }
-        let next = match next {
-            Some(next) => next,
-            None => match self.resolve_again(&at.device_id, deadline).await {
-                Ok(next) => next,
-                // The hub's error is more useful than the lookup error.
-                Err(error) => {
-                    let again_after = again_after.filter(|_| !rules::is_final(&error));
-                    return Err(RetriesEnded { at: Box::new(at), again_after });
-                }
-            },
-        };
-        let offline_since = attempt.offline_since.filter(|_| next.hub == at.hub);
-        Ok(Attempt { at: next, started: Instant::now(), offline_since, ..attempt })
+        tokio::time::sleep(wait).await;
+        // The hub's error is more useful than a lookup error.
+        match self.resolve_again(&at.device_id, deadline).await {
+            Ok(next) => Ok(next),
+            Err(error) if rules::is_final(&error) => Err(RetriesEnded { at, again_after: None }),
+            Err(_) => Err(RetriesEnded { at, again_after }),
+        }
     }
 
     /// Returns the wait before the next attempt, or `None` if there must be none.
@@ -184,7 +205,7 @@ impl Resolver {
         match action {
             RetryAction::Stop => None,
             RetryAction::RetryNow => Some(Duration::ZERO),
-            RetryAction::RetryAfter(wait) => {
+            RetryAction::RetryAfter(wait) | RetryAction::ReportAfter(wait) => {
                 let waited = attempt.awaited_since.get_or_insert(attempt.started).elapsed();
                 let scaled = rules::scale_delay(wait, waited);
                 Some(if scaled < remaining { scaled } else { wait })

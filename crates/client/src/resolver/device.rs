@@ -18,7 +18,7 @@ impl Resolver {
     /// - If the device is not found or offline, the resolver reports it to the cluster, which may check
     ///   Azure. The retry is immediate if the device is on another hub, and delayed if it is still moving.
     ///   The wait for an offline device is limited to eight seconds. "Not found" ends the call early only after the
-    ///   cluster has verified a report, or if it has no way to.
+    ///   cluster has verified a report, or if it has no way to. Until then, the resolver repeats only the report.
     /// - If the hub is throttling or unreachable, the resolver retries with backoff.
     /// - If the outcome is unknown, the resolver retries only if [`Call::repeatable`] is set.
     ///

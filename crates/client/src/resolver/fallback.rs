@@ -32,7 +32,7 @@ struct Query<'a> {
     resolver: &'a Resolver,
     shared: &'a Arc<ResolverState>,
     device_ids: &'a [&'a str],
-    /// A single device shares a batch with other callers. Only it can fall back to DPS, which costs one operation per device.
+    /// A single valid ID shares a batch with other callers. Only it can fall back to DPS, which costs one operation per device.
     is_single: bool,
     consistency: Option<&'a v1::Consistency>,
     lane: &'a Lane,
@@ -63,7 +63,9 @@ impl Resolver {
         match query.answer().await? {
             Answer::Cluster(rows) => match rows.get(0, device_id)? {
                 // Boxing the rare path keeps the future of every other lookup small.
-                Err(no_hub) if no_hub.confirmed => Box::pin(self.shared.read_through(no_hub, deadline)).await,
+                Err(no_hub) if rows.may_ask_azure(&no_hub) => {
+                    Box::pin(self.shared.read_through(no_hub, deadline)).await
+                }
                 row => Ok(row?),
             },
             Answer::Fallback(mut found) => Ok(found.swap_remove(0)),
@@ -76,7 +78,9 @@ impl Resolver {
         consistency: Option<&v1::Consistency>,
         deadline: Instant,
     ) -> Result<Vec<Result<Resolved, NoHub>>, Error> {
-        match Query::new(self, device_ids, consistency, deadline).answer().await? {
+        let is_single = matches!(device_ids, [device_id] if DeviceIdRef::parse(device_id).is_ok());
+        let query = Query { is_single, ..Query::new(self, device_ids, consistency, deadline) };
+        match query.answer().await? {
             Answer::Cluster(rows) => {
                 device_ids.iter().enumerate().map(|(index, id)| rows.get(index, id)).collect()
             }

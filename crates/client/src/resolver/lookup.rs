@@ -23,6 +23,7 @@ use super::pending::{LookupResult, PendingLookup, Rows};
 use super::response::{self, NoHub, ResolveError, Resolved, Source};
 use crate::call::Client;
 use crate::error::Error;
+use crate::lookup::BatchAnswer;
 use crate::options::at_least;
 use crate::session::ReadPosition;
 use crate::trace;
@@ -39,18 +40,23 @@ const UNVERIFIED_RETRY_AFTER: Duration = Duration::from_secs(1);
 /// The response to a batch. Each caller decodes its own row, so that this work spreads over their threads.
 #[derive(Debug)]
 pub(super) struct BatchResult {
-    response: v1::BatchLookupResponse,
+    answer: BatchAnswer,
     source: Source,
 }
 
 impl Rows {
     pub(super) fn get(&self, index: usize, device_id: &str) -> Result<Result<Resolved, NoHub>, Error> {
         response::decode_row(
-            &self.batch.response,
+            &self.batch.answer.response,
             self.first + index,
             device_id.to_owned(),
             self.batch.source,
         )
+    }
+
+    /// Returns true if a single lookup could make the cluster ask Azure about this result.
+    pub(super) fn may_ask_azure(&self, no_hub: &NoHub) -> bool {
+        no_hub.confirmed && (no_hub.kind != v1::NegativeKind::Unknown || self.batch.answer.may_read_through)
     }
 }
 
@@ -115,11 +121,11 @@ impl ResolverState {
             ReadClass::Token => deadline,
             _ => deadline.max(sent_at + lane.client.deadline()),
         };
-        let response = send_batch(lane, &lane.client, device_ids, consistency, deadline).await?;
-        let read = self.begin_read(sent_at, response.header().map(ReadPosition::from_header));
-        self.cache.record_batch(read, device_ids, &response);
+        let answer = send_batch(lane, &lane.client, device_ids, consistency, deadline).await?;
+        let read = self.begin_read(sent_at, answer.response.header().map(ReadPosition::from_header));
+        self.cache.record_batch(read, device_ids, &answer.response);
         let source = Source::for_consistency(consistency);
-        Ok(Rows { batch: Arc::new(BatchResult { response, source }), first: 0 })
+        Ok(Rows { batch: Arc::new(BatchResult { answer, source }), first: 0 })
     }
 
     /// Repeats the lookup of a device without a hub alone, so that the cluster can ask Azure.
@@ -185,7 +191,7 @@ pub(super) async fn send_batch(
     device_ids: &[&str],
     consistency: Option<&v1::Consistency>,
     deadline: Instant,
-) -> Result<v1::BatchLookupResponse, Error> {
+) -> Result<BatchAnswer, Error> {
     let request = match crate::message::pack_ids(device_ids) {
         Some(packed) => v1::BatchLookupRequest { packed_device_ids: packed.into(), ..Default::default() },
         // Send the IDs unpacked, so that the server reports the invalid one.
@@ -209,10 +215,10 @@ async fn monotonic_read(
     request: &v1::BatchLookupRequest,
     consistency: Option<&v1::Consistency>,
     deadline: Instant,
-) -> Result<v1::BatchLookupResponse, Error> {
+) -> Result<BatchAnswer, Error> {
     let call = |consistency| async move {
         let client = client.with_deadline(deadline.saturating_duration_since(Instant::now()));
-        client.batch_lookup(v1::BatchLookupRequest { consistency, ..request.clone() }).await
+        client.send_batch(v1::BatchLookupRequest { consistency, ..request.clone() }).await
     };
     let age_max = match consistency.and_then(|consistency| consistency.level.as_ref()) {
         // Linearizable reads are always monotonic.
@@ -225,26 +231,26 @@ async fn monotonic_read(
         Some(Level::Local(_)) => Duration::MAX,
     };
     let floor = client.session.newest();
-    let response = call(consistency.cloned()).await?;
-    let Some((position, token)) = floor else { return Ok(response) };
+    let answer = call(consistency.cloned()).await?;
+    let Some((position, token)) = floor else { return Ok(answer) };
     let is_older =
-        response.header().is_some_and(|header| ReadPosition::from_header(header).is_before(&position));
+        answer.response.header().is_some_and(|header| ReadPosition::from_header(header).is_before(&position));
     if !is_older {
-        return Ok(response);
+        return Ok(answer);
     }
-    let response = match call(at_least(token)).await {
+    let answer = match call(at_least(token)).await {
         // The session has advanced to the new restore epoch.
         Err(error) if matches!(error.api_error(), Some(ApiError::TokenBeforeRestore { .. })) => {
             call(client.token().and_then(at_least)).await?
         }
-        response => response?,
+        answer => answer?,
     };
-    let age = response::age_bound(response.header());
+    let age = response::age_bound(answer.response.header());
     if age > age_max {
         let asked = format!("an age of {} ms", age_max.as_millis());
         let actual = format!("{} ms", age.as_millis());
         let reason = Box::new(ApiError::ReplicaBehind { asked, actual });
         return Err(Error::Refused { code: Code::Unavailable, reason });
     }
-    Ok(response)
+    Ok(answer)
 }

@@ -84,6 +84,7 @@ fn decode_report(at: &Resolved, report: v1::ReportResponse) -> ReportOutcome {
         ReportFinding::Stale => true,
         _ => false,
     };
+    let retry_after = report.retry_after.map(response::duration).unwrap_or_default();
     let previous_hub = is_pending.then(|| report.other_hub.clone());
     let is_disputed = !report.other_hub.is_empty() && report.drift() != DriftClass::Duplicate;
     let age = response::age_bound(report.header.as_ref());
@@ -97,7 +98,16 @@ fn decode_report(at: &Resolved, report: v1::ReportResponse) -> ReportOutcome {
         }
         None => (None, None),
     };
-    ReportOutcome { next, mapping_age, confirmed, is_pending, previous_hub, is_disputed, is_unverified }
+    ReportOutcome {
+        next,
+        mapping_age,
+        confirmed,
+        is_pending,
+        previous_hub,
+        is_disputed,
+        is_unverified,
+        retry_after,
+    }
 }
 
 /// Returns the time since `time`, or zero if clock skew puts it in the future.

@@ -30,6 +30,8 @@ pub(super) enum RetryAction {
     RetryNow,
     /// Wait for the device for at least this long. See [`scale_delay`].
     RetryAfter(Duration),
+    /// Like `RetryAfter`, but repeat only the report while the mapping stays the same. That spares the hub's quota.
+    ReportAfter(Duration),
     /// Wait this long, plus jittered exponential backoff.
     BackOff(Duration),
 }
@@ -51,6 +53,8 @@ pub(super) struct ReportOutcome {
     pub(super) is_disputed: bool,
     /// The mapping could not be checked against Azure this time, or the report was unanswered or skipped.
     pub(super) is_unverified: bool,
+    /// The time until another report is useful, or zero if it is unknown.
+    pub(super) retry_after: Duration,
 }
 
 /// State from the earlier attempts of one call.
@@ -58,6 +62,8 @@ pub(super) struct ReportOutcome {
 pub(super) struct RetryHistory {
     /// An immediate retry already ran without a mapping change.
     pub(super) retried_immediately: bool,
+    /// This failure has been reported before.
+    pub(super) is_repeated_report: bool,
     /// How long the current hub has reported the device as offline.
     pub(super) offline_for: Duration,
 }
@@ -104,8 +110,8 @@ pub(super) fn action_after_report(
         Some(Err(no_hub)) => assignment_delay(no_hub)
             .map_or(RetryAction::Stop, |wait| RetryAction::RetryAfter(wait.min(DEFAULT_DELAY))),
         // The next fallback source may have a better mapping.
-        None if kind == HubFailureKind::NotFound && is_first && has_another_source(at) => {
-            RetryAction::RetryNow
+        None if kind == HubFailureKind::NotFound && !history.is_repeated_report && has_another_source(at) => {
+            RetryAction::ReportAfter(Duration::ZERO)
         }
         None => migration_delay(at, None).map_or(RetryAction::Stop, RetryAction::RetryAfter),
     };
@@ -117,7 +123,7 @@ pub(super) fn action_after_report(
         }
         // The device may have moved, and only a later report can show that.
         RetryAction::Stop if kind == HubFailureKind::NotFound && outcome.is_unverified => {
-            RetryAction::RetryAfter(DEFAULT_DELAY)
+            RetryAction::ReportAfter(outcome.retry_after.max(DEFAULT_DELAY))
         }
         action => action,
     }
@@ -148,6 +154,7 @@ pub(super) fn retry_hint(
     };
     match action {
         RetryAction::RetryAfter(wait) => Some(wait),
+        RetryAction::ReportAfter(wait) => Some(wait.max(DEFAULT_DELAY)),
         RetryAction::RetryNow => Some(DEFAULT_DELAY),
         RetryAction::Stop => is_inconclusive().then_some(DEFAULT_DELAY),
         RetryAction::BackOff(_) => None,
@@ -276,6 +283,7 @@ mod tests {
                 previous_hub,
                 is_disputed: is_pending,
                 is_unverified,
+                retry_after: Duration::ZERO,
             }
         })
     }
@@ -290,20 +298,20 @@ mod tests {
         ) {
             let is_elsewhere = matches!(&outcome.next, Some(Ok(next)) if next.hub != at.hub);
             let waits_for_hub = matches!(&outcome.next, Some(Err(no_hub)) if assignment_delay(no_hub).is_some());
-            let history = RetryHistory { retried_immediately: true, ..RetryHistory::default() };
+            let history = RetryHistory { retried_immediately: true, is_repeated_report: true, ..RetryHistory::default() };
             let action = action_after_report(kind, &at, &outcome, history);
             prop_assert_eq!(action == RetryAction::RetryNow, is_elsewhere);
-            if let RetryAction::RetryAfter(wait) = action {
+            if let RetryAction::RetryAfter(wait) | RetryAction::ReportAfter(wait) = action {
                 prop_assert!(wait >= DELAY_MIN, "{wait:?}");
             }
-            // Only a device that is moving, has just moved or may have moved causes a wait.
+            // Only a device that is moving or has just moved is called again after a wait.
             let is_moving = at.moving.is_some() || matches!(&outcome.next, Some(Ok(next)) if next.moving.is_some());
             let has_moved = kind == HubFailureKind::Offline
                 && matches!(&outcome.next, Some(Ok(next)) if next.revision > next.epoch)
                 && outcome.mapping_age.is_some_and(|changed| changed < MOVE_GRACE_PERIOD);
             let is_in_doubt = kind == HubFailureKind::NotFound && outcome.is_unverified;
             prop_assert!(!is_in_doubt || action != RetryAction::Stop);
-            let is_expected = is_moving || has_moved || waits_for_hub || outcome.is_pending || is_in_doubt;
+            let is_expected = is_moving || has_moved || waits_for_hub || outcome.is_pending;
             prop_assert!(is_expected || !matches!(action, RetryAction::RetryAfter(_)));
             // A device that stays offline never causes a wait.
             let late = action_after_report(kind, &at, &outcome, RetryHistory { offline_for: OFFLINE_WAIT_MAX, ..history });

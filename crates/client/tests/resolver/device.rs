@@ -214,7 +214,34 @@ async fn not_found_waits_for_a_report_until_the_deadline() {
         matches!(failed, DeviceError::Failed { again_after: Some(_), .. }),
         "the failure is unverified: {failed:?}"
     );
-    assert!((3..=7).contains(&hubs.called().len()), "{:?}", hubs.called());
+    assert_eq!(hubs.called().len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unverified_report_is_repeated_without_the_operation() {
+    let bed = TestBed::start(1).await;
+    bed.directory.put("d-1", Some("hub-1"));
+    bed.directory.azure_hubs.lock().unwrap().insert("d-1".to_owned(), "hub-2".to_owned());
+    bed.directory.unverified_reports.store(2, Ordering::SeqCst);
+    let resolver = bed.resolver(ResolverOptions::default());
+    let hubs = MockHubs::with_errors([HubFailureKind::NotFound]);
+    resolver.with_device("d-1", Call::default(), async |at| hubs.call(&at)).await.unwrap();
+    assert_eq!(hubs.called(), ["hub-1", "hub-2"]);
+    assert_eq!(bed.directory.reports.load(Ordering::SeqCst), 3);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn call_ends_if_no_report_can_be_verified_before_its_deadline() {
+    let bed = TestBed::start(1).await;
+    bed.directory.put("d-1", Some("hub-1"));
+    bed.directory.unverified_reports.store(u64::MAX, Ordering::SeqCst);
+    bed.directory.report_again_secs.store(60, Ordering::SeqCst);
+    let resolver = bed.resolver(ResolverOptions::default());
+    let hubs = MockHubs::with_errors([HubFailureKind::NotFound; 50]);
+    let failed = resolver.with_device("d-1", SHORT_CALL, async |at| hubs.call(&at)).await.unwrap_err();
+    let DeviceError::Failed { again_after, .. } = failed else { panic!("{failed:?}") };
+    assert_eq!(again_after, Some(Duration::from_secs(60)));
+    assert_eq!(bed.directory.reports.load(Ordering::SeqCst), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

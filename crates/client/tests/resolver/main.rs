@@ -13,3 +13,4 @@ mod status;
 mod test_bed;
 mod tokens;
 mod traces;
+mod transfers;

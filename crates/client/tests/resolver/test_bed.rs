@@ -51,6 +51,8 @@ pub struct MockDirectory {
     pub reports: AtomicU64,
     /// The number of further reports for which Azure fails.
     pub unverified_reports: AtomicU64,
+    /// The `retry_after` of such a report.
+    pub report_again_secs: AtomicU64,
     /// The cluster ID in read tokens.
     pub cluster: Arc<AtomicU64>,
     pub restore_epoch: AtomicU64,
@@ -362,11 +364,12 @@ impl LookupService for MockNode {
         let time = Some((std::time::SystemTime::now() - now.since.elapsed()).into());
         let evidence = Some(v1::Evidence { time, ..Default::default() });
         let found = v1::LookupResult { evidence, ..Self::found(now) };
+        let retry_after = Duration::from_secs(self.directory.report_again_secs.load(Ordering::SeqCst));
         Ok(Response::new(v1::ReportResponse {
             header: self.header(self.directory.revision(), age),
             result: Some(v1::report_response::Result::Found(found)),
             finding: finding as i32,
-            retry_after: is_unverified.then(|| Duration::from_secs(1).try_into().unwrap()),
+            retry_after: is_unverified.then(|| retry_after.try_into().unwrap()),
             ..Default::default()
         }))
     }

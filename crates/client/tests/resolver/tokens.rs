@@ -47,16 +47,31 @@ async fn foreign_cluster_responses_are_ignored() {
     let addresses = [other.addresses(), bed.addresses()].concat();
     let client = Client::connect(&addresses, fast_options()).unwrap();
     let resolver = Resolver::new(client, ResolverOptions::default()).unwrap();
-    // The client can identify the foreign node only after the other two have responded.
-    while resolver.resolve("d-1").await.unwrap().hub != "hub-1"
-        || bed.nodes.iter().any(|node| node.calls() == 0)
-    {}
     for _ in 0..20 {
         for device in ["d-1", "d-2"] {
             assert_eq!(resolver.resolve(device).await.unwrap().hub, "hub-1");
         }
     }
-    assert!(other.calls() > 0, "the foreign node received no request");
+    // The client tries the foreign node again after a pause.
+    let probed = async {
+        while other.calls() == 0 {
+            assert_eq!(resolver.resolve("d-1").await.unwrap().hub, "hub-1");
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(60), probed).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn error_names_the_foreign_cluster_if_only_it_answers() {
+    let mut bed = TestBed::start(3).await;
+    bed.directory.put("d-1", Some("hub-1"));
+    let resolver = bed.resolver(fast_fallback());
+    resolver.resolve("d-1").await.unwrap();
+    bed.links[0].cut().await;
+    bed.links[1].cut().await;
+    bed.directory.cluster.store(1, Ordering::SeqCst);
+    let error = resolver.with_deadline(Duration::from_secs(3)).resolve("d-2").await.unwrap_err();
+    assert!(error.to_string().contains("another cluster"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

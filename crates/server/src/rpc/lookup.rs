@@ -10,7 +10,8 @@ use berth_consensus::metrics::LookupOutcome;
 use berth_core::{Mapping, ObjectKind, Rejection, RouteKey};
 use berth_edge::listener::LookupLimit;
 use berth_proto::convert::{
-    Consistency, duration_message, mapping_evidence_message, state_message, status_message,
+    Consistency, NO_READ_THROUGH_KEY, duration_message, mapping_evidence_message, state_message,
+    status_message,
 };
 use berth_proto::error::ApiError;
 use berth_proto::v1::lookup_request::Device;
@@ -24,6 +25,7 @@ use berth_proto::v1::{
 };
 use berth_store::machine::Snapshot;
 use futures_util::{Stream, StreamExt};
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 pub(super) use packing::decode_batch;
@@ -48,7 +50,12 @@ impl LookupService for Api {
         &self,
         request: Request<BatchLookupRequest>,
     ) -> Result<Response<BatchLookupResponse>, Status> {
-        Ok(Response::new(self.look_up_batch(&request.into_inner()).await?.0))
+        let (batch, fresh) = self.look_up_batch(&request.into_inner()).await?;
+        let mut response = Response::new(batch);
+        if !response.get_ref().negatives.is_empty() && !self.reconciler.reads_through(&fresh.snapshot) {
+            response.metadata_mut().insert(NO_READ_THROUGH_KEY, MetadataValue::from_static("true"));
+        }
+        Ok(response)
     }
 
     async fn lookup_stream(
