@@ -86,7 +86,7 @@ impl Reconciler {
                     if self.is_found(term, device).await == Ok(true)
                         && let Some(no) = *migration
                         && self
-                            .record_move(no, (device, Epoch(0)), MemberEvent::Settled, VerifyTrigger::Sweep)
+                            .record_move(no, (device, Epoch(0)), MemberEvent::Settled, EvidenceSource::Dps)
                             .await
                             .is_ok()
                     {

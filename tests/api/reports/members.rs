@@ -1,4 +1,4 @@
-//! Reports for handover members without a scope. Only the hubs can show that such a member has arrived.
+//! Reports for handover members. Without a scope, only the hubs can show that a member has arrived.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use berth_proto::v1::{HubObservation, MigrationPhase, ReportFinding};
 use tonic::Code;
 use tonic::transport::Channel;
 
-use super::test_bed::{TestBed, hub_of};
+use super::test_bed::{TestBed, assigned, hub_of};
 use crate::{HUB_1, HUB_2};
 
 const NAME: &str = "migrations/1";
@@ -79,5 +79,19 @@ async fn report_detects_arrival_of_unscoped_member() {
     let arrived = bed.report("unscoped", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
     assert_eq!((arrived.finding(), hub_of(&arrived)), (ReportFinding::Changed, HUB_2), "{arrived:?}");
     assert_eq!(bed.authority.registration_queries(), 0, "an unscoped device needs no DPS query");
+    bed.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn arrival_that_a_report_reveals_has_the_evidence_of_dps() {
+    let mut bed = TestBed::start().await;
+    let epoch = bed.enroll("d-1", HUB_1).await;
+    let mut migrations = MigrationServiceClient::new(bed.server.node.channel());
+    stage_handover(&mut migrations).await;
+    bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, None))));
+    let arrived = bed.report("d-1", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
+    assert_eq!(hub_of(&arrived), HUB_2);
+    // Any other evidence would outrank a registration of the next minute.
+    assert_eq!(bed.server.get("d-1").await.unwrap().evidence.unwrap().source(), v1::EvidenceSource::Dps);
     bed.stop().await;
 }

@@ -10,7 +10,6 @@ use std::time::Duration;
 use berth_core::member_check::{
     CheckAction, CheckFailure, CheckObservation, CheckRequest, KnownHubs, LeaderKnowledge, MemberCheck,
 };
-use berth_core::reconcile::VerifyTrigger;
 use berth_core::{DeviceId, Epoch, EvidenceSource, MemberEvent, MemberUpdate, MigrationAction, Outcome};
 use berth_reconcile::{BULK_WRITE_MAX, EnrollmentUpdate, NudgeNeed, NudgeRequest, QueryError};
 use futures_util::stream::FuturesUnordered;
@@ -152,7 +151,7 @@ impl BatchRunner<'_> {
                 }
                 CheckRequest::Record(event) => {
                     let result = reconciler
-                        .record_move(self.migration.no, (device, epoch), event, VerifyTrigger::Move)
+                        .record_move(self.migration.no, (device, epoch), event, EvidenceSource::Dps)
                         .await;
                     result.map(|_| CheckObservation::Done)
                 }

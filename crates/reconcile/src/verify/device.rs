@@ -7,8 +7,8 @@ use berth_core::reconcile::{
     NEGATIVE_TTL_MS, NoHubReason, ObservedRegistration, Verdict, VerifyTrigger,
 };
 use berth_core::{
-    Assign, Command, DeviceId, Epoch, Mapping, MemberEvent, MemberUpdate, MigrationAction, MigrationNo,
-    MigrationStep, Outcome, RegistrationId, Rejection, Scope, Status, Timestamp,
+    Assign, Command, DeviceId, Epoch, EvidenceSource, Mapping, MemberEvent, MemberUpdate, MigrationAction,
+    MigrationNo, MigrationStep, Outcome, RegistrationId, Rejection, Scope, Status, Timestamp,
 };
 use berth_store::machine::Snapshot;
 use futures_util::future::BoxFuture;
@@ -139,7 +139,8 @@ impl Reconciler {
             Verdict::Write(assign) => return self.repair(query, *assign).await,
             Verdict::Moved(event) => {
                 let migration = query.mapping.member.ok_or_else(QueryError::superseded)?.migration;
-                return self.record_move(migration, (device, epoch), event, query.purpose).await;
+                // The evidence is Azure's, whoever asked. The next registration must outrank it, however soon it comes.
+                return self.record_move(migration, (device, epoch), event, EvidenceSource::Dps).await;
             }
             Verdict::QueryIdentity(_) => {
                 return Err(QueryError::temporary("the hub's response is inconclusive"));
@@ -228,10 +229,9 @@ impl Reconciler {
         migration: MigrationNo,
         (device, epoch): (&DeviceId, Epoch),
         event: MemberEvent,
-        purpose: VerifyTrigger,
+        evidence: EvidenceSource,
     ) -> QueryResult<Verification> {
-        let update =
-            MemberUpdate { event, evidence: purpose.evidence(), members: vec![(device.clone(), epoch)] };
+        let update = MemberUpdate { event, evidence, members: vec![(device.clone(), epoch)] };
         let step =
             MigrationStep { migration, expected: None, action: MigrationAction::UpdateMembers(update) };
         let outcome = self.propose("observed in Azure", Command::Migration(step)).await?;

@@ -5,7 +5,7 @@
 
 use berth_core::migration::MoveKind;
 use berth_core::reconcile::{CONFIRMED_TTL_MS, ObservedIdentity, VerifyTrigger};
-use berth_core::{DeviceId, Epoch, HubNo, Mapping, MemberEvent, MigrationNo, ScopeNo};
+use berth_core::{DeviceId, Epoch, EvidenceSource, HubNo, Mapping, MemberEvent, MigrationNo, ScopeNo};
 use berth_store::machine::Snapshot;
 use tokio::time::Instant;
 
@@ -79,7 +79,7 @@ impl Reconciler {
             Verification::new(Finding::Confirmed, CONFIRMED_TTL_MS)
         } else if identity_at(new_hub).await? == ObservedIdentity::Enabled {
             return self
-                .record_move(other.migration, (device, epoch), other.event, VerifyTrigger::Report)
+                .record_move(other.migration, (device, epoch), other.event, EvidenceSource::Gateway)
                 .await;
         } else {
             let problem =
