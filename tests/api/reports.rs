@@ -92,6 +92,20 @@ async fn concurrent_reports_share_one_query() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn retry_delay_of_a_pending_device_grows_with_the_age_of_its_mapping() {
+    let mut bed = TestBed::start().await;
+    let epoch = bed.enroll("d-1", HUB_1).await;
+    bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_2, None))));
+    for (passed, expected) in [(2, 1), (18, 4), (600, 30)] {
+        bed.clock.advance(Duration::from_secs(passed));
+        let pending = bed.report("d-1", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
+        assert_eq!(pending.drift(), DriftClass::Pending);
+        assert_eq!(pending.retry_after.unwrap().seconds, expected);
+    }
+    bed.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn newer_registration_is_adopted_and_older_is_pending() {
     let mut bed = TestBed::start().await;
     let epoch = bed.enroll("d-1", HUB_1).await;

@@ -4655,7 +4655,7 @@ pub struct ReportRequest {
     /// Host name of the hub that was called.
     #[prost(string, tag = "2")]
     pub hub: ::prost::alloc::string::String,
-    /// Epoch of the mapping that the caller used.
+    /// Epoch of the mapping that the caller used. Without it, the report is STALE.
     #[prost(uint64, tag = "3")]
     pub epoch: u64,
     /// Result of the hub call.
@@ -4677,7 +4677,8 @@ pub struct ReportResponse {
     /// Hub reported by DPS, if it differs from the mapping.
     #[prost(string, tag = "6")]
     pub other_hub: ::prost::alloc::string::String,
-    /// Delay until a repeated report can be verified. Unset if no retry is needed.
+    /// Delay before the next step, which `finding` names. Wait for at least one second. The delay is short while the device
+    /// is moving. If it exceeds your deadline, fail with a temporary error, and not with "device not found".
     #[prost(message, optional, tag = "7")]
     pub retry_after: ::core::option::Option<::prost_types::Duration>,
     /// Reason that verification failed, at most 256 bytes.
@@ -4790,7 +4791,7 @@ impl HubObservation {
         }
     }
 }
-/// Outcome of a report.
+/// Outcome of a report. A device is moving if its lookup or the response has a `move` whose phase is not STAGED.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum ReportFinding {
@@ -4798,17 +4799,21 @@ pub enum ReportFinding {
     Unspecified = 0,
     /// The observation is consistent with the mapping. Berth did not query Azure.
     NothingToCheck = 1,
-    /// The caller used an outdated mapping. Berth did not query Azure.
+    /// The caller used an outdated mapping. Berth did not query Azure. Look up the device and call it again.
     Stale = 2,
-    /// Azure agrees with the mapping.
+    /// Azure agrees with the mapping. The device may just have arrived. After `retry_after`, look it up and call it again.
     Confirmed = 3,
-    /// The mapping was wrong and has been changed.
+    /// The mapping was wrong and has been changed. Use the result.
     Changed = 4,
-    /// Azure differs from the mapping, which is unchanged. See `drift`.
+    /// Azure differs from the mapping, which is unchanged. See `drift`, which is PENDING if the device is on its way.
+    /// After `retry_after`, look up the device and call it again.
     Drift = 5,
-    /// Azure reports no usable hub. The result is a negative.
+    /// Azure reports no usable hub. The result is a negative. It is final, unless its kind is ENROLLING, `drift` is
+    /// PENDING, or the device is moving. In those cases, look up the device and call it again after `retry_after`.
     Negative = 6,
     /// Berth could not query Azure or got no usable response. The mapping is unchanged. See `problem`.
+    /// After `retry_after`, repeat only the report, which spares the hub's quota. Without `retry_after`, Berth cannot
+    /// verify this device, and the hub's answer stands. If the device is moving, call it again in both cases.
     NotVerified = 7,
 }
 impl ReportFinding {
@@ -4946,6 +4951,7 @@ pub mod lookup_service_client {
         ///
         /// If a known device has a scope and its status allows no calls, a linearizable lookup verifies the status with Azure,
         /// unless it was verified recently. If verification fails, the stored status applies.
+        /// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         pub async fn lookup(
             &mut self,
             request: impl tonic::IntoRequest<super::LookupRequest>,
@@ -4968,7 +4974,9 @@ pub mod lookup_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Looks up at most 10,000 devices at a single revision and returns one result per ID. To keep that revision, it never
-        /// queries DPS. Use `Lookup` or `LookupStream` to verify negative results.
+        /// queries DPS. Use `Lookup` or `LookupStream` to verify negative results. If the response has the metadata
+        /// `berth-no-read-through`, they would not search for an unknown device either.
+        /// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         pub async fn batch_lookup(
             &mut self,
             request: impl tonic::IntoRequest<super::BatchLookupRequest>,
@@ -5049,6 +5057,8 @@ pub mod lookup_service_client {
         /// Reports the result of a hub call and returns the mapping to use next. Berth queries Azure if the result contradicts
         /// the mapping. Fails with ABORTED if the caller's epoch exceeds the mapping's, or NOT_FOUND if the device is unknown.
         /// Safe to retry.
+        ///
+        /// If the response names another hub, call that hub at once. Otherwise follow the comment of its `ReportFinding`.
         pub async fn report(
             &mut self,
             request: impl tonic::IntoRequest<super::ReportRequest>,
@@ -5096,12 +5106,15 @@ pub mod lookup_service_server {
         ///
         /// If a known device has a scope and its status allows no calls, a linearizable lookup verifies the status with Azure,
         /// unless it was verified recently. If verification fails, the stored status applies.
+        /// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         async fn lookup(
             &self,
             request: tonic::Request<super::LookupRequest>,
         ) -> std::result::Result<tonic::Response<super::LookupResponse>, tonic::Status>;
         /// Looks up at most 10,000 devices at a single revision and returns one result per ID. To keep that revision, it never
-        /// queries DPS. Use `Lookup` or `LookupStream` to verify negative results.
+        /// queries DPS. Use `Lookup` or `LookupStream` to verify negative results. If the response has the metadata
+        /// `berth-no-read-through`, they would not search for an unknown device either.
+        /// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         async fn batch_lookup(
             &self,
             request: tonic::Request<super::BatchLookupRequest>,
@@ -5135,6 +5148,8 @@ pub mod lookup_service_server {
         /// Reports the result of a hub call and returns the mapping to use next. Berth queries Azure if the result contradicts
         /// the mapping. Fails with ABORTED if the caller's epoch exceeds the mapping's, or NOT_FOUND if the device is unknown.
         /// Safe to retry.
+        ///
+        /// If the response names another hub, call that hub at once. Otherwise follow the comment of its `ReportFinding`.
         async fn report(
             &self,
             request: tonic::Request<super::ReportRequest>,
@@ -7372,208 +7387,288 @@ pub mod drift_service_server {
 #[repr(i32)]
 pub enum ErrorReason {
     /// The error has no Berth reason. Use the gRPC status code and message to decide whether to retry.
+    /// Status: any.
     Unspecified = 0,
     /// A field is malformed, too long or missing. Retrying does not help. Correct the fields listed in the error details.
+    /// Status: INVALID_ARGUMENT.
     InvalidArgument = 1,
     /// The request ID was already used for a different request. Retrying does not help. Use a new ID for each new request.
+    /// Status: INVALID_ARGUMENT.
     RequestIdReused = 2,
     /// The request ID is older than the deduplication window, so this attempt was not executed. Retrying does not help.
     /// Check whether an earlier attempt took effect, then use a new ID.
+    /// Status: FAILED_PRECONDITION.
     RequestIdExpired = 3,
     /// The timestamp in the request ID is ahead of the cluster's clock. An immediate retry does not help. Correct the
     /// client's clock and use a new ID.
+    /// Status: INVALID_ARGUMENT.
     RequestIdAhead = 4,
     /// A device appears more than once in the batch. Retrying does not help. Remove the duplicate.
+    /// Status: INVALID_ARGUMENT.
     DuplicateInBatch = 5,
     /// The batch is empty or too large. Retrying does not help. Send 1 to 10,000 devices per batch.
+    /// Status: INVALID_ARGUMENT.
     BatchSize = 6,
     /// At least one item was rejected, so none of the batch was written. The error details list the first rejected items.
     /// Correct or remove them before you retry.
+    /// Status: that of the first rejected item.
     BatchRefused = 7,
     /// The device would be ASSIGNED without a hub. Retrying does not help. Specify a hub.
+    /// Status: INVALID_ARGUMENT.
     HubRequired = 8,
     /// The device would have a registration ID without a scope. Retrying does not help. Specify its scope.
+    /// Status: INVALID_ARGUMENT.
     ScopeRequired = 9,
     /// The device is not in the directory. Retrying does not help until it is added. Check the ID, which is
     /// case-sensitive, or assign the device.
+    /// Status: NOT_FOUND.
     DeviceUnknown = 10,
     /// The hub is not in the topology. Retrying does not help. Correct the host name or create the hub.
+    /// Status: NOT_FOUND.
     HubUnknown = 11,
     /// The stamp is not in the topology. Retrying does not help. Correct the name or create the stamp.
+    /// Status: NOT_FOUND.
     StampUnknown = 12,
     /// The scope is not in the topology. Retrying does not help. Correct the ID scope or create the scope.
+    /// Status: NOT_FOUND.
     ScopeUnknown = 13,
     /// The route is not in the topology. Retrying does not help. Correct the key or create the route.
+    /// Status: NOT_FOUND.
     RouteUnknown = 14,
     /// The node is not in the cluster. Retrying does not help. List the node IDs with `berth cluster status`.
+    /// Status: NOT_FOUND.
     NodeUnknown = 15,
     /// No device has this registration ID. Retrying does not help until the device is added. Check the ID and its scope.
+    /// Status: NOT_FOUND.
     RegistrationUnknown = 16,
     /// The leader has no drift record for the device. Retrying does not help. List the records with `berth reconcile  drift`, or check the device with `ReconcileDevice`.
+    /// Status: NOT_FOUND.
     DriftUnknown = 17,
     /// The migration does not exist or was deleted. Retrying does not help. Find its name with `ListMigrations`.
+    /// Status: NOT_FOUND.
     MigrationUnknown = 18,
     /// The migration has no wave with this index. Retrying does not help. Correct the index, which starts at 0.
+    /// Status: NOT_FOUND.
     WaveUnknown = 19,
     /// The device is disabled at its hub. Retrying does not help until that changes. Enable the device, then reconcile it.
+    /// Status: FAILED_PRECONDITION.
     DeviceDisabled = 20,
     /// DPS is still assigning the device to a hub. Retry after a short delay.
+    /// Status: UNAVAILABLE.
     DeviceEnrolling = 21,
     /// The device is enrolled but has never registered. Retry after it registers, or assign it to a hub.
+    /// Status: FAILED_PRECONDITION.
     DeviceUnassigned = 22,
     /// The device's DPS registration failed. Check its enrollment, and retry after it registers again.
+    /// Status: FAILED_PRECONDITION.
     DeviceFailed = 23,
     /// The registration ID exists in more than one scope. Retrying does not help. Specify one of the scopes listed in the
     /// error.
+    /// Status: FAILED_PRECONDITION.
     RegistrationAmbiguous = 24,
     /// The device's hub has no identity with this ID. Retrying does not help until the identity exists. Restore it or
     /// reprovision the device.
+    /// Status: FAILED_PRECONDITION.
     DeviceMissing = 25,
     /// Berth could not call Azure for an unknown device or for a repair. Retry after the delay in the error. If the error
     /// persists, check the scope's service host and credential.
+    /// Status: UNAVAILABLE.
     DeviceUnverified = 26,
     /// DPS has the device, but Berth cannot or may not add it to the directory. Retrying does not help. Fix the drift
     /// described in the metadata, for example by creating or linking the hub.
+    /// Status: FAILED_PRECONDITION.
     DeviceNotAdopted = 27,
     /// The mapping's epoch differs from the epoch in the request. Do not retry unchanged. Read the device again and use
     /// its current epoch if the request still applies.
+    /// Status: ABORTED.
     EpochMismatch = 30,
     /// The object's revision differs from `expected_revision`. Do not retry unchanged. Read the object again and use its
     /// current revision if the request still applies.
+    /// Status: ABORTED.
     RevisionMismatch = 31,
     /// The request has the `absent` precondition, but the device exists. Retrying does not help. To update the device,
     /// remove the precondition or use its epoch.
+    /// Status: ALREADY_EXISTS.
     DeviceExists = 32,
     /// A topology object with this name already exists. Retrying does not help. Update the object or choose another name.
+    /// Status: ALREADY_EXISTS.
     ObjectExists = 33,
     /// The device ID belongs to another scope. Retrying does not help. Correct the scope or remove the existing device
     /// first.
+    /// Status: FAILED_PRECONDITION.
     Duplicate = 34,
     /// The registration ID belongs to another device in the scope. Retrying does not help. Correct the ID or remove the
     /// other device.
+    /// Status: ALREADY_EXISTS.
     RegistrationTaken = 35,
     /// The hub or its stamp is cordoned, draining or offline. Retrying does not help. Choose another hub or set the state
     /// to ACTIVE.
+    /// Status: FAILED_PRECONDITION.
     HubNotAccepting = 40,
     /// Devices, reserved capacity, open migrations or other topology objects still refer to the object. Retrying does not
     /// help. Remove the references listed in the error first.
+    /// Status: FAILED_PRECONDITION.
     InUse = 41,
     /// A field of a topology object has an invalid value. Retrying does not help. Correct the field named in the error.
+    /// Status: INVALID_ARGUMENT.
     ObjectInvalid = 42,
     /// The state of the node or cluster does not allow this membership change. Retrying helps if the cause is temporary,
     /// such as a lagging learner. Check the message and `berth cluster status`.
+    /// Status: FAILED_PRECONDITION.
     MembershipRefused = 43,
     /// The requested resolution does not apply to this drift. Do not retry unchanged. Read the drift record again and
     /// choose one of its `resolutions`.
+    /// Status: FAILED_PRECONDITION.
     DriftStands = 44,
     /// Another sweep is running. Retry after it ends, or cancel it. `berth reconcile sweep --status` shows its progress.
+    /// Status: FAILED_PRECONDITION.
     SweepRunning = 45,
     /// The request would exceed the hard capacity of a hub or stamp, including reserved capacity. Retrying does not help
     /// until capacity is free. Raise the limit or choose another hub.
+    /// Status: RESOURCE_EXHAUSTED.
     CapacityExhausted = 50,
     /// The directory has reached its limit of 65,536 distinct label sets. Retrying does not help. Use fewer values for the
     /// label named in the error.
+    /// Status: RESOURCE_EXHAUSTED.
     LabelSetsExhausted = 51,
     /// The node has reached a load limit. Retry after the delay in the error. If the error persists, reduce concurrency or
     /// review the node's `limits` settings.
+    /// Status: RESOURCE_EXHAUSTED.
     Overloaded = 52,
     /// Too little disk space is left for writes. Free space on the data directory's disk, then retry.
+    /// Status: RESOURCE_EXHAUSTED.
     DiskFull = 53,
     /// More than 32 device IDs would differ only in letter case. This is unrelated to Azure device twins. Retrying does
     /// not help. Choose another ID.
+    /// Status: RESOURCE_EXHAUSTED.
     TooManyTwins = 55,
     /// Berth has used its per-minute share of the DPS quota. Retry after the delay in the error. If the error persists,
     /// review the scope's `budget_percent`.
+    /// Status: RESOURCE_EXHAUSTED.
     BudgetSpent = 56,
     /// The internal IDs for this kind of object are exhausted. Retrying does not help. Rebuild the directory from an
     /// export.
+    /// Status: RESOURCE_EXHAUSTED.
     NumbersExhausted = 54,
     /// The call requires the leader, and this node did not forward it. Retry at the leader named in the metadata. If none
     /// is named, retry with backoff.
+    /// Status: UNAVAILABLE.
     NotLeader = 60,
     /// No leader can reach a quorum. Retry with backoff. If the error persists, check that a majority of voters are
     /// running and can reach each other.
+    /// Status: UNAVAILABLE.
     NoQuorum = 61,
     /// The replica is too far behind for the requested consistency. Retry after a short delay or on another node.
+    /// Status: UNAVAILABLE.
     ReplicaBehind = 62,
     /// The node is starting or shutting down. Retry on another node or after a delay.
+    /// Status: UNAVAILABLE.
     NotServing = 63,
     /// The write may or may not have been committed. Retry only with the same request ID. If the call has none, read the
     /// current state first.
+    /// Status: DEADLINE_EXCEEDED or UNAVAILABLE.
     WriteOutcomeUnknown = 70,
     /// The deadline expired, and the call wrote nothing. Retry with a longer deadline.
+    /// Status: DEADLINE_EXCEEDED.
     DeadlineExceeded = 71,
     /// The read token comes from another cluster. Retrying does not help. Check the endpoints or discard the token.
+    /// Status: FAILED_PRECONDITION.
     WrongCluster = 80,
     /// The read token predates a restore from backup. Retrying does not help. Discard the token and read again.
+    /// Status: FAILED_PRECONDITION.
     TokenBeforeRestore = 81,
     /// The snapshot for this page token or snapshot token has expired. Retrying does not help. Restart the listing or
     /// export.
+    /// Status: FAILED_PRECONDITION.
     SnapshotExpired = 82,
     /// The page token or snapshot token belongs to another node, and the call could not be forwarded. Retry on the node
     /// named in the error, or restart the listing or export.
+    /// Status: FAILED_PRECONDITION.
     SnapshotElsewhere = 83,
     /// Berth encountered a bug. Retrying is unlikely to help. Search the node's log for the correlation ID in the metadata
     /// and report the error.
+    /// Status: INTERNAL.
     Internal = 90,
     /// The node's data is corrupt. Retry on another node. Search the failed node's log for the correlation ID in the
     /// metadata.
+    /// Status: DATA_LOSS.
     DataLoss = 91,
     /// The migration's current phase does not allow the operation. Retrying helps only after the phase changes.
     /// `Migration.next_steps` lists the allowed operations.
+    /// Status: FAILED_PRECONDITION.
     MigrationWrongPhase = 100,
     /// The migration's specification or the requested step is invalid. Retrying does not help. Correct the problem named
     /// in the error.
+    /// Status: INVALID_ARGUMENT.
     MigrationInvalid = 101,
     /// The migration's target is also its source. Retrying does not help. Choose another target.
+    /// Status: INVALID_ARGUMENT.
     TargetIsSource = 102,
     /// The device is already a member of a migration. Retry after that migration ends, or omit the device.
+    /// Status: FAILED_PRECONDITION.
     DeviceInMigration = 103,
     /// The device is not on the expected source hub. Look the device up again, and retry if it should still move.
+    /// Status: ABORTED.
     DeviceNotOnSource = 104,
     /// The device does not match the migration's selector. Retrying does not help. Omit the device or create a migration
     /// that selects it.
+    /// Status: FAILED_PRECONDITION.
     DeviceNotSelected = 105,
     /// The step, such as a wave release, has already run or is not next in order. Do not retry unchanged. Read the
     /// migration again to find the next step.
+    /// Status: ABORTED.
     MigrationOutOfTurn = 106,
     /// The migration has no members. Retrying does not help. Stage devices first or cancel the migration.
+    /// Status: FAILED_PRECONDITION.
     PopulationEmpty = 107,
     /// The number of unsettled members exceeds `stragglers_max`. Retry after more members settle, or raise
     /// `stragglers_max`.
+    /// Status: FAILED_PRECONDITION.
     MembersNotSettled = 108,
     /// Some members have not returned to their source during a rollback. Retry after they return, or allow stragglers with
     /// `CompleteMigration`.
+    /// Status: FAILED_PRECONDITION.
     MembersNotReturned = 109,
     /// The limit on open or stored migrations is reached. End an open migration or delete an ended one with
     /// `ForgetMigration`, as the message advises, then retry.
+    /// Status: RESOURCE_EXHAUSTED.
     TooManyMigrations = 110,
     /// A Traffic Manager endpoint is not updated yet, or old DNS answers may still be cached. Retry later.
     /// `Migration.traffic` shows each endpoint's error and waiting time.
+    /// Status: FAILED_PRECONDITION.
     TrafficPending = 111,
     /// The migration has members whose hub assignment Berth cannot change in DPS. Retrying does not help. Fix the
     /// conflicts that `PlanMigration` reports and recreate the migration, or start it with `accept_no_lever`.
+    /// Status: FAILED_PRECONDITION.
     NoLever = 112,
     /// The specification, capacity or topology has changed since the plan was made. Retrying does not help. Plan again and
     /// use the new `plan_token`.
+    /// Status: FAILED_PRECONDITION.
     StalePlan = 120,
     /// The read token is ahead of the cluster's newest revision, so the nodes' disks were rolled back. Retrying does not
     /// help. Stop all nodes and run `berth recover` on one of them.
+    /// Status: FAILED_PRECONDITION.
     DirectoryWentBack = 200,
     /// The call needs credentials and has none, or its token or certificate is invalid. Retry with a valid credential.
+    /// Status: UNAUTHENTICATED.
     Unauthenticated = 201,
     /// The caller lacks the role that the message names. Retrying does not help until the role file grants it.
+    /// Status: PERMISSION_DENIED.
     PermissionDenied = 202,
     /// The node accepts only TLS connections. Retry over TLS.
+    /// Status: UNAUTHENTICATED.
     TlsRequired = 203,
     /// The node cannot fetch the signing keys of the token's issuer, and did not run the call. Retry later or on another
     /// node.
+    /// Status: UNAVAILABLE.
     IssuerUnavailable = 204,
     /// The history no longer holds all changes after the requested position. Retrying does not help. Start after the point
     /// that the message names, or with `WatchRequest.initial`.
+    /// Status: OUT_OF_RANGE.
     HistoryTrimmed = 205,
     /// The cluster records no history, because its feature level is below 5. Retry ten minutes after the last node is
     /// upgraded.
+    /// Status: FAILED_PRECONDITION.
     FeatureLevelTooLow = 206,
 }
 impl ErrorReason {
@@ -9762,6 +9857,7 @@ pub mod migration_service_client {
         /// Estimates a migration's members, conflicts, capacity, limiting Azure quota, duration and cost. It reads one
         /// revision and writes nothing. For a listed population, send the device IDs in chunks after `start`. An invalid
         /// specification fails as it does in `CreateMigration`.
+        /// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         pub async fn plan_migration(
             &mut self,
             request: impl tonic::IntoStreamingRequest<
@@ -10237,6 +10333,7 @@ pub mod migration_service_server {
         /// Estimates a migration's members, conflicts, capacity, limiting Azure quota, duration and cost. It reads one
         /// revision and writes nothing. For a listed population, send the device IDs in chunks after `start`. An invalid
         /// specification fails as it does in `CreateMigration`.
+        /// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         async fn plan_migration(
             &self,
             request: tonic::Request<tonic::Streaming<super::PlanMigrationRequest>>,
@@ -12276,6 +12373,8 @@ pub mod move_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Like `MigrationService.PlanMigration`, for a migration that will get a nudge from `SetNudge`.
+        /// buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+        /// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         pub async fn plan_with_nudge(
             &mut self,
             request: impl tonic::IntoStreamingRequest<
@@ -12367,6 +12466,8 @@ pub mod move_service_server {
             tonic::Status,
         >;
         /// Like `MigrationService.PlanMigration`, for a migration that will get a nudge from `SetNudge`.
+        /// buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+        /// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         async fn plan_with_nudge(
             &self,
             request: tonic::Request<tonic::Streaming<super::PlanWithNudgeRequest>>,
@@ -14785,6 +14886,7 @@ pub mod topology_service_client {
         }
         /// Applies a desired topology atomically. Omitted fields keep their values. Omitted objects are kept unless `prune` is
         /// set.
+        /// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         pub async fn apply(
             &mut self,
             request: impl tonic::IntoRequest<super::ApplyRequest>,
@@ -15055,6 +15157,7 @@ pub mod topology_service_server {
         >;
         /// Applies a desired topology atomically. Omitted fields keep their values. Omitted objects are kept unless `prune` is
         /// set.
+        /// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         async fn apply(
             &self,
             request: tonic::Request<super::ApplyRequest>,
@@ -16414,6 +16517,8 @@ pub mod routing_service_client {
             self
         }
         /// Like `LookupService.Lookup`, with the endpoints of the device's hub at the same revision.
+        /// buf:lint:ignore RPC_REQUEST_STANDARD_NAME
+        /// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         pub async fn lookup_with_routing(
             &mut self,
             request: impl tonic::IntoRequest<super::LookupRequest>,
@@ -16439,6 +16544,8 @@ pub mod routing_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Like `LookupService.BatchLookup`, with the endpoints of each hub at the same revision.
+        /// buf:lint:ignore RPC_REQUEST_STANDARD_NAME
+        /// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         pub async fn batch_lookup_with_routing(
             &mut self,
             request: impl tonic::IntoRequest<super::BatchLookupRequest>,
@@ -16466,6 +16573,8 @@ pub mod routing_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Like `TopologyService.Apply`, and sets endpoints in the same revision. Endpoints need feature level 4.
+        /// buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+        /// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         pub async fn apply_with_routing(
             &mut self,
             request: impl tonic::IntoRequest<super::ApplyWithRoutingRequest>,
@@ -16503,6 +16612,8 @@ pub mod routing_service_server {
     #[async_trait]
     pub trait RoutingService: std::marker::Send + std::marker::Sync + 'static {
         /// Like `LookupService.Lookup`, with the endpoints of the device's hub at the same revision.
+        /// buf:lint:ignore RPC_REQUEST_STANDARD_NAME
+        /// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         async fn lookup_with_routing(
             &self,
             request: tonic::Request<super::LookupRequest>,
@@ -16511,6 +16622,8 @@ pub mod routing_service_server {
             tonic::Status,
         >;
         /// Like `LookupService.BatchLookup`, with the endpoints of each hub at the same revision.
+        /// buf:lint:ignore RPC_REQUEST_STANDARD_NAME
+        /// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         async fn batch_lookup_with_routing(
             &self,
             request: tonic::Request<super::BatchLookupRequest>,
@@ -16519,6 +16632,8 @@ pub mod routing_service_server {
             tonic::Status,
         >;
         /// Like `TopologyService.Apply`, and sets endpoints in the same revision. Endpoints need feature level 4.
+        /// buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
+        /// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         async fn apply_with_routing(
             &self,
             request: tonic::Request<super::ApplyWithRoutingRequest>,

@@ -203,10 +203,11 @@ fn constant_stream(status: ServingStatus) -> <HealthService as HealthRpc>::Watch
     Box::pin(stream::iter([Ok(response(status))]).chain(stream::pending()))
 }
 
-/// Describes the public services for reflection.
+/// Describes the public services and their error details for reflection.
 pub fn reflection() -> Builder<'static> {
     let builder = Builder::configure()
         .register_encoded_file_descriptor_set(berth_proto::FILE_DESCRIPTOR_SET)
+        .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET);
     let services = PUBLIC_SERVICES.iter().copied().chain(["grpc.health.v1.Health"]);
     services.fold(builder, Builder::with_service_name)

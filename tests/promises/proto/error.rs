@@ -293,6 +293,20 @@ fn every_error_has_reason_and_standard_details() {
 }
 
 #[test]
+fn proto_names_the_status_code_of_each_reason() {
+    let proto = include_str!("../../../proto/berth/v1/errors.proto");
+    for error in errors() {
+        let reason = error.reason();
+        if ["UNSPECIFIED", "BATCH_REFUSED"].contains(&reason) {
+            continue;
+        }
+        let (before, _) = proto.split_once(&format!("\n  ERROR_REASON_{reason} =")).unwrap();
+        let documented = before.lines().last().unwrap().replace('_', "");
+        assert!(documented.contains(&format!("{:?}", error.code()).to_uppercase()), "{reason}: {documented}");
+    }
+}
+
+#[test]
 fn errors_map_to_documented_codes() {
     let code = |error: ApiError| Status::from(error).code();
     assert_eq!(code(ApiError::invalid("page_size", 0)), Code::InvalidArgument);

@@ -4,17 +4,38 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use berth_core::migration::MemberPhase;
-use berth_core::{HubNo, Mapping, MigrationNo};
+use berth_core::{HubNo, Mapping, MigrationNo, Timestamp};
 use berth_proto::convert::move_message;
-use berth_proto::v1::{BatchLookupResponse, Move};
+use berth_proto::v1::{self, BatchLookupResponse, Move};
 use berth_store::machine::Snapshot;
 
 /// Suggested lookup interval for a device that can change hubs at any moment. It balances prompt updates
 /// against the load from a large migration.
 const MOVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay for a late device is the age of its mapping divided by this, so that its callers do not flood the hub.
+const AGE_DIVISOR: u32 = 5;
 
 pub(super) fn current_move(snapshot: &Snapshot, mapping: &Mapping) -> Option<Move> {
     move_message(snapshot.topology(), snapshot.migrations(), mapping, Some(MOVE_POLL_INTERVAL))
+}
+
+/// Returns how soon a caller should try a device again that is on its way to a hub, or `None` if it is not.
+/// `is_pending` means that the mapping is ahead of Azure.
+pub(super) fn arrival_delay(
+    snapshot: &Snapshot,
+    mapping: &Mapping,
+    is_pending: bool,
+    now: Timestamp,
+) -> Option<Duration> {
+    let moving = current_move(snapshot, mapping).unwrap_or_default();
+    if moving.retry_after.is_some() {
+        return Some(MOVE_POLL_INTERVAL);
+    }
+    if !is_pending && !matches!(moving.phase(), v1::MemberPhase::Arrived | v1::MemberPhase::Settled) {
+        return None;
+    }
+    let age = Duration::from_millis(now.0.saturating_sub(mapping.evidence.at.0));
+    Some(MOVE_POLL_INTERVAL.max(age / AGE_DIVISOR))
 }
 
 /// Deduplicates the moves in a batch response.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use berth_consensus::directory::FreshSnapshot;
 use berth_consensus::raft::Role;
+use berth_core::reconcile::DriftClass;
 use berth_core::{DeviceId, Epoch, HubName, Mapping, Rejection};
 use berth_proto::convert::{Consistency, absence_message, drift_message, duration_message, parse_enum};
 use berth_proto::error::ApiError;
@@ -16,6 +17,7 @@ use berth_store::machine::Snapshot;
 
 use super::Api;
 use super::lookup::{lookup_result, negative_message};
+use super::moves::arrival_delay;
 use super::names::{self, DeviceKey, find_mapping};
 
 /// A validated report.
@@ -168,8 +170,16 @@ impl Api {
         fresh: &FreshSnapshot,
         device: &DeviceId,
         mapping: &Mapping,
-        verification: Verification,
+        mut verification: Verification,
     ) -> ReportResponse {
+        let is_pending = matches!(
+            &verification.finding,
+            Finding::Drift(drift) | Finding::Negative { drift: Some(drift), .. } if drift.class == DriftClass::Pending
+        );
+        // A device can arrive long before the cached finding expires.
+        if let Some(delay) = arrival_delay(&fresh.snapshot, mapping, is_pending, self.directory.now()) {
+            verification.retry_after = verification.retry_after.min(delay);
+        }
         let again_after =
             (!verification.retry_after.is_zero()).then(|| duration_message(verification.retry_after));
         let mut response = ReportResponse {
@@ -227,7 +237,7 @@ fn mapping_result(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> 
 
 #[cfg(test)]
 mod tests {
-    use berth_core::reconcile::{Drift, DriftClass, DriftSide, NoHubReason};
+    use berth_core::reconcile::{Drift, DriftSide, NoHubReason};
     use berth_reconcile::FailureCause;
 
     use super::*;
