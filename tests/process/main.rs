@@ -17,7 +17,8 @@
 //! | `membership` | Adding, promoting and removing nodes |
 //! | `returning` | Reverted disks, empty volumes, new addresses and superseded nodes |
 //! | `forks` | A deposed leader with a reverted follower, blocked elections and replicas that differ |
-//! | `foreign` | Advertised addresses that lead to another cluster |
+//! | `dev` | `berth dev`: its fleet, its child processes and its clean-up |
+//! | `foreign` | Endpoints and advertised addresses that lead to another cluster |
 //! | `forwarding` | Calls through a follower |
 //! | `proxy` | Commands and routes through nginx, which balances each call |
 //! | `roles` | Each RPC with each role, revocation and forwarded callers |
@@ -66,6 +67,7 @@ mod cost;
 mod crash;
 mod credentials;
 mod damage;
+mod dev;
 mod doctor;
 mod environment;
 mod faults;

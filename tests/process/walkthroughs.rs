@@ -11,6 +11,7 @@ use berth_tests::process::copy_dir;
 use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::common::binary;
+use crate::dev::Dev;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 const TIMEOUT: Duration = Duration::from_secs(240);
@@ -30,12 +31,23 @@ const PORTS: [(u16, &[&str]); 8] = [
 
 #[test]
 fn getting_started_prints_documented_output() {
-    check_page("getting-started.md");
+    // The page runs `berth dev` in a terminal of its own.
+    let dev = Dev::start(&[]);
+    let variables = format!(
+        "export BERTH_ENDPOINTS={} BERTH_EMULATOR_CONTROL={}",
+        dev.field("/endpoints/0"),
+        dev.field("/emulator/http")
+    );
+    let page = read_page("getting-started.md")
+        .replace("```sh\nberth dev\n", &format!("```sh\n{variables}\n"))
+        .replace("127.0.0.1:7443", dev.field("/gateway/http"))
+        .replace("127.0.0.1:7450", dev.field("/agent"));
+    check_page(&page);
 }
 
 #[test]
 fn fleet_page_prints_documented_output() {
-    check_page("fleet.md");
+    check_page(&read_page("fleet.md"));
 }
 
 /// Runs the section once for each way home. Each time, the rehearsal of the fleet page first loses its hub.
@@ -136,8 +148,7 @@ fn read_page(name: &str) -> String {
     fs::read_to_string(format!("{ROOT}/docs/{name}")).unwrap()
 }
 
-fn check_page(name: &str) {
-    let page = read_page(name);
+fn check_page(page: &str) {
     let (mut script, mut expected) = (String::new(), Vec::new());
     for block in page.split("```").skip(1).step_by(2) {
         match block.split_once('\n').unwrap() {

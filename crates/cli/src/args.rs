@@ -6,7 +6,7 @@ use berth_commands::ClientCommand;
 use berth_commands::options::GlobalArgs;
 use berth_commands::screen::Format;
 #[cfg(feature = "lab")]
-use berth_lab::{bench, demo, emulator};
+use berth_lab::{bench, demo, dev, emulator};
 use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 
@@ -170,6 +170,9 @@ pub(crate) enum Command {
     Agent(Box<crate::agent::AgentArgs>),
     /// Serve the web console on this machine, with this command's credentials
     Console(crate::console::ConsoleArgs),
+    /// Run a temporary cluster with an emulated fleet, a gateway and an agent
+    #[cfg(feature = "lab")]
+    Dev(dev::DevArgs),
     /// Run a self-checking demo on an in-process cluster
     #[cfg(feature = "lab")]
     Demo(demo::DemoArgs),

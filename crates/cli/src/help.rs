@@ -13,7 +13,10 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Check the cluster and Azure", &["status", "console", "doctor", "reconcile", "report", "drill"]),
     ("Run services", &["server", "gateway", "agent"]),
     ("Administer the cluster", &["cluster", "backup", "restore", "recover", "certs", "access", "whoami"]),
-    ("Try Berth and set up your shell", &["demo", "emulator", "bench", "completions", "man", "version"]),
+    (
+        "Try Berth and set up your shell",
+        &["dev", "demo", "emulator", "bench", "completions", "man", "version"],
+    ),
 ];
 
 /// Each line appears in the help of the command that it runs.

@@ -32,7 +32,7 @@ use berth_commands::failure::{self, EXIT_DONE, EXIT_USAGE, Failure};
 use berth_commands::logging;
 use berth_commands::screen::{self, Screen, StderrHandle};
 #[cfg(feature = "lab")]
-use berth_lab::{bench, demo, emulator};
+use berth_lab::{bench, demo, dev, emulator};
 
 /// A node replaces thousands of pages per second on one thread while other threads read them. See the
 /// workspace's Cargo.toml.
@@ -142,6 +142,8 @@ async fn dispatch(cli: Cli, screen: &mut Screen) -> Result<u8, Failure> {
         Command::Console(args) => console::run(&common, args, screen).await,
         #[cfg(feature = "lab")]
         Command::Demo(args) => demo::run(&common, args, screen).await,
+        #[cfg(feature = "lab")]
+        Command::Dev(args) => dev::run(args, screen).await,
         Command::Client(mut command) => {
             Box::pin(cli.short_names.expand(&common, &mut command)).await?;
             command.run(&common, screen).await

@@ -76,6 +76,9 @@ pub(crate) struct ServerArgs {
     #[arg(long, env = "BERTH_FORWARD_TO_LEADER", value_parser = clap::builder::BoolishValueParser::new(),
         value_name = "BOOL")]
     forward_to_leader: Option<bool>,
+    /// Exit when this parent process ends; for `berth dev`
+    #[arg(long, hide = true, value_name = "PID")]
+    parent: Option<u32>,
 }
 
 impl ServerArgs {
@@ -118,6 +121,9 @@ pub(crate) async fn run(
     args: Box<ServerArgs>,
     screen: &mut Screen,
 ) -> Result<u8, Failure> {
+    if let Some(parent) = args.parent {
+        service::exit_with(parent)?;
+    }
     let config = args.config(common)?;
     if args.check {
         Node::check(config).await.map_err(|error| Failure::refused(error.to_string()))?;

@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longer than the limits of all steps of a graceful stop together.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const PARENT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Reads the settings of the configuration file, if there is one.
 pub(crate) fn read_settings<T: DeserializeOwned + Default>(file: Option<&Path>) -> Result<T, Failure> {
@@ -67,6 +68,21 @@ pub(crate) async fn stop(extra_time: Duration, stop: BoxFuture<'static, ()>) -> 
         () = stop => Ok(()),
         _ = expired => Err(Failure::refused(format!("the graceful stop took over {} s", limit.as_secs()))),
     }
+}
+
+/// Ends this process when the process `parent` ends, even if that is killed.
+pub(crate) fn exit_with(parent: u32) -> std::io::Result<()> {
+    // Only the kernel can end a frozen process.
+    #[cfg(target_os = "linux")]
+    rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
+    // This thread covers other systems, and a parent that has already ended.
+    std::thread::spawn(move || {
+        while std::os::unix::process::parent_id() == parent {
+            std::thread::sleep(PARENT_CHECK_INTERVAL);
+        }
+        std::process::exit(1);
+    });
+    Ok(())
 }
 
 /// Returns the configuration file, unless it is a pipe, which can be read only once.

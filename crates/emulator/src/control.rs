@@ -100,6 +100,8 @@ pub enum Command {
     },
     /// Moves a device to another linked hub immediately. This simulates a change made outside Berth.
     Place { dps: String, registration_id: String, hub: String },
+    /// Makes an enrollment group assign its devices to one linked hub. Each moves when it registers again.
+    PointGroup { dps: String, group: String, hub: String },
     /// Changes Resource Manager's description of a hub or a DPS instance, like `resource` in the configuration.
     Resource { host: String, resource: serde_json::Map<String, Value> },
     /// Clears all injected failures, outages, latencies and stale reads.
@@ -331,6 +333,15 @@ impl Command {
                             ),
                         }),
                     }
+                }
+                Command::PointGroup { dps, group, hub } => {
+                    let index = dps_index(&dps)?;
+                    let link = world.dps[index].link_to(&parse_host(&hub)?).ok_or_else(|| unknown(&hub))?;
+                    if !world.point_group(index, &group, link, now) {
+                        let reason = format!("{dps} has no enrollment group `{group}`; check its ID");
+                        return Err(CommandError::Refused { reason });
+                    }
+                    Ok(Value::Null)
                 }
                 Command::DisconnectAll { hub } => {
                     let index = hub_index(&hub)?;

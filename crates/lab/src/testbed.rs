@@ -1,4 +1,4 @@
-//! An in-process cluster, Azure emulator and gateway for the demo and the self-contained benchmarks.
+//! An in-process cluster, Azure emulator and gateway for `berth dev`, the demo and the self-contained benchmarks.
 
 pub(crate) mod azure;
 pub(crate) mod gateway;

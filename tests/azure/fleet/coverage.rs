@@ -82,7 +82,7 @@ const TABLE: &[(Coverage, &str)] = &[
     ),
     (Exempt("it only lends Azure's budget to a client"), "GrantOperations"),
     (Exempt("it serves apps or operators through the RPCs above"), "gateway *, agent, console"),
-    (Exempt("it uses only devices of its own"), "drill, demo, bench *, bench-echo, emulator *"),
+    (Exempt("it uses only devices of its own"), "drill, demo, dev, bench *, bench-echo, emulator *"),
     (Exempt("it works on local files"), "certs *, access *"),
 ];
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use serde_json::json;
 
-use super::enrollment::EnrollmentKind;
+use super::enrollment::{AllocationPolicy, EnrollmentKind};
 use super::etag::Etag;
 use super::fields::Object;
 use super::hub::Identity;
@@ -85,6 +85,18 @@ impl World {
         let dps = &mut self.dps[dps_index];
         dps.record_previous_registration(&key, now);
         dps.restore(key, registration);
+    }
+
+    /// Gives an enrollment group a static allocation to one hub. Returns `false` if the group is unknown.
+    pub(crate) fn point_group(&mut self, dps_index: usize, id: &str, link: Arc<str>, now: Time) -> bool {
+        let Some(group) = self.dps[dps_index].groups.get_mut(&DpsKey::new(id)) else { return false };
+        group.policy = Some(AllocationPolicy::Static);
+        group.webhook = None;
+        group.hub = None;
+        group.hubs = Some(Arc::from([link]));
+        group.etag = Etag::generate(&*self.random);
+        group.updated = now;
+        true
     }
 
     /// Moves a device's enrollment, registration and identity to another hub immediately. Returns `false` if

@@ -52,6 +52,8 @@ pub(crate) enum ControlCommand {
     Seed(SeedArgs),
     /// Register a device on a hub, regardless of its enrollment; simulates its arrival in a handover
     Place(PlaceArgs),
+    /// Point an enrollment group at a hub, as `az iot dps enrollment-group update` does
+    PointGroup(PointGroupArgs),
     /// Advance the emulator's clock
     Advance(AdvanceArgs),
     /// Print the emulator's time
@@ -260,6 +262,18 @@ pub(crate) struct PlaceArgs {
     api: ControlApiArgs,
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct PointGroupArgs {
+    /// Host name of the DPS instance
+    dps: String,
+    /// ID of the enrollment group
+    group: String,
+    /// Host name of a hub linked to the DPS instance
+    hub: String,
+    #[command(flatten)]
+    api: ControlApiArgs,
+}
+
 /// Flags of `berth emulator advance`.
 #[derive(Debug, Args)]
 pub(crate) struct AdvanceArgs {
@@ -367,6 +381,9 @@ impl ControlCommand {
                 }),
                 args.api,
             ),
+            Self::PointGroup(PointGroupArgs { dps, group, hub, api }) => {
+                (json!({"command": "point_group", "dps": dps, "group": group, "hub": hub}), api)
+            }
             Self::Advance(args) => (json!({"command": "advance", "ms": millis(args.time)}), args.api),
         }
     }
@@ -421,6 +438,7 @@ mod tests {
             "disconnect-all hub-a.azure-devices.net",
             "seed dps-a.azure-devices-provisioning.net hub-a.azure-devices.net 10 --prefix x- --registration-prefix sn-",
             "place dps-a.azure-devices-provisioning.net dev-1 hub-b.azure-devices.net",
+            "point-group dps-a.azure-devices-provisioning.net sims hub-b.azure-devices.net",
             "advance 90s",
             "messages",
             "messages --hub hub-a.azure-devices.net --device dev-1 --event queued --after 7",

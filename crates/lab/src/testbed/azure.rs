@@ -36,10 +36,9 @@ const PROD_LINK: &str = "contoso-prod-1c.device.azure-devices.net";
 pub(crate) const FLEET_SIZE: u32 = 20;
 
 /// The key of every service: a public test value, bytes 0 to 31.
-const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
+pub(crate) const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 const FIELD_PREFIX: &str = "pump-";
 const FLEET_PREFIX: &str = "sensor-";
-const HUBS: [&str; 4] = [FIELD_HUB_1, FIELD_HUB_2, TEST_HUB, PROD_HUB];
 /// Slightly longer than the field hubs' `query_lag_ms`.
 pub(crate) const QUERY_LAG: Duration = Duration::from_millis(1_500);
 /// Emulator configuration. [`EmulatedAzure::start`] replaces the upper-case placeholders.
@@ -134,6 +133,7 @@ pub(crate) const SMALL_FLEET: FleetConfig =
 pub(crate) struct EmulatedAzure {
     running: RunningEmulator,
     factor: u32,
+    hubs: Vec<String>,
     dir: PathBuf,
     /// Calls the emulator directly, bypassing Berth.
     client: Client,
@@ -180,19 +180,26 @@ pub(crate) enum MethodOutcome {
 }
 
 impl EmulatedAzure {
-    /// Starts the emulator. Writes its CA certificate and a connection string for each service to `dir`.
+    /// Starts the field and pilot instances.
     pub(crate) async fn start(dir: &Path, fleet: FleetConfig) -> Result<Self, Failure> {
-        let refused = |problem: String| Failure::refused(format!("cannot start the emulator: {problem}"));
         let toml = CONFIG_TEMPLATE
             .replace("KEY", KEY)
             .replace("FLEET", &fleet.devices.to_string())
             .replace("FACTOR", &fleet.factor.to_string())
             .replace("TIER", fleet.tier)
             .replace("SPREAD", &fleet.spread.as_millis().to_string());
-        let config = Config::from_toml(&toml).map_err(|e| refused(e.to_string()))?;
-        let hubs = HUBS.map(|hub| (hub, "iothubowner"));
-        let policies = [FIELD_DPS, PILOT_DPS].map(|dps| (dps, "provisioningserviceowner"));
-        for (host, policy) in hubs.into_iter().chain(policies) {
+        Self::start_from(dir, &toml).await
+    }
+
+    /// Starts an emulator whose owner policies have [`KEY`]. Writes its CA certificate and a connection string for each
+    /// service to `dir`.
+    pub(crate) async fn start_from(dir: &Path, toml: &str) -> Result<Self, Failure> {
+        let refused = |problem: String| Failure::refused(format!("cannot start the emulator: {problem}"));
+        let config = Config::from_toml(toml).map_err(|e| refused(e.to_string()))?;
+        let factor = config.throttle.factor as u32;
+        let hubs = Vec::from_iter(config.hubs.iter().map(|hub| hub.host.clone()));
+        let dps_policies = config.dps.iter().map(|dps| (&dps.host, "provisioningserviceowner"));
+        for (host, policy) in hubs.iter().map(|hub| (hub, "iothubowner")).chain(dps_policies) {
             let text = format!("HostName={host};SharedAccessKeyName={policy};SharedAccessKey={KEY}");
             let file = credential_file(dir, host);
             std::fs::write(&file, text).map_err(|e| Failure::file("write", &file, &e))?;
@@ -206,16 +213,16 @@ impl EmulatedAzure {
         let endpoints = Endpoints::public().all_at(address).trust_pem(running.ca_pem().as_bytes());
         let transport = endpoints.and_then(Transport::new).map_err(|e| refused(e.to_string()))?;
         let client = Client::new(transport, Arc::new(System::new()));
-        Ok(Self { running, factor: fleet.factor, dir: dir.to_owned(), client })
+        Ok(Self { running, factor, hubs, dir: dir.to_owned(), client })
     }
 
     /// Returns the node settings that direct all Azure calls to this emulator.
     pub(crate) fn settings(&self) -> AzureSettings {
-        let reference = |host: &str| (host.to_owned(), credential_ref(&self.dir, host));
+        let reference = |host: &String| (host.clone(), credential_ref(&self.dir, host));
         AzureSettings {
             authority_file: Some(authority_file(&self.dir)),
             all_at: Some(self.running.https_address().to_string()),
-            hub_credentials: Some(HUBS.into_iter().map(reference).collect()),
+            hub_credentials: Some(self.hubs.iter().map(reference).collect()),
             quota_factor: Some(self.factor),
             ..AzureSettings::default()
         }
@@ -390,7 +397,7 @@ impl EmulatedAzure {
     }
 }
 
-fn authority_file(dir: &Path) -> PathBuf {
+pub(crate) fn authority_file(dir: &Path) -> PathBuf {
     dir.join("azure.pem")
 }
 
@@ -398,6 +405,6 @@ fn credential_file(dir: &Path, host: &str) -> PathBuf {
     dir.join(format!("{host}.txt"))
 }
 
-fn credential_ref(dir: &Path, host: &str) -> String {
+pub(crate) fn credential_ref(dir: &Path, host: &str) -> String {
     format!("file:{}", credential_file(dir, host).display())
 }

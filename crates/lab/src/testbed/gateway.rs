@@ -10,13 +10,12 @@ use berth_commands::failure::Failure;
 use berth_gateway::config::{AzureSettings, Permission, PolicySettings};
 use berth_gateway::{Config, Gateway, Settings};
 
+use super::azure::KEY;
 use super::{EmulatedAzure, LocalCluster};
 
 pub(crate) const HOST: &str = "gateway.example";
 /// Name of the clients' shared access policy.
 pub(crate) const POLICY: &str = "app";
-/// The policy's key: a public test value, bytes 0 to 31.
-const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
 fn start_error(error: &dyn std::fmt::Display) -> Failure {
     Failure::refused(format!("cannot start a gateway: {error}"))
@@ -27,7 +26,7 @@ pub(crate) fn write_key_file(dir: &Path) -> Result<PathBuf, Failure> {
     write_file(dir, "app.key", KEY)
 }
 
-fn write_file(dir: &Path, name: &str, text: &str) -> Result<PathBuf, Failure> {
+pub(crate) fn write_file(dir: &Path, name: &str, text: &str) -> Result<PathBuf, Failure> {
     let file = dir.join(name);
     std::fs::write(&file, text).map_err(|e| Failure::file("write", &file, &e))?;
     Ok(file)
@@ -53,17 +52,35 @@ pub(crate) async fn start(
     azure: &EmulatedAzure,
     nodes: &LocalCluster,
 ) -> Result<(Gateway, hub::Service), Failure> {
-    let policy = PolicySettings {
-        permissions: Some(vec![Permission::ServiceConnect]),
-        primary_key: Some(format!("file:{}", write_key_file(dir)?.display())),
-        ..PolicySettings::default()
-    };
-    let azure_settings = azure.settings();
     let settings = Settings {
         listen: Some("127.0.0.1:0".to_owned()),
         http_listen: Some("127.0.0.1:0".to_owned()),
         endpoints: Some(nodes.addresses()),
         hosts: Some(vec![HOST.to_owned()]),
+        ..Settings::default()
+    };
+    let gateway = start_with(dir, azure, settings).await?;
+    let app = connect_plain(dir, gateway.addresses().calls)?;
+    Ok((gateway, app))
+}
+
+/// Adds the policy and the emulator to `settings`, starts a gateway and waits until it is ready.
+pub(crate) async fn start_with(
+    dir: &Path,
+    azure: &EmulatedAzure,
+    settings: Settings,
+) -> Result<Gateway, Failure> {
+    let policy = PolicySettings {
+        permissions: Some(vec![
+            Permission::RegistryRead,
+            Permission::RegistryWrite,
+            Permission::ServiceConnect,
+        ]),
+        primary_key: Some(format!("file:{}", write_key_file(dir)?.display())),
+        ..PolicySettings::default()
+    };
+    let azure_settings = azure.settings();
+    let settings = Settings {
         policies: Some([(POLICY.to_owned(), policy)].into_iter().collect()),
         azure: AzureSettings {
             authority_file: azure_settings.authority_file,
@@ -71,13 +88,12 @@ pub(crate) async fn start(
             hub_credentials: azure_settings.hub_credentials,
             ..AzureSettings::default()
         },
-        ..Settings::default()
+        ..settings
     };
     let config = Config::from_settings(settings).map_err(|e| start_error(&e))?;
     let gateway = Gateway::start(config).await.map_err(|e| start_error(&e))?;
     gateway.ready().await;
-    let app = connect_plain(dir, gateway.addresses().calls)?;
-    Ok((gateway, app))
+    Ok(gateway)
 }
 
 /// Creates a service client for a gateway listener without TLS.

@@ -1,0 +1,65 @@
+//! The loopback addresses of `berth dev`.
+
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+
+use berth_commands::failure::Failure;
+
+pub(super) struct Addresses {
+    pub(super) nodes: Vec<NodeAddresses>,
+    pub(super) emulator_https: SocketAddr,
+    pub(super) emulator_http: SocketAddr,
+    pub(super) gateway: SocketAddr,
+    pub(super) gateway_amqp: SocketAddr,
+    pub(super) gateway_http: SocketAddr,
+    pub(super) agent: SocketAddr,
+}
+
+#[derive(Clone)]
+pub(super) struct NodeAddresses {
+    pub(super) name: String,
+    pub(super) client: SocketAddr,
+    pub(super) peer: SocketAddr,
+    pub(super) http: SocketAddr,
+}
+
+impl Addresses {
+    /// Fails if a port is busy, before anything has started.
+    pub(super) fn choose(node_count: u16, is_random: bool) -> Result<Self, Failure> {
+        // The listeners stay open until the end, so that random ports are distinct.
+        let mut listeners = Vec::new();
+        let mut take = |default_port: u16, user: &str| {
+            let wanted = SocketAddr::from((Ipv4Addr::LOCALHOST, if is_random { 0 } else { default_port }));
+            let listener = TcpListener::bind(wanted).map_err(|error| {
+                Failure::refused(format!(
+                    "{user} cannot listen on {wanted}: {error}; free that port, or add --random-ports"
+                ))
+            })?;
+            let address = listener.local_addr().map_err(super::os_error)?;
+            listeners.push(listener);
+            Ok::<_, Failure>(address)
+        };
+        let mut nodes = Vec::new();
+        for index in 0..node_count {
+            let port = 7400 + 10 * index;
+            nodes.push(NodeAddresses {
+                name: format!("n{}", index + 1),
+                client: take(port, "a node")?,
+                peer: take(port + 1, "a node")?,
+                http: take(port + 2, "a node")?,
+            });
+        }
+        Ok(Self {
+            nodes,
+            emulator_https: take(8443, "the emulator")?,
+            emulator_http: take(8080, "the emulator")?,
+            gateway: take(7443, "the gateway")?,
+            gateway_amqp: take(5671, "the gateway")?,
+            gateway_http: take(7444, "the gateway")?,
+            agent: take(7450, "the agent")?,
+        })
+    }
+
+    pub(super) fn endpoints(&self) -> Vec<String> {
+        self.nodes.iter().map(|node| node.client.to_string()).collect()
+    }
+}
