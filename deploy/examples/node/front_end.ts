@@ -12,6 +12,7 @@
 import { lookup } from 'node:dns/promises';
 import { existsSync, readFileSync } from 'node:fs';
 import { join } from 'node:path';
+import { setTimeout as sleep } from 'node:timers/promises';
 import * as grpc from '@grpc/grpc-js';
 import * as protoLoader from '@grpc/proto-loader';
 import type { LookupResponse__Output } from './generated/berth/v1/LookupResponse';
@@ -35,10 +36,83 @@ const SERVICE_CONFIG = {
     },
   ],
 };
-const DEADLINE_MS = 10_000;
+const CHANNEL_OPTIONS = {
+  'grpc.service_config': JSON.stringify(SERVICE_CONFIG),
+  // The default authority would be the whole address list, which is not a valid host.
+  'grpc.default_authority': 'berth',
+  // Only pings take a frozen node out of the rotation.
+  'grpc.keepalive_time_ms': 2000,
+  'grpc.keepalive_timeout_ms': 2000,
+  'grpc.keepalive_permit_without_calls': 1,
+  'grpc.max_reconnect_backoff_ms': 2000,
+};
+const DEADLINE_MS = 30_000;
+// A report waits up to four seconds for Azure.
+const ATTEMPT_MS = 6000;
+// A moving device connects within seconds. One that is switched off would only tie up its callers.
+const OFFLINE_MS = 8000;
+const TEMPORARY_CODES = [grpc.status.UNAVAILABLE, grpc.status.DEADLINE_EXCEEDED, grpc.status.RESOURCE_EXHAUSTED];
 
 /** An operation throws this for error 404001: the hub does not have the device, and the call did not run. */
 export class DeviceNotFound extends Error {}
+
+/** An operation throws this for error 404103: the device is not connected, and the call did not run. */
+export class DeviceOffline extends Error {}
+
+/** The operation has not run, and the device may still exist. */
+export class TimeoutError extends Error {}
+
+/** Paces the retries of one call. */
+class Deadline {
+  private readonly started = performance.now();
+
+  constructor(private readonly ms: number) {}
+
+  elapsed(): number {
+    return performance.now() - this.started;
+  }
+
+  remaining(): number {
+    return this.ms - this.elapsed();
+  }
+
+  /** Throws TimeoutError if no time would be left. The pauses grow, so that a late device costs few hub calls. */
+  async wait(cause: string, atLeastMs = 0): Promise<void> {
+    const pause = Math.max(atLeastMs, 1000, Math.min(this.elapsed() / 5, this.remaining() / 2));
+    if (pause >= this.remaining()) throw new TimeoutError(`${cause}; try again later`);
+    await sleep(pause);
+  }
+}
+
+type Send<T> = (metadata: grpc.Metadata, options: grpc.CallOptions, callback: grpc.requestCallback<T>) => void;
+
+/** Calls Berth until it gives an answer or a final error. */
+async function ask<T>(send: Send<T>, deadline: Deadline): Promise<T> {
+  for (;;) {
+    const metadata = new grpc.Metadata({ waitForReady: true });
+    const options = { deadline: Date.now() + Math.ceil(Math.min(ATTEMPT_MS, deadline.remaining())) };
+    try {
+      return await new Promise<T>((resolve, reject) => {
+        send(metadata, options, (error, answer) => (error ? reject(error) : resolve(answer!)));
+      });
+    } catch (error) {
+      const { code, message } = error as grpc.ServiceError;
+      if (!TEMPORARY_CODES.includes(code)) throw error;
+      await deadline.wait(message);
+    }
+  }
+}
+
+/** Returns true if the hub's "not found" stands for a device that no migration is moving. */
+function isFinal(report: ReportResponse__Output): boolean {
+  if (report.finding === 'REPORT_FINDING_NOT_VERIFIED') return !report.retry_after;
+  if (!report.negative) return false;
+  return report.negative.kind !== 'NEGATIVE_KIND_ENROLLING' && report.drift !== 'DRIFT_CLASS_PENDING';
+}
+
+function isMoving(at?: LookupResult__Output | null): boolean {
+  return !!at?.move && at.move.phase !== 'MEMBER_PHASE_STAGED';
+}
 
 /**
  * Builds a gRPC target from HOST:PORT endpoints. A host is a name, an IPv4 address or an IPv6 address in brackets.
@@ -103,41 +177,42 @@ export class Devices {
     const options = { keepCase: true, longs: String, enums: String, oneofs: true, defaults: true };
     const read = protoLoader.loadSync('berth/v1/lookup_service.proto', { ...options, includeDirs: [protoFolder] });
     const { berth } = grpc.loadPackageDefinition(read) as unknown as ProtoGrpcType;
-    const channelOptions = {
-      'grpc.service_config': JSON.stringify(SERVICE_CONFIG),
-      // The default authority would be the whole address list, which is not a valid host.
-      'grpc.default_authority': 'berth',
-    };
     const [credentials, tlsOptions] = channelSecurity();
     this.lookups = channelTarget(endpoints).then(
-      (target) => new berth.v1.LookupService(target, credentials, { ...channelOptions, ...tlsOptions }),
+      (target) => new berth.v1.LookupService(target, credentials, { ...CHANNEL_OPTIONS, ...tlsOptions }),
     );
   }
 
   /** Returns the device's hub and epoch. Rejects with a grpc.ServiceError if it has no hub. */
-  async hubOf(deviceId: string): Promise<LookupResult__Output> {
+  async hubOf(deviceId: string, deadline = new Deadline(DEADLINE_MS)): Promise<LookupResult__Output> {
     const lookups = await this.lookups;
-    const answer = await new Promise<LookupResponse__Output>((resolve, reject) => {
-      lookups.Lookup({ device_id: deviceId }, ...this.call(resolve, reject));
-    });
+    const answer = await ask<LookupResponse__Output>((...call) => lookups.Lookup({ device_id: deviceId }, ...call), deadline);
     return answer.found!;
   }
 
-  /** Runs an operation at the device's hub. If the device is not there, reports it and retries at its new hub. */
-  async withDevice<T>(deviceId: string, operation: (hub: string) => Promise<T>): Promise<T> {
-    const at = await this.hubOf(deviceId);
-    try {
-      return await operation(at.hub);
-    } catch (error) {
-      if (!(error instanceof DeviceNotFound)) throw error;
-      // Berth queries Azure once for all callers that report this device.
-      const seen = { device_id: deviceId, hub: at.hub, epoch: at.epoch, observation: 'HUB_OBSERVATION_NOT_FOUND' } as const;
-      const lookups = await this.lookups;
-      const told = await new Promise<ReportResponse__Output>((resolve, reject) => {
-        lookups.Report(seen, ...this.call(resolve, reject));
-      });
-      if (!told.found || told.found.hub === at.hub) throw error;
-      return operation(told.found.hub);
+  /** Runs an operation at the device's hub, and follows the device if it moves. DeviceNotFound is final. */
+  async withDevice<T>(deviceId: string, operation: (hub: string) => Promise<T>, timeoutMs = DEADLINE_MS): Promise<T> {
+    const deadline = new Deadline(timeoutMs);
+    let at = await this.hubOf(deviceId, deadline);
+    let offlineUntil: number | undefined;
+    for (;;) {
+      try {
+        return await operation(at.hub);
+      } catch (error) {
+        if (error instanceof DeviceNotFound) {
+          offlineUntil = undefined;
+          const next = await this.follow(deviceId, at, deadline);
+          if (!next) throw error;
+          at = next;
+        } else if (error instanceof DeviceOffline) {
+          offlineUntil ??= deadline.elapsed() + OFFLINE_MS;
+          if (deadline.elapsed() > offlineUntil || !isMoving(await this.hubOf(deviceId, deadline))) throw error;
+          await deadline.wait(`${deviceId} is moving, and has not connected yet`);
+          at = await this.hubOf(deviceId, deadline);
+        } else {
+          throw error;
+        }
+      }
     }
   }
 
@@ -145,13 +220,21 @@ export class Devices {
     (await this.lookups).close();
   }
 
-  private call<T>(
-    resolve: (answer: T) => void,
-    reject: (error: Error) => void,
-  ): [grpc.Metadata, grpc.CallOptions, (error: grpc.ServiceError | null, answer?: T) => void] {
-    const metadata = new grpc.Metadata({ waitForReady: true });
-    const options = { deadline: Date.now() + DEADLINE_MS };
-    return [metadata, options, (error, answer) => (error ? reject(error) : resolve(answer!))];
+  /** Reports that a hub lacks the device. Returns the mapping to call next, or null if the device is gone. */
+  private async follow(deviceId: string, at: LookupResult__Output, deadline: Deadline): Promise<LookupResult__Output | null> {
+    const seen = { device_id: deviceId, hub: at.hub, epoch: at.epoch, observation: 'HUB_OBSERVATION_NOT_FOUND' } as const;
+    const lookups = await this.lookups;
+    for (;;) {
+      // Berth queries Azure once for all callers that report this device.
+      const report = await ask<ReportResponse__Output>((...call) => lookups.Report(seen, ...call), deadline);
+      if (report.found && report.found.hub !== at.hub) return report.found;
+      const moving = isMoving(at) || isMoving(report.found);
+      if (isFinal(report) && !moving) return null;
+      const { seconds = 0, nanos = 0 } = report.retry_after ?? {};
+      await deadline.wait(report.problem || `${deviceId} has not arrived at ${at.hub}`, Number(seconds) * 1000 + nanos / 1e6);
+      // Until Berth can verify the report, another call would only spend the hub's quota.
+      if (moving || report.finding !== 'REPORT_FINDING_NOT_VERIFIED') return this.hubOf(deviceId, deadline);
+    }
   }
 }
 

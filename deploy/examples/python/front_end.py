@@ -12,9 +12,12 @@ import json
 import os
 import socket
 import sys
+import time
 from pathlib import Path
+from typing import Any
 
 import grpc
+from berth.v1 import common_pb2 as common
 from berth.v1 import lookup_service_pb2 as lookup
 from berth.v1 import lookup_service_pb2_grpc as services
 
@@ -34,11 +37,76 @@ SERVICE_CONFIG = {
         }
     ],
 }
-DEADLINE_SECONDS = 10
+CHANNEL_OPTIONS = [
+    ("grpc.service_config", json.dumps(SERVICE_CONFIG)),
+    # The default authority would be the whole address list, which is not a valid host.
+    ("grpc.default_authority", "berth"),
+    # Only pings take a frozen node out of the rotation.
+    ("grpc.keepalive_time_ms", 2000),
+    ("grpc.keepalive_timeout_ms", 2000),
+    ("grpc.http2.ping_timeout_ms", 2000),
+    ("grpc.keepalive_permit_without_calls", 1),
+    ("grpc.http2.max_pings_without_data", 0),
+    ("grpc.max_reconnect_backoff_ms", 2000),
+]
+DEADLINE_SECONDS = 30
+# A report waits up to four seconds for Azure.
+ATTEMPT_SECONDS = 6
+# A moving device connects within seconds. One that is switched off would only tie up its callers.
+OFFLINE_SECONDS = 8
+TEMPORARY_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.RESOURCE_EXHAUSTED)
 
 
 class DeviceNotFound(Exception):
     """An operation raises this for error 404001: the hub does not have the device, and the call did not run."""
+
+
+class DeviceOffline(Exception):
+    """An operation raises this for error 404103: the device is not connected, and the call did not run."""
+
+
+class Deadline:
+    """Paces the retries of one call."""
+
+    def __init__(self, seconds: float) -> None:
+        self._started = time.monotonic()
+        self._seconds = seconds
+
+    def elapsed(self) -> float:
+        return time.monotonic() - self._started
+
+    def remaining(self) -> float:
+        return self._seconds - self.elapsed()
+
+    def wait(self, cause: str, at_least: float = 0) -> None:
+        """Raises TimeoutError if no time would be left. The pauses grow, so that a late device costs few hub calls."""
+        pause = max(at_least, 1, min(self.elapsed() / 5, self.remaining() / 2))
+        if pause >= self.remaining():
+            raise TimeoutError(f"{cause}; try again later")
+        time.sleep(pause)
+
+
+def ask(method: grpc.UnaryUnaryMultiCallable, request: object, deadline: Deadline) -> Any:
+    """Calls Berth until it gives an answer or a final error."""
+    while True:
+        try:
+            return method(request, timeout=min(ATTEMPT_SECONDS, deadline.remaining()), wait_for_ready=True)
+        except grpc.RpcError as error:
+            if error.code() not in TEMPORARY_CODES:
+                raise
+            deadline.wait(f"{error.code().name}: {error.details()}")
+
+
+def is_final(report: lookup.ReportResponse) -> bool:
+    """Returns True if the hub's "not found" stands for a device that no migration is moving."""
+    if report.finding == lookup.REPORT_FINDING_NOT_VERIFIED:
+        return not report.HasField("retry_after")
+    is_on_its_way = report.negative.kind == lookup.NEGATIVE_KIND_ENROLLING or report.drift == common.DRIFT_CLASS_PENDING
+    return report.HasField("negative") and not is_on_its_way
+
+
+def is_moving(at: lookup.LookupResult) -> bool:
+    return at.HasField("move") and at.move.phase != common.MEMBER_PHASE_STAGED
 
 
 def channel_target(endpoints):
@@ -80,7 +148,7 @@ def add_token(_context: grpc.AuthMetadataContext, callback: grpc.AuthMetadataPlu
     callback((("authorization", f"Bearer {read_token()}"),), None)
 
 
-def open_channel(target: str, options: list[tuple[str, str]]) -> grpc.Channel:
+def open_channel(target: str, options: list[tuple[str, str | int]]) -> grpc.Channel:
     """Opens a TLS channel if BERTH_TLS is set, and a plain channel otherwise."""
     if not os.environ.get("BERTH_TLS"):
         if read_token():
@@ -101,30 +169,55 @@ class Devices:
     """Looks up the device for each call. It caches nothing, because devices move."""
 
     def __init__(self, endpoints):
-        # The default authority would be the whole address list, which is not a valid host.
-        options = [("grpc.service_config", json.dumps(SERVICE_CONFIG)), ("grpc.default_authority", "berth")]
-        channel = open_channel(channel_target(endpoints), options)
+        channel = open_channel(channel_target(endpoints), CHANNEL_OPTIONS)
         self._lookups = services.LookupServiceStub(channel)
 
-    def hub_of(self, device_id):
+    def hub_of(self, device_id, deadline=None):
         """Returns the device's hub and epoch. Raises grpc.RpcError if it has no hub."""
         asked = lookup.LookupRequest(device_id=device_id)
-        return self._lookups.Lookup(asked, timeout=DEADLINE_SECONDS, wait_for_ready=True).found
+        return ask(self._lookups.Lookup, asked, deadline or Deadline(DEADLINE_SECONDS)).found
 
-    def with_device(self, device_id, operation):
-        """Runs `operation(hub)` at the device's hub. If the device is not there, reports it and retries at its new hub."""
-        at = self.hub_of(device_id)
-        try:
-            return operation(at.hub)
-        except DeviceNotFound:
+    def with_device(self, device_id, operation, timeout=DEADLINE_SECONDS):
+        """Runs `operation(hub)` at the device's hub, and follows the device if it moves.
+
+        DeviceNotFound is final. TimeoutError means that the operation has not run, and that the device may still exist.
+        """
+        deadline = Deadline(timeout)
+        at = self.hub_of(device_id, deadline)
+        offline_until = None
+        while True:
+            try:
+                return operation(at.hub)
+            except DeviceNotFound:
+                offline_until = None
+                at = self._follow(device_id, at, deadline)
+                if at is None:
+                    raise
+            except DeviceOffline:
+                offline_until = offline_until or deadline.elapsed() + OFFLINE_SECONDS
+                if deadline.elapsed() > offline_until or not is_moving(self.hub_of(device_id, deadline)):
+                    raise
+                deadline.wait(f"{device_id} is moving, and has not connected yet")
+                at = self.hub_of(device_id, deadline)
+
+    def _follow(self, device_id: str, at: lookup.LookupResult, deadline: Deadline) -> lookup.LookupResult | None:
+        """Reports that a hub lacks the device. Returns the mapping to call next, or None if the device is gone."""
+        seen = lookup.ReportRequest(
+            device_id=device_id, hub=at.hub, epoch=at.epoch, observation=lookup.HUB_OBSERVATION_NOT_FOUND
+        )
+        while True:
             # Berth queries Azure once for all callers that report this device.
-            seen = lookup.ReportRequest(
-                device_id=device_id, hub=at.hub, epoch=at.epoch, observation=lookup.HUB_OBSERVATION_NOT_FOUND
-            )
-            told = self._lookups.Report(seen, timeout=DEADLINE_SECONDS, wait_for_ready=True)
-            if told.found.hub in ("", at.hub):
-                raise
-            return operation(told.found.hub)
+            report = ask(self._lookups.Report, seen, deadline)
+            if report.found.hub not in ("", at.hub):
+                return report.found
+            moving = is_moving(at) or is_moving(report.found)
+            if is_final(report) and not moving:
+                return None
+            cause = report.problem or f"{device_id} has not arrived at {at.hub}"
+            deadline.wait(cause, report.retry_after.ToTimedelta().total_seconds())
+            # Until Berth can verify the report, another call would only spend the hub's quota.
+            if moving or report.finding != lookup.REPORT_FINDING_NOT_VERIFIED:
+                return self.hub_of(device_id, deadline)
 
 
 if __name__ == "__main__":
