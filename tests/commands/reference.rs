@@ -1,5 +1,7 @@
 //! Checks that the pages in `docs/reference` match their sources. Set `BERTH_UPDATE_DOCS=1` to rewrite them.
 
+mod grpc;
+
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -252,13 +254,14 @@ fn errors_page_is_current() {
             text += &paragraph(&join_comment(&comment));
         } else if let Some(value) = line.strip_prefix("ERROR_REASON_") {
             let (reason, _) = value.split_once(' ').unwrap();
+            let status = comment.pop().and_then(|line| line.strip_prefix(" Status: ")).expect(reason);
             assert!(!comment.is_empty(), "{reason} has no comment");
-            rows.push([code(reason), join_comment(&comment)]);
+            rows.push([code(reason), status.trim_end_matches('.').to_owned(), join_comment(&comment)]);
         }
         comment.clear();
     }
     assert!(!rows.is_empty(), "errors.proto defines no reasons");
-    text += &table(["Reason", "Description"], &rows);
+    text += &table(["Reason", "gRPC status", "Description"], &rows);
     check_page("errors.md", "Error reference", &text);
 }
 
