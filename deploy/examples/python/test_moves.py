@@ -16,7 +16,7 @@ from typing import Any
 from front_end import DeviceNotFound, Devices  # Import your gateway here.
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
 BERTH = os.environ.get("BERTH_BINARY", "berth")
 CASES = int(os.environ.get("CASES", "10"))
@@ -76,12 +76,6 @@ class Moves(RuleBasedStateMachine):
                 self.call(gateway, device)
                 self.check_epoch(gateway, device)
 
-    @invariant()
-    def no_caller_has_failed(self) -> None:
-        for caller in self.callers:
-            if caller.done():
-                caller.result()
-
     @initialize(devices=st.sets(st.sampled_from(DEVICES), min_size=1), cut_over=st.booleans())
     def first_move(self, devices: set[str], cut_over: bool) -> None:
         self.move(devices, cut_over)
@@ -107,12 +101,13 @@ class Moves(RuleBasedStateMachine):
         self.berth("migrate", "rollback", self.migration)
         self.can_roll_back = False
 
-    # Berth does not follow an unannounced move within 60 seconds of a cut-over.
-    @precondition(lambda self: self.were_cut_over != set(DEVICES))
-    @rule(data=st.data())
-    def move_unannounced(self, data: st.DataObject) -> None:
-        device = data.draw(st.sampled_from(sorted(set(DEVICES) - self.were_cut_over)))
+    @rule(device=st.sampled_from(DEVICES))
+    def move_unannounced(self, device: str) -> None:
+        # Berth does not follow an unannounced move within 60 seconds of a cut-over.
+        if device in self.were_cut_over:
+            return
         self.finish_migration()
+        self.wait_until("every device is connected", lambda: self.count_connected() == len(DEVICES))
         target = self.other_hub(device)
         self.berth("emulator", "place", self.fleet["dps"], device, target)
         self.wait_until("a gateway's report corrects the mapping", lambda: self.other_hub(device) != target)
@@ -144,19 +139,28 @@ class Moves(RuleBasedStateMachine):
             self.pool.shutdown()
             self.process.terminate()
             self.process.communicate()
-        self.no_caller_has_failed()
+            # A caller's failure is raised here, because the step that it interrupts differs in each replay.
+            for caller in self.callers:
+                caller.result()
 
     def finish_migration(self) -> None:
         def status() -> Any:
             return self.berth("migrate", "status", self.migration)
 
+        def is_confirmed() -> bool:
+            members = status()["members"]
+            return not any(members[phase] for phase in ("staged", "instructed", "arrived"))
+
         if self.can_roll_back:
-            self.wait_until("the devices arrive", lambda: not any(status()["stragglers"].values()))
             self.wait_until("the migration settles", lambda: status()["phase"] == "SETTLING")
+            self.wait_until("Azure confirms every member", is_confirmed)
             self.berth("migrate", "complete", self.migration)
             self.can_roll_back = False
         if self.migration:
             self.wait_until("the migration ends", lambda: status()["phase"] in ("COMPLETED", "ROLLED_BACK"))
+
+    def count_connected(self) -> int:
+        return sum(int(hub["connected"]) for hub in self.berth("emulator", "status")["hubs"])
 
     def other_hub(self, device: str) -> str:
         hub = self.berth("device", "get", device)["hub"]
@@ -176,7 +180,6 @@ class Moves(RuleBasedStateMachine):
     def wait_until(self, description: str, condition: Callable[[], Any]) -> Any:
         deadline = time.monotonic() + WAIT_SECONDS
         while not (result := condition()):
-            self.no_caller_has_failed()
             assert time.monotonic() < deadline, f"timed out waiting until {description}"
             time.sleep(0.5)
         return result
