@@ -1,8 +1,9 @@
 //! The loopback addresses of `berth dev`.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr};
 
 use berth_commands::failure::Failure;
+use tokio::net::TcpSocket;
 
 pub(super) struct Addresses {
     pub(super) nodes: Vec<NodeAddresses>,
@@ -12,6 +13,7 @@ pub(super) struct Addresses {
     pub(super) gateway_amqp: SocketAddr,
     pub(super) gateway_http: SocketAddr,
     pub(super) agent: SocketAddr,
+    _reservations: Vec<TcpSocket>,
 }
 
 #[derive(Clone)]
@@ -25,17 +27,16 @@ pub(super) struct NodeAddresses {
 impl Addresses {
     /// Fails if a port is busy, before anything has started.
     pub(super) fn choose(node_count: u16, is_random: bool) -> Result<Self, Failure> {
-        // The listeners stay open until the end, so that random ports are distinct.
-        let mut listeners = Vec::new();
+        let mut reservations = Vec::new();
         let mut take = |default_port: u16, user: &str| {
             let wanted = SocketAddr::from((Ipv4Addr::LOCALHOST, if is_random { 0 } else { default_port }));
-            let listener = TcpListener::bind(wanted).map_err(|error| {
+            let socket = reserve(wanted).map_err(|error| {
                 Failure::refused(format!(
                     "{user} cannot listen on {wanted}: {error}; free that port, or add --random-ports"
                 ))
             })?;
-            let address = listener.local_addr().map_err(super::os_error)?;
-            listeners.push(listener);
+            let address = socket.local_addr().map_err(super::os_error)?;
+            reservations.push(socket);
             Ok::<_, Failure>(address)
         };
         let mut nodes = Vec::new();
@@ -56,10 +57,20 @@ impl Addresses {
             gateway_amqp: take(5671, "the gateway")?,
             gateway_http: take(7444, "the gateway")?,
             agent: take(7450, "the agent")?,
+            _reservations: reservations,
         })
     }
 
     pub(super) fn endpoints(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.client.to_string()).collect()
     }
+}
+
+/// Binds a port without listening. A service can still listen there, but Linux gives the port to no program that asks
+/// for a free one. The port is therefore safe while its node starts or restarts.
+fn reserve(address: SocketAddr) -> std::io::Result<TcpSocket> {
+    let socket = TcpSocket::new_v4()?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    Ok(socket)
 }
