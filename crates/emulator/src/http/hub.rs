@@ -178,6 +178,18 @@ impl HubOperation {
         }
     }
 
+    fn uses_twin_or_method(&self) -> bool {
+        matches!(
+            self,
+            HubOperation::Twin(_)
+                | HubOperation::PatchTwin(_)
+                | HubOperation::PutTwin(_)
+                | HubOperation::DigitalTwin(_)
+                | HubOperation::PatchDigitalTwin(_)
+                | HubOperation::Method(..)
+        )
+    }
+
     fn is_read(&self) -> bool {
         matches!(
             self,
@@ -290,6 +302,18 @@ fn admit(
             return Err(HubApiError::new(HubCode::IotHubUnauthorized, "Unauthorized"));
         }
         AccessDecision::Forbidden => return Err(HubApiError::unauthorized_access()),
+    }
+    if hub.is_basic() && operation.uses_twin_or_method() {
+        let message = "The basic tier has no twins or direct methods.";
+        return Err(HubApiError::new(HubCode::OperationNotAvailableInCurrentTier, message));
+    }
+    let is_billed = operation.uses_twin_or_method() || *operation == HubOperation::Query;
+    let resource = world.resources.iter().find(|resource| resource.host.eq_ignore_ascii_case(&hub.host));
+    if is_billed && resource.is_some_and(|resource| resource.is_out_of_messages()) {
+        return Err(HubApiError::new(
+            HubCode::IotHubQuotaExceeded,
+            "The hub has exceeded its daily message quota.",
+        ));
     }
     // Azure documents no throttle for feedback.
     if matches!(operation, HubOperation::Feedback(_)) {

@@ -76,7 +76,7 @@ pub(crate) enum HubCode {
     BulkRegistryOperationFailure, IotHubNotFound, IotHubUnauthorizedAccess, IotHubUnauthorized, DeviceNotFound,
     ModuleNotFound, DeviceNotOnline, DeviceAlreadyExists, ModuleAlreadyExistsOnDevice, PreconditionFailed,
     MessageTooLarge, TooManyDevices, ThrottlingBacklogTimeout, ServerError, ServiceUnavailable, GatewayTimeout,
-    OperationNotAvailableInCurrentTier,
+    OperationNotAvailableInCurrentTier, IotHubQuotaExceeded,
 }
 
 impl HubCode {
@@ -92,6 +92,7 @@ impl HubCode {
             Self::IotHubNotFound => 401_001,
             Self::IotHubUnauthorizedAccess => 401_002,
             Self::IotHubUnauthorized => 401_003,
+            Self::IotHubQuotaExceeded => 403_002,
             Self::OperationNotAvailableInCurrentTier => 403_010,
             Self::DeviceNotFound => 404_001,
             Self::ModuleNotFound => 404_010,
@@ -121,7 +122,7 @@ impl HubCode {
     /// Looks up the code of an injected fault.
     pub(crate) fn from_number(number: u32) -> Option<Self> {
         #[rustfmt::skip]
-        const ALL: [HubCode; 22] = [
+        const ALL: [HubCode; 23] = [
             HubCode::InvalidProtocolVersion, HubCode::ArgumentInvalid, HubCode::ArgumentNull,
             HubCode::IotHubFormatError, HubCode::DeviceDefinedMultipleTimes, HubCode::BulkRegistryOperationFailure,
             HubCode::IotHubNotFound, HubCode::IotHubUnauthorizedAccess, HubCode::IotHubUnauthorized,
@@ -129,6 +130,7 @@ impl HubCode {
             HubCode::ModuleAlreadyExistsOnDevice, HubCode::PreconditionFailed, HubCode::MessageTooLarge,
             HubCode::TooManyDevices, HubCode::ThrottlingBacklogTimeout, HubCode::ServerError,
             HubCode::ServiceUnavailable, HubCode::GatewayTimeout, HubCode::OperationNotAvailableInCurrentTier,
+            HubCode::IotHubQuotaExceeded,
         ];
         ALL.into_iter().find(|code| code.number() == number)
     }

@@ -301,6 +301,10 @@ impl Hub {
         Some(removed)
     }
 
+    pub(crate) fn is_basic(&self) -> bool {
+        matches!(self.tier, Tier::B1 | Tier::B2 | Tier::B3)
+    }
+
     /// Starts or ends an outage. Starting one drops all connections.
     pub(crate) fn set_down(&mut self, is_down: bool, now: Time) {
         self.is_down = is_down;

@@ -43,6 +43,12 @@ impl Resource {
         hubs.chain(instances).collect()
     }
 
+    pub(crate) fn is_out_of_messages(&self) -> bool {
+        let mut metrics = self.json["quotaMetrics"].as_array().into_iter().flatten();
+        let Some(messages) = metrics.find(|metric| metric["name"] == "TotalMessages") else { return false };
+        messages["maxValue"].as_u64().is_some_and(|quota| messages["currentValue"].as_u64() >= Some(quota))
+    }
+
     fn new(kind: &str, host: &str, mut json: Value, given: &Object) -> Self {
         let name = host.split('.').next().unwrap_or_default();
         let group = format!("/subscriptions/{SUBSCRIPTION}/resourceGroups/{name}");

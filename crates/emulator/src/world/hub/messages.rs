@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Hub, IdentityRef};
 use crate::clock::Time;
-use crate::config::{Switches, Tier};
+use crate::config::Switches;
 use crate::world::feedback::FeedbackRecord;
 use crate::world::{HubApiError, MessageEvent};
 
@@ -85,7 +85,7 @@ impl Hub {
         switches: &Switches,
         now: Time,
     ) -> Result<(), Refusal> {
-        if matches!(self.tier, Tier::B1 | Tier::B2 | Tier::B3) {
+        if self.is_basic() {
             return Err(Refusal::new(
                 Condition::NotAllowed,
                 "The basic tier has no cloud-to-device messages.",
