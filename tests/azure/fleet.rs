@@ -11,6 +11,7 @@ mod checks;
 mod coverage;
 mod ending;
 mod guards;
+mod refusals;
 mod risks;
 mod steps;
 mod world;

@@ -4,8 +4,8 @@ use crate::disconnect::Trial;
 use crate::migration::{MigrationSpec, Nudge, Rollback, TrafficUpdate};
 use crate::topology::edit::TopologyEdit;
 use crate::{
-    ChunkNo, DeviceId, Epoch, Evidence, EvidenceSource, HubName, Labels, MigrationNo, Origin, RegistrationId,
-    RequestId, Revision, ScopeName, Status, WaveNo,
+    ChunkNo, DeviceId, Epoch, Evidence, EvidenceSource, HubName, HubNo, Labels, MigrationNo, Origin,
+    RegistrationId, RequestId, Revision, ScopeName, Status, WaveNo,
 };
 
 /// Maximum devices in one command. This bounds the size of a log entry.
@@ -164,6 +164,8 @@ pub enum MigrationAction {
     SetNudge(Option<Nudge>),
     /// Records the progress of the first disconnect. Requires feature level 6.
     Trial(Trial),
+    /// Sets [`crate::migration::MigrationHead::unreadable_hubs`], unless it is set. Requires feature level 8.
+    RecordUnreadable(Vec<HubNo>),
 }
 
 /// Members to add. They share one source and one target.

@@ -43,9 +43,34 @@ pub enum Health {
     /// The topology has the hub or its stamp as offline. It may still work.
     Offline,
     Unresponsive,
+    /// The hub has spent its daily messages. Devices can leave it, but cannot use it.
+    OutOfMessages,
 }
 
 impl Health {
+    pub fn is_up(self) -> bool {
+        matches!(self, Self::Up | Self::OutOfMessages)
+    }
+
+    pub fn is_down_as_destination(self) -> bool {
+        self.is_down() || self == Self::OutOfMessages
+    }
+
+    /// Says why a hub is down. The hub is the subject of the phrase.
+    pub fn problem(self) -> &'static str {
+        match self {
+            Self::OutOfMessages => "has spent its daily messages",
+            _ => "is offline or does not respond",
+        }
+    }
+
+    pub fn remedy(self) -> &'static str {
+        match self {
+            Self::OutOfMessages => "add units to the hub or wait until 00:00 UTC",
+            _ => "repair or reopen the hub",
+        }
+    }
+
     pub fn is_down(self) -> bool {
         matches!(self, Self::Offline | Self::Unresponsive)
     }
@@ -104,7 +129,7 @@ impl Hop {
         let carries_twin = knows_origin && !policy.resets_twin;
         let replaces_twin = knows_origin && self.destination.identity.status().is_some();
         let conditions = [
-            (RiskKind::DestinationDown, self.destination.health.is_down()),
+            (RiskKind::DestinationDown, self.destination.health.is_down_as_destination()),
             (RiskKind::OriginDown, self.origin.health.is_down() && knows_origin),
             (RiskKind::TwinNotCarried, can_move && may_have_twin && !carries_twin),
             (RiskKind::TwinOverwritten, can_move && replaces_twin),
@@ -131,7 +156,7 @@ impl Hop {
     /// Twin risks hold no device, because the loss can be intended. Once lookups have switched, DPS must follow them
     /// even to a hub that is down.
     pub fn is_held(&self) -> bool {
-        let would_strand = self.destination.health == Health::Unresponsive
+        let would_strand = matches!(self.destination.health, Health::Unresponsive | Health::OutOfMessages)
             && !self.switches_first
             && self.has(RiskKind::DestinationDown);
         would_strand || self.has(RiskKind::Revoked)

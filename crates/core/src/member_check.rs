@@ -27,9 +27,17 @@ use std::time::Duration;
 
 use guard::Guard;
 use reasons::{
-    CANNOT_DELETE, DEFERRED, DRIFT, IDENTITY_UNREAD, NOT_ENROLLED, NOT_LINKED, REFUSED, REGISTERING,
-    REGISTRATION_FAILED, SOURCE_MAY_BE_LOST, THIRD_HUB, TWIN_NOT_CARRIED, UNAUTHORIZED,
+    CANNOT_DELETE, DEFERRED, DRIFT, IDENTITY_REFUSED, IDENTITY_UNREAD, NOT_ENROLLED, NOT_LINKED, REFUSED,
+    REGISTERING, REGISTRATION_FAILED, SOURCE_MAY_BE_LOST, THIRD_HUB, TWIN_NOT_CARRIED, UNAUTHORIZED,
 };
+
+use crate::hop::Record as HopRecord;
+use crate::reconcile::{
+    ASSIGNING_TTL_MS, DriftClass, NoHubReason, ObservedIdentity, ObservedRegistration, Verdict,
+};
+use crate::risk::RiskKind;
+use crate::{HubName, MemberEvent, Topology};
+
 pub use reasons::{
     ENROLLMENT_DISABLED, GROUP_ELSEWHERE, GROUP_WITHOUT_HOOK, Hindrance, KEEPS_HUB, NOT_RETURNED, REVOKED,
     WRITE_REFUSED,
@@ -39,13 +47,6 @@ pub use state::{
     MoveState, RequiredChange,
 };
 pub use steps::{CheckAction, CheckFailure, CheckObservation, CheckRequest, ObservedEnrollment, PollResult};
-
-use crate::hop::{Health, Record as HopRecord};
-use crate::reconcile::{
-    ASSIGNING_TTL_MS, DriftClass, NoHubReason, ObservedIdentity, ObservedRegistration, Verdict,
-};
-use crate::risk::RiskKind;
-use crate::{HubName, MemberEvent, Topology};
 
 /// Interval at which an enrollment is read again, in case another tool has overwritten it.
 const REREAD_INTERVAL: Duration = Duration::from_secs(300);
@@ -337,7 +338,7 @@ impl MemberCheck {
         let may_be_lost = is_forward_at_target
             && self.member.is_evacuation
             && !self.guard.hop.deletes_record
-            && self.guard.hop.origin.health != Health::Up;
+            && !self.guard.hop.origin.health.is_up();
         let failed = if may_be_lost { SOURCE_MAY_BE_LOST } else { REGISTRATION_FAILED };
         let reason = match result {
             PollResult::Confirmed if is_forward_at_target => return self.settle(),
@@ -435,6 +436,7 @@ impl MemberCheck {
     ) {
         self.stays_due = true;
         let is_write = request == CheckRequest::WriteEnrollment;
+        let reads_identity = matches!(request, CheckRequest::ReadIdentity(_));
         if request == CheckRequest::Poll && self.confirms_return() {
             let reason = match failure {
                 CheckFailure::Refused => REFUSED,
@@ -444,9 +446,10 @@ impl MemberCheck {
             return self.defer(reason.because(&problem), retry_after.max(RETRY_DELAY / 2));
         }
         match failure {
-            _ if matches!(request, CheckRequest::ReadIdentity(_)) => {
-                self.defer(IDENTITY_UNREAD.because(&problem), retry_after)
+            CheckFailure::Unauthorized if reads_identity => {
+                self.defer(IDENTITY_REFUSED.because(&problem), retry_after)
             }
+            _ if reads_identity => self.defer(IDENTITY_UNREAD.because(&problem), retry_after),
             CheckFailure::Unauthorized if request == CheckRequest::DeleteRegistration => {
                 self.block(CANNOT_DELETE.because(&problem))
             }

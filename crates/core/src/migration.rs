@@ -36,7 +36,7 @@ pub use spec::{
 };
 pub use state::{
     Chunk, HISTORY_MAX, HUB_PAIRS_MAX, MIGRATIONS_MAX, Migration, MigrationChange, MigrationHead, Migrations,
-    OPEN_MIGRATIONS_MAX, OutcomeCounts, PairCounts, Phase, PhaseChange, Wave, WaveState,
+    OPEN_MIGRATIONS_MAX, OutcomeCounts, PairCounts, Phase, PhaseChange, UNREADABLE_HUBS_MAX, Wave, WaveState,
 };
 pub use target::{MemberSource, check_target_capacity, choose_target, no_other_hub};
 pub(crate) use target::{capacity_error, choose_target_among, hub_room, stamp_room};

@@ -195,6 +195,13 @@ pub struct Scope {
     pub revision: Revision,
 }
 
+impl Scope {
+    /// Returns true if Berth can query the scope's DPS instance.
+    pub fn has_dps(&self) -> bool {
+        !self.service_host.is_empty()
+    }
+}
+
 /// Points a key, such as a host or tenant, to a stamp.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route {
@@ -308,7 +315,7 @@ impl Topology {
 
     /// Returns true if Berth can call the DPS instance of at least one scope.
     pub fn has_dps(&self) -> bool {
-        self.scopes().any(|scope| !scope.service_host.is_empty())
+        self.scopes().any(|scope| scope.has_dps())
     }
 
     /// Iterates in key order.

@@ -14,9 +14,7 @@ use berth_consensus::fence::{FenceError, WritePermit};
 use berth_consensus::raft::Clock;
 use berth_core::migration::{EndpointKind, EndpointSetting, TrafficStep};
 use berth_core::token_bucket::{RefillRate, TokenBucket};
-use berth_reconcile::AzureConfig;
-use berth_reconcile::ReconcileMetrics;
-use berth_reconcile::{AuthorityError, classify_error, millis};
+use berth_reconcile::{AuthorityError, AzureConfig, ReconcileMetrics, classify_error, millis};
 use parking_lot::Mutex;
 
 /// Shared by all profiles, and far below ARM's limit per caller and subscription (ARM, request limits and

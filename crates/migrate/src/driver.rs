@@ -14,15 +14,15 @@ use berth_consensus::directory::Directory;
 use berth_consensus::raft::Clock;
 use berth_core::migration::{Migration, NextStep, next_step, next_step_ignoring_abort};
 use berth_core::{MigrationAction, MigrationNo, Rejection, Revision, Timestamp};
-use berth_reconcile::{Reconciler, while_leading};
 use berth_store::machine::{AzureHold, Snapshot};
-use futures_util::future::BoxFuture;
 
 use self::reason::step_reason;
 use self::select::SelectorScan;
 use self::settle::SettleBackoff;
 use self::throttle::StepThrottle;
-use super::members::{ACTOR, propose};
+use crate::members::{ACTOR, propose};
+use crate::moves::Moves;
+use crate::status::idle_rollback::IdleRollbacks;
 
 /// Maximum wait between rounds while the directory is unchanged.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -33,7 +33,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The leader task that advances migrations through their phases.
 pub struct Driver {
     directory: Directory,
-    reconciler: Reconciler,
+    rollbacks: Arc<IdleRollbacks>,
     clock: Arc<dyn Clock>,
     /// Extra wait after the DNS TTL of a Traffic Manager change.
     traffic_margin: Duration,
@@ -53,16 +53,12 @@ enum StepOutcome {
 }
 
 impl Driver {
-    pub fn new(
-        directory: Directory,
-        reconciler: Reconciler,
-        clock: Arc<dyn Clock>,
-        traffic_margin: Duration,
-    ) -> Self {
+    pub fn new(moves: &Moves, traffic_margin: Duration) -> Self {
+        let term = &moves.leader.term;
         Self {
-            directory,
-            reconciler,
-            clock,
+            directory: term.directory.clone(),
+            rollbacks: Arc::clone(&moves.rollbacks),
+            clock: Arc::clone(&term.clock),
             traffic_margin,
             scans: BTreeMap::new(),
             next_chunks: BTreeMap::new(),
@@ -70,22 +66,8 @@ impl Driver {
         }
     }
 
-    /// Runs forever, and works while this node is the leader.
-    pub fn run(self) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            let fresh = || {
-                Self::new(
-                    self.directory.clone(),
-                    self.reconciler.clone(),
-                    Arc::clone(&self.clock),
-                    self.traffic_margin,
-                )
-            };
-            while_leading(&self.reconciler.raft, &self.directory, |_| fresh().run_term()).await;
-        })
-    }
-
-    async fn run_term(mut self) {
+    /// Never returns.
+    pub async fn run(mut self) {
         let mut positions = self.directory.positions();
         loop {
             match self.run_round().await {

@@ -1,10 +1,35 @@
 //! The leader tasks that carry out migrations.
 //!
-//! - `driver` advances each migration through its phases.
-//! - `worker` moves the members. It runs the state machine in [`berth_core::member_check`] for each of them.
-//! - `traffic` switches Traffic Manager endpoints.
+//! [`Migrator`] starts them for each term. `worker` runs the state machine in [`berth_core::member_check`] for each
+//! member, which takes this path:
 //!
-//! All progress is in the directory. The tasks hold only cursors and timers, so a new leader just starts over.
+//! ```text
+//! plan     survey
+//! start    stage → driver → worker
+//! read     member (the enrollment and the identity), member/groups, member/hubs
+//! write    the member is recorded as instructed → berth_reconcile::Enrollments
+//! nudge    nudge, nudge/disconnect
+//! wait     worker/watch → member/signs
+//! arrive   member → berth_reconcile::Verifier → driver
+//! later    former, unreachable
+//! ```
+//!
+//! Each module depends only on those above it:
+//!
+//! | Module | Purpose |
+//! |---|---|
+//! | `members`, `stage` | Read and commit members, and add them to a migration |
+//! | `status` | Why members wait, which quota limits them, and whether a rollback is idle |
+//! | `member` | Performs the reads that the state machine requests |
+//! | `nudge` | Asks a device to register again. A disconnect leaves a marker in the identity, so any leader can release it. |
+//! | `former`, `unreachable` | Check the devices that have left a migration, or are not at their mapped hub |
+//! | `survey` | Finds the risks of a planned move |
+//! | `moves` | Builds the parts above for one term |
+//! | `arm`, `traffic` | Switch Traffic Manager endpoints |
+//! | `driver`, `worker` | Advance each migration through its phases, and move its members |
+//! | `migrator` | The entry point |
+//!
+//! All progress is in the directory. The tasks hold only caches, cursors and timers, so a new leader just starts over.
 //!
 //! Each leader starts polling at a different position, so frequent failovers do not starve the end of the list. Traffic
 //! Manager writes have no ETag, so `traffic` records the old value first.
@@ -16,21 +41,27 @@
 //! parts keep this rule:
 //!
 //! - A rollback keeps a member until its enrollment is restored and DPS shows it at the source.
-//! - `reconcile/former` checks the stragglers and the members that another write has moved or removed. Their outcomes
+//! - `former` checks the stragglers and the members that another write has moved or removed. Their outcomes
 //!   are replicated, so each leader lists them again.
 //! - A restore pauses the migrations, and its sweep marks the members that were instructed after the backup
 //!   (`reconcile/sweep/restored`).
 
 mod arm;
 mod driver;
+mod former;
+mod member;
 mod members;
+mod migrator;
+mod moves;
+mod nudge;
 mod stage;
+mod status;
+mod survey;
 mod traffic;
+mod unreachable;
 mod worker;
 
 pub use arm::ArmClient;
-pub use driver::Driver;
 pub use members::chunk_members;
+pub use migrator::{Migrator, MoveProblems};
 pub use stage::{Stager, StagingError, StagingOrder};
-pub use traffic::TrafficSwitcher;
-pub use worker::MemberMover;

@@ -14,7 +14,7 @@ use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, poll};
 use parking_lot::Mutex;
 
-use super::members::propose;
+use crate::members::propose;
 
 /// Maximum devices per chunk. One log entry stages, updates or finalizes a chunk, and reads wait while it is
 /// applied. Ten times this size would add noticeable latency.

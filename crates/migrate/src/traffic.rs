@@ -11,9 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_consensus::directory::Directory;
-use berth_consensus::fence::{Fence, FenceError};
-use berth_consensus::raft::{Clock, RaftNode};
+use berth_consensus::fence::FenceError;
 use berth_core::migration::{
     EndpointSetting, Migration, Phase, TRAFFIC_ERROR_BYTES_MAX, TrafficAction, TrafficBaseline, TrafficDue,
     TrafficEvent, TrafficState, TrafficStep, TrafficUpdate,
@@ -21,12 +19,11 @@ use berth_core::migration::{
 use berth_core::{Backoff, MigrationAction, MigrationNo, Rejection, Timestamp};
 use berth_edge::audit::{AuditLog, AuditResult, describe_switch};
 use berth_proto::convert::migration_name;
-use berth_reconcile::{AuthorityError, millis, while_leading};
+use berth_reconcile::{AuthorityError, Term, millis};
 use berth_store::machine::Snapshot;
-use futures_util::future::BoxFuture;
 
-use super::arm::{ArmClient, ArmError};
-use super::members::{ACTOR, propose};
+use crate::arm::{ArmClient, ArmError};
+use crate::members::{ACTOR, propose};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Consecutive failures after which the error is recorded in the migration.
@@ -37,14 +34,10 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 /// Retry interval after a recorded failure that did not pause the migration.
 const FAILED_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The leader task that switches endpoints. Each term runs on a fresh clone.
-#[derive(Clone)]
+/// The leader task that switches endpoints.
 pub struct TrafficSwitcher {
-    directory: Directory,
-    raft: Arc<RaftNode>,
-    fence: Arc<Fence>,
+    term: Arc<Term>,
     arm: Option<Arc<ArmClient>>,
-    clock: Arc<dyn Clock>,
     audit: AuditLog,
     retries: BTreeMap<EndpointSwitch, RetryState>,
 }
@@ -64,43 +57,29 @@ struct RetryState {
 }
 
 impl TrafficSwitcher {
-    /// `arm` is `None` if no credential is configured.
-    pub fn new(
-        directory: Directory,
-        raft: Arc<RaftNode>,
-        fence: Arc<Fence>,
-        arm: Option<ArmClient>,
-        clock: Arc<dyn Clock>,
-        audit: AuditLog,
-    ) -> Self {
-        Self { directory, raft, fence, arm: arm.map(Arc::new), clock, audit, retries: BTreeMap::new() }
+    pub fn new(term: Arc<Term>, arm: Option<Arc<ArmClient>>, audit: AuditLog) -> Self {
+        Self { term, arm, audit, retries: BTreeMap::new() }
     }
 
-    /// Runs forever, and works while this node is the leader.
-    pub fn run(self) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            while_leading(&self.raft, &self.directory, |term| self.clone().run_term(term)).await;
-        })
-    }
-
-    async fn run_term(mut self, term: u64) {
+    /// Never returns.
+    pub async fn run(mut self) {
         if let Some(arm) = &self.arm {
             arm.start_term();
         }
         loop {
-            if !self.advance_all(term).await {
+            if !self.advance_all().await {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
         }
     }
 
     /// Advances every due step. Returns true if anything changed, as do the methods below.
-    async fn advance_all(&mut self, term: u64) -> bool {
+    async fn advance_all(&mut self) -> bool {
         // The previous leader's write may still be in flight, so a read could be stale.
-        if self.fence.remaining_delay(term).is_some() {
+        if self.term.azure.write_delay().is_some() {
             return false;
         }
-        let snapshot = self.directory.newest();
+        let snapshot = self.term.directory.newest();
         let due: Vec<EndpointSwitch> = snapshot.migrations().open().flat_map(due_switches).collect();
         drop(snapshot);
         self.retries.retain(|switch, _| due.contains(switch));
@@ -108,15 +87,15 @@ impl TrafficSwitcher {
         for switch in due {
             let not_before_ms = self.retries.get(&switch).map_or(0, |retries| retries.not_before_ms);
             if self.now_ms() >= not_before_ms {
-                has_changed |= self.advance(term, switch).await;
+                has_changed |= self.advance(switch).await;
             }
         }
         has_changed
     }
 
     /// Reads an endpoint and performs the step's next action.
-    async fn advance(&mut self, term: u64, switch: EndpointSwitch) -> bool {
-        let Some((step, state)) = due_step(&self.directory.newest(), switch) else { return false };
+    async fn advance(&mut self, switch: EndpointSwitch) -> bool {
+        let Some((step, state)) = due_step(&self.term.directory.newest(), switch) else { return false };
         let Some(arm) = &self.arm else {
             let problem = "no credential is configured; set `arm_credential` in [azure]".to_owned();
             return self.fail(switch, &state, problem).await;
@@ -139,7 +118,7 @@ impl TrafficSwitcher {
             },
             TrafficAction::Record(TrafficEvent::Failed(problem)) => self.fail(switch, &state, problem).await,
             TrafficAction::Record(event) => self.record(switch, event).await.is_ok(),
-            TrafficAction::Write(setting) => self.write(term, switch, (step, state), actual, setting).await,
+            TrafficAction::Write(setting) => self.write(switch, (step, state), actual, setting).await,
         }
     }
 
@@ -163,15 +142,14 @@ impl TrafficSwitcher {
     /// Changes an endpoint and checks the result.
     async fn write(
         &mut self,
-        term: u64,
         switch: EndpointSwitch,
         (step, state): (TrafficStep, TrafficState),
         before: EndpointSetting,
         setting: EndpointSetting,
     ) -> bool {
         let Some(arm) = &self.arm else { return false };
-        let permit = || match due_step(&self.directory.newest(), switch) {
-            Some((_, current)) if current == state => self.fence.permit(term),
+        let permit = || match due_step(&self.term.directory.newest(), switch) {
+            Some((_, current)) if current == state => self.term.azure.write_permit(),
             _ => Err(FenceError::Superseded),
         };
         // The write has its own line, because the commit that follows it can fail.
@@ -234,6 +212,7 @@ impl TrafficSwitcher {
             // A retry would fail in the same way.
             AuthorityError::InvalidResponse(_)
             | AuthorityError::NoAccess(_)
+            | AuthorityError::HubRefused(..)
             | AuthorityError::Undelivered(_) => {
                 return self.fail(switch, state, cause.to_string()).await;
             }
@@ -253,7 +232,8 @@ impl TrafficSwitcher {
     async fn fail(&mut self, switch: EndpointSwitch, state: &TrafficState, problem: String) -> bool {
         let problem = sanitize(&problem);
         let phase = |migration: &Migration| migration.head.phase;
-        let pauses = self.directory.newest().migrations().get(switch.no).map(phase) == Some(Phase::Moving);
+        let pauses =
+            self.term.directory.newest().migrations().get(switch.no).map(phase) == Some(Phase::Moving);
         if !pauses {
             self.retries.remove(&switch);
             self.wait(switch, FAILED_RETRY_INTERVAL);
@@ -276,7 +256,7 @@ impl TrafficSwitcher {
             _ => "observed in Traffic Manager".to_owned(),
         };
         let action = MigrationAction::Traffic(TrafficUpdate { step: switch.step, event });
-        match propose(&self.directory, (ACTOR, &reason), switch.no, None, action).await {
+        match propose(&self.term.directory, (ACTOR, &reason), switch.no, None, action).await {
             Ok(Ok(_)) => Ok(()),
             // The migration was paused or rolled back. The next round sees the new state.
             Ok(Err(rejection)) => {
@@ -296,7 +276,7 @@ impl TrafficSwitcher {
     }
 
     fn now_ms(&self) -> u64 {
-        millis(self.clock.monotonic())
+        millis(self.term.clock.monotonic())
     }
 }
 

@@ -23,12 +23,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_consensus::directory::Directory;
-use berth_consensus::raft::Clock;
 use berth_core::{MigrationNo, ScopeNo};
-use berth_reconcile::{Reconciler, millis, while_leading};
+use berth_reconcile::{Term, millis};
 use futures_util::FutureExt;
-use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
@@ -37,6 +34,7 @@ use self::mover::Mover;
 use self::nudges::NudgeTasks;
 use self::start_limits::StartLimiter;
 use crate::members::active_migrations;
+use crate::moves::Moves;
 
 /// Interval at which new scopes get a worker.
 const SCOPE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -45,61 +43,38 @@ const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum sleep, so that a worker notices changed migrations.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
 
-/// The leader task that moves members. It runs one worker per scope.
-pub struct MemberMover {
-    directory: Directory,
-    reconciler: Reconciler,
-    clock: Arc<dyn Clock>,
-}
-
-impl MemberMover {
-    pub fn new(directory: Directory, reconciler: Reconciler, clock: Arc<dyn Clock>) -> Self {
-        Self { directory, reconciler, clock }
-    }
-
-    /// Runs forever, and works while this node is the leader.
-    pub fn run(self) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            while_leading(&self.reconciler.raft, &self.directory, |term| self.run_term(term)).await;
-        })
-    }
-
-    async fn run_term(&self, term: u64) {
-        let mut tasks = JoinSet::new();
-        let mut served = BTreeSet::new();
-        let limiter = Arc::default();
-        let index = Arc::default();
-        tasks.spawn(
-            maintain_index(self.directory.clone(), Arc::clone(&self.clock), Arc::clone(&index)).boxed(),
-        );
-        loop {
-            // The worker for `None` only reports that members without a scope are blocked.
-            for scope in self.directory.newest().topology().scopes().map(|scope| Some(scope.no)).chain([None])
-            {
-                if served.insert(scope) {
-                    let context = Arc::new(Context {
-                        reconciler: self.reconciler.clone(),
-                        clock: Arc::clone(&self.clock),
-                        term,
-                        scope,
-                        limiter: Arc::clone(&limiter),
-                        index: Arc::clone(&index),
-                        nudges: NudgeTasks::default(),
-                    });
-                    let worker = ScopeWorker { context, movers: BTreeMap::new(), last_started: None };
-                    tasks.spawn(worker.run().boxed());
-                }
+/// Runs one worker for each scope. Never returns.
+pub async fn move_members(moves: Arc<Moves>) {
+    let term = &moves.leader.term;
+    let mut tasks = JoinSet::new();
+    let mut served = BTreeSet::new();
+    let limiter = Arc::default();
+    let index = Arc::default();
+    tasks.spawn(maintain_index(term.directory.clone(), Arc::clone(&term.clock), Arc::clone(&index)).boxed());
+    loop {
+        // The worker for `None` only reports that members without a scope are blocked.
+        for scope in term.directory.newest().topology().scopes().map(|scope| Some(scope.no)).chain([None]) {
+            if served.insert(scope) {
+                let context = Arc::new(Context {
+                    term: Arc::clone(term),
+                    moves: Arc::clone(&moves),
+                    scope,
+                    limiter: Arc::clone(&limiter),
+                    index: Arc::clone(&index),
+                    nudges: NudgeTasks::default(),
+                });
+                let worker = ScopeWorker { context, movers: BTreeMap::new(), last_started: None };
+                tasks.spawn(worker.run().boxed());
             }
-            self.clock.idle(SCOPE_CHECK_INTERVAL).await;
         }
+        term.clock.idle(SCOPE_CHECK_INTERVAL).await;
     }
 }
 
 /// The state that the migrations of one scope share during one term.
 struct Context {
-    reconciler: Reconciler,
-    clock: Arc<dyn Clock>,
-    term: u64,
+    term: Arc<Term>,
+    moves: Arc<Moves>,
     scope: Option<ScopeNo>,
     /// Shared by all workers, because a migration or a hub can span scopes.
     limiter: Arc<Mutex<StartLimiter>>,
@@ -109,7 +84,7 @@ struct Context {
 
 impl Context {
     fn now_ms(&self) -> u64 {
-        millis(self.clock.monotonic())
+        millis(self.term.clock.monotonic())
     }
 }
 
@@ -130,10 +105,10 @@ impl ScopeWorker {
                 continue;
             }
             match self.movers.values().filter_map(Mover::next_work_ms).min() {
-                None => self.context.clock.idle(IDLE_INTERVAL).await,
+                None => self.context.term.clock.idle(IDLE_INTERVAL).await,
                 Some(due_ms) => {
                     let wait = Duration::from_millis(due_ms.saturating_sub(self.context.now_ms()));
-                    self.context.clock.sleep(wait.clamp(Duration::from_millis(1), SLEEP_MAX)).await;
+                    self.context.term.clock.sleep(wait.clamp(Duration::from_millis(1), SLEEP_MAX)).await;
                 }
             }
         }
@@ -141,7 +116,7 @@ impl ScopeWorker {
 
     /// Returns false if no migration had work to do.
     async fn run_round(&mut self) -> bool {
-        let mut active = active_migrations(&self.context.reconciler.directory.newest());
+        let mut active = active_migrations(&self.context.term.directory.newest());
         self.movers.retain(|_, mover| active.iter().any(|migration| migration.continues(mover.migration)));
         self.context.limiter.lock().retain(&active);
         // Rotate, so that migrations that share a hub's rate limit take turns.

@@ -78,10 +78,11 @@ impl Review {
     pub fn target_failure(&self) -> Option<String> {
         let absent = target_not_checked("the target has no active hub, or the node needs an upgrade");
         let worst = self.target_check.as_ref().unwrap_or(&absent);
-        if matches!(worst.status(), CheckStatus::Problem | CheckStatus::Incomplete) {
-            return target_warning(worst);
+        let down = self.risks.iter().find(|risk| risk.is(risk::RiskKind::DestinationDown));
+        match (worst.status(), down) {
+            (CheckStatus::Problem, _) | (CheckStatus::Incomplete, None) => target_warning(worst),
+            _ => down.map(|risk| risk.text.clone()),
         }
-        self.risks.iter().find(|risk| risk.is(risk::RiskKind::DestinationDown)).map(|risk| risk.text.clone())
     }
 
     fn new(risks: Vec<Risk>, checks: &[v1::Check]) -> Self {

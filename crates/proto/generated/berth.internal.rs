@@ -960,6 +960,16 @@ pub struct DiskMigrationHead {
     /// Set once the migration has had the disconnect nudge.
     #[prost(message, optional, tag = "25")]
     pub trial: ::core::option::Option<DiskTrial>,
+    /// The hubs that Berth could not read when the move, or its rollback, started. Absence stands for all hubs.
+    #[prost(message, optional, tag = "26")]
+    pub unreadable_hubs: ::core::option::Option<DiskHubList>,
+}
+/// A list of hubs.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiskHubList {
+    /// Numbers of the hubs.
+    #[prost(uint32, repeated, tag = "1")]
+    pub hubs: ::prost::alloc::vec::Vec<u32>,
 }
 /// A nudge. At most one field is set.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1055,7 +1065,7 @@ pub struct DiskMigrationVerb {
     /// The operation.
     #[prost(
         oneof = "disk_migration_verb::Verb",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19"
     )]
     pub verb: ::core::option::Option<disk_migration_verb::Verb>,
 }
@@ -1118,6 +1128,9 @@ pub mod disk_migration_verb {
         /// Records the progress of the trial.
         #[prost(message, tag = "18")]
         Trial(super::DiskTrial),
+        /// Records the unreadable hubs. Requires feature level 8.
+        #[prost(message, tag = "19")]
+        RecordUnreadable(super::DiskHubList),
     }
 }
 /// Finalizes the members of one chunk.

@@ -10,7 +10,7 @@ use berth_azure::{Cloud, CredentialRef, EndpointError, Endpoints, HubCredentials
 use berth_core::limits::QuotaConfig;
 use parking_lot::RwLock;
 
-use crate::AllowedCredentials;
+use crate::scope_access::AllowedCredentials;
 
 /// How a node reaches Azure, and how much it may ask of it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

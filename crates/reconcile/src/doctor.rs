@@ -24,20 +24,21 @@ use berth_proto::internal::probe_request::Target;
 use berth_proto::internal::{self as peer, ProbeRequest, ProbeResult};
 use berth_proto::kinds::CheckKind;
 use berth_proto::v1::{Check, CheckStatus};
+use check::Subject;
 use futures_util::future::{BoxFuture, join_all};
 use futures_util::{StreamExt, stream};
+use links::ScopeLinks;
+use probe::{Prober, single};
+use survey::{Survey, SurveyCache};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
-use super::gate::AzureGate;
-use super::outcome::QueryResult;
-use super::state::budget::BudgetKey;
-use super::{AuthorityError, Reconciler};
-use crate::{AzureConfig, LiveHubCredentials};
-use check::Subject;
-use links::ScopeLinks;
-use probe::{DPS_CALLS, Prober, single};
-use survey::{Survey, SurveyCache};
+use crate::azure::gate::{Gate, Priority};
+use crate::azure::rights::DPS_CALLS;
+use crate::budget::BudgetKey;
+use crate::config::{AzureConfig, LiveHubCredentials};
+use crate::reconciler::Reconciler;
+use crate::term::Term;
 
 /// Maximum services that are probed at once. 200 hubs that never respond take four rounds of 11 s.
 const CONCURRENCY_MAX: usize = 64;
@@ -59,8 +60,8 @@ pub struct Doctor {
 struct Diagnosis<'a> {
     doctor: &'a Doctor,
     topology: &'a Topology,
-    survey: Result<Survey<'a>, String>,
-    term: u64,
+    survey: Result<Survey, String>,
+    term: Arc<Term>,
     deadline: Instant,
     nodes: Vec<MemberStatus>,
     permits: Semaphore,
@@ -82,7 +83,7 @@ impl Doctor {
         Box::pin(async move {
             let (deadline, directory) = (Instant::now() + time_limit, &self.reconciler.directory);
             let not_leader = || ApiError::NotLeader { leader: directory.leader() };
-            let term = self.reconciler.leading_term().ok_or_else(not_leader)?;
+            let term = self.reconciler.term().ok_or_else(not_leader)?;
             let Ok(_running) = timeout_at(deadline, self.running.lock()).await else {
                 let check =
                     Subject("Azure".to_owned()).incomplete("another diagnosis is running", "try again later");
@@ -94,7 +95,7 @@ impl Doctor {
             let mut diagnosis = Diagnosis {
                 doctor: self,
                 topology: snapshot.topology(),
-                survey: Survey::new(self, term, deadline),
+                survey: Survey::new(self, &term, deadline),
                 term,
                 deadline,
                 nodes: Vec::new(),
@@ -165,7 +166,7 @@ impl Diagnosis<'_> {
     async fn check_scopes(&self) -> Vec<Check> {
         // The results of a probe quote the host and the reference.
         let scopes = self.topology.scopes().filter(|scope| scope.redacted() == **scope);
-        let (scopes, hostless): (Vec<_>, Vec<_>) = scopes.partition(|scope| has_dps(scope));
+        let (scopes, hostless): (Vec<_>, Vec<_>) = scopes.partition(|scope| scope.has_dps());
         let (instances, results) = tokio::join!(
             join_all(scopes.iter().map(|scope| async { self.survey.as_ref()?.instances(scope).await })),
             join_all(scopes.iter().map(|scope| self.probe_scope(scope)))
@@ -196,7 +197,10 @@ impl Diagnosis<'_> {
         let checks = join_all(self.topology.hubs().map(|hub| self.probe_hub(hub))).await.concat();
         let is_configured =
             |check: &Check| check.kind != CheckKind::MissingCredential && check.kind != CheckKind::HubOffline;
-        if self.nodes.is_empty() || self.topology.scopes().any(has_dps) || checks.iter().any(is_configured) {
+        if self.nodes.is_empty()
+            || self.topology.scopes().any(Scope::has_dps)
+            || checks.iter().any(is_configured)
+        {
             return checks;
         }
         vec![Subject("Azure".to_owned()).unverified(
@@ -223,19 +227,19 @@ impl Diagnosis<'_> {
     }
 
     async fn probe_scope(&self, scope: &Scope) -> ProbeResult {
-        let gate = self.doctor.reconciler.dps_gate(self.term, scope);
+        let gate = self.term.azure.dps_gate(scope);
         let target = Target::Scope(scope.name.to_string());
         self.probe_on_all_nodes(&Subject::new("scope", &scope.name), &target, &gate, DPS_CALLS).await
     }
 
     async fn probe_hub(&self, hub: &Hub) -> Vec<Check> {
-        let (subject, reconciler) = (Subject::new("hub", &hub.name), &self.doctor.reconciler);
+        let subject = Subject::new("hub", &hub.name);
         if hub.state == PlaceState::Offline {
             let fix = format!("when it is back, run `berth hub cordon {}` and `berth doctor`", hub.name);
             return vec![subject.unverified(CheckKind::HubOffline, "the hub is marked offline", &fix)];
         }
-        let twins = (BudgetKey::HubTwins(hub.no), reconciler.quotas.twin_rate(hub));
-        let gate = reconciler.registry_gate(self.term, hub).with_rate(Some(twins));
+        let twins = (BudgetKey::HubTwins(hub.no), self.term.quotas.twin_rate(hub));
+        let gate = self.term.azure.registry_gate(hub).with_rate(Some(twins));
         self.probe_on_all_nodes(&subject, &Target::Hub(hub.name.to_string()), &gate, 1).await.checks
     }
 
@@ -243,7 +247,7 @@ impl Diagnosis<'_> {
         &self,
         subject: &Subject,
         target: &Target,
-        gate: &AzureGate<'_>,
+        gate: &Gate<'_>,
         cost: u32,
     ) -> ProbeResult {
         let _permit = self.permits.acquire().await;
@@ -273,16 +277,17 @@ impl Diagnosis<'_> {
         &self,
         node: &MemberStatus,
         target: &Target,
-        gate: &AzureGate<'_>,
+        gate: &Gate<'_>,
         cost: u32,
     ) -> Result<ProbeResult, String> {
-        charge_spare(gate, cost).await.map_err(|_| "the leader changed")?;
+        // A small bucket cannot hold the whole cost at once.
+        for _ in 0..cost {
+            gate.acquire(OPERATION, 1, Priority::Patient).await.map_err(|_| "the leader changed")?;
+        }
         let result = self.call(node, target.clone()).await?;
         if result.throttled {
             let retry_after = result.retry_after.and_then(|wait| Duration::try_from(wait).ok());
-            let error = AuthorityError::Throttled { problem: "a test read failed".to_owned(), retry_after };
-            // This starts the gate's back-off. The result already describes the error.
-            let _ = gate.send::<()>(OPERATION, Box::pin(async { Err(error) })).await;
+            gate.record_throttling(OPERATION, retry_after);
         }
         Ok(result)
     }
@@ -299,21 +304,6 @@ impl Diagnosis<'_> {
             _ => Err("unexpected response".to_owned()),
         }
     }
-}
-
-/// Charges `count` operations without using the reserve for reports. The caller sets the timeout.
-async fn charge_spare(gate: &AzureGate<'_>, mut count: u32) -> QueryResult<()> {
-    while count > 0 {
-        match gate.time_until_spare(1)? {
-            None if gate.charge(OPERATION, 1).is_ok() => count -= 1,
-            wait => tokio::time::sleep(wait.unwrap_or(Duration::from_millis(100))).await,
-        }
-    }
-    Ok(())
-}
-
-fn has_dps(scope: &Scope) -> bool {
-    !scope.service_host.is_empty()
 }
 
 fn on_node(checks: Vec<Check>, node: &MemberStatus) -> impl Iterator<Item = Check> {

@@ -11,6 +11,7 @@
 mod allocate;
 mod call;
 mod guard;
+mod learn;
 mod metrics;
 mod response;
 mod secret;
@@ -21,18 +22,17 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use berth_azure::KeySource;
+use berth_edge::listener::ConcurrencyLimit;
 use futures_util::future::BoxFuture;
 use http::{Request, Uri};
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::Incoming;
+use response::{HookError, Response};
+use secret::{HookSecret, SecretCheck};
 
 pub use allocate::{AllocateError, Allocator, HubAllocation};
 pub use call::{HookCall, MalformedCall};
 pub use metrics::HookMetrics;
-
-use berth_edge::listener::ConcurrencyLimit;
-use response::{HookError, Response};
-use secret::{HookSecret, SecretCheck};
 
 pub const PATH: &str = "/hooks/dps/allocate";
 /// The body holds an enrollment, its initial twin and the device's payload. DPS limits messages to 96 KB (DPS

@@ -1,36 +1,30 @@
-//! The loop shared by the background tasks of reconciliation and migration.
+//! Builds the parts that work during one term. Each has private state, and gets only the parts that it uses.
 
-use std::future::poll_fn;
-use std::task::Poll;
-use std::time::Duration;
+use std::sync::Arc;
 
-use berth_consensus::directory::Directory;
-use berth_consensus::raft::RaftNode;
-use tokio::time::timeout;
+use crate::azure::Azure;
+use crate::enrollments::Enrollments;
+use crate::hub_health::HubHealth;
+use crate::ids::RegistrationIds;
+use crate::node::NodeContext;
+use crate::term::Term;
+use crate::verify::Verifier;
 
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+pub struct Leader {
+    pub term: Arc<Term>,
+    pub ids: RegistrationIds,
+    pub health: HubHealth,
+    pub verifier: Verifier,
+    pub enrollments: Enrollments,
+}
 
-/// Runs `task(term)` during each term in which this node is the leader. Never returns.
-///
-/// The task starts after a read barrier, so it sees all writes of earlier leaders. When the term ends, the task is
-/// dropped and not polled again. It must therefore be cancel-safe.
-pub async fn while_leading<F: Future<Output = ()>>(
-    raft: &RaftNode,
-    directory: &Directory,
-    mut task: impl FnMut(u64) -> F,
-) {
-    loop {
-        if let Some(term) = raft.leading_term()
-            && directory.barrier().await.is_ok()
-        {
-            let mut task = Box::pin(task(term));
-            let mut guarded = poll_fn(|context| match raft.leading_term() == Some(term) {
-                true => task.as_mut().poll(context),
-                false => Poll::Ready(()),
-            });
-            // The timeout repeats the term check while the task is idle.
-            while timeout(LEADER_CHECK_INTERVAL, &mut guarded).await.is_err() {}
-        }
-        tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+impl Leader {
+    pub(crate) fn new(node: &Arc<NodeContext>, azure: Azure) -> Arc<Self> {
+        let term = Arc::new(Term::new(node, azure));
+        let ids = RegistrationIds::new(Arc::clone(&term));
+        let health = HubHealth::new(Arc::clone(&term));
+        let verifier = Verifier::new(Arc::clone(&term), ids.clone());
+        let enrollments = Enrollments::new(Arc::clone(&term), ids.clone(), health.clone());
+        Arc::new(Self { term, ids, health, verifier, enrollments })
     }
 }

@@ -66,7 +66,7 @@ impl Verification {
     }
 
     /// Turns `NotVerified` and `Superseded` into errors.
-    pub(crate) fn into_result(self) -> QueryResult<Self> {
+    pub fn into_result(self) -> QueryResult<Self> {
         match self.finding {
             Finding::NotVerified { problem, cause } => Err(QueryError::new(cause, problem, self.retry_after)),
             Finding::Superseded => Err(QueryError::superseded()),
@@ -96,6 +96,8 @@ pub enum FailureCause {
     NoDpsAccess,
     /// The hub credential, which is optional, is missing or was rejected.
     NoHubAccess,
+    /// A hub has answered 403. The credential may be fine.
+    HubRefused(HubRefusal),
     /// Azure has throttled Berth. `scope` is set if the call was not sent because its DPS is in back-off.
     Throttled { scope: Option<ScopeNo> },
     /// The budget of the scope or hub `service` is spent. `scope` is set if that blocks all calls to a DPS instance.
@@ -108,7 +110,21 @@ pub enum FailureCause {
     Superseded,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HubRefusal {
+    /// The hub has spent its daily messages.
+    OutOfMessages,
+    /// The hub's tier lacks the feature. A Basic hub has no twins.
+    NotInTier,
+    Denied,
+}
+
 impl FailureCause {
+    /// Returns true if a hub is closed to this kind of call, so that an early retry cannot succeed.
+    pub fn is_closed_hub(&self) -> bool {
+        matches!(self, Self::NoHubAccess | Self::HubRefused(_))
+    }
+
     /// Returns the error for an API call that cannot succeed without Azure.
     pub fn into_api_error(self, device: &DeviceId, problem: String, retry_after: Duration) -> ApiError {
         match self {

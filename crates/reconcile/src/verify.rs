@@ -1,14 +1,33 @@
-//! Compares single devices with Azure.
+//! Compares single devices with Azure, and repairs their mappings or lists their drift.
 
 pub mod device;
-mod failures;
-pub mod forward;
-mod freshness;
+mod flights;
 mod identities;
-pub mod operator;
+mod operator;
 pub mod priority;
-mod read_through;
-mod registry;
+pub mod read_through;
+pub mod registry;
 pub mod secondary;
+mod singleflight;
 #[cfg(test)]
 mod tests;
+
+use std::sync::Arc;
+
+use self::flights::{FlightKey, FlightResult};
+use self::singleflight::SingleFlight;
+use crate::ids::RegistrationIds;
+use crate::term::Term;
+
+#[derive(Clone)]
+pub struct Verifier {
+    term: Arc<Term>,
+    ids: RegistrationIds,
+    flights: Arc<SingleFlight<FlightKey, FlightResult>>,
+}
+
+impl Verifier {
+    pub(crate) fn new(term: Arc<Term>, ids: RegistrationIds) -> Self {
+        Self { term, ids, flights: Arc::default() }
+    }
+}

@@ -20,15 +20,15 @@ use std::time::{Duration, Instant};
 use berth_consensus::directory::{Directory, UNCONFIRMED_MAX};
 use berth_consensus::raft::{Clock, RaftNode};
 use berth_edge::listener::AccessControl;
-use berth_reconcile::Reconciler;
+use berth_migrate::Migrator;
 use berth_store::machine::MachineHandle;
+use certificates::Certificates;
+use journal::Journal;
 use parking_lot::Mutex;
+use peers::Peers;
 
 use crate::backup::state::ScheduleState;
 use crate::metrics::{MonitorMetrics, Observation};
-use certificates::Certificates;
-use journal::Journal;
-use peers::Peers;
 
 const OBSERVE_INTERVAL: Duration = Duration::from_secs(1);
 /// A leader whose term is shorter than this can go uncounted.
@@ -47,7 +47,7 @@ pub struct Monitor {
     /// Set if backups are scheduled.
     pub(crate) backups: OnceLock<ScheduleState>,
     /// Set once the node has started.
-    pub(crate) reconciler: OnceLock<Reconciler>,
+    pub(crate) migrator: OnceLock<Arc<Migrator>>,
     started: Instant,
     /// The number of leader changes and the time of the last one.
     leader_changes: Mutex<(u64, Option<Instant>)>,
@@ -72,7 +72,7 @@ impl Monitor {
             peers: Peers::default(),
             disk: disk::DiskGauge::new(),
             backups: OnceLock::new(),
-            reconciler: OnceLock::new(),
+            migrator: OnceLock::new(),
             started: Instant::now(),
             leader_changes: Mutex::default(),
         })
@@ -85,7 +85,9 @@ impl Monitor {
             while !self.raft.is_stopping() {
                 let next = tokio::time::sleep(OBSERVE_INTERVAL);
                 *self.raft.links().security.lock() = Some(self.certificates.add_to(self.access.status()));
-                let of_devices = self.reconciler.get().map(devices::leader_conditions);
+                let of_devices = self.migrator.get().map(|migrator| {
+                    devices::leader_conditions(migrator.problems(), self.directory.newest().topology())
+                });
                 *self.raft.links().conditions.lock() = of_devices.unwrap_or_default();
                 self.peers.poll(&self.raft, &*clock).await;
                 let observation = self.observe();

@@ -36,26 +36,26 @@ mod watch;
 
 use std::sync::Arc;
 
+use berth_consensus::directory::Directory;
+use berth_consensus::raft::peer_service::ForwardHandler;
 use berth_core::{DeviceId, Epoch, MigrationNo};
+use berth_migrate::Migrator;
 use berth_proto::error::ApiError;
-use berth_proto::internal as peer;
-use berth_proto::v1;
+use berth_proto::{internal as peer, v1};
+use berth_reconcile::hook::Allocator;
+use berth_reconcile::{Doctor, Reconciler};
+use replies::LocalReplies;
 use tokio::task::JoinSet;
 
 pub use cluster::ClusterApi;
 pub use routes::services;
-
-use berth_consensus::directory::Directory;
-use berth_consensus::raft::peer_service::ForwardHandler;
-use berth_reconcile::hook::Allocator;
-use berth_reconcile::{Doctor, Reconciler};
-use replies::LocalReplies;
 
 /// Implements all public services except `ClusterService`.
 #[derive(Clone)]
 pub struct Api {
     directory: Directory,
     reconciler: Reconciler,
+    migrator: Arc<Migrator>,
     doctor: Arc<Doctor>,
     /// Traffic Manager steps require a Resource Manager credential.
     has_arm_credential: bool,
@@ -71,6 +71,7 @@ impl Api {
     pub fn new(
         directory: Directory,
         reconciler: Reconciler,
+        migrator: Arc<Migrator>,
         doctor: Doctor,
         azure: &berth_reconcile::AzureConfig,
         history_bytes_max: u64,
@@ -78,6 +79,7 @@ impl Api {
         Self {
             directory,
             reconciler,
+            migrator,
             doctor: Arc::new(doctor),
             has_arm_credential: azure.arm_credential.is_some(),
             allowed_credentials: Arc::new(azure.allowed_credentials.clone()),
@@ -153,7 +155,7 @@ impl Api {
                 })
             }
             Some(peer::forward_request::Call::SurveyMove(request)) => {
-                peer::forward_response::Answer::MoveSurveyed(self.reconciler.survey_move(request).await)
+                peer::forward_response::Answer::MoveSurveyed(self.migrator.survey(request).await)
             }
             Some(peer::forward_request::Call::ReadHindrances(request)) => {
                 peer::forward_response::Answer::HindrancesRead(self.read_block_reasons(&request)?)

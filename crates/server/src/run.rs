@@ -28,10 +28,10 @@ use berth_consensus::directory::Directory;
 use berth_consensus::raft::RaftNode;
 use berth_consensus::raft::node::NodeStopReason;
 use berth_edge::audit::AuditLog;
+use berth_migrate::Migrator;
 use berth_reconcile::Reconciler;
 use berth_store::machine::MachineHandle;
 use futures_util::future::BoxFuture;
-pub use open::{Dependencies, Entropy, StartError};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -39,6 +39,8 @@ use crate::backup::checkpoint::checkpoint_all;
 use crate::config::Config;
 use crate::health::{Health, Readiness};
 use crate::rpc::Api;
+
+pub use open::{Dependencies, Entropy, StartError};
 
 /// Time limit for the checkpoint at shutdown. Skipping it is safe, because the log has the same data.
 const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -60,6 +62,7 @@ pub struct Node {
     /// True while the client runtime makes no progress.
     stalled: watch::Receiver<bool>,
     reconciler: Reconciler,
+    migrator: Arc<Migrator>,
     audit: AuditLog,
     /// Keeps the handler for forwarded calls alive. Raft holds only a weak reference.
     _api: Arc<Api>,
@@ -134,7 +137,7 @@ impl Node {
     /// Shuts down gracefully.
     pub fn shutdown(mut self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            self.reconciler.release_before_shutdown().await;
+            self.migrator.release_before_shutdown().await;
             self.directory.serving().stop();
             self.health.stop();
             self.raft.resign().await;

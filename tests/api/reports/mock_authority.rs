@@ -219,9 +219,16 @@ impl Authority for MockAuthority {
         _: &'a Scope,
         id: &'a RegistrationId,
     ) -> BoxFuture<'a, Result<Option<EnrollmentRecord>, AuthorityError>> {
-        let (state, policy) = (ObservedRegistration::Unassigned, Default::default());
-        let record = EnrollmentRecord { registration: id.clone(), state, policy, body: None };
-        Box::pin(self.handle_call(false, |_| Ok(Some(record))))
+        Box::pin(self.handle_call(false, |mock| {
+            let state =
+                mock.enrollments.get(id.as_str()).cloned().unwrap_or(ObservedRegistration::Unassigned);
+            Ok(Some(EnrollmentRecord {
+                registration: id.clone(),
+                state,
+                policy: Default::default(),
+                body: None,
+            }))
+        }))
     }
 
     fn write_enrollments<'a>(

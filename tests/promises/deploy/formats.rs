@@ -103,6 +103,11 @@ async fn compare_with_history(format: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn format_8_opens_with_all_its_data() {
+    compare_with_history("8").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn format_7_opens_with_all_its_data() {
     compare_with_history("7").await;
 }

@@ -192,6 +192,7 @@ fn migration_progress() {
         confirms_returns: false,
         nudge: None,
         trial: None,
+        unreadable_hubs: None,
         next_history_key: 9,
     };
     let wave =
@@ -323,6 +324,11 @@ fn commands() -> Vec<(&'static str, Command, &'static str)> {
         ),
         ("nudges off", step_command(MigrationAction::SetNudge(None)), "0300040302018a0100"),
         ("trial passed", step_command(MigrationAction::Trial(Trial::Passed)), "0300040302019201021801"),
+        (
+            "unreadable hubs",
+            step_command(MigrationAction::RecordUnreadable(vec![HubNo(1)])),
+            "0300040302019a01030a0101",
+        ),
     ]
 }
 

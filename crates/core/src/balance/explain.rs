@@ -69,7 +69,7 @@ fn describe_move(
 
 /// Returns the cohort's scope if Berth can update its enrollments.
 fn served_scope(fleet: &Fleet<'_>, cohort: &Cohort) -> Option<ScopeNo> {
-    cohort.scope.filter(|no| fleet.topology.scope(*no).is_some_and(|scope| !scope.service_host.is_empty()))
+    cohort.scope.filter(|no| fleet.topology.scope(*no).is_some_and(|scope| scope.has_dps()))
 }
 
 /// Counts work and cost as the plan of a migration does.

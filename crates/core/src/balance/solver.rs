@@ -201,7 +201,7 @@ fn scope_states(fleet: &Fleet<'_>, spec: &BalanceSpec, hubs: &[HubState<'_>]) ->
         scopes.push(ScopeState {
             no: Some(scope.no),
             targets: scope.linked_hubs.iter().filter_map(|no| targets.get(no).copied()).collect(),
-            budget: (!scope.service_host.is_empty()).then_some(budget),
+            budget: scope.has_dps().then_some(budget),
         });
     }
     scopes.sort_by_key(|scope| scope.targets.len());

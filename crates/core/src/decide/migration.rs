@@ -6,20 +6,20 @@ mod nudge;
 mod phases;
 mod traffic;
 
-pub(crate) use create::check_target;
-pub(super) use create::create;
-
 use std::collections::BTreeMap;
 
 use super::DecideResult;
 use super::ledger::Ledger;
 use crate::migration::{
-    HISTORY_MAX, Migration, MigrationChange, MigrationHead, Phase, PhaseChange, Rollback,
+    HISTORY_MAX, Migration, MigrationChange, MigrationHead, Phase, PhaseChange, Rollback, UNREADABLE_HUBS_MAX,
 };
 use crate::{
-    Delta, MigrationAction, MigrationNo, MigrationStep, ObjectKind, Outcome, Proposal, Rejection, Revision,
-    SoftLimit, Timestamp, View,
+    Delta, HubNo, MigrationAction, MigrationNo, MigrationStep, ObjectKind, Outcome, Proposal, Rejection,
+    Revision, SoftLimit, Timestamp, View,
 };
+
+pub(crate) use create::check_target;
+pub(super) use create::create;
 
 /// The problem with an action that the cluster cannot apply yet.
 pub const LEVEL_6_NEEDED: &str = "the disconnect nudge, a change of nudge and a rollback that follows the devices need \
@@ -68,6 +68,7 @@ pub(super) fn step(
         MigrationAction::Return(rollback) => context.roll_back(rollback),
         MigrationAction::SetNudge(nudge) => context.set_nudge(nudge.as_ref()),
         MigrationAction::Trial(trial) => context.record_trial(trial),
+        MigrationAction::RecordUnreadable(hubs) => context.record_unreadable(hubs),
         MigrationAction::Settle => context.settle(),
         MigrationAction::Complete { stragglers_max } => context.complete(*stragglers_max),
         MigrationAction::Finish => context.finish(),
@@ -116,6 +117,20 @@ impl<'v, V: View> StepContext<'v, V> {
         }
     }
 
+    fn record_unreadable(&self, hubs: &[HubNo]) -> DecideResult {
+        if self.view.feature_level() < 8 || hubs.len() > UNREADABLE_HUBS_MAX {
+            let problem = format!(
+                "a list of unreadable hubs needs feature level 8, and has at most {UNREADABLE_HUBS_MAX}"
+            );
+            return Err(self.invalid(problem));
+        }
+        let mut draft = self.draft();
+        if let Some(head) = draft.ledger.head(self.no()) {
+            head.unreadable_hubs.get_or_insert_with(|| hubs.to_vec());
+        }
+        self.accept(draft, Vec::new())
+    }
+
     /// Sets the phase and adds a history entry with the proposal's actor and reason.
     fn enter(&self, draft: &mut StepDraft<'v, V>, phase: Phase) {
         self.enter_with_reason(draft, phase, &self.proposal.reason);
@@ -123,8 +138,10 @@ impl<'v, V: View> StepContext<'v, V> {
 
     fn enter_with_reason(&self, draft: &mut StepDraft<'v, V>, phase: Phase, reason: &str) {
         let Some(head) = draft.ledger.head(self.no()) else { return };
-        head.confirms_returns |=
-            phase == Phase::RollingBack && head.phase != phase && self.view.feature_level() >= 6;
+        if phase == Phase::RollingBack && head.phase != phase {
+            head.confirms_returns |= self.view.feature_level() >= 6;
+            head.unreadable_hubs = None;
+        }
         head.phase = phase;
         if phase != Phase::Paused {
             (head.paused_in, head.is_frozen) = (None, false);

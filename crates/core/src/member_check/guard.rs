@@ -74,7 +74,9 @@ impl Guard {
 
     /// Returns true if DPS can register the device. A nudge makes the device drop its connection.
     pub(super) fn allows_nudge(&self) -> bool {
-        !self.hop.enrollment.is_disabled && !self.hop.is_held() && !self.hop.destination.health.is_down()
+        !self.hop.enrollment.is_disabled
+            && !self.hop.is_held()
+            && !self.hop.destination.health.is_down_as_destination()
     }
 
     /// Returns the risk that keeps the device from arriving, if any.
@@ -82,7 +84,7 @@ impl Guard {
         if self.hop.has(RiskKind::Revoked) {
             Some(REVOKED)
         } else if self.hop.has(RiskKind::DestinationDown) {
-            Some(reasons::destination_down(&self.hubs.get(&self.member.arrival_hub())?.name))
+            Some(reasons::destination_down(self.hubs.get(&self.member.arrival_hub())?))
         } else if self.hop.has(RiskKind::OriginDown) {
             Some(reasons::origin_down(&self.hubs.get(&self.origin)?.name))
         } else {

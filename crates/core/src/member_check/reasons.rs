@@ -3,6 +3,8 @@
 use std::borrow::Cow;
 use std::fmt;
 
+use super::KnownHub;
+use crate::hop::Health;
 use crate::{HubName, MigrationNo};
 
 /// The reason why a member waits. Programs decide by its kind, and never by its text.
@@ -74,6 +76,7 @@ hindrances! {
     pub UNAUTHORIZED = "DPS refuses the credential of its scope, or none is set; fix it (see the leader's log)";
     pub DEFERRED = "DPS is unavailable or its budget is spent; the leader will retry (see `berth reconcile budget`)";
     pub IDENTITY_UNREAD = "its identity could not be read; the leader will retry";
+    pub IDENTITY_REFUSED = "its hub refuses to show its twin and its identity, so it may be revoked; run `berth doctor`, and restore Berth's access to that hub";
     pub ENROLLMENT_DISABLED = "its enrollment is disabled, so DPS refuses to register it; enable the enrollment";
     pub REVOKED = "its identity is disabled, so Berth does not redirect it; if it is revoked, disable its enrollment too; to let it move, enable the identity";
     pub SOURCE_MAY_BE_LOST = "its last registration failed; if the source hub is down, roll back and evacuate again with --source-lost";
@@ -92,10 +95,13 @@ pub(super) fn not_returned(no: MigrationNo) -> Hindrance {
     Hindrance::worded(NOT_RETURNED, summary)
 }
 
-pub(super) fn destination_down(hub: &HubName) -> Hindrance {
-    let summary =
-        format!("its destination {hub} is offline or does not respond; Berth waits until that hub is back");
-    Hindrance::worded("DESTINATION_DOWN", summary)
+pub(super) fn destination_down(hub: &KnownHub) -> Hindrance {
+    let problem = hub.health.problem();
+    let next_step = match hub.health {
+        Health::OutOfMessages => hub.health.remedy(),
+        _ => "Berth waits until that hub is back",
+    };
+    Hindrance::worded("DESTINATION_DOWN", format!("its destination {} {problem}; {next_step}", hub.name))
 }
 
 pub(super) fn origin_down(hub: &HubName) -> Hindrance {

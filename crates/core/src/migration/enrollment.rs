@@ -10,7 +10,7 @@ pub(crate) fn controlling_scope(
     mapping: &Mapping,
 ) -> Result<ScopeNo, Conflict> {
     let scope = mapping.scope.and_then(|no| topology.scope(no)).ok_or(Conflict::NoScope)?;
-    if scope.service_host.is_empty() {
+    if !scope.has_dps() {
         return Err(Conflict::ScopeNotServed);
     }
     mapping.registration.resolve(device).map(|_| scope.no).ok_or(Conflict::NoRegistration)

@@ -38,4 +38,15 @@ impl Migrations {
         !topology.accepts_new_devices(hub)
             && self.evacuations(topology, hub, migration).any(|evacuation| evacuation.spec.is_source_lost)
     }
+
+    /// Returns true if a member must wait while `hub` refuses to show whether it is revoked.
+    ///
+    /// Nothing delays an evacuation. If the hub was unreadable when the move started, the operator has had a warning.
+    pub fn requires_identities(&self, topology: &Topology, hub: &Hub, migration: &Migration) -> bool {
+        let was_readable =
+            migration.head.unreadable_hubs.as_ref().is_some_and(|hubs| !hubs.contains(&hub.no));
+        let is_evacuating = migration.spec.is_evacuation() && migration.head.phase != Phase::RollingBack;
+        let is_evacuated = self.evacuations(topology, hub, Some(migration)).next().is_some();
+        was_readable && !is_evacuating && !is_evacuated
+    }
 }

@@ -18,6 +18,8 @@ pub const MIGRATIONS_MAX: usize = 4_096;
 pub const OPEN_MIGRATIONS_MAX: usize = 256;
 /// Maximum source-target pairs over all waves of a migration. This bounds the writes of a flip.
 pub const HUB_PAIRS_MAX: usize = 4_096;
+/// Maximum hubs that a migration records as unreadable.
+pub const UNREADABLE_HUBS_MAX: usize = 64;
 /// Maximum history entries per migration. The first and the latest entries are always kept.
 pub const HISTORY_MAX: usize = 64;
 
@@ -191,6 +193,8 @@ pub struct MigrationHead {
     pub nudge: Option<(Revision, Option<Nudge>)>,
     /// Set once the migration has had the disconnect nudge.
     pub trial: Option<Trial>,
+    /// The hubs that showed neither twins nor identities to Berth when the move, or its rollback, started. `None` stands for all hubs.
+    pub unreadable_hubs: Option<Vec<HubNo>>,
     /// Key of the next history entry.
     pub next_history_key: u32,
 }
@@ -221,6 +225,7 @@ impl MigrationHead {
             confirms_returns: false,
             nudge: None,
             trial: None,
+            unreadable_hubs: None,
             next_history_key: 0,
         }
     }
@@ -352,6 +357,7 @@ pub struct Chunk {
 
 /// A write to one part of a migration. `None` deletes that part.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "every step writes the head, so a box would save nothing")]
 pub enum MigrationChange {
     /// Creates the migration. Must precede its other changes.
     Spec(MigrationNo, Arc<MigrationSpec>),

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{Risk, RiskKind};
+use crate::hop::Health;
 use crate::plan::PLAN_SAMPLES_MAX;
 use crate::plan::messages::{format_count, pluralize};
 use crate::{DeviceId, HubName};
@@ -19,6 +20,8 @@ pub struct Affected {
     pub examples: Vec<DeviceId>,
     pub origins: BTreeSet<HubName>,
     pub destinations: BTreeSet<HubName>,
+    /// The destinations that have spent their daily messages.
+    pub out_of_messages: BTreeSet<HubName>,
     /// Replaces the general sentence of the risk.
     pub advice: Option<String>,
 }
@@ -50,14 +53,29 @@ impl Affected {
         format!("{} {}", format_count(self.devices), pluralize(noun, self.devices))
     }
 
+    fn describe_down_destinations(&self) -> String {
+        let mut sentences = Vec::new();
+        let silent = &self.destinations - &self.out_of_messages;
+        for (health, hubs) in
+            [(Health::Unresponsive, &silent), (Health::OutOfMessages, &self.out_of_messages)]
+        {
+            if !hubs.is_empty() {
+                sentences.push(format!(
+                    "the destination {} ({}), so Berth nudges and disconnects no device until it is back; {}",
+                    health.problem(),
+                    list(hubs),
+                    health.remedy()
+                ));
+            }
+        }
+        sentences.join("; ")
+    }
+
     fn sentence(&self, kind: RiskKind) -> String {
         let origins = list(&self.origins);
         let destinations = list(&self.destinations);
         match kind {
-            RiskKind::DestinationDown => format!(
-                "the destination is offline or does not respond ({destinations}), so Berth nudges and disconnects no \
-                 device until it is back; repair or reopen it first"
-            ),
+            RiskKind::DestinationDown => self.describe_down_destinations(),
             RiskKind::OriginDown => format!(
                 "the source is offline or does not respond ({origins}); if it is lost, evacuate it with --source-lost, \
                  because DPS may not move a device while its registration names that hub"

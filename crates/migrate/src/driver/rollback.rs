@@ -1,12 +1,12 @@
 //! The driver's steps in a rollback. They do not call Azure.
 
 use berth_core::{EvidenceSource, MemberEvent, MemberUpdate, MigrationAction, MigrationNo};
-use berth_reconcile::ROLLBACK_ENDS_AFTER;
 use berth_store::machine::RowDamage;
 
 use super::throttle::StepThrottle;
 use super::{Driver, StepOutcome};
 use crate::members::{MemberRow, member_rows};
+use crate::status::idle_rollback::ROLLBACK_ENDS_AFTER;
 
 impl Driver {
     /// Ends an immediate rollback whose devices have stopped returning, unless a nudge may still bring them back.
@@ -14,7 +14,7 @@ impl Driver {
         let Some(migration) = self.directory.newest().migrations().get(no).cloned() else {
             return StepOutcome::Idle;
         };
-        if migration.nudge().is_some() || !self.reconciler.is_rollback_idle(no, ROLLBACK_ENDS_AFTER) {
+        if migration.nudge().is_some() || !self.rollbacks.is_idle(no, ROLLBACK_ENDS_AFTER) {
             return StepOutcome::Idle;
         }
         let action = MigrationAction::Complete { stragglers_max: migration.tally().not_returned() };

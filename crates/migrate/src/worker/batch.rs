@@ -11,13 +11,15 @@ use berth_core::member_check::{
     CheckAction, CheckFailure, CheckObservation, CheckRequest, KnownHubs, LeaderKnowledge, MemberCheck,
 };
 use berth_core::{DeviceId, Epoch, EvidenceSource, MemberEvent, MemberUpdate, MigrationAction, Outcome};
-use berth_reconcile::{BULK_WRITE_MAX, EnrollmentUpdate, NudgeNeed, NudgeRequest, QueryError};
-use futures_util::stream::FuturesUnordered;
-use futures_util::{StreamExt, stream};
+use berth_reconcile::{BULK_WRITE_MAX, EnrollmentUpdate, QueryError};
+use futures_util::StreamExt;
+use futures_util::stream::{self, FuturesUnordered};
 
 use super::Context;
 use super::blocked::BlockedMembers;
 use crate::members::{ACTOR, ActiveMigration, PendingMember, propose};
+use crate::nudge::NudgeNeed;
+use crate::nudge::schedule::NudgeRequest;
 
 const CONCURRENT_CHECKS_MAX: usize = 16;
 const CONCURRENT_WRITES_MAX: usize = 4;
@@ -76,7 +78,7 @@ impl BatchRunner<'_> {
         let (mut summary, mut events) = (BatchSummary::default(), QueuedEvents::new());
         let mut unwritten = Vec::new();
         let mut is_read = false;
-        let mut committed_at = self.context.clock.monotonic();
+        let mut committed_at = self.context.term.clock.monotonic();
         while !is_read || !writes.is_empty() || !commits.is_empty() {
             let mut jobs = Vec::new();
             tokio::select! {
@@ -96,10 +98,10 @@ impl BatchRunner<'_> {
             }
             if commits.is_empty()
                 && !events.is_empty()
-                && self.context.clock.monotonic() >= committed_at + COMMIT_INTERVAL
+                && self.context.term.clock.monotonic() >= committed_at + COMMIT_INTERVAL
             {
                 commits.push(self.commit_all(std::mem::take(&mut events)));
-                committed_at = self.context.clock.monotonic();
+                committed_at = self.context.term.clock.monotonic();
             }
             if unwritten.len() >= BULK_WRITE_MAX || (is_read && !unwritten.is_empty()) {
                 writes.push(self.write(std::mem::take(&mut unwritten)));
@@ -114,13 +116,13 @@ impl BatchRunner<'_> {
         if !self.is_current() {
             return None;
         }
-        let Context { reconciler, term, scope, .. } = self.context;
-        let term = *term;
+        let Context { term, moves, scope, .. } = self.context;
+
         let epoch = member.epoch;
         let destination = member.state.destination;
         let known = LeaderKnowledge {
-            enrollment: reconciler.cached_enrollment(&member.device, epoch, destination),
-            has_hook: scope.is_some_and(|scope| reconciler.has_hook(scope)),
+            enrollment: term.cache.enrollment(&member.device, epoch, destination),
+            has_hook: scope.is_some_and(|scope| term.has_hook(scope)),
             hubs: Arc::clone(&self.hubs),
         };
         let (check, actions) = MemberCheck::start(member.state, known);
@@ -130,34 +132,34 @@ impl BatchRunner<'_> {
             let result = match request {
                 CheckRequest::Record(MemberEvent::Instructed) | CheckRequest::WriteEnrollment => break,
                 CheckRequest::ReadEnrollment => {
-                    let result = reconciler.read_member_enrollment(term, device, epoch, destination).await;
+                    let result = moves.steps.read_member_enrollment(device, epoch, destination).await;
                     result.map(|(observation, update)| {
                         job.update = update;
                         observation
                     })
                 }
-                CheckRequest::ReadGroup => {
-                    reconciler.read_member_group(term, device, epoch, destination).await
-                }
-                CheckRequest::ReadIdentity(hub) => reconciler.read_member_identity(term, device, hub).await,
+                CheckRequest::ReadGroup => moves.groups.read_member_group(device, epoch, destination).await,
+                CheckRequest::ReadIdentity(hub) => moves.steps.read_member_identity(device, hub).await,
                 CheckRequest::PrepareWrite { reserves_registration } => {
                     let result =
-                        reconciler.prepare_update(term, job.update.as_mut()?, reserves_registration).await;
+                        moves.steps.prepare_update(job.update.as_mut()?, reserves_registration).await;
                     result.map(|()| CheckObservation::Done)
                 }
                 CheckRequest::ReserveRegistration => {
-                    let result = reconciler.reserve_registration(term, (*scope)?).await;
+                    let result = moves.steps.reserve_registration((*scope)?).await;
                     result.map(|()| CheckObservation::Done)
                 }
                 CheckRequest::Record(event) => {
-                    let result = reconciler
+                    let result = moves
+                        .leader
+                        .verifier
                         .record_move(self.migration.no, (device, epoch), event, EvidenceSource::Dps)
                         .await;
                     result.map(|_| CheckObservation::Done)
                 }
-                CheckRequest::Poll => reconciler.poll_member(term, device, epoch).await,
+                CheckRequest::Poll => moves.steps.poll_member(device, epoch).await,
                 CheckRequest::ReadRegistration => {
-                    let result = reconciler.read_member_registration(term, device, epoch).await;
+                    let result = moves.steps.read_member_registration(device, epoch).await;
                     result.map(|(observation, record)| {
                         registration = record;
                         observation
@@ -165,7 +167,7 @@ impl BatchRunner<'_> {
                 }
                 CheckRequest::DeleteRegistration => {
                     let record = registration.as_ref()?;
-                    reconciler.delete_member_registration(term, (device, epoch), destination, record).await
+                    moves.steps.delete_member_registration((device, epoch), destination, record).await
                 }
             };
             self.observe(&mut job, result.unwrap_or_else(Into::into));
@@ -181,7 +183,7 @@ impl BatchRunner<'_> {
         self.record_requested(&mut jobs, MemberEvent::Instructed).await;
         let mut writers = jobs_requesting(&mut jobs, CheckRequest::WriteEnrollment);
         let updates = writers.iter_mut().filter_map(|job| job.update.take()).collect();
-        let mut results = self.context.reconciler.write_enrollments(self.context.term, updates).await;
+        let mut results = self.context.moves.leader.enrollments.write(updates).await;
         for job in writers {
             let result = results.remove(&job.member.device).unwrap_or_else(|| Err(QueryError::superseded()));
             self.observe(job, result.map_or_else(Into::into, |()| CheckObservation::Done));
@@ -212,8 +214,7 @@ impl BatchRunner<'_> {
     }
 
     fn observe(&self, job: &mut MemberJob, observation: CheckObservation) {
-        job.actions
-            .extend(job.check.observe(self.context.reconciler.directory.newest().topology(), observation));
+        job.actions.extend(job.check.observe(self.context.term.directory.newest().topology(), observation));
     }
 
     fn perform_actions(
@@ -223,7 +224,7 @@ impl BatchRunner<'_> {
         events: &mut QueuedEvents,
         blocked: &mut BlockedMembers,
     ) {
-        let Context { reconciler, term, .. } = self.context;
+        let Context { term, moves, .. } = self.context;
         let MemberJob { mut member, check, actions, .. } = job;
         let PendingMember { device, epoch, state, .. } = &member;
         let mut is_started = false;
@@ -232,19 +233,19 @@ impl BatchRunner<'_> {
         for action in actions {
             match action {
                 CheckAction::Cache(enrollment) => {
-                    reconciler.cache_enrollment(*term, device, *epoch, state.destination, enrollment);
+                    term.cache.put_enrollment(device, *epoch, state.destination, enrollment);
                 }
                 CheckAction::Record(event) => events.entry(event).or_default().push((device.clone(), *epoch)),
                 CheckAction::Nudge { is_charged, is_directed } => {
                     nudge_is_directed = Some(is_directed);
                     if let Some(request) = self.context.nudge_request(&member, is_directed) {
                         may_move_soon |=
-                            matches!(reconciler.nudge_need(&request), NudgeNeed::Unknown | NudgeNeed::Unsent);
+                            matches!(moves.nudges.need(&request), NudgeNeed::Unknown | NudgeNeed::Unsent);
                         self.context.start_nudge(NudgeRequest { is_charged, ..request });
                     }
                 }
                 CheckAction::Watch => may_move_soon = true,
-                CheckAction::ShowReason(reason) => reconciler.set_blocked_reason(device, *epoch, reason),
+                CheckAction::ShowReason(reason) => moves.reasons.set(device, *epoch, reason),
                 CheckAction::ReportBlocked(reason) => blocked.add(reason, device),
                 CheckAction::Remark(remark) => blocked.add(remark, device),
                 CheckAction::CountStart => is_started = true,
@@ -285,7 +286,7 @@ impl BatchRunner<'_> {
         let (no, update) =
             (self.migration.no, MemberUpdate { event, evidence: EvidenceSource::Dps, members });
         match propose(
-            &self.context.reconciler.directory,
+            &self.context.term.directory,
             (ACTOR, "observed in DPS"),
             no,
             None,
@@ -303,7 +304,7 @@ impl BatchRunner<'_> {
     }
 
     fn is_current(&self) -> bool {
-        self.migration.is_current(&self.context.reconciler.directory)
+        self.migration.is_current(&self.context.term.directory)
     }
 }
 

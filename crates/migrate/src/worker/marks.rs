@@ -10,8 +10,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_core::HubNo;
-use berth_reconcile::HubRow;
 
+use crate::member::signs::HubRow;
 use crate::members::PendingMember;
 
 /// The marks of one migration's members, by chunk and position.

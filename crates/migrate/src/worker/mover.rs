@@ -20,6 +20,8 @@ use super::return_polls::ReturnPolls;
 use super::start_limits::start_limits;
 use super::watch::Watch;
 use super::{Context, SLEEP_MAX};
+use crate::member::hubs::probe_hubs;
+use crate::member::signs::grant_polls;
 use crate::members::{ACTOR, ActiveMigration, PendingMember, propose};
 
 /// Wait while the chunk index is incomplete.
@@ -101,13 +103,13 @@ impl Mover {
 
     /// Makes all members due if a hub has failed or returned, a group has changed, or DPS has begun to call the hook.
     async fn observe_surroundings(&mut self) {
-        let Context { reconciler, term, scope: Some(scope), .. } = &*self.context else { return };
+        let Context { term, moves, scope: Some(scope), .. } = &*self.context else { return };
         if self.chunk_count() == Some(0) {
             return;
         }
-        let hubs = reconciler.watch_hubs(*term, self.migration.no).await;
-        let groups_version = reconciler.watch_groups(*term, *scope).await;
-        let has_hook = reconciler.has_hook(*scope);
+        let hubs = probe_hubs(&moves.leader, self.migration.no).await;
+        let groups_version = moves.groups.version(*scope).await;
+        let has_hook = term.has_hook(*scope);
         let has_hub_changed = hubs.iter().any(|(no, hub)| self.hubs.get(no).is_some_and(|old| old != hub));
         let has_group_changed = self.groups_version.is_some() && self.groups_version != groups_version;
         let has_hook_changed = self.has_hook != has_hook;
@@ -124,11 +126,11 @@ impl Mover {
     /// Runs the next batch of a pass if it is time, or starts the next pass.
     async fn advance(&mut self, kind: PassKind) {
         let context = Arc::clone(&self.context);
-        let reconciler = &context.reconciler;
+        let Context { term, moves, .. } = &*context;
         let now_ms = context.now_ms();
         let mut pass = self.passes.get(&kind).copied().unwrap_or_default();
         let mut blocked = self.blocked.remove(&kind).unwrap_or_default();
-        if self.returns(kind).is_some_and(|returns| returns.is_due(reconciler)) {
+        if self.returns(kind).is_some_and(|returns| returns.is_due(moves)) {
             pass.not_before_ms = now_ms;
         }
         match self.chunk_count() {
@@ -136,7 +138,7 @@ impl Mover {
             Some(0) => pass.wait(now_ms, millis(SLEEP_MAX)),
             Some(chunks) if pass.chunk_index >= chunks => {
                 if let Some(returns) = self.returns(kind) {
-                    returns.end_pass(reconciler, context.clock.monotonic());
+                    returns.end_pass(moves, context.term.clock.monotonic());
                 }
                 if pass.has_woken {
                     self.passes.entry(PassKind::Instruct).or_default().not_before_ms = 0;
@@ -148,7 +150,7 @@ impl Mover {
             Some(_) if kind == PassKind::Instruct && self.is_fully_instructed() => {
                 pass.wait(now_ms, millis(BATCH_DELAY_MAX))
             }
-            Some(chunks) => match reconciler.write_fence_delay() {
+            Some(chunks) => match term.azure.write_delay() {
                 // Every member of the batch would be deferred.
                 Some(delay) => pass.wait(now_ms, millis(delay)),
                 None => {
@@ -169,7 +171,7 @@ impl Mover {
         blocked: &mut BlockedMembers,
     ) {
         let context = Arc::clone(&self.context);
-        let started_at = context.clock.monotonic();
+        let started_at = context.term.clock.monotonic();
         let members = self.next_members(kind, chunks, pass, blocked).await;
         let (members, summary) = match kind {
             PassKind::Instruct => self.instruct(members, pass, blocked).await,
@@ -183,7 +185,7 @@ impl Mover {
             }
         };
         if let Some(returns) = self.returns(kind) {
-            returns.end_batch(&context.reconciler, started_at, &members, &summary);
+            returns.end_batch(&context.moves, started_at, &members, &summary);
         }
         pass.has_progress |= summary.has_progress;
         pass.has_deferred |= summary.deferred > 0;
@@ -209,7 +211,7 @@ impl Mover {
     ) -> (Vec<PendingMember>, BatchSummary) {
         let context = Arc::clone(&self.context);
         let limits = match members.first() {
-            Some(first) => start_limits(&context.reconciler, self.migration, &first.state),
+            Some(first) => start_limits(&context.term, self.migration, &first.state),
             None => Vec::new(),
         };
         let grant = context.limiter.lock().take(&limits, context.now_ms(), members.len());
@@ -220,7 +222,7 @@ impl Mover {
         if let Some(quota) = grant.awaited
             && self.has_started
         {
-            context.reconciler.record_quota_wait(self.migration.no, quota);
+            context.moves.quota_waits.record(self.migration.no, quota);
         }
         members.truncate(grant.permits);
 
@@ -240,8 +242,8 @@ impl Mover {
 
     /// Returns the members for which the budget has a turn now.
     fn take_turns(&self, mut members: Vec<PendingMember>, pass: &mut MemberPass) -> Vec<PendingMember> {
-        let Context { reconciler, term, scope: Some(scope), .. } = &*self.context else { return Vec::new() };
-        let (turns, wait) = reconciler.take_turns(*term, *scope, members.len());
+        let Context { term, scope: Some(scope), .. } = &*self.context else { return Vec::new() };
+        let (turns, wait) = grant_polls(term, *scope, members.len());
         if let Some(next) = members.get(turns) {
             pass.rewind(next);
             pass.wait(self.context.now_ms(), millis(wait));
@@ -282,7 +284,7 @@ impl Mover {
         if let Some(scope) = self.context.scope
             && (is_large || summary.deferred > 0)
         {
-            self.context.reconciler.record_spent_budgets(self.context.term, self.migration.no, scope);
+            self.context.moves.quota_waits.record_spent_budgets(self.migration.no, scope);
         }
         for checked in std::mem::take(&mut summary.checked) {
             self.marks.set_checked(&checked.member, checked.waits);
@@ -296,13 +298,13 @@ impl Mover {
 
     /// Adds the new reasons of a finished pass to the migration's history.
     async fn report_blocked(&self, mut blocked: BlockedMembers) {
-        let Context { reconciler, scope, .. } = &*self.context;
+        let Context { term, scope, .. } = &*self.context;
         let no = self.migration.no;
         // A new leader learns of the hook only when a device registers, which may have happened during the pass.
-        if scope.is_some_and(|scope| reconciler.has_hook(scope)) {
+        if scope.is_some_and(|scope| term.has_hook(scope)) {
             blocked.remove(&GROUP_WITHOUT_HOOK);
         }
-        let directory = &reconciler.directory;
+        let directory = &term.directory;
         let remarks = directory.newest().migrations().get(no).map(|migration| blocked.remarks(migration));
         for (reason, remark) in remarks.unwrap_or_default() {
             tracing::warn!(migration = no.0, remark, %reason, "members need attention");
@@ -315,7 +317,7 @@ impl Mover {
 
     /// Returns true if the migration moves forward and all members of its released waves are instructed.
     fn is_fully_instructed(&self) -> bool {
-        let snapshot = self.context.reconciler.directory.newest();
+        let snapshot = self.context.term.directory.newest();
         let counts =
             snapshot.migrations().get(self.migration.no).map(Migration::released_tally).unwrap_or_default();
         !self.migration.direction.is_rollback() && counts.instructed() == counts.total()
@@ -323,7 +325,7 @@ impl Mover {
 
     /// Returns the number of chunks with members of this scope, or `None` while the index is incomplete.
     fn chunk_count(&self) -> Option<u32> {
-        let snapshot = self.context.reconciler.directory.newest();
+        let snapshot = self.context.term.directory.newest();
         let chunks =
             snapshot.migrations().get(self.migration.no).map_or(0, |migration| migration.head.chunks);
         self.context.index.lock().count(self.migration.no, chunks, self.context.scope)

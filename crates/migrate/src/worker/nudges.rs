@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use berth_core::migration::Nudge;
-use berth_reconcile::NudgeRequest;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::Context;
 use crate::members::PendingMember;
+use crate::nudge::schedule::NudgeRequest;
 
 /// Maximum number of nudges in progress. The polling pass sends any others.
 const NUDGES_MAX: usize = 16_384;
@@ -29,7 +29,7 @@ impl Default for NudgeTasks {
 impl Context {
     /// Returns `None` if the migration has no nudge that suits the member.
     pub(super) fn nudge_request(&self, member: &PendingMember, is_directed: bool) -> Option<NudgeRequest> {
-        let snapshot = self.reconciler.directory.newest();
+        let snapshot = self.term.directory.newest();
         let migration = snapshot.migrations().get(member.state.migration)?;
         let nudge = migration.nudge()?.clone();
         if matches!(nudge, Nudge::Disconnect(_)) && !is_directed {
@@ -51,9 +51,9 @@ impl Context {
         let mut tasks = self.nudges.tasks.lock();
         while tasks.try_join_next().is_some() {}
         if tasks.len() < NUDGES_MAX {
-            let reconciler = self.reconciler.clone();
+            let moves = Arc::clone(&self.moves);
             let calls = Arc::clone(&self.nudges.calls);
-            tasks.spawn(async move { reconciler.nudge(request, &calls).await });
+            tasks.spawn(async move { moves.nudges.nudge(request, &calls).await });
         }
     }
 }

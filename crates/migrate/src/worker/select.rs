@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use berth_core::member_check::{CachedEnrollment, MoveState};
-use berth_reconcile::{BULK_WRITE_MAX, QUERY_DEVICES_MAX, missing_dps_reason};
+use berth_reconcile::{BULK_WRITE_MAX, missing_dps_reason};
 use berth_store::machine::RowDamage;
 
 use super::Context;
 use super::blocked::BlockedMembers;
 use super::mover::Mover;
 use super::pass::{MemberPass, PassKind};
+use crate::member::signs::QUERY_DEVICES_MAX;
 use crate::members::{MemberRow, PendingMember, member_rows};
 
 /// Maximum batch size. The other passes and other migrations wait for a batch.
@@ -36,7 +37,8 @@ impl Mover {
         let mut members = Vec::new();
         // Skip finished chunks without giving up the turn, so that a new leader quickly finds the remaining members.
         while members.is_empty() && pass.chunk_index < chunks {
-            let chunk = index.lock().chunk(self.migration.no, *scope, pass.chunk(kind, *term, chunks));
+            let chunk =
+                index.lock().chunk(self.migration.no, *scope, pass.chunk(kind, term.number(), chunks));
             let Some(chunk) = chunk else { break };
             pass.batch_chunk_index = pass.chunk_index;
             let mut rest = None;
@@ -66,7 +68,7 @@ impl Mover {
         members: &mut Vec<PendingMember>,
         blocked: &mut BlockedMembers,
     ) -> Result<Option<usize>, RowDamage> {
-        let snapshot = self.context.reconciler.directory.newest();
+        let snapshot = self.context.term.directory.newest();
         let checks_max = self.batch_size(kind);
         let mut queried = 0;
         for row in member_rows(&snapshot, self.migration.no, chunk, pass.position) {
@@ -116,18 +118,18 @@ impl Mover {
         if kind == PassKind::Poll {
             return true;
         }
-        let reconciler = &self.context.reconciler;
-        match reconciler.cached_enrollment(&member.device, member.epoch, member.state.destination) {
+        let term = &self.context.term;
+        match term.cache.enrollment(&member.device, member.epoch, member.state.destination) {
             Some((CachedEnrollment::NoLever(_), _)) | None => false,
             Some((_, age)) => age < TURN_DELAY,
         }
     }
 
     fn batch_size(&self, kind: PassKind) -> usize {
-        let reconciler = &self.context.reconciler;
-        let snapshot = reconciler.directory.newest();
+        let term = &self.context.term;
+        let snapshot = term.directory.newest();
         let scope = self.context.scope.and_then(|no| snapshot.topology().scope(no));
-        let per_minute = scope.map_or(0, |scope| reconciler.quotas().operation_budget(scope));
+        let per_minute = scope.map_or(0, |scope| term.quotas.0.operation_budget(scope));
         let size = per_minute * BATCH_SECONDS / 60 / OPERATIONS_PER_MEMBER;
         let size = usize::try_from(size).unwrap_or(BATCH_MAX).clamp(BATCH_MIN, BATCH_MAX);
         // Instructing members gets most of the budget.

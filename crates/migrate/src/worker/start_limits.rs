@@ -7,9 +7,10 @@ use berth_core::disconnect::CALLS_PER_DISCONNECT;
 use berth_core::member_check::MoveState;
 use berth_core::migration::{Mode, Nudge};
 use berth_core::token_bucket::{RefillRate, TokenBucket};
-use berth_reconcile::{BULK_WRITE_MAX, Quota, Reconciler, millis};
+use berth_reconcile::{BULK_WRITE_MAX, Term, millis};
 
 use crate::members::ActiveMigration;
+use crate::status::quota_waits::Quota;
 
 /// Bucket capacity, in milliseconds of refill.
 const BURST_MS: u32 = 5_000;
@@ -20,11 +21,11 @@ const BURST_MS: u32 = 5_000;
 /// hub limits do not apply to a cut-over without nudges, whose devices register at their own pace and whose
 /// source may be down. A rollback has no limits.
 pub(super) fn start_limits(
-    reconciler: &Reconciler,
+    term: &Term,
     migration: ActiveMigration,
     member: &MoveState,
 ) -> Vec<(StartLimit, u64)> {
-    let snapshot = reconciler.directory.newest();
+    let snapshot = term.directory.newest();
     let Some(stored) = snapshot.migrations().get(migration.no) else { return Vec::new() };
     if migration.direction.is_rollback() {
         return Vec::new();
@@ -36,13 +37,13 @@ pub(super) fn start_limits(
     }
     if spec.mode == Mode::Handover || stored.nudge().is_some() {
         let hubs = [member.source, member.target].into_iter().filter_map(|no| snapshot.topology().hub(no));
-        limits.extend(hubs.map(|hub| (StartLimit::Registry(hub.no), reconciler.quotas().hub_registry(hub))));
+        limits.extend(hubs.map(|hub| (StartLimit::Registry(hub.no), term.quotas.0.hub_registry(hub))));
     }
     // Members that wait for their disconnect would only cost polls, and count as late.
     if matches!(stored.nudge(), Some(Nudge::Disconnect(_)))
         && let Some(hub) = snapshot.topology().hub(member.source)
     {
-        let rate = reconciler.quotas().registry_budget(hub) / CALLS_PER_DISCONNECT;
+        let rate = term.quotas.0.registry_budget(hub) / CALLS_PER_DISCONNECT;
         limits.push((StartLimit::Disconnects(hub.no), rate));
     }
     limits

@@ -7,13 +7,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use berth_core::HubNo;
 use berth_core::hop::Health;
 use berth_core::member_check::{KnownHubs, MoveState};
-use berth_reconcile::{HubAnswer, HubRow, NudgeNeed, QUERY_DEVICES_MAX, Quota, millis};
+use berth_reconcile::millis;
 
+use super::Context;
 use super::blocked::BlockedMembers;
 use super::mover::Mover;
 use super::pass::MemberPass;
 use super::select::BATCH_MAX;
+use crate::member::signs::{HubAnswer, HubRow, QUERY_DEVICES_MAX, query_rows};
 use crate::members::PendingMember;
+use crate::nudge::NudgeNeed;
+use crate::status::quota_waits::Quota;
 
 const RECENT_INTERVAL_MS: u64 = 3_000;
 const RECENT_FOR_MS: u64 = 60_000;
@@ -111,7 +115,7 @@ impl Mover {
 
     /// Takes the members for one query, in their current state. Drops those that no longer need one.
     fn pop_recent(&mut self, now_ms: u64) -> Vec<Recent> {
-        let snapshot = self.context.reconciler.directory.newest();
+        let snapshot = self.context.term.directory.newest();
         let mut entries = Vec::new();
         while entries.len() < QUERY_DEVICES_MAX
             && self.watch.next_work_ms().is_some_and(|at_ms| at_ms <= now_ms)
@@ -169,11 +173,11 @@ impl Mover {
         };
         let count = members.iter().take_while(|member| member.state.arrival_hub() == hub).count();
         let devices = Vec::from_iter(members.iter().take(count).map(|member| &member.device));
-        let reconciler = &self.context.reconciler;
-        let rows = match reconciler.query_rows(self.context.term, hub, &devices).await {
+        let Context { term, moves, .. } = &*self.context;
+        let rows = match query_rows(term, hub, &devices).await {
             HubAnswer::Rows(rows) => rows,
             HubAnswer::NoBudget(wait) => {
-                reconciler.record_quota_wait(self.migration.no, Quota::Queries(hub));
+                moves.quota_waits.record(self.migration.no, Quota::Queries(hub));
                 self.watch.not_before_ms = self.context.now_ms() + millis(wait);
                 return Queried { changed: Vec::new(), skipped: members };
             }
@@ -208,7 +212,7 @@ impl Mover {
         for member in members {
             let Some(is_directed) = self.marks.get(&member).nudge_is_directed else { continue };
             let Some(request) = self.context.nudge_request(&member, is_directed) else { continue };
-            match self.context.reconciler.nudge_need(&request) {
+            match self.context.moves.nudges.need(&request) {
                 NudgeNeed::Unsent => to_nudge.push((member, request)),
                 // The leader forgets the nudges of a large fleet.
                 NudgeNeed::Repeat | NudgeNeed::Unknown => {
@@ -222,9 +226,7 @@ impl Mover {
                 continue;
             }
             let devices = Vec::from_iter(candidates.iter().map(|(member, _)| &member.device));
-            if let HubAnswer::Rows(rows) =
-                self.context.reconciler.query_rows(self.context.term, hub, &devices).await
-            {
+            if let HubAnswer::Rows(rows) = query_rows(&self.context.term, hub, &devices).await {
                 let connected = candidates.into_iter().zip(rows).filter(|(_, row)| *row == HubRow::Connected);
                 to_nudge.extend(connected.map(|(candidate, _)| candidate));
             }

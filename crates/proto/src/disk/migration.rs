@@ -16,8 +16,8 @@ use super::{CodecError, or_invalid};
 use crate::internal::disk_place::Place;
 use crate::internal::disk_wave_size::Size;
 use crate::internal::{
-    DiskMembers, DiskMigrationHead, DiskMigrationSpec, DiskNudge, DiskPhaseChange, DiskPlace, DiskRamp,
-    DiskSelector, DiskTrial, DiskTriple, DiskTurnedRoute, DiskWaveSize, DiskWaveState,
+    DiskHubList, DiskMembers, DiskMigrationHead, DiskMigrationSpec, DiskNudge, DiskPhaseChange, DiskPlace,
+    DiskRamp, DiskSelector, DiskTrial, DiskTriple, DiskTurnedRoute, DiskWaveSize, DiskWaveState,
 };
 use crate::nudge::{nudge_from_parts, nudge_parts};
 
@@ -117,6 +117,14 @@ pub(super) fn core_nudge(disk: DiskNudge) -> Option<Nudge> {
     nudge_from_parts(disk.method, disk.property, disk.disconnect_seconds)
 }
 
+pub(super) fn disk_hub_list(hubs: &[HubNo]) -> DiskHubList {
+    DiskHubList { hubs: hubs.iter().map(|hub| hub.0).collect() }
+}
+
+pub(super) fn core_hub_list(disk: DiskHubList) -> Vec<HubNo> {
+    disk.hubs.into_iter().map(HubNo).collect()
+}
+
 pub(super) fn disk_trial(trial: &Trial) -> DiskTrial {
     match trial {
         Trial::Running { device, to } => {
@@ -202,6 +210,7 @@ pub fn encode_migration_head(head: &MigrationHead) -> Vec<u8> {
         confirms_returns: head.confirms_returns,
         nudge_revision: head.nudge.as_ref().map(|(revision, _)| revision.0),
         nudge: head.nudge.as_ref().map(|(_, nudge)| disk_nudge(nudge.as_ref())),
+        unreadable_hubs: head.unreadable_hubs.as_deref().map(disk_hub_list),
         trial: head.trial.as_ref().map(disk_trial),
         next_change: head.next_history_key,
         without_lever: head.without_lever,
@@ -252,6 +261,7 @@ pub fn decode_migration_head(bytes: &[u8]) -> Result<MigrationHead, CodecError> 
         follows_devices: disk.follows_devices,
         confirms_returns: disk.confirms_returns,
         nudge: disk.nudge_revision.map(|revision| (Revision(revision), disk.nudge.and_then(core_nudge))),
+        unreadable_hubs: disk.unreadable_hubs.map(core_hub_list),
         trial: disk.trial.map(|trial| core_trial(TYPE_NAME, &trial)).transpose()?,
         next_history_key: disk.next_change,
     })

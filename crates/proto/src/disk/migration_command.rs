@@ -24,7 +24,7 @@ use berth_core::{
 use prost::Message;
 
 use super::members::{MemberReader, MemberWriter};
-use super::migration::{core_nudge, core_trial, disk_nudge, disk_trial};
+use super::migration::{core_hub_list, core_nudge, core_trial, disk_hub_list, disk_nudge, disk_trial};
 use super::traffic::{core_traffic_update, disk_traffic_update};
 use super::{ByteReader, CodecError, or_invalid, put_short_text, put_varint};
 use crate::internal::disk_migration_verb::Verb as DiskVerb;
@@ -167,6 +167,7 @@ fn disk_action(action: &MigrationAction) -> Option<DiskVerb> {
             })
         }
         MigrationAction::SetNudge(nudge) => DiskVerb::Nudge(disk_nudge(nudge.as_ref())),
+        MigrationAction::RecordUnreadable(hubs) => DiskVerb::RecordUnreadable(disk_hub_list(hubs)),
         MigrationAction::Trial(trial) => DiskVerb::Trial(disk_trial(trial)),
         MigrationAction::Stage(_) | MigrationAction::UpdateMembers(_) => return None,
     })
@@ -197,6 +198,7 @@ fn core_action(message: DiskMigrationVerb) -> Result<MigrationAction, CodecError
             MigrationAction::Return(Rollback { at_once, follows, nudge: nudge.and_then(core_nudge) })
         }
         DiskVerb::Nudge(nudge) => MigrationAction::SetNudge(core_nudge(nudge)),
+        DiskVerb::RecordUnreadable(hubs) => MigrationAction::RecordUnreadable(core_hub_list(hubs)),
         DiskVerb::Trial(trial) => MigrationAction::Trial(core_trial(TYPE_NAME, &trial)?),
     })
 }

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use berth_azure::dps::{AttestationKind, IndividualEnrollment, RegistrationState};
-use berth_azure::{AzureError, hub};
+use berth_azure::hub::{self, Twin};
 use berth_consensus::fence::{FenceError, WritePermit};
 use berth_core::member_check::EnrollmentPolicy;
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_core::{DeviceId, HubName, RegistrationId, Scope};
 use futures_util::future::BoxFuture;
 
+use super::errors::AuthorityError;
 use super::listing::{Cursor, EnrollmentRow, GroupRow, IdentityRow, Listing, RegistrationRow};
 
 /// Maximum enrollments per bulk request (DPS REST API, bulk enrollment operations).
@@ -20,29 +21,29 @@ pub type AuthorityFuture<'a, T> = BoxFuture<'a, Result<T, AuthorityError>>;
 /// Returns a permit for one write that starts immediately.
 pub type MayWrite<'a> = dyn Fn() -> Result<WritePermit, FenceError> + Send + Sync + 'a;
 
-/// Calls to DPS and hubs. Every method fails by default.
+/// Calls to DPS and hubs. A call that a mock does not implement fails.
 ///
 /// A call must end within seconds and keep secrets out of its errors. It sends at most one request, because the
 /// caller has charged the budget for one. As an exception, a request that DPS refuses for its API version or for a
 /// hub's host name is repeated with the alternative.
 #[allow(unused_variables, reason = "the default methods ignore their arguments")]
 pub trait Authority: Send + Sync + 'static {
-    /// Reads a registration record. Returns `None` if DPS has none.
+    /// The state in [`Self::read_registration`]. A mock can script it without a whole record.
     fn registration<'a>(
         &'a self,
         scope: &'a Scope,
         id: &'a RegistrationId,
     ) -> AuthorityFuture<'a, Option<ObservedRegistration>> {
-        unsupported("registrations")
+        Box::pin(async move { Ok(self.read_registration(scope, id).await?.map(|record| record.state)) })
     }
 
-    /// Reads the registration state in an individual enrollment. Returns `None` if there is no such enrollment.
+    /// The state in [`Self::read_enrollment`], for the same purpose.
     fn enrollment<'a>(
         &'a self,
         scope: &'a Scope,
         id: &'a RegistrationId,
     ) -> AuthorityFuture<'a, Option<ObservedRegistration>> {
-        unsupported("enrollments")
+        Box::pin(async move { Ok(self.read_enrollment(scope, id).await?.map(|record| record.state)) })
     }
 
     fn identity<'a>(
@@ -183,7 +184,7 @@ pub struct EnrollmentRecord {
 
 impl EnrollmentRecord {
     /// Returns false if the registration or the enrollment names another device.
-    pub(crate) fn belongs_to(&self, device: &DeviceId) -> bool {
+    pub fn belongs_to(&self, device: &DeviceId) -> bool {
         if let ObservedRegistration::Assigned { device: named, .. } = &self.state {
             return named == device;
         }
@@ -192,14 +193,14 @@ impl EnrollmentRecord {
     }
 
     /// Returns the hub in the registration record, whatever the state of the registration or the enrollment.
-    pub(crate) fn recorded_hub(&self) -> Option<HubName> {
+    pub fn recorded_hub(&self) -> Option<HubName> {
         if let ObservedRegistration::Assigned { hub, .. } = &self.state {
             return Some(hub.clone());
         }
         recorded_hub(self.body.as_ref()?.registration_state.as_ref()?)
     }
 
-    pub(crate) fn needs_keys(&self) -> bool {
+    pub fn needs_keys(&self) -> bool {
         self.body.as_ref().is_some_and(|body| body.attestation.kind == AttestationKind::SymmetricKey)
     }
 }
@@ -212,7 +213,19 @@ pub struct RegistrationRecord {
     pub(crate) body: Box<RegistrationState>,
 }
 
-pub(crate) fn recorded_hub(state: &RegistrationState) -> Option<HubName> {
+impl RegistrationRecord {
+    /// Returns the hub that the record names, even if the last registration failed.
+    pub fn recorded_hub(&self) -> Option<HubName> {
+        recorded_hub(&self.body)
+    }
+
+    /// Returns false if the record names another device.
+    pub fn belongs_to(&self, device: &DeviceId) -> bool {
+        self.body.device_id.as_ref().is_none_or(|named| named.as_str() == device.as_str())
+    }
+}
+
+pub(super) fn recorded_hub(state: &RegistrationState) -> Option<HubName> {
     HubName::parse(state.assigned_hub.as_ref()?.as_str()).ok()
 }
 
@@ -226,7 +239,7 @@ pub enum WriteMethod {
 }
 
 impl WriteMethod {
-    pub(crate) fn metric_label(self) -> &'static str {
+    pub fn metric_label(self) -> &'static str {
         match self {
             Self::Put => "put enrollment",
             Self::Bulk => "bulk enrollments",
@@ -251,64 +264,6 @@ pub struct RefusedWrite {
     pub is_final: bool,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum AuthorityError {
-    #[error("Azure throttles: {problem}")]
-    Throttled { problem: String, retry_after: Option<Duration> },
-    #[error("Azure is unavailable: {0}")]
-    Unavailable(String),
-    /// Azure rejected the request, or its response is malformed.
-    #[error("unexpected response from Azure: {0}")]
-    InvalidResponse(String),
-    /// The hub accepted a direct method, but the device is offline or rejected it.
-    #[error("{0}")]
-    Undelivered(String),
-    /// The credential is missing or was rejected.
-    #[error("no access to Azure: {0}")]
-    NoAccess(String),
-    /// The write permit was refused, and nothing was written.
-    #[error(transparent)]
-    Fenced(#[from] FenceError),
-}
-
-impl AuthorityError {
-    pub fn metric_label(&self) -> &'static str {
-        match self {
-            Self::Throttled { .. } => "throttled",
-            Self::Unavailable(_) => "away",
-            Self::InvalidResponse(_) | Self::Undelivered(_) => "nonsense",
-            Self::NoAccess(_) => "no_access",
-            Self::Fenced(_) => "fenced",
-        }
-    }
-}
-
-pub fn classify_error(error: AzureError) -> AuthorityError {
-    let (problem, retry_after) = (error.to_string(), error.retry_after());
-    match error {
-        AzureError::Throttled { .. } => AuthorityError::Throttled { problem, retry_after },
-        AzureError::Unauthorized { .. } | AzureError::Forbidden { .. } | AzureError::Credential { .. } => {
-            AuthorityError::NoAccess(problem)
-        }
-        AzureError::Unavailable { .. } if retry_after.is_some() => {
-            AuthorityError::Throttled { problem, retry_after }
-        }
-        AzureError::Unavailable { .. }
-        | AzureError::Deadline { .. }
-        | AzureError::Connect { .. }
-        | AzureError::Broken { .. } => AuthorityError::Unavailable(problem),
-        _ => AuthorityError::InvalidResponse(problem),
-    }
-}
-
-/// A hub also responds with 403 if a quota is spent or its tier lacks a feature, so the credential may be fine.
-pub fn classify_hub_error(error: AzureError) -> AuthorityError {
-    match error {
-        AzureError::Forbidden { .. } => AuthorityError::InvalidResponse(error.to_string()),
-        _ => classify_error(error),
-    }
-}
-
 pub fn observe_identity(identity: &hub::Identity) -> ObservedIdentity {
     observe_status(identity.is_enabled(), identity.status_reason.as_deref())
 }
@@ -319,4 +274,8 @@ pub fn observe_status(is_enabled: bool, reason: Option<&str>) -> ObservedIdentit
         _ if is_enabled => ObservedIdentity::Enabled,
         _ => ObservedIdentity::Disabled,
     }
+}
+
+pub fn twin_identity(twin: &Twin) -> ObservedIdentity {
+    observe_status(twin.is_enabled(), twin.status_reason.as_deref())
 }

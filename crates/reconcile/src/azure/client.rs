@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_azure::dps::{
-    AllocationPolicy, EnrollmentGroup, IndividualEnrollment, InitialTwin, ProvisioningStatus,
+    self, AllocationPolicy, EnrollmentGroup, IndividualEnrollment, InitialTwin, ProvisioningStatus,
     RegistrationState, RegistrationStatus, ReprovisionPolicy,
 };
-use berth_azure::hub::{MethodCall, TwinChange};
+use berth_azure::hub::{self, MethodCall, TwinChange};
 use berth_azure::{
     AzureError, Client, ClientClock, Continuation, CredentialLoader, CredentialRef, EndpointError, HubEntry,
-    IfMatch, Missing, Page, Query, System, Transport, dps, hub, id,
+    IfMatch, Missing, Page, Query, System, Transport, id,
 };
 use berth_core::member_check::EnrollmentPolicy;
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
@@ -22,12 +22,14 @@ use parking_lot::Mutex;
 use serde_json::Value;
 
 use super::authority::{
-    Authority, AuthorityError, AuthorityFuture, EnrollmentRecord, MayWrite, RegistrationRecord,
-    SkippedWrites, WriteMethod, classify_error, classify_hub_error, observe_identity, recorded_hub,
+    Authority, AuthorityFuture, EnrollmentRecord, MayWrite, RegistrationRecord, SkippedWrites, WriteMethod,
+    observe_identity, recorded_hub,
 };
 use super::enrollment_writer::{EnrollmentWriter, listed_hubs, parse_hubs};
+use super::errors::{AuthorityError, classify_error, classify_hub_error};
 use super::listing::{Cursor, EnrollmentRow, GroupRow, IdentityRow, Listing, PAGE_ROWS, RegistrationRow};
-use crate::{AllowedCredentials, AzureConfig, LiveHubCredentials};
+use crate::config::{AzureConfig, LiveHubCredentials};
+use crate::scope_access::AllowedCredentials;
 
 /// Selects few columns, to keep pages small.
 const IDENTITIES_QUERY: &str = "SELECT deviceId, status, statusReason FROM devices";
@@ -129,30 +131,6 @@ impl AzureAuthority {
 }
 
 impl Authority for AzureAuthority {
-    fn registration<'a>(
-        &'a self,
-        scope: &'a Scope,
-        id: &'a RegistrationId,
-    ) -> AuthorityFuture<'a, Option<ObservedRegistration>> {
-        Box::pin(async move { Ok(self.read_registration(scope, id).await?.map(|record| record.state)) })
-    }
-
-    fn enrollment<'a>(
-        &'a self,
-        scope: &'a Scope,
-        id: &'a RegistrationId,
-    ) -> AuthorityFuture<'a, Option<ObservedRegistration>> {
-        Box::pin(async move {
-            let azure_id = registration_id(id)?;
-            let enrollment = match self.dps(scope).await?.enrollment(&azure_id).await {
-                Ok(enrollment) => enrollment,
-                Err(error) if error.is_missing(Missing::Enrollment) => return Ok(None),
-                Err(error) => return Err(classify_error(error)),
-            };
-            embedded_registration(&azure_id, &enrollment).map(Some)
-        })
-    }
-
     fn identity<'a>(
         &'a self,
         hub: &'a HubName,
@@ -164,7 +142,7 @@ impl Authority for AzureAuthority {
             match self.hub(hub).await?.identity(&azure_id).await {
                 Ok(identity) => Ok(observe_identity(&identity)),
                 Err(error) if error.is_missing(Missing::Device) => Ok(ObservedIdentity::Missing),
-                Err(error) => Err(classify_error(error)),
+                Err(error) => Err(classify_hub_error(error)),
             }
         })
     }
@@ -330,7 +308,7 @@ impl Authority for AzureAuthority {
         let query = page_query("SELECT * FROM enrollments", cursor);
         Box::pin(async move {
             let pages = self.dps(scope).await?.enrollments(query?);
-            first_page(pages, |enrollment| {
+            first_page(pages, classify_error, |enrollment| {
                 let registration = &enrollment.registration_id;
                 let device =
                     enrollment.device_id.as_ref().map_or(registration.as_str(), id::DeviceId::as_str);
@@ -355,7 +333,7 @@ impl Authority for AzureAuthority {
         let query = page_query("SELECT * FROM enrollmentGroups", cursor);
         Box::pin(async move {
             let pages = self.dps(scope).await?.groups(query?);
-            first_page(pages, |group| {
+            first_page(pages, classify_error, |group| {
                 Some(GroupRow {
                     name: group.enrollment_group_id.to_string(),
                     is_disabled: group.provisioning_status == Some(ProvisioningStatus::Disabled),
@@ -378,7 +356,7 @@ impl Authority for AzureAuthority {
             .map_err(|error| AuthorityError::InvalidResponse(error.to_string()));
         Box::pin(async move {
             let pages = self.dps(scope).await?.registrations(&group?, query?);
-            first_page(pages, |state| {
+            first_page(pages, classify_error, |state| {
                 let registration = state.registration_id.as_ref()?;
                 let device = state.device_id.as_ref().map_or(registration.as_str(), id::DeviceId::as_str);
                 Some(RegistrationRow {
@@ -400,7 +378,7 @@ impl Authority for AzureAuthority {
         let query = page_query(IDENTITIES_QUERY, cursor);
         Box::pin(async move {
             let pages = self.hub(hub).await?.rows(query?);
-            first_page(pages, |row: &Value| {
+            first_page(pages, classify_hub_error, |row: &Value| {
                 let reason = row.get("statusReason").and_then(Value::as_str);
                 let identity = match row.get("status")?.as_str()? {
                     _ if reason == Some(hub::MOVE_MARKER) => ObservedIdentity::Marked,
@@ -465,7 +443,7 @@ fn reprovisioning(policy: Option<&ReprovisionPolicy>) -> EnrollmentPolicy {
 }
 
 /// Builds the query for the page at `cursor`.
-pub(crate) fn page_query(text: &str, cursor: Option<&Cursor>) -> Result<Query, AuthorityError> {
+pub(super) fn page_query(text: &str, cursor: Option<&Cursor>) -> Result<Query, AuthorityError> {
     let query = Query::new(text).page_items(PAGE_ROWS).pages_max(1);
     let Some(Cursor(token)) = cursor else { return Ok(query) };
     let next = Continuation::new(token)
@@ -474,14 +452,15 @@ pub(crate) fn page_query(text: &str, cursor: Option<&Cursor>) -> Result<Query, A
 }
 
 /// Reads only the first page, because each page costs a request.
-pub(crate) async fn first_page<T, R>(
+pub(super) async fn first_page<T, R>(
     pages: impl Stream<Item = Result<Page<T>, AzureError>>,
+    classify: fn(AzureError) -> AuthorityError,
     read: impl Fn(&T) -> Option<R>,
 ) -> Result<Listing<R>, AuthorityError> {
     let first = std::pin::pin!(pages).next().await;
     let page = match first {
         Some(Ok(page)) => page,
-        Some(Err(error)) => return Err(classify_error(error)),
+        Some(Err(error)) => return Err(classify(error)),
         None => return Err(AuthorityError::InvalidResponse("the listing returned no page".to_owned())),
     };
     let rows: Vec<R> = page.items.iter().filter_map(read).collect();

@@ -8,12 +8,15 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_azure::dps::{AllocationPolicy, BulkMode, BulkResult, IndividualEnrollment, ReprovisionPolicy};
-use berth_azure::{AzureError, ClientClock, IfMatch, dps, id};
+use berth_azure::dps::{
+    self, AllocationPolicy, BulkMode, BulkResult, IndividualEnrollment, ReprovisionPolicy,
+};
+use berth_azure::{AzureError, ClientClock, IfMatch, id};
 use berth_core::{HubEndpoint, HubName, RegistrationId, ScopeNo};
 use parking_lot::Mutex;
 
-use super::authority::{AuthorityError, MayWrite, RefusedWrite, SkippedWrites, classify_error};
+use super::authority::{MayWrite, RefusedWrite, SkippedWrites};
+use super::errors::{AuthorityError, classify_error};
 
 /// How long a host name that DPS has refused is tried second.
 const UNLINKED_TTL: Duration = Duration::from_secs(60);

@@ -21,7 +21,7 @@ pub const PAGES_MAX: u32 = 20_000;
 pub const GROUPS_MAX: usize = 1_000;
 
 /// Hashes an ID without its case, which DPS ignores.
-pub(crate) fn id_hash(id: &str) -> u64 {
+pub fn id_hash(id: &str) -> u64 {
     xxh3_64(id.to_ascii_lowercase().as_bytes())
 }
 

@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 
+use berth_core::hop::Health;
 use berth_proto::kinds::CheckKind;
 use berth_proto::v1::{Check, CheckStatus};
 
@@ -26,6 +27,11 @@ impl Subject {
 
     pub fn warning(&self, kind: impl Display, message: &str, fix: &str) -> Check {
         self.check(CheckStatus::Warning, kind, message, fix)
+    }
+
+    pub(super) fn out_of_messages(&self) -> Check {
+        let health = Health::OutOfMessages;
+        self.problem("MESSAGE_QUOTA", &format!("the hub {}", health.problem()), health.remedy())
     }
 
     pub fn unverified(&self, kind: impl Display, message: &str, fix: &str) -> Check {

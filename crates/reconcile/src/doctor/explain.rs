@@ -1,17 +1,17 @@
 //! Turns the results of test reads into causes and fixes.
 
-use berth_azure::{AzureError, ConnectStep, CredentialRef, LoadError, Missing, SIGNATURE_LIFE};
+use berth_azure::{AzureError, ConnectStep, CredentialRef, LoadError, SIGNATURE_LIFE};
 use berth_proto::kinds::CheckKind;
 use berth_proto::v1::Check;
 
 use super::check::{Subject, resource_name};
+use crate::azure::errors::hub_refusal;
+use crate::azure::rights::{DELETE_RIGHT, Probes};
+use crate::outcome::HubRefusal;
 
 /// Largest tolerated difference from Azure's clock. The `Date` header has a resolution of one second.
 const CLOCK_OFFSET_SECONDS_MAX: u64 = 30;
 const CLOCK_FIX: &str = "synchronize the node's clock: `timedatectl set-ntp true`";
-/// IoT Hub's error code for a feature that the hub's tier lacks.
-const NOT_IN_TIER: u32 = 403_010;
-pub const DELETE_RIGHT: &str = "RegistrationStatusWrite";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServiceKind {
@@ -26,52 +26,6 @@ pub struct Access<'a> {
     pub service: ServiceKind,
     pub host: &'a str,
     pub credential: &'a CredentialRef,
-}
-
-/// The results of the test reads at one service.
-#[derive(Default)]
-pub struct Probes {
-    pub granted: Vec<&'static str>,
-    denied: Vec<(&'static str, AzureError)>,
-    /// An error that is unrelated to rights. It ends the probes.
-    pub failure: Option<AzureError>,
-}
-
-impl Probes {
-    pub fn have_passed(&self) -> bool {
-        self.denied.is_empty() && self.failure.is_none()
-    }
-
-    /// Runs a read that needs `right`. Azure authorizes a read before it looks for the record, so "not found" proves
-    /// the right.
-    pub async fn run<T>(
-        &mut self,
-        right: &'static str,
-        read: impl Future<Output = Result<T, AzureError>>,
-    ) -> Option<T> {
-        if self.failure.is_some() {
-            return None;
-        }
-        match read.await {
-            Ok(value) => {
-                self.granted.push(right);
-                return Some(value);
-            }
-            Err(AzureError::NotFound {
-                missing: Missing::Device | Missing::Enrollment | Missing::Registration,
-                ..
-            }) => self.granted.push(right),
-            Err(error) if is_denial(&error) => self.denied.push((right, error)),
-            Err(error) => self.failure = Some(error),
-        }
-        None
-    }
-}
-
-pub fn is_denial(error: &AzureError) -> bool {
-    // IoT Hub also uses 403 for its daily quota (403002) and for its tiers.
-    matches!(error, AzureError::Unauthorized { .. } | AzureError::Forbidden { .. })
-        && !matches!(error.code(), Some(403_002 | NOT_IN_TIER))
 }
 
 impl Access<'_> {
@@ -164,11 +118,12 @@ impl Access<'_> {
                     ),
                 )
             }
-            (AzureError::Forbidden { .. }, _) if error.code() == Some(NOT_IN_TIER) => self.subject.warning(
+            _ if hub_refusal(error) == Some(HubRefusal::NotInTier) => self.subject.warning(
                 "BASIC_TIER",
                 "the hub's tier has no twins or direct methods, so nudges fail",
                 &format!("`az iot hub update --name {} --sku S1`", resource_name(self.host)),
             ),
+            _ if hub_refusal(error) == Some(HubRefusal::OutOfMessages) => self.subject.out_of_messages(),
             (AzureError::Throttled { .. } | AzureError::Forbidden { .. }, _) => problem(
                 "THROTTLED",
                 "Azure is throttling requests, so the rights are not verified",

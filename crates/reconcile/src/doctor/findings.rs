@@ -124,7 +124,8 @@ impl HubFacts {
 
     /// Returns what this target lacks. Each source comes with the share of its devices that moves here.
     pub fn compare_sources(&self, sources: &[(&Self, f64)], now_ms: u64) -> Vec<Check> {
-        let (subject, hub) = (Subject::new("hub", &self.name), resource_name(&self.name));
+        let subject = Subject::new("hub", &self.name);
+        let hub = resource_name(&self.name);
         let compare = |kind: &str, verb, lost: &dyn Fn(&Self) -> Vec<String>, fix: &str| {
             let mut missing = Vec::new();
             let mut hubs = BTreeSet::new();
@@ -152,6 +153,7 @@ impl HubFacts {
         let copy = "delete any differing one at TARGET, then copy with `az iot hub state migrate --origin-hub SOURCE \
                     --destination-hub TARGET --aspects configurations --auth-type login`";
         let review = "check that devices and apps do not need this, or change the hub's settings";
+
         let checks = [
             self.check_excluded(sources),
             compare("ROUTE_MISSING", "does not deliver", &deliveries, add_routes),
@@ -160,15 +162,18 @@ impl HubFacts {
             compare("DEVICE_ACCESS", "refuses", &callers, review),
             compare("FEATURE_MISSING", "lacks", &features, review),
             compare("LIMIT_LOWER", "has", &limits, review),
-            self.forecast(sources, now_ms).map(|message| {
-                subject.warning(
-                    "MESSAGE_QUOTA",
-                    &message,
-                    &format!("`az iot hub update -n {hub} --unit UNITS`"),
-                )
-            }),
+            self.check_messages(&subject, sources, now_ms),
         ];
         checks.into_iter().flatten().collect()
+    }
+
+    fn check_messages(&self, subject: &Subject, sources: &[(&Self, f64)], now_ms: u64) -> Option<Check> {
+        let today = self.messages.as_ref()?;
+        if today.max_value > 0 && today.current_value >= today.max_value {
+            return Some(subject.out_of_messages());
+        }
+        let fix = format!("`az iot hub update -n {} --unit UNITS`", resource_name(&self.name));
+        Some(subject.warning("MESSAGE_QUOTA", &self.forecast(sources, now_ms)?, &fix))
     }
 
     fn forecast(&self, sources: &[(&Self, f64)], now_ms: u64) -> Option<String> {

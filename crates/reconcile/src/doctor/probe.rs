@@ -1,31 +1,24 @@
 //! The checks that each node runs with its own settings and credentials. No call here changes anything.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_azure::id::{DeviceId, HostName, RegistrationId};
+use berth_azure::id::HostName;
 use berth_azure::{
-    AzureError, Client, CredentialLoader, CredentialRef, EndpointError, Endpoints, IfMatch, Query, System,
-    Transport, dps, hub, resources,
+    AzureError, Client, CredentialLoader, CredentialRef, EndpointError, Endpoints, System, Transport,
+    resources,
 };
 use berth_core::{HubName, Scope, Topology};
 use berth_proto::convert::duration_message;
 use berth_proto::internal::ProbeResult;
 use berth_proto::kinds::CheckKind;
 use berth_proto::v1::Check;
-use futures_util::TryStreamExt;
 
 use super::check::Subject;
-use super::explain::{Access, DELETE_RIGHT, Probes, ServiceKind, is_denial};
-use crate::{AzureConfig, LiveHubCredentials};
+use super::explain::{Access, ServiceKind};
+use crate::azure::rights::{DpsRights, Probes, test_dps_rights, test_hub_rights};
+use crate::config::{AzureConfig, LiveHubCredentials};
 
-/// Number of calls in [`Prober::probe_scope`].
-pub const DPS_CALLS: u32 = 5;
-/// The ID to read. No device is expected to have it, so Azure returns no keys.
-const PROBE_ID: &str = "berth-doctor-probe";
-/// Number of enrollments, and of groups, to search for hub names.
-const SAMPLE_ROWS: u32 = 100;
 /// Longer than the timeouts for connecting and for tokens, so that the error names the cause.
 const CALL_TIMEOUT: Duration = Duration::from_secs(11);
 
@@ -73,27 +66,15 @@ impl Prober {
             Err(error) => return Ok(single(access.unusable_credential(&error))),
         };
         let (client, transport) = self.client()?;
-        let service = dps::Service::new(client, host.clone(), credential);
-        let (id, mut probes) = (RegistrationId::new(PROBE_ID)?, Probes::default());
-        let record = probes.run("RegistrationStatusRead", service.registration(&id)).await;
-        let enrollment_hubs = sample_hubs(&service, &mut probes).await;
-        probes.run("access to enrollment keys", service.attestation(&id)).await;
-        let mut warning = None;
-        // Deleting a record that does not exist proves the right, and changes nothing.
-        if record.is_none() && probes.have_passed() {
-            match service.delete_registration(&id, &IfMatch::Any).await {
-                Err(error) if is_denial(&error) => warning = Some(access.cannot_delete_records()),
-                // `If-Match: *` fails for a missing record.
-                Err(AzureError::PreconditionFailed { .. }) => probes.granted.push(DELETE_RIGHT),
-                result => _ = probes.run(DELETE_RIGHT, async { result }).await,
-            }
-        }
+        let DpsRights { probes, enrollment_hubs, lacks_delete } =
+            test_dps_rights(client, host.clone(), credential).await?;
         let mut result = finish(&access, probes, &transport);
-        result.checks.extend(warning);
+        if lacks_delete {
+            result.checks.push(access.cannot_delete_records());
+        }
         Ok(ProbeResult { enrollment_hubs, ..result })
     }
 
-    /// Makes one registry read and one twin read.
     pub async fn probe_hub(&self, name: &HubName) -> Result<ProbeResult, SetupError> {
         let subject = Subject::new("hub", name);
         let add_entry = format!("add `\"{name}\" = \"file:PATH\"` to [azure.hub_credentials]");
@@ -124,11 +105,8 @@ impl Prober {
             Err(error) => return Ok(single(access.unusable_credential(&error))),
         };
         let (client, transport) = self.client()?;
-        let service = hub::Service::new(client, entry.host.clone(), credential);
-        let (id, mut probes) = (DeviceId::new(PROBE_ID)?, Probes::default());
-        probes.run("RegistryRead", service.identity(&id)).await;
-        probes.run("ServiceConnect", service.twin(&id)).await;
-        let mut result = finish(&Access { host: service.host().name(), ..access }, probes, &transport);
+        let (probes, called) = test_hub_rights(client, entry.host.clone(), credential).await?;
+        let mut result = finish(&Access { host: called.name(), ..access }, probes, &transport);
         if entry.is_default && matches!(reference, CredentialRef::Stored(_)) {
             // The usual fix replaces the file, which the other hubs need.
             for check in result.checks.iter_mut().filter(|check| check.kind == CheckKind::WrongKey) {
@@ -233,22 +211,6 @@ impl Prober {
         let client = Client::new(Arc::clone(&transport), Arc::new(System::new()));
         Ok((client.within(CALL_TIMEOUT).attempts(1), transport))
     }
-}
-
-/// Returns the hubs that the first enrollments and groups name.
-async fn sample_hubs(service: &dps::Service, probes: &mut Probes) -> Vec<String> {
-    let query = |text| Query::new(text).page_items(SAMPLE_ROWS).pages_max(1);
-    let mut enrollments = pin!(service.enrollments(query("SELECT * FROM enrollments")));
-    let mut groups = pin!(service.groups(query("SELECT * FROM enrollmentGroups")));
-    let mut rows = Vec::new();
-    if let Some(page) = probes.run("EnrollmentRead", enrollments.try_next()).await.flatten() {
-        rows.extend(page.items.into_iter().map(|row| (row.iot_hubs, row.iot_hub_host_name)));
-    }
-    if let Some(page) = probes.run("EnrollmentRead", groups.try_next()).await.flatten() {
-        rows.extend(page.items.into_iter().map(|row| (row.iot_hubs, row.iot_hub_host_name)));
-    }
-    let hosts = rows.into_iter().flat_map(|(hubs, legacy)| hubs.into_iter().flatten().chain(legacy));
-    hosts.map(|host| host.to_string()).collect()
 }
 
 fn finish(access: &Access<'_>, probes: Probes, transport: &Transport) -> ProbeResult {

@@ -18,7 +18,8 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 use super::Doctor;
 use super::check::Subject;
 use super::findings::HubFacts;
-use crate::classify_error;
+use crate::azure::gate::Priority;
+use crate::term::Term;
 
 /// These allow 20 reads a second after a burst of 200. Resource Manager allows 25 after 250.
 const READ_INTERVAL: Duration = Duration::from_millis(50);
@@ -34,7 +35,7 @@ type Configurations = Arc<AsyncMutex<Option<(Instant, Read<Vec<Configuration>>)>
 
 /// The caches that the surveys of one term share.
 pub struct SurveyCache {
-    term: u64,
+    term: Arc<Term>,
     arm: Service,
     paid_until: AsyncMutex<Instant>,
     /// Resource IDs by lowercase host name or ID scope.
@@ -43,28 +44,33 @@ pub struct SurveyCache {
 }
 
 /// The reads of one plan or diagnosis.
-pub struct Survey<'a> {
-    doctor: &'a Doctor,
+pub struct Survey {
     cache: Arc<SurveyCache>,
     deadline: Instant,
     listing: OnceCell<Read<()>>,
 }
 
-impl<'a> Survey<'a> {
-    pub fn new(doctor: &'a Doctor, term: u64, deadline: Instant) -> Read<Self> {
+impl Survey {
+    pub fn new(doctor: &Doctor, term: &Arc<Term>, deadline: Instant) -> Read<Self> {
         let reference =
             doctor.prober.config.arm_credential.as_ref().ok_or("azure.arm_credential is not set")?;
         let mut slot = doctor.surveys.lock();
-        let cache = match slot.take().filter(|cache| cache.term == term) {
+        let cache = match slot.take().filter(|cache| Arc::ptr_eq(&cache.term, term)) {
             Some(cache) => cache,
             None => {
                 let (arm, _) =
                     doctor.prober.resource_manager(reference).map_err(|error| error.to_string())?;
                 let (ids, configurations) = Default::default();
-                Arc::new(SurveyCache { term, arm, paid_until: Instant::now().into(), ids, configurations })
+                Arc::new(SurveyCache {
+                    term: Arc::clone(term),
+                    arm,
+                    paid_until: Instant::now().into(),
+                    ids,
+                    configurations,
+                })
             }
         };
-        Ok(Self { doctor, cache: Arc::clone(slot.insert(cache)), deadline, listing: OnceCell::new() })
+        Ok(Self { cache: Arc::clone(slot.insert(cache)), deadline, listing: OnceCell::new() })
     }
 
     /// Returns the hub's facts, and a result for each part that could not be read.
@@ -152,13 +158,13 @@ impl<'a> Survey<'a> {
 
     async fn configurations(&self, hub: &Hub) -> Read<Vec<Configuration>> {
         let slot = Arc::clone(self.cache.configurations.lock().entry(hub.no).or_default());
-        let (mut slot, reconciler) = (slot.lock().await, &self.doctor.reconciler);
+        let mut slot = slot.lock().await;
         if let Some((_, read)) = slot.as_ref().filter(|(expiry, _)| Instant::now() < *expiry) {
             return read.clone();
         }
-        let service = reconciler.authority.hub_service(&hub.name).await.map_err(|error| error.to_string())?;
-        let call = async { service.configurations().await.map_err(classify_error) }.boxed();
-        let read = reconciler.query_gate(self.cache.term, hub).send("list configurations", call).await;
+        let azure = &self.cache.term.azure;
+        azure.check_credential(hub).await.map_err(|error| error.problem)?;
+        let read = azure.configurations(hub, Priority::Unbudgeted).await;
         let expiry = Instant::now() + if read.is_ok() { CONFIGURATIONS_TTL } else { FAILURE_TTL };
         slot.insert((expiry, read.map_err(|error| error.problem))).1.clone()
     }

@@ -11,11 +11,11 @@ use berth_proto::v1::Check;
 use futures_util::future::{BoxFuture, join_all};
 use tokio::time::Instant;
 
+use super::Doctor;
 use super::check::{Subject, merge, names};
 use super::findings::HubFacts;
 use super::links::ScopeLinks;
 use super::survey::{GRANT_READER, Survey};
-use super::{Doctor, has_dps};
 
 const HUBS_MAX: usize = 16;
 
@@ -23,17 +23,19 @@ impl Doctor {
     /// Returns at least one result.
     pub fn check_targets(&self, request: CheckTargets) -> BoxFuture<'_, Vec<Check>> {
         let check = async move {
-            let term = self.reconciler.leading_term().ok_or("the leadership changed")?;
+            let term = self.reconciler.term().ok_or("the leadership changed")?;
             // The check runs beside a plan's sample or an evacuation's probe, and has the same limit.
             let deadline = Instant::now() + Duration::from_secs(if request.is_evacuation { 2 } else { 4 });
-            let checks = self.survey_targets(&Survey::new(self, term, deadline)?, &request).await;
-            self.reconciler.leading_term().filter(|now| *now == term).ok_or("the leadership changed")?;
+            let checks = self.survey_targets(&Survey::new(self, &term, deadline)?, &request).await;
+            if !term.is_current() {
+                return Err("the leadership changed".to_owned());
+            }
             Ok(merge(checks))
         };
         Box::pin(async { check.await.unwrap_or_else(|cause: String| vec![target_not_checked(&cause)]) })
     }
 
-    async fn survey_targets(&self, survey: &Survey<'_>, request: &CheckTargets) -> Vec<Check> {
+    async fn survey_targets(&self, survey: &Survey, request: &CheckTargets) -> Vec<Check> {
         let (snapshot, pairs) = (self.reconciler.directory.newest(), &request.pairs);
         let (topology, subject, mut seen) =
             (snapshot.topology(), Subject("target".to_owned()), BTreeSet::new());
@@ -82,7 +84,7 @@ fn targets_by_scope<'a>(
     let mut scopes = Vec::new();
     for scope in topology.scopes() {
         // The results quote the scope's host, so it must not look like a secret.
-        if !has_dps(scope) || scope.redacted().service_host != scope.service_host {
+        if !scope.has_dps() || scope.redacted().service_host != scope.service_host {
             continue;
         }
         let served = moves.iter().filter(|(source, target)| serves(topology, scope, *source, target));

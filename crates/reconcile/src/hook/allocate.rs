@@ -19,7 +19,7 @@ use berth_store::machine::ViewQuery;
 use futures_util::future::BoxFuture;
 
 use super::guard::member_destination;
-use crate::Reconciler;
+use crate::reconciler::Reconciler;
 
 /// Maximum attempts per allocation. An attempt is repeated if a concurrent write invalidates its decision.
 const ATTEMPTS_MAX: usize = 16;
@@ -51,7 +51,7 @@ impl From<ApiError> for AllocateError {
 #[derive(Clone)]
 pub struct Allocator {
     directory: Directory,
-    reconciler: Reconciler,
+    pub(super) reconciler: Reconciler,
 }
 
 impl fmt::Debug for Allocator {
@@ -114,13 +114,15 @@ impl Allocator {
             if fresh.role != Role::Leader {
                 return Err(ApiError::NotLeader { leader: None }.into());
             }
-            if let Some(scope) = fresh.snapshot.topology().scope_named(&request.scope) {
-                self.reconciler.record_hook_call(scope.no);
+            if let Some(scope) = fresh.snapshot.topology().scope_named(&request.scope)
+                && let Some(term) = self.reconciler.term()
+            {
+                term.record_hook_call(scope.no);
             }
             if let Some(hold) = fresh.snapshot.meta().azure_hold {
                 return Err(ApiError::NotServing { state: hold.to_string() }.into());
             }
-            if !is_verified && self.reconciler.learn_from_hook(&fresh.snapshot, request).await {
+            if !is_verified && self.learn_from_hook(&fresh.snapshot, request).await {
                 is_verified = true;
                 continue;
             }
@@ -134,9 +136,7 @@ impl Allocator {
                 && checked_hub != Some(destination)
             {
                 checked_hub = Some(destination);
-                if let Some(hub) =
-                    self.reconciler.held_at(&fresh.snapshot, device, destination, request).await
-                {
+                if let Some(hub) = self.held_at(&fresh.snapshot, device, destination, request).await {
                     return Ok(HubAllocation { hub, placed: false });
                 }
                 // A rollback may have begun during that read.
@@ -146,12 +146,12 @@ impl Allocator {
             }
             let (hub, assign) = match decision {
                 Ok(Allocation::Existing { device, hub }) => {
-                    self.reconciler.clear_allocation_drift(&device);
+                    self.clear_allocation_drift(&device);
                     return Ok(HubAllocation { hub, placed: false });
                 }
                 Ok(Allocation::KeepCurrent { device, hub, drift }) => {
                     if let Some(scope) = fresh.snapshot.topology().scope_named(&request.scope) {
-                        self.reconciler.record_allocation_drift(&device, &drift, scope.no);
+                        self.record_allocation_drift(&device, &drift, scope.no);
                     }
                     return Ok(HubAllocation { hub, placed: false });
                 }
@@ -178,7 +178,7 @@ impl Allocator {
             let device = assign.device.clone();
             match self.propose(request, Command::Assign(*assign)).await? {
                 Ok(_) => {
-                    self.reconciler.clear_allocation_drift(&device);
+                    self.clear_allocation_drift(&device);
                     return Ok(HubAllocation { hub, placed: true });
                 }
                 Err(rejection) if is_conflict(&rejection) => {
@@ -212,7 +212,7 @@ impl Allocator {
         // Debug level, because the message names the device. The hook counts the outcome in its metrics.
         tracing::debug!(refused = %refusal, "no hub allocated to a registering device");
         if let (Some((device, drift)), Some(scope)) = (refusal.drift(), scope) {
-            self.reconciler.record_allocation_drift(device, drift, scope);
+            self.record_allocation_drift(device, drift, scope);
         }
         let reason = match refusal {
             AllocationError::ScopeUnknown(_) => AllocationRefusal::ScopeUnknown,

@@ -7,7 +7,7 @@ use berth_core::hop::{Hop, Record};
 use berth_core::{DeviceId, HubName, HubNo};
 use berth_store::machine::Snapshot;
 
-use crate::Reconciler;
+use super::allocate::Allocator;
 
 /// Time limit for the identity. DPS and the device wait for the hook's response.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
@@ -18,7 +18,7 @@ pub(super) fn member_destination(snapshot: &Snapshot, device: &DeviceId) -> Opti
     snapshot.migrations().hub_to_register_at(&mapping)
 }
 
-impl Reconciler {
+impl Allocator {
     /// Returns the current hub of a member that must not move now.
     pub(super) async fn held_at(
         &self,
@@ -39,10 +39,13 @@ impl Reconciler {
             switches_first: mapping.hub == Some(destination),
             ..Hop::default()
         };
-        hop.destination.health = self.hub_health(topology, destination);
-        let read = self.identity_before_move(self.leading_term()?, device, origin.no);
-        if let Ok(Ok(identity)) = tokio::time::timeout(READ_TIMEOUT, read).await {
-            hop.origin.identity = identity;
+        let health = &self.reconciler.leader()?.health;
+        hop.destination.health = health.of(topology, destination);
+        let read = health.identity_before_move(device, origin.no);
+        match tokio::time::timeout(READ_TIMEOUT, read).await {
+            Ok(Ok(identity)) => hop.origin.identity = identity,
+            Ok(Err(error)) if error.cause.is_closed_hub() => return Some(origin.name.clone()),
+            _ => {}
         }
         hop.is_held().then(|| origin.name.clone())
     }

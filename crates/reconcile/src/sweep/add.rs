@@ -6,7 +6,7 @@ use berth_store::machine::Snapshot;
 
 use super::compare::Suspect;
 use super::run::{SweepError, SweepRun};
-use crate::reconciler::feature_level;
+use crate::directory::feature_level;
 
 /// The second attempt omits the devices that the first one has rejected.
 const ATTEMPTS_MAX: usize = 2;
@@ -32,7 +32,7 @@ impl SweepRun {
             registration,
             identities: &Identities::new(),
             trigger: VerifyTrigger::Sweep,
-            now: Timestamp(self.reconciler.clock.now_ms()),
+            now: Timestamp(self.term.clock.now_ms()),
             feature_level: feature_level(snapshot),
         };
         let Verdict::Write(assign) = judge(snapshot.topology(), &input) else { return None };
@@ -48,8 +48,7 @@ impl SweepRun {
             }
             self.ensure_running()?;
             let batch = additions.iter().map(|(assign, _)| assign.clone()).collect();
-            match self.reconciler.propose("adopted from Azure's listings", Command::BatchAssign(batch)).await
-            {
+            match self.term.propose("adopted from Azure's listings", Command::BatchAssign(batch)).await {
                 Ok(Ok(_)) => {
                     self.update_report(|report| report.adopted += additions.len() as u64);
                     return Ok(suspects);

@@ -2,7 +2,7 @@
 //!
 //! A listing does not state its length, so the estimate rests on the directory's device counts.
 
-use crate::state::sweep::{SweepPlan, SweepTarget};
+use super::report::{SweepPlan, SweepTarget};
 
 /// The counts are of no use once Azure exceeds them by more than one in this many devices.
 const EXCESS_ONE_IN: u64 = 10;

@@ -7,8 +7,8 @@ use berth_store::machine::Snapshot;
 use super::compare::compare_identity;
 use super::run::{SweepError, SweepRun, damaged};
 use crate::azure::listing::IdentityRow;
+use crate::drift::list::DriftAspect;
 use crate::outcome::{Finding, Verification};
-use crate::state::drifts::DriftAspect;
 use crate::verify::secondary::stray_class;
 
 /// One verification can change the hub, a second the status, and a third proves the result.
@@ -29,7 +29,7 @@ impl SweepRun {
             self.update_report(|report| report.verified += 1);
         }
         for _ in 0..PASSES_MAX {
-            let snapshot = self.reconciler.directory.newest();
+            let snapshot = self.term.directory.newest();
             let mapping = snapshot.device(device).map_err(damaged)?;
             let Some(hub) = snapshot.topology().hub(no) else { return Ok(()) };
             if compare_identity(no, row, mapping.as_ref()).is_none() {
@@ -60,8 +60,7 @@ impl SweepRun {
                 self.update_report(|report| report.unverified += 1);
                 return Ok(());
             }
-            let check =
-                || self.reconciler.check_stray_identity(self.term, (device, mapping.as_ref()), hub, class);
+            let check = || self.verifier.check_stray_identity((device, mapping.as_ref()), hub, class);
             let result = self.retry(&[self.hub_cost(hub)], check).await?;
             self.count(&result.unwrap_or_else(Verification::from), true);
             break;
@@ -70,7 +69,7 @@ impl SweepRun {
     }
 
     fn has_drift(&self, device: &DeviceId) -> bool {
-        self.reconciler.device_drifts(device).iter().any(|(aspect, _)| *aspect == DriftAspect::Main)
+        self.term.drifts.of_device(device).iter().any(|(aspect, _)| *aspect == DriftAspect::Main)
     }
 
     /// Searches for an unmapped device in the scopes that link `hub`, until one of them knows it.
@@ -81,7 +80,7 @@ impl SweepRun {
         hub: HubNo,
     ) -> Result<Verification, SweepError> {
         let unknown = Finding::negative(NoHubReason::Unknown);
-        let is_linked = |scope: &&Scope| !scope.service_host.is_empty() && scope.linked_hubs.contains(&hub);
+        let is_linked = |scope: &&Scope| scope.has_dps() && scope.linked_hubs.contains(&hub);
         for scope in snapshot.topology().scopes().filter(is_linked) {
             let registration = self.unknown.lock().registration(scope.no, device);
             let verification = self.search(device, scope, registration).await?;

@@ -9,15 +9,13 @@ use super::compare::{
     Suspect, compare_enrolled_hub, compare_enrollment, compare_identity, compare_registration,
 };
 use super::names::hash;
-use super::retry::PageBackoff;
+use super::report::SweepTarget;
 use super::run::{SweepError, SweepRun, damaged};
-use crate::azure::authority::AuthorityFuture;
-use crate::azure::listing::{Cursor, EnrollmentRow, GROUPS_MAX, Listing, PAGE_ROWS, ROWS_MAX};
-use crate::gate::AzureGate;
-use crate::learn::pass::EnrollmentPass;
+use crate::azure::gate::Priority;
+use crate::azure::listing::{EnrollmentRow, Listing};
+use crate::azure::pages::Pages;
+use crate::ids::pass::EnrollmentPass;
 use crate::outcome::FailureCause;
-use crate::state::budget::BudgetKey;
-use crate::state::sweep::SweepTarget;
 
 /// Number of suspects at which the listing pauses to verify them.
 const SUSPECTS_MAX: usize = 1_000;
@@ -25,7 +23,7 @@ const SUSPECTS_MAX: usize = 1_000;
 impl SweepRun {
     /// Lists a target and returns the hashes of its names.
     pub(super) async fn list(&self, target: SweepTarget) -> Result<Vec<u64>, SweepError> {
-        let snapshot = self.reconciler.directory.newest();
+        let snapshot = self.term.directory.newest();
         let result = match target {
             SweepTarget::Scope(no) => match snapshot.topology().scope(no) {
                 Some(scope) => self.list_scope(scope).await,
@@ -42,31 +40,25 @@ impl SweepRun {
 
     async fn list_hub(&self, hub: &Hub) -> Result<Vec<u64>, SweepError> {
         let target = SweepTarget::Hub(hub.no);
-        let rate = (BudgetKey::HubQueries(hub.no), self.reconciler.quotas.query_rate(hub));
-        let gate = self.reconciler.gate(self.term, hub.name.as_str(), rate);
+        let mut pages = self.term.azure.list_identities(hub, Priority::Patient);
         let mut progress = ListingProgress::default();
-        let mut position = Position::default();
         let mut malformed = 0;
-        while !position.is_at_end {
-            let fetch = || self.reconciler.authority.identities(&hub.name, position.cursor.as_ref());
-            let page = self.read_page(target, &gate, "query identities", fetch).await?;
-            position.advance(&page)?;
+        while let Some(page) = self.next_page(target, &mut pages).await? {
             malformed += page.malformed;
-            let snapshot = self.reconciler.directory.newest();
+            let snapshot = self.term.directory.newest();
             for row in page.rows {
                 let mapping = snapshot.device(&row.device).map_err(damaged)?;
                 progress.hashes.push(hash(self.seed, target, row.device.as_str()));
                 if row.identity == ObservedIdentity::Marked {
                     // After a restore, no migration may know of this marker.
-                    self.reconciler
-                        .with_term(self.term, |state| state.disconnects.add_marked(hub.no, &row.device));
+                    self.term.azure.markers.add(hub.no, &row.device);
                 }
                 let is_deferred = mapping.is_none() && self.unknown.lock().defer(hub.no, &row);
                 if !is_deferred {
                     progress.suspects.extend(compare_identity(hub.no, &row, mapping.as_ref()));
                 }
             }
-            self.finish_page(&mut progress, position.is_at_end).await?;
+            self.finish_page(&mut progress, page.next.is_none()).await?;
         }
         // A malformed row may be a second identity of any device.
         if malformed == 0 {
@@ -77,7 +69,7 @@ impl SweepRun {
 
     async fn list_scope(&self, scope: &Scope) -> Result<Vec<u64>, SweepError> {
         let mut progress = ListingProgress::default();
-        let mut pass = EnrollmentPass::new(&self.reconciler, self.term, scope);
+        let mut pass = EnrollmentPass::new(&self.ids, scope);
         self.list_enrollments(scope, &mut pass, &mut progress).await?;
         for group in self.groups(scope).await? {
             self.list_registrations(scope, &group, &mut pass, &mut progress).await?;
@@ -92,17 +84,14 @@ impl SweepRun {
         pass: &mut EnrollmentPass<'_>,
         progress: &mut ListingProgress,
     ) -> Result<(), SweepError> {
-        let (target, gate) = (SweepTarget::Scope(scope.no), self.reconciler.dps_gate(self.term, scope));
-        let mut position = Position::default();
-        while !position.is_at_end {
-            let fetch = || self.reconciler.authority.enrollments(scope, position.cursor.as_ref());
-            let page = self.read_page(target, &gate, "query enrollments", fetch).await?;
-            position.advance(&page)?;
+        let target = SweepTarget::Scope(scope.no);
+        let mut pages = self.term.azure.list_enrollments(scope, Priority::Patient);
+        while let Some(page) = self.next_page(target, &mut pages).await? {
             self.learn(pass, page.rows.iter().map(EnrollmentRow::ids).collect()).await?;
-            if position.is_at_end {
+            if page.next.is_none() {
                 pass.finish();
             }
-            let snapshot = self.reconciler.directory.newest();
+            let snapshot = self.term.directory.newest();
             for row in page.rows {
                 let mapping = snapshot.device(&row.device).map_err(damaged)?;
                 progress.hashes.push(hash(self.seed, target, &row.registration.to_lowercase()));
@@ -127,24 +116,18 @@ impl SweepRun {
                     mapping.and_then(|mapping| compare_enrolled_hub(snapshot.topology(), &row, &mapping)),
                 );
             }
-            self.finish_page(progress, position.is_at_end).await?;
+            self.finish_page(progress, page.next.is_none()).await?;
         }
         Ok(())
     }
 
     async fn groups(&self, scope: &Scope) -> Result<Vec<String>, SweepError> {
-        let (mut groups, mut cursor): (Vec<String>, _) = (Vec::new(), None);
-        while groups.len() <= GROUPS_MAX {
-            let fetch = || self.reconciler.authority.groups(scope, cursor.as_ref());
-            let gate = self.reconciler.dps_gate(self.term, scope);
-            let page = self.read_page(SweepTarget::Scope(scope.no), &gate, "query groups", fetch).await?;
+        let mut groups = Vec::new();
+        let mut pages = self.term.azure.list_groups(scope, Priority::Patient);
+        while let Some(page) = self.next_page(SweepTarget::Scope(scope.no), &mut pages).await? {
             groups.extend(page.rows.into_iter().map(|group| group.name));
-            cursor = page.next;
-            if cursor.is_none() {
-                return Ok(groups);
-            }
         }
-        Err(SweepError::Skipped(format!("it has more than {GROUPS_MAX} enrollment groups")))
+        Ok(groups)
     }
 
     async fn list_registrations(
@@ -154,12 +137,9 @@ impl SweepRun {
         pass: &mut EnrollmentPass<'_>,
         progress: &mut ListingProgress,
     ) -> Result<(), SweepError> {
-        let (target, gate) = (SweepTarget::Scope(scope.no), self.reconciler.dps_gate(self.term, scope));
-        let mut position = Position::default();
-        while !position.is_at_end {
-            let fetch = || self.reconciler.authority.registrations(scope, group, position.cursor.as_ref());
-            let page = self.read_page(target, &gate, "query registrations", fetch).await?;
-            position.advance(&page)?;
+        let target = SweepTarget::Scope(scope.no);
+        let mut pages = self.term.azure.list_registrations(scope, group, Priority::Patient);
+        while let Some(page) = self.next_page(target, &mut pages).await? {
             let mut ids = Vec::new();
             for row in &page.rows {
                 if let ObservedRegistration::Assigned { device, .. } = &row.state {
@@ -167,7 +147,7 @@ impl SweepRun {
                 }
             }
             self.learn(pass, ids).await?;
-            let snapshot = self.reconciler.directory.newest();
+            let snapshot = self.term.directory.newest();
             for row in page.rows {
                 progress.hashes.push(hash(self.seed, target, &row.registration.to_lowercase()));
                 // In a group, the device ID equals the registration ID (DPS, concepts).
@@ -190,7 +170,7 @@ impl SweepRun {
                     self.queue(&snapshot, scope, &row.state, suspect, progress);
                 }
             }
-            self.finish_page(progress, position.is_at_end).await?;
+            self.finish_page(progress, page.next.is_none()).await?;
         }
         Ok(())
     }
@@ -221,7 +201,7 @@ impl SweepRun {
     ) -> Result<(), SweepError> {
         let result = tokio::select! {
             result = pass.add_page(ids) => result,
-            () = self.reconciler.sweeps.cancelled() => return Err(SweepError::Aborted),
+            () = self.control.cancelled() => return Err(SweepError::Aborted),
         };
         self.ensure_running()?;
         match result {
@@ -250,37 +230,19 @@ impl SweepRun {
         Ok(())
     }
 
-    /// Reads one page on spare budget, with retries.
-    pub(super) async fn read_page<'a, T>(
+    pub(super) async fn next_page<T>(
         &self,
         target: SweepTarget,
-        gate: &AzureGate<'_>,
-        operation: &'static str,
-        fetch: impl Fn() -> AuthorityFuture<'a, Listing<T>>,
-    ) -> Result<Listing<T>, SweepError> {
-        let mut backoff = PageBackoff::default();
-        loop {
-            self.wait_for_spare(gate, 1).await?;
-            match gate.call(operation, &fetch).await {
-                Ok(page) => {
-                    self.count_page(target, gate.name, &page);
-                    return Ok(page);
-                }
-                // Another caller took the budget first, or the term has ended. The wait above handles both.
-                Err(error) if !error.is_from_azure => {}
-                Err(error) => {
-                    let now_ms = crate::millis(self.reconciler.clock.monotonic());
-                    let delay = backoff.next_delay(&error.cause, now_ms);
-                    self.sleep(delay.ok_or(SweepError::Skipped(error.problem))?).await?;
-                }
-            }
-        }
+        pages: &mut Pages<'_, T>,
+    ) -> Result<Option<Listing<T>>, SweepError> {
+        let page = self.unless_cancelled(pages.next()).await?;
+        Ok(page.inspect(|page| self.count_page(target, pages.place(), page)))
     }
 
     fn count_page<T>(&self, target: SweepTarget, name: &str, page: &Listing<T>) {
         let (rows, malformed) = ((page.rows.len() + page.malformed) as u64, page.malformed as u64);
         if malformed > 0 {
-            self.reconciler.metrics.record_malformed_rows(malformed);
+            self.term.metrics.record_malformed_rows(malformed);
             tracing::warn!(
                 place = name,
                 odd = malformed,
@@ -305,46 +267,4 @@ struct ListingProgress {
     counted: usize,
     additions: Vec<Addition>,
     suspects: Vec<Suspect>,
-}
-
-/// The position in a listing.
-#[derive(Debug, Default)]
-pub(super) struct Position {
-    pub(super) cursor: Option<Cursor>,
-    pub(super) is_at_end: bool,
-    rows: usize,
-}
-
-impl Position {
-    /// Moves past `page`. An empty page counts as a full one, so that every listing ends.
-    pub(super) fn advance<T>(&mut self, page: &Listing<T>) -> Result<(), SweepError> {
-        self.rows += if page.rows.is_empty() { PAGE_ROWS as usize } else { page.rows.len() };
-        if self.rows > ROWS_MAX {
-            return Err(SweepError::Skipped(format!("its listing has not ended after {ROWS_MAX} rows")));
-        }
-        self.cursor.clone_from(&page.next);
-        self.is_at_end = page.next.is_none();
-        Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn pages_accepted(rows: usize) -> usize {
-        let page = Listing { rows: vec![(); rows], malformed: 0, next: Some(Cursor("next".to_owned())) };
-        let mut position = Position::default();
-        std::iter::from_fn(|| position.advance(&page).ok()).count()
-    }
-
-    #[test]
-    fn small_pages_do_not_shorten_a_listing() {
-        assert_eq!(pages_accepted(50) * 50, ROWS_MAX);
-    }
-
-    #[test]
-    fn empty_pages_end_a_listing() {
-        assert_eq!(pages_accepted(0), 10_000);
-    }
 }

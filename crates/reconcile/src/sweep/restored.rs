@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 use berth_core::reconcile::event_after_restore;
 use berth_core::{Command, EvidenceSource, MemberUpdate, MigrationAction, MigrationStep, Scope};
 
-use super::list::Position;
+use super::report::{SweepPlan, SweepTarget};
 use super::run::{SweepError, SweepRun, damaged};
+use crate::azure::gate::Priority;
 use crate::azure::listing::EnrollmentRow;
-use crate::state::sweep::{SweepPlan, SweepTarget};
 
 impl SweepRun {
     /// Lists the enrollments of the scopes in `plans` again. This must follow the comparison, which records arrivals.
     pub(super) async fn update_restored_members(&self, plans: &[SweepPlan]) -> Result<(), SweepError> {
         for plan in plans {
             let SweepTarget::Scope(no) = plan.target else { continue };
-            let Some(scope) = self.reconciler.directory.newest().topology().scope(no).cloned() else {
+            let Some(scope) = self.term.directory.newest().topology().scope(no).cloned() else {
                 continue;
             };
             match self.update_scope(&scope).await {
@@ -27,21 +27,16 @@ impl SweepRun {
     }
 
     async fn update_scope(&self, scope: &Scope) -> Result<(), SweepError> {
-        let gate = self.reconciler.dps_gate(self.term, scope);
-        let mut position = Position::default();
-        while !position.is_at_end {
-            let fetch = || self.reconciler.authority.enrollments(scope, position.cursor.as_ref());
-            let page =
-                self.read_page(SweepTarget::Scope(scope.no), &gate, "query enrollments", fetch).await?;
+        let mut pages = self.term.azure.list_enrollments(scope, Priority::Patient);
+        while let Some(page) = self.next_page(SweepTarget::Scope(scope.no), &mut pages).await? {
             self.record_events(scope, &page.rows).await?;
-            position.advance(&page)?;
         }
         Ok(())
     }
 
     /// The rows need no verification. Either event only makes a migration read the enrollment before it ends.
     async fn record_events(&self, scope: &Scope, rows: &[EnrollmentRow]) -> Result<(), SweepError> {
-        let (snapshot, mut events) = (self.reconciler.directory.newest(), BTreeMap::<_, Vec<_>>::new());
+        let (snapshot, mut events) = (self.term.directory.newest(), BTreeMap::<_, Vec<_>>::new());
         for row in rows {
             if let Some(mapping) = snapshot.device(&row.device).map_err(damaged)?
                 && let Some(member) = mapping.member.filter(|_| mapping.scope == Some(scope.no))
@@ -62,7 +57,7 @@ impl SweepRun {
             });
             let command = Command::Migration(MigrationStep { migration, expected: None, action });
             // Only a migration that is too close to its end rejects the event. The next sweep lists its drift.
-            if let Err(error) = self.reconciler.propose("observed in DPS after a restore", command).await {
+            if let Err(error) = self.term.propose("observed in DPS after a restore", command).await {
                 return Err(SweepError::Skipped(format!(
                     "cannot update migration {migration}: {}",
                     error.problem

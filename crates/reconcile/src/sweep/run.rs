@@ -1,6 +1,7 @@
 //! Runs one sweep: lists the targets, then scans the directory for devices that the listings lack.
 
 use std::collections::{BTreeSet, HashSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use berth_core::{DeviceId, Revision, ScopeNo};
@@ -11,9 +12,16 @@ use parking_lot::Mutex;
 use super::compare::{Suspect, compare_unlisted};
 use super::forecast::Forecast;
 use super::names::{HASHES_MAX, ListedNames, hash};
+use super::report::{
+    SweepControl, SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState, SweepTarget,
+};
 use super::unknown::UnknownEnrollments;
-use crate::reconciler::{Reconciler, feature_level};
-use crate::state::sweep::{SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState, SweepTarget};
+use crate::directory::feature_level;
+use crate::enrollments::Enrollments;
+use crate::ids::RegistrationIds;
+use crate::leader::Leader;
+use crate::term::Term;
+use crate::verify::Verifier;
 
 /// Maximum concurrent listings. Each target has its own budget.
 const TARGETS_MAX: usize = 16;
@@ -23,8 +31,11 @@ pub(super) const STEP_DEVICES: usize = 20_000;
 const VERIFIED_MAX: usize = 1_000_000;
 
 pub(super) struct SweepRun {
-    pub(super) reconciler: Reconciler,
-    pub(super) term: u64,
+    pub(super) term: Arc<Term>,
+    pub(super) ids: RegistrationIds,
+    pub(super) verifier: Verifier,
+    pub(super) enrollments: Enrollments,
+    pub(super) control: Arc<SweepControl>,
     pub(super) seed: u64,
     pub(super) started_ms: u64,
     /// Hashes in memory, over all current listings.
@@ -36,69 +47,76 @@ pub(super) struct SweepRun {
     pub(super) complete: Mutex<BTreeSet<SweepTarget>>,
 }
 
-impl Reconciler {
-    /// Runs a sweep and finishes its report.
-    pub(super) async fn run_sweep(&self, term: u64, options: SweepOptions) {
-        let (snapshot, started_ms) = (self.directory.newest(), self.clock.now_ms());
-        let plan = self.sweep_plan(&snapshot, &options);
-        let run = SweepRun {
-            reconciler: self.clone(),
-            term,
-            seed: hash(started_ms, SweepTarget::Scope(ScopeNo(0)), "seed"),
-            started_ms,
-            hash_count: AtomicUsize::new(0),
-            verified: Mutex::default(),
-            forecast: Mutex::new(Forecast::new(&plan)),
-            unknown: Mutex::default(),
-            complete: Mutex::default(),
+/// Runs a sweep and finishes its report.
+pub(crate) async fn run_sweep(
+    leader: &Leader,
+    control: &Arc<SweepControl>,
+    plan: Vec<SweepPlan>,
+    options: SweepOptions,
+) {
+    let snapshot = leader.term.directory.newest();
+    let started_ms = leader.term.clock.now_ms();
+
+    let run = SweepRun {
+        term: Arc::clone(&leader.term),
+        ids: leader.ids.clone(),
+        verifier: leader.verifier.clone(),
+        enrollments: leader.enrollments.clone(),
+        control: Arc::clone(control),
+        seed: hash(started_ms, SweepTarget::Scope(ScopeNo(0)), "seed"),
+        started_ms,
+        hash_count: AtomicUsize::new(0),
+        verified: Mutex::default(),
+        forecast: Mutex::new(Forecast::new(&plan)),
+        unknown: Mutex::default(),
+        complete: Mutex::default(),
+    };
+    // Put the first estimate into the report.
+    run.update_forecast(|_| ());
+    let has_restored_members = snapshot.meta().azure_hold.is_some()
+        && feature_level(&snapshot) >= 5
+        && snapshot.migrations().open().next().is_some();
+    let restored: Vec<_> = plan.iter().filter(|_| has_restored_members).cloned().collect();
+    drop(snapshot);
+    tracing::info!(places = plan.len(), "sweep started");
+    let result = match run.sweep_targets(plan).await {
+        Ok(()) => run.update_restored_members(&restored).await,
+        result => result,
+    };
+    let result = match result {
+        Ok(()) if options.scope.is_none() && options.hub.is_none() => run.recheck().await,
+        result => result,
+    };
+    // A sweep that ends early can have millions of enrollments to free.
+    let unknown = run.unknown.into_inner();
+    tokio::task::spawn_blocking(move || drop(unknown));
+    let now_ms = leader.term.clock.now_ms();
+    control.update_report(|report| {
+        let state = match result {
+            Err(_) if control.is_cancelled() => SweepState::Cancelled,
+            Err(_) => SweepState::Interrupted,
+            Ok(()) if report.problems.is_empty() => SweepState::Completed,
+            Ok(()) => SweepState::Incomplete,
         };
-        // Put the first estimate into the report.
-        run.update_forecast(|_| ());
-        let has_restored_members = snapshot.meta().azure_hold.is_some()
-            && feature_level(&snapshot) >= 5
-            && snapshot.migrations().open().next().is_some();
-        let restored: Vec<_> = plan.iter().filter(|_| has_restored_members).cloned().collect();
-        drop(snapshot);
-        tracing::info!(places = plan.len(), "sweep started");
-        let result = match run.sweep_targets(plan).await {
-            Ok(()) => run.update_restored_members(&restored).await,
-            result => result,
-        };
-        let result = match result {
-            Ok(()) if options.scope.is_none() && options.hub.is_none() => run.recheck().await,
-            result => result,
-        };
-        // A sweep that ends early can have millions of enrollments to free.
-        let unknown = run.unknown.into_inner();
-        tokio::task::spawn_blocking(move || drop(unknown));
-        let now_ms = self.clock.now_ms();
-        self.sweeps.update_report(|report| {
-            let state = match result {
-                Err(_) if self.sweeps.is_cancelled() => SweepState::Cancelled,
-                Err(_) => SweepState::Interrupted,
-                Ok(()) if report.problems.is_empty() => SweepState::Completed,
-                Ok(()) => SweepState::Incomplete,
-            };
-            report.end(state, now_ms);
-            if state == SweepState::Completed {
-                self.metrics.record_sweep(report.metric_label(), now_ms);
-            }
-            tracing::info!(
-                ?state,
-                pages = report.pages,
-                verified = report.verified,
-                found = report.drift_total(),
-                repaired = report.repaired,
-                adopted = report.adopted,
-                "sweep ended"
-            );
-        });
-    }
+        report.end(state, now_ms);
+        if state == SweepState::Completed {
+            leader.term.metrics.record_sweep(report.metric_label(), now_ms);
+        }
+        tracing::info!(
+            ?state,
+            pages = report.pages,
+            verified = report.verified,
+            found = report.drift_total(),
+            repaired = report.repaired,
+            adopted = report.adopted,
+            "sweep ended"
+        );
+    });
 }
 
 impl SweepRun {
     pub(super) fn update_report(&self, change: impl FnOnce(&mut SweepReport)) {
-        self.reconciler.sweeps.update_report(change);
+        self.control.update_report(change);
     }
 
     /// Sweeps all scopes and then all hubs, in groups that fit in memory.
@@ -127,7 +145,7 @@ impl SweepRun {
         self.update_report(|report| report.phase = SweepPhase::Listing);
         self.hash_count.store(0, Ordering::Relaxed);
         // Rows that change after this revision are newer than the listings.
-        let start_revision = self.reconciler.directory.newest().revision();
+        let start_revision = self.term.directory.newest().revision();
         let mut listing = FuturesUnordered::new();
         for plan in &plans {
             listing.push(async move { (plan, self.list(plan.target).await) });
@@ -184,8 +202,10 @@ impl SweepRun {
         let mut listed = self.drop_untrusted(plans, listed, start_revision).await?;
         let mut page = 0;
         loop {
-            let snapshot = self.reconciler.directory.newest();
-            let (mut suspects, mut scanned, now_ms) = (Vec::new(), 0, self.reconciler.clock.now_ms());
+            let snapshot = self.term.directory.newest();
+            let mut suspects = Vec::new();
+            let mut scanned = 0;
+            let now_ms = self.term.clock.now_ms();
             let (end, mut problems) = (snapshot.device_pages(), Vec::new());
             let step = berth_edge::scan_pool::run(move || {
                 while page < end && scanned < STEP_DEVICES {

@@ -9,13 +9,14 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
 
 use super::compare::{Suspect, is_expired_placement};
+use super::report::SweepPhase;
 use super::run::{SweepError, SweepRun, damaged};
+use crate::azure::gate::Priority;
 use crate::azure::listing::IdentityRow;
-use crate::enroll::enforce::ENFORCE_READS;
+use crate::directory::has_dps;
+use crate::drift::list::DriftAspect;
+use crate::enrollments::enforce::ENFORCE_READS;
 use crate::outcome::{FailureCause, Finding, Verification};
-use crate::reconciler::has_dps;
-use crate::state::drifts::DriftAspect;
-use crate::state::sweep::SweepPhase;
 use crate::verify::device::VERIFY_WAIT_MAX;
 
 /// Maximum concurrent verifications.
@@ -23,7 +24,7 @@ const CONCURRENCY_MAX: usize = 8;
 
 impl SweepRun {
     pub(super) async fn verify_suspects(&self, suspects: Vec<Suspect>) -> Result<(), SweepError> {
-        let clock = &self.reconciler.clock;
+        let clock = &self.term.clock;
         self.update_report(|report| report.add_suspects(suspects.len() as u64, clock.now_ms()));
         let verifications = stream::iter(suspects).map(|suspect| async move {
             let result = self.verify_suspect(suspect).await;
@@ -41,7 +42,7 @@ impl SweepRun {
     }
 
     async fn verify_suspect(&self, suspect: Suspect) -> Result<(), SweepError> {
-        let snapshot = self.reconciler.directory.newest();
+        let snapshot = self.term.directory.newest();
         let mapping = snapshot.device(suspect.device()).map_err(damaged)?;
         // The check of an enrollment is partial, so it does not count as the device's verification.
         let is_first_visit =
@@ -97,7 +98,7 @@ impl SweepRun {
         mapping: &Mapping,
     ) -> Result<Verification, SweepError> {
         let verify =
-            || async { self.reconciler.verify_now(purpose, device, mapping.epoch).await.into_result() };
+            || async { self.verifier.verify_now(purpose, device, mapping.epoch).await.into_result() };
         let verification = self
             .retry(&self.device_cost(snapshot, mapping), verify)
             .await?
@@ -124,15 +125,15 @@ impl SweepRun {
         else {
             return Ok(());
         };
-        let cost = (self.reconciler.dps_gate(self.term, scope), ENFORCE_READS + 1);
+        let cost = (self.term.azure.dps_gate(scope), ENFORCE_READS + 1);
         let attempt = || async {
             // A migration writes the enrollments of its members first. It can take the device between two attempts.
-            let current = self.reconciler.mapping(device)?;
-            let newest = self.reconciler.directory.newest();
+            let current = self.term.mapping(device)?;
+            let newest = self.term.directory.newest();
             if current.is_some_and(|current| newest.migrations().awaits_instruction(&current)) {
                 return Ok(false);
             }
-            self.reconciler.try_enforce(device, mapping.epoch).await
+            self.enrollments.try_enforce(device, mapping.epoch).await
         };
         match self.retry(&[cost], attempt).await? {
             Ok(is_written) => self.update_report(|report| report.enforced += u64::from(is_written)),
@@ -152,10 +153,7 @@ impl SweepRun {
     ) -> Result<Verification, SweepError> {
         let search = || async {
             let deadline = Instant::now() + VERIFY_WAIT_MAX;
-            self.reconciler
-                .search_scope(self.term, device, registration.clone(), scope, deadline)
-                .await
-                .into_result()
+            self.verifier.search_scope(device, registration.clone(), scope, deadline).await.into_result()
         };
         Ok(self.retry(&[self.dps_cost(scope)], search).await?.unwrap_or_else(Verification::from))
     }
@@ -167,7 +165,7 @@ impl SweepRun {
         mapping: &Mapping,
     ) -> Result<(), SweepError> {
         self.update_report(|report| report.verified += 1);
-        let check = || self.reconciler.check_disabled_enrollment(self.term, device, mapping.epoch);
+        let check = || self.verifier.check_disabled_enrollment(device, mapping.epoch);
         let result = self.retry(&self.device_cost(snapshot, mapping), check).await?;
         self.count(&result.unwrap_or_else(Verification::from), true);
         Ok(())
@@ -180,7 +178,7 @@ impl SweepRun {
         device: &DeviceId,
         mapping: &Mapping,
     ) -> Result<bool, SweepError> {
-        let check = || self.reconciler.check_enrolled_hub(self.term, device, mapping.epoch, true);
+        let check = || self.verifier.check_enrolled_hub(device, mapping.epoch, Priority::SparePair);
         let Some(result) = self.retry(&[], check).await?.transpose() else { return Ok(false) };
         let verification = result.unwrap_or_else(Verification::from);
         self.update_report(|report| report.verified += 1);
@@ -199,20 +197,14 @@ impl SweepRun {
         mapping: &Mapping,
     ) -> Result<(), SweepError> {
         self.wait_for_budget(&self.device_cost(snapshot, mapping)).await?;
-        if !is_expired_placement(mapping, self.reconciler.clock.now_ms())
-            || !has_dps(snapshot, device, mapping)
-        {
+        if !is_expired_placement(mapping, self.term.clock.now_ms()) || !has_dps(snapshot, device, mapping) {
             return Ok(());
         }
-        let reconciler = &self.reconciler;
-        let Ok(query) = reconciler.device_query(self.term, VerifyTrigger::Sweep, device, mapping.epoch)
-        else {
+
+        let Ok(query) = self.ids.device_query(VerifyTrigger::Sweep, device, mapping.epoch) else {
             return Ok(());
         };
-        match reconciler
-            .get_registration(self.term, VerifyTrigger::Sweep, &query.scope, &query.registration)
-            .await
-        {
+        match self.term.azure.registration(&query.scope, &query.registration, Priority::Immediate).await {
             Ok(ObservedRegistration::Unassigned | ObservedRegistration::NotEnrolled) => {}
             Ok(_) => return self.verify_and_count(snapshot, device, mapping).await,
             // The next sweep retries.
@@ -223,7 +215,7 @@ impl SweepRun {
         }
         let precondition = Precondition::Epoch(mapping.epoch);
         let command = Command::Remove(Remove { device: device.clone(), precondition });
-        match reconciler.propose("the device did not register within a day of its placement", command).await {
+        match self.term.propose("the device did not register within a day of its placement", command).await {
             Ok(Ok(_)) => self.update_report(|report| report.released += 1),
             Ok(Err(Rejection::EpochMismatch { .. } | Rejection::DeviceUnknown { .. })) => {}
             Ok(Err(_)) | Err(_) => self.update_report(|report| report.unverified += 1),
@@ -234,11 +226,10 @@ impl SweepRun {
     /// Verifies older drift entries that this sweep has not checked yet.
     pub(super) async fn recheck(&self) -> Result<(), SweepError> {
         self.update_report(|report| report.phase = SweepPhase::Rechecking);
-        let unchecked =
-            self.reconciler.with_term(self.term, |state| state.drifts.unchecked_since(self.started_ms));
-        let snapshot = self.reconciler.directory.newest();
+        let unchecked = self.term.drifts.unchecked_since(self.started_ms);
+        let snapshot = self.term.directory.newest();
         let mut suspects = Vec::new();
-        for (device, aspect) in unchecked.ok_or(SweepError::Aborted)? {
+        for (device, aspect) in unchecked {
             let has_mapping = snapshot.device(&device).map_err(damaged)?.is_some();
             match aspect {
                 DriftAspect::StrayIdentity(hub) => suspects.push(Suspect::Identity(
@@ -254,7 +245,7 @@ impl SweepRun {
                 DriftAspect::DisabledEnrollment
                 | DriftAspect::EnrolledHub
                 | DriftAspect::SecondEnrollment => {
-                    self.reconciler.clear_drift(self.term, &device, aspect);
+                    self.term.drifts.clear(&device, aspect);
                 }
             }
         }
@@ -263,17 +254,15 @@ impl SweepRun {
 
     /// Verifies the drift of a device that is not in the directory.
     async fn recheck_absent(&self, snapshot: &Snapshot, device: &DeviceId) -> Result<(), SweepError> {
-        let entry = self
-            .reconciler
-            .with_term(self.term, |state| state.drifts.get(device, DriftAspect::Main).cloned());
-        let scope = entry.flatten().and_then(|entry| entry.scope);
+        let entry = self.term.drifts.recorded(device, DriftAspect::Main);
+        let scope = entry.and_then(|entry| entry.scope);
         let Some(scope) = scope.and_then(|no| snapshot.topology().scope(no)) else {
-            self.reconciler.clear_drift(self.term, device, DriftAspect::Main);
+            self.term.drifts.clear(device, DriftAspect::Main);
             return Ok(());
         };
         let verification = self.search(device, scope, None).await?;
         if !matches!(verification.finding, Finding::Drift(_) | Finding::NotVerified { .. }) {
-            self.reconciler.clear_drift(self.term, device, DriftAspect::Main);
+            self.term.drifts.clear(device, DriftAspect::Main);
         }
         self.count(&verification, false);
         Ok(())

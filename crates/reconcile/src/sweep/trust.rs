@@ -5,14 +5,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use berth_core::reconcile::{ObservedIdentity, ObservedRegistration, VerifyTrigger};
+use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_core::{DeviceId, Revision};
 
 use super::compare::expected_listings;
 use super::names::{ListedNames, hash};
+use super::report::{SweepPlan, SweepTarget};
 use super::run::{STEP_DEVICES, SweepError, SweepRun, damaged};
-use crate::reconciler::dps_address;
-use crate::state::sweep::{SweepPlan, SweepTarget};
+use crate::azure::gate::Priority;
+use crate::directory::dps_address;
 
 /// A listing is suspicious if it lacks more than this many devices and more than [`MISSING_PERCENT_MAX`].
 const MISSING_MAX: u64 = 100;
@@ -98,7 +99,7 @@ impl SweepRun {
                     plan,
                     &format!("its listing lacks {missing} of {expected} devices, and {distrust_reason}"),
                 );
-                self.reconciler.metrics.record_ignored_listing(&plan.name);
+                self.term.metrics.record_ignored_listing(&plan.name);
                 self.update_report(|report| report.distrusted += 1);
             }
         }
@@ -114,7 +115,8 @@ impl SweepRun {
         let (mut tallies, mut page) = (BTreeMap::<SweepTarget, MissingDevices>::new(), 0);
         loop {
             self.ensure_running()?;
-            let (snapshot, mut scanned) = (self.reconciler.directory.newest(), 0);
+            let snapshot = self.term.directory.newest();
+            let mut scanned = 0;
             let (seed, end) = (self.seed, snapshot.device_pages());
             let step = berth_edge::scan_pool::run(move || {
                 while page < snapshot.device_pages() && scanned < STEP_DEVICES {
@@ -162,19 +164,22 @@ impl SweepRun {
 
     /// Reads a device directly. Returns `None` if that fails or the device no longer belongs to the target.
     async fn exists(&self, target: SweepTarget, device: &DeviceId) -> Result<Option<bool>, SweepError> {
-        let (reconciler, term, snapshot) = (&self.reconciler, self.term, self.reconciler.directory.newest());
+        let snapshot = self.term.directory.newest();
         let Some(mapping) = snapshot.device(device).map_err(damaged)? else { return Ok(None) };
         Ok(match target {
             SweepTarget::Hub(no) => {
                 let Some(hub) = snapshot.topology().hub(no) else { return Ok(None) };
-                let identity =
-                    self.retry(&[self.hub_cost(hub)], || reconciler.get_identity(term, hub, device)).await?;
+                let identity = self
+                    .retry(&[self.hub_cost(hub)], || {
+                        self.term.azure.identity(hub, device, Priority::Immediate)
+                    })
+                    .await?;
                 identity.ok().map(|identity| identity != ObservedIdentity::Missing)
             }
             SweepTarget::Scope(no) => {
                 let address = dps_address(&snapshot, device, &mapping).ok();
                 let Some((scope, id)) = address.filter(|(scope, _)| scope.no == no) else { return Ok(None) };
-                let read = || reconciler.get_registration(term, VerifyTrigger::Sweep, scope, &id);
+                let read = || self.term.azure.registration(scope, &id, Priority::Immediate);
                 self.retry(&[self.dps_cost(scope)], read)
                     .await?
                     .ok()

@@ -14,11 +14,11 @@ use berth_core::{
 use berth_store::machine::Snapshot;
 
 use super::compare::Suspect;
+use super::report::{SweepPhase, SweepTarget};
 use super::run::{SweepError, SweepRun};
 use crate::azure::listing::{EnrollmentRow, IdentityRow};
-use crate::learn::UNKNOWN_IDS_MAX;
-use crate::reconciler::feature_level;
-use crate::state::sweep::{SweepPhase, SweepTarget};
+use crate::directory::feature_level;
+use crate::ids::UNKNOWN_IDS_MAX;
 
 /// Twice Azure's limit for one DPS instance.
 const ENROLLMENTS_MAX: usize = 2_000_000;
@@ -107,7 +107,7 @@ impl SweepRun {
             if batch.is_empty() {
                 return Ok(());
             }
-            let snapshot = self.reconciler.directory.newest();
+            let snapshot = self.term.directory.newest();
             let mut additions = Vec::new();
             let mut suspects = Vec::new();
             for (device, enrollment) in &batch {
@@ -154,15 +154,14 @@ impl SweepRun {
         assign.evidence = EvidenceSource::Import;
         if feature_level(snapshot) >= 7 {
             // A provenance exempts the device from its hub's state and limits, like one that DPS has confirmed.
-            let evidence =
-                Evidence { source: assign.evidence, at: Timestamp(self.reconciler.clock.now_ms()) };
+            let evidence = Evidence { source: assign.evidence, at: Timestamp(self.term.clock.now_ms()) };
             assign.provenance = Some(Provenance { origin: assign.origin, evidence, had_scope: true });
         }
         Some(assign)
     }
 
     fn has_listed_scopes_of(&self, topology: &Topology, hub: HubNo) -> bool {
-        let served = topology.scopes().filter(|scope| !scope.service_host.is_empty());
+        let served = topology.scopes().filter(|scope| scope.has_dps());
         let mut linked = served.filter(|scope| scope.linked_hubs.contains(&hub));
         linked.all(|scope| self.is_complete(SweepTarget::Scope(scope.no)))
     }
@@ -170,7 +169,7 @@ impl SweepRun {
     /// Returns true if a device of `hub` may be enrolled under an ID for which the leader had no room.
     pub(super) fn may_lack_ids(&self, topology: &Topology, hub: HubNo) -> bool {
         let has_overflowed = self.unknown.lock().has_overflowed;
-        let cached = self.reconciler.with_term(self.term, |state| state.ids.len()).unwrap_or_default();
+        let cached = self.ids.count_unstored();
         cached >= UNKNOWN_IDS_MAX && (has_overflowed || !self.has_listed_scopes_of(topology, hub))
     }
 }

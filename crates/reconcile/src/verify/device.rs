@@ -7,51 +7,30 @@ use berth_core::reconcile::{
     NEGATIVE_TTL_MS, NoHubReason, ObservedRegistration, Verdict, VerifyTrigger,
 };
 use berth_core::{
-    Assign, Command, DeviceId, Epoch, EvidenceSource, Mapping, MemberEvent, MemberUpdate, MigrationAction,
-    MigrationNo, MigrationStep, Outcome, RegistrationId, Rejection, Scope, Status, Timestamp,
+    Assign, Command, DeviceId, Epoch, EvidenceSource, HubNo, MemberEvent, MemberUpdate, MigrationAction,
+    MigrationNo, MigrationStep, Outcome, Rejection, Scope, Status, Timestamp,
 };
-use berth_store::machine::Snapshot;
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
+use super::Verifier;
+use super::priority::priority_of;
+use crate::azure::gate::Priority;
+use crate::budget::millis;
+use crate::directory::{directory_side, feature_level, move_kind};
+use crate::drift::list::{DriftAspect, is_second_identity};
+use crate::ids::DeviceQuery;
 use crate::outcome::{Finding, Proof, QueryError, QueryResult, Verification};
-use crate::reconciler::{
-    FlightKey, NO_REGISTRATION, Reconciler, directory_side, feature_level, move_kind, served_scope,
-};
-use crate::state::budget::millis;
-use crate::state::drifts::{DriftAspect, is_second_identity};
 
 /// Maximum wait of a report or read-through. The query continues, and its result serves the next caller.
 pub const VERIFY_WAIT_MAX: Duration = Duration::from_secs(4);
 /// Maximum wait of a lookup for a device without a usable hub. It is shorter, because the mapping is a valid fallback.
 const RECHECK_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// A device's state at the start of a query.
-pub struct DeviceQuery {
-    pub term: u64,
-    pub purpose: VerifyTrigger,
-    pub device: DeviceId,
-    pub mapping: Mapping,
-    pub scope: Scope,
-    pub registration: RegistrationId,
-    pub snapshot: Snapshot,
-}
-
-impl DeviceQuery {
-    pub fn flight_key(&self) -> FlightKey {
-        (self.term, self.scope.no, self.registration.to_lowercase())
-    }
-}
-
-impl Reconciler {
+impl Verifier {
     /// Verifies a reported device, unless a recent finding is cached.
     pub fn verify<'a>(&'a self, device: &'a DeviceId, epoch: Epoch) -> BoxFuture<'a, Verification> {
         Box::pin(async move { self.verify_for(VerifyTrigger::Report, device, epoch, VERIFY_WAIT_MAX).await })
-    }
-
-    /// Returns true if the device's scope has a DPS host, which [`Self::recheck`] needs.
-    pub fn may_recheck(&self, snapshot: &Snapshot, mapping: &Mapping) -> bool {
-        served_scope(snapshot, mapping).is_ok()
     }
 
     /// Verifies a device without a usable hub, on the read-through budget. Returns true if its mapping may have changed.
@@ -62,7 +41,7 @@ impl Reconciler {
         })
     }
 
-    pub(crate) async fn verify_for(
+    pub async fn verify_for(
         &self,
         purpose: VerifyTrigger,
         device: &DeviceId,
@@ -70,76 +49,56 @@ impl Reconciler {
         wait: Duration,
     ) -> Verification {
         let deadline = Instant::now() + wait;
-        let Some(term) = self.leading_term() else { return Verification::superseded() };
-        if let Some(cached) = self.cached_finding(term, purpose, device, epoch) {
+        if let Some(cached) = self.cached_finding(purpose, device, epoch) {
             return cached;
         }
-        let scan = timeout_at(deadline, self.ensure_registration(term, device)).await;
+        let scan = timeout_at(deadline, self.ids.ensure_registration(device)).await;
         let scan = scan.unwrap_or_else(|_| Err(QueryError::timed_out()));
-        let query = match scan.and_then(|_| self.device_query(term, purpose, device, epoch)) {
+        let query = match scan.and_then(|_| self.ids.device_query(purpose, device, epoch)) {
             Ok(query) => query,
             Err(error) if purpose == VerifyTrigger::Report => {
-                return self.verify_at_both_hubs(term, device, epoch, deadline).await.unwrap_or(error.into());
+                return self.verify_at_both_hubs(device, epoch, deadline).await.unwrap_or(error.into());
             }
             Err(error) => return error.into(),
         };
         let key = query.flight_key();
-        if let Err(error) = self.admit(&key, || self.admit_query(&query).map(drop)) {
+        let priority = priority_of(purpose, &query.snapshot, Some(&query.mapping));
+        if let Err(error) = self.admit(&key, &query.scope, priority) {
             // Another query may have filled the cache or changed the mapping since the reads above.
-            let error = self.device_query(term, purpose, device, epoch).err().unwrap_or(error);
-            return self.cached_finding(term, purpose, device, epoch).unwrap_or(error.into());
+            let error = self.ids.device_query(purpose, device, epoch).err().unwrap_or(error);
+            return self.cached_finding(purpose, device, epoch).unwrap_or(error.into());
         }
-        let run = |reconciler: Self| async move { reconciler.run_query(&query).await };
+        let run = |verifier: Self| async move { verifier.run_query(&query, priority).await };
         self.run_shared(key, (device, epoch), deadline, purpose, run).await
     }
 
-    /// Reads a device's state. Fails if its epoch has changed or it has no DPS.
-    pub(crate) fn device_query(
-        &self,
-        term: u64,
-        purpose: VerifyTrigger,
-        device: &DeviceId,
-        epoch: Epoch,
-    ) -> QueryResult<DeviceQuery> {
-        let snapshot = self.directory.newest();
-        let mapping = snapshot.device(device).map_err(QueryError::temporary)?;
-        let mapping = mapping.filter(|mapping| mapping.epoch == epoch).ok_or_else(QueryError::superseded)?;
-        let scope = served_scope(&snapshot, &mapping).map_err(QueryError::permanent)?.clone();
-        let registration = self.known_registration(term, scope.no, device, Some(&mapping));
-        let registration = registration.ok_or_else(|| QueryError::permanent(NO_REGISTRATION))?;
-        Ok(DeviceQuery { term, purpose, device: device.clone(), mapping, scope, registration, snapshot })
-    }
-
-    async fn run_query(&self, query: &DeviceQuery) -> QueryResult<Verification> {
-        let (term, device, epoch) = (query.term, &query.device, query.mapping.epoch);
+    async fn run_query(&self, query: &DeviceQuery, priority: Priority) -> QueryResult<Verification> {
+        let device = &query.device;
+        let epoch = query.mapping.epoch;
         // Another query may have finished since the caller checked the cache.
-        if let Some(cached) = self.cached_finding(term, query.purpose, device, epoch) {
+        if let Some(cached) = self.cached_finding(query.purpose, device, epoch) {
             return Ok(cached);
         }
-        // Other queries may have spent the budget since the caller checked it.
-        let payer = self.admit_query(query)?;
+
         let verdict = async {
             let id = Some(&query.registration);
-            let (_, registration) = self.read_registration(term, payer, &query.scope, device, id).await?;
+            let (_, registration) = self.ids.read_registration(&query.scope, device, id, priority).await?;
             self.judge(query, &registration).await
         };
-        let (verdict, proof) =
-            verdict.await.inspect_err(|error| self.cache_failure(term, device, epoch, error))?;
-        let is_current = matches!(self.mapping(device), Ok(Some(mapping)) if mapping.epoch == epoch);
-        if !is_current || self.leading_term() != Some(term) {
+        let (verdict, proof) = verdict.await.inspect_err(|error| self.cache_failure(device, epoch, error))?;
+        let is_current = matches!(self.term.mapping(device), Ok(Some(mapping)) if mapping.epoch == epoch);
+        if !is_current || !self.term.is_current() {
             return Err(QueryError::superseded());
         }
         if proof != Proof::Full && query.purpose != VerifyTrigger::Move {
             // The device may now depend on an identity that was listed as a duplicate.
-            self.with_term(term, |state| {
-                state.drifts.retain(device, |aspect, drift| !is_second_identity(aspect, drift))
-            });
+            self.term.drifts.retain(device, |aspect, drift| !is_second_identity(aspect, drift));
         }
         let (finding, ttl_ms) = match verdict {
             Verdict::Write(assign) => return self.repair(query, *assign).await,
             Verdict::Moved(event) => {
                 let migration = query.mapping.member.ok_or_else(QueryError::superseded)?.migration;
-                // The evidence is Azure's, whoever asked. The next registration must outrank it, however soon it comes.
+                // The evidence comes from DPS, even after a report. Any later registration must outrank it.
                 return self.record_move(migration, (device, epoch), event, EvidenceSource::Dps).await;
             }
             Verdict::QueryIdentity(_) => {
@@ -153,7 +112,7 @@ impl Reconciler {
     }
 
     /// Judges a registration, and queries the hubs that the verdict depends on.
-    pub(crate) async fn judge(
+    pub async fn judge(
         &self,
         query: &DeviceQuery,
         registration: &ObservedRegistration,
@@ -165,11 +124,9 @@ impl Reconciler {
         }
         // Any read that shows the device at its mapped hub ends a drift that says otherwise, even if the hub then fails.
         if assigned_hub.is_some() && assigned_hub == query.mapping.hub {
-            self.with_term(query.term, |state| {
-                state.drifts.retain(&query.device, |aspect, drift| {
-                    let is_refuted = drift.is_elsewhere() || drift.class == DriftClass::Pending;
-                    aspect != DriftAspect::Main || !is_refuted
-                });
+            self.term.drifts.retain(&query.device, |aspect, drift| {
+                let is_refuted = drift.is_elsewhere() || drift.class == DriftClass::Pending;
+                aspect != DriftAspect::Main || !is_refuted
             });
         }
         // A restored directory is too old to enforce.
@@ -184,16 +141,26 @@ impl Reconciler {
             registration,
             identities: &Identities::new(),
             trigger: query.purpose,
-            now: Timestamp(self.clock.now_ms()),
+            now: Timestamp(self.term.clock.now_ms()),
             feature_level: feature_level(&query.snapshot),
         };
-        self.judge_with_hubs(query.term, topology, case).await
+        self.judge_with_hubs(topology, case).await
+    }
+
+    /// Notes that a member may have taken the marker to `hub`. The searches cover only the hubs of its migration.
+    fn follow_marker(&self, query: &DeviceQuery, hub: HubNo) {
+        let Some(member) = query.mapping.member else { return };
+        let Some(migration) = query.snapshot.migrations().get(member.migration) else { return };
+        let is_third_hub = hub != member.source && hub != member.target;
+        if is_third_hub && migration.may_have_disabled(Timestamp(self.term.clock.now_ms())) {
+            self.term.azure.markers.add(hub, &query.device);
+        }
     }
 
     /// Changes a mapping to match Azure. Records drift if the directory rejects the change.
     pub(super) async fn repair(&self, query: &DeviceQuery, assign: Assign) -> QueryResult<Verification> {
         let theirs = DriftSide { hub: assign.hub.clone(), status: assign.status };
-        match self.propose("repaired to match Azure", Command::Assign(assign)).await? {
+        match self.term.propose("repaired to match Azure", Command::Assign(assign)).await? {
             Ok(Outcome::Assigned { epoch, .. }) => {
                 // Reports for the new epoch need no further query.
                 let (absence, ttl_ms) = match theirs.status {
@@ -234,11 +201,11 @@ impl Reconciler {
         let update = MemberUpdate { event, evidence, members: vec![(device.clone(), epoch)] };
         let step =
             MigrationStep { migration, expected: None, action: MigrationAction::UpdateMembers(update) };
-        let outcome = self.propose("observed in Azure", Command::Migration(step)).await?;
+        let outcome = self.term.propose("observed in Azure", Command::Migration(step)).await?;
         if !matches!(outcome, Ok(Outcome::MigrationStepped { members: 1.., .. })) {
             return Err(QueryError::superseded());
         }
-        self.with_current_term(|state| state.findings.remove(device));
+        self.term.cache.forget_finding(device);
         Ok(Verification::new(Finding::Changed, 0))
     }
 
@@ -250,38 +217,21 @@ impl Reconciler {
         finding: Finding,
         ttl_ms: u64,
     ) -> Verification {
-        let (term, device) = (query.term, &query.device);
+        let device = &query.device;
         if query.purpose != VerifyTrigger::Move {
             if let Finding::Drift(drift) | Finding::Negative { drift: Some(drift), .. } = &finding {
-                self.record_drift(term, device, DriftAspect::Main, drift, Some(query.scope.no));
+                self.term.drifts.record(device, DriftAspect::Main, drift, Some(query.scope.no));
             } else {
-                self.clear_drift(term, device, DriftAspect::Main);
+                self.term.drifts.clear(device, DriftAspect::Main);
             }
-            if self.cache_finding(term, device, epoch, finding.clone(), ttl_ms).is_none() {
-                return Verification::superseded();
-            }
+            self.term.cache.put_finding(device, epoch, finding.clone(), ttl_ms);
         }
-        Verification::new(finding, ttl_ms)
+        self.term.unless_ended(Verification::new(finding, ttl_ms))
     }
 
-    /// Returns `None` if the term has ended.
-    pub(super) fn cache_finding(
-        &self,
-        term: u64,
-        device: &DeviceId,
-        epoch: Epoch,
-        finding: Finding,
-        ttl_ms: u64,
-    ) -> Option<()> {
-        self.with_term(term, |state| {
-            state.findings.put(device.clone(), epoch, finding, ttl_ms, self.clock.now_ms())
-        })
-    }
-
-    pub(super) fn cache_failure(&self, term: u64, device: &DeviceId, epoch: Epoch, error: &QueryError) {
+    pub(super) fn cache_failure(&self, device: &DeviceId, epoch: Epoch, error: &QueryError) {
         if error.is_from_azure {
-            self.cache_finding(
-                term,
+            self.term.cache.put_finding(
                 device,
                 epoch,
                 Verification::from(error.clone()).finding,
@@ -293,17 +243,15 @@ impl Reconciler {
     /// Returns a recent finding. A migration poll needs the device's current hub, so it gets only cached failures.
     pub(super) fn cached_finding(
         &self,
-        term: u64,
         purpose: VerifyTrigger,
         device: &DeviceId,
         epoch: Epoch,
     ) -> Option<Verification> {
-        let (finding, ttl) =
-            self.with_term(term, |state| state.findings.get(device, epoch, self.clock.now_ms()))??;
+        let (finding, ttl) = self.term.cache.finding(device, epoch)?;
         if purpose == VerifyTrigger::Move && !matches!(finding, Finding::NotVerified { .. }) {
             return None;
         }
-        self.metrics.record_cached_report();
+        self.term.metrics.record_cached_report();
         Some(Verification::new(finding, millis(ttl)))
     }
 }

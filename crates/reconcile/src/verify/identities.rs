@@ -3,15 +3,15 @@
 use berth_core::reconcile::{Identities, JudgeInput, ObservedIdentity, Verdict, VerifyTrigger, judge};
 use berth_core::{Hub, Topology};
 
-use super::priority::report_priority;
-use crate::outcome::{FailureCause, Proof, QueryError, QueryResult};
-use crate::reconciler::Reconciler;
+use super::Verifier;
+use super::priority::priority_of;
+use crate::azure::gate::Priority;
+use crate::outcome::{Proof, QueryError, QueryResult};
 
-impl Reconciler {
+impl Verifier {
     /// Returns a verdict other than [`Verdict::QueryIdentity`]. It reads each hub at most once.
     pub(super) async fn judge_with_hubs(
         &self,
-        term: u64,
         topology: &Topology,
         case: JudgeInput<'_>,
     ) -> QueryResult<(Verdict, Proof)> {
@@ -23,41 +23,30 @@ impl Reconciler {
                 verdict => return Ok((verdict, proof(topology, &case))),
             };
             let hub = topology.hub(no).ok_or_else(QueryError::superseded)?;
-            let identity = self.read_identity(term, topology, hub, &case).await?;
+            let identity = self.read_identity(topology, hub, &case).await?;
             identities.insert(no, identity);
         }
     }
 
     async fn read_identity(
         &self,
-        term: u64,
         topology: &Topology,
         hub: &Hub,
         case: &JudgeInput<'_>,
     ) -> QueryResult<ObservedIdentity> {
         let is_mapped = case.mapping.is_some_and(|mapping| mapping.hub == Some(hub.no));
         let is_assigned = case.registration.assigned_hub(topology, case.device) == Some(hub.no);
-        let read = async {
-            let priority = match case.mapping {
-                Some(mapping) if case.trigger == VerifyTrigger::Report => {
-                    Some(report_priority(&self.directory.newest(), mapping))
-                }
-                _ => None,
-            };
-            // A search of all linked hubs must leave their budgets to reports.
-            if !is_mapped && !is_assigned {
-                self.registry_gate(term, hub).wait_for_spare(1).await?;
-            }
-            match priority {
-                Some(priority) => self.get_reported_identity(term, hub, case.device, priority).await,
-                None => self.get_identity(term, hub, case.device).await,
-            }
+        // A search of all linked hubs must leave their budgets to reports.
+        let priority = if is_mapped || is_assigned {
+            priority_of(case.trigger, &self.term.directory.newest(), case.mapping)
+        } else {
+            Priority::Spare
         };
-        let error = match read.await {
+        let error = match self.term.azure.identity(hub, case.device, priority).await {
             Ok(identity) => return Ok(identity),
             Err(error) => error,
         };
-        let lacks_access = error.cause == FailureCause::NoHubAccess;
+        let lacks_access = error.cause.is_closed_hub();
         let can_continue = if is_mapped && is_assigned {
             // Hub credentials are optional. Without one, only DPS can confirm that the registration has completed.
             lacks_access && case.mapping.is_some_and(|mapping| mapping.status.awaits_registration())

@@ -7,27 +7,28 @@ use berth_core::reconcile::{
     DRIFT_TTL_MS, Drift, DriftSide, Identities, JudgeInput, NEGATIVE_TTL_MS, NoHubReason,
     ObservedRegistration, Verdict, VerifyTrigger,
 };
-use berth_core::{Command, DeviceId, Epoch, RegistrationId, Rejection, Scope, ScopeNo, Timestamp};
+use berth_core::{Command, DeviceId, RegistrationId, Rejection, Scope, ScopeNo, Timestamp};
 use berth_proto::convert::{absence_message, drift_message};
 use berth_proto::error::ApiError;
 use berth_store::machine::Snapshot;
 use futures_util::future::BoxFuture;
 use tokio::time::{Instant, timeout_at};
 
+use super::Verifier;
 use super::device::{VERIFY_WAIT_MAX, drift_class};
+use super::priority::priority_of;
+use crate::azure::gate::Priority;
+use crate::budget::millis;
+use crate::cache::NO_EPOCH;
+use crate::directory::feature_level;
+use crate::drift::list::DriftAspect;
 use crate::outcome::{Finding, QueryError, QueryResult, Verification};
-use crate::reconciler::{Reconciler, feature_level};
-use crate::state::budget::millis;
-use crate::state::drifts::DriftAspect;
 
-/// The cache epoch for devices without a mapping. No mapping has this epoch.
-const NO_EPOCH: Epoch = Epoch(0);
 /// Maximum wait for the other scopes after one scope has the device.
 const OTHERS_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// A search for one device in one scope.
 struct DeviceSearch {
-    term: u64,
     device: DeviceId,
     /// The ID to try first. `None` if it is unknown and the device ID is not a legal guess.
     registration: Option<RegistrationId>,
@@ -38,33 +39,31 @@ struct DeviceSearch {
     purpose: VerifyTrigger,
 }
 
-impl Reconciler {
-    /// Returns true if any scope allows read-through.
-    pub fn reads_through(&self, snapshot: &Snapshot) -> bool {
-        snapshot.topology().scopes().any(allows_read_through)
+impl DeviceSearch {
+    fn priority(&self) -> Priority {
+        priority_of(self.purpose, &self.snapshot, None)
     }
+}
 
+impl Verifier {
     /// Searches the scopes that allow read-through. On success, the caller should repeat its lookup.
     ///
     /// # Errors
     /// - [`ApiError::NoHub`] if DPS has no hub for the device.
     /// - [`ApiError::NotAdopted`] if the directory cannot accept that hub.
     /// - [`ApiError::Unverified`], [`ApiError::BudgetSpent`] or [`ApiError::Overloaded`] if a query failed.
-    /// - [`ApiError::NotLeader`] on a follower.
     pub fn read_through<'a>(&'a self, device: &'a DeviceId) -> BoxFuture<'a, Result<(), ApiError>> {
         Box::pin(async move {
             let deadline = Instant::now() + VERIFY_WAIT_MAX;
-            let Some(term) = self.leading_term() else { return Err(ApiError::NotLeader { leader: None }) };
-            let snapshot = self.directory.newest();
+            let snapshot = self.term.directory.newest();
             let scopes: Vec<Scope> =
                 snapshot.topology().scopes().filter(|scope| allows_read_through(scope)).cloned().collect();
             let (mut failure, mut not_adopted, mut no_hub) = (None, None, None);
             for scope in scopes {
                 let (owned_id, snapshot) = (device.clone(), snapshot.clone());
-                let registration = self.known_registration(term, scope.no, device, None);
+                let registration = self.ids.known_registration(scope.no, device, None);
                 let purpose = VerifyTrigger::ReadThrough;
                 let search = DeviceSearch {
-                    term,
                     purpose,
                     device: owned_id,
                     registration,
@@ -97,7 +96,7 @@ impl Reconciler {
                 }
             }
             if failure.is_none() && not_adopted.is_none() {
-                self.clear_drift(term, device, DriftAspect::Main);
+                self.term.drifts.clear(device, DriftAspect::Main);
             }
             // A failure takes precedence, because that scope may have the device.
             Err(failure.or(not_adopted).or(no_hub).unwrap_or_else(|| unknown_device_error(device)))
@@ -109,17 +108,17 @@ impl Reconciler {
     /// `registration` is the device's registration ID, if the caller knows it.
     pub(crate) async fn search_scope(
         &self,
-        term: u64,
         device: &DeviceId,
         registration: Option<RegistrationId>,
         scope: &Scope,
         deadline: Instant,
     ) -> Verification {
-        let registration = registration.or_else(|| self.known_registration(term, scope.no, device, None));
-        let (device, scope, snapshot) = (device.clone(), scope.clone(), self.directory.newest());
+        let registration = registration.or_else(|| self.ids.known_registration(scope.no, device, None));
+        let device = device.clone();
+        let scope = scope.clone();
+        let snapshot = self.term.directory.newest();
         let (purpose, first) = (VerifyTrigger::Sweep, scope.no);
-        self.search(DeviceSearch { term, purpose, device, registration, first, scope, snapshot }, deadline)
-            .await
+        self.search(DeviceSearch { purpose, device, registration, first, scope, snapshot }, deadline).await
     }
 
     async fn search(&self, search: DeviceSearch, deadline: Instant) -> Verification {
@@ -129,32 +128,26 @@ impl Reconciler {
         let device = search.device.clone();
         let id =
             search.registration.as_ref().map_or_else(|| device.to_string(), RegistrationId::to_lowercase);
-        let key = (search.term, search.scope.no, id);
-        let check_budget = || self.check_budget(search.term, search.purpose, &search.scope);
-        if let Err(error) = self.admit(&key, check_budget) {
+        let key = (search.scope.no, id);
+
+        if let Err(error) = self.admit(&key, &search.scope, search.priority()) {
             // Another query may have finished since the first cache lookup.
             return self.earlier_result(&search).unwrap_or(error.into());
         }
         let purpose = search.purpose;
-        let run = |reconciler: Self| async move { reconciler.run_search(search).await };
+        let run = |verifier: Self| async move { verifier.run_search(search).await };
         self.run_shared(key, (&device, NO_EPOCH), deadline, purpose, run).await
     }
 
-    /// Returns the cached finding for an unmapped device, with its remaining lifetime.
-    fn cached_absence(&self, term: u64, scope: ScopeNo, device: &DeviceId) -> Option<(Finding, Duration)> {
-        let (key, now_ms) = ((scope, device.clone()), self.clock.now_ms());
-        self.with_term(term, |state| state.absent.get(&key, NO_EPOCH, now_ms)).flatten()
-    }
-
     fn cached_search(&self, search: &DeviceSearch) -> Option<Verification> {
-        let (finding, again_after) = self.cached_absence(search.term, search.scope.no, &search.device)?;
-        self.metrics.record_cached_report();
+        let (finding, again_after) = self.term.cache.search(search.scope.no, &search.device)?;
+        self.term.metrics.record_cached_report();
         Some(Verification::new(finding, millis(again_after)))
     }
 
     /// Returns the result of an earlier search, which is either cached or already in the directory.
     fn earlier_result(&self, search: &DeviceSearch) -> Option<Verification> {
-        self.cached_search(search).or_else(|| match self.directory.newest().device(&search.device) {
+        self.cached_search(search).or_else(|| match self.term.directory.newest().device(&search.device) {
             Ok(Some(_)) => Some(Verification::superseded()),
             Ok(None) | Err(_) => None,
         })
@@ -165,8 +158,7 @@ impl Reconciler {
             return Ok(earlier);
         }
         let id = search.registration.as_ref();
-        let result =
-            self.read_registration(search.term, search.purpose, &search.scope, &search.device, id).await;
+        let result = self.ids.read_registration(&search.scope, &search.device, id, search.priority()).await;
         let (id, registration) = result.inspect_err(|error| {
             if error.is_from_azure {
                 self.cache_search(
@@ -186,20 +178,20 @@ impl Reconciler {
             registration: &registration,
             identities: &Identities::new(),
             trigger: search.purpose,
-            now: Timestamp(self.clock.now_ms()),
+            now: Timestamp(self.term.clock.now_ms()),
             feature_level: feature_level(&search.snapshot),
         };
-        let (verdict, _) = self.judge_with_hubs(search.term, search.snapshot.topology(), case).await?;
-        if self.leading_term() != Some(search.term) {
+        let (verdict, _) = self.judge_with_hubs(search.snapshot.topology(), case).await?;
+        if !self.term.is_current() {
             return Err(QueryError::superseded());
         }
         Ok(match verdict {
             Verdict::Write(mut assign) => {
                 assign.registration.clone_from(&search.registration);
                 let theirs = DriftSide { hub: assign.hub.clone(), status: assign.status };
-                match self.propose("adopted from DPS", Command::Assign(*assign)).await? {
+                match self.term.propose("adopted from DPS", Command::Assign(*assign)).await? {
                     Ok(_) => {
-                        self.clear_drift(search.term, &search.device, DriftAspect::Main);
+                        self.term.drifts.clear(&search.device, DriftAspect::Main);
                         Verification::new(Finding::Changed, 0)
                     }
                     Err(Rejection::DeviceExists { .. }) => Verification::superseded(),
@@ -236,16 +228,16 @@ impl Reconciler {
         let others = search.snapshot.topology().scopes().filter(|scope| scope.no != search.first);
         let others: Vec<Scope> = others.filter(|scope| allows_read_through(scope)).cloned().collect();
         for scope in others {
-            let cached = self.cached_absence(search.term, scope.no, &search.device);
+            let cached = self.term.cache.search(scope.no, &search.device);
             if matches!(cached, Some((Finding::Negative { .. }, _))) {
                 continue;
             }
             // A device usually has the same registration ID in every scope.
-            let cached = self.known_registration(search.term, scope.no, &search.device, None);
+            let cached = self.ids.known_registration(scope.no, &search.device, None);
             let cached = cached.filter(|id| !id.same_as(search.device.as_str()));
             let Some(id) = cached.or_else(|| search.registration.clone()) else { continue };
             // Most devices are in one scope, so a slow scope must not delay the lookup for long.
-            let result = self.get_registration(search.term, search.purpose, &scope, &id);
+            let result = self.term.azure.registration(&scope, &id, search.priority());
             let response = timeout_at(deadline, result).await;
             if let Ok(Ok(ObservedRegistration::Assigned { hub, device, updated })) = response
                 && device == search.device
@@ -261,23 +253,25 @@ impl Reconciler {
 
     /// Records that DPS has the device on a hub that the directory cannot accept.
     fn record_not_adopted(&self, search: &DeviceSearch, drift: Drift) -> Verification {
-        self.record_drift(search.term, &search.device, DriftAspect::Main, &drift, Some(search.scope.no));
+        self.term.drifts.record(&search.device, DriftAspect::Main, &drift, Some(search.scope.no));
         self.cache_search(search, Finding::Drift(drift), DRIFT_TTL_MS)
     }
 
     fn cache_search(&self, search: &DeviceSearch, finding: Finding, ttl_ms: u64) -> Verification {
-        let (device, now_ms) = (&search.device, self.clock.now_ms());
-        let stored = self.with_term(search.term, |state| {
-            for scope in BTreeSet::from([search.first, search.scope.no]) {
-                state.absent.put((scope, device.clone()), NO_EPOCH, finding.clone(), ttl_ms, now_ms);
-            }
-        });
-        stored.map_or_else(Verification::superseded, |()| Verification::new(finding, ttl_ms))
+        for scope in BTreeSet::from([search.first, search.scope.no]) {
+            self.term.cache.put_search(scope, &search.device, finding.clone(), ttl_ms);
+        }
+        self.term.unless_ended(Verification::new(finding, ttl_ms))
     }
 }
 
+/// Returns true if any scope allows read-through.
+pub fn reads_through(snapshot: &Snapshot) -> bool {
+    snapshot.topology().scopes().any(allows_read_through)
+}
+
 fn allows_read_through(scope: &Scope) -> bool {
-    scope.read_through && !scope.service_host.is_empty()
+    scope.read_through && scope.has_dps()
 }
 
 fn unknown_device_error(device: &DeviceId) -> ApiError {

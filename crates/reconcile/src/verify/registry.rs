@@ -9,9 +9,11 @@ use berth_core::{DeviceId, Epoch, EvidenceSource, HubNo, Mapping, MemberEvent, M
 use berth_store::machine::Snapshot;
 use tokio::time::Instant;
 
+use super::Verifier;
+use crate::azure::gate::Priority;
+use crate::budget::ReportRank;
+use crate::directory::{has_dps, move_kind};
 use crate::outcome::{Finding, QueryError, QueryResult, Verification};
-use crate::reconciler::{Reconciler, has_dps, move_kind};
-use crate::state::budget::Priority;
 
 /// The hub to which a member may have moved, and the event to record if it has.
 pub struct OtherHub {
@@ -35,45 +37,43 @@ pub(crate) fn other_hub(snapshot: &Snapshot, device: &DeviceId, mapping: &Mappin
     Some(OtherHub { hub, current: mapping.hub?, event, migration: member.migration })
 }
 
-impl Reconciler {
+impl Verifier {
     /// Verifies a reported member at both hubs. Returns `None` if this check does not apply to the device.
     pub(crate) async fn verify_at_both_hubs(
         &self,
-        term: u64,
         device: &DeviceId,
         epoch: Epoch,
         deadline: Instant,
     ) -> Option<Verification> {
-        let snapshot = self.directory.newest();
+        let snapshot = self.term.directory.newest();
         let mapping = snapshot.device(device).ok().flatten().filter(|mapping| mapping.epoch == epoch)?;
         let other = other_hub(&snapshot, device, &mapping)?;
         drop(snapshot);
         // The key cannot collide with a registration ID, which has no spaces.
-        let key = (term, ScopeNo(0), format!("device {device}"));
+        let key = (ScopeNo(0), format!("device {device}"));
         let owned_id = device.clone();
-        let run = |reconciler: Self| async move {
-            reconciler.query_both_hubs(term, &owned_id, epoch, &other).await
-        };
+        let run = |verifier: Self| async move { verifier.query_both_hubs(&owned_id, epoch, &other).await };
         Some(self.run_shared(key, (device, epoch), deadline, VerifyTrigger::Report, run).await)
     }
 
     async fn query_both_hubs(
         &self,
-        term: u64,
         device: &DeviceId,
         epoch: Epoch,
         other: &OtherHub,
     ) -> QueryResult<Verification> {
-        if let Some(cached) = self.cached_finding(term, VerifyTrigger::Report, device, epoch) {
+        if let Some(cached) = self.cached_finding(VerifyTrigger::Report, device, epoch) {
             return Ok(cached);
         }
-        let snapshot = self.directory.newest();
+        let snapshot = self.term.directory.newest();
         let hubs = snapshot.topology().hub(other.current).zip(snapshot.topology().hub(other.hub));
         let (old_hub, new_hub) = hubs.ok_or_else(QueryError::superseded)?;
         let identity_at = |hub| async move {
-            self.get_reported_identity(term, hub, device, Priority::First)
+            self.term
+                .azure
+                .identity(hub, device, Priority::Report(ReportRank::First))
                 .await
-                .inspect_err(|error| self.cache_failure(term, device, epoch, error))
+                .inspect_err(|error| self.cache_failure(device, epoch, error))
         };
         let result = if identity_at(old_hub).await? == ObservedIdentity::Enabled {
             Verification::new(Finding::Confirmed, CONFIRMED_TTL_MS)
@@ -86,7 +86,7 @@ impl Reconciler {
                 format!("the device is moving to hub `{}`, which does not have it yet", new_hub.name);
             QueryError::temporary(problem).into()
         };
-        self.cache_finding(term, device, epoch, result.finding.clone(), CONFIRMED_TTL_MS);
+        self.term.cache.put_finding(device, epoch, result.finding.clone(), CONFIRMED_TTL_MS);
         Ok(result)
     }
 }

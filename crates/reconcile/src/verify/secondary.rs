@@ -5,21 +5,21 @@ use berth_core::reconcile::{
     DRIFT_TTL_MS, Drift, DriftClass, DriftSide, EnrollmentVerdict, NEGATIVE_TTL_MS, NoHubReason,
     ObservedRegistration, Verdict, VerifyTrigger, judge_enrollment,
 };
-use berth_core::{DeviceId, Epoch, Hub, Mapping, ScopeNo, Status};
+use berth_core::{DeviceId, Epoch, Hub, Mapping, Status};
 
-use super::device::DeviceQuery;
-use crate::gate::DPS_OPERATIONS;
+use super::Verifier;
+use crate::azure::gate::Priority;
+use crate::directory::directory_side;
+use crate::drift::list::DriftAspect;
+use crate::ids::DeviceQuery;
 use crate::outcome::{Finding, Proof, QueryError, QueryResult, Verification};
-use crate::reconciler::{Reconciler, directory_side};
-use crate::state::drifts::DriftAspect;
 
-impl Reconciler {
+impl Verifier {
     /// Checks whether `hub` has an identity of a device that is not mapped to it, and lists it as `class`.
     ///
     /// Without a class, this only removes an earlier entry. See [`stray_class`].
     pub(crate) async fn check_stray_identity(
         &self,
-        term: u64,
         (device, mapping): (&DeviceId, Option<&Mapping>),
         hub: &Hub,
         class: Option<DriftClass>,
@@ -27,14 +27,14 @@ impl Reconciler {
         let aspect = DriftAspect::StrayIdentity(hub.no);
         let class = match class {
             Some(class) if mapping.is_none_or(|mapping| mapping.hub != Some(hub.no)) => class,
-            _ => return Ok(self.update_drift(term, device, aspect, None, None)),
+            _ => return Ok(self.term.drifts.update(device, aspect, None, None)),
         };
-        let status = self.get_identity(term, hub, device).await?.status();
-        if self.mapping(device)?.map(|now| now.epoch) != mapping.map(|verified| verified.epoch) {
+        let status = self.term.azure.identity(hub, device, Priority::Immediate).await?.status();
+        if self.term.mapping(device)?.map(|now| now.epoch) != mapping.map(|verified| verified.epoch) {
             return Err(QueryError::superseded());
         }
         let ours =
-            mapping.map(|mapping| directory_side(&self.directory.newest(), mapping)).unwrap_or_default();
+            mapping.map(|mapping| directory_side(&self.term.directory.newest(), mapping)).unwrap_or_default();
         // The device may not use this identity, so a pending entry has no status that could be adopted.
         let shown = if class == DriftClass::Pending { None } else { status };
         let drift = status.map(|_| Drift {
@@ -42,19 +42,19 @@ impl Reconciler {
             ours,
             theirs: DriftSide { hub: Some(hub.name.clone()), status: shown },
         });
-        Ok(self.update_drift(term, device, aspect, drift, mapping.and_then(|mapping| mapping.scope)))
+        Ok(self.term.drifts.update(device, aspect, drift, mapping.and_then(|mapping| mapping.scope)))
     }
 
     /// Checks whether an enabled device has a disabled enrollment.
     pub(crate) async fn check_disabled_enrollment(
         &self,
-        term: u64,
         device: &DeviceId,
         epoch: Epoch,
     ) -> QueryResult<Verification> {
-        let query = self.device_query(term, VerifyTrigger::Sweep, device, epoch)?;
-        let read = || self.authority.enrollment(&query.scope, &query.registration);
-        let drift = match self.dps_gate(term, &query.scope).call("get enrollment", read).await? {
+        let query = self.ids.device_query(VerifyTrigger::Sweep, device, epoch)?;
+        let record =
+            self.term.azure.enrollment(&query.scope, &query.registration, Priority::Immediate).await?;
+        let drift = match record.map(|record| record.state) {
             Some(state @ ObservedRegistration::Disabled) => {
                 match self.judge(&query, &state).await?.0 {
                     Verdict::Drift(drift) if drift.class == DriftClass::Disabled => Some(drift),
@@ -64,30 +64,22 @@ impl Reconciler {
             }
             _ => None,
         };
-        Ok(self.update_drift(term, device, DriftAspect::DisabledEnrollment, drift, Some(query.scope.no)))
+        Ok(self.term.drifts.update(device, DriftAspect::DisabledEnrollment, drift, Some(query.scope.no)))
     }
 
     /// Checks whether the enrollment allows the mapped hub. Returns `None` if the registration needs verification.
-    ///
-    /// A check in the background waits for spare budget.
-    pub(crate) async fn check_enrolled_hub(
+    pub async fn check_enrolled_hub(
         &self,
-        term: u64,
         device: &DeviceId,
         epoch: Epoch,
-        is_background: bool,
+        priority: Priority,
     ) -> QueryResult<Option<Verification>> {
         let DeviceQuery { scope, registration, .. } =
-            self.device_query(term, VerifyTrigger::Sweep, device, epoch)?;
-        let gate = self.dps_gate(term, &scope);
-        if is_background {
-            gate.wait_for_spare(DPS_OPERATIONS).await?;
-        }
-        let record =
-            gate.call("get enrollment", || self.authority.read_enrollment(&scope, &registration)).await?;
+            self.ids.device_query(VerifyTrigger::Sweep, device, epoch)?;
+        let record = self.term.azure.enrollment(&scope, &registration, priority).await?;
         let record = record.filter(|record| record.belongs_to(device));
         // The device may have changed, or joined a migration, during the read.
-        let query = self.device_query(term, VerifyTrigger::Sweep, device, epoch)?;
+        let query = self.ids.device_query(VerifyTrigger::Sweep, device, epoch)?;
         let enrollment = record.as_ref().map(|record| (&record.policy, &record.state));
         let verdict = judge_enrollment(query.snapshot.topology(), &query.mapping, enrollment);
         let drift = match &verdict {
@@ -96,9 +88,9 @@ impl Reconciler {
         };
         if verdict != EnrollmentVerdict::Agrees && query.mapping.member.is_none() {
             // An earlier write no longer holds, so enforcing must write again.
-            self.with_term(term, |state| state.enrollments.remove(device));
+            self.term.cache.forget_enrollment(device);
         }
-        let verification = self.update_drift(term, device, DriftAspect::EnrolledHub, drift, Some(scope.no));
+        let verification = self.term.drifts.update(device, DriftAspect::EnrolledHub, drift, Some(scope.no));
         Ok((verdict != EnrollmentVerdict::VerifyRegistration).then_some(verification))
     }
 
@@ -106,17 +98,16 @@ impl Reconciler {
     /// the directory itself.
     pub(super) async fn verify_by_hub(
         &self,
-        term: u64,
         device: &DeviceId,
         mapping: &Mapping,
     ) -> QueryResult<Verification> {
-        let snapshot = self.directory.newest();
+        let snapshot = self.term.directory.newest();
         let Some(hub) = mapping.hub.and_then(|no| snapshot.topology().hub(no)) else {
             return Err(QueryError::permanent("the device is in no scope with a DPS host, and on no hub"));
         };
-        let status = self.get_identity(term, hub, device).await?.status();
+        let status = self.term.azure.identity(hub, device, Priority::Immediate).await?.status();
         if status == Some(mapping.status) {
-            self.clear_drift(term, device, DriftAspect::Main);
+            self.term.drifts.clear(device, DriftAspect::Main);
             let finding = match mapping.status {
                 Status::Disabled => Finding::negative(NoHubReason::Disabled),
                 _ => Finding::Confirmed,
@@ -129,7 +120,7 @@ impl Reconciler {
             ours: directory_side(&snapshot, mapping),
             theirs: DriftSide { hub: None, status },
         };
-        self.record_drift(term, device, DriftAspect::Main, &drift, mapping.scope);
+        self.term.drifts.record(device, DriftAspect::Main, &drift, mapping.scope);
         Ok(match status {
             None => Verification::new(
                 Finding::Negative { kind: NoHubReason::Missing, drift: Some(drift) },
@@ -139,23 +130,6 @@ impl Reconciler {
                 Verification { proof: Proof::Full, ..Verification::new(Finding::Drift(drift), DRIFT_TTL_MS) }
             }
         })
-    }
-
-    /// Records or clears one drift entry, and returns the matching finding.
-    pub(crate) fn update_drift(
-        &self,
-        term: u64,
-        device: &DeviceId,
-        aspect: DriftAspect,
-        drift: Option<Drift>,
-        scope: Option<ScopeNo>,
-    ) -> Verification {
-        let Some(drift) = drift else {
-            self.clear_drift(term, device, aspect);
-            return Verification::new(Finding::Confirmed, 0);
-        };
-        let recorded = self.record_drift(term, device, aspect, &drift, scope);
-        Verification::new(recorded.map_or(Finding::Superseded, |()| Finding::Drift(drift)), 0)
     }
 }
 

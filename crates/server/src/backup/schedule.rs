@@ -12,7 +12,7 @@ use berth_consensus::raft::{Clock, RaftNode};
 use berth_core::Backoff;
 use berth_edge::audit::{AuditLog, AuditResult};
 use berth_proto::convert::Consistency;
-use berth_reconcile::while_leading;
+use berth_reconcile::Reconciler;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
@@ -57,8 +57,8 @@ impl Scheduler {
     }
 
     /// Never returns.
-    pub async fn run(self, raft: Arc<RaftNode>) {
-        tokio::join!(while_leading(&raft, &self.directory, |_| self.lead()), self.follow(&raft));
+    pub async fn run(self, reconciler: Reconciler) {
+        tokio::join!(reconciler.while_leading(|_| self.lead()), self.follow(&reconciler.raft));
     }
 
     /// Lists the target on a follower. This keeps the age current, and finds a bad credential before a failover.

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use berth_core::Timestamp;
 use berth_core::migration::{Migration, Phase};
+use berth_core::{Timestamp, Topology};
+use berth_migrate::MoveProblems;
 use berth_proto::kinds::ConditionKind;
 use berth_proto::v1::Condition;
-use berth_reconcile::Reconciler;
 use berth_store::machine::Snapshot;
 
 use super::conditions::warning;
@@ -31,16 +31,16 @@ pub(super) fn migration_conditions(snapshot: &Snapshot, now: Timestamp) -> impl 
 }
 
 /// Returns the conditions that follow from the leader's memory. A follower has none.
-pub(super) fn leader_conditions(reconciler: &Reconciler) -> Vec<Condition> {
-    let elsewhere = reconciler.devices_elsewhere();
+pub(super) fn leader_conditions(problems: MoveProblems, topology: &Topology) -> Vec<Condition> {
+    let elsewhere = problems.devices_elsewhere;
     let unreachable = elsewhere.first().map(|first| {
         let problem = format!("{} devices are unreachable, such as `{first}`: DPS has them on another hub than lookups return", elsewhere.len());
         let fix = "list them with `berth reconcile drift`, then make them register again or use `berth reconcile resolve`";
         warning(ConditionKind::DevicesUnreachable, "", problem, fix)
     });
-    let snapshot = reconciler.directory.newest();
-    let disabled = reconciler.disconnect_problems().into_iter().take(HUBS_MAX).filter_map(|(no, cause)| {
-        let hub = snapshot.topology().hub(no)?.name.as_str();
+
+    let disabled = problems.disabled_at.into_iter().take(HUBS_MAX).filter_map(|(no, cause)| {
+        let hub = topology.hub(no)?.name.as_str();
         let problem = format!("the disconnect nudge may have left devices disabled at hub {hub}; {cause}");
         Some(warning(
             ConditionKind::DevicesDisabled,
@@ -49,10 +49,9 @@ pub(super) fn leader_conditions(reconciler: &Reconciler) -> Vec<Condition> {
             "run `berth doctor`, and follow the runbook BerthDevicesDisabled",
         ))
     });
-    let down = reconciler.awaited_hubs().into_iter().take(HUBS_MAX).map(|(hub, no)| {
-        let problem = format!("migration {no} waits for hub {hub}, which is offline or does not respond");
-        let fix =
-            format!("repair or reopen the hub, or read the alternatives in `berth migrate status {no}`");
+    let down = problems.awaited_hubs.into_iter().take(HUBS_MAX).map(|(hub, (health, no))| {
+        let problem = format!("migration {no} waits for hub {hub}, which {}", health.problem());
+        let fix = format!("{}, or read the alternatives in `berth migrate status {no}`", health.remedy());
         warning(ConditionKind::MigrationHubDown, hub.as_str(), problem, &fix)
     });
     unreachable.into_iter().chain(disabled).chain(down).collect()

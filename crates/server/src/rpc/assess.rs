@@ -89,22 +89,22 @@ impl Api {
 
     /// Asks the leader to learn missing registration IDs. The plan proceeds if that fails.
     pub(super) async fn learn_registrations(&self) {
-        if self.reconciler.leading_term().is_some() {
+        if self.reconciler.raft.leading_term().is_some() {
             return self.reconciler.learn_registrations().await;
         }
         let _ = self.ask_leader(Call::ReadEnrollments(peer::ReadEnrollments::default())).await;
     }
 
     async fn survey(&self, request: peer::SurveyMove) -> peer::MoveSurveyed {
-        if self.reconciler.leading_term().is_some() {
-            return self.reconciler.survey_move(request).await;
+        if self.reconciler.raft.leading_term().is_some() {
+            return self.migrator.survey(request).await;
         }
         let cause = match self.ask_leader(Call::SurveyMove(request.clone())).await {
             Ok(Answer::MoveSurveyed(survey)) => return survey,
             Ok(_) => UNEXPECTED.to_owned(),
             Err(cause) => cause,
         };
-        let mut survey = self.reconciler.survey_move(request).await;
+        let mut survey = self.migrator.survey(request).await;
         survey.risks.retain(|risk| !risk.is(RiskKind::NotChecked));
         let text = format!("Berth could not check the hubs and devices in Azure: {cause}");
         survey.risks.push(risk_message(Risk::new(RiskKind::NotChecked, text)));
@@ -123,7 +123,7 @@ impl Api {
             let fix = "set it to an identity with the Reader role".to_owned();
             return vec![v1::Check { kind, fix, ..target_not_checked("azure.arm_credential is not set") }];
         }
-        if self.reconciler.leading_term().is_some() {
+        if self.reconciler.raft.leading_term().is_some() {
             return self.doctor.check_targets(request).await;
         }
         match self.ask_leader(Call::CheckTargets(request)).await {

@@ -42,7 +42,7 @@ impl Api {
         let topology = Arc::clone(&fresh.snapshot.meta().topology);
         drop(fresh);
         let inspection = self.inspect(request).await;
-        planned.estimate(&topology, self.reconciler.quotas(), inspection.mix());
+        planned.estimate(&topology, &self.reconciler.quotas.0, inspection.mix());
         let mut plan = plan_message(&planned);
         if switch.is_first {
             switch.devices = plan.moves.iter().map(|planned| planned.devices).sum();
@@ -59,7 +59,7 @@ impl Api {
 
     async fn run_planner(&self, snapshot: &Snapshot, spec: BalanceSpec) -> Result<BalancePlan, ApiError> {
         let cohorts = count_devices(snapshot, classifier(snapshot, &spec)).await?;
-        let (snapshot, quotas) = (snapshot.clone(), self.reconciler.quotas().clone());
+        let (snapshot, quotas) = (snapshot.clone(), self.reconciler.quotas.0.clone());
         let task = scan_pool::run_long(move || {
             let fleet = Fleet {
                 topology: snapshot.topology(),

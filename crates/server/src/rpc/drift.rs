@@ -17,13 +17,13 @@ impl DriftService for Api {
         let device = Some(request.get_ref().device_id.as_str()).filter(|id| !id.is_empty());
         let device = device.map(parse_device_id).transpose()?;
         let fresh = self.leader_read().await?;
-        let counts = self.reconciler.drift_counts().ok_or_else(|| self.not_leader())?;
+        let counts = self.leader()?.term.drifts.counts();
         let counts = counts.into_iter().filter(|(_, count)| *count > 0);
         let counts = counts
             .map(|(class, count)| v1::DriftCount { class: drift_message(class).into(), count: count as u64 });
         let mut drifts = Vec::new();
         if let Some(device) = &device {
-            let entries = self.reconciler.device_drifts(device);
+            let entries = self.leader()?.term.drifts.of_device(device);
             drifts.extend(
                 entries
                     .iter()

@@ -52,7 +52,7 @@ impl LookupService for Api {
     ) -> Result<Response<BatchLookupResponse>, Status> {
         let (batch, fresh) = self.look_up_batch(&request.into_inner()).await?;
         let mut response = Response::new(batch);
-        if !response.get_ref().negatives.is_empty() && !self.reconciler.reads_through(&fresh.snapshot) {
+        if !response.get_ref().negatives.is_empty() && !berth_reconcile::reads_through(&fresh.snapshot) {
             response.metadata_mut().insert(NO_READ_THROUGH_KEY, MetadataValue::from_static("true"));
         }
         Ok(response)

@@ -1,6 +1,8 @@
 //! `ReconcileService`. Only the leader serves it, because only the leader queries Azure and stores the
 //! findings.
 
+use std::sync::Arc;
+
 use berth_consensus::directory::FreshSnapshot;
 use berth_consensus::raft::Role;
 use berth_core::reconcile::{Drift, DriftSide, NoHubReason, adopt};
@@ -13,12 +15,12 @@ use berth_proto::convert::{
     status_message, warning_message,
 };
 use berth_proto::error::ApiError;
-use berth_proto::v1;
 use berth_proto::v1::azure_budget::Place;
 use berth_proto::v1::reconcile_service_server::ReconcileService;
-use berth_proto::v1::{DriftEnd, DriftResolution, ReportFinding};
+use berth_proto::v1::{self, DriftEnd, DriftResolution, ReportFinding};
 use berth_reconcile::{
-    BudgetStatus, DriftAspect, DriftEntry, DriftKey, Enforcement, Finding, GRANT_TTL, is_second_identity,
+    BudgetStatus, DriftAspect, DriftEntry, DriftKey, Enforcement, Finding, GRANT_TTL, Leader,
+    is_second_identity,
 };
 use berth_store::machine::Snapshot;
 use tonic::{Request, Response, Status};
@@ -123,6 +125,10 @@ impl Api {
         if fresh.role == Role::Leader { Ok(fresh) } else { Err(self.not_leader()) }
     }
 
+    pub(super) fn leader(&self) -> Result<Arc<Leader>, ApiError> {
+        self.reconciler.leader().ok_or_else(|| self.not_leader())
+    }
+
     pub(super) fn not_leader(&self) -> ApiError {
         let node_id = self.directory.node().id;
         ApiError::NotLeader { leader: self.directory.leader().filter(|leader| leader.node_id != node_id) }
@@ -135,8 +141,8 @@ impl Api {
         let device = parse_device_id(&request.device_id)?;
         audit::note_object(format!("devices/{device}"), serde_json::Value::Null);
         self.leader_read().await?;
-        let result = self.reconciler.verify_device(&device).await;
-        self.reconciler.recheck_secondary_drift(&device, result.finding == Finding::Confirmed).await;
+        let result = self.leader()?.verifier.verify_device(&device).await;
+        self.leader()?.verifier.recheck_secondary_drift(&device, result.finding == Finding::Confirmed).await;
         let fresh = self.directory.read(Consistency::Local).await?;
         let (snapshot, topology) = (&fresh.snapshot, fresh.snapshot.topology());
         let mapping = find_mapping(snapshot, &device)?;
@@ -156,7 +162,8 @@ impl Api {
             }
             Finding::Negative { kind, drift } => {
                 response.negative = absence_message(kind) as i32;
-                response.problem = self.reconciler.registration_failure(&device).unwrap_or_default();
+                response.problem =
+                    self.leader()?.term.cache.registration_failure(&device).unwrap_or_default();
                 (ReportFinding::Negative, drift)
             }
             Finding::NotVerified { problem, .. } => {
@@ -165,7 +172,7 @@ impl Api {
             }
         };
         // Prefer the recorded drift, which includes the time that it was first seen.
-        let drifts = self.reconciler.device_drifts(&device);
+        let drifts = self.leader()?.term.drifts.of_device(&device);
         let enrolled = drifts.iter().find(|(aspect, _)| *aspect == DriftAspect::EnrolledHub);
         let (finding, drift, main) = match enrolled.filter(|_| finding == ReportFinding::Confirmed) {
             Some((aspect, entry)) => (ReportFinding::Drift, Some(entry.drift.clone()), *aspect),
@@ -209,8 +216,8 @@ impl Api {
             class.is_none_or(|class| class == entry.drift.class)
                 && scope.is_none_or(|scope| Some(scope) == entry.scope)
         };
-        let page = self.reconciler.drifts(after.as_ref(), count as usize, matches);
-        let page = page.ok_or_else(|| self.not_leader())?;
+        let page = self.leader()?.term.drifts.page(after.as_ref(), count as usize, matches);
+
         let last = page.drifts.last().filter(|_| page.has_more);
         let topology = fresh.snapshot.topology();
         Ok(v1::ListDriftResponse {
@@ -245,8 +252,8 @@ impl Api {
             }
             DriftResolution::Dismiss => {
                 let existed = match request.validate_only {
-                    true => !self.reconciler.device_drifts(&device).is_empty(),
-                    false => self.reconciler.dismiss(&device),
+                    true => !self.leader()?.term.drifts.of_device(&device).is_empty(),
+                    false => self.leader()?.term.drifts.dismiss(&device),
                 };
                 if !existed {
                     return Err(self.no_drift(&device));
@@ -274,7 +281,7 @@ impl Api {
             }
             return Ok(adoption_response(self.write_header(outcome.revision()), &outcome)?.0);
         }
-        let mut drifts = self.reconciler.device_drifts(device);
+        let mut drifts = self.leader()?.term.drifts.of_device(device);
         // If the device has several drift records, prefer an adoptable one.
         drifts.sort_by_key(|(_, entry)| !entry.drift.is_adoptable());
         let (aspect, entry) = drifts.into_iter().next().ok_or_else(|| self.no_drift(device))?;
@@ -291,7 +298,7 @@ impl Api {
             return Err(unresolved(device, problem));
         };
         if !write.validate_only() {
-            let result = self.reconciler.verify_drift(device, mapping.epoch, aspect).await;
+            let result = self.leader()?.verifier.verify_drift(device, mapping.epoch, aspect).await;
             let drift = match result.finding {
                 Finding::Drift(drift) | Finding::Negative { drift: Some(drift), .. } => drift,
                 Finding::NotVerified { problem, cause } => {
@@ -315,8 +322,10 @@ impl Api {
         }
         let (header, outcome) = self.execute(write, Command::Assign(assign)).await?;
         let (response, epoch) = adoption_response(header, &outcome)?;
-        if !write.validate_only() {
-            self.reconciler.record_adoption(device, aspect, epoch);
+        if !write.validate_only()
+            && let Some(leader) = self.reconciler.leader()
+        {
+            leader.verifier.record_adoption(device, aspect, epoch);
         }
         Ok(v1::ResolveDriftResponse { azure_prevails: aspect == DriftAspect::DisabledEnrollment, ..response })
     }
@@ -328,7 +337,7 @@ impl Api {
         write: &WriteContext,
         device: &DeviceId,
     ) -> Result<v1::ResolveDriftResponse, ApiError> {
-        let mut drifts = self.reconciler.device_drifts(device);
+        let mut drifts = self.leader()?.term.drifts.of_device(device);
         drifts.sort_by_key(|(_, entry)| !entry.drift.is_enforceable());
         let (aspect, entry) = drifts.first().ok_or_else(|| self.no_drift(device))?;
         let mapping = find_mapping(&fresh.snapshot, device)?;
@@ -340,7 +349,7 @@ impl Api {
         if write.validate_only() {
             return self.resolution_response(fresh, device, DriftEnd::Enforced);
         }
-        let result = self.reconciler.verify_drift(device, mapping.epoch, *aspect).await;
+        let result = self.leader()?.verifier.verify_drift(device, mapping.epoch, *aspect).await;
         match result.finding {
             Finding::Drift(drift) if drift.is_enforceable() => {}
             Finding::NotVerified { problem, cause } => {
@@ -351,7 +360,7 @@ impl Api {
                 return self.resolution_response(&latest, device, DriftEnd::Settled);
             }
         }
-        match self.reconciler.enforce(device, mapping.epoch).await {
+        match self.leader()?.enrollments.enforce(device, mapping.epoch).await {
             Enforcement::Written | Enforcement::UpToDate => {
                 self.resolution_response(fresh, device, DriftEnd::Enforced)
             }
@@ -419,8 +428,7 @@ impl Api {
         let fresh = self.leader_read().await?;
         let scope = fresh.snapshot.topology().scope_named(&name);
         let scope = scope.ok_or_else(|| names::unknown(ObjectKind::Scope, &name))?;
-        let (operations, again_after) =
-            self.reconciler.grant(scope, request.operations).ok_or_else(|| self.not_leader())?;
+        let (operations, again_after) = self.leader()?.term.azure.grant(scope, request.operations);
         Ok(v1::GrantOperationsResponse {
             header: Some(self.header(&fresh)),
             operations,
@@ -431,9 +439,11 @@ impl Api {
 
     fn budget_message(&self, service: &BudgetedService<'_>) -> Option<v1::AzureBudget> {
         let (place, budget) = match service {
-            BudgetedService::Hub(hub) => (Place::Hub(hub.name.to_string()), self.reconciler.hub_budget(hub)?),
+            BudgetedService::Hub(hub) => {
+                (Place::Hub(hub.name.to_string()), self.reconciler.term()?.azure.hub_budget(hub))
+            }
             BudgetedService::Scope(scope) => {
-                (Place::Scope(scope.name.to_string()), self.reconciler.scope_budget(scope)?)
+                (Place::Scope(scope.name.to_string()), self.reconciler.term()?.azure.scope_budget(scope))
             }
         };
         let BudgetStatus {

@@ -12,7 +12,7 @@ use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
 use berth_proto::v1::report_response::Result as ReportResult;
 use berth_proto::v1::{HubObservation, NegativeKind, ReportFinding, ReportRequest, ReportResponse};
-use berth_reconcile::{Finding, Verification, exhausted_scope_hint, report_priority};
+use berth_reconcile::{Finding, Verification, exhausted_scope_hint, report_rank};
 use berth_store::machine::Snapshot;
 
 use super::Api;
@@ -100,7 +100,7 @@ impl Api {
         match self.reconciler.answer_on_follower(&fresh.snapshot, &report.device, mapping) {
             Some(verification) => Ok(self.report_response(fresh, &report.device, mapping, verification)),
             None => {
-                let priority = report_priority(&fresh.snapshot, mapping);
+                let priority = report_rank(&fresh.snapshot, mapping);
                 // Release the snapshot before waiting for the leader.
                 drop(checked);
                 self.reconciler.forward_report(request, priority).await

@@ -11,9 +11,9 @@ use berth_consensus::raft::{
 };
 use berth_edge::audit::AuditLog;
 use berth_edge::listener::{self, AccessControl, BoundPort, Listener};
-use berth_migrate::{ArmClient, Driver, MemberMover, TrafficSwitcher};
+use berth_migrate::Migrator;
 use berth_reconcile::hook::Hook;
-use berth_reconcile::{Doctor, Quotas, Reconciler};
+use berth_reconcile::{Doctor, NodeContext, Quotas, Reconciler};
 use berth_store::log::LogStore;
 use berth_store::machine::MachineHandle;
 use berth_store::raft::BerthNode;
@@ -92,6 +92,7 @@ struct Workers {
     monitor: Arc<Monitor>,
     backups: BackupSource,
     reconciler: Reconciler,
+    migrator: Arc<Migrator>,
     corruption: watch::Sender<Option<String>>,
 }
 
@@ -275,6 +276,17 @@ impl Starter {
 
         let backups =
             BackupSource::new(directory.clone(), Arc::clone(raft), machine.clone(), Arc::clone(clock));
+
+        let fence = Arc::new(Fence::new(directory.clone(), Arc::clone(raft), Arc::clone(clock)));
+        let node = NodeContext::new(
+            directory.clone(),
+            Arc::clone(raft),
+            Arc::clone(clock),
+            Arc::clone(&metrics.reconcile),
+            Quotas(config.azure.quotas.clone()),
+        );
+        let reconciler = Reconciler::new(node, fence, Arc::clone(&self.loaded.authority));
+
         let scheduler = Scheduler::new(
             config,
             backups.clone(),
@@ -285,20 +297,11 @@ impl Starter {
         if let Some(scheduler) = scheduler {
             metrics.registry.register_collector(scheduler.state.clone());
             monitor.backups.get_or_init(|| scheduler.state.clone());
-            tasks.spawn(scheduler.run(Arc::clone(raft)).boxed());
+            tasks.spawn(scheduler.run(reconciler.clone()).boxed());
         }
 
-        let fence = Arc::new(Fence::new(directory.clone(), Arc::clone(raft), Arc::clone(clock)));
-        let reconciler = Reconciler::new(
-            directory.clone(),
-            Arc::clone(raft),
-            Arc::clone(&fence),
-            Arc::clone(&self.loaded.authority),
-            Arc::clone(clock),
-            Arc::clone(&metrics.reconcile),
-            Quotas(config.azure.quotas.clone()),
-        );
-        monitor.reconciler.get_or_init(|| reconciler.clone());
+        let migrator = Migrator::new(reconciler.clone());
+        monitor.migrator.get_or_init(|| Arc::clone(&migrator));
 
         let corruption = watch::Sender::new(None);
         let background = BackgroundTasks {
@@ -316,36 +319,16 @@ impl Starter {
             corruption: corruption.clone(),
             space: replica.space.clone(),
         };
-        background.register_sampler(metrics, &reconciler);
+        background.register_sampler(metrics, &migrator);
         background.spawn(tasks);
-        let arm = self.loaded.arm.take();
-        self.spawn_leader_tasks(&reconciler, fence, arm);
-        Ok(Workers { monitor, backups, reconciler, corruption })
-    }
 
-    /// These tasks run on every node, and work while it is the leader.
-    fn spawn_leader_tasks(&mut self, reconciler: &Reconciler, fence: Arc<Fence>, arm: Option<ArmClient>) {
-        let Self { config, tasks, .. } = self;
-        let clock = &self.deps.clock;
-        let directory = &reconciler.directory;
-        let raft = &reconciler.raft;
+        // These tasks run on every node, and work while it is the leader.
         tasks.spawn(history::trim_history(Arc::clone(raft), directory.clone(), config.history_bytes).boxed());
-        tasks.spawn(reconciler.clone().watch_terms());
-        tasks.spawn(reconciler.clone().share_back_offs());
-        tasks.spawn(reconciler.clone().watch_hold());
-        tasks.spawn(reconciler.clone().watch_former_members());
-        tasks.spawn(reconciler.clone().watch_unreachable());
-        tasks.spawn(reconciler.clone().watch_disconnects());
-        tasks.spawn(reconciler.clone().watch_log_clock());
-        tasks.spawn(reconciler.clone().run_sweeps(config.azure.sweep_every));
-        let margin = config.azure.traffic_margin;
-        tasks.spawn(Driver::new(directory.clone(), reconciler.clone(), Arc::clone(clock), margin).run());
-        tasks.spawn(MemberMover::new(directory.clone(), reconciler.clone(), Arc::clone(clock)).run());
-        let audit = self.audit.clone();
-        tasks.spawn(
-            TrafficSwitcher::new(directory.clone(), Arc::clone(raft), fence, arm, Arc::clone(clock), audit)
-                .run(),
-        );
+        let moving = migrator.tasks(self.loaded.arm.take(), config.azure.traffic_margin, self.audit.clone());
+        for task in reconciler.tasks(config.azure.sweep_every).into_iter().chain(moving) {
+            tasks.spawn(task);
+        }
+        Ok(Workers { monitor, backups, reconciler, migrator, corruption })
     }
 
     /// Builds the API, and accepts clients.
@@ -359,11 +342,12 @@ impl Starter {
         let Self { config, loaded, metrics, audit, access, hook, health, stop, mut listeners, tasks, .. } =
             self;
         let Replica { raft, machine, directory, leader_link, .. } = replica;
-        let Workers { monitor, backups, reconciler, corruption } = workers;
+        let Workers { monitor, backups, reconciler, migrator, corruption } = workers;
         let doctor = Doctor::new(reconciler.clone(), &config.azure, loaded.hub_credentials)?;
         let api = Arc::new(Api::new(
             directory.clone(),
             reconciler.clone(),
+            Arc::clone(&migrator),
             doctor,
             &config.azure,
             config.history_bytes,
@@ -398,6 +382,7 @@ impl Starter {
             tasks,
             corruption,
             reconciler,
+            migrator,
             audit,
             _api: api,
         })

@@ -6,7 +6,7 @@ use std::time::Duration;
 use berth_consensus::directory::{Directory, GateState, SpaceGate, UNCONFIRMED_MAX};
 use berth_consensus::raft::{RaftNode, VoterDiskSpace};
 use berth_edge::metrics::gauge_value;
-use berth_reconcile::Reconciler;
+use berth_migrate::Migrator;
 use berth_store::disk::DiskError;
 use berth_store::log::LogStore;
 use berth_store::machine::MachineHandle;
@@ -92,8 +92,8 @@ impl BackgroundTasks {
     }
 
     /// Updates the gauges on every scrape.
-    pub(super) fn register_sampler(&self, metrics: &Metrics, reconciler: &Reconciler) {
-        let sample_reconciler = reconciler.sampler();
+    pub(super) fn register_sampler(&self, metrics: &Metrics, migrator: &Arc<Migrator>) {
+        let migrator = Arc::downgrade(migrator);
         let (raft, machine, disk) =
             (Arc::downgrade(&self.raft), self.machine.clone(), self.monitor.disk.clone());
         let directory = self.directory.clone();
@@ -102,7 +102,9 @@ impl BackgroundTasks {
                 sample_raft(metrics, &raft);
             }
             sample_store(metrics, &machine, disk.log_bytes(), &directory);
-            sample_reconciler();
+            if let Some(migrator) = migrator.upgrade() {
+                migrator.sample_metrics();
+            }
         }));
     }
 }

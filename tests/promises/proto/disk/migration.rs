@@ -209,36 +209,37 @@ fn migration_action() -> impl Strategy<Value = MigrationAction> {
         MigrationAction::UpdateMembers(MemberUpdate { event, evidence, members })
     });
     prop_oneof![
-        4 => stage,
-        4 => update,
-        2 => (any::<u8>(), traffic_event()).prop_map(|(step, event)| MigrationAction::Traffic(TrafficUpdate { step, event })),
-        8 => select(vec![
-            MigrationAction::BeginStaging,
-            MigrationAction::Seal,
-            MigrationAction::Start { accepts_no_lever: false },
-            MigrationAction::Start { accepts_no_lever: true },
-            MigrationAction::Pause,
-            MigrationAction::Resume,
-            MigrationAction::Cancel,
-            MigrationAction::Settle,
-            MigrationAction::Finish,
-            MigrationAction::Forget,
-            MigrationAction::Remark
-        ]),
-        1 => wave().prop_map(MigrationAction::Release),
-        3 => prop_oneof![
-            nudge().prop_map(MigrationAction::SetNudge),
-            trial().prop_map(MigrationAction::Trial),
-            (any::<(bool, bool)>(), nudge())
-                .prop_map(|((at_once, follows), nudge)| MigrationAction::Return(Rollback { at_once, follows, nudge })),
-        ].boxed(),
-        1 => any::<bool>().prop_map(|at_once| MigrationAction::RollBack { at_once }),
-        1 => any::<u64>().prop_map(|stragglers_max| MigrationAction::Complete { stragglers_max }),
-        1 => any::<(u32, bool)>().prop_map(|(chunk, leaves_stragglers)| MigrationAction::Finalize {
-            chunk: ChunkNo(chunk),
-            leaves_stragglers
-        }),
-    ]
+            4 => stage,
+            4 => update,
+            2 => (any::<u8>(), traffic_event()).prop_map(|(step, event)| MigrationAction::Traffic(TrafficUpdate { step, event })),
+            8 => select(vec![
+                MigrationAction::BeginStaging,
+                MigrationAction::Seal,
+                MigrationAction::Start { accepts_no_lever: false },
+                MigrationAction::Start { accepts_no_lever: true },
+                MigrationAction::Pause,
+                MigrationAction::Resume,
+                MigrationAction::Cancel,
+                MigrationAction::Settle,
+                MigrationAction::Finish,
+                MigrationAction::Forget,
+                MigrationAction::Remark
+            ]),
+            1 => wave().prop_map(MigrationAction::Release),
+            3 => prop_oneof![
+                nudge().prop_map(MigrationAction::SetNudge),
+                trial().prop_map(MigrationAction::Trial),
+    any::<u32>().prop_map(|hub| MigrationAction::RecordUnreadable(vec![HubNo(hub)])),
+                (any::<(bool, bool)>(), nudge())
+                    .prop_map(|((at_once, follows), nudge)| MigrationAction::Return(Rollback { at_once, follows, nudge })),
+            ].boxed(),
+            1 => any::<bool>().prop_map(|at_once| MigrationAction::RollBack { at_once }),
+            1 => any::<u64>().prop_map(|stragglers_max| MigrationAction::Complete { stragglers_max }),
+            1 => any::<(u32, bool)>().prop_map(|(chunk, leaves_stragglers)| MigrationAction::Finalize {
+                chunk: ChunkNo(chunk),
+                leaves_stragglers
+            }),
+        ]
 }
 
 pub(super) fn step() -> impl Strategy<Value = MigrationStep> {
@@ -295,6 +296,7 @@ fn head() -> impl Strategy<Value = MigrationHead> {
                     confirms_returns: chunks % 2 == 0,
                     nudge: at_once.then_some((Revision(revision / 2), nudge)),
                     trial,
+                    unreadable_hubs: at_once.then(|| vec![HubNo(no); usize::from(released % 3)]),
                     next_history_key: next_change,
                 }
             },
@@ -466,6 +468,7 @@ fn largest_valid_records_fit_in_a_row() {
             confirms_returns: true,
             nudge: Some((Revision(u64::MAX), Some(Nudge::Property("n".repeat(NUDGE_BYTES_MAX))))),
             trial: Some(Trial::Running { device: "d".repeat(128).parse().unwrap(), to: HubNo(u32::MAX) }),
+            unreadable_hubs: Some(vec![HubNo(u32::MAX); berth_core::migration::UNREADABLE_HUBS_MAX]),
             next_history_key: u32::MAX,
         };
         let bytes = encode_migration_head(&head);

@@ -21,7 +21,10 @@ use berth_store::raft::BerthNode;
 use tempfile::TempDir;
 use uuid::Uuid;
 
-use crate::{Authority, Quotas, Reconciler};
+use crate::azure::authority::Authority;
+use crate::budget::Quotas;
+use crate::node::NodeContext;
+use crate::reconciler::Reconciler;
 
 const HUBS: [&str; 2] = ["hub-1.azure-devices.net", "hub-2.azure-devices.net"];
 const SCOPE: &str = "0ne1";
@@ -43,8 +46,11 @@ impl TestBed {
         let (raft, directory) = start_node(&dir, &clock).await;
         let fence = Arc::new(Fence::new(directory.clone(), Arc::clone(&raft), Arc::clone(&clock)));
         let quotas = Quotas(Default::default());
-        let reconciler =
-            Reconciler::new(directory, raft, fence, Arc::new(NoAzure), clock, Arc::default(), quotas);
+        let reconciler = Reconciler::new(
+            NodeContext::new(directory, raft, clock, Arc::default(), quotas),
+            fence,
+            Arc::new(NoAzure),
+        );
         let hub = |name: &str| v1::DesiredHub {
             name: name.to_owned(),
             stamp: Some("stamp-1".to_owned()),

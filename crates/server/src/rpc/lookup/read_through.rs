@@ -26,14 +26,14 @@ impl Api {
         entry: DeviceEntry,
     ) -> Result<(FreshSnapshot, DeviceEntry), ApiError> {
         let may_have_changed = match (key, &entry.mapping) {
-            (DeviceKey::Device(device), None) if self.reconciler.reads_through(&fresh.snapshot) => {
+            (DeviceKey::Device(device), None) if berth_reconcile::reads_through(&fresh.snapshot) => {
                 self.read_through(device, fresh.role).await?;
                 true
             }
             (_, None) => false,
             (_, Some(mapping)) => {
                 let device = DeviceId::parse(&entry.name).ok();
-                match device.filter(|_| self.reconciler.may_recheck(&fresh.snapshot, mapping)) {
+                match device.filter(|_| berth_reconcile::served_scope(&fresh.snapshot, mapping).is_ok()) {
                     Some(device) => self.recheck(&device, mapping.epoch, fresh.role).await,
                     None => false,
                 }

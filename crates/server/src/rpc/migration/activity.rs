@@ -8,7 +8,6 @@ use berth_core::migration::Migration;
 use berth_proto::internal::forward_request::Call;
 use berth_proto::internal::forward_response::Answer;
 use berth_proto::internal::{ForwardRequest, ForwardResponse, MigrationActivity};
-use berth_reconcile::ROLLBACK_IDLE_AFTER;
 
 use crate::rpc::Api;
 
@@ -21,7 +20,7 @@ impl Api {
             return MigrationActivity::default();
         }
         let no = migration.head.no;
-        if self.reconciler.leading_term().is_some() {
+        if self.reconciler.raft.leading_term().is_some() {
             return self.own_activity(no);
         }
         let call = self.reconciler.forward(ForwardRequest { call: Some(Call::ReadActivity(no.0)) });
@@ -33,8 +32,8 @@ impl Api {
 
     pub(crate) fn own_activity(&self, no: MigrationNo) -> MigrationActivity {
         MigrationActivity {
-            rollback_idle: self.reconciler.is_rollback_idle(no, ROLLBACK_IDLE_AFTER),
-            awaited_quota: self.reconciler.awaited_quota(no),
+            rollback_idle: self.migrator.is_rollback_idle(no),
+            awaited_quota: self.migrator.awaited_quota(no),
         }
     }
 }

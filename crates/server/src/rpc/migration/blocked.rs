@@ -70,7 +70,7 @@ impl Api {
         &self,
         request: peer::ReadHindrances,
     ) -> Result<peer::HindrancesRead, ApiError> {
-        if self.reconciler.leading_term().is_some() {
+        if self.reconciler.raft.leading_term().is_some() {
             return self.read_block_reasons(&request);
         }
         let call = Some(peer::forward_request::Call::ReadHindrances(request));
@@ -92,7 +92,7 @@ impl Api {
         let mut response = peer::HindrancesRead::default();
         // Each reason is sent once. A member's place counts from 1 in `reasons`, and is 0 if it has no reason.
         let mut places = BTreeMap::new();
-        for reason in self.reconciler.blocked_reasons(&members?) {
+        for reason in self.migrator.blocked_reasons(&members?) {
             let Some(reason) = reason else {
                 response.places.push(0);
                 continue;

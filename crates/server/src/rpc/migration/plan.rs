@@ -63,7 +63,7 @@ impl Api {
         if start.enrollments_max > 0 && !spec.is_evacuation() {
             self.learn_registrations().await;
         }
-        let quotas = self.reconciler.quotas();
+        let quotas = &self.reconciler.quotas.0;
         let begin = |snapshot: &Snapshot| {
             let spec = snapshot.topology().canonical_spec(&spec);
             let planner = snapshot.view(StartPlan(&spec, quotas)).map_err(|damage| data_loss(&damage))?;
@@ -115,7 +115,7 @@ impl Api {
         sample_size: u32,
     ) -> Result<v1::PlanMigrationResponse, ApiError> {
         let no = migration_no(name).map_err(|problem| ApiError::invalid("start.migration", problem))?;
-        let quotas = self.reconciler.quotas();
+        let quotas = &self.reconciler.quotas.0;
         let begin = |snapshot: &Snapshot| {
             let migration = snapshot.migrations().get(no).ok_or_else(|| unknown_migration(no))?;
             let mut spec = MigrationSpec::clone(&migration.spec);

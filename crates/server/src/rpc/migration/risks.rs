@@ -39,7 +39,7 @@ impl Api {
         // The snapshot must not stay pinned while Azure responds.
         drop(snapshot);
         let inspection = self.inspect(request).await;
-        plan.estimate(topology, self.reconciler.quotas(), inspection.mix());
+        plan.estimate(topology, &self.reconciler.quotas.0, inspection.mix());
         let switch = plan.switch(spec);
         let assessment = self.assess(inspection, switch, [plan.advice.clone(), overlaps].concat());
 

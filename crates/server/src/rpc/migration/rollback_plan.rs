@@ -46,7 +46,7 @@ impl Api {
             ..Default::default()
         };
         let inspection = self.inspect(request).await;
-        estimate.estimate(&topology, self.reconciler.quotas(), inspection.mix());
+        estimate.estimate(&topology, &self.reconciler.quotas.0, inspection.mix());
         let assessment = self.assess(inspection, estimate.switch, estimate.advice);
         response.devices = tally.not_returned();
         response.unreachable = estimate.switch.devices;

@@ -1,0 +1,135 @@
+//! Performs the DPS reads that the member state machine requests.
+//!
+//! Each read costs one operation. Migrations use only spare budget, so reports keep their share.
+
+pub mod groups;
+pub mod hubs;
+mod lost_source;
+pub mod signs;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use berth_core::member_check::{CheckFailure, CheckObservation, ObservedEnrollment, PollResult};
+use berth_core::reconcile::{VerifyTrigger, judge_member_enrollment};
+use berth_core::{DeviceId, Epoch, HubNo, ScopeNo, Status};
+use berth_reconcile::{
+    DPS_OPERATIONS, DriftAspect, EnrollmentUpdate, Finding, HubHealth, Priority, QueryError, QueryResult,
+    RegistrationIds, Term, Verifier, has_destination,
+};
+
+/// Equals the call timeout. A shorter wait would only repeat the call at the same cost.
+const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(10);
+
+pub struct MemberSteps {
+    term: Arc<Term>,
+    ids: RegistrationIds,
+    health: HubHealth,
+    verifier: Verifier,
+}
+
+impl MemberSteps {
+    pub fn new(term: Arc<Term>, ids: RegistrationIds, health: HubHealth, verifier: Verifier) -> Self {
+        Self { term, ids, health, verifier }
+    }
+
+    /// Reads a member's enrollment. Also returns the update that would point it at `destination`.
+    pub async fn read_member_enrollment(
+        &self,
+        device: &DeviceId,
+        epoch: Epoch,
+        destination: HubNo,
+    ) -> QueryResult<(CheckObservation, Option<EnrollmentUpdate>)> {
+        let query = self.ids.device_query(VerifyTrigger::Move, device, epoch)?;
+        if !has_destination(&self.term.directory.newest(), device, epoch, destination) {
+            return Err(QueryError::superseded());
+        }
+        let hub = query.snapshot.topology().hub(destination);
+        let Some(hub) = hub.filter(|hub| query.scope.linked_hubs.contains(&hub.no)) else {
+            return Ok((CheckObservation::NotLinked, None));
+        };
+        // Spend no read unless a write can follow.
+        self.term.azure.write_permit()?;
+        if self.ids.is_unenrolled(&query) {
+            return Ok((CheckObservation::NoEnrollment, None));
+        }
+        self.term.azure.dps_gate(&query.scope).wait_for_spare(DPS_OPERATIONS).await?;
+        let Some(record) = self.verifier.read_enrollment_exclusively(&query, RESPONSE_WAIT_MAX).await? else {
+            self.ids.scan_for_groups(&query);
+            return Ok((CheckObservation::NoEnrollment, None));
+        };
+        let policy = record.policy.clone();
+        let registration = record.state.clone();
+        let (verdict, _) = self.verifier.judge(&query, &registration).await?;
+        let drift = judge_member_enrollment(query.snapshot.topology(), &query.mapping, &policy);
+        self.term.drifts.update(device, DriftAspect::EnrolledHub, drift, Some(query.scope.no));
+        let observed =
+            ObservedEnrollment { policy, registration, recorded_hub: record.recorded_hub(), verdict };
+        Ok((
+            CheckObservation::Enrollment(Box::new(observed)),
+            Some(EnrollmentUpdate::new(&query, hub, record)),
+        ))
+    }
+
+    /// Reads a member's identity at `hub`. A revocation or its end is stored, so that lookups and the next leader know it.
+    pub async fn read_member_identity(&self, device: &DeviceId, hub: HubNo) -> QueryResult<CheckObservation> {
+        let identity = match self.health.identity_before_move(device, hub).await {
+            Err(error) if error.cause.is_closed_hub() => {
+                let QueryError { problem, retry_after, .. } = error;
+                return Ok(CheckObservation::Failed {
+                    failure: CheckFailure::Unauthorized,
+                    problem,
+                    retry_after,
+                });
+            }
+            result => result?,
+        };
+        let was_disabled =
+            matches!(self.term.mapping(device), Ok(Some(mapping)) if mapping.status == Status::Disabled);
+        if identity.status().is_some_and(|status| (status == Status::Disabled) != was_disabled) {
+            self.verifier.verify_identity(device).await;
+        }
+        Ok(CheckObservation::Identity(identity))
+    }
+
+    /// Reserves budget for the device's registration if requested, and reads the keys that the write must include.
+    pub async fn prepare_update(
+        &self,
+        update: &mut EnrollmentUpdate,
+        reserves_registration: bool,
+    ) -> QueryResult<()> {
+        if reserves_registration {
+            self.reserve_registration(update.scope.no).await?;
+        }
+        self.term.azure.add_keys(&update.scope, &mut update.record, Priority::Spare).await
+    }
+
+    /// Waits for the budget of one registration, and charges it.
+    pub async fn reserve_registration(&self, no: ScopeNo) -> QueryResult<()> {
+        let scope =
+            self.term.directory.newest().topology().scope(no).cloned().ok_or_else(QueryError::superseded)?;
+        let gate = self.term.azure.arrival_gate(&scope);
+        gate.wait_for_spare(1).await?;
+        gate.reserve()
+    }
+
+    /// Reads a member's registration, and records the move if the device has changed hubs.
+    pub async fn poll_member(&self, device: &DeviceId, epoch: Epoch) -> QueryResult<CheckObservation> {
+        let query = self.ids.device_query(VerifyTrigger::Move, device, epoch)?;
+        self.term.azure.dps_gate(&query.scope).wait_for_spare(DPS_OPERATIONS).await?;
+        let may_be_stale = self.verifier.is_in_flight(&query);
+        let result = match self
+            .verifier
+            .verify_for(VerifyTrigger::Move, device, epoch, RESPONSE_WAIT_MAX)
+            .await
+            .into_result()?
+            .finding
+        {
+            Finding::Confirmed => PollResult::Confirmed,
+            Finding::Drift(drift) => PollResult::Drift(drift),
+            Finding::Negative { kind, .. } => PollResult::NoHub(kind),
+            _ => return Ok(CheckObservation::Changed),
+        };
+        Ok(CheckObservation::Polled { result, may_be_stale })
+    }
+}

@@ -1,0 +1,83 @@
+//! The health of the hubs that a migration depends on.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use berth_core::hop::Health;
+use berth_core::member_check::{KnownHub, KnownHubs, MoveDirection};
+use berth_core::migration::{Migration, UNREADABLE_HUBS_MAX};
+use berth_core::{Command, Hub, HubName, MigrationAction, MigrationNo, MigrationStep};
+use berth_reconcile::{Leader, feature_level};
+use futures_util::{StreamExt, stream};
+
+/// Maximum concurrent probes.
+pub const PROBES_MAX: usize = 16;
+
+/// Returns the hubs that a migration depends on, after the probes that are due.
+pub async fn probe_hubs(leader: &Leader, no: MigrationNo) -> KnownHubs {
+    let snapshot = leader.term.directory.newest();
+    let topology = snapshot.topology();
+    let Some(migration) = snapshot.migrations().get(no) else { return KnownHubs::default() };
+    let mut numbers = migration.pending_hubs();
+    if migration.spec.is_evacuation() && !numbers.is_empty() {
+        let lost = topology
+            .hubs()
+            .filter(|hub| snapshot.migrations().is_declared_lost(topology, hub, Some(migration)));
+        numbers.extend(lost.map(|hub| hub.no));
+    }
+    let hubs = Vec::from_iter(numbers.into_iter().filter_map(|no| topology.hub(no)));
+    stream::iter(&hubs).for_each_concurrent(PROBES_MAX, |hub| leader.health.probe_if_due(hub)).await;
+    record_unreadable_hubs(leader, migration, &hubs).await;
+    let mut known = BTreeMap::new();
+    for hub in hubs {
+        let health = leader.health.of(topology, hub.no);
+        let is_lost = leader.health.is_lost(&snapshot, hub, Some(migration));
+        known.insert(hub.no, KnownHub { name: hub.name.clone(), health, is_lost });
+    }
+    Arc::new(known)
+}
+
+/// Records the hubs that are unreadable when a move starts. Members wait only for a hub that closes later.
+async fn record_unreadable_hubs(leader: &Leader, migration: &Migration, probed: &[&Hub]) {
+    let head = &migration.head;
+    if head.unreadable_hubs.is_some() || feature_level(&leader.term.directory.newest()) < 8 {
+        return;
+    }
+    let unreadable =
+        Vec::from_iter(probed.iter().map(|hub| hub.no).filter(|no| !leader.health.is_readable(*no)));
+    // Without a record, every hub counts as unreadable.
+    if unreadable.len() == probed.len() || unreadable.len() > UNREADABLE_HUBS_MAX {
+        return;
+    }
+    let action = MigrationAction::RecordUnreadable(unreadable);
+    let step = MigrationStep { migration: head.no, expected: Some(head.revision), action };
+    // The worker's next round repeats a proposal that fails.
+    let _ = leader.term.propose("", Command::Migration(step)).await;
+}
+
+/// Returns the hubs that are down, each with a migration that waits for it.
+pub fn awaited_hubs(leader: &Leader) -> BTreeMap<HubName, (Health, MigrationNo)> {
+    let snapshot = leader.term.directory.newest();
+    let topology = snapshot.topology();
+    let mut awaited = BTreeMap::new();
+    if !topology.has_dps() {
+        return awaited;
+    }
+    for migration in snapshot.migrations().open() {
+        if MoveDirection::from_migration(migration).is_none() {
+            continue;
+        }
+        for hub in migration.pending_hubs().into_iter().filter_map(|no| topology.hub(no)) {
+            let is_destination = migration.routes().any(|(_, destination, _)| destination == hub.no);
+            let is_own_loss = migration.spec.is_source_lost && migration.spec.evacuates(topology, hub);
+            let is_lost = is_own_loss || leader.health.is_lost(&snapshot, hub, Some(migration));
+            let health = leader.health.of(topology, hub.no);
+            let is_awaited =
+                if is_destination { health.is_down_as_destination() } else { health.is_down() && !is_lost };
+            if is_awaited {
+                awaited.entry(hub.name.clone()).or_insert((health, migration.head.no));
+            }
+        }
+    }
+    awaited
+}

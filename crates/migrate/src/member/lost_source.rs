@@ -1,0 +1,54 @@
+//! Reads and deletes the registration records of members whose source hub is lost.
+//!
+//! A deletion has the conditions of an enrollment write: an unchanged etag, epoch and destination, and the write fence.
+
+use berth_core::member_check::CheckObservation;
+use berth_core::reconcile::{ObservedRegistration, Verdict, VerifyTrigger};
+use berth_core::{DeviceId, Epoch, HubNo};
+use berth_reconcile::{DeviceQuery, Priority, QueryError, QueryResult, RegistrationRecord, has_destination};
+
+use super::MemberSteps;
+
+impl MemberSteps {
+    /// Reads a member's registration record. Also returns the record for [`Self::delete_member_registration`].
+    pub async fn read_member_registration(
+        &self,
+        device: &DeviceId,
+        epoch: Epoch,
+    ) -> QueryResult<(CheckObservation, Option<RegistrationRecord>)> {
+        let query = self.ids.device_query(VerifyTrigger::Move, device, epoch)?;
+        let DeviceQuery { scope, registration, .. } = &query;
+
+        // The deletion must follow at once, because each registration attempt changes the etag.
+        let Some(record) =
+            self.term.azure.registration_record(scope, registration, Priority::SparePair).await?
+        else {
+            let state = ObservedRegistration::Unassigned;
+            return Ok((CheckObservation::Registration { state, hub: None, is_confirmed: false }, None));
+        };
+        if !record.belongs_to(device) {
+            return Err(QueryError::permanent(
+                "its registration record belongs to another device; correct its registration ID",
+            ));
+        }
+        let hub = record.recorded_hub();
+        let state = record.state.clone();
+        self.term.cache.remember_failure(device, &state);
+        let is_assigned = matches!(state, ObservedRegistration::Assigned { .. });
+        let is_confirmed = is_assigned && self.verifier.judge(&query, &state).await?.0 == Verdict::Confirmed;
+        Ok((CheckObservation::Registration { state, hub, is_confirmed }, Some(record)))
+    }
+
+    pub async fn delete_member_registration(
+        &self,
+        (device, epoch): (&DeviceId, Epoch),
+        destination: HubNo,
+        record: &RegistrationRecord,
+    ) -> QueryResult<CheckObservation> {
+        let scope = self.ids.device_query(VerifyTrigger::Move, device, epoch)?.scope;
+        let is_wanted = || has_destination(&self.term.directory.newest(), device, epoch, destination);
+        let is_deleted = self.term.azure.delete_registration(&scope, record, is_wanted).await?;
+        self.term.cache.forget_finding(device);
+        Ok(if is_deleted { CheckObservation::Done } else { CheckObservation::Changed })
+    }
+}

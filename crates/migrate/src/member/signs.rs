@@ -1,0 +1,110 @@
+//! Looks for cheap signs that a device has moved, so that DPS is asked only when the answer may have changed.
+//!
+//! One hub query covers 100 devices. Its rows can lag by 30 minutes, so each device also gets a DPS call in turn.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use berth_core::limits::POLLS_PERCENT;
+use berth_core::{DeviceId, HubNo, ScopeNo};
+use berth_reconcile::{BudgetKey, Gate, Priority, RETRY_DELAY, Term};
+use serde_json::Value;
+
+/// A hub returns this many rows in a page (IoT Hub, query language).
+pub const QUERY_DEVICES_MAX: usize = 100;
+/// Maximum length of a query (IoT Hub, quotas and throttling).
+const QUERY_BYTES_MAX: usize = 8_192;
+const QUERY_START: &str = "SELECT deviceId, connectionState FROM devices WHERE deviceId IN [";
+/// A hub may split even a small result.
+const QUERY_PAGES_MAX: u32 = 4;
+/// A hub that has no budget for longer than this is throttling Berth.
+const BUDGET_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// The state of a device in a hub's query result.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum HubRow {
+    #[default]
+    Absent,
+    Listed,
+    Connected,
+}
+
+#[derive(Debug)]
+pub enum HubAnswer {
+    /// One row for each of the first devices. Long IDs may not all fit into a query.
+    Rows(Vec<HubRow>),
+    /// The budget allows the query after this time.
+    NoBudget(Duration),
+    Failed,
+}
+
+/// Sends one query on spare budget. It never waits for that budget.
+pub async fn query_rows(term: &Term, no: HubNo, devices: &[&DeviceId]) -> HubAnswer {
+    let Some(hub) = term.directory.newest().topology().hub(no).cloned() else { return HubAnswer::Failed };
+    match term.azure.query_gate(&hub).time_until_spare(1) {
+        Ok(None) => {}
+        Ok(Some(wait)) if wait <= BUDGET_WAIT_MAX => return HubAnswer::NoBudget(wait),
+        Ok(Some(_)) | Err(_) => return HubAnswer::Failed,
+    }
+    let (text, count) = query_text(devices);
+    if term.azure.check_credential(&hub).await.is_err() {
+        return HubAnswer::Failed;
+    }
+    let pages = term.azure.query(&hub, &text, Priority::Immediate, parse_row).at_most_pages(QUERY_PAGES_MAX);
+    let Ok(rows) = pages.all_rows().await else { return HubAnswer::Failed };
+    let found: HashMap<_, _> = rows.into_iter().collect();
+    let row = |device: &&DeviceId| found.get(device.as_str()).copied().unwrap_or_default();
+    HubAnswer::Rows(devices.iter().take(count).map(row).collect())
+}
+
+/// Grants up to `wanted` checks of devices that show no sign. Also returns the time until the next one.
+pub fn grant_polls(term: &Term, no: ScopeNo, wanted: usize) -> (usize, Duration) {
+    let snapshot = term.directory.newest();
+    let Some(scope) = snapshot.topology().scope(no) else { return (0, RETRY_DELAY) };
+    let per_minute = (term.quotas.scope_rate(scope) * POLLS_PERCENT / 100).max(1);
+    let gate = Gate::new(&term.azure, scope.name.as_str(), (BudgetKey::Polls(no), per_minute));
+    for granted in 0..wanted {
+        if let Err(error) = gate.reserve() {
+            return (granted, error.retry_after.max(RETRY_DELAY));
+        }
+    }
+    (wanted, Duration::ZERO)
+}
+
+/// Returns the query, and the number of devices that it names.
+fn query_text(devices: &[&DeviceId]) -> (String, usize) {
+    let mut ids = Vec::new();
+    let mut length = QUERY_START.len();
+    for device in devices.iter().take(QUERY_DEVICES_MAX) {
+        // An ID can contain a single quote, but no double quote.
+        let id = format!("\"{device}\"");
+        length += id.len() + 1;
+        if length > QUERY_BYTES_MAX {
+            break;
+        }
+        ids.push(id);
+    }
+    (format!("{QUERY_START}{}]", ids.join(",")), ids.len())
+}
+
+fn parse_row(row: &Value) -> Option<(String, HubRow)> {
+    let state = row["connectionState"].as_str().unwrap_or_default();
+    let is_connected = state.eq_ignore_ascii_case("connected");
+    Some((
+        row["deviceId"].as_str()?.to_owned(),
+        if is_connected { HubRow::Connected } else { HubRow::Listed },
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn query_of_long_ids_stays_within_the_length_limit() {
+        let device: DeviceId = "d".repeat(128).parse().unwrap();
+        let (text, count) = query_text(&[&device; QUERY_DEVICES_MAX]);
+        assert_eq!(count, 62);
+        assert!(text.len() <= QUERY_BYTES_MAX);
+    }
+}

@@ -1,0 +1,145 @@
+//! The crate's entry point. It starts the leader's tasks, and answers the node's questions about them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use berth_core::hop::Health;
+use berth_core::member_check::Hindrance;
+use berth_core::{DeviceId, Epoch, HubName, HubNo, MigrationNo};
+use berth_edge::audit::AuditLog;
+use berth_proto::{internal as peer, v1};
+use berth_reconcile::{Leader, Reconciler};
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+
+use crate::arm::ArmClient;
+use crate::driver::Driver;
+use crate::former::FormerChecks;
+use crate::member::hubs::awaited_hubs;
+use crate::moves::Moves;
+use crate::status::idle_rollback::ROLLBACK_IDLE_AFTER;
+use crate::survey::survey_move;
+use crate::traffic::TrafficSwitcher;
+use crate::unreachable::{UnreachableChecks, devices_elsewhere};
+use crate::worker::move_members;
+
+pub struct Migrator {
+    reconciler: Reconciler,
+    /// The parts of the latest term in which this node has led.
+    latest: Mutex<Arc<Moves>>,
+}
+
+/// The problems that only the leader knows.
+#[derive(Default)]
+pub struct MoveProblems {
+    /// The devices that DPS has on another hub than lookups return, and that no migration counts.
+    pub devices_elsewhere: Vec<DeviceId>,
+    /// Each hub at which a disconnect may have left devices disabled, with the cause.
+    pub disabled_at: Vec<(HubNo, String)>,
+    /// The hubs that are down, each with a migration that waits for it.
+    pub awaited_hubs: BTreeMap<HubName, (Health, MigrationNo)>,
+}
+
+impl Migrator {
+    pub fn new(reconciler: Reconciler) -> Arc<Self> {
+        Arc::new(Self { latest: Mutex::new(Moves::new(reconciler.without_term())), reconciler })
+    }
+
+    /// Returns the tasks that every node runs. They never end, and work while the node leads.
+    ///
+    /// `arm` is `None` if no credential is configured. `traffic_margin` is the wait after a Traffic Manager's DNS TTL.
+    pub fn tasks(
+        self: &Arc<Self>,
+        arm: Option<ArmClient>,
+        traffic_margin: Duration,
+        audit: AuditLog,
+    ) -> [BoxFuture<'static, ()>; 6] {
+        let arm = arm.map(Arc::new);
+        [
+            self.task(move |moves| Driver::new(&moves, traffic_margin).run()),
+            self.task(move_members),
+            self.task(move |moves| {
+                TrafficSwitcher::new(Arc::clone(&moves.leader.term), arm.clone(), audit.clone()).run()
+            }),
+            self.task(async |moves| moves.disconnects.release_abandoned().await),
+            self.task(|moves| FormerChecks::new(&moves.leader).run()),
+            self.task(|moves| UnreachableChecks::new(&moves.leader).run()),
+        ]
+    }
+
+    /// Finds the risks of a planned move. Only the leader calls Azure. A follower finds what the directory shows.
+    pub fn survey(&self, request: peer::SurveyMove) -> BoxFuture<'_, peer::MoveSurveyed> {
+        let moves = self.moves().unwrap_or_else(|| Moves::new(self.reconciler.without_term()));
+        Box::pin(async move { survey_move(&moves.leader, &moves.groups, &moves.plan_queries, request).await })
+    }
+
+    /// Returns the reason why each member has not settled, if this node leads and knows one.
+    pub fn blocked_reasons(&self, members: &[(DeviceId, Epoch)]) -> Vec<Option<Hindrance>> {
+        let Some(moves) = self.moves() else { return vec![None; members.len()] };
+        let reason = |(device, epoch): &(DeviceId, Epoch)| {
+            moves.reasons.get(device, *epoch, moves.nudges.failure(device, *epoch))
+        };
+        members.iter().map(reason).collect()
+    }
+
+    /// Returns true if the migration is in an immediate rollback that waits only for its devices.
+    pub fn is_rollback_idle(&self, no: MigrationNo) -> bool {
+        self.moves().is_some_and(|moves| moves.rollbacks.is_idle(no, ROLLBACK_IDLE_AFTER))
+    }
+
+    pub fn awaited_quota(&self, no: MigrationNo) -> Option<v1::AwaitedQuota> {
+        self.moves()?.quota_waits.awaited(no)
+    }
+
+    pub fn problems(&self) -> MoveProblems {
+        let Some(moves) = self.moves() else { return MoveProblems::default() };
+        MoveProblems {
+            devices_elsewhere: devices_elsewhere(&moves.leader.term),
+            disabled_at: moves.disconnects.problems(),
+            awaited_hubs: awaited_hubs(&moves.leader),
+        }
+    }
+
+    /// Updates the gauges of both crates. A follower lacks the unreachable devices that only the drift list shows.
+    pub fn sample_metrics(&self) {
+        let snapshot = self.reconciler.directory.newest();
+        let counted: u64 =
+            snapshot.migrations().iter().map(|migration| migration.unreachable(snapshot.topology())).sum();
+        let term = self.reconciler.term();
+        let elsewhere = term.as_ref().map_or(0, |term| devices_elsewhere(term).len());
+        let disabled = term.map_or(0, |term| term.azure.markers.count());
+        self.reconciler.metrics.set_devices(counted + elsewhere as u64, disabled as u64);
+        self.reconciler.sample_metrics();
+    }
+
+    /// Ends all disconnects, and gives their releases a moment to finish.
+    pub async fn release_before_shutdown(&self) {
+        if let Some(moves) = self.moves() {
+            moves.disconnects.release_before_shutdown().await;
+        }
+    }
+
+    fn task<F: Future<Output = ()> + Send>(
+        self: &Arc<Self>,
+        run: impl Fn(Arc<Moves>) -> F + Send + Sync + 'static,
+    ) -> BoxFuture<'static, ()> {
+        let migrator = Arc::clone(self);
+        Box::pin(
+            async move { migrator.reconciler.while_leading(|leader| run(migrator.moves_of(leader))).await },
+        )
+    }
+
+    /// Returns `None` on a follower.
+    fn moves(&self) -> Option<Arc<Moves>> {
+        Some(self.moves_of(self.reconciler.leader()?))
+    }
+
+    fn moves_of(&self, leader: Arc<Leader>) -> Arc<Moves> {
+        let mut latest = self.latest.lock();
+        if latest.leader.term.number() < leader.term.number() {
+            *latest = Moves::new(leader);
+        }
+        Arc::clone(&latest)
+    }
+}

@@ -1,0 +1,51 @@
+//! Builds the parts that move devices during one term. Each has private state, and gets only the parts that it uses.
+
+use std::sync::Arc;
+
+use berth_reconcile::Leader;
+
+use crate::member::MemberSteps;
+use crate::member::groups::Groups;
+use crate::nudge::Nudges;
+use crate::nudge::disconnect::Disconnects;
+use crate::status::idle_rollback::IdleRollbacks;
+use crate::status::quota_waits::QuotaWaits;
+use crate::status::reasons::Reasons;
+use crate::survey::twins::PlanQueries;
+
+pub struct Moves {
+    pub leader: Arc<Leader>,
+    pub steps: MemberSteps,
+    pub groups: Groups,
+    pub nudges: Nudges,
+    pub disconnects: Disconnects,
+    pub reasons: Arc<Reasons>,
+    pub quota_waits: QuotaWaits,
+    pub rollbacks: Arc<IdleRollbacks>,
+    pub plan_queries: PlanQueries,
+}
+
+impl Moves {
+    pub fn new(leader: Arc<Leader>) -> Arc<Self> {
+        let Leader { term, ids, health, verifier, .. } = &*leader;
+        let reasons = Arc::new(Reasons::new(Arc::clone(term)));
+        let rollbacks = Arc::new(IdleRollbacks::new(Arc::clone(term)));
+        let disconnects = Disconnects::new(Arc::clone(term), ids.clone(), health.clone(), verifier.clone());
+        Arc::new(Self {
+            steps: MemberSteps::new(Arc::clone(term), ids.clone(), health.clone(), verifier.clone()),
+            groups: Groups::new(Arc::clone(term), ids.clone(), Arc::clone(&reasons)),
+            nudges: Nudges::new(
+                Arc::clone(term),
+                health.clone(),
+                disconnects.clone(),
+                Arc::clone(&rollbacks),
+            ),
+            quota_waits: QuotaWaits::new(Arc::clone(term)),
+            plan_queries: PlanQueries::default(),
+            disconnects,
+            reasons,
+            rollbacks,
+            leader,
+        })
+    }
+}

@@ -1,0 +1,5 @@
+//! The parts of a migration's status that only the leader has.
+
+pub mod idle_rollback;
+pub mod quota_waits;
+pub mod reasons;

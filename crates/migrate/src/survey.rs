@@ -1,0 +1,338 @@
+//! Finds the risks of a planned move. It reads Azure, and changes nothing.
+//!
+//! Each sampled member gives one [`Hop`]. Each pair of hubs gives another, which stands for the members that were not read.
+
+mod dps;
+mod group_advice;
+mod left_behind;
+pub mod twins;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use berth_core::hop::{Health, Hop, Record};
+use berth_core::plan::PLAN_ENROLLMENTS_MAX;
+use berth_core::risk::{Affected, Risk, RiskKind};
+use berth_core::{DeviceId, Hub, HubName, HubNo, Mapping, MigrationNo, ScopeNo, Status};
+use berth_proto::convert::risk_message;
+use berth_proto::{internal as peer, v1};
+use berth_reconcile::{
+    GroupRow, HubHealth, Leader, QueryError, QueryResult, RegistrationIds, Term, twin_identity,
+};
+use berth_store::machine::Snapshot;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout_at};
+
+use self::twins::PlanQueries;
+use crate::member::groups::Groups;
+use crate::member::hubs::PROBES_MAX;
+
+/// Time limit for a survey. It must be shorter than a follower's timeout for forwarded calls.
+const TIME_LIMIT: Duration = Duration::from_secs(4);
+const URGENT_TIME_LIMIT: Duration = Duration::from_secs(2);
+/// Maximum concurrent reads at one scope or hub.
+const CONCURRENCY_MAX: usize = 8;
+/// The risks that only an enrollment or a registration shows.
+const FROM_DPS: [RiskKind; 6] = [
+    RiskKind::TwinNotCarried,
+    RiskKind::EnrollmentDisabled,
+    RiskKind::KeepsHub,
+    RiskKind::OfGroup,
+    RiskKind::OtherWebhook,
+    RiskKind::NoPolicy,
+];
+
+struct MoveSurvey<'a> {
+    term: &'a Term,
+    ids: &'a RegistrationIds,
+    hub_health: &'a HubHealth,
+    groups: &'a Groups,
+    queries: &'a PlanQueries,
+    snapshot: Snapshot,
+    request: peer::SurveyMove,
+    time_limit: Duration,
+    /// The monotonic time at which the survey began.
+    started_at: Duration,
+    deadline: Instant,
+    scopes: BTreeMap<ScopeNo, dps::ScopeReads>,
+    twin_reads: BTreeMap<HubNo, Semaphore>,
+    /// The hubs whose probe has not ended in time.
+    silent_hubs: Mutex<BTreeSet<HubNo>>,
+    /// The facts that could not be read, each with its first cause.
+    gaps: Mutex<BTreeMap<String, String>>,
+}
+
+/// A sampled member.
+struct Member<'s> {
+    device: DeviceId,
+    mapping: Mapping,
+    origin: &'s Hub,
+    destination: &'s Hub,
+    hop: Hop,
+    /// Its group, if the operator has to point that at the destination.
+    group_to_point: Option<GroupRow>,
+    /// True for an individual enrollment whose update needs no read of its keys.
+    lacks_keys: bool,
+    /// The reason why DPS was not read.
+    dps_error: Option<String>,
+    /// Its queued cloud-to-device messages, if the origin reported them.
+    messages: Option<u64>,
+}
+
+pub async fn survey_move(
+    leader: &Leader,
+    groups: &Groups,
+    queries: &PlanQueries,
+    request: peer::SurveyMove,
+) -> peer::MoveSurveyed {
+    let time_limit = if request.is_urgent { URGENT_TIME_LIMIT } else { TIME_LIMIT };
+    let snapshot = leader.term.directory.newest();
+    let topology = snapshot.topology();
+    let scopes = topology.scopes().map(|scope| (scope.no, dps::ScopeReads::default())).collect();
+    let twin_reads = topology.hubs().map(|hub| (hub.no, Semaphore::new(CONCURRENCY_MAX))).collect();
+    let survey = MoveSurvey {
+        term: &leader.term,
+        ids: &leader.ids,
+        hub_health: &leader.health,
+        groups,
+        queries,
+        scopes,
+        twin_reads,
+        silent_hubs: Mutex::default(),
+        snapshot,
+        request,
+        time_limit,
+        started_at: leader.term.clock.monotonic(),
+        deadline: Instant::now() + time_limit,
+        gaps: Mutex::default(),
+    };
+    survey.run().await
+}
+
+impl MoveSurvey<'_> {
+    async fn run(&self) -> peer::MoveSurveyed {
+        let request = &self.request;
+        let origins = self.hubs(request.pairs.iter().map(|pair| &pair.from).chain(&request.evacuated));
+        let destinations = self.hubs(request.pairs.iter().map(|pair| &pair.to));
+        let probed = Vec::from_iter(destinations.iter().chain(&origins).take(PROBES_MAX));
+        let sample = request.sample.iter().take(PLAN_ENROLLMENTS_MAX);
+        let (_, left_behind, with_modules, unmapped, members) = tokio::join!(
+            biased;
+            join_all(probed.iter().map(|hub| self.probe(hub))),
+            self.find_left_behind(),
+            self.find_modules(),
+            self.count_unmapped(&destinations),
+            join_all(sample.map(|member| self.read_member(member))),
+        );
+        if let Some(hub) = destinations.iter().chain(&origins).nth(PROBES_MAX) {
+            self.note_gap(format!("the health of {} and further hubs", hub.name), "a plan probes 16 hubs");
+        }
+        let mut members = Vec::from_iter(members.into_iter().flatten());
+        for member in &mut members {
+            member.hop.has_modules = with_modules.contains(member.device.as_str());
+            self.add_hub_facts(&mut member.hop, Some(member.origin), member.destination);
+        }
+        let enrollments = self.summarize(&members);
+        let risks = self.list_risks(&members, &enrollments, left_behind, unmapped);
+        let named = |is_wanted: fn(Health) -> bool| {
+            origins.iter().filter(|hub| is_wanted(self.health(hub))).map(|hub| hub.name.to_string()).collect()
+        };
+        peer::MoveSurveyed {
+            risks: risks.into_iter().map(risk_message).collect(),
+            enrollments: (!members.is_empty()).then_some(enrollments),
+            origins_down: named(Health::is_down),
+            origins_up: named(Health::is_up),
+            in_groups: members.iter().filter(|member| member.hop.enrollment.is_group).count() as u32,
+            without_keys: members.iter().filter(|member| member.lacks_keys).count() as u32,
+        }
+    }
+
+    /// Returns `None` if the directory no longer has the device or its hubs.
+    async fn read_member(&self, sampled: &peer::SampledMember) -> Option<Member<'_>> {
+        let device = DeviceId::parse(&sampled.device_id).ok()?;
+        let mapping = self.snapshot.device(&device).ok()??;
+        let mut member = Member {
+            origin: self.hub(&sampled.from)?,
+            destination: self.hub(&sampled.to)?,
+            hop: Hop {
+                is_disabled: mapping.status == Status::Disabled,
+                has_hook: mapping.scope.is_some_and(|scope| self.term.has_hook(scope)),
+                ..Hop::default()
+            },
+            device,
+            mapping,
+            group_to_point: None,
+            lacks_keys: false,
+            dps_error: None,
+            messages: None,
+        };
+        // DPS has the smallest budget, so the hubs do not wait for it.
+        let (in_dps, mut at_origin, at_destination) = tokio::join!(
+            self.in_time(self.read_dps(&member)),
+            self.read_twin(member.origin, &member.device),
+            self.read_twin(member.destination, &member.device),
+        );
+        match in_dps {
+            Ok(facts) => {
+                member.hop.enrollment = facts.enrollment;
+                member.hop.record = facts.record;
+                member.lacks_keys = facts.lacks_keys;
+                member.group_to_point = facts.group_to_point;
+                if let Some(hub) = facts.origin.filter(|hub| hub.no != member.origin.no) {
+                    member.origin = hub;
+                    at_origin = self.read_twin(hub, &member.device).await;
+                }
+            }
+            Err(error) => member.dps_error = Some(error.problem),
+        }
+        if member.hop.record == Record::Destination {
+            return Some(member);
+        }
+        self.add_origin_twin(&mut member, at_origin).await;
+        match at_destination {
+            Ok(twin) => {
+                member.hop.destination.identity = twin.as_ref().map(twin_identity).unwrap_or_default()
+            }
+            Err(error) => self.note_gap(twins::overwritten_at(member.destination), &error.problem),
+        }
+        Some(member)
+    }
+
+    fn add_hub_facts(&self, hop: &mut Hop, origin: Option<&Hub>, destination: &Hub) {
+        hop.switches_first = self.request.switches_first;
+        hop.destination.health = self.health(destination);
+        let Some(origin) = origin else { return };
+        hop.origin.health = self.health(origin);
+        let is_source = self.request.pairs.iter().any(|pair| pair.from == origin.name.as_str());
+        let migration = self.snapshot.migrations().get(MigrationNo(self.request.migration));
+        let is_lost_source = self.request.is_origin_lost && is_source;
+        hop.deletes_record = is_lost_source || self.hub_health.is_lost(&self.snapshot, origin, migration);
+    }
+
+    /// Returns the risks of the move, followed by the facts that could not be checked.
+    fn list_risks(
+        &self,
+        members: &[Member<'_>],
+        enrollments: &v1::PlannedEnrollments,
+        left_behind: Affected,
+        unmapped: Affected,
+    ) -> Vec<Risk> {
+        let mut affected = self.tally(members, enrollments.read);
+        if left_behind.devices > 0 {
+            affected.entry(RiskKind::LeftBehind).or_insert(left_behind);
+        }
+        if unmapped.devices > 0 {
+            affected.entry(RiskKind::TwinOverwritten).or_insert(unmapped);
+        }
+        if let Some(down) = affected.get_mut(&RiskKind::DestinationDown) {
+            let hubs = down.destinations.iter().filter_map(|name| self.hub(name.as_str()));
+            let spent = hubs.filter(|hub| self.health(hub) == Health::OutOfMessages);
+            down.out_of_messages = spent.map(|hub| hub.name.clone()).collect();
+        }
+        if let Some(advice) = self.advise_on_groups(members) {
+            affected.entry(RiskKind::OfGroup).or_default().advice = Some(advice);
+        }
+        let mut risks = Vec::from_iter(affected.into_iter().map(|(kind, devices)| devices.into_risk(kind)));
+        if enrollments.messages > 0 {
+            let text = format!(
+                "about {} queued messages will stay on the old hub; let the devices receive them first",
+                enrollments.messages
+            );
+            risks.push(Risk::new(RiskKind::QueuedMessages, text));
+        }
+        for (facts, cause) in self.gaps.lock().iter() {
+            risks.push(Risk::new(RiskKind::NotChecked, format!("Berth could not check {facts}: {cause}")));
+        }
+        risks
+    }
+
+    /// Groups the hops by risk. `read` is the number of members that were read in DPS.
+    fn tally(&self, members: &[Member<'_>], read: u32) -> BTreeMap<RiskKind, Affected> {
+        let population = self.request.population;
+        let is_complete = population > 0 && u64::from(read) == population;
+        let mut by_kind = BTreeMap::<RiskKind, Affected>::new();
+        for pair in &self.request.pairs {
+            let Some(destination) = self.hub(&pair.to) else { continue };
+            let origin = self.hub(&pair.from);
+            let mut hop = Hop::default();
+            self.add_hub_facts(&mut hop, origin, destination);
+            for kind in hop.risks() {
+                // If the sample has every member, the members' own hops give the other risks.
+                if is_complete && kind != RiskKind::DestinationDown {
+                    continue;
+                }
+                let affected = by_kind.entry(kind).or_default();
+                affected.devices += pair.devices;
+                affected.origins.extend(origin.map(|hub| hub.name.clone()));
+                affected.destinations.insert(destination.name.clone());
+            }
+        }
+        for member in members {
+            for kind in member.hop.risks() {
+                let affected = by_kind.entry(kind).or_default();
+                affected.found += 1;
+                affected.sample_size = if FROM_DPS.contains(&kind) { read as usize } else { members.len() };
+                let estimate = Affected::extrapolate(affected.found.into(), affected.sample_size, population);
+                affected.devices = affected.devices.max(estimate.min(population));
+                affected.examples.push(member.device.clone());
+                affected.origins.insert(member.origin.name.clone());
+                affected.destinations.insert(member.destination.name.clone());
+            }
+        }
+        by_kind
+    }
+
+    fn summarize(&self, members: &[Member<'_>]) -> v1::PlannedEnrollments {
+        let population = self.request.population;
+        let errors = Vec::from_iter(members.iter().filter_map(|member| member.dps_error.as_ref()));
+        if let Some(first) = errors.first() {
+            self.note_gap(
+                format!("{} of {} sampled enrollments for lost twins", errors.len(), members.len()),
+                first,
+            );
+        }
+        let queued = Vec::from_iter(members.iter().filter_map(|member| member.messages));
+        let messages = queued.iter().fold(0, |sum: u64, messages| sum.saturating_add(*messages));
+        v1::PlannedEnrollments {
+            members: population,
+            read: (members.len() - errors.len()) as u32,
+            trouble: errors.first().map(ToString::to_string).unwrap_or_default(),
+            hubs_read: queued.len() as u32,
+            messages: Affected::extrapolate(messages, queued.len(), population),
+        }
+    }
+
+    async fn in_time<T>(&self, read: impl Future<Output = QueryResult<T>>) -> QueryResult<T> {
+        let seconds = self.time_limit.as_secs();
+        let late = |_| QueryError::temporary(format!("the sample reached its time limit of {seconds} s"));
+        timeout_at(self.deadline, read).await.map_err(late)?
+    }
+
+    fn note_gap(&self, facts: String, cause: &str) {
+        self.gaps.lock().entry(facts).or_insert_with(|| cause.to_owned());
+    }
+
+    async fn probe(&self, hub: &Hub) {
+        if timeout_at(self.deadline, self.hub_health.probe(hub)).await.is_err() {
+            self.silent_hubs.lock().insert(hub.no);
+        }
+    }
+
+    fn health(&self, hub: &Hub) -> Health {
+        if self.silent_hubs.lock().contains(&hub.no) {
+            return Health::Unresponsive;
+        }
+        self.hub_health.of(self.snapshot.topology(), hub.no)
+    }
+
+    fn hub(&self, name: &str) -> Option<&Hub> {
+        self.snapshot.topology().resolve_hub(&HubName::parse(name).ok()?)
+    }
+
+    /// Returns each named hub once.
+    fn hubs<'n>(&self, names: impl IntoIterator<Item = &'n String>) -> Vec<&Hub> {
+        BTreeSet::from_iter(names).into_iter().filter_map(|name| self.hub(name)).collect()
+    }
+}

@@ -1,0 +1,127 @@
+//! Reads the enrollments and registrations of a planned move, on spare budget.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use berth_core::hop::{Enrollment, Record};
+use berth_core::member_check::{GROUP_ELSEWHERE, GroupLever};
+use berth_core::reconcile::ObservedRegistration;
+use berth_core::{Hub, HubName, RegistrationId, Scope};
+use berth_reconcile::{GroupRow, Priority, QueryError, QueryResult, dps_address};
+use tokio::sync::Semaphore;
+
+use super::{CONCURRENCY_MAX, Member, MoveSurvey};
+use crate::member::groups::{GroupSearch, agreed};
+
+/// Number of failed reads after which the rest of a scope is skipped.
+const FAILURES_MAX: usize = 3;
+
+pub(super) struct ScopeReads {
+    permits: Semaphore,
+    failures: AtomicUsize,
+}
+
+impl Default for ScopeReads {
+    fn default() -> Self {
+        Self { permits: Semaphore::new(CONCURRENCY_MAX), failures: AtomicUsize::new(0) }
+    }
+}
+
+pub(super) struct DpsFacts<'s> {
+    pub(super) enrollment: Enrollment,
+    /// The device's group, if it is known and only the operator can point it at the destination.
+    pub(super) group_to_point: Option<GroupRow>,
+    /// True for an individual enrollment whose update needs no read of its keys.
+    pub(super) lacks_keys: bool,
+    pub(super) record: Record,
+    pub(super) origin: Option<&'s Hub>,
+}
+
+impl MoveSurvey<'_> {
+    pub(super) async fn read_dps(&self, member: &Member<'_>) -> QueryResult<DpsFacts<'_>> {
+        let (scope, id) =
+            dps_address(&self.snapshot, &member.device, &member.mapping).map_err(QueryError::permanent)?;
+        let reads = self.scopes.get(&scope.no).ok_or_else(QueryError::superseded)?;
+        let _permit = reads.permits.acquire().await;
+        if reads.failures.load(Ordering::Relaxed) >= FAILURES_MAX {
+            return Err(QueryError::temporary(format!("scope {} is not responding", scope.name)));
+        }
+        let result = self.read_records(scope, member, &id).await;
+        if result.is_err() {
+            reads.failures.fetch_add(1, Ordering::Relaxed);
+        }
+        result
+    }
+
+    async fn read_records(
+        &self,
+        scope: &Scope,
+        member: &Member<'_>,
+        id: &RegistrationId,
+    ) -> QueryResult<DpsFacts<'_>> {
+        if let Some(record) = self.ids.find_enrollment(scope, &member.device, id, Priority::Spare).await? {
+            let mut facts = self.locate(member, &record.state, record.recorded_hub());
+            facts.enrollment.is_disabled = record.state == ObservedRegistration::Disabled;
+            facts.lacks_keys = !record.needs_keys();
+            facts.enrollment.policy = record.policy;
+            return Ok(facts);
+        }
+        let (enrollment, group_to_point) = self.read_group(scope, member, id).await?;
+        let facts = match self.term.azure.registration_record(scope, id, Priority::Spare).await? {
+            Some(record) => self.locate(member, &record.state, record.recorded_hub()),
+            None => self.locate(member, &ObservedRegistration::Unassigned, None),
+        };
+        Ok(DpsFacts { enrollment, group_to_point, ..facts })
+    }
+
+    fn locate(
+        &self,
+        member: &Member<'_>,
+        state: &ObservedRegistration,
+        hub: Option<HubName>,
+    ) -> DpsFacts<'_> {
+        let topology = self.snapshot.topology();
+        let (record, origin) = Record::locate(topology, state, hub.as_ref(), member.destination.no);
+        let origin = origin.and_then(|no| topology.hub(no));
+        DpsFacts {
+            enrollment: Enrollment::default(),
+            group_to_point: None,
+            lacks_keys: false,
+            record,
+            origin,
+        }
+    }
+
+    async fn read_group(
+        &self,
+        scope: &Scope,
+        member: &Member<'_>,
+        id: &RegistrationId,
+    ) -> QueryResult<(Enrollment, Option<GroupRow>)> {
+        let topology = self.snapshot.topology();
+        let lever = |group: &GroupRow| self.groups.group_lever(topology, scope, group, member.destination);
+        let key = |group: &GroupRow| (lever(group), group.policy.resets_twin);
+        // The other half of the time remains for the registrations.
+        let search =
+            GroupSearch { read_since: self.started_at, deadline: self.deadline - self.time_limit / 2 };
+        let groups = self.groups.find_groups(scope, id, search, key).await?;
+
+        let mut enrollment = Enrollment { is_group: true, ..Enrollment::default() };
+        let (Some(group), Some((lever, _))) = (groups.first(), agreed(&groups, key)) else {
+            if !groups.is_empty() {
+                let facts = format!("the enrollment groups of members in scope {}", scope.name);
+                self.note_gap(
+                    facts,
+                    "the groups differ, and the pages that were read do not list those members",
+                );
+            }
+            enrollment.is_directed = self.groups.may_use_hook(scope.no, &groups);
+            return Ok((enrollment, None));
+        };
+        enrollment.policy = group.policy.clone();
+        enrollment.is_disabled = group.is_disabled;
+        enrollment.is_directed = lever == GroupLever::Directed;
+        let needs_pointing =
+            matches!(lever, GroupLever::Blocked(reason, _) if reason.kind == GROUP_ELSEWHERE.kind);
+        Ok((enrollment, needs_pointing.then(|| group.clone())))
+    }
+}

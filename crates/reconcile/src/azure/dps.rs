@@ -1,0 +1,166 @@
+//! The calls to DPS, and their budgets.
+
+use std::time::Duration;
+
+use berth_consensus::fence::{FenceError, WritePermit};
+use berth_core::reconcile::ObservedRegistration;
+use berth_core::{HubName, RegistrationId, Scope};
+
+use super::Azure;
+use super::authority::{EnrollmentRecord, RegistrationRecord, SkippedWrites, WriteMethod};
+use super::gate::{BudgetStatus, DPS_OPERATIONS, Gate, Priority};
+use super::listing::{Cursor, EnrollmentRow, GROUPS_MAX, GroupRow, RegistrationRow};
+use super::pages::Pages;
+use crate::budget::BudgetKey;
+use crate::outcome::QueryResult;
+
+const GET_REGISTRATION: &str = "get registration";
+const GET_ENROLLMENT: &str = "get enrollment";
+
+impl Azure {
+    /// Reads the state of a registration: its record, or the enrollment if DPS has no record.
+    pub async fn registration(
+        &self,
+        scope: &Scope,
+        id: &RegistrationId,
+        priority: Priority,
+    ) -> QueryResult<ObservedRegistration> {
+        let authority = &self.access.authority;
+        let gate = self.registration_gate(scope, priority)?;
+        gate.acquire(GET_REGISTRATION, DPS_OPERATIONS, priority).await?;
+        let record = gate.send(GET_REGISTRATION, authority.registration(scope, id)).await;
+        if let Some(result) = record.transpose() {
+            gate.refund();
+            return result;
+        }
+        let state = gate.send(GET_ENROLLMENT, authority.enrollment(scope, id)).await?;
+        Ok(state.unwrap_or(ObservedRegistration::NotEnrolled))
+    }
+
+    /// Fails if [`Self::registration`] cannot be charged now. Charges nothing.
+    pub(crate) fn check_registration_budget(&self, scope: &Scope, priority: Priority) -> QueryResult<()> {
+        self.registration_gate(scope, priority)?.check(GET_REGISTRATION, DPS_OPERATIONS)
+    }
+
+    /// Reads a whole registration record. Returns `None` if DPS has none.
+    pub async fn registration_record(
+        &self,
+        scope: &Scope,
+        id: &RegistrationId,
+        priority: Priority,
+    ) -> QueryResult<Option<RegistrationRecord>> {
+        let read = || self.access.authority.read_registration(scope, id);
+        self.dps_gate(scope).call(GET_REGISTRATION, priority, read).await
+    }
+
+    /// Reads an individual enrollment. Returns `None` if DPS has none.
+    pub async fn enrollment(
+        &self,
+        scope: &Scope,
+        id: &RegistrationId,
+        priority: Priority,
+    ) -> QueryResult<Option<EnrollmentRecord>> {
+        let read = || self.access.authority.read_enrollment(scope, id);
+        self.dps_gate(scope).call(GET_ENROLLMENT, priority, read).await
+    }
+
+    /// Adds the keys that a write of `record` must include, if there are any.
+    pub async fn add_keys(
+        &self,
+        scope: &Scope,
+        record: &mut EnrollmentRecord,
+        priority: Priority,
+    ) -> QueryResult<()> {
+        if !record.needs_keys() {
+            return Ok(());
+        }
+        self.dps_gate(scope)
+            .call("get attestation", priority, || self.access.authority.read_keys(scope, record))
+            .await
+    }
+
+    pub fn list_enrollments<'a>(&'a self, scope: &'a Scope, priority: Priority) -> Pages<'a, EnrollmentRow> {
+        Pages::new(self.dps_gate(scope), "query enrollments", priority, |cursor| {
+            self.access.authority.enrollments(scope, cursor)
+        })
+    }
+
+    pub fn list_groups<'a>(&'a self, scope: &'a Scope, priority: Priority) -> Pages<'a, GroupRow> {
+        let fetch = |cursor: Option<&Cursor>| self.access.authority.groups(scope, cursor);
+        Pages::new(self.dps_gate(scope), "query groups", priority, fetch).at_most_rows(GROUPS_MAX)
+    }
+
+    pub fn list_registrations<'a>(
+        &'a self,
+        scope: &'a Scope,
+        group: &'a str,
+        priority: Priority,
+    ) -> Pages<'a, RegistrationRow> {
+        Pages::new(self.dps_gate(scope), "query registrations", priority, |cursor| {
+            self.access.authority.registrations(scope, group, cursor)
+        })
+    }
+
+    /// Sends one write request, which the caller has charged. Each request needs the fence's permit and `is_wanted`.
+    pub(crate) async fn write_enrollments(
+        &self,
+        scope: &Scope,
+        changes: Vec<(EnrollmentRecord, HubName)>,
+        method: WriteMethod,
+        is_wanted: impl Fn() -> bool + Sync,
+    ) -> QueryResult<SkippedWrites> {
+        let permit = || self.permit_if(is_wanted());
+        permit().inspect_err(|_| self.node.metrics.record_azure_call(method.metric_label(), "fenced"))?;
+        let write = self.access.authority.write_enrollments(scope, changes, method, &permit);
+        self.write_gate(scope).send(method.metric_label(), write).await
+    }
+
+    /// Returns false if the record has changed since its read. The request needs the fence's permit and `is_wanted`.
+    pub async fn delete_registration(
+        &self,
+        scope: &Scope,
+        record: &RegistrationRecord,
+        is_wanted: impl Fn() -> bool + Sync,
+    ) -> QueryResult<bool> {
+        let permit = || self.permit_if(is_wanted());
+        let delete = || self.access.authority.delete_registration(scope, record, &permit);
+        self.dps_gate(scope).call("delete registration", Priority::Immediate, delete).await
+    }
+
+    fn permit_if(&self, is_wanted: bool) -> Result<WritePermit, FenceError> {
+        if is_wanted { self.write_permit() } else { Err(FenceError::Superseded) }
+    }
+
+    pub fn scope_budget(&self, scope: &Scope) -> BudgetStatus {
+        let read_through_per_minute = self.node.quotas.read_through_rate(scope);
+        BudgetStatus { read_through_per_minute, ..self.dps_gate(scope).status(scope.budget_percent) }
+    }
+
+    /// Grants DPS operations to a client. Returns the number granted and, if that is fewer than requested, a retry delay.
+    pub fn grant(&self, scope: &Scope, operations: u32) -> (u32, Option<Duration>) {
+        self.access
+            .with_budgets(|budgets, now_ms| budgets.grant(&self.node.quotas, scope, operations, now_ms))
+    }
+
+    pub fn dps_gate<'a>(&'a self, scope: &'a Scope) -> Gate<'a> {
+        Gate::new(self, scope.name.as_str(), (BudgetKey::Scope(scope.no), self.node.quotas.scope_rate(scope)))
+    }
+
+    pub(crate) fn write_gate<'a>(&'a self, scope: &'a Scope) -> Gate<'a> {
+        self.dps_gate(scope)
+            .with_rate(Some((BudgetKey::Writes(scope.no), self.node.quotas.scope_rate(scope))))
+    }
+
+    /// Limits the registrations that migrations cause.
+    pub fn arrival_gate<'a>(&'a self, scope: &'a Scope) -> Gate<'a> {
+        Gate::new(self, scope.name.as_str(), self.node.quotas.registration_bucket(scope))
+    }
+
+    fn registration_gate<'a>(&'a self, scope: &'a Scope, priority: Priority) -> QueryResult<Gate<'a>> {
+        if priority == Priority::ReadThrough {
+            let share = (BudgetKey::ReadThrough(scope.no), self.node.quotas.read_through_rate(scope));
+            return Ok(self.dps_gate(scope).with_rate(Some(share)));
+        }
+        self.dps_gate(scope).with_report_share(GET_REGISTRATION, DPS_OPERATIONS, priority)
+    }
+}

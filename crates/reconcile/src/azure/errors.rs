@@ -1,0 +1,80 @@
+//! Classifies the failures of Azure's services.
+
+use std::time::Duration;
+
+use berth_azure::AzureError;
+use berth_consensus::fence::FenceError;
+
+use crate::outcome::HubRefusal;
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum AuthorityError {
+    #[error("Azure throttles: {problem}")]
+    Throttled { problem: String, retry_after: Option<Duration> },
+    #[error("Azure is unavailable: {0}")]
+    Unavailable(String),
+    /// Azure rejected the request, or its response is malformed.
+    #[error("unexpected response from Azure: {0}")]
+    InvalidResponse(String),
+    /// The hub accepted a direct method, but the device is offline or rejected it.
+    #[error("{0}")]
+    Undelivered(String),
+    /// The credential is missing or was rejected.
+    #[error("no access to Azure: {0}")]
+    NoAccess(String),
+    /// A hub has answered 403.
+    #[error("the hub refuses the call: {1}")]
+    HubRefused(HubRefusal, String),
+    /// The write permit was refused, and nothing was written.
+    #[error(transparent)]
+    Fenced(#[from] FenceError),
+}
+
+impl AuthorityError {
+    pub fn metric_label(&self) -> &'static str {
+        match self {
+            Self::Throttled { .. } => "throttled",
+            Self::Unavailable(_) => "away",
+            Self::InvalidResponse(_) | Self::Undelivered(_) => "nonsense",
+            Self::NoAccess(_) | Self::HubRefused(..) => "no_access",
+            Self::Fenced(_) => "fenced",
+        }
+    }
+}
+
+/// Classifies an error of DPS or Resource Manager.
+pub fn classify_error(error: AzureError) -> AuthorityError {
+    let problem = error.to_string();
+    let retry_after = error.retry_after();
+    match error {
+        AzureError::Throttled { .. } => AuthorityError::Throttled { problem, retry_after },
+        AzureError::Unauthorized { .. } | AzureError::Forbidden { .. } | AzureError::Credential { .. } => {
+            AuthorityError::NoAccess(problem)
+        }
+        AzureError::Unavailable { .. } if retry_after.is_some() => {
+            AuthorityError::Throttled { problem, retry_after }
+        }
+        AzureError::Unavailable { .. }
+        | AzureError::Deadline { .. }
+        | AzureError::Connect { .. }
+        | AzureError::Broken { .. } => AuthorityError::Unavailable(problem),
+        _ => AuthorityError::InvalidResponse(problem),
+    }
+}
+
+pub(super) fn classify_hub_error(error: AzureError) -> AuthorityError {
+    match hub_refusal(&error) {
+        Some(refusal) => AuthorityError::HubRefused(refusal, error.to_string()),
+        None => classify_error(error),
+    }
+}
+
+/// Returns the meaning of a hub's 403 (IoT Hub, error codes).
+pub(crate) fn hub_refusal(error: &AzureError) -> Option<HubRefusal> {
+    let AzureError::Forbidden { .. } = error else { return None };
+    Some(match error.code() {
+        Some(403_002) => HubRefusal::OutOfMessages,
+        Some(403_010) => HubRefusal::NotInTier,
+        _ => HubRefusal::Denied,
+    })
+}

@@ -1,0 +1,273 @@
+//! The calls to hubs, and their budgets.
+
+use std::time::Duration;
+
+use berth_azure::hub::{Configuration, Identity, Service, Twin};
+use berth_azure::{AzureError, IfMatch, Missing, id};
+use berth_core::limits::HUB_PERCENT;
+use berth_core::reconcile::ObservedIdentity;
+use berth_core::{DeviceId, Hub};
+use serde_json::Value;
+
+use super::Azure;
+use super::authority::AuthorityFuture;
+use super::client::{first_page, page_query};
+use super::errors::{AuthorityError, classify_hub_error, hub_refusal};
+use super::gate::{BudgetStatus, Gate, Priority};
+use super::listing::IdentityRow;
+use super::pages::Pages;
+use crate::budget::{BudgetKey, Rate};
+use crate::outcome::{FailureCause, HubRefusal, QueryError, QueryResult};
+
+const GET_IDENTITY: &str = "get identity";
+const GET_TWIN: &str = "get twin";
+const QUERY: &str = "query devices";
+const NUDGE: &str = "nudge device";
+/// The twin that a probe reads. It need not exist.
+const PROBE_DEVICE: &str = "berth-probe";
+
+/// The result of a hub's probe.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct HubProbe {
+    /// `None` if Berth cannot call the hub.
+    pub(crate) responds: Option<bool>,
+    pub(crate) is_out_of_messages: bool,
+    /// The hub shows its twins or its registry to Berth.
+    pub(crate) is_readable: bool,
+}
+
+impl HubProbe {
+    pub(crate) const SILENT: Self =
+        Self { responds: Some(false), is_out_of_messages: false, is_readable: false };
+}
+
+/// The result of a conditional write of an identity.
+pub enum IdentityWrite {
+    Written(Box<Identity>),
+    Missing,
+    /// The identity has changed since its read.
+    Conflict,
+}
+
+impl Azure {
+    /// Fails if the node has no credential for the hub. Hub credentials are optional, so this does not count as a failed call.
+    pub async fn check_credential(&self, hub: &Hub) -> QueryResult<()> {
+        let service = self.access.authority.hub_service(&hub.name).await;
+        service.map(drop).map_err(|error| QueryError::new(FailureCause::NoHubAccess, error, Duration::ZERO))
+    }
+
+    /// Reads the status of an identity in the registry.
+    pub async fn identity(
+        &self,
+        hub: &Hub,
+        device: &DeviceId,
+        priority: Priority,
+    ) -> QueryResult<ObservedIdentity> {
+        let gate = self.registry_gate(hub).with_report_share(GET_IDENTITY, 1, priority)?;
+        let identity =
+            gate.call(GET_IDENTITY, priority, || self.access.authority.identity(&hub.name, device)).await?;
+        if identity == ObservedIdentity::Marked {
+            // After a restore, no migration may know that this hub has markers.
+            self.markers.add(hub.no, device);
+        }
+        Ok(identity)
+    }
+
+    /// Reads an identity with its keys, for a later write. Returns `None` if the hub does not find the device.
+    pub async fn identity_with_keys(
+        &self,
+        hub: &Hub,
+        device: &DeviceId,
+        priority: Priority,
+    ) -> QueryResult<Option<Identity>> {
+        let id = azure_id(device)?;
+        let read = |service: Service| async move { unless_missing(service.identity(&id).await) };
+        self.registry_gate(hub).call(GET_IDENTITY, priority, || self.at_hub(hub, read)).await
+    }
+
+    /// Returns `None` if the hub does not find the device.
+    pub async fn twin(&self, hub: &Hub, device: &DeviceId, priority: Priority) -> QueryResult<Option<Twin>> {
+        self.check_credential(hub).await?;
+        let id = azure_id(device)?;
+        let read = |service: Service| async move { unless_missing(service.twin(&id).await) };
+        self.twin_gate(hub).call(GET_TWIN, priority, || self.at_hub(hub, read)).await
+    }
+
+    pub async fn edge_agent_twin(
+        &self,
+        hub: &Hub,
+        device: &DeviceId,
+        priority: Priority,
+    ) -> QueryResult<Value> {
+        let operation = "get module twin";
+        let path = ["twins", device.as_str(), "modules", "$edgeAgent"];
+        let read = |service: Service| async move {
+            service.read(operation, &path, "a module twin").await.map_err(classify_hub_error)
+        };
+        self.twin_gate(hub).call(operation, priority, || self.at_hub(hub, read)).await
+    }
+
+    pub async fn configurations(&self, hub: &Hub, priority: Priority) -> QueryResult<Vec<Configuration>> {
+        let read =
+            |service: Service| async move { service.configurations().await.map_err(classify_hub_error) };
+        self.query_gate(hub).call("list configurations", priority, || self.at_hub(hub, read)).await
+    }
+
+    pub(crate) fn list_identities<'a>(&'a self, hub: &'a Hub, priority: Priority) -> Pages<'a, IdentityRow> {
+        Pages::new(self.query_gate(hub), "query identities", priority, |cursor| {
+            self.access.authority.identities(&hub.name, cursor)
+        })
+    }
+
+    /// Runs a query. A row counts as malformed if `parse` returns `None`.
+    pub fn query<'a, T: Send + 'a>(
+        &'a self,
+        hub: &'a Hub,
+        text: &str,
+        priority: Priority,
+        parse: fn(&Value) -> Option<T>,
+    ) -> Pages<'a, T> {
+        let text = text.to_owned();
+        Pages::new(self.query_gate(hub), QUERY, priority, move |cursor| {
+            let query = page_query(&text, cursor);
+            self.at_hub(hub, move |service| async move {
+                first_page(service.rows(query?), classify_hub_error, parse).await
+            })
+        })
+    }
+
+    /// Returns true if a query can be charged now.
+    pub fn may_query(&self, hub: &Hub) -> bool {
+        self.query_gate(hub).check(QUERY, 1).is_ok()
+    }
+
+    /// Reads a twin, or the registry if that is refused. A probe ignores the budget, because the calls of an outage can spend it.
+    pub(crate) async fn probe(&self, hub: &Hub) -> Option<HubProbe> {
+        let service = self.access.authority.hub_service(&hub.name).await.ok()?;
+        let id = id::DeviceId::new(PROBE_DEVICE).ok()?;
+        // One failed call is no outage.
+        for _ in 0..2 {
+            match service.twin(&id).await {
+                Err(AzureError::Credential { .. }) => return None,
+                Err(error) if is_outage(&error) => self.node.metrics.record_azure_call(GET_TWIN, "away"),
+                twin => {
+                    self.node.metrics.record_azure_call(GET_TWIN, "ok");
+                    let mut is_readable = !is_refused(&twin);
+                    if !is_readable {
+                        is_readable = !is_refused(&service.identity(&id).await);
+                        self.node
+                            .metrics
+                            .record_azure_call(GET_IDENTITY, if is_readable { "ok" } else { "no_access" });
+                    }
+                    let is_out_of_messages =
+                        twin.is_err_and(|error| hub_refusal(&error) == Some(HubRefusal::OutOfMessages));
+                    return Some(HubProbe { responds: Some(true), is_out_of_messages, is_readable });
+                }
+            }
+        }
+        Some(HubProbe::SILENT)
+    }
+
+    /// Replaces an identity if its etag is unchanged.
+    pub async fn put_identity(&self, hub: &Hub, identity: &Identity) -> QueryResult<IdentityWrite> {
+        let etag = identity.etag.clone().ok_or_else(|| QueryError::permanent("the identity has no etag"))?;
+        let write = |service: Service| async move {
+            match service
+                .within(self.write_permit()?.timeout)
+                .put_identity(identity, &IfMatch::Etag(etag))
+                .await
+            {
+                Err(AzureError::PreconditionFailed { .. }) => Ok(IdentityWrite::Conflict),
+                result => Ok(unless_missing(result)?
+                    .map(Box::new)
+                    .map_or(IdentityWrite::Missing, IdentityWrite::Written)),
+            }
+        };
+        self.registry_gate(hub).call("put identity", Priority::Urgent, || self.at_hub(hub, write)).await
+    }
+
+    /// Sends a nudge if `is_wanted` still holds after the wait for its budget. It also charges `registrations`.
+    pub async fn nudge(
+        &self,
+        hub: &Hub,
+        device: &DeviceId,
+        call: NudgeCall<'_>,
+        registrations: Option<Rate>,
+        is_wanted: impl FnOnce() -> bool,
+    ) -> QueryResult<()> {
+        let rate = match call {
+            NudgeCall::Method(_) => (BudgetKey::HubMethods(hub.no), self.node.quotas.method_rate(hub)),
+            NudgeCall::Property(..) => (BudgetKey::HubTwins(hub.no), self.node.quotas.twin_rate(hub)),
+        };
+        let gate = Gate::new(self, hub.name.as_str(), rate).with_rate(registrations);
+        gate.acquire(NUDGE, 1, Priority::Urgent).await?;
+        if !is_wanted() {
+            return Err(QueryError::superseded());
+        }
+        let authority = &self.access.authority;
+        let request = match call {
+            NudgeCall::Method(method) => authority.invoke_method(&hub.name, device, method),
+            NudgeCall::Property(name, value) => {
+                // A property persists, so a deposed leader must not write it.
+                let permit = self
+                    .write_permit()
+                    .inspect_err(|_| self.node.metrics.record_azure_call(NUDGE, "fenced"))?;
+                authority.set_desired_property(&hub.name, device, (name, value), permit.timeout)
+            }
+        };
+        gate.send(NUDGE, request).await
+    }
+
+    pub fn hub_budget(&self, hub: &Hub) -> BudgetStatus {
+        self.registry_gate(hub).status(u8::try_from(HUB_PERCENT).unwrap_or(u8::MAX))
+    }
+
+    pub fn registry_gate<'a>(&'a self, hub: &'a Hub) -> Gate<'a> {
+        Gate::new(self, hub.name.as_str(), (BudgetKey::Hub(hub.no), self.node.quotas.registry_rate(hub)))
+    }
+
+    pub fn query_gate<'a>(&'a self, hub: &'a Hub) -> Gate<'a> {
+        Gate::new(self, hub.name.as_str(), (BudgetKey::HubQueries(hub.no), self.node.quotas.query_rate(hub)))
+    }
+
+    fn twin_gate<'a>(&'a self, hub: &'a Hub) -> Gate<'a> {
+        Gate::new(self, hub.name.as_str(), (BudgetKey::HubTwins(hub.no), self.node.quotas.twin_rate(hub)))
+    }
+
+    fn at_hub<'a, T, F: Future<Output = Result<T, AuthorityError>> + Send>(
+        &'a self,
+        hub: &'a Hub,
+        call: impl FnOnce(Service) -> F + Send + 'a,
+    ) -> AuthorityFuture<'a, T> {
+        Box::pin(async { call(self.access.authority.hub_service(&hub.name).await?).await })
+    }
+}
+
+#[derive(Clone, Copy)]
+pub enum NudgeCall<'a> {
+    Method(&'a str),
+    /// The name and value of a desired property.
+    Property(&'a str, &'a str),
+}
+
+fn azure_id(device: &DeviceId) -> QueryResult<id::DeviceId> {
+    id::DeviceId::new(device.as_str()).map_err(QueryError::permanent)
+}
+
+fn unless_missing<T>(result: Result<T, AzureError>) -> Result<Option<T>, AuthorityError> {
+    match result {
+        Ok(found) => Ok(Some(found)),
+        Err(error) if error.is_missing(Missing::Device) => Ok(None),
+        Err(error) => Err(classify_hub_error(error)),
+    }
+}
+
+fn is_refused<T>(result: &Result<T, AzureError>) -> bool {
+    let Err(error) = result else { return false };
+    matches!(classify_hub_error(error.clone()), AuthorityError::NoAccess(_) | AuthorityError::HubRefused(..))
+}
+
+fn is_outage(error: &AzureError) -> bool {
+    matches!(error, AzureError::Unavailable { .. })
+        || matches!(classify_hub_error(error.clone()), AuthorityError::Unavailable(_))
+}

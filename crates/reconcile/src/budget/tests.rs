@@ -1,0 +1,233 @@
+use proptest::prelude::*;
+
+use super::*;
+
+fn scope() -> Scope {
+    Scope {
+        no: ScopeNo(1),
+        name: berth_core::ScopeName::parse("0ne00000001").unwrap(),
+        service_host: String::new(),
+        credential_ref: String::new(),
+        linked_hubs: Vec::new(),
+        budget_percent: 60,
+        repair: berth_core::RepairRule::Adopt,
+        read_through: true,
+        revision: berth_core::Revision(1),
+    }
+}
+
+const SCOPE: BudgetKey = BudgetKey::Scope(ScopeNo(1));
+const SHARE: BudgetKey = BudgetKey::ReadThrough(ScopeNo(1));
+
+proptest! {
+    #[test]
+    fn any_minute_stays_within_rate_plus_burst(
+        steps in prop::collection::vec((0..400u64, 1..3u64, any::<bool>()), 1..600),
+        per_minute in 1..2_000u64,
+    ) {
+        let (mut budgets, mut now, mut taken) = (Budgets::default().into_term(1, 1_000_000), 1_000_000, Vec::new());
+        let rates = [(SCOPE, per_minute)];
+        for (step, operations, needs_all) in steps {
+            now += step;
+            for _ in 0..40 {
+                if budgets.take(&rates, operations, now).is_ok() {
+                    let unused = u64::from(operations == 2 && !needs_all);
+                    (0..unused).for_each(|_| budgets.refund(&rates));
+                    (0..operations - unused).for_each(|_| taken.push(now));
+                }
+            }
+        }
+        let burst = (per_minute * u64::from(BURST_MS / 1_000)).div_ceil(60).max(OPERATIONS_MAX) + 1;
+        for (at, first) in taken.iter().enumerate() {
+            let in_minute = taken[at..].partition_point(|time| *time < first + 60_000) as u64;
+            prop_assert!(in_minute <= per_minute + burst, "{in_minute} of {per_minute}");
+        }
+    }
+
+    #[test]
+    fn charge_succeeds_after_reported_wait(per_minute in 1..2_000u64, operations in 1..3u64) {
+        let (mut budgets, now) = (Budgets::default(), 5_000);
+        let rates = [(SCOPE, per_minute)];
+        let wait = loop {
+            if let Err(error) = budgets.take(&rates, operations, now) {
+                let BudgetError::Spent(SCOPE, wait) = error else { panic!("{error:?}") };
+                break wait;
+            }
+        };
+        let then = now + millis(wait);
+        prop_assert!(budgets.take(&rates, operations, then - 1).is_err());
+        prop_assert!(budgets.take(&rates, operations, then).is_ok());
+    }
+}
+
+proptest! {
+    #[test]
+    fn grants_use_a_tenth_of_the_scope_budget(
+        steps in prop::collection::vec((0..20_000u64, 1..100u32, 0..20u64), 1..300),
+        percent in 1..=100u8,
+    ) {
+        let scope = Scope { budget_percent: percent, ..scope() };
+        let (quotas, per_minute) = (Quotas::default(), Quotas::default().scope_rate(&scope));
+        let (mut budgets, mut now, mut granted, mut used) = (Budgets::default().into_term(1, 1_000_000), 1_000_000, Vec::new(), Vec::new());
+        for (step, requested, own) in steps {
+            now += step;
+            let (got, retry_after) = budgets.grant(&quotas, &scope, requested, now);
+            prop_assert_eq!(retry_after.is_none(), got == requested);
+            granted.extend((0..got).map(|_| now));
+            used.extend((0..got).map(|_| now));
+            let rates = [(BudgetKey::Scope(scope.no), per_minute)];
+            used.extend((0..own).filter(|_| budgets.take(&rates, 1, now).is_ok()).map(|_| now));
+        }
+        let within = |taken: &[u64], length: u64| {
+            (0..taken.len()).map(|at| taken[at..].iter().take_while(|t| **t < taken[at] + length).count() as u64).max()
+        };
+        let ttl_ms = millis(GRANT_TTL);
+        // Ten minutes at a tenth of the rate, plus the burst.
+        let limit = per_minute + (per_minute / 10 * u64::from(BURST_MS / 1_000) / 60).max(OPERATIONS_MAX) + 1;
+        prop_assert!(within(&granted, ttl_ms).unwrap_or(0) <= limit, "{limit}");
+        let limit = per_minute + (per_minute * u64::from(BURST_MS / 1_000) / 60).max(OPERATIONS_MAX) + 1;
+        prop_assert!(within(&used, 60_000).unwrap_or(0) <= limit, "{limit}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn leader_changes_add_no_budget_and_keep_back_offs(terms in prop::collection::vec(0..3_000u64, 1..50)) {
+        let (mut budgets, mut now, mut taken) = (Budgets::default(), 0, 0);
+        budgets.back_off(SHARE, Some(Duration::from_secs(600)), now);
+        for (term, length) in (2..).zip(terms) {
+            budgets = budgets.into_term(term, now);
+            now += length;
+            while budgets.take(&[(SCOPE, 600)], 1, now).is_ok() {
+                taken += 1;
+            }
+            prop_assert!(taken <= now / 100);
+            prop_assert_eq!(budgets.throttled_for(SHARE, now), Some(Duration::from_millis(600_000 - now)));
+        }
+    }
+}
+
+/// Charges as many reports as the budget admits, and returns their number.
+fn flood(budgets: &mut Budgets, budget: Rate, priority: ReportRank, now: u64) -> u64 {
+    let mut reports = 0;
+    while let Ok(admitted) = budgets.admit_report(budget, priority, 1, now) {
+        let share = if admitted == ReportRank::First { report_share(budget) } else { None };
+        budgets.take(&Vec::from_iter([budget].into_iter().chain(share)), 1, now).unwrap();
+        reports += 1;
+    }
+    reports
+}
+
+/// Returns the percentages of a budget that a flood of reports and a migration get in 100 minutes.
+fn shares(budget: Rate, priority: ReportRank, has_migration: bool) -> (u64, u64) {
+    let mut budgets = Budgets::default().into_term(1, 0);
+    let mut reports = 0;
+    let mut moves = 0;
+    for now in (0..6_000_000).step_by(100) {
+        reports += flood(&mut budgets, budget, priority, now);
+        while has_migration && budgets.spare(budget, 1, now).is_ok() {
+            budgets.take(&[budget], 1, now).unwrap();
+            moves += 1;
+        }
+    }
+    let percent = |operations: u64| (operations + budget.1 / 2) / budget.1;
+    (percent(reports), percent(moves))
+}
+
+/// The default budgets of a DPS instance and of an S1 hub.
+const BUDGETS: [Rate; 2] = [(SCOPE, 600), (BudgetKey::Hub(HubNo(1)), 60)];
+
+#[test]
+fn flood_leaves_half_of_a_budget_to_a_migration() {
+    for budget in BUDGETS {
+        assert_eq!(shares(budget, ReportRank::First, true), (50, 50), "{budget:?}");
+    }
+}
+
+#[test]
+fn flood_of_the_last_priority_leaves_a_budget_to_a_migration() {
+    for budget in BUDGETS {
+        assert_eq!(shares(budget, ReportRank::Last, true), (0, 100), "{budget:?}");
+    }
+}
+
+#[test]
+fn flood_gets_a_budget_that_nothing_else_uses() {
+    for budget in BUDGETS {
+        assert_eq!(shares(budget, ReportRank::First, false), (100, 0), "{budget:?}");
+        assert_eq!(shares(budget, ReportRank::Last, false), (100, 0), "{budget:?}");
+    }
+}
+
+#[test]
+fn reports_may_empty_a_full_bucket() {
+    let mut budgets = Budgets::default().into_term(1, 0);
+    assert_eq!(flood(&mut budgets, (SCOPE, 600), ReportRank::Last, 60_000), 12);
+    assert_eq!(flood(&mut budgets, (SCOPE, 600), ReportRank::First, 60_000), 38);
+}
+
+#[test]
+fn refused_charge_takes_from_no_bucket() {
+    let mut budgets = Budgets::default().into_term(1, 1_000);
+    // The buckets start with ten and two operations.
+    let rates = [(SCOPE, 600), (SHARE, 120)];
+    assert_eq!(budgets.take(&rates, 2, 1_000), Ok(8));
+    assert_eq!(budgets.take(&rates, 2, 1_000), Err(BudgetError::Spent(SHARE, Duration::from_secs(1))));
+    assert_eq!(budgets.take(&rates[..1], 1, 1_000), Ok(7));
+    budgets.refund(&rates);
+    assert_eq!(budgets.take(&rates, 1, 1_000), Ok(7));
+}
+
+#[test]
+fn write_budget_starts_empty_and_fills_during_fence() {
+    let (writes, now) = ([(SCOPE, 600), (BudgetKey::Writes(ScopeNo(1)), 600)], 1_000_000);
+    let mut budgets = Budgets::default().into_term(1, now);
+    let spent = BudgetError::Spent(BudgetKey::Writes(ScopeNo(1)), Duration::from_millis(100));
+    assert_eq!(budgets.take(&writes, 1, now), Err(spent));
+    // Reads have an initial budget.
+    assert_eq!(budgets.take(&writes[..1], 2, now), Ok(8));
+    // A bucket that is first used later has been filling since the term began.
+    let mut budgets = Budgets::default().into_term(1, now);
+    let later = now + millis(berth_consensus::fence::NEW_LEADER_DELAY);
+    let taken = (0..100).take_while(|_| budgets.take(&writes[1..], 1, later).is_ok()).count();
+    assert_eq!(taken, 27, "2.7 s at ten per second");
+}
+
+#[test]
+fn spare_keeps_half_the_bucket_and_reports_exact_wait() {
+    let (mut budgets, mut now) = (Budgets::default(), 1_000_000);
+    for per_minute in [1, 10, 60, 600, 3_000] {
+        let rate = (BudgetKey::Hub(HubNo(u32::try_from(per_minute).unwrap())), per_minute);
+        for _ in 0..200 {
+            while let Err(wait) = budgets.spare(rate, 2, now) {
+                assert!(budgets.spare(rate, 2, now + millis(wait) - 1).is_err());
+                now += millis(wait);
+            }
+            assert!(budgets.take(&[rate], 1, now).is_ok());
+            let full = per_minute * u64::from(BURST_MS / 1_000) / 60;
+            let (left, _) = budgets.left(rate.0, per_minute, now);
+            assert!(left >= full / 2 || full <= 2, "{left} of {full}");
+        }
+    }
+}
+
+#[test]
+fn throttled_bucket_honours_retry_after() {
+    let (mut budgets, rates) = (Budgets::default(), [(SCOPE, 600)]);
+    assert!(budgets.take(&rates, 1, 1_000).is_ok());
+    assert_eq!(budgets.back_off(SCOPE, Some(Duration::from_secs(30)), 1_000), Duration::from_secs(30));
+    // A concurrent call returns a shorter delay.
+    assert_eq!(budgets.back_off(SCOPE, Some(Duration::from_secs(2)), 2_000), Duration::from_secs(29));
+    let throttled = BudgetError::Throttled(SCOPE, Duration::from_millis(1));
+    assert_eq!(budgets.take(&rates, 1, 30_999), Err(throttled));
+    assert_eq!(budgets.throttled_for(SCOPE, 30_999), Some(Duration::from_millis(1)));
+    assert_eq!(budgets.left(SCOPE, 600, 30_999).1, Some(31_000));
+    assert_eq!(budgets.left(SCOPE, 600, 31_000), (50, None));
+    assert!(budgets.take(&rates, 1, 31_000).is_ok());
+    assert_eq!(budgets.back_off(SCOPE, Some(Duration::from_secs(86_400)), 31_000), THROTTLED_MAX);
+    assert!(budgets.take(&rates, 1, 31_000 + millis(THROTTLED_MAX)).is_ok());
+    // A large clock step backwards does not extend the back-off.
+    assert_eq!(budgets.back_off(SCOPE, None, 9_000_000), THROTTLED_DEFAULT);
+    assert!(budgets.take(&rates, 1, 9_000_000 - millis(THROTTLED_MAX)).is_ok());
+    assert_eq!(budgets.throttled_for(SCOPE, 9_000_000 - millis(THROTTLED_MAX)), None);
+}

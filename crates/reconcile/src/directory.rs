@@ -1,0 +1,53 @@
+//! Reads what the directory knows about a device's place in Azure.
+
+use berth_core::member_check::Hindrance;
+use berth_core::migration::MoveKind;
+use berth_core::reconcile::DriftSide;
+use berth_core::{DeviceId, Epoch, HubNo, Mapping, RegistrationId, Scope};
+use berth_store::machine::Snapshot;
+
+pub const NO_REGISTRATION: &str = "the device has no registration ID";
+
+pub fn has_dps(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> bool {
+    dps_address(snapshot, device, mapping).is_ok()
+}
+
+/// Returns the reason why DPS cannot be queried about a device, if any.
+pub fn missing_dps_reason(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> Option<Hindrance> {
+    dps_address(snapshot, device, mapping).err().map(|reason| Hindrance::new("NO_DPS", reason))
+}
+
+/// Returns the scope and the stored registration ID under which DPS knows a device.
+pub fn dps_address<'a>(
+    snapshot: &'a Snapshot,
+    device: &DeviceId,
+    mapping: &Mapping,
+) -> Result<(&'a Scope, RegistrationId), &'static str> {
+    Ok((served_scope(snapshot, mapping)?, mapping.registration.resolve(device).ok_or(NO_REGISTRATION)?))
+}
+
+/// Returns the device's scope if it has a DPS host.
+pub fn served_scope<'a>(snapshot: &'a Snapshot, mapping: &Mapping) -> Result<&'a Scope, &'static str> {
+    let scope = mapping.scope.and_then(|no| snapshot.topology().scope(no));
+    scope.filter(|scope| scope.has_dps()).ok_or("the device is in no scope with a DPS host")
+}
+
+pub fn feature_level(snapshot: &Snapshot) -> u32 {
+    snapshot.cluster().map_or(0, |cluster| cluster.feature_level)
+}
+
+pub fn move_kind(snapshot: &Snapshot, mapping: &Mapping) -> Option<MoveKind> {
+    snapshot.migrations().move_kind(mapping, feature_level(snapshot))
+}
+
+/// Returns the directory's side of a drift entry.
+pub fn directory_side(snapshot: &Snapshot, mapping: &Mapping) -> DriftSide {
+    let hub = mapping.hub.and_then(|no| snapshot.topology().hub(no));
+    DriftSide { hub: hub.map(|hub| hub.name.clone()), status: Some(mapping.status) }
+}
+
+/// Returns true if the device is still at `epoch` and should register at `hub`.
+pub fn has_destination(snapshot: &Snapshot, device: &DeviceId, epoch: Epoch, hub: HubNo) -> bool {
+    let mapping = snapshot.device(device).ok().flatten().filter(|mapping| mapping.epoch == epoch);
+    mapping.is_some_and(|mapping| snapshot.migrations().hub_to_register_at(&mapping) == Some(hub))
+}

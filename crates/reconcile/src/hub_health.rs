@@ -1,0 +1,165 @@
+//! Probes the hubs of a move, and reads its members there.
+//!
+//! Both prefer twins. A twin shows the identity's status, and a hub allows sixty times as many twin reads as registry reads.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use berth_core::hop::Health;
+use berth_core::migration::Migration;
+use berth_core::reconcile::ObservedIdentity;
+use berth_core::{DeviceId, Hub, HubNo, Topology};
+use berth_store::machine::Snapshot;
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+
+use crate::azure::authority::twin_identity;
+use crate::azure::gate::Priority;
+use crate::azure::hubs::HubProbe;
+use crate::outcome::{FailureCause, QueryError, QueryResult};
+use crate::term::Term;
+
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
+/// Time limit for a probe. A slow hub must not count as down.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Clone)]
+pub struct HubHealth {
+    term: Arc<Term>,
+    hubs: Arc<parking_lot::Mutex<BTreeMap<HubNo, ProbedHub>>>,
+}
+
+#[derive(Debug, Default)]
+struct ProbedHub {
+    last: HubProbe,
+    /// The monotonic time at which the next probe is due.
+    due: Duration,
+    /// A running probe holds this lock.
+    probing: Arc<Mutex<()>>,
+}
+
+impl HubHealth {
+    pub(crate) fn new(term: Arc<Term>) -> Self {
+        Self { term, hubs: Arc::default() }
+    }
+
+    /// Returns a hub's health according to the topology and the last probe.
+    pub fn of(&self, topology: &Topology, no: HubNo) -> Health {
+        match self.responds(no) {
+            Some(false) => Health::Unresponsive,
+            _ if topology.hub(no).is_some_and(|hub| topology.is_offline(hub)) => Health::Offline,
+            Some(true) if self.last_probe(no).is_out_of_messages => Health::OutOfMessages,
+            Some(true) => Health::Up,
+            None => Health::Unknown,
+        }
+    }
+
+    /// See [`berth_core::member_check::KnownHub::is_lost`].
+    pub fn is_lost(&self, snapshot: &Snapshot, hub: &Hub, migration: Option<&Migration>) -> bool {
+        snapshot.migrations().is_declared_lost(snapshot.topology(), hub, migration)
+            && self.responds(hub.no) != Some(true)
+    }
+
+    fn responds(&self, no: HubNo) -> Option<bool> {
+        self.last_probe(no).responds
+    }
+
+    /// Returns true if the last probe could read a twin or the registry.
+    pub fn is_readable(&self, no: HubNo) -> bool {
+        self.last_probe(no).is_readable
+    }
+
+    fn last_probe(&self, no: HubNo) -> HubProbe {
+        self.hubs.lock().get(&no).map(|hub| hub.last).unwrap_or_default()
+    }
+
+    pub async fn probe_if_due(&self, hub: &Hub) {
+        let now = self.term.clock.monotonic();
+        let due = self.hubs.lock().entry(hub.no).or_default().due;
+        if now < due {
+            return;
+        }
+        if self.responds(hub.no) == Some(false) && now < due + PROBE_INTERVAL {
+            // The timeouts of a silent hub must not delay other members.
+            self.start_probe(hub);
+        } else {
+            self.probe(hub).await;
+        }
+    }
+
+    /// Waits for a probe. The probe continues if the caller gives up.
+    pub async fn probe(&self, hub: &Hub) {
+        drop(self.start_probe(hub).lock().await);
+    }
+
+    /// Starts a probe unless one is running. Returns the lock that the probe holds.
+    fn start_probe(&self, hub: &Hub) -> Arc<Mutex<()>> {
+        let probing = self.hubs.lock().entry(hub.no).or_default().probing.clone();
+        if let Ok(guard) = probing.clone().try_lock_owned() {
+            let health = self.clone();
+            let hub = hub.clone();
+            self.term.spawn(async move {
+                health.run_probe(&hub).await;
+                drop(guard);
+            });
+        }
+        probing
+    }
+
+    async fn run_probe(&self, hub: &Hub) {
+        if !self.term.is_current() {
+            return;
+        }
+        let probe = match timeout(PROBE_TIMEOUT, self.term.azure.probe(hub)).await {
+            Ok(probe) => probe.unwrap_or_default(),
+            Err(_) => HubProbe::SILENT,
+        };
+        let mut hubs = self.hubs.lock();
+        let probed = hubs.entry(hub.no).or_default();
+        probed.last = probe;
+        probed.due = self.term.clock.monotonic() + PROBE_INTERVAL;
+    }
+
+    /// Returns `Unknown` if the hub is down. If the hub refuses the read, this fails for a member that must wait, and
+    /// returns `Unknown` for any other device.
+    pub async fn identity_before_move(&self, device: &DeviceId, no: HubNo) -> QueryResult<ObservedIdentity> {
+        let hub =
+            self.term.directory.newest().topology().hub(no).cloned().ok_or_else(QueryError::superseded)?;
+        self.probe_if_due(&hub).await;
+        if self.responds(no) == Some(false) {
+            return Ok(ObservedIdentity::Unknown);
+        }
+        match self.read_identity(&hub, device).await {
+            Err(error) if error.cause.is_closed_hub() && !self.requires_identity(device, &hub) => {
+                Ok(ObservedIdentity::Unknown)
+            }
+            Err(error) if error.is_from_azure && error.cause == FailureCause::Unavailable => {
+                self.hubs.lock().entry(no).or_default().due = Duration::ZERO;
+                Err(error)
+            }
+            result => result,
+        }
+    }
+
+    async fn read_identity(&self, hub: &Hub, device: &DeviceId) -> QueryResult<ObservedIdentity> {
+        match self.term.azure.twin(hub, device, Priority::Urgent).await {
+            Ok(Some(twin)) => return Ok(twin_identity(&twin)),
+            // A hub may also hide the twin of a disabled device.
+            Ok(None) => {}
+            // The small budget of a registry must not slow a move if the registry is closed too.
+            Err(error) if error.cause.is_closed_hub() && self.is_readable(hub.no) => {}
+            Err(error) => return Err(error),
+        }
+        self.term.azure.identity(hub, device, Priority::Spare).await
+    }
+
+    fn requires_identity(&self, device: &DeviceId, hub: &Hub) -> bool {
+        let snapshot = self.term.directory.newest();
+        let member = snapshot.device(device).ok().flatten().and_then(|mapping| mapping.member);
+        let migration = member.and_then(|member| snapshot.migrations().get(member.migration));
+        migration.is_some_and(|migration| {
+            snapshot.migrations().requires_identities(snapshot.topology(), hub, migration)
+        })
+    }
+}

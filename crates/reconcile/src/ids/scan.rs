@@ -1,0 +1,190 @@
+//! On-demand scans of a scope's individual enrollments. All callers share one scan per scope.
+
+use std::time::Duration;
+
+use berth_core::{Mapping, Scope};
+use berth_store::machine::Snapshot;
+use futures_util::future::{BoxFuture, join_all};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+use super::coverage::{EnrolledIds, RunningScan, ScanCoverage};
+use super::pass::EnrollmentPass;
+use super::{DeviceQuery, RegistrationIds};
+use crate::azure::gate::Priority;
+use crate::azure::listing::{EnrollmentRow, PAGES_MAX};
+use crate::budget::millis;
+use crate::outcome::{FailureCause, QueryError, QueryResult};
+
+/// How long after the start of a scan callers wait for it. The scan continues without them.
+const WAIT_MAX: Duration = Duration::from_secs(3);
+/// Repeated scans use at most one in this many operations of the scope's budget.
+const BUDGET_DIVISOR: u64 = 10;
+/// Minimum time for which a scan counts as recent, in milliseconds per page.
+const RECENT_MS_MIN: u64 = 1_000;
+/// For this long after a scan, a device that it lacks counts as a member of a group.
+const ENROLLED_TTL_MS: u64 = 5 * 60_000;
+
+/// How old a completed scan may be.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum ScanFreshness {
+    /// Any scan of the leader's term is enough.
+    ThisTerm,
+    /// The scope has had the same number of devices since the scan, or the scan is recent.
+    SameSize,
+    /// The budget does not allow another scan yet.
+    Recent,
+}
+
+impl RegistrationIds {
+    /// Learns the registration IDs of new devices before a migration is planned or created. Waits at most 3 s.
+    pub fn learn_registrations(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let scopes = populated_scopes(&self.term.directory.newest());
+            let mut scans = Vec::new();
+            for scope in &scopes {
+                scans.push(self.await_scan(scope, ScanFreshness::SameSize, None));
+            }
+            join_all(scans).await;
+        })
+    }
+
+    /// Starts scans while an open migration may have members without a registration ID. The driver skips such members.
+    pub(crate) fn scan_for_migrations(&self) {
+        let snapshot = self.term.directory.newest();
+        if snapshot.migrations().open().any(|migration| migration.head.without_lever > 0) {
+            for scope in populated_scopes(&snapshot) {
+                self.start_scan(&scope, ScanFreshness::SameSize, None);
+            }
+        }
+    }
+
+    /// Returns true if a recent scan shows that the device has no individual enrollment.
+    pub fn is_unenrolled(&self, query: &DeviceQuery) -> bool {
+        let lacks_device =
+            |ids: &EnrolledIds| ids.lacks(query.device.as_str()) && ids.lacks(query.registration.as_str());
+        self.with_recent_scan(query, lacks_device) == Some(true)
+    }
+
+    /// Starts a scan after a device had no enrollment, so that the other members of its group need no read.
+    pub fn scan_for_groups(&self, query: &DeviceQuery) {
+        if self.with_recent_scan(query, |_| ()).is_none() {
+            self.start_scan(&query.scope, ScanFreshness::Recent, None);
+        }
+    }
+
+    /// Returns `None` if no recent scan covers the device.
+    fn with_recent_scan<T>(&self, query: &DeviceQuery, read: impl FnOnce(&EnrolledIds) -> T) -> Option<T> {
+        let now_ms = self.term.clock.now_ms();
+        let scans = self.scans.lock();
+        let (ids, ended_ms) = scans.get(&query.scope.no)?.enrolled.as_ref()?;
+        let is_usable = now_ms.abs_diff(*ended_ms) < ENROLLED_TTL_MS && ids.covers(&query.mapping);
+        is_usable.then(|| read(ids))
+    }
+
+    /// Waits for a scan that includes `mapping`. An older scan is accepted if the new one is slow or fails.
+    pub(crate) async fn await_scan(
+        &self,
+        scope: &Scope,
+        freshness: ScanFreshness,
+        mapping: Option<&Mapping>,
+    ) -> QueryResult<()> {
+        if let Some((deadline, mut ended)) = self.start_scan(scope, freshness, mapping) {
+            let _permit = self.term.waiting.try_acquire().map_err(|_| QueryError::overloaded())?;
+            let _ = timeout_at(deadline, ended.changed()).await;
+        }
+        let mut scans = self.scans.lock();
+        let scan = scans.entry(scope.no).or_default();
+        match &scan.failed {
+            _ if scan.completed.is_some_and(|(coverage, _)| coverage.includes(mapping)) => Ok(()),
+            // If DPS does not let Berth list enrollments, the guess is the best ID available.
+            Some((error, _)) if is_permanent(error) => Ok(()),
+            // The scan has its own back-off, so callers must not cache its error per device.
+            Some((error, _)) => Err(QueryError { is_from_azure: false, ..error.clone() }),
+            None => {
+                let problem =
+                    format!("the leader is still reading the registration IDs of scope `{}`", scope.name);
+                Err(QueryError::temporary(problem))
+            }
+        }
+    }
+
+    /// Starts or joins a scan. Returns `None` if none is needed, or if the last one has just failed.
+    fn start_scan(
+        &self,
+        scope: &Scope,
+        freshness: ScanFreshness,
+        mapping: Option<&Mapping>,
+    ) -> Option<RunningScan> {
+        let (now, now_ms) =
+            (ScanCoverage::new(&self.term.directory.newest(), scope.no), self.term.clock.now_ms());
+        let page_ms = (BUDGET_DIVISOR * self.operation_ms(scope)).max(RECENT_MS_MIN);
+        let is_enough = |(last, ended_ms): (ScanCoverage, u64)| {
+            let is_fresh = now_ms.abs_diff(ended_ms) < last.pages * page_ms
+                || freshness == ScanFreshness::ThisTerm
+                || freshness == ScanFreshness::SameSize && last.devices == now.devices;
+            is_fresh && last.includes(mapping) && last.feature_level == now.feature_level
+        };
+        let backs_off =
+            |(error, ended_ms): &(QueryError, u64)| now_ms.abs_diff(*ended_ms) < millis(error.retry_after);
+        let mut started = None;
+        let running = {
+            let mut scans = self.scans.lock();
+            let scan = scans.entry(scope.no).or_default();
+            if scan.completed.is_some_and(is_enough) || scan.failed.as_ref().is_some_and(backs_off) {
+                return None;
+            }
+            if scan.running.is_none() {
+                let (sender, receiver) = watch::channel(());
+                (scan.running, scan.failed) = (Some((Instant::now() + WAIT_MAX, receiver)), None);
+                started = Some(sender);
+            }
+            scan.running.clone()
+        };
+        if let Some(sender) = started {
+            let ids = self.clone();
+            let scope = scope.clone();
+            self.term.spawn(async move {
+                let failed = ids.scan(&scope).await.err().map(|error| (error, ids.term.clock.now_ms()));
+                let mut scans = ids.scans.lock();
+                let scan = scans.entry(scope.no).or_default();
+                scan.running = None;
+                scan.failed = failed;
+                drop(sender);
+            });
+        }
+        running
+    }
+
+    async fn scan(&self, scope: &Scope) -> QueryResult<()> {
+        let mut pass = EnrollmentPass::new(self, scope);
+        let mut enrolled = EnrolledIds::new(self.term.directory.newest().revision());
+        let mut pages = self.term.azure.list_enrollments(scope, Priority::Scan).at_most_pages(PAGES_MAX);
+        while let Some(page) = pages.next().await? {
+            enrolled.add_page(&page);
+            pass.add_page(page.rows.iter().map(EnrollmentRow::ids).collect()).await?;
+            // Reports may depend on this scan, so it slows to half the budget instead of yielding to them.
+            if page.next.is_some() && self.term.azure.dps_gate(scope).time_until_spare(1) != Ok(None) {
+                self.term.clock.sleep(Duration::from_millis(2 * self.operation_ms(scope))).await;
+            }
+        }
+        pass.finish();
+        self.scans.lock().entry(scope.no).or_default().enrolled = Some((enrolled, self.term.clock.now_ms()));
+        Ok(())
+    }
+
+    /// Returns the time in which the scope's budget gains one operation.
+    fn operation_ms(&self, scope: &Scope) -> u64 {
+        60_000u64.div_ceil(self.term.quotas.scope_rate(scope).max(1))
+    }
+}
+
+fn is_permanent(error: &QueryError) -> bool {
+    matches!(error.cause, FailureCause::NoDpsAccess | FailureCause::InvalidResponse)
+}
+
+/// Returns the scopes that have devices and a DPS host.
+fn populated_scopes(snapshot: &Snapshot) -> Vec<Scope> {
+    let served = snapshot.topology().scopes().filter(|scope| scope.has_dps());
+    served.filter(|scope| snapshot.scope_devices(scope.no) > 0).cloned().collect()
+}

@@ -1,0 +1,80 @@
+//! The parts of a node that all terms share.
+
+use std::sync::Arc;
+
+use berth_consensus::directory::Directory;
+use berth_consensus::raft::{Clock, RaftNode};
+use berth_core::{Command, DeviceId, Mapping, Outcome, Proposal, Rejection};
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+
+use crate::budget::Quotas;
+use crate::metrics::ReconcileMetrics;
+use crate::outcome::{QueryError, QueryResult, WAITING_MAX};
+
+/// The actor recorded for the reconciler's commands.
+const ACTOR: &str = "reconciler";
+
+pub struct NodeContext {
+    pub directory: Directory,
+    pub raft: Arc<RaftNode>,
+    pub clock: Arc<dyn Clock>,
+    pub metrics: Arc<ReconcileMetrics>,
+    pub quotas: Quotas,
+    /// Enforces [`WAITING_MAX`].
+    pub(crate) waiting: Semaphore,
+    tasks: Mutex<JoinSet<()>>,
+}
+
+impl NodeContext {
+    pub fn new(
+        directory: Directory,
+        raft: Arc<RaftNode>,
+        clock: Arc<dyn Clock>,
+        metrics: Arc<ReconcileMetrics>,
+        quotas: Quotas,
+    ) -> Self {
+        Self {
+            directory,
+            raft,
+            clock,
+            metrics,
+            quotas,
+            waiting: Semaphore::new(WAITING_MAX),
+            tasks: Mutex::default(),
+        }
+    }
+
+    pub fn mapping(&self, device: &DeviceId) -> QueryResult<Option<Mapping>> {
+        self.directory.newest().device(device).map_err(QueryError::temporary)
+    }
+
+    pub async fn propose(&self, reason: &str, command: Command) -> QueryResult<Result<Outcome, Rejection>> {
+        let actor = ACTOR.to_owned();
+        let reason = reason.to_owned();
+        let proposal = Proposal { request_id: None, payload_hash: 0, actor, reason, command };
+        berth_edge::audit::side_effect(self.directory.try_propose(proposal))
+            .await
+            .map_err(QueryError::temporary)
+    }
+
+    /// Runs a task until it ends or the node stops.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let mut tasks = self.tasks.lock();
+        while tasks.try_join_next().is_some() {}
+        tasks.spawn(futures_util::FutureExt::boxed(task));
+    }
+
+    /// Aborts all queries in flight and waits for their tasks to end.
+    pub async fn stop(&self) {
+        // A task may start a scan while it is being aborted.
+        loop {
+            let mut tasks = std::mem::take(&mut *self.tasks.lock());
+            if tasks.is_empty() {
+                return;
+            }
+            tasks.shutdown().await;
+        }
+    }
+}

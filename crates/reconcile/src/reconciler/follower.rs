@@ -1,0 +1,94 @@
+//! Handles calls that need Azure on a follower. Only the leader calls Azure.
+
+use std::time::{Duration, Instant};
+
+use berth_core::{DeviceId, Mapping, ScopeNo};
+use berth_proto::convert::duration_message;
+use berth_proto::error::ApiError;
+use berth_proto::internal as peer;
+use berth_proto::v1::{ReportFinding, ReportRequest, ReportResponse};
+use berth_store::machine::Snapshot;
+
+use super::Reconciler;
+use crate::budget::ReportRank;
+use crate::directory::served_scope;
+use crate::outcome::{FailureCause, Finding, QueryError, Verification, overloaded_error};
+use crate::verify::priority::report_rank;
+use crate::verify::registry::other_hub;
+
+impl Reconciler {
+    /// Forwards a call to the leader. Fails with [`ApiError::NoQuorum`] if no leader can be reached.
+    pub async fn forward(&self, call: peer::ForwardRequest) -> Result<peer::ForwardResponse, ApiError> {
+        let _permit = self.waiting.try_acquire().map_err(|_| overloaded_error())?;
+        let Some(response) = self.raft.forward(call).await else {
+            return Err(ApiError::NoQuorum { cause: "no leader is known".to_owned() });
+        };
+        response.map_err(|status| match ApiError::from(&status) {
+            ApiError::NotLeader { .. } => ApiError::NoQuorum { cause: "the leadership changed".to_owned() },
+            ApiError::Foreign { message, .. } => {
+                ApiError::NoQuorum { cause: format!("cannot reach the leader: {message}") }
+            }
+            error => error,
+        })
+    }
+
+    /// Answers a report on a follower if the device has no DPS or the scope's budget is exhausted.
+    ///
+    /// `snapshot` must have passed a read barrier, so that this node knows the current leader.
+    pub fn answer_on_follower(
+        &self,
+        snapshot: &Snapshot,
+        device: &DeviceId,
+        mapping: &Mapping,
+    ) -> Option<Verification> {
+        let scope = match served_scope(snapshot, mapping) {
+            Ok(scope) => scope.no,
+            // The leader can query the hubs instead.
+            Err(_) if other_hub(snapshot, device, mapping).is_some() => return None,
+            Err(problem) => return Some(QueryError::permanent(problem).into()),
+        };
+        let leadership = self.raft.leadership()?;
+        let key = (scope, report_rank(snapshot, mapping));
+        let verification = self.exhausted_scopes.lock().answer(leadership, key, Instant::now())?;
+        self.metrics.record_unforwarded_report();
+        Some(verification)
+    }
+
+    /// Forwards a report to the leader, and caches the response if the scope has no budget for its priority.
+    pub async fn forward_report(
+        &self,
+        request: ReportRequest,
+        priority: ReportRank,
+    ) -> Result<ReportResponse, ApiError> {
+        // Read both before the call: the leader may change during it, and its retry delay starts after this
+        // point.
+        let (leadership, sent) = (self.raft.leadership(), Instant::now());
+        let call = peer::ForwardRequest { call: Some(peer::forward_request::Call::Report(request)) };
+        let response = self.forward(call).await?;
+        let Some(peer::forward_response::Answer::Report(answer)) = response.answer else {
+            return Err(ApiError::NoQuorum { cause: "the leader did not respond to the report".to_owned() });
+        };
+        if let (Some(leadership), Some(hint)) = (leadership, response.no_leave)
+            && answer.finding() == ReportFinding::NotVerified
+            && let (Ok(scope), Some(retry_after)) = (u16::try_from(hint.scope), hint.retry_after)
+            && let Ok(retry_after) = Duration::try_from(retry_after)
+        {
+            let mut cache = self.exhausted_scopes.lock();
+            cache.record(leadership, (ScopeNo(scope), priority), &answer.problem, retry_after, sent);
+        }
+        Ok(answer)
+    }
+}
+
+/// Returns the hint that lets a follower answer further reports for an exhausted scope itself.
+pub fn exhausted_scope_hint(verification: &Verification) -> Option<peer::NoLeave> {
+    let Finding::NotVerified { cause, .. } = &verification.finding else { return None };
+    let (FailureCause::Throttled { scope } | FailureCause::BudgetSpent { scope, .. }) = cause else {
+        return None;
+    };
+    let scope = (*scope)?;
+    Some(peer::NoLeave {
+        scope: scope.0.into(),
+        retry_after: Some(duration_message(verification.retry_after)),
+    })
+}

@@ -1,0 +1,69 @@
+//! One term of this node's leadership.
+//!
+//! Each term starts with empty state. A task that outlives its term keeps the old value, so its late results never reach
+//! the next term, and [`Azure`] refuses its calls.
+
+use std::collections::BTreeSet;
+use std::ops::Deref;
+use std::sync::Arc;
+
+use berth_core::ScopeNo;
+use parking_lot::Mutex;
+
+use crate::azure::Azure;
+use crate::cache::DeviceCache;
+use crate::drift::Drifts;
+use crate::node::NodeContext;
+use crate::outcome::Verification;
+
+pub struct Term {
+    pub azure: Azure,
+    pub drifts: Drifts,
+    pub cache: DeviceCache,
+    node: Arc<NodeContext>,
+    /// The scopes whose DPS has called the allocation hook.
+    hooked: Mutex<BTreeSet<ScopeNo>>,
+}
+
+impl Deref for Term {
+    type Target = NodeContext;
+
+    fn deref(&self) -> &NodeContext {
+        &self.node
+    }
+}
+
+impl Term {
+    pub(crate) fn new(node: &Arc<NodeContext>, azure: Azure) -> Self {
+        Self {
+            azure,
+            drifts: Drifts::new(Arc::clone(node)),
+            cache: DeviceCache::new(Arc::clone(&node.clock)),
+            node: Arc::clone(node),
+            hooked: Mutex::default(),
+        }
+    }
+
+    /// Returns Raft's number for this term.
+    pub fn number(&self) -> u64 {
+        self.azure.term_number()
+    }
+
+    pub fn is_current(&self) -> bool {
+        self.azure.is_current()
+    }
+
+    /// Discards the result of a query that has outlasted this term.
+    pub(crate) fn unless_ended(&self, verification: Verification) -> Verification {
+        if self.is_current() { verification } else { Verification::superseded() }
+    }
+
+    pub(crate) fn record_hook_call(&self, scope: ScopeNo) {
+        self.hooked.lock().insert(scope);
+    }
+
+    /// Returns true if DPS has called the hook for this scope. Berth then assumes that the scope's webhooks are its own.
+    pub fn has_hook(&self, scope: ScopeNo) -> bool {
+        self.hooked.lock().contains(&scope)
+    }
+}

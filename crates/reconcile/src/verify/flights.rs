@@ -1,0 +1,122 @@
+//! Lets concurrent callers share one query for a registration.
+
+use std::time::Duration;
+
+use berth_core::reconcile::VerifyTrigger;
+use berth_core::{DeviceId, Epoch, Scope, ScopeNo};
+use tokio::time::{Instant, timeout_at};
+
+use super::Verifier;
+use super::singleflight::{FlightKind, FlightRole};
+use crate::azure::authority::EnrollmentRecord;
+use crate::azure::gate::Priority;
+use crate::ids::DeviceQuery;
+use crate::outcome::{Finding, QueryError, QueryResult, Verification};
+
+/// The scope and the lowercase registration ID of a query.
+pub type FlightKey = (ScopeNo, String);
+
+/// The result of a shared query. Several devices can claim one registration ID, so it names its subject.
+pub struct FlightResult {
+    device: DeviceId,
+    epoch: Epoch,
+    purpose: VerifyTrigger,
+    verification: Verification,
+}
+
+impl DeviceQuery {
+    pub(super) fn flight_key(&self) -> FlightKey {
+        (self.scope.no, self.registration.to_lowercase())
+    }
+}
+
+impl Verifier {
+    /// Fails cheaply if a registration read can neither join a query in flight nor be charged.
+    pub(super) fn admit(&self, key: &FlightKey, scope: &Scope, priority: Priority) -> QueryResult<()> {
+        if self.flights.contains(key) {
+            return Ok(());
+        }
+        match self.term.azure.check_registration_budget(scope, priority) {
+            // Another caller has just started the same query, and has spent the budget on it.
+            Err(_) if self.flights.contains(key) => Ok(()),
+            result => result,
+        }
+    }
+
+    pub fn is_in_flight(&self, query: &DeviceQuery) -> bool {
+        self.flights.contains(&query.flight_key())
+    }
+
+    /// Joins the query in flight for `key`, or starts `run`. Waits for the result until `deadline`.
+    pub(super) async fn run_shared<F: Future<Output = QueryResult<Verification>> + Send + 'static>(
+        &self,
+        key: FlightKey,
+        (device, epoch): (&DeviceId, Epoch),
+        deadline: Instant,
+        purpose: VerifyTrigger,
+        run: impl FnOnce(Self) -> F,
+    ) -> Verification {
+        let kind = if purpose == VerifyTrigger::Move { FlightKind::Move } else { FlightKind::Call };
+        // Migrations limit their own concurrency.
+        let permit = (kind == FlightKind::Call).then(|| self.term.waiting.try_acquire()).transpose();
+        let Ok(_permit) = permit else { return QueryError::overloaded().into() };
+        let mut receiver = match self.flights.join(key, kind) {
+            FlightRole::Full => return QueryError::overloaded().into(),
+            FlightRole::Joined(receiver) => {
+                self.term.metrics.record_joined_report();
+                receiver
+            }
+            FlightRole::Started(owner, receiver) => {
+                let device = device.clone();
+                let query = berth_edge::audit::side_effect(run(self.clone()));
+                // The query has its own task, so that it finishes and fills the cache even if all callers give up.
+                self.term.spawn(async move {
+                    let verification = query.await.unwrap_or_else(Verification::from);
+                    owner.publish(FlightResult { device, epoch, purpose, verification });
+                });
+                receiver
+            }
+        };
+        let Ok(result) = timeout_at(deadline, receiver.wait_for(Option::is_some)).await else {
+            return QueryError::timed_out().into();
+        };
+        let Ok(Some(result)) = result.as_deref() else {
+            return QueryError::temporary("the query was aborted").into();
+        };
+        let serves_purpose = match purpose {
+            VerifyTrigger::Move => true,
+            // Only the check of a revocation always queries the hub that DPS names.
+            VerifyTrigger::Revocation => result.purpose == VerifyTrigger::Revocation,
+            // A migration poll queries no hub.
+            _ => result.purpose != VerifyTrigger::Move,
+        };
+        let is_sufficient =
+            serves_purpose || matches!(result.verification.finding, Finding::Changed | Finding::Superseded);
+        if is_sufficient && (&result.device, result.epoch) == (device, epoch) {
+            return result.verification.clone();
+        }
+        QueryError::temporary("another query for this registration was in flight").into()
+    }
+
+    /// Reads an enrollment while no other query for its registration is in flight.
+    pub async fn read_enrollment_exclusively(
+        &self,
+        query: &DeviceQuery,
+        wait: Duration,
+    ) -> QueryResult<Option<EnrollmentRecord>> {
+        let (sender, mut receiver) = tokio::sync::oneshot::channel();
+        let scope = query.scope.clone();
+        let device = query.device.clone();
+        let id = query.registration.clone();
+        let run = |verifier: Self| async move {
+            let _ =
+                sender.send(verifier.ids.find_enrollment(&scope, &device, &id, Priority::Immediate).await?);
+            // Callers that joined this flight need a verification, so they must retry.
+            Err(QueryError::temporary("the enrollment was being read for a migration"))
+        };
+        let subject = (&query.device, query.mapping.epoch);
+        let deadline = Instant::now() + wait;
+        let shared = self.run_shared(query.flight_key(), subject, deadline, VerifyTrigger::Move, run).await;
+        receiver.try_recv().map_err(|_| shared.into_result().err().unwrap_or_else(QueryError::superseded))
+    }
+}
