@@ -154,6 +154,11 @@ impl HubHealth {
         self.term.azure.identity(hub, device, Priority::Spare).await
     }
 
+    /// Returns true if only the registry can show whether a member may move.
+    pub(crate) fn requires_registry(&self, device: &DeviceId, hub: &Hub) -> bool {
+        self.last_probe(hub.no).refuses_twins && self.requires_identity(device, hub)
+    }
+
     fn requires_identity(&self, device: &DeviceId, hub: &Hub) -> bool {
         let snapshot = self.term.directory.newest();
         let member = snapshot.device(device).ok().flatten().and_then(|mapping| mapping.member);

@@ -150,3 +150,15 @@ async fn rollback_that_starts_with_a_closed_origin_proceeds() {
     fleet.register_until_at(0, A).await;
     fleet.stop().await;
 }
+
+#[tokio::test]
+async fn hook_holds_a_member_until_the_registry_has_shown_it() {
+    let mut fleet = Fleet::configured(&[Trait::Group], |config| config.hubs[0].tier = Tier::B1).await;
+    fleet.revoke(A).await;
+    fleet.bed.run(crate::test_bed::fail("hub.identity.get", 500, None, 9_999)).await;
+    fleet.run(&format!("migrate create m0 --to {B} --automatic")).await;
+    fleet.wait_for_members(1, "IDENTITY_UNREAD").await;
+    fleet.register(0).await;
+    assert_eq!(fleet.identity("m0", B), None, "{}", fleet.report);
+    fleet.stop().await;
+}

@@ -32,13 +32,14 @@ pub(crate) struct HubProbe {
     /// `None` if Berth cannot call the hub.
     pub(crate) responds: Option<bool>,
     pub(crate) is_out_of_messages: bool,
+    pub(crate) refuses_twins: bool,
     /// The hub shows its twins or its registry to Berth.
     pub(crate) is_readable: bool,
 }
 
 impl HubProbe {
     pub(crate) const SILENT: Self =
-        Self { responds: Some(false), is_out_of_messages: false, is_readable: false };
+        Self { responds: Some(false), is_out_of_messages: false, refuses_twins: false, is_readable: false };
 }
 
 /// The result of a conditional write of an identity.
@@ -152,8 +153,9 @@ impl Azure {
                 Err(error) if is_outage(&error) => self.node.metrics.record_azure_call(GET_TWIN, "away"),
                 twin => {
                     self.node.metrics.record_azure_call(GET_TWIN, "ok");
-                    let mut is_readable = !is_refused(&twin);
-                    if !is_readable {
+                    let refuses_twins = is_refused(&twin);
+                    let mut is_readable = true;
+                    if refuses_twins {
                         is_readable = !is_refused(&service.identity(&id).await);
                         self.node
                             .metrics
@@ -161,7 +163,12 @@ impl Azure {
                     }
                     let is_out_of_messages =
                         twin.is_err_and(|error| hub_refusal(&error) == Some(HubRefusal::OutOfMessages));
-                    return Some(HubProbe { responds: Some(true), is_out_of_messages, is_readable });
+                    return Some(HubProbe {
+                        responds: Some(true),
+                        is_out_of_messages,
+                        refuses_twins,
+                        is_readable,
+                    });
                 }
             }
         }

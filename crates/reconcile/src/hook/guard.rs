@@ -41,10 +41,15 @@ impl Allocator {
         };
         let health = &self.reconciler.leader()?.health;
         hop.destination.health = health.of(topology, destination);
+        let is_unchecked = snapshot.migrations().awaits_instruction(&mapping);
         let read = health.identity_before_move(device, origin.no);
         match tokio::time::timeout(READ_TIMEOUT, read).await {
             Ok(Ok(identity)) => hop.origin.identity = identity,
             Ok(Err(error)) if error.cause.is_closed_hub() => return Some(origin.name.clone()),
+            // The registry's budget is often spent during a move. The member stays until its own check has read it.
+            _ if is_unchecked && health.requires_registry(device, origin) => {
+                return Some(origin.name.clone());
+            }
             _ => {}
         }
         hop.is_held().then(|| origin.name.clone())
