@@ -11,6 +11,7 @@ mod checks;
 mod coverage;
 mod ending;
 mod guards;
+mod moves;
 mod refusals;
 mod risks;
 mod steps;

@@ -15,6 +15,7 @@ mod gateway;
 mod hook;
 mod hub_names;
 mod migrations;
+mod observation;
 mod sweep;
 mod test_bed;
 mod traffic;

@@ -28,6 +28,10 @@ use crate::KEY;
 
 pub(super) const SCOPE: &str = "0ne00000001";
 pub(super) const DPS: &str = "dps-a.azure-devices-provisioning.net";
+
+/// A second DPS instance with the same hubs. [`TestBed::add_second_scope`] adds it to the topology.
+pub(super) const SECOND_SCOPE: &str = "0ne00000009";
+pub(super) const SECOND_DPS: &str = "dps-b.azure-devices-provisioning.net";
 /// A DPS instance that accepts connections but never responds.
 pub(super) const SILENT_DPS: &str = "dps-silent.azure-devices-provisioning.net";
 /// Two hubs linked to the scope, one unlinked hub, and one hub that is not in the topology.
@@ -131,6 +135,7 @@ pub(super) struct TestBed {
     pub(super) azure: RunningEmulator,
     pub(super) azure_client: berth_azure::Client,
     pub(super) dps: dps::Service,
+    pub(super) second_dps: dps::Service,
     pub(super) hubs: BTreeMap<&'static str, hub::Service>,
     pub(super) node: RunningNode,
     pub(super) client: Client,
@@ -146,12 +151,14 @@ fn emulator_config(fleet: &str) -> Config {
         text += &format!("[[hubs]]\nhost = \"{hub}\"\n[[hubs.policies]]\nname = \"iothubowner\"\n{policy}");
     }
     let linked: Vec<String> = HUBS.iter().map(|hub| format!("{{ host = \"{hub}\" }}")).collect();
-    text += &format!(
-        "[[dps]]\nid_scope = \"{SCOPE}\"\nhost = \"{DPS}\"\nallocation = \"static\"\nassigning_ms = 0\nhubs = [{}]\n\
-         [[dps.policies]]\nname = \"provisioningserviceowner\"\n{policy}{fleet}",
-        linked.join(", ")
-    );
-    Config::from_toml(&text).unwrap()
+    for (scope, host) in [(SCOPE, DPS), (SECOND_SCOPE, SECOND_DPS)] {
+        text += &format!(
+            "[[dps]]\nid_scope = \"{scope}\"\nhost = \"{host}\"\nallocation = \"static\"\nassigning_ms = 0\nhubs = [{}]\n\
+             [[dps.policies]]\nname = \"provisioningserviceowner\"\n{policy}",
+            linked.join(", ")
+        );
+    }
+    Config::from_toml(&(text + fleet)).unwrap()
 }
 
 /// Gives hub queries a lag, and all listings pages of 100 rows.
@@ -231,7 +238,7 @@ impl TestBed {
         let hub_keys: BTreeMap<_, _> = HUBS.iter().map(|host| (*host, key(host, "iothubowner"))).collect();
 
         let environment = || Arc::new(EmulatorEnvironment { clock: clock.clone(), start: Instant::now() });
-        let hosts = HUBS.iter().chain([&DPS]).map(|host| HostName::new(host).unwrap());
+        let hosts = HUBS.iter().chain([&DPS, &SECOND_DPS]).map(|host| HostName::new(host).unwrap());
         let config = AzureConfig {
             plain_http: true,
             addresses: hosts
@@ -255,6 +262,12 @@ impl TestBed {
         let azure_client = berth_azure::Client::new(Transport::new(endpoints).unwrap(), environment());
         let credential = |key: &KeySource| Credential::connection_string(key.clone()).unwrap();
         let dps = dps::Service::new(azure_client.clone(), HostName::new(DPS).unwrap(), credential(&dps_key));
+        let second_key = key(SECOND_DPS, "provisioningserviceowner");
+        let second_dps = dps::Service::new(
+            azure_client.clone(),
+            HostName::new(SECOND_DPS).unwrap(),
+            credential(&second_key),
+        );
         let hubs = hub_keys.iter().map(|(host, key)| {
             (*host, hub::Service::new(azure_client.clone(), HostName::new(host).unwrap(), credential(key)))
         });
@@ -292,8 +305,18 @@ impl TestBed {
             ..Dependencies::default()
         };
         let node = NodeBuilder::new(settings, injected).start().await;
-        let bed =
-            Self { clock, azure, azure_client, dps, hubs, client: node.client(), node, dir, _silent: silent };
+        let bed = Self {
+            clock,
+            azure,
+            azure_client,
+            dps,
+            second_dps,
+            hubs,
+            client: node.client(),
+            node,
+            dir,
+            _silent: silent,
+        };
         bed.apply_topology().await;
         bed
     }
@@ -302,6 +325,20 @@ impl TestBed {
         let mut desired = topology();
         desired.scopes[0].credential_ref = Some(format!("file:{}", self.dir.path().join(DPS).display()));
         self.client.apply(v1::ApplyRequest { desired: Some(desired), ..Default::default() }).await.unwrap();
+    }
+
+    pub(super) async fn add_second_scope(&self) {
+        let scope = v1::DesiredScope {
+            name: SECOND_SCOPE.to_owned(),
+            service_host: Some(SECOND_DPS.to_owned()),
+            credential_ref: Some(format!("file:{}", self.dir.path().join(SECOND_DPS).display())),
+            linked_hubs: Some(v1::DesiredLinkedHubs {
+                hubs: HUBS[..3].iter().map(ToString::to_string).collect(),
+            }),
+            ..Default::default()
+        };
+        let desired = Some(v1::DesiredTopology { scopes: vec![scope], ..Default::default() });
+        self.client.apply(v1::ApplyRequest { desired, ..Default::default() }).await.unwrap();
     }
 
     /// Restarts the node, which begins a new Raft term.
@@ -313,6 +350,14 @@ impl TestBed {
     /// Like [`Self::restart`], without a graceful stop.
     pub(super) async fn crash(self) -> Self {
         let node = self.node.halt().await.start().await;
+        Self { client: node.client(), node, ..self }
+    }
+
+    /// Restarts the node with the default schedule of sweeps.
+    pub(super) async fn with_scheduled_sweeps(self) -> Self {
+        let mut stopped = self.node.shutdown().await;
+        stopped.settings.azure.sweep_every = None;
+        let node = stopped.start().await;
         Self { client: node.client(), node, ..self }
     }
 

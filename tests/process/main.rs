@@ -75,6 +75,7 @@ mod first_load;
 mod foreign;
 mod forks;
 mod forwarding;
+mod groups;
 mod handover;
 mod hold;
 mod limits;

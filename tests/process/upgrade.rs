@@ -8,6 +8,7 @@ use berth_tests::process::{Cli, Cluster, ClusterOptions, eventually};
 
 use crate::common::{binary, seed};
 use crate::crash::finish_and_verify;
+use crate::groups::GroupMove;
 use crate::routing::{URL, apply_command, routing_field};
 
 /// The level rises after ten minutes. A leader change restarts that period.
@@ -81,6 +82,24 @@ async fn rolling_upgrade_under_load_loses_nothing() {
     cluster.cli(0).ok("migrate rollback 1 --follow --nudge reprovision");
     wait_for_members(&old_cli, ["b.example", "b.example"]).await;
     cluster.assert_equal_digests().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an old binary"]
+async fn rolling_upgrade_keeps_the_move_of_a_group() {
+    let old_binary = std::env::var("BERTH_OLD_BINARY").expect("BERTH_OLD_BINARY names an earlier release");
+    let mut test = GroupMove::start(old_binary).await;
+    test.move_early().await;
+    test.cluster.set_binary(binary());
+    for node in 0..3 {
+        assert!(test.cluster.stop(node).success());
+        test.cluster.spawn(node);
+        test.cluster.wait_all_ready().await;
+        transfer_leadership(&test.cluster, &test.cluster.cli(0), node).await;
+        test.wait_for_right_lookups().await;
+        test.cluster.assert_equal_digests().await;
+    }
+    test.roll_back().await;
 }
 
 fn change_count(cli: &Cli, id: &str) -> usize {

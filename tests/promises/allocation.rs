@@ -92,7 +92,7 @@ proptest! {
             }
             Ok(Allocation::Place { hub, assign }) => {
                 let before = model.device(&assign.device);
-                prop_assert!(before.as_ref().is_none_or(|mapping| mapping.hub.is_none()));
+                prop_assert!(before.as_ref().is_none_or(|mapping| mapping.hub.is_none() || mapping.is_retired()));
                 prop_assert!(eligible_hubs(&model, &request).contains(&hub));
                 if let Some(current) = &request.current_hub && eligible_hubs(&model, &request).contains(current) {
                     prop_assert_eq!(current, &hub, "an eligible current hub must be kept");

@@ -15,7 +15,7 @@ use crate::support::{CheckedModel, check_state};
 
 fn proposal(pairs: &[(&str, &str)]) -> Proposal {
     let devices = pairs.iter().map(|(device, id)| (device.parse().unwrap(), id.parse().unwrap())).collect();
-    anonymous(Command::Learn(Learn { scope: SCOPES[0].parse().unwrap(), devices }))
+    anonymous(Command::Learn(Learn { scope: SCOPES[0].parse().unwrap(), devices, overrides: false }))
 }
 
 fn learn(model: &mut Model, pairs: &[(&str, &str)]) {

@@ -9,17 +9,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use berth_core::migration::{Member, MemberOutcome, MemberTally, Migration, Mode, Phase, Target};
 use berth_core::model::Model;
 use berth_core::{
-    ChunkNo, Command, DeviceId, Epoch, EvidenceSource, HubName, HubNo, HubPatch, LabelSetNo, Mapping,
-    MemberEvent, MemberUpdate, MigrationAction, MigrationNo, MigrationStep, ObjectPatch, ObjectPrecondition,
-    ObjectRef, Origin, Outcome, Precondition, Remove, StageChunk, Status, Timestamp, TopologyEdit, View,
-    WaveNo,
+    ChunkNo, Command, DeviceId, Epoch, Evidence, EvidenceSource, HubName, HubNo, HubPatch, LabelSetNo,
+    Mapping, MemberEvent, MemberUpdate, MigrationAction, MigrationNo, MigrationStep, ObjectPatch,
+    ObjectPrecondition, ObjectRef, Origin, Outcome, Precondition, Remove, StageChunk, Status, Timestamp,
+    TopologyEdit, View, WaveNo,
 };
 use berth_tests::migration_steps::{Intention, initial_devices, intention};
 use berth_tests::strategies::{HUBS, START_TIME, anonymous, small_world};
 use proptest::prelude::*;
+use run::{MigrationRun, cut_over};
 
 use crate::support::{CheckedModel, StepResult, effective_mappings};
-use run::{MigrationRun, cut_over};
 
 #[derive(Debug, Clone)]
 struct ShadowMember {
@@ -94,8 +94,10 @@ impl ShadowModel {
                     assert_eq!(new.revision, old.revision);
                     if is_restored_by_immediate_rollback(before, old, new) {
                         assert_eq!(new.evidence.source, EvidenceSource::Operator);
-                    } else {
-                        assert_eq!(new.evidence, old.evidence);
+                    } else if new.evidence != old.evidence {
+                        // The end of a cut-over confirms the members that DPS has shown.
+                        assert_eq!((old.evidence.source, new.member), (EvidenceSource::Operator, None));
+                        assert_eq!(new.evidence, Evidence { source: EvidenceSource::Dps, ..old.evidence });
                     }
                 }
             }
@@ -215,14 +217,15 @@ impl ShadowModel {
                     let row = before.device(device).unwrap();
                     let (source, target) = (row.hub.unwrap(), after.topology.hub_named(&chunk.target));
                     let target = target.unwrap().no;
+                    let is_retired = row.is_retired() && row.member.is_none();
                     let tracked = ShadowMember {
                         wave: *wave,
                         source,
                         target,
                         original: (row.hub, row.status, row.labels, row.origin),
-                        outcome: None,
-                        has_reservation: true,
-                        is_active: true,
+                        outcome: is_retired.then_some(MemberOutcome::Removed),
+                        has_reservation: !is_retired,
+                        is_active: !is_retired,
                         came_online: false,
                         reserved_at: target,
                     };
@@ -247,7 +250,11 @@ impl ShadowModel {
                     assert!(other.is_none_or(|other| !other.is_active), "{device} was staged twice");
                     let memberships =
                         self.members.iter().filter(|((_, key), tracked)| key == device && tracked.is_active);
-                    assert_eq!(memberships.count(), 1, "{device} is in two migrations");
+                    assert_eq!(
+                        memberships.count(),
+                        usize::from(!is_retired),
+                        "{device} is in two migrations"
+                    );
                 }
             }
             // After the end, this event finds the stragglers that count as unreachable.
@@ -354,7 +361,9 @@ impl ShadowModel {
         new: &BTreeMap<DeviceId, Mapping>,
     ) {
         for ((no, device), tracked) in self.members.iter_mut().filter(|(_, tracked)| tracked.is_active) {
-            if let Some(row) = new.get(device).filter(|row| row.hub == old[device].hub) {
+            let retires =
+                |row: &Mapping| row.is_retired() && row.revision == after.revision && row.member.is_none();
+            if let Some(row) = new.get(device).filter(|row| row.hub == old[device].hub && !retires(row)) {
                 let origin = if row.hub == Some(tracked.source) { row.origin } else { tracked.original.3 };
                 tracked.original = (Some(tracked.source), row.status, row.labels, origin);
                 continue;
@@ -374,7 +383,7 @@ impl ShadowModel {
                 .and_then(|row| row.hub)
                 .filter(|hub| *hub != tracked.source && *hub != tracked.target);
             match outcome {
-                MemberOutcome::Removed => assert!(!new.contains_key(device)),
+                MemberOutcome::Removed => assert!(new.get(device).is_none_or(Mapping::is_retired)),
                 MemberOutcome::Diverted => assert!(third.is_some(), "{device} is not on a third hub"),
                 other => assert_eq!(other, MemberOutcome::ChangedElsewhere),
             }

@@ -89,6 +89,12 @@ fn located_hub(registration: &ObservedRegistration, identities: &Identities) -> 
     if missing == 2 { found.map(|(hub, _)| *hub) } else { None }
 }
 
+/// A device that the hook has placed becomes `ASSIGNED` only when Azure confirms it, so it can then be retired.
+fn has_lost_confirmed_identity(mapping: &Mapping, identities: &Identities) -> bool {
+    mapping.evidence.source != EvidenceSource::Operator
+        && identities.get(&mapping.hub.unwrap()) == Some(&ObservedIdentity::Missing)
+}
+
 fn any_trigger() -> impl Strategy<Value = VerifyTrigger> {
     prop::sample::select(
         &[VerifyTrigger::Report, VerifyTrigger::ReadThrough, VerifyTrigger::Sweep, VerifyTrigger::Move][..],
@@ -240,6 +246,7 @@ proptest! {
             _ => true,
         };
         prop_assume!(older && located_hub(&registration, &identities).is_none());
+        prop_assume!(!has_lost_confirmed_identity(&mapping, &identities));
         let input = JudgeInput {
             scope: &scope, device: &device, mapping: Some(&mapping), move_kind: None, registration: &registration, identities: &identities, trigger,
             now: Timestamp(NOW),
@@ -282,7 +289,7 @@ proptest! {
         for (mut registration, identities, trigger, elapsed_ms) in responses {
             now += elapsed_ms;
             // A registry is never stale.
-            if located_hub(&registration, &identities).is_some() {
+            if located_hub(&registration, &identities).is_some() || has_lost_confirmed_identity(&assigned, &identities) {
                 continue;
             }
             if let ObservedRegistration::Assigned { updated, .. } | ObservedRegistration::Failed { updated, .. } = &mut registration {
@@ -331,7 +338,8 @@ proptest! {
         let second = assign(status, Origin::Adopted, evidence);
         let result = model.propose(&anonymous(Command::Assign(second)), Timestamp(later));
         let after = &model.devices[&device];
-        let is_unchanged = result.is_err() || status == start.status || evidence.is_observer();
+        let retires = (status, evidence) == (Status::Unassigned, EvidenceSource::Dps);
+        let is_unchanged = result.is_err() || status == start.status || (evidence.is_observer() && !retires);
         let (origin, source, at) = match is_unchanged {
             true => (start.origin, start.evidence.source, NOW),
             false => (Origin::Adopted, evidence, later),
@@ -431,6 +439,9 @@ proptest! {
         let non_member_verdict = judge(&model.topology, &input(&non_member));
         let named = |side: &Option<HubName>| side.as_ref().and_then(|name| named_hub(&model, name));
         match &verdict {
+            Verdict::Write(assign) if (&assign.hub, assign.status) == (&None, Some(Status::Unassigned)) => {
+                prop_assert_eq!(identities[&moving.hub.unwrap()], ObservedIdentity::Missing);
+            }
             Verdict::Write(assign) => {
                 let third = named(&assign.hub).filter(|hub| *hub != source && *hub != target);
                 let is_revocation = (&assign.hub, assign.status) == (&None, Some(Status::Disabled));
@@ -523,20 +534,26 @@ fn hub_identity_decides_when_dps_agrees() {
     };
     assert_eq!(verdict(Status::Assigned, &same, None), Verdict::QueryIdentity(own));
     assert_eq!(verdict(Status::Assigned, &same, Some(ObservedIdentity::Enabled)), Verdict::Confirmed);
-    let missing = verdict(Status::Assigned, &same, Some(ObservedIdentity::Missing));
+    let missing = verdict(Status::Disabled, &same, Some(ObservedIdentity::Missing));
     assert!(
         matches!(&missing, Verdict::Negative { kind: NoHubReason::Missing, drift: Some(drift), .. } if drift.class == DriftClass::Missing),
         "{missing:?}"
     );
     for (status, identity, expected) in [
         (Status::Assigned, ObservedIdentity::Disabled, Some(Status::Disabled)),
+        (Status::Assigned, ObservedIdentity::Missing, Some(Status::Unassigned)),
         (Status::Disabled, ObservedIdentity::Enabled, Some(Status::Assigned)),
         (Status::Enrolling, ObservedIdentity::Enabled, Some(Status::Assigned)),
         (Status::Disabled, ObservedIdentity::Disabled, None),
     ] {
         let written = match verdict(status, &same, Some(identity)) {
             Verdict::Write(assign) => {
-                assert_eq!((assign.hub.clone(), assign.evidence), (None, EvidenceSource::Gateway));
+                let evidence = if identity == ObservedIdentity::Missing {
+                    EvidenceSource::Dps
+                } else {
+                    EvidenceSource::Gateway
+                };
+                assert_eq!((assign.hub.clone(), assign.evidence), (None, evidence));
                 assign.status
             }
             Verdict::Negative { kind: NoHubReason::Disabled, .. } => None,

@@ -285,16 +285,18 @@ fn check_assigned(before: &Model, after: &Model, assign: &Assign, row: &Mapping,
     assert_eq!(labels(after, row.labels), assign.labels.clone().unwrap_or(previous_labels));
     let previous_scope = previous.and_then(|m| m.scope);
     let requested_scope = assign.scope.as_ref().map(|name| topology.scope_named(name).unwrap().no);
-    assert_eq!(row.scope, previous_scope.or(requested_scope));
+    assert_eq!(row.scope, requested_scope.or(previous_scope));
+    let is_undo = matches!(assign.precondition, Precondition::UnchangedSince(_));
+    let may_change_scope = before.feature_level >= 8 && (assign.evidence.is_observer() || is_undo);
     assert!(
-        previous_scope.is_none() || requested_scope.is_none() || previous_scope == requested_scope,
-        "scopes never change"
+        previous_scope.is_none() || previous_scope == row.scope || may_change_scope,
+        "only Azure or an undo changes a scope"
     );
     let is_guess_taken = || {
         let holder = |model: &Model| model.registration(row.scope?, &assign.device.as_registration()?);
         [before, after].into_iter().filter_map(holder).any(|holder| holder != assign.device)
     };
-    let registration = match (&assign.registration, previous.filter(|m| m.scope.is_some())) {
+    let registration = match (&assign.registration, previous.filter(|m| m.scope == row.scope)) {
         _ if row.scope.is_none() => Registration::None,
         (Some(id), _) if id.same_as(assign.device.as_str()) => Registration::SameAsDevice,
         (Some(id), _) => Registration::Explicit(id.clone()),
@@ -320,7 +322,9 @@ fn check_assigned(before: &Model, after: &Model, assign: &Assign, row: &Mapping,
                 "an effective change adds one"
             );
             let is_observed = matches!(assign.evidence, EvidenceSource::Dps | EvidenceSource::Gateway);
-            if is_observed && previous.hub == row.hub {
+            let retires = before.feature_level >= 8
+                && (assign.evidence, row.status) == (EvidenceSource::Dps, Status::Unassigned);
+            if is_observed && previous.hub == row.hub && !retires {
                 assert_eq!(
                     (row.origin, row.evidence),
                     (previous.origin, previous.evidence),

@@ -21,6 +21,8 @@ calls! {
     pub cancel_sweep(CancelSweepRequest) -> CancelSweepResponse;
     /// Ends the hold on Azure writes that follows a restore. Retries are safe.
     pub resume_azure_writes(ResumeAzureWritesRequest) -> ResumeAzureWritesResponse;
+    /// Returns what the leader has seen in Azure about the fleet or a migration.
+    pub observations(GetObservationsRequest) -> GetObservationsResponse;
     /// Returns the Azure budgets.
     pub budget(GetBudgetRequest) -> GetBudgetResponse;
     /// Requests DPS operations from the cluster's budget, for use while the cluster is unavailable. Grants

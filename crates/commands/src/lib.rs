@@ -31,6 +31,7 @@ mod listing;
 pub mod logging;
 mod lookup;
 mod migrate;
+mod observations;
 pub mod options;
 pub mod parse;
 mod placement;

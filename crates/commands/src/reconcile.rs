@@ -3,6 +3,9 @@
 mod resolve;
 mod sweep;
 
+use std::collections::BTreeMap;
+use std::io::IsTerminal;
+
 use berth_client::v1;
 use berth_json::reconcile::{AzureBudget, Drift, Reconciled};
 use clap::{Args, Subcommand};
@@ -10,12 +13,15 @@ use serde_json::json;
 
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
 use crate::options::GlobalArgs;
-use crate::parse;
 use crate::screen::{Format, Screen};
 use crate::table::{Cell, Column, cell};
+use crate::{observations, parse};
 
 /// Maximum number of rows per page.
 const PAGE_SIZE: u32 = 1_000;
+
+/// Rows of each drift class that a terminal shows.
+const CLASS_ROWS_MAX: usize = 10;
 
 /// Flags of `berth reconcile`.
 #[derive(Debug, Args)]
@@ -124,7 +130,7 @@ fn negative_cause(result: &Reconciled) -> Option<&'static str> {
     Some(match v1::NegativeKind::try_from(result.negative?.number()).ok()? {
         v1::NegativeKind::Unspecified => return None,
         v1::NegativeKind::Unknown => "Azure does not know the device",
-        v1::NegativeKind::Unassigned => "DPS has assigned no hub",
+        v1::NegativeKind::Unassigned => "the device has never registered, or its identity was deleted",
         v1::NegativeKind::Enrolling => "DPS is still assigning a hub",
         v1::NegativeKind::Disabled => "the device is disabled in Azure",
         v1::NegativeKind::Failed => "the registration failed",
@@ -199,8 +205,22 @@ async fn drift(common: &GlobalArgs, args: DriftArgs, screen: &mut Screen) -> Res
                     "warning: the drift list overflowed and dropped {dropped} records"
                 ));
             }
+            let is_for_person = screen.format == Format::Table && std::io::stdout().is_terminal();
+            let notes = if is_for_person && args.class.is_none() && args.limit == 0 {
+                shorten(&mut rows)
+            } else {
+                Vec::new()
+            };
             screen.print_list(&DRIFT_COLUMNS, &rows)?;
             print_advice(&rows, screen)?;
+            notes.iter().try_for_each(|note| screen.print_text(note))?;
+            if screen.format == Format::Table && !rows.is_empty() {
+                screen.flush()?;
+                for finding in observations::read(&client, "").await.findings {
+                    screen.print_diagnostic(&format!("warning: {}", finding.text));
+                }
+            }
+
             if rows.is_empty() && screen.format == Format::Table {
                 let filter =
                     if request.class != 0 || !request.scope.is_empty() { " for this filter" } else { "" };
@@ -212,6 +232,24 @@ async fn drift(common: &GlobalArgs, args: DriftArgs, screen: &mut Screen) -> Res
             return Ok(EXIT_DONE);
         }
     }
+}
+
+/// Keeps the first rows of each class, and any row with advice. Returns a line for each class that has more.
+fn shorten(rows: &mut Vec<Drift>) -> Vec<String> {
+    let mut counts = BTreeMap::<_, usize>::new();
+    rows.retain(|drift| {
+        let count = counts.entry(drift.class.as_str()).or_default();
+        *count += 1;
+        *count <= CLASS_ROWS_MAX || drift.advice.is_some()
+    });
+    counts.retain(|_, count| *count > CLASS_ROWS_MAX);
+    let note = |(class, count): (&str, usize)| {
+        format!(
+            "{class} has {count} entries; list them with `berth reconcile drift --class {}`",
+            class.to_lowercase().replace('_', "-")
+        )
+    };
+    counts.into_iter().map(note).collect()
 }
 
 /// Prints the advice that does not fit in a table.

@@ -162,6 +162,10 @@ impl<V: View> Allocator<'_, V> {
             let drift = self.build_drift(DriftClass::HubNotLinked, Some(mapping));
             return Err(AllocationError::HubNotLinked { device, hub, drift });
         }
+        // Moves omit a retired device, so its hub may have been vacated since.
+        if mapping.is_retired() && mapping.member.is_none() {
+            return self.place(device, Some(mapping));
+        }
         let destination = self.view.migrations().hub_to_register_at(mapping);
         let Some(hub) = destination.and_then(name) else { return self.place(device, Some(mapping)) };
         if is_linked(&hub) {

@@ -49,6 +49,8 @@ pub struct Learn {
     pub scope: ScopeName,
     /// Up to [`BATCH_DEVICES_MAX`] devices, each with its registration ID.
     pub devices: Vec<(DeviceId, RegistrationId)>,
+    /// Take each ID even from a device that holds it for certain. Requires feature level 8.
+    pub overrides: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -74,7 +76,7 @@ pub struct Assign {
     pub labels: Option<Labels>,
     /// Adds `labels` to the current ones. Requires feature level 2.
     pub merge_labels: bool,
-    /// Once set, the scope can change only by removing and recreating the device.
+    /// From feature level 8, an observer or a write with [`Precondition::UnchangedSince`] can replace a scope.
     pub scope: Option<ScopeName>,
     /// Defaults to the device ID, if that is a valid registration ID.
     pub registration: Option<RegistrationId>,

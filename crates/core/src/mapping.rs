@@ -6,7 +6,7 @@ use crate::{DeviceId, Epoch, HubNo, LabelSetNo, RegistrationId, Revision, ScopeN
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Status {
-    /// Enrolled, never registered.
+    /// The device has never registered, or its identity has been deleted.
     Unassigned = 0,
     /// DPS is assigning the device, or Berth placed it and it has not registered yet.
     Enrolling = 1,
@@ -130,6 +130,11 @@ pub struct Mapping {
 }
 
 impl Mapping {
+    /// Returns true if Azure has shown that the mapped hub has no identity for the device. Moves omit such a device.
+    pub fn is_retired(&self) -> bool {
+        self.status == Status::Unassigned && self.hub.is_some() && self.evidence.source == EvidenceSource::Dps
+    }
+
     /// Returns true if the registration ID is missing or may have been derived from the device ID.
     pub fn registration_is_guess(&self) -> bool {
         match self.registration {

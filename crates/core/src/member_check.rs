@@ -83,7 +83,9 @@ impl MemberCheck {
             CachedEnrollment::UpToDate | CachedEnrollment::Webhook => {
                 *age < REREAD_INTERVAL && !member.is_disabled
             }
-            CachedEnrollment::Group | CachedEnrollment::NoLever(_) => true,
+            // The device may have got its own enrollment. The other half of the interval is left for its next turn.
+            CachedEnrollment::Group => *age < REREAD_INTERVAL / 2,
+            CachedEnrollment::NoLever(_) => true,
         });
         let mut check = Self {
             member,

@@ -328,7 +328,9 @@ impl Planner {
                 self.role(hub).map_or_else(|| selector.matches_hub(topology, hub), |role| role.is_selected)
             };
             let fits = |mapping: &Mapping, labels| {
-                is_selected(mapping.hub) && selector.matches_device(topology, device, mapping, labels)
+                is_selected(mapping.hub)
+                    && !mapping.is_retired()
+                    && selector.matches_device(topology, device, mapping, labels)
             };
             if !mapping.zip(labels).is_some_and(|(mapping, labels)| fits(mapping, labels)) {
                 return;

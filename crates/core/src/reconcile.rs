@@ -12,6 +12,7 @@ mod adopt;
 mod enrollment;
 mod judge;
 mod registry;
+mod scopes;
 
 use std::collections::BTreeMap;
 
@@ -20,6 +21,7 @@ pub use enrollment::{
     EnrollmentVerdict, event_after_restore, judge_enrollment, judge_member_enrollment, judge_removed_member,
 };
 pub use judge::judge;
+pub use scopes::{OtherScope, judge_other_scope};
 
 use crate::migration::MoveKind;
 use crate::{
@@ -73,6 +75,19 @@ impl ObservedRegistration {
             _ => None,
         }
     }
+
+    /// Returns the time of the last registration, if DPS reports one.
+    pub fn updated(&self) -> Option<Timestamp> {
+        match self {
+            Self::Assigned { updated, .. } | Self::Failed { updated, .. } => *updated,
+            _ => None,
+        }
+    }
+
+    /// Returns true if the device has registered after the second in which its mapping got its evidence.
+    pub fn follows(&self, mapping: &Mapping) -> bool {
+        self.updated().is_some_and(|at| at.seconds() > mapping.evidence.at.seconds())
+    }
 }
 
 /// A device's state in a hub's identity registry.
@@ -109,8 +124,10 @@ pub enum VerifyTrigger {
     Report,
     /// A lookup found no mapping.
     ReadThrough,
-    /// A sweep or an operator's request.
+    /// A sweep or other background work.
     Sweep,
+    /// A request to compare one device, from an operator or an event.
+    Hint,
     /// The status of the identity is in doubt. Queries the hub that DPS names, even if it is not the mapped one.
     Revocation,
     /// An arrival check for a migration member. Queries DPS only.
@@ -122,7 +139,9 @@ impl VerifyTrigger {
     pub fn evidence(self) -> EvidenceSource {
         match self {
             Self::Report => EvidenceSource::Gateway,
-            Self::ReadThrough | Self::Sweep | Self::Revocation | Self::Move => EvidenceSource::Dps,
+            Self::ReadThrough | Self::Sweep | Self::Hint | Self::Revocation | Self::Move => {
+                EvidenceSource::Dps
+            }
         }
     }
 }

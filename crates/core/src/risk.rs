@@ -70,6 +70,7 @@ kinds! {
     QueuedMessages = "QUEUED_MESSAGES", Warning;
     HubLimit = "HUB_LIMIT", Warning;
     TargetCheck = "TARGET_CHECK", Warning;
+    OtherScope = "OTHER_SCOPE", Warning;
     NotChecked = "NOT_CHECKED", Warning;
     Other = "OTHER", Warning;
     StartBlocked = "START_BLOCKED", Advice;

@@ -28,15 +28,15 @@ use format::{BulkItem, BulkResult, parse_items};
 /// The hub that gets an item.
 struct Destination {
     hub: String,
-    /// The directory records the device as disabled.
-    is_disabled: bool,
+    /// The directory records the device as disabled or retired.
+    needs_recheck: bool,
     /// Set if no hub has the identity yet.
     placed: Option<Placement>,
 }
 
 impl Destination {
-    fn at(hub: String, is_disabled: bool) -> Self {
-        Self { hub, is_disabled, placed: None }
+    fn at(hub: String, needs_recheck: bool) -> Self {
+        Self { hub, needs_recheck, placed: None }
     }
 }
 
@@ -117,10 +117,10 @@ impl BulkCall<'_> {
         let mut placed = BTreeMap::new();
         for (item, destination) in items.into_iter().zip(destinations) {
             match destination {
-                Ok(Destination { hub, is_disabled, placed: new }) => {
+                Ok(Destination { hub, needs_recheck, placed: new }) => {
                     placed.extend(new.map(|new| (item.device.as_str(), new)));
                     by_hub.entry(hub).or_default().push(item);
-                    disabled.extend(is_disabled.then_some(&item.device));
+                    disabled.extend(needs_recheck.then_some(&item.device));
                 }
                 Err(error) => result.errors.push(item.error(error.code.name(), &error.message)),
             }
@@ -161,7 +161,7 @@ impl BulkCall<'_> {
             return Err(moving_error(&at.hub));
         }
         let placed = is_new.then(|| Placement { hub: at.hub.clone(), epoch: None });
-        Ok(Destination { hub: at.hub, is_disabled: false, placed })
+        Ok(Destination { hub: at.hub, needs_recheck: false, placed })
     }
 
     /// Checks that `hub` may create the identity. Returns true if none of `hubs` has it.
@@ -198,17 +198,17 @@ impl BulkCall<'_> {
         };
         let not_found = || no_hub_error(&no_hub, item.may_create_device());
         let disabled_at = self.proxy.disabled_hub(&no_hub, deadline).await?;
-        let is_disabled = disabled_at.is_some();
-        if !is_disabled && !is_unmapped(&no_hub) {
+        let needs_recheck = disabled_at.is_some();
+        if disabled_at.is_none() && !is_unmapped(&no_hub) {
             return Err(not_found());
         }
         if let Some(hub) = &disabled_at
             && self.proxy.has_device(hub, item.device.as_str(), deadline).await?
         {
-            return Ok(Destination::at(hub.clone(), is_disabled));
+            return Ok(Destination::at(hub.clone(), needs_recheck));
         }
         if let Some(hub) = self.proxy.find_unmapped(&item.device, &no_hub, deadline).await? {
-            return Ok(Destination::at(hub, is_disabled));
+            return Ok(Destination::at(hub, needs_recheck));
         }
         if item.may_create_device()
             && let Some(placement) =
@@ -223,13 +223,14 @@ impl BulkCall<'_> {
             }
             return Ok(Destination {
                 hub: placement.hub.clone(),
-                is_disabled,
+                needs_recheck,
                 placed: checked?.then_some(placement),
             });
         }
-        // No hub has the identity. An item can create it again at a disabled device's hub.
-        let hub = disabled_at.filter(|_| item.may_create_device()).ok_or_else(not_found)?;
-        Ok(Destination::at(hub, is_disabled))
+        // No hub has the identity. An item can create it again at the hub that the mapping keeps.
+        let former = self.proxy.former_hub(&no_hub, deadline).await?;
+        let hub = disabled_at.or(former).filter(|_| item.may_create_device()).ok_or_else(not_found)?;
+        Ok(Destination::at(hub, true))
     }
 
     /// Reports a missing device to the directory, and waits for it if it is moving.

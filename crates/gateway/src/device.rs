@@ -215,8 +215,8 @@ impl Proxy {
         self.disabled_hub(no_hub, deadline).await
     }
 
-    /// Makes the directory recheck a device that may have been enabled. It would otherwise treat the device
-    /// as disabled for up to a minute.
+    /// Makes the directory recheck a device that may have been enabled or created again. Its lookups would
+    /// otherwise name no hub for up to a minute.
     pub(crate) async fn reconcile_enabled(&self, device: &DeviceId, deadline: Instant) {
         // Save half the time for sending the hub's response.
         let timeout = deadline.saturating_duration_since(Instant::now()) / 2;
@@ -308,6 +308,14 @@ impl HubCall<'_> {
         {
             let result = self.forward_to(device.as_str(), &placement.hub).await;
             self.proxy.release_placement(device.as_str(), &placement, CreateOutcome::of(&result)).await;
+            return result;
+        }
+        if hub.is_none()
+            && creates
+            && let Some(former) = self.proxy.former_hub(no_hub, self.deadline).await?
+        {
+            let result = self.forward_to(device.as_str(), &former).await;
+            self.proxy.reconcile_enabled(device, self.deadline).await;
             return result;
         }
         let hub = hub.ok_or_else(|| no_hub_error(no_hub, creates))?;

@@ -152,6 +152,19 @@ impl Proxy {
         if no_hub.kind == NegativeKind::Disabled { self.mapped_hub(no_hub, deadline).await } else { Ok(None) }
     }
 
+    /// Returns the hub at which a create brings back a device whose identity was deleted.
+    pub(crate) async fn former_hub(
+        &self,
+        no_hub: &NoHub,
+        deadline: Instant,
+    ) -> Result<Option<String>, GatewayError> {
+        if no_hub.kind == NegativeKind::Unassigned {
+            self.mapped_hub(no_hub, deadline).await
+        } else {
+            Ok(None)
+        }
+    }
+
     /// Returns the hub that a mapping keeps while its status is not `ASSIGNED`.
     pub(crate) async fn mapped_hub(
         &self,

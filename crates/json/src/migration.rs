@@ -99,10 +99,12 @@ documents! {
     }
 
     /// A migration, and what its pending members are waiting for.
-    MigrationStatus(migration: &v1::Migration, waiting: Vec<Waiting>, response: &v1::GetMigrationResponse) {
+    MigrationStatus(migration: &v1::Migration, waiting: Vec<Waiting>, response: &v1::GetMigrationResponse, observed: &v1::GetObservationsResponse) {
         #[serde(flatten)]
         migration: Migration = Migration::new(migration),
         waiting: Vec<Waiting> = waiting,
+        /// What the leader has seen in Azure, such as devices that an evacuation has omitted.
+        findings: Vec<Risk> = each(&observed.findings, Risk::new),
         /// The limit that has recently slowed the migration.
         awaited_quota: Option<AwaitedQuota> = response.awaited_quota.as_ref().map(AwaitedQuota::new),
         header: Option<Header> = Header::of(&response.header),

@@ -20,6 +20,7 @@ use self::reason::step_reason;
 use self::select::SelectorScan;
 use self::settle::SettleBackoff;
 use self::throttle::StepThrottle;
+use crate::lookout::Lookout;
 use crate::members::{ACTOR, propose};
 use crate::moves::Moves;
 use crate::status::idle_rollback::IdleRollbacks;
@@ -34,6 +35,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 pub struct Driver {
     directory: Directory,
     rollbacks: Arc<IdleRollbacks>,
+    lookout: Arc<Lookout>,
     clock: Arc<dyn Clock>,
     /// Extra wait after the DNS TTL of a Traffic Manager change.
     traffic_margin: Duration,
@@ -58,6 +60,7 @@ impl Driver {
         Self {
             directory: term.directory.clone(),
             rollbacks: Arc::clone(&moves.rollbacks),
+            lookout: Arc::clone(&moves.lookout),
             clock: Arc::clone(&term.clock),
             traffic_margin,
             scans: BTreeMap::new(),
@@ -77,6 +80,7 @@ impl Driver {
                     positions.borrow_and_update();
                     tokio::select! {
                         _ = positions.changed() => {}
+                        () = self.lookout.has_cleared.notified() => {}
                         () = self.clock.idle(POLL_INTERVAL) => {}
                     }
                 }
@@ -106,7 +110,10 @@ impl Driver {
                         | MigrationAction::Finish
                 )
             );
-            if is_ending && self.is_in_traffic_margin(migration, now) {
+            if is_ending
+                && (self.is_in_traffic_margin(migration, now)
+                    || self.lookout.holds(snapshot.topology(), migration))
+            {
                 return None;
             }
             let reason = match (

@@ -11,7 +11,8 @@
 //! nudge    nudge, nudge/disconnect
 //! wait     worker/watch → member/signs
 //! arrive   member → berth_reconcile::Verifier → driver
-//! later    former, unreachable
+//! always   lookout
+//! later    stragglers
 //! ```
 //!
 //! Each module depends only on those above it:
@@ -22,7 +23,9 @@
 //! | `status` | Why members wait, which quota limits them, and whether a rollback is idle |
 //! | `member` | Performs the reads that the state machine requests |
 //! | `nudge` | Asks a device to register again. A disconnect leaves a marker in the identity, so any leader can release it. |
-//! | `former`, `unreachable` | Check the devices that have left a migration, or are not at their mapped hub |
+//! | `lookout` | Finds the members and stragglers that have moved without an instruction |
+//! | `left_behind` | Counts the devices that an evacuation has omitted |
+//! | `stragglers` | Check the devices that have left a migration, or are not at their mapped hub |
 //! | `survey` | Finds the risks of a planned move |
 //! | `moves` | Builds the parts above for one term |
 //! | `arm`, `traffic` | Switch Traffic Manager endpoints |
@@ -41,14 +44,15 @@
 //! parts keep this rule:
 //!
 //! - A rollback keeps a member until its enrollment is restored and DPS shows it at the source.
-//! - `former` checks the stragglers and the members that another write has moved or removed. Their outcomes
+//! - `stragglers` checks the stragglers and the members that another write has moved or removed. Their outcomes
 //!   are replicated, so each leader lists them again.
 //! - A restore pauses the migrations, and its sweep marks the members that were instructed after the backup
 //!   (`reconcile/sweep/restored`).
 
 mod arm;
 mod driver;
-mod former;
+mod left_behind;
+mod lookout;
 mod member;
 mod members;
 mod migrator;
@@ -56,9 +60,9 @@ mod moves;
 mod nudge;
 mod stage;
 mod status;
+mod stragglers;
 mod survey;
 mod traffic;
-mod unreachable;
 mod worker;
 
 pub use arm::ArmClient;

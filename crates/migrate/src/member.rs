@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::member_check::{CheckFailure, CheckObservation, ObservedEnrollment, PollResult};
-use berth_core::reconcile::{VerifyTrigger, judge_member_enrollment};
+use berth_core::reconcile::{ObservedIdentity, VerifyTrigger, judge_member_enrollment};
 use berth_core::{DeviceId, Epoch, HubNo, ScopeNo, Status};
 use berth_reconcile::{
     DPS_OPERATIONS, DriftAspect, EnrollmentUpdate, Finding, HubHealth, Priority, QueryError, QueryResult,
@@ -34,11 +34,14 @@ impl MemberSteps {
     }
 
     /// Reads a member's enrollment. Also returns the update that would point it at `destination`.
+    ///
+    /// A scan of the scope can be minutes old, so it does not serve a member that `is_blocked`.
     pub async fn read_member_enrollment(
         &self,
         device: &DeviceId,
         epoch: Epoch,
         destination: HubNo,
+        is_blocked: bool,
     ) -> QueryResult<(CheckObservation, Option<EnrollmentUpdate>)> {
         let query = self.ids.device_query(VerifyTrigger::Move, device, epoch)?;
         if !has_destination(&self.term.directory.newest(), device, epoch, destination) {
@@ -50,7 +53,7 @@ impl MemberSteps {
         };
         // Spend no read unless a write can follow.
         self.term.azure.write_permit()?;
-        if self.ids.is_unenrolled(&query) {
+        if !is_blocked && self.ids.is_unenrolled(&query) {
             return Ok((CheckObservation::NoEnrollment, None));
         }
         self.term.azure.dps_gate(&query.scope).wait_for_spare(DPS_OPERATIONS).await?;
@@ -84,8 +87,20 @@ impl MemberSteps {
             }
             result => result?,
         };
-        let was_disabled =
-            matches!(self.term.mapping(device), Ok(Some(mapping)) if mapping.status == Status::Disabled);
+        let mapping = self.term.mapping(device)?.ok_or_else(QueryError::superseded)?;
+        let is_untouched =
+            mapping.hub == Some(hub) && mapping.member.is_some_and(|member| !member.is_instructed);
+        if identity == ObservedIdentity::Missing && is_untouched && mapping.status == Status::Assigned {
+            // The device is retired, or has moved before its turn.
+            match self.verifier.verify_now(VerifyTrigger::Sweep, device, mapping.epoch).await.into_result() {
+                Ok(verification) if verification.finding == Finding::Changed => {
+                    return Ok(CheckObservation::Changed);
+                }
+                Err(error) if !error.cause.is_closed_hub() => return Err(error),
+                _ => {}
+            }
+        }
+        let was_disabled = mapping.status == Status::Disabled;
         if identity.status().is_some_and(|status| (status == Status::Disabled) != was_disabled) {
             self.verifier.verify_identity(device).await;
         }

@@ -6,22 +6,25 @@ use std::time::Duration;
 
 use berth_core::hop::Health;
 use berth_core::member_check::Hindrance;
+use berth_core::migration::{Migration, Phase};
+use berth_core::risk::{Risk, RiskKind};
 use berth_core::{DeviceId, Epoch, HubName, HubNo, MigrationNo};
 use berth_edge::audit::AuditLog;
 use berth_proto::{internal as peer, v1};
 use berth_reconcile::{Leader, Reconciler};
+use berth_store::machine::Snapshot;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 
 use crate::arm::ArmClient;
 use crate::driver::Driver;
-use crate::former::FormerChecks;
+use crate::left_behind::left_behind;
 use crate::member::hubs::awaited_hubs;
 use crate::moves::Moves;
 use crate::status::idle_rollback::ROLLBACK_IDLE_AFTER;
+use crate::stragglers::{StragglerChecks, devices_elsewhere};
 use crate::survey::survey_move;
 use crate::traffic::TrafficSwitcher;
-use crate::unreachable::{UnreachableChecks, devices_elsewhere};
 use crate::worker::move_members;
 
 pub struct Migrator {
@@ -63,8 +66,8 @@ impl Migrator {
                 TrafficSwitcher::new(Arc::clone(&moves.leader.term), arm.clone(), audit.clone()).run()
             }),
             self.task(async |moves| moves.disconnects.release_abandoned().await),
-            self.task(|moves| FormerChecks::new(&moves.leader).run()),
-            self.task(|moves| UnreachableChecks::new(&moves.leader).run()),
+            self.task(|moves| StragglerChecks::new(&moves.leader).run()),
+            self.task(async |moves| moves.lookout.run().await),
         ]
     }
 
@@ -90,6 +93,20 @@ impl Migrator {
 
     pub fn awaited_quota(&self, no: MigrationNo) -> Option<v1::AwaitedQuota> {
         self.moves()?.quota_waits.awaited(no)
+    }
+
+    /// Returns what the leader has found out about a migration, beyond its members' reasons.
+    pub async fn findings(&self, snapshot: &Snapshot, migration: &Migration) -> Vec<Risk> {
+        let Some(moves) = self.moves() else { return Vec::new() };
+        let mut findings = left_behind(&moves.leader.term, snapshot, migration).await;
+        if moves.lookout.holds(snapshot.topology(), migration) && migration.head.phase == Phase::RollingBack {
+            let text = format!(
+                "the rollback ends when DPS has shown that no other member is at the target; if DPS stays unavailable, run `berth migrate complete {}`",
+                migration.head.no
+            );
+            findings.push(Risk::new(RiskKind::NotChecked, text));
+        }
+        findings
     }
 
     pub fn problems(&self) -> MoveProblems {

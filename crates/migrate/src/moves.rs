@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use berth_reconcile::Leader;
 
+use crate::lookout::Lookout;
 use crate::member::MemberSteps;
 use crate::member::groups::Groups;
 use crate::nudge::Nudges;
@@ -17,6 +18,7 @@ pub struct Moves {
     pub leader: Arc<Leader>,
     pub steps: MemberSteps,
     pub groups: Groups,
+    pub lookout: Arc<Lookout>,
     pub nudges: Nudges,
     pub disconnects: Disconnects,
     pub reasons: Arc<Reasons>,
@@ -40,6 +42,7 @@ impl Moves {
                 disconnects.clone(),
                 Arc::clone(&rollbacks),
             ),
+            lookout: Arc::new(Lookout::new(Arc::clone(term), verifier.clone())),
             quota_waits: QuotaWaits::new(Arc::clone(term)),
             plan_queries: PlanQueries::default(),
             disconnects,

@@ -21,6 +21,9 @@ use crate::status::idle_rollback::IdleRollbacks;
 /// How long the leader remembers a nudge.
 const HISTORY_TTL_MS: u64 = 30 * 86_400_000;
 
+/// A device usually registers within this time after it has answered a method.
+const REGISTERS_WITHIN_MS: u64 = 10_000;
+
 hindrances! {
     NUDGE_UNDELIVERED = "the last nudge failed: the device is offline or rejected it; check the device";
     NUDGE_UNANSWERED = "the last nudge failed: the hub or the device did not answer";
@@ -72,6 +75,13 @@ impl Nudges {
     /// Returns the reason why the device's last nudge failed, if it did.
     pub fn failure(&self, device: &DeviceId, epoch: Epoch) -> Option<Hindrance> {
         self.histories.lock().get(device, epoch, self.term.clock.now_ms())?.0.failure
+    }
+
+    /// Returns true if the device has answered its first nudge, and has had the time to register.
+    pub fn has_answered(&self, device: &DeviceId, epoch: Epoch) -> bool {
+        let now_ms = self.term.clock.now_ms();
+        let Some((history, _)) = self.histories.lock().get(device, epoch, now_ms) else { return false };
+        history.is_answered && history.count == 1 && now_ms >= history.at_ms + REGISTERS_WITHIN_MS
     }
 
     /// Returns true if a nudge toward the hub `to` has started, or the migration has none.
@@ -135,7 +145,11 @@ impl Nudges {
 
         let Ok(_permit) = calls.acquire().await else { return };
         let history = match self.deliver(&request, current.count).await {
-            Some(result) => NudgeHistory { failure: result.err(), ..current },
+            Some(result) => NudgeHistory {
+                is_answered: result.is_ok() && matches!(request.nudge, Nudge::Method(_)),
+                failure: result.err(),
+                ..current
+            },
             // The nudge must be due at once when a paused migration resumes, or a budget has refilled.
             None => previous,
         };

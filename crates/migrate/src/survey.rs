@@ -4,7 +4,7 @@
 
 mod dps;
 mod group_advice;
-mod left_behind;
+
 pub mod twins;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +26,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use self::twins::PlanQueries;
+use crate::left_behind::drifted_to;
 use crate::member::groups::Groups;
 use crate::member::hubs::PROBES_MAX;
 
@@ -118,10 +119,10 @@ impl MoveSurvey<'_> {
         let destinations = self.hubs(request.pairs.iter().map(|pair| &pair.to));
         let probed = Vec::from_iter(destinations.iter().chain(&origins).take(PROBES_MAX));
         let sample = request.sample.iter().take(PLAN_ENROLLMENTS_MAX);
-        let (_, left_behind, with_modules, unmapped, members) = tokio::join!(
+        let left_behind = drifted_to(self.term, &self.snapshot, &self.hubs(&request.evacuated));
+        let (_, with_modules, unmapped, members) = tokio::join!(
             biased;
             join_all(probed.iter().map(|hub| self.probe(hub))),
-            self.find_left_behind(),
             self.find_modules(),
             self.count_unmapped(&destinations),
             join_all(sample.map(|member| self.read_member(member))),

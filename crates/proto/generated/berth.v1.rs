@@ -570,7 +570,7 @@ pub mod precondition {
         #[prost(uint64, tag = "2")]
         Epoch(u64),
         /// The device must exist and must not have changed after this revision. Unlike the epoch, this also covers its labels.
-        /// It needs feature level 5, and earlier versions ignore it.
+        /// It needs feature level 5, and earlier versions ignore it. With this condition, a write can replace the scope.
         #[prost(uint64, tag = "3")]
         UnchangedSince(u64),
     }
@@ -664,7 +664,7 @@ impl NodeRole {
 pub enum MappingStatus {
     /// Means ASSIGNED in a request. Never returned.
     Unspecified = 0,
-    /// The device is enrolled but has never registered.
+    /// The device has never registered, or its identity was deleted.
     Unassigned = 1,
     /// DPS is assigning the device to a hub.
     Enrolling = 2,
@@ -4709,7 +4709,7 @@ pub enum NegativeKind {
     Unspecified = 0,
     /// No such device.
     Unknown = 1,
-    /// The device is enrolled but has never registered.
+    /// The device has never registered, or its identity was deleted.
     Unassigned = 2,
     /// DPS is assigning the device. Retry the lookup.
     Enrolling = 3,
@@ -5601,7 +5601,7 @@ pub struct ListDriftResponse {
     /// Token for the next page, or empty on the last page.
     #[prost(string, tag = "3")]
     pub next_page_token: ::prost::alloc::string::String,
-    /// Number of devices that this leader evicted because the list was full. It evicts the oldest first.
+    /// Number of devices that this leader evicted because the list was full. It evicts from the largest class.
     #[prost(uint64, tag = "4")]
     pub dropped: u64,
 }
@@ -7456,7 +7456,8 @@ pub enum ErrorReason {
     /// DPS is still assigning the device to a hub. Retry after a short delay.
     /// Status: UNAVAILABLE.
     DeviceEnrolling = 21,
-    /// The device is enrolled but has never registered. Retry after it registers, or assign it to a hub.
+    /// The device has never registered, or its identity was deleted.
+    /// Retry after it registers, or assign it to a hub.
     /// Status: FAILED_PRECONDITION.
     DeviceUnassigned = 22,
     /// The device's DPS registration failed. Check its enrollment, and retry after it registers again.
@@ -8197,7 +8198,7 @@ pub struct MemberOutcomes {
     /// Members changed outside the migration.
     #[prost(uint64, tag = "4")]
     pub changed_elsewhere: u64,
-    /// Members removed from the directory.
+    /// Members that were removed from the directory, or whose identities were deleted.
     #[prost(uint64, tag = "5")]
     pub removed: u64,
     /// Members released by cancellation.
@@ -9370,7 +9371,7 @@ pub enum MemberOutcome {
     Diverted = 3,
     /// A write outside this migration changed the member's hub. Before feature level 5, any change counted.
     ChangedElsewhere = 4,
-    /// The device was removed from the directory.
+    /// The device was removed from the directory, or its identity was deleted.
     Removed = 5,
     /// The migration was cancelled before it began.
     Cancelled = 6,
@@ -12827,6 +12828,337 @@ pub mod move_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "berth.v1.MoveService";
     impl<T> tonic::server::NamedService for MoveServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Request for `GetObservations`.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetObservationsRequest {
+    /// A migration, in the form `migrations/NUMBER`. If empty, the findings concern the fleet.
+    #[prost(string, tag = "1")]
+    pub migration: ::prost::alloc::string::String,
+}
+/// Response for `GetObservations`.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetObservationsResponse {
+    /// Header with the revision of the read.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// The time at which this leader last finished a sweep. Unset if it has finished none.
+    #[prost(message, optional, tag = "2")]
+    pub last_sweep: ::core::option::Option<::prost_types::Timestamp>,
+    /// Number of identities that the hubs have gained or lost since a sweep listed them, without Berth's knowledge.
+    #[prost(uint64, tag = "3")]
+    pub suggested_changes: u64,
+    /// Findings such as `OTHER_SCOPE` for the fleet, and `LEFT_BEHIND` for an evacuation.
+    #[prost(message, repeated, tag = "4")]
+    pub findings: ::prost::alloc::vec::Vec<Risk>,
+}
+/// Generated client implementations.
+pub mod observation_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Reads what the leader has seen in Azure. It makes no Azure call. A follower forwards each request.
+    #[derive(Debug, Clone)]
+    pub struct ObservationServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl ObservationServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> ObservationServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> ObservationServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            ObservationServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns how fresh the directory is, and the findings that concern the fleet or one migration.
+        pub async fn get_observations(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetObservationsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetObservationsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/berth.v1.ObservationService/GetObservations",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(
+                    GrpcMethod::new("berth.v1.ObservationService", "GetObservations"),
+                );
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod observation_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with ObservationServiceServer.
+    #[async_trait]
+    pub trait ObservationService: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns how fresh the directory is, and the findings that concern the fleet or one migration.
+        async fn get_observations(
+            &self,
+            request: tonic::Request<super::GetObservationsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetObservationsResponse>,
+            tonic::Status,
+        >;
+    }
+    /// Reads what the leader has seen in Azure. It makes no Azure call. A follower forwards each request.
+    #[derive(Debug)]
+    pub struct ObservationServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> ObservationServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for ObservationServiceServer<T>
+    where
+        T: ObservationService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/berth.v1.ObservationService/GetObservations" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetObservationsSvc<T: ObservationService>(pub Arc<T>);
+                    impl<
+                        T: ObservationService,
+                    > tonic::server::UnaryService<super::GetObservationsRequest>
+                    for GetObservationsSvc<T> {
+                        type Response = super::GetObservationsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetObservationsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ObservationService>::get_observations(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetObservationsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for ObservationServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "berth.v1.ObservationService";
+    impl<T> tonic::server::NamedService for ObservationServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -322,7 +322,9 @@ fn describe_negative(kind: NegativeKind) -> &'static str {
     match kind {
         NegativeKind::Unspecified => "has no usable hub",
         NegativeKind::Unknown => "is not in the directory; check the ID (it is case-sensitive)",
-        NegativeKind::Unassigned => "is enrolled but has never registered; it has no hub until it does",
+        NegativeKind::Unassigned => {
+            "has never registered, or its identity was deleted; it has no hub until it registers"
+        }
         NegativeKind::Enrolling => "is being assigned; try again shortly",
         NegativeKind::Disabled => "is disabled at its hub; enable it there or reassign it",
         NegativeKind::Failed => "failed to register; check its DPS enrollment and reassign it",

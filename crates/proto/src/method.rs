@@ -171,6 +171,9 @@ methods! {
     "berth.v1.DoctorService" {
         Admin Admin Needs(Viewer) LEADER DEFAULT Diagnose(DiagnoseRequest) -> DiagnoseResponse [no_header];
     }
+    "berth.v1.ObservationService" {
+        Leader Bulk   Needs(Viewer) LEADER SMALL GetObservations(GetObservationsRequest) -> GetObservationsResponse;
+    }
     "berth.v1.DriftService" {
         Leader Lookups Needs(Viewer) LEADER SMALL GetDriftSummary(GetDriftSummaryRequest) -> GetDriftSummaryResponse;
     }

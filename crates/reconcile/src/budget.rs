@@ -69,6 +69,8 @@ pub enum BudgetKey {
     ReadThrough(ScopeNo),
     /// The part of a scope's budget for checks of devices that show no sign of a move.
     Polls(ScopeNo),
+    /// The part of a scope's budget that sweeps may use beside an evacuation.
+    Sweeps(ScopeNo),
     /// The part of a scope's budget that clients may be granted.
     Grants(ScopeNo),
     /// Enrollment writes, which also count against `Scope`. This bucket starts empty in every term.
@@ -177,6 +179,7 @@ impl BudgetKey {
             | Self::HubReports(_)
             | Self::ReadThrough(_)
             | Self::Polls(_)
+            | Self::Sweeps(_)
             | Self::Grants(_)
             | Self::Registrations(_)
             | Self::Writes(_) => None,

@@ -16,6 +16,9 @@ const ENROLLMENT_TTL_MS: u64 = 24 * 3_600_000;
 /// This is shorter, because an operator may fix the cause.
 const NO_LEVER_TTL_MS: u64 = 5 * 60_000;
 const FAILURE_TTL_MS: u64 = 6 * 3_600_000;
+
+/// The two events of a move and their repeats arrive within this time.
+const FOLLOWED_TTL_MS: u64 = 2 * 60_000;
 /// The epoch of an entry that does not depend on a mapping. No mapping has this epoch.
 pub(crate) const NO_EPOCH: Epoch = Epoch(0);
 
@@ -24,6 +27,8 @@ pub struct DeviceCache {
     findings: Mutex<EpochCache<DeviceId>>,
     /// The findings for devices that are not in the directory.
     searches: Mutex<EpochCache<(ScopeNo, DeviceId)>>,
+    /// The devices that a hint has just found at a new hub.
+    followed: Mutex<EpochCache<DeviceId, ()>>,
     /// The error codes of failed registrations.
     failures: Mutex<EpochCache<DeviceId, u32>>,
     /// Each device's destination and the state of its enrollment.
@@ -36,6 +41,7 @@ impl DeviceCache {
             clock,
             findings: Mutex::default(),
             searches: Mutex::default(),
+            followed: Mutex::default(),
             failures: Mutex::default(),
             enrollments: Mutex::default(),
         }
@@ -65,6 +71,14 @@ impl DeviceCache {
 
     pub(crate) fn forget_search(&self, scope: ScopeNo, device: &DeviceId) {
         self.searches.lock().remove(&(scope, device.clone()));
+    }
+
+    pub(crate) fn put_followed(&self, device: &DeviceId, epoch: Epoch) {
+        self.followed.lock().put(device.clone(), epoch, (), FOLLOWED_TTL_MS, self.clock.now_ms());
+    }
+
+    pub(crate) fn is_followed(&self, device: &DeviceId, epoch: Epoch) -> bool {
+        self.followed.lock().get(device, epoch, self.clock.now_ms()).is_some()
     }
 
     /// Returns the state of an enrollment for the destination `hub`, with its age.

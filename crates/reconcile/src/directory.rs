@@ -1,12 +1,17 @@
 //! Reads what the directory knows about a device's place in Azure.
 
-use berth_core::member_check::Hindrance;
+use berth_core::member_check::{Hindrance, MoveState};
 use berth_core::migration::MoveKind;
 use berth_core::reconcile::DriftSide;
 use berth_core::{DeviceId, Epoch, HubNo, Mapping, RegistrationId, Scope};
 use berth_store::machine::Snapshot;
 
+use crate::outcome::{QueryError, QueryResult};
+
 pub const NO_REGISTRATION: &str = "the device has no registration ID";
+
+/// Devices to scan before yielding to other tasks.
+pub const STEP_DEVICES: usize = 20_000;
 
 pub fn has_dps(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> bool {
     dps_address(snapshot, device, mapping).is_ok()
@@ -50,4 +55,46 @@ pub fn directory_side(snapshot: &Snapshot, mapping: &Mapping) -> DriftSide {
 pub fn has_destination(snapshot: &Snapshot, device: &DeviceId, epoch: Epoch, hub: HubNo) -> bool {
     let mapping = snapshot.device(device).ok().flatten().filter(|mapping| mapping.epoch == epoch);
     mapping.is_some_and(|mapping| snapshot.migrations().hub_to_register_at(&mapping) == Some(hub))
+}
+
+/// Returns true if an ended migration that has this hub still waits for the device.
+pub fn is_awaited_at(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping, hub: HubNo) -> bool {
+    let mut ended = snapshot.migrations().iter().filter(|migration| migration.head.outcomes.stragglers() > 0);
+    ended.any(|migration| {
+        let outcome = snapshot.member_outcome(migration.head.no, device).ok().flatten();
+        outcome.is_some_and(|outcome| migration.awaits_straggler(outcome, mapping))
+            && migration.hub_pairs().any(|(source, target)| hub == source || hub == target)
+    })
+}
+
+/// Returns true if the device is not at its mapped hub yet, and its migration keeps checking it.
+pub fn is_in_transit(snapshot: &Snapshot, mapping: &Mapping) -> bool {
+    let state = MoveState::pending(snapshot.migrations(), mapping);
+    state.is_some_and(|state| state.is_unreachable) && snapshot.meta().azure_hold.is_none()
+}
+
+/// Folds all devices of a snapshot into `state`, in steps on the scan pool.
+pub async fn fold_devices<T: Send + 'static>(
+    snapshot: &Snapshot,
+    mut state: T,
+    visit: fn(&mut T, &str, &Mapping),
+) -> QueryResult<T> {
+    let mut page = 0;
+    while page < snapshot.device_pages() {
+        let snapshot = snapshot.clone();
+        let step = berth_edge::scan_pool::run(move || {
+            let mut scanned = 0;
+            while page < snapshot.device_pages() && scanned < STEP_DEVICES {
+                let visited = snapshot.devices_in_page(page, |device, mapping| {
+                    scanned += 1;
+                    visit(&mut state, device, &mapping);
+                });
+                visited.map_err(QueryError::temporary)?;
+                page += 1;
+            }
+            QueryResult::Ok((state, page))
+        });
+        (state, page) = step.await.map_err(QueryError::temporary)??;
+    }
+    Ok(state)
 }

@@ -179,6 +179,11 @@ impl Diagnosis<'_> {
                 compared => compared.unwrap_or_else(|cause| links.compare_sample(sample, &cause)),
             });
             checks.extend(result.checks);
+            if !scope.read_through && !self.term.has_hook(scope.no) {
+                let message = "the scope has no read-through, and DPS has not called the hook, so a new device may be unknown until a sweep";
+                let fix = format!("`berth scope update {} --read-through true`", scope.name);
+                checks.push(Subject::new("scope", &scope.name).unverified("NEW_DEVICES", message, &fix));
+            }
         }
         checks.extend(hostless.into_iter().map(|scope| {
             Subject::new("scope", &scope.name).warning(

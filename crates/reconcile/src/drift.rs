@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_core::reconcile::{Drift, DriftClass};
-use berth_core::{DeviceId, ScopeNo};
+use berth_core::{DeviceId, RegistrationId, ScopeNo};
 use berth_store::machine::Snapshot;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -38,6 +38,21 @@ impl Drifts {
         let Ok(mapping) = self.node.mapping(device) else { return };
         let mapped = mapping.map(|mapping| (mapping.hub, mapping.status));
         self.list.lock().insert(device, aspect, (drift, mapped), scope, self.node.clock.now_ms());
+    }
+
+    /// Lets an adoption of the entry store its scope and this registration ID.
+    pub(crate) fn set_registration(&self, device: &DeviceId, aspect: DriftAspect, id: &RegistrationId) {
+        if let Some(entry) = self.list.lock().get_mut(&(device.clone(), aspect)) {
+            entry.registration = Some(id.clone());
+        }
+    }
+
+    /// Marks an entry as checked. Returns false if the list lacks it, and has room for it.
+    pub(crate) fn renew(&self, device: &DeviceId, aspect: DriftAspect) -> bool {
+        let mut list = self.current(Some(device));
+        let Some(entry) = list.get_mut(&(device.clone(), aspect)) else { return list.is_full() };
+        entry.checked_ms = self.node.clock.now_ms();
+        true
     }
 
     pub fn clear(&self, device: &DeviceId, aspect: DriftAspect) {
@@ -73,9 +88,9 @@ impl Drifts {
         self.list.lock().get(device, aspect).cloned()
     }
 
-    /// Returns the devices that have a matching entry, as it was recorded.
+    /// Returns the devices that have a matching entry.
     pub fn recorded_devices(&self, filter: impl Fn(DriftAspect, &Drift) -> bool) -> BTreeSet<DeviceId> {
-        let list = self.list.lock();
+        let list = self.current(None);
         let entries = list.after(None).filter(|((_, aspect), entry)| filter(*aspect, &entry.drift));
         entries.map(|((device, _), _)| device.clone()).collect()
     }
@@ -136,6 +151,7 @@ fn refresh_entry(list: &mut DriftList, snapshot: &Snapshot, key: &DriftKey) -> O
         DriftAspect::Main | DriftAspect::DisabledEnrollment => (hub, status) == (mapping.hub, mapping.status),
         DriftAspect::EnrolledHub => hub == mapping.hub,
         DriftAspect::SecondEnrollment => true,
+        DriftAspect::OtherScope => entry.scope != mapping.scope,
         // The proof holds for one mapped hub, and only while no migration sends the device to the other identity.
         DriftAspect::StrayIdentity(stray) => {
             hub == mapping.hub && snapshot.migrations().hub_to_register_at(mapping) != Some(stray)

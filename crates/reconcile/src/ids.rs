@@ -238,7 +238,8 @@ fn learn_command(snapshot: &Snapshot, scope: &Scope, ids: &[(DeviceId, Registrat
             None => mapping(device).is_some(),
         });
         let devices: Vec<_> = effective.cloned().collect();
-        return (!devices.is_empty()).then(|| Command::Learn(Learn { scope: scope.name.clone(), devices }));
+        return (!devices.is_empty())
+            .then(|| Command::Learn(Learn { scope: scope.name.clone(), devices, overrides: false }));
     }
     // Level 1 has only assignments, which remove a device from its migration. Any device may join one during staging.
     let mut phases = snapshot.migrations().open().map(|migration| migration.head.phase);

@@ -19,13 +19,13 @@
 //! | `budget`, `epoch_cache` | Token buckets and bounded caches, which do no I/O |
 //! | `directory`, `node` | What the directory knows about a device, and the handles that all terms share |
 //! | `azure` | Every call to DPS or a hub, with its budget, retries and errors |
-//! | `cache`, `drift`, `term` | What one term has found out |
+//! | `cache`, `drift`, `swept`, `term` | What one term has found out |
 //! | `ids` | Finds registration IDs |
 //! | `hub_health` | Probes hubs, and reads an identity before its device moves |
 //! | `verify` | Compares one device with Azure and repairs its mapping |
 //! | `enrollments` | Points enrollments at hubs |
 //! | `leader` | Builds the four parts above for one term |
-//! | `sweep` | Compares all devices |
+//! | `sweep` | Compares all devices: daily, when a hub's count changes, and after an evacuation |
 //! | `reconciler` | The entry point, a follower's answers, and the background tasks |
 //! | `doctor` | Tests the credentials of all nodes, within the leader's budgets. Checks the targets of a plan. |
 //! | [`hook`] | Tells DPS the hub of a registering device |
@@ -60,6 +60,7 @@ mod outcome;
 mod reconciler;
 mod scope_access;
 mod sweep;
+mod swept;
 mod term;
 mod verify;
 
@@ -72,14 +73,17 @@ pub use azure::client::AzureAuthority;
 pub use azure::errors::{AuthorityError, classify_error};
 pub use azure::gate::{BudgetStatus, DPS_OPERATIONS, Gate, Priority};
 pub use azure::hubs::{IdentityWrite, NudgeCall};
-pub use azure::listing::{Cursor, EnrollmentRow, GroupRow, IdentityRow, Listing, RegistrationRow, id_hash};
+pub use azure::listing::{
+    Cursor, EXPECTED_PAGE_ROWS, EnrollmentRow, GroupRow, IdentityRow, Listing, RegistrationRow, id_hash,
+};
 pub use azure::markers::Markers;
 pub use azure::pages::Pages;
 pub use budget::{BudgetKey, GRANT_TTL, Quotas, Rate, ReportRank, millis};
 pub use cache::DeviceCache;
 pub use config::{AzureConfig, LiveHubCredentials};
 pub use directory::{
-    directory_side, dps_address, feature_level, has_destination, has_dps, missing_dps_reason, served_scope,
+    directory_side, dps_address, feature_level, fold_devices, has_destination, has_dps, is_in_transit,
+    missing_dps_reason, served_scope,
 };
 pub use doctor::Doctor;
 pub use drift::list::{DRIFTS_MAX, DriftAspect, DriftEntry, DriftKey, is_second_identity};
@@ -100,7 +104,9 @@ pub use reconciler::Reconciler;
 pub use reconciler::follower::exhausted_scope_hint;
 pub use reconciler::sweeps::StartSweepError;
 pub use scope_access::AllowedCredentials;
+pub use sweep::plan::plan_sweep;
 pub use sweep::report::{SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState};
+pub use sweep::stranded::{awaits_search, evacuated_hubs};
 pub use term::Term;
 pub use verify::Verifier;
 pub use verify::priority::report_rank;

@@ -50,6 +50,8 @@ pub struct Verification {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Proof {
     None,
+    /// The hub has no such identity.
+    Absent,
     /// The hub has the identity, but DPS names no hub. The device may use an identity at another hub.
     Registry,
     /// The hub has the identity, and DPS names that hub or the device has no DPS.

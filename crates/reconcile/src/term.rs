@@ -15,11 +15,13 @@ use crate::cache::DeviceCache;
 use crate::drift::Drifts;
 use crate::node::NodeContext;
 use crate::outcome::Verification;
+use crate::swept::Swept;
 
 pub struct Term {
     pub azure: Azure,
     pub drifts: Drifts,
     pub cache: DeviceCache,
+    pub swept: Mutex<Swept>,
     node: Arc<NodeContext>,
     /// The scopes whose DPS has called the allocation hook.
     hooked: Mutex<BTreeSet<ScopeNo>>,
@@ -40,6 +42,7 @@ impl Term {
             drifts: Drifts::new(Arc::clone(node)),
             cache: DeviceCache::new(Arc::clone(&node.clock)),
             node: Arc::clone(node),
+            swept: Mutex::default(),
             hooked: Mutex::default(),
         }
     }

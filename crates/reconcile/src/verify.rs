@@ -7,6 +7,7 @@ mod operator;
 pub mod priority;
 pub mod read_through;
 pub mod registry;
+pub mod scopes;
 pub mod secondary;
 mod singleflight;
 #[cfg(test)]

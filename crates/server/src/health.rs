@@ -19,7 +19,7 @@ use tonic_reflection::server::Builder;
 pub const READ: &str = "berth.read";
 pub const WRITE: &str = "berth.write";
 /// The services that reflection lists.
-const PUBLIC_SERVICES: [&str; 14] = [
+const PUBLIC_SERVICES: [&str; 15] = [
     "berth.v1.LookupService",
     "berth.v1.DeviceService",
     "berth.v1.TopologyService",
@@ -30,6 +30,7 @@ const PUBLIC_SERVICES: [&str; 14] = [
     "berth.v1.DoctorService",
     "berth.v1.AccessService",
     "berth.v1.DriftService",
+    "berth.v1.ObservationService",
     "berth.v1.WatchService",
     "berth.v1.RemovalService",
     "berth.v1.FleetService",

@@ -12,6 +12,9 @@ use crate::input::pack_ids;
 use crate::problem::Problem;
 use crate::rpc::Rpc;
 
+/// Time limit for the optional parts of a response that only the leader knows.
+const LEADER_TIMEOUT_MS: u32 = 2_000;
+
 pub(crate) async fn capacity(rpc: &Rpc, stamp: &str) -> Result<v1::GetCapacityResponse, Problem> {
     read::capacity(rpc, v1::GetCapacityRequest { stamp: stamp.to_owned(), ..Default::default() }).await
 }
@@ -29,6 +32,13 @@ pub(crate) async fn waiting(
         request.page_token = page.next_page_token;
     }
     sample.finish()
+}
+
+/// The result is empty without a leader.
+pub(crate) async fn observations(rpc: &Rpc, migration: &v1::Migration) -> v1::GetObservationsResponse {
+    let mut request = v1::GetObservationsRequest::default();
+    request.migration.clone_from(&migration.name);
+    rpc.clone().with_timeout(LEADER_TIMEOUT_MS).call(request).await.unwrap_or_default()
 }
 
 /// Requests plans. `ids` are the devices of a listed migration.

@@ -33,7 +33,6 @@ class Moves(RuleBasedStateMachine):
         self.fleet = json.loads(self.process.stdout.readline())
         self.migration = ""
         self.can_roll_back = False
-        self.were_cut_over: set[str] = set()
         self.frozen_pid = 0
         self.newest_epochs = dict.fromkeys(DEVICES, 0)
         self.lock = threading.Lock()
@@ -89,7 +88,6 @@ class Moves(RuleBasedStateMachine):
         flags = [f"--to={target}", "--nudge=reprovision"]
         if cut_over:
             flags.append("--cut-over")
-            self.were_cut_over |= devices
         self.migration = self.berth("migrate", "create", *members, *flags)["name"]
         self.berth("migrate", "start", self.migration)
         self.can_roll_back = True
@@ -103,9 +101,6 @@ class Moves(RuleBasedStateMachine):
 
     @rule(device=st.sampled_from(DEVICES))
     def move_unannounced(self, device: str) -> None:
-        # Berth does not follow an unannounced move within 60 seconds of a cut-over.
-        if device in self.were_cut_over:
-            return
         self.finish_migration()
         self.wait_until("every device is connected", lambda: self.count_connected() == len(DEVICES))
         target = self.other_hub(device)

@@ -90,6 +90,7 @@ async fn reconcile_device_bypasses_the_cache() {
     let unknown = test.reconcile("new-1").await.unwrap_err();
     assert_eq!((unknown.code(), unknown.reason()), (Code::NotFound, "DEVICE_UNKNOWN"));
     test.bed.authority.set_registration("new-1", Ok(Some(assigned("new-1", HUB_2, None))));
+    test.bed.authority.set_identity("new-1", Ok(ObservedIdentity::Enabled));
     let response = test.reconcile("new-1").await.unwrap();
     assert_eq!((response.finding(), response.mapping.unwrap().hub.as_str()), (ReportFinding::Changed, HUB_2));
     let elsewhere = Ok(Some(assigned("new-2", "stranger.azure-devices.net", None)));

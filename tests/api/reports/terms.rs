@@ -107,12 +107,12 @@ async fn reelected_leader_starts_with_empty_state() {
     cluster.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
     cluster.authority.set_identity("d-1", Ok(ObservedIdentity::Missing));
     let (_, epoch) = look_up(&cluster, "d-1").await;
-    let make_request = || request("d-1", HUB_1, epoch, HubObservation::NotFound);
+    let make_request = |epoch| request("d-1", HUB_1, epoch, HubObservation::NotFound);
     // Reports the device until the leader finds its identity missing.
-    let find_missing = async |leader: &RunningNode| {
+    let find_missing = async |leader: &RunningNode, epoch| {
         let mut lookups = lookup_client(leader);
         loop {
-            match lookups.report(make_request()).await {
+            match lookups.report(make_request(epoch)).await {
                 Ok(response) if response.get_ref().finding() == ReportFinding::Negative => return,
                 Ok(response) => assert!(
                     matches!(response.get_ref().finding(), ReportFinding::Stale | ReportFinding::NotVerified),
@@ -123,11 +123,12 @@ async fn reelected_leader_starts_with_empty_state() {
         }
     };
     let first = cluster.leader().await;
-    find_missing(first).await;
+    find_missing(first, epoch).await;
     let other = cluster.transfer(first, None).await;
     cluster.transfer(other, Some(first)).await;
     let calls = cluster.authority.calls();
-    find_missing(first).await;
+    // The first report has retired the device.
+    find_missing(first, epoch + 1).await;
     assert!(cluster.authority.calls() >= calls + 2, "DPS and the hub must be queried again");
     // DPS confirms the hub, so the next step would be a hub query.
     cluster.authority.set_registration("d-2", Ok(Some(assigned("d-2", HUB_1, None))));

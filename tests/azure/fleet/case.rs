@@ -38,6 +38,9 @@ pub enum Kind {
     Disable,
     Enable,
     Delete,
+    Retire,
+    EnrollLate,
+    ChangeScope,
     Call,
     WriteTwin,
     HubFails,
@@ -73,12 +76,20 @@ pub enum Trait {
     Sleeps,
     /// The operator tries `--enforce` before `--adopt`.
     PrefersEnforce,
+    /// The topology has a second DPS instance.
+    SecondScope,
+    /// Each page of a listing has two rows.
+    SmallPages,
+    /// Members register again after a nudge.
+    FollowsNudges,
+    /// After the steps, a move starts, all devices restart, and the operator rolls back.
+    Regrets,
 }
 
 impl Trait {
     fn probability(self) -> f64 {
         match self {
-            Self::StaysClosed | Self::Sleeps | Self::NoHook => 0.5,
+            Self::StaysClosed | Self::Sleeps | Self::NoHook | Self::SecondScope | Self::SmallPages => 0.5,
             Self::Group => 0.45,
             Self::NeverMoves => 0.08,
             _ => 0.25,

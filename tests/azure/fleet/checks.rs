@@ -13,6 +13,14 @@ use crate::test_bed::device;
 pub enum Invariant {
     /// An enabled device is looked up at its hub. Otherwise it counts as unreachable, or is listed as drift.
     LookupsAreRight,
+    /// Without a report or a sweep, each member and straggler is looked up at its hub, or counts as unreachable.
+    LookupsFollowMoves,
+    /// A member that ends as settled is at its target, and one that ends as rolled back is at its source.
+    OutcomesAreTrue,
+    /// A call of a connected device succeeds, unless Berth has counted or listed that device.
+    CallsSucceed,
+    /// After a sweep, a retired device has no hub, unless an operator has chosen one.
+    RetiredDevicesHaveNoHub,
     /// The resolution that a drift entry offers puts the lookup right, at once or after a restart of the device.
     ResolutionsWork,
     /// A revocation that a sweep has seen shows in lookups.
@@ -54,7 +62,7 @@ impl Fleet {
     }
 
     /// Describes the lookup if it does not name the hub of an enabled device.
-    async fn wrong_lookup(&self, device: Device) -> Option<String> {
+    pub async fn wrong_lookup(&self, device: Device) -> Option<String> {
         let hub = device.hub?;
         let answer = self.look_up(device).await;
         let is_wrong = answer.as_deref() != Ok(hub) && self.presence(device).await == Presence::Enabled;
@@ -86,6 +94,21 @@ impl Fleet {
                 self.violate(
                     Invariant::RevocationsShow,
                     format!("{} is revoked, but its lookup names a hub", device.id),
+                );
+            }
+            if device.is_retired
+                && !device.is_astray
+                && self.count_identities(device.id) == 0
+                && self
+                    .stored(device)
+                    .await
+                    .and_then(|mapping| mapping.evidence)
+                    .is_some_and(|evidence| evidence.source() != v1::EvidenceSource::Operator)
+                && let Ok(hub) = self.look_up(device).await
+            {
+                self.violate(
+                    Invariant::RetiredDevicesHaveNoHub,
+                    format!("{} is retired, but its lookup names {hub}", device.id),
                 );
             }
             for drift in drifts.iter().filter(|drift| drift.device_id == device.id && drift.second_identity) {
@@ -148,7 +171,7 @@ impl Fleet {
     }
 
     /// Returns true if the device is a straggler of a migration that still counts unreachable devices.
-    async fn is_counted(&self, device: Device) -> bool {
+    pub async fn is_counted(&self, device: Device) -> bool {
         for migration in self.migrations().await.into_iter().filter(|migration| migration.unreachable > 0) {
             let mut pages = self
                 .bed
@@ -170,7 +193,7 @@ impl Fleet {
             let Ok(twin) = self.bed.hubs[hub].twin(&device(written.id)).await else { continue };
             let stored = &serde_json::to_value(twin).unwrap()["properties"]["desired"]["value"];
             // The reset policy drops the twin at every registration, with or without Berth.
-            if *stored != value && !self.has_twin_warning && !self.has(Trait::Resets) {
+            if *stored != value && !written.may_lose_twin && !self.has(Trait::Resets) {
                 self.violate(
                     Invariant::TwinsSurvive,
                     format!("the twin of {} has {stored}, not {value}", written.id),

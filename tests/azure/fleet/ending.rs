@@ -25,11 +25,16 @@ impl Fleet {
         self.log("--- the steps have ended");
         self.check_lost_hubs().await;
         self.reopen().await;
+        if self.has(Trait::Regrets) {
+            self.roll_back_all().await;
+        }
+        self.check_moves().await;
         self.sweep().await;
         self.end_migrations().await;
         self.check_markers().await;
-
+        self.check_moves().await;
         self.call_and_sweep().await;
+        self.check_calls().await;
         self.check_lookups(self.has(Trait::PrefersEnforce)).await;
         self.check_twins().await;
         let has_registered = self.check_restarts().await;
@@ -68,6 +73,28 @@ impl Fleet {
         let _ = client.cancel_sweep(v1::CancelSweepRequest::default()).await;
         self.finish_sweep().await;
         self.pass(120).await;
+    }
+
+    async fn roll_back_all(&mut self) {
+        if self.open_migrations().await.is_empty() {
+            self.berth(&format!("migrate create --from {} --to {} --wave 1 --wave rest", HUBS[0], HUBS[1]))
+                .await;
+            self.pass(6).await;
+        }
+        for migration in self.open_migrations().await {
+            for verb in ["stage", "start", "status"] {
+                self.berth(&format!("migrate {verb} {}", migration.name)).await;
+                self.pass(6).await;
+            }
+            for index in 0..DEVICES {
+                self.register(index).await;
+            }
+            self.berth(&format!("migrate rollback {}", migration.name)).await;
+        }
+        self.pass(120).await;
+        self.follow_nudges().await;
+        self.pass(120).await;
+        self.check_outcomes().await;
     }
 
     pub async fn sweep(&mut self) {
@@ -159,9 +186,16 @@ impl Fleet {
         for index in 0..DEVICES {
             let is_working =
                 self.register(index).await && self.presence(self.devices[index]).await == Presence::Enabled;
-            count += usize::from(!is_working || self.is_at_third_hub(self.devices[index]).await);
+            let is_misfiled = self.is_misfiled(self.devices[index]).await;
+            count +=
+                usize::from(!is_working || is_misfiled || self.is_at_third_hub(self.devices[index]).await);
         }
         count
+    }
+
+    /// Returns true if the mapping has another scope than the device. Only an operator can resolve that.
+    async fn is_misfiled(&self, device: Device) -> bool {
+        self.stored(device).await.is_some_and(|mapping| mapping.scope != device.scope())
     }
 
     /// A migration does not overwrite an enrollment that names neither of its hubs.
@@ -181,16 +215,25 @@ impl Fleet {
         let target = HUBS[usize::from(lost == HUBS[0])];
         let line = format!("evacuate {lost} --to {target} --source-lost --overcommit --reason lost --json");
         let Some(output) = self.berth(&line).await else { return };
-        if output.contains("could not check the other enrollments") {
-            return;
-        }
-        let risks = risks::in_output(&output);
+        let mut risks = risks::in_output(&output);
         self.pass(6).await;
         for risk in risks.iter().filter(|risk| risk["kind"] == "OPEN_MIGRATION") {
             for command in risk["text"].as_str().unwrap().split('`').filter(|part| part.starts_with("berth "))
             {
                 self.berth(&without_flags(command)).await;
                 self.pass(120).await;
+            }
+        }
+        self.pass(120).await;
+        let evacuation = self.migrations().await.pop().unwrap().name;
+        let status = self.berth(&format!("migrate status {evacuation} --json")).await.unwrap();
+        for finding in
+            serde_json::from_str::<serde_json::Value>(&status).unwrap()["findings"].as_array().unwrap()
+        {
+            match finding["text"].as_str().unwrap().split('`').find(|part| part.starts_with("berth evacuate"))
+            {
+                Some(command) => drop(self.berth(&without_flags(command)).await),
+                None => risks.push(finding.clone()),
             }
         }
         let is_named = |id: &str| {
@@ -201,7 +244,12 @@ impl Fleet {
         for index in 0..DEVICES {
             let device = self.devices[index];
             let is_held = self.stored_status(device).await == v1::MappingStatus::Disabled;
-            if !is_named(device.id) && !is_held && self.keeps_failing(index).await {
+            if !is_named(device.id)
+                && !is_held
+                && !device.is_retired
+                && !self.is_misfiled(device).await
+                && self.keeps_failing(index).await
+            {
                 self.violate(
                     Invariant::LostHubIsLeft,
                     format!("{} cannot register without {lost}", device.id),
@@ -223,7 +271,7 @@ impl Fleet {
     }
 
     async fn is_enrollment_enabled(&self, device: Device) -> bool {
-        let enrollment = self.bed.dps.enrollment(&RegistrationId::new(device.id).unwrap()).await;
+        let enrollment = self.dps(device).enrollment(&RegistrationId::new(device.id).unwrap()).await;
         !enrollment
             .is_ok_and(|enrollment| enrollment.provisioning_status == Some(ProvisioningStatus::Disabled))
     }

@@ -297,6 +297,7 @@ async fn identities_outside_the_sample_are_counted() {
 async fn evacuation_names_a_device_that_only_dps_sends_to_its_source() {
     let mut fleet = Fleet::start(&[]).await;
     fleet.enroll(2, A).await;
+    fleet.sweep().await;
     let risks = in_output(&fleet.run(&format!("evacuate {A} --to {C} --reason test --json")).await);
     assert_eq!(risks[0]["kind"], "LEFT_BEHIND");
     assert_eq!(risks[0]["examples"], json!(["m2"]));

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use berth_azure::IfMatch;
-use berth_azure::dps::ProvisioningStatus;
+use berth_azure::dps::{IndividualEnrollment, ProvisioningStatus};
 use berth_azure::hub::{DeviceStatus, TwinChange};
 use berth_azure::id::{HostName, RegistrationId};
 use berth_client::v1::{self, MigrationVerb as Verb};
@@ -11,7 +11,7 @@ use berth_emulator::Command;
 use serde_json::json;
 
 use super::case::{DEVICES, HUB_COUNT, Kind, Step, Trait};
-use super::world::{ACTOR, APP_CALL, Fleet};
+use super::world::{ACTOR, APP_CALL, Device, Fleet, attestation};
 use crate::test_bed::{HUBS, SCOPE, device, fail};
 
 const NUDGES: [&str; 4] = ["", "", "--nudge reprovision", "--disconnect 60s"];
@@ -29,6 +29,7 @@ impl Fleet {
                 self.log("the node restarts");
                 self = self.restart().await;
             }
+            let nudges = self.count_nudges();
             if self.perform(step).await.is_some() {
                 self.report.succeeded.insert(step.kind);
             } else if is_first_turn {
@@ -37,6 +38,9 @@ impl Fleet {
             }
             if !is_hasty {
                 self.pass(6).await;
+            }
+            if self.has(Trait::FollowsNudges) && self.count_nudges() > nudges {
+                self.follow_nudges().await;
             }
         }
         self
@@ -120,6 +124,8 @@ impl Fleet {
             }
             Kind::EditEnrollment => self.edit_enrollment(step).await,
             Kind::Disable | Kind::Enable | Kind::Delete => self.edit_identity(step).await,
+            Kind::Retire => self.retire(step).await,
+            Kind::EnrollLate | Kind::ChangeScope => self.enroll_anew(step).await,
             Kind::Call => {
                 self.log(format!("an app calls {id}"));
                 self.call(self.devices[step.device]).await.then_some(())
@@ -140,6 +146,7 @@ impl Fleet {
                 // This outlasts the margin for clock skew, and the caches.
                 self.log("two minutes pass");
                 self.pass(120).await;
+                self.check_moves().await;
                 Some(())
             }
         }
@@ -158,6 +165,9 @@ impl Fleet {
         let before = self.bed.node.directory().newest().revision();
         self.operate(line).await?;
         self.undoable = Some(before.0 + 1);
+        for device in &mut self.devices {
+            device.is_astray |= line.contains(device.id) || line.starts_with("import");
+        }
         Some(())
     }
 
@@ -243,7 +253,7 @@ impl Fleet {
             self.point_group(HUBS[step.hub]).await;
             return Some(());
         }
-        if self.has(Trait::Group) {
+        if self.has(Trait::Group) || self.devices[step.device].is_in_second_scope {
             return None;
         }
         let id = RegistrationId::new(self.devices[step.device].id).unwrap();
@@ -257,9 +267,60 @@ impl Fleet {
         ])?;
         self.log(format!("another tool sets the enrollment of {id} to {}, {status:?}", HUBS[step.hub]));
         self.devices[step.device].must_stay = false;
+        self.devices[step.device].is_astray = true;
         enrollment.provisioning_status = Some(status);
         enrollment.iot_hubs = Some(vec![HostName::new(HUBS[step.hub]).unwrap()]);
         self.bed.dps.put_enrollment(&enrollment, &IfMatch::Any).await.ok().map(drop)
+    }
+
+    /// Deletes a device's identity, and sometimes its records in DPS.
+    async fn retire(&mut self, mut step: Step) -> Option<()> {
+        let retired = self.devices[step.device];
+        self.bed.hubs[retired.hub?]
+            .attempts(1)
+            .delete_identity(&device(retired.id), &IfMatch::Any)
+            .await
+            .ok()?;
+        self.log(format!("{} is retired", retired.id));
+        self.devices[step.device] = Device { is_retired: true, twin: None, ..retired };
+        if step.pick(&[false, true])? {
+            let id = RegistrationId::new(retired.id).unwrap();
+            let _ = self.dps(retired).delete_registration(&id, &IfMatch::Any).await;
+            let _ = self.dps(retired).delete_enrollment(&id, &IfMatch::Any).await;
+            self.devices[step.device].hub = None;
+        }
+        Some(())
+    }
+
+    /// Gives a group's member its own enrollment, or takes a device to the second scope. The device then registers.
+    async fn enroll_anew(&mut self, step: Step) -> Option<()> {
+        let before = self.devices[step.device];
+        let (after, hub) = match step.kind {
+            _ if before.is_retired => return None,
+            Kind::EnrollLate if before.is_in_group => (before, before.hub?),
+            Kind::ChangeScope if self.has(Trait::SecondScope) => {
+                (Device { is_in_second_scope: true, is_astray: true, twin: None, ..before }, HUBS[step.hub])
+            }
+            _ => return None,
+        };
+        if self.hubs_down.contains(hub) {
+            return None;
+        }
+        let mut enrollment =
+            IndividualEnrollment::new(RegistrationId::new(before.id).unwrap(), attestation());
+        enrollment.iot_hubs = Some(vec![HostName::new(hub).unwrap()]);
+        enrollment.reprovision_policy = self.policy();
+        self.dps(after).attempts(1).put_enrollment(&enrollment, &IfMatch::Absent).await.ok()?;
+        self.log(format!("{} is enrolled at {hub} in scope {}", before.id, after.scope()));
+        self.devices[step.device] = Device { is_in_group: false, must_stay: false, ..after };
+        if let Some(hub) = before.hub {
+            let _ = self
+                .bed
+                .azure
+                .command(Command::Disconnect { hub: hub.to_owned(), device: before.id.to_owned() })
+                .await;
+        }
+        self.register(step.device).await.then_some(())
     }
 
     async fn edit_identity(&mut self, mut step: Step) -> Option<()> {

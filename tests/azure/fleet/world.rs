@@ -16,7 +16,9 @@ use berth_emulator::{Clock as _, Command, Config};
 
 use super::case::{DEVICES, HUB_COUNT, Kind, Trait};
 use super::checks::Invariant;
-use crate::test_bed::{DPS, HOOK_SECRET, HUBS, SCOPE, TestBed, device, make_queries_realistic};
+use crate::test_bed::{
+    DPS, HOOK_SECRET, HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, TestBed, device, make_queries_realistic,
+};
 use crate::{KEY, OTHER_KEY};
 
 pub const ACTOR: &str = "operator";
@@ -41,7 +43,8 @@ pub struct Fleet {
     pub hubs_down: BTreeSet<&'static str>,
     /// The revision of the operator's last change of devices.
     pub undoable: Option<u64>,
-    pub has_twin_warning: bool,
+    /// The migrations whose outcomes have been checked.
+    pub judged: BTreeSet<String>,
     /// The hub that a group without the hook names.
     pub group_hub: Option<&'static str>,
     pub report: Report,
@@ -57,6 +60,20 @@ pub struct Device {
     pub twin: Option<usize>,
     /// Berth stored its revocation before it was redirected.
     pub must_stay: bool,
+    /// The operator has had a warning about twins in a move of this device.
+    pub may_lose_twin: bool,
+    /// The device or its mapping has changed without a migration, so only a report or a sweep can find it.
+    pub is_astray: bool,
+    /// It never registers again.
+    pub is_retired: bool,
+    pub is_in_group: bool,
+    pub is_in_second_scope: bool,
+}
+
+impl Device {
+    pub fn scope(self) -> &'static str {
+        if self.is_in_second_scope { SECOND_SCOPE } else { SCOPE }
+    }
 }
 
 /// The state of a device's identity at its hub.
@@ -97,6 +114,9 @@ impl Fleet {
         let throttle = format!("[throttle]\nfactor = {QUOTA_FACTOR}.0\n");
         let edit = |config: &mut Config| {
             make_queries_realistic(config);
+            if traits.contains(&Trait::SmallPages) {
+                config.switches.query_page_max = 2;
+            }
             edit(config);
         };
         let bed = TestBed::configured_in_real_time(&throttle, QUOTA_FACTOR, edit).await;
@@ -104,14 +124,21 @@ impl Fleet {
             app: resolver(&bed),
             bed,
             traits: traits.to_vec(),
-            devices: ["m0", "m1", "m2", "m3"].map(|id| Device { id, ..Device::default() }),
+            devices: ["m0", "m1", "m2", "m3"].map(|id| Device {
+                id,
+                is_in_group: traits.contains(&Trait::Group),
+                ..Device::default()
+            }),
             hubs_down: BTreeSet::new(),
             undoable: None,
-            has_twin_warning: false,
+            judged: BTreeSet::new(),
             group_hub: None,
             report: Report::default(),
         };
         fleet.link_scope().await;
+        if fleet.has(Trait::SecondScope) {
+            fleet.bed.add_second_scope().await;
+        }
         for (index, hub) in [HUBS[0], HUBS[0], HUBS[1]].into_iter().enumerate() {
             fleet.enroll(index, hub).await;
             fleet.register(index).await;
@@ -155,7 +182,7 @@ impl Fleet {
         self.bed.client.apply(v1::ApplyRequest { desired, ..Default::default() }).await.unwrap();
     }
 
-    fn policy(&self) -> Option<ReprovisionPolicy> {
+    pub fn policy(&self) -> Option<ReprovisionPolicy> {
         Some(match (self.has(Trait::NeverMoves), self.has(Trait::Resets)) {
             (true, _) => ReprovisionPolicy::never(),
             (false, true) => ReprovisionPolicy::reset(),
@@ -213,11 +240,16 @@ impl Fleet {
     /// Restarts a device. If its registration fails, it stays on its hub. Returns true if DPS assigned a hub.
     pub async fn register(&mut self, index: usize) -> bool {
         let before = self.devices[index];
+        if before.is_retired {
+            return false;
+        }
+        self.check_outcomes().await;
+        let mapping = self.stored(before).await;
         let id = RegistrationId::new(before.id).unwrap();
         let key = SharedKey::decode(&Secret::new(KEY.to_owned())).unwrap();
-        let key = if self.has(Trait::Group) { key.derive(&id) } else { key };
-        let host = HostName::new(DPS).unwrap();
-        let scope = IdScope::new(SCOPE).unwrap();
+        let key = if before.is_in_group { key.derive(&id) } else { key };
+        let host = HostName::new(if before.is_in_second_scope { SECOND_DPS } else { DPS }).unwrap();
+        let scope = IdScope::new(before.scope()).unwrap();
         let firmware = dps::Device::new(self.bed.azure_client.clone(), host, scope, id, DeviceKey::Held(key));
         let was_revoked =
             self.is_disabled(before) && self.stored_status(before).await == v1::MappingStatus::Disabled;
@@ -241,6 +273,9 @@ impl Fleet {
         self.log(format!("{} registers at {hub}", before.id));
         self.connect_all().await;
         let after = self.devices[index];
+        if before.hub.is_some() && before.hub != after.hub && !self.is_sent_to(mapping, &hub).await {
+            self.devices[index].is_astray = true;
+        }
         if was_revoked && before.must_stay && after.hub != before.hub && !self.is_disabled(after) {
             self.violate(Invariant::MovesKeepRevocations, format!("a move has enabled {}", after.id));
         }
@@ -257,7 +292,11 @@ impl Fleet {
     }
 
     pub fn assignment(&self, device: Device) -> Option<berth_emulator::Assignment> {
-        self.bed.azure.assignments(SCOPE).into_iter().find(|record| record.registration_id == device.id)
+        self.bed
+            .azure
+            .assignments(device.scope())
+            .into_iter()
+            .find(|record| record.registration_id == device.id)
     }
 
     /// Returns whether the identity at `hub` is enabled, or `None` if there is none. This works during an outage.
@@ -296,11 +335,15 @@ impl Fleet {
     }
 
     /// Calls a device as an app does. The resolver reports a wrong hub. Returns true if the device answered.
-    pub async fn call(&self, Device { id, .. }: Device) -> bool {
+    pub async fn call(&self, device: Device) -> bool {
+        self.call_within(device, APP_CALL).await
+    }
+
+    pub async fn call_within(&self, Device { id, .. }: Device, call: Call) -> bool {
         let invoke = |at: berth_client::Resolved| async move {
             self.bed.hubs[at.hub.as_str()].attempts(1).invoke(&device(id), &MethodCall::new("ping")).await
         };
-        self.app.with_device(id, APP_CALL, invoke).await.is_ok()
+        self.app.with_device(id, call, invoke).await.is_ok()
     }
 
     /// Notes each device whose revocation Berth knows while its enrollment still names its hub.
@@ -309,13 +352,13 @@ impl Fleet {
             let device = self.devices[index];
             if !self.is_disabled(device) || self.stored_status(device).await != v1::MappingStatus::Disabled {
                 self.devices[index].must_stay = false;
-            } else if self.has(Trait::Group) && self.group_hub.is_none() {
+            } else if device.is_in_group && self.group_hub.is_none() {
                 // The hook decides at each registration, but needs the record to know the hub.
                 self.devices[index].must_stay |=
                     self.assignment(device).is_some_and(|record| record.hub.is_some());
             } else if !device.must_stay
                 && let Ok(enrollment) =
-                    self.bed.dps.attempts(1).enrollment(&RegistrationId::new(device.id).unwrap()).await
+                    self.dps(device).attempts(1).enrollment(&RegistrationId::new(device.id).unwrap()).await
             {
                 let names_its_hub =
                     enrollment.iot_hubs.iter().flatten().all(|hub| Some(hub.as_str()) == device.hub);
@@ -333,15 +376,44 @@ impl Fleet {
         if code != 0 {
             self.log(format!("  exit code {code}: {}", output.lines().last().unwrap_or_default()));
         }
-        self.has_twin_warning |= TWIN_WARNINGS.iter().any(|warning| output.contains(warning));
+        if TWIN_WARNINGS.iter().any(|warning| output.contains(warning)) {
+            self.excuse_twins(line).await;
+        }
         if output.contains("internal error") {
             self.violate(Invariant::NothingFails, &output);
+        }
+        if code == 0 && line.starts_with("migrate forget") {
+            // Berth no longer knows the stragglers.
+            self.devices.iter_mut().for_each(|device| device.is_astray = true);
         }
         let advised = output.split("--iot-hubs ").nth(1);
         if let Some(hub) = advised.and_then(|rest| HUBS.into_iter().find(|hub| rest.starts_with(hub))) {
             self.point_group(hub).await;
         }
         (code == 0).then_some(output)
+    }
+
+    /// Notes the devices of the move that a command has warned about. A pointed group takes all its devices along.
+    async fn excuse_twins(&mut self, command: &str) {
+        for index in 0..DEVICES {
+            let device = self.devices[index];
+            let Some(mapping) = self.stored(device).await else { continue };
+            let is_named = command.contains(device.id)
+                || ["--from", "--empty", "evacuate"]
+                    .iter()
+                    .any(|word| command.contains(&format!("{word} {}", mapping.hub)));
+            let is_member = mapping.r#move.is_some_and(|active| {
+                command.contains(&active.migration)
+                    || command.contains(&active.from)
+                    || command.split(' ').any(|word| active.migration == format!("migrations/{word}"))
+            });
+            let is_taken_along = device.is_in_group && self.group_hub.is_some();
+            self.devices[index].may_lose_twin |= is_named || is_member || is_taken_along;
+        }
+    }
+
+    pub fn dps(&self, device: Device) -> &dps::Service {
+        if device.is_in_second_scope { &self.bed.second_dps } else { &self.bed.dps }
     }
 
     pub async fn migrations(&self) -> Vec<v1::Migration> {
@@ -398,7 +470,7 @@ impl Fleet {
     }
 }
 
-fn attestation() -> Attestation {
+pub fn attestation() -> Attestation {
     Attestation::symmetric(Secret::new(KEY.to_owned()), Secret::new(OTHER_KEY.to_owned()))
 }
 

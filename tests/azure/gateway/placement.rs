@@ -1,5 +1,6 @@
 //! Apps that create identities through a gateway that places new devices.
 
+use berth_azure::IfMatch;
 use berth_azure::hub::Service;
 use berth_client::v1;
 use berth_emulator::Command;
@@ -12,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::service_api::{bulk, call, create_at};
 use super::{GatewayTest, HUBS, KEY, app, send, settings};
-use crate::test_bed::{SCOPE, fail};
+use crate::test_bed::{SCOPE, device, fail};
 
 fn placement() -> Option<PlacementSettings> {
     Some(PlacementSettings { enabled: Some(true), scope: Some(SCOPE.to_owned()), ..Default::default() })
@@ -222,4 +223,22 @@ async fn create_that_loses_its_mapping_leaves_no_duplicate() {
         }
     }
     test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retired_device_can_be_created_again() {
+    for is_bulk in [false, true] {
+        let test = GatewayTest::start().await;
+        let id = "d-000000";
+        test.bed.seed("d-", HUBS[0], 1).await;
+        test.bed.sweep(v1::StartSweepRequest::default()).await;
+        test.bed.hubs[HUBS[0]].delete_identity(&device(id), &IfMatch::Any).await.unwrap();
+        test.bed.try_berth(&format!("reconcile device {id}")).await;
+        assert_eq!(test.bed.mapping(id).await.status(), v1::MappingStatus::Unassigned);
+
+        create_as(&test.app, is_bulk, id, json!({})).await.unwrap();
+        assert_eq!(hub_of(&test, id).await, Some(HUBS[0]));
+        assert_eq!(test.bed.mapping(id).await.status(), v1::MappingStatus::Assigned);
+        test.stop().await;
+    }
 }

@@ -101,6 +101,22 @@ async fn evacuation_keeps_half_of_the_budget_while_other_devices_are_reported() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn evacuation_keeps_half_of_the_budget_beside_hints() {
+    let test = MigrationTest::evacuating().await;
+    let hints = async {
+        for device_id in ids("other-", DEVICES) {
+            test.bed.client.reconcile_device(v1::ReconcileDeviceRequest { device_id }).await.unwrap();
+            tokio::time::sleep(Duration::from_millis(60)).await;
+        }
+    };
+    tokio::select! {
+        pace = test.pace(60) => assert!(pace >= 0.14),
+        () = hints => panic!("the hints have outlasted the updates"),
+    }
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn report_repairs_another_device_while_members_are_reported() {
     let test = MigrationTest::evacuating().await;
     test.bed.assign("moved-", HUBS[2], 1).await;

@@ -203,8 +203,8 @@ fn command() -> impl Strategy<Value = Command> {
     prop_oneof![
         assign().prop_map(Command::Assign),
         vec(assign(), 0..30).prop_map(Command::BatchAssign),
-        vec((device(), registration()), 0..30).prop_map(|devices| {
-            Command::Learn(berth_core::Learn { scope: "0ne00000001".parse().unwrap(), devices })
+        (vec((device(), registration()), 0..30), any::<bool>()).prop_map(|(devices, overrides)| {
+            Command::Learn(berth_core::Learn { scope: "0ne00000001".parse().unwrap(), devices, overrides })
         }),
         remove,
         vec(
@@ -448,7 +448,7 @@ fn oversized_batch_fails_to_encode_and_decode() {
 #[test]
 fn newer_command_is_distinguished_from_corruption() {
     let newer_format = decode_proposal(&[2, 1, 0, 0, 0, 0]).unwrap_err();
-    let newer_kind = decode_proposal(&[1, 9, 0, 0, 0, 0]).unwrap_err();
+    let newer_kind = decode_proposal(&[1, 99, 0, 0, 0, 0]).unwrap_err();
     let damaged = decode_proposal(&[1, 1, 0]).unwrap_err();
     assert!(newer_format.is_unknown() && newer_kind.is_unknown() && !damaged.is_unknown());
 }

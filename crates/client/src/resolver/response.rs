@@ -236,7 +236,7 @@ fn describe_negative(kind: v1::NegativeKind) -> &'static str {
     match kind {
         v1::NegativeKind::Unspecified => "no reason given",
         v1::NegativeKind::Unknown => "it is not known; check the ID, which is case-sensitive",
-        v1::NegativeKind::Unassigned => "it is enrolled but never registered",
+        v1::NegativeKind::Unassigned => "it has never registered, or its identity was deleted",
         v1::NegativeKind::Enrolling => "it is being assigned; retry shortly",
         v1::NegativeKind::Disabled => "it is disabled at its hub",
         v1::NegativeKind::Failed => "its registration failed",

@@ -12,7 +12,7 @@ use crate::failure::{EXIT_DONE, Failure};
 use crate::progress::format_seconds;
 use crate::screen::{Format, Screen};
 use crate::table::{Column, cell};
-use crate::{position, present};
+use crate::{observations, position, present};
 
 const NODE_COLUMNS: [Column<Node>; 9] = [
     Column::new("NODE", |node| cell(&node.id)),
@@ -49,11 +49,24 @@ const MIGRATION_COLUMNS: [Column<MigrationSummary>; 7] = [
 pub(super) async fn run(client: &Client, screen: &mut Screen) -> Result<u8, Failure> {
     let status = client.status(v1::StatusRequest {}).await?;
     let document = ClusterStatus::new(&status);
+    let observed =
+        if status.serving_writes { observations::read(client, "").await } else { Default::default() };
+    let last_sweep = berth_json::format::time(observed.last_sweep);
     if screen.format != Format::Table {
+        screen.attach("last_sweep", last_sweep.into());
+        screen.attach("suggested_changes", observed.suggested_changes.into());
+        observations::print_findings(&observed, screen)?;
         screen.print_object(&document)?;
         return Ok(EXIT_DONE);
     }
     print_summary(&status, screen)?;
+    if let Some(time) = last_sweep {
+        screen.print_text(&format!(
+            "The last sweep ended at {time} (changes that the hubs' counts suggest since: {}).",
+            observed.suggested_changes
+        ))?;
+    }
+    observations::print_findings(&observed, screen)?;
     screen.print_section(&NODE_COLUMNS, &document.nodes)?;
     screen.print_section(&FULLEST_COLUMNS, &document.fullest)?;
     screen.print_section(&MIGRATION_COLUMNS, &document.migrations)?;

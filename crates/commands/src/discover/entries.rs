@@ -60,6 +60,7 @@ pub(super) fn topology(
         let entry = json!({
             "name": name, "service_host": host.as_str(), "credential_ref": args.dps_credential,
             "initial_credential_ref": args.dps_credential.is_none().then_some("managed-identity"),
+            "read_through": args.read_through.then_some(true),
             "linked_hubs": knows_links.then_some(found), "linked_if_present": (!others.is_empty()).then_some(others),
         });
         scopes.insert(name, without_nulls(entry));

@@ -146,7 +146,7 @@ const CHECKED: [Assumption; 21] = [
 ];
 
 /// The name and text of each assumption that no drill checks, and the reason.
-const UNCHECKED: [[&str; 3]; 9] = [
+const UNCHECKED: [[&str; 3]; 10] = [
     [
         "hub-down",
         "Without a registration record, a device can register while its old hub is down.",
@@ -181,6 +181,11 @@ const UNCHECKED: [[&str; 3]; 9] = [
         "keyless-import",
         "An import job generates omitted keys, and X.509 devices can use their copies.",
         "the drill starts no job",
+    ],
+    [
+        "move-events",
+        "A move by DPS raises DeviceCreated and DeviceDeleted.",
+        "the drill subscribes to no event",
     ],
     ["hub-resource", "Reader may read a hub's settings and TotalMessages quota.", "the doctor checks this"],
     ["fallback", "A hub without a fallbackRoute drops unrouted messages.", "the drill reads no telemetry"],

@@ -9,9 +9,9 @@ use super::{NameArgs, render, waiting};
 use crate::failure::{EXIT_DONE, Failure};
 use crate::listing::Listing;
 use crate::options::ReadArgs;
-use crate::parse;
 use crate::screen::{Format, Screen};
 use crate::table::{Column, cell};
+use crate::{observations, parse};
 
 const PAGE_SIZE: u32 = 100;
 const MEMBERS_PAGE_SIZE: u32 = 5_000;
@@ -98,11 +98,13 @@ pub(super) async fn status(client: &Client, args: StatusArgs, screen: &mut Scree
         .ok_or_else(|| Failure::refused("invalid response: the migration is missing"))?;
     let mut waiting = waiting::reasons(client, &migration, args.read.consistency).await;
     waiting.iter_mut().for_each(|group| group.reason = screen.stderr().with_flags(&group.reason));
+    let observed = observations::read(client, &migration.name).await;
     if screen.format == Format::Table {
+        observations::print_findings(&observed, screen)?;
         render::print_status(&migration, &waiting, response.awaited_quota.as_ref(), args.verbose, screen)?;
         return Ok(EXIT_DONE);
     }
-    screen.print_object(&MigrationStatus::new(&migration, waiting, &response))?;
+    screen.print_object(&MigrationStatus::new(&migration, waiting, &response, &observed))?;
     Ok(EXIT_DONE)
 }
 

@@ -8,12 +8,12 @@ use berth_json::migration::Migration;
 use berth_json::progress::{Progress, Returns};
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget};
 
-use super::next::awaited_command;
-use super::{next, plan, render, traffic, waiting};
+use super::next::{self, awaited_command};
+use super::{plan, render, traffic, waiting};
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
-use crate::present;
 use crate::progress::{LineThrottle, ProgressMeter, bar_style};
 use crate::screen::{Format, Screen, stderr_is_terminal};
+use crate::{observations, present};
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of polls after which the command stops waiting for automatic completion.
@@ -76,6 +76,8 @@ pub(super) async fn run(
         tokio::time::sleep(POLL_INTERVAL).await;
     };
     view.clear();
+    let observed = observations::read(client, name).await;
+    observations::print_findings(&observed, screen)?;
     if screen.format == Format::Table {
         render::print_status(&migration, &[], None, verbose, screen)?;
     } else {

@@ -166,7 +166,7 @@ impl Planner {
                     plan.skipped.push(step.skip(Cause::GainedHub, &current.hub));
                 }
                 (_, Some(earlier), Some(current))
-                    if earlier.scope != current.scope && !current.scope.is_empty() =>
+                    if earlier.scope.is_empty() && !current.scope.is_empty() =>
                 {
                     plan.skipped.push(step.skip(Cause::GainedScope, &current.scope));
                 }

@@ -159,10 +159,15 @@ impl<'v, V: View> AssignBatch<'v, V> {
         if new_hub.is_some() {
             *self.only_records.get_or_insert(true) &= is_fact;
         }
+        let is_retirement = status == Status::Unassigned
+            && assign.evidence == EvidenceSource::Dps
+            && self.view.feature_level() >= 8;
         let (epoch, origin, evidence) = match (&current, kind) {
             // An observed status says nothing about the hub. Keep the evidence, or a stale DPS response could
             // later override an operator's assignment.
-            (Some(m), ChangeKind::Moved) if m.hub == hub && assign.evidence.is_observer() => {
+            (Some(m), ChangeKind::Moved)
+                if m.hub == hub && assign.evidence.is_observer() && !is_retirement =>
+            {
                 (m.epoch.next(), m.origin, m.evidence)
             }
             (Some(m), ChangeKind::Moved) => (m.epoch.next(), new_origin, new_evidence),
@@ -190,9 +195,12 @@ impl<'v, V: View> AssignBatch<'v, V> {
         Ok(DeviceChange { epoch, kind })
     }
 
-    /// Removes the device from its migration if its hub changes. Below feature level 5, any change removes it.
+    /// Removes the device from its migration if its hub changes or it is retired. Below feature level 5, any change does.
     fn update_membership(&mut self, assign: &Assign, current: &Mapping, after: &mut Mapping) {
         let (Some(member), Some(old_hub)) = (&current.member, current.hub) else { return };
+        if after.is_retired() && self.view.feature_level() >= 8 {
+            return self.ledger.leave(&assign.device, member, old_hub, MemberOutcome::Removed);
+        }
         if after.hub == current.hub && self.view.feature_level() >= 5 {
             let source_origin = if old_hub == member.source { after.origin } else { member.source_origin };
             after.member = Some(Member { source_origin, ..*member });
@@ -220,13 +228,15 @@ impl<'v, V: View> AssignBatch<'v, V> {
             bump(&mut self.label_devices, mapping.labels, 1);
         }
         if let Some(scope) = mapping.scope {
-            if current.and_then(|m| m.scope).is_none() {
+            let scope_before = current.and_then(|m| m.scope);
+            if scope_before != mapping.scope {
+                scope_before.into_iter().for_each(|old| bump(&mut self.scope_devices, old, -1));
                 bump(&mut self.scope_devices, scope, 1);
             }
             let registered_before = current.map_or(&Registration::None, |m| &m.registration);
-            if *registered_before != mapping.registration {
+            if *registered_before != mapping.registration || scope_before != mapping.scope {
                 if let Registration::Explicit(old) = registered_before {
-                    self.registrations.push((scope, old.clone(), None));
+                    self.registrations.push((scope_before.unwrap_or(scope), old.clone(), None));
                 }
                 if let Registration::Explicit(new) = &mapping.registration {
                     self.registrations.push((scope, new.clone(), Some(device.clone())));
@@ -268,6 +278,7 @@ impl<'v, V: View> AssignBatch<'v, V> {
         };
         if let (Some(current), Some(requested)) = (current_scope, requested)
             && current != requested
+            && !self.may_change_scope(assign)
         {
             return Err(Rejection::ScopeConflict {
                 device: device.to_string(),
@@ -275,7 +286,7 @@ impl<'v, V: View> AssignBatch<'v, V> {
                 asked: self.scope_name(requested),
             });
         }
-        let Some(scope) = current_scope.or(requested) else {
+        let Some(scope) = requested.or(current_scope) else {
             return match assign.registration {
                 Some(_) => Err(Rejection::ScopeRequired { device: device.to_string() }),
                 None => Ok((None, Registration::None)),
@@ -283,7 +294,7 @@ impl<'v, V: View> AssignBatch<'v, V> {
         };
         let registration = match &assign.registration {
             Some(id) => Registration::new(device, id),
-            None => match current.filter(|m| m.scope.is_some()) {
+            None => match current.filter(|m| m.scope == Some(scope)) {
                 Some(m) => m.registration.clone(),
                 None if may_guess && device.as_registration().is_some() => Registration::SameAsDevice,
                 None => Registration::None,
@@ -308,6 +319,12 @@ impl<'v, V: View> AssignBatch<'v, V> {
             }
         }
         Ok((Some(scope), registration))
+    }
+
+    /// Two tenants can share a device ID, so only Azure's evidence or an undo takes a device from its scope.
+    fn may_change_scope(&self, assign: &Assign) -> bool {
+        let is_undo = matches!(assign.precondition, Precondition::UnchangedSince(_));
+        (assign.evidence.is_observer() || is_undo) && self.view.feature_level() >= 8
     }
 
     fn scope_name(&self, no: ScopeNo) -> String {

@@ -25,7 +25,8 @@ pub(super) fn registrations(view: &impl View, learn: &Learn, revision: Revision)
         }
         if let Some(holder) = view.registration(scope, id) {
             let is_guess = view.device(&holder).is_some_and(|mapping| mapping.registration_is_guess());
-            if holder == *device || !is_guess {
+            let may_take = is_guess || learn.overrides;
+            if holder == *device || !may_take {
                 continue;
             }
             changes.entry(holder).or_insert(Registration::None);

@@ -81,6 +81,8 @@ pub enum MoveKind {
     Return,
     /// The wave is not released. A registration at the target moves the mapping there, and any other is judged as usual.
     Staged,
+    /// The device is a straggler, and DPS names a hub of its migration. The mapping follows under either repair rule.
+    Late,
 }
 
 /// Page tokens hash the `Debug` output, so renaming a variant invalidates them.
@@ -119,7 +121,7 @@ pub enum MemberOutcome {
     Diverted = 2,
     /// Changed by another command, or taken over by an evacuation.
     ChangedElsewhere = 3,
-    /// Removed from the directory.
+    /// Removed from the directory, or retired in Azure.
     Removed = 4,
     Cancelled = 5,
     RolledBack = 6,

@@ -5,7 +5,7 @@
 //! lookups without evidence, so their members count from the switch until Azure confirms them.
 
 use super::{Member, MemberOutcome, Migration, Mode, Nudge, Phase};
-use crate::{HubNo, Topology};
+use crate::{HubNo, Mapping, Topology};
 
 /// The options of a rollback.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -31,7 +31,7 @@ impl Migration {
 
     /// Returns true if a member that is mapped to `hub` counts as unreachable.
     pub fn is_unreachable(&self, member: &Member, hub: HubNo) -> bool {
-        // A member that was never instructed has not left its source.
+        // A member that is found at its target becomes instructed.
         let may_have_left = self.head.phase == Phase::RollingBack && member.is_instructed;
         // An immediate rollback ignores what Azure says about a member whose mapping it has yet to reset.
         self.has_switched_lookups() && !member.is_settled && (hub == member.target || may_have_left)
@@ -46,6 +46,18 @@ impl Migration {
             }
             _ => self.has_switched_lookups() && outcome == MemberOutcome::StragglerAway,
         }
+    }
+
+    /// Returns true if lookups are to follow this straggler, and have not done so yet.
+    pub fn awaits_straggler(&self, outcome: MemberOutcome, mapping: &Mapping) -> bool {
+        let Some(end) = self.history.values().next_back() else { return false };
+        let is_followed = outcome.is_straggler()
+            && outcome != MemberOutcome::StragglerFound
+            && !self.is_unreachable_outcome(outcome);
+        // A change of the status or the labels keeps the evidence.
+        let has_same_hub =
+            mapping.revision <= end.revision || mapping.evidence.at.seconds() < end.at.seconds();
+        is_followed && has_same_hub && mapping.member.is_none()
     }
 
     /// Counts the former members that count as unreachable.

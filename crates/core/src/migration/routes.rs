@@ -16,6 +16,11 @@ impl Migration {
         })
     }
 
+    /// Returns the source and the target of each wave's hub pairs, even after the migration has ended.
+    pub fn hub_pairs(&self) -> impl Iterator<Item = (HubNo, HubNo)> {
+        self.waves.iter().flat_map(|wave| wave.pairs.keys().copied())
+    }
+
     /// Returns both hubs of each member that has yet to move.
     pub fn pending_hubs(&self) -> BTreeSet<HubNo> {
         let mut hubs = BTreeSet::new();

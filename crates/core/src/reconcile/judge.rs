@@ -49,7 +49,8 @@ impl KnownDevice<'_> {
             return Ok(Verdict::Moved(event));
         }
         if self.mapping.hub == Some(dps_hub.no) {
-            return Ok(self.judge_identity(self.input.identity(dps_hub.no)?));
+            let identity = self.input.identity(dps_hub.no)?;
+            return Ok(self.judge_retirement(identity)?.unwrap_or_else(|| self.judge_identity(identity)));
         }
         if !self.input.scope.linked_hubs.contains(&dps_hub.no) {
             return drift(DriftClass::HubNotLinked);
@@ -88,6 +89,14 @@ impl KnownDevice<'_> {
                 Location::NotFound => false,
             }
         };
+        // A failed registration has a status of its own.
+        let has_failed = matches!(self.input.registration, ObservedRegistration::Failed { .. });
+        if !may_work
+            && !has_failed
+            && let Some(verdict) = self.judge_retirement(identity)?
+        {
+            return Ok(verdict);
+        }
         Ok(match self.input.registration {
             ObservedRegistration::NotEnrolled => self.negative(Some(DriftClass::Orphan), None),
             // This drift has no status, so it cannot be adopted.
@@ -106,8 +115,58 @@ impl KnownDevice<'_> {
             ObservedRegistration::Failed { .. } => {
                 self.drift(DriftClass::Pending, None, Some(Status::Failed))
             }
+            // An offline hub may be a standby that lacks the copy.
+            _ if self.mapping.status == Status::Assigned && self.is_hub_offline() => {
+                self.negative(Some(DriftClass::Pending), None)
+            }
             _ => self.judge_without_hub(Status::Unassigned, None),
         })
+    }
+
+    /// Returns the verdict for a device that is retired, or must be. DPS names its mapped hub or none.
+    fn judge_retirement(&self, identity: ObservedIdentity) -> Result<Option<Verdict>, Unread> {
+        if self.input.feature_level < 8 || identity.status().is_some() {
+            return Ok(None);
+        }
+        let is_missing = identity == ObservedIdentity::Missing;
+        if self.mapping.is_retired() && (is_missing || !self.input.registration.follows(self.mapping)) {
+            return Ok(Some(Verdict::Negative {
+                kind: NoHubReason::Unassigned,
+                ttl_ms: NEGATIVE_TTL_MS,
+                drift: None,
+            }));
+        }
+        if !is_missing
+            || self.mapping.status != Status::Assigned
+            || self.is_hub_offline()
+            || self.is_expected()
+        {
+            return Ok(None);
+        }
+        // A member can reach its other hub before DPS shows that.
+        if let Some((member, hub)) = self.mapping.member.zip(self.mapping.hub)
+            && self.input.identity(member.reserved_at(hub))?.status().is_some()
+        {
+            return Ok(None);
+        }
+        Ok(Some(self.write(None, Status::Unassigned, EvidenceSource::Dps)))
+    }
+
+    /// Returns true if an operator or a cut-over has chosen the hub, and nothing shows that the device has been there since.
+    fn is_expected(&self) -> bool {
+        if self.mapping.evidence.source != EvidenceSource::Operator {
+            return false;
+        }
+        match self.mapping.member {
+            Some(member) if self.input.move_kind == Some(MoveKind::CutOver) => !member.is_settled,
+            // A nudged device registers within the margin for clock skew.
+            _ if self.mapping.origin == Origin::Migrated => !self.input.registration.follows(self.mapping),
+            _ => !self.is_newer(self.input.registration.updated()),
+        }
+    }
+
+    fn is_hub_offline(&self) -> bool {
+        self.mapping.hub.and_then(|no| self.topology.hub(no)).is_some_and(|hub| self.topology.is_offline(hub))
     }
 
     fn judge_only_hub(&self, hub: &Hub) -> Judgement {
@@ -129,16 +188,25 @@ impl KnownDevice<'_> {
             _ if self.mapping.hub == Some(hub) => None,
             _ if hub == member.target => Some(MemberEvent::Arrived),
             MoveKind::Return if hub == member.source => Some(MemberEvent::Returned),
-            MoveKind::Handover | MoveKind::Return | MoveKind::Staged => None,
+            MoveKind::Handover | MoveKind::Return | MoveKind::Staged | MoveKind::Late => None,
         }
     }
 
     /// Returns the membership if a migration is moving the device. A staged member is judged like any other device.
     fn moving_member(&self) -> Option<Member> {
         match self.input.move_kind? {
-            MoveKind::Staged => None,
+            MoveKind::Staged | MoveKind::Late => None,
             MoveKind::CutOver | MoveKind::Handover | MoveKind::Return => self.mapping.member,
         }
+    }
+
+    /// Only its migration moves a member between its two hubs, unless the device leaves its target after it has settled.
+    fn is_on_its_way(&self, hub: HubNo) -> Result<bool, Unread> {
+        let Some(member) = self.moving_member() else { return Ok(false) };
+        if hub == member.source && member.is_settled {
+            return Ok(self.input.identity(member.target)? != ObservedIdentity::Missing);
+        }
+        Ok(hub == member.source || hub == member.target)
     }
 
     /// Returns the device's status at a hub other than the mapped one.
@@ -156,13 +224,12 @@ impl KnownDevice<'_> {
     /// Handles a device that Azure has on a linked hub other than the mapped one.
     fn judge_other_hub(&self, hub: &Hub, takes_precedence: bool) -> Judgement {
         let status = self.status_at(hub.no)?;
-        // Only its migration moves a member between its two hubs.
-        let is_on_its_way =
-            self.moving_member().is_some_and(|member| [member.source, member.target].contains(&hub.no));
+        let is_on_its_way = self.is_on_its_way(hub.no)?;
+        let is_late = self.input.move_kind == Some(MoveKind::Late);
         // A device without a hub has no mapping to protect or to enforce.
         let has_hub = self.mapping.hub.is_some();
-        let is_enforced = has_hub && self.input.scope.repair == RepairRule::Enforce;
-        let may_be_stale = has_hub && !takes_precedence;
+        let is_enforced = has_hub && !is_late && self.input.scope.repair == RepairRule::Enforce;
+        let may_be_stale = has_hub && !is_late && !takes_precedence;
         let class = if is_on_its_way || may_be_stale {
             DriftClass::Pending
         } else if is_enforced || !self.input.may_be_at(self.topology, hub)? {
@@ -248,7 +315,9 @@ impl KnownDevice<'_> {
     fn dps_takes_precedence(&self, updated: Option<Timestamp>) -> bool {
         let is_copied_from_azure =
             matches!(self.mapping.evidence.source, EvidenceSource::Import | EvidenceSource::Dps);
-        is_copied_from_azure || self.is_newer(updated)
+        let is_confirmed =
+            self.mapping.member.is_some_and(|member| member.is_settled && member.is_instructed);
+        is_copied_from_azure || is_confirmed || self.is_newer(updated)
     }
 
     /// Returns true if the DPS record is newer than the mapping by more than the clock skew margin. A time

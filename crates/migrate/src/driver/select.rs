@@ -26,6 +26,7 @@ struct SelectionExceptions {
     skipped: u64,
     /// Devices that an evacuation takes from other migrations.
     taken: u64,
+    retired: u64,
     /// Devices that changed after the scan, or had already left this migration.
     refused: u64,
 }
@@ -67,6 +68,7 @@ impl Driver {
         scan.page += pages;
         scan.exceptions.skipped += exceptions.skipped;
         scan.exceptions.taken += exceptions.taken;
+        scan.exceptions.retired += exceptions.retired;
         let is_last = scan.page >= end;
         let mut result = Ok(());
         for (device, source) in devices {
@@ -118,6 +120,9 @@ impl Driver {
         };
         if exceptions.taken > 0 {
             details.push_str(&format!("; {} of them were taken from other migrations", exceptions.taken));
+        }
+        if exceptions.retired > 0 {
+            details.push_str(&format!("; {} devices without an identity were omitted", exceptions.retired));
         }
         if exceptions.refused > 0 {
             details.push_str(&format!(
@@ -173,7 +178,9 @@ fn scan_pages(
             };
             if selector.matches(snapshot.topology(), &device, &mapping, labels) {
                 let member = mapping.member;
-                if member.is_some_and(|member| !snapshot.migrations().can_take_over(&member, no)) {
+                if mapping.is_retired() {
+                    exceptions.retired += 1;
+                } else if member.is_some_and(|member| !snapshot.migrations().can_take_over(&member, no)) {
                     exceptions.skipped += 1;
                 } else {
                     exceptions.taken += u64::from(member.is_some());

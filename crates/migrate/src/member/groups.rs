@@ -22,8 +22,9 @@ use tokio::time::Instant;
 use self::listings::ScopeGroups;
 use crate::status::reasons::Reasons;
 
-/// Maximum age of the groups' settings while a migration depends on them.
+/// The groups' settings are read this often while a migration depends on them, and less often after it has been idle.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+const REFRESH_INTERVAL_MAX: Duration = Duration::from_mins(2);
 /// Maximum time for which one check of a member lists devices. The next check continues.
 const LISTING_TIME_MAX: Duration = Duration::from_secs(2);
 
@@ -50,11 +51,11 @@ impl Groups {
     }
 
     /// Returns a number that changes with the scope's groups. It reads only groups that this leader has needed before.
-    pub async fn version(&self, no: ScopeNo) -> Option<u64> {
+    pub async fn version(&self, no: ScopeNo, interval: Duration) -> Option<u64> {
         let groups = self.scopes.lock().get(&no).cloned()?;
         let scope = self.term.directory.newest().topology().scope(no)?.clone();
         let mut groups = groups.lock().await;
-        self.refresh_groups(&scope, &mut groups, self.refresh_time()).await;
+        self.refresh_groups(&scope, &mut groups, self.refresh_time(interval)).await;
         Some(groups.version)
     }
 
@@ -69,8 +70,10 @@ impl Groups {
         let topology = query.snapshot.topology();
         let hub = topology.hub(destination).ok_or_else(QueryError::superseded)?;
         let lever = |group: &GroupRow| self.group_lever(topology, &query.scope, group, hub);
-        let search =
-            GroupSearch { read_since: self.refresh_time(), deadline: Instant::now() + LISTING_TIME_MAX };
+        let search = GroupSearch {
+            read_since: self.refresh_time(REFRESH_INTERVAL_MAX),
+            deadline: Instant::now() + LISTING_TIME_MAX,
+        };
         let groups = match self.find_groups(&query.scope, &query.registration, search, lever).await {
             // The hook moves a member even if Berth may not list groups.
             Err(error)
@@ -151,8 +154,8 @@ impl Groups {
             && (groups.is_empty() || groups.iter().any(|group| group.policy.uses_webhook))
     }
 
-    fn refresh_time(&self) -> Duration {
-        self.term.clock.monotonic().saturating_sub(REFRESH_INTERVAL)
+    fn refresh_time(&self, interval: Duration) -> Duration {
+        self.term.clock.monotonic().saturating_sub(interval.clamp(REFRESH_INTERVAL, REFRESH_INTERVAL_MAX))
     }
 
     async fn refresh_groups(&self, scope: &Scope, groups: &mut ScopeGroups, read_since: Duration) {

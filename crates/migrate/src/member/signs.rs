@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use berth_core::limits::POLLS_PERCENT;
-use berth_core::{DeviceId, HubNo, ScopeNo};
+use berth_core::{DeviceId, HubNo, Scope, ScopeNo};
 use berth_reconcile::{BudgetKey, Gate, Priority, RETRY_DELAY, Term};
 use serde_json::Value;
 
@@ -61,14 +61,19 @@ pub async fn query_rows(term: &Term, no: HubNo, devices: &[&DeviceId]) -> HubAns
 pub fn grant_polls(term: &Term, no: ScopeNo, wanted: usize) -> (usize, Duration) {
     let snapshot = term.directory.newest();
     let Some(scope) = snapshot.topology().scope(no) else { return (0, RETRY_DELAY) };
-    let per_minute = (term.quotas.scope_rate(scope) * POLLS_PERCENT / 100).max(1);
-    let gate = Gate::new(&term.azure, scope.name.as_str(), (BudgetKey::Polls(no), per_minute));
+
+    let gate = Gate::new(&term.azure, scope.name.as_str(), (BudgetKey::Polls(no), poll_rate(term, scope)));
     for granted in 0..wanted {
         if let Err(error) = gate.reserve() {
             return (granted, error.retry_after.max(RETRY_DELAY));
         }
     }
     (wanted, Duration::ZERO)
+}
+
+/// Returns the DPS calls a minute for devices that show no sign.
+pub fn poll_rate(term: &Term, scope: &Scope) -> u64 {
+    (term.quotas.scope_rate(scope) * POLLS_PERCENT / 100).max(1)
 }
 
 /// Returns the query, and the number of devices that it names.

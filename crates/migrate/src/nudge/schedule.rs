@@ -46,6 +46,8 @@ pub struct NudgeHistory {
     pub purpose: Option<NudgePurpose>,
     pub count: u32,
     pub at_ms: u64,
+    /// The last nudge was a method, and the device has accepted it.
+    pub(crate) is_answered: bool,
     /// The nudges that disabled the identity.
     pub(crate) disconnects: u32,
     /// The reason why the last nudge failed.

@@ -21,6 +21,7 @@ pub enum Quota {
     Registrations(ScopeNo),
     Operations(ScopeNo),
     Queries(HubNo),
+    RefusedQueries(HubNo),
 }
 
 pub struct QuotaWaits {
@@ -86,6 +87,15 @@ impl QuotaWaits {
                 let name = &scope.name;
                 let text = format!("Berth's share of the DPS operations of scope {name}, {rate} a minute");
                 ("DPS_OPERATIONS", text)
+            }
+            Quota::RefusedQueries(no) => {
+                let name = &topology.hub(no)?.name;
+                (
+                    "HUB_QUERIES",
+                    format!(
+                        "polls of DPS, because {name} does not answer Berth's queries; run `berth doctor`"
+                    ),
+                )
             }
             Quota::Queries(no) => {
                 let hub = topology.hub(no)?;

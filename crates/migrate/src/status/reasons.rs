@@ -39,6 +39,11 @@ impl Reasons {
         }
     }
 
+    /// Returns true if the member waits for an operator.
+    pub fn is_blocked(&self, device: &DeviceId, epoch: Epoch) -> bool {
+        self.get(device, epoch, None).is_some_and(|reason| !Hindrance::is_transient(reason.kind))
+    }
+
     /// The operator may have followed the advice. Rate limits can delay a member's next check by hours.
     pub fn forget_group_advice(&self, scope: ScopeNo) {
         let is_in_scope = |device: &DeviceId| matches!(self.term.mapping(device), Ok(Some(mapping)) if mapping.scope == Some(scope));

@@ -132,7 +132,15 @@ impl BatchRunner<'_> {
             let result = match request {
                 CheckRequest::Record(MemberEvent::Instructed) | CheckRequest::WriteEnrollment => break,
                 CheckRequest::ReadEnrollment => {
-                    let result = moves.steps.read_member_enrollment(device, epoch, destination).await;
+                    let result = moves
+                        .steps
+                        .read_member_enrollment(
+                            device,
+                            epoch,
+                            destination,
+                            moves.reasons.is_blocked(device, epoch),
+                        )
+                        .await;
                     result.map(|(observation, update)| {
                         job.update = update;
                         observation

@@ -5,7 +5,10 @@
 //! - Its mapping changes.
 //! - Its destination hub shows a change, or cannot be queried.
 //! - Its turn comes. Hub queries lag, and do not show an operator's change in DPS.
+//! - It has answered its nudge.
 //! - All marks are dropped: for a new leader, direction or nudge, or after a change of a hub or a group.
+//!
+//! DPS bills each call, so a member *rests* between the checks that no sign has caused.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +23,8 @@ pub(super) struct Marks {
     chunks: BTreeMap<u32, Vec<Mark>>,
     /// The destinations that cannot be queried now.
     pub(super) unqueried_hubs: BTreeSet<HubNo>,
+    /// The time of the current round, in seconds since the marks were created.
+    pub(super) now_s: u32,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -28,6 +33,7 @@ pub(super) struct Mark {
     waits_in: Option<MemberVersion>,
     /// Something has ended its wait.
     is_woken: bool,
+    pub(super) rests_until_s: u32,
     /// The device's row in the last query of its destination. A different row makes the member due.
     pub(super) row: HubRow,
     /// `None` if the last check allowed no nudge. Otherwise true if DPS would send the device to its destination.
@@ -62,9 +68,16 @@ impl Marks {
 
     pub(super) fn is_due(&self, member: &PendingMember) -> bool {
         let mark = self.get(member);
-        mark.is_woken
-            || mark.waits_in != Some(version(member))
-            || self.unqueried_hubs.contains(&member.state.arrival_hub())
+        let needs_poll = self.is_unqueried(member) && (mark.is_watched || !self.rests(member));
+        mark.is_woken || mark.waits_in != Some(version(member)) || needs_poll
+    }
+
+    pub(super) fn is_unqueried(&self, member: &PendingMember) -> bool {
+        self.unqueried_hubs.contains(&member.state.arrival_hub())
+    }
+
+    pub(super) fn rests(&self, member: &PendingMember) -> bool {
+        self.now_s < self.get(member).rests_until_s
     }
 
     /// Returns true if the member has waited, and is due again although its mapping is the same.

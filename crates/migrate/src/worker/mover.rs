@@ -23,11 +23,16 @@ use super::{Context, SLEEP_MAX};
 use crate::member::hubs::probe_hubs;
 use crate::member::signs::grant_polls;
 use crate::members::{ACTOR, ActiveMigration, PendingMember, propose};
+use crate::status::quota_waits::Quota;
 
 /// Wait while the chunk index is incomplete.
 const INDEX_WAIT_MS: u64 = 50;
 /// Maximum delay between two batches of a pass.
 const BATCH_DELAY_MAX: Duration = Duration::from_secs(5);
+
+/// A member rests for this fraction of the time since the last wave or change, up to [`REST_MAX_S`].
+const REST_DIVISOR: u32 = 8;
+const REST_MAX_S: u32 = 70 * 60;
 
 pub(super) struct Mover {
     pub(super) context: Arc<Context>,
@@ -46,6 +51,9 @@ pub(super) struct Mover {
     /// True once a member has started. Until then, no start limit has slowed the move.
     has_started: bool,
     round: Round,
+    created_ms: u64,
+    /// The time of the last wave, or change of a hub or a group. See [`Marks::now_s`].
+    changed_s: u32,
 }
 
 #[derive(Default)]
@@ -58,6 +66,8 @@ impl Mover {
     pub(super) fn new(context: Arc<Context>, migration: ActiveMigration) -> Self {
         Self {
             returns: ReturnPolls::new(migration, context.scope),
+            created_ms: context.now_ms(),
+            changed_s: 0,
             context,
             migration,
             marks: Marks::default(),
@@ -82,7 +92,10 @@ impl Mover {
 
     /// Runs the batches that are due. `migration` may have released another wave.
     pub(super) async fn run_round(&mut self, migration: ActiveMigration) -> Round {
+        self.marks.now_s =
+            u32::try_from(self.context.now_ms().saturating_sub(self.created_ms) / 1_000).unwrap_or(u32::MAX);
         if migration != self.migration {
+            self.changed_s = self.marks.now_s;
             self.migration = migration;
             self.passes.clear();
             self.blocked.clear();
@@ -108,7 +121,8 @@ impl Mover {
             return;
         }
         let hubs = probe_hubs(&moves.leader, self.migration.no).await;
-        let groups_version = moves.groups.version(*scope).await;
+        let groups_version =
+            moves.groups.version(*scope, Duration::from_secs((self.rest_s() / REST_DIVISOR).into())).await;
         let has_hook = term.has_hook(*scope);
         let has_hub_changed = hubs.iter().any(|(no, hub)| self.hubs.get(no).is_some_and(|old| old != hub));
         let has_group_changed = self.groups_version.is_some() && self.groups_version != groups_version;
@@ -117,7 +131,11 @@ impl Mover {
         self.groups_version = groups_version;
         self.has_hook = has_hook;
         self.marks.unqueried_hubs = self.watch.unqueried_hubs(&self.hubs, self.context.now_ms());
+        for hub in self.watch.failures.keys() {
+            moves.quota_waits.record(self.migration.no, Quota::RefusedQueries(*hub));
+        }
         if has_hub_changed || has_group_changed || has_hook_changed {
+            self.changed_s = self.marks.now_s;
             self.marks.make_all_due();
             self.passes.values_mut().for_each(MemberPass::hurry);
         }
@@ -288,12 +306,23 @@ impl Mover {
         }
         for checked in std::mem::take(&mut summary.checked) {
             self.marks.set_checked(&checked.member, checked.waits);
-            self.marks.update(&checked.member, |mark| mark.nudge_is_directed = checked.nudge_is_directed);
+            // No query shows that an operator has removed an obstacle.
+            let is_blocked =
+                self.context.moves.reasons.is_blocked(&checked.member.device, checked.member.epoch);
+            let rests_until_s = if is_blocked { 0 } else { self.marks.now_s.saturating_add(self.rest_s()) };
+            self.marks.update(&checked.member, |mark| {
+                mark.nudge_is_directed = checked.nudge_is_directed;
+                mark.rests_until_s = rests_until_s;
+            });
             if checked.may_move_soon {
                 self.start_watching(checked.member);
             }
         }
         summary
+    }
+
+    fn rest_s(&self) -> u32 {
+        (self.marks.now_s.saturating_sub(self.changed_s) / REST_DIVISOR).min(REST_MAX_S)
     }
 
     /// Adds the new reasons of a finished pass to the migration's history.

@@ -86,8 +86,9 @@ impl Mover {
             let is_due = self.marks.is_due(&member);
             let is_selected = match kind {
                 PassKind::Instruct => is_due && !state.is_instructed,
-                PassKind::Poll => !is_due || state.is_instructed,
-                PassKind::Turn => !is_due,
+                PassKind::Poll if is_due => state.is_instructed,
+                PassKind::Poll => !self.marks.is_unqueried(&member),
+                PassKind::Turn => !is_due && !self.marks.rests(&member),
             };
             if !is_selected {
                 continue;

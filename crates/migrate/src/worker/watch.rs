@@ -36,14 +36,16 @@ pub(super) struct Watch {
     not_before_ms: u64,
     /// True if the last query was for recent members, and false if it was for the polling pass.
     pub(super) has_asked_last: bool,
-    /// The time of each hub's last failed query.
-    failures: BTreeMap<HubNo, u64>,
+    /// The hubs whose last query has failed, with its time.
+    pub(super) failures: BTreeMap<HubNo, u64>,
 }
 
 struct Recent {
     member: PendingMember,
     ask_at_ms: u64,
     until_ms: u64,
+    /// An answered nudge has made the member due.
+    has_answered: bool,
 }
 
 /// The result of one query about a list of members.
@@ -73,8 +75,12 @@ impl Mover {
         }
         self.marks.update(&member, |mark| mark.is_watched = true);
         let now_ms = self.context.now_ms();
-        let recent =
-            Recent { member, ask_at_ms: now_ms + RECENT_INTERVAL_MS, until_ms: now_ms + RECENT_FOR_MS };
+        let recent = Recent {
+            member,
+            ask_at_ms: now_ms + RECENT_INTERVAL_MS,
+            until_ms: now_ms + RECENT_FOR_MS,
+            has_answered: false,
+        };
         self.watch.recent.push_back(recent);
     }
 
@@ -127,6 +133,12 @@ impl Mover {
             match mapping.and_then(|mapping| MoveState::pending(snapshot.migrations(), &mapping)) {
                 Some(state) if state.is_instructed => {
                     member.state = state;
+                    if !recent.has_answered
+                        && self.context.moves.nudges.has_answered(&member.device, member.epoch)
+                    {
+                        recent.has_answered = true;
+                        self.marks.wake(member);
+                    }
                     entries.push(recent);
                 }
                 _ => self.marks.update(member, |mark| mark.is_watched = false),
@@ -139,8 +151,7 @@ impl Mover {
     fn continue_watching(&mut self, recent: Recent) {
         let now_ms = self.context.now_ms();
         // If the hub cannot be queried, watching the member would cost a DPS call each time.
-        let is_unqueried = self.marks.unqueried_hubs.contains(&recent.member.state.arrival_hub());
-        if now_ms >= recent.until_ms || is_unqueried {
+        if now_ms >= recent.until_ms || self.marks.is_unqueried(&recent.member) {
             self.marks.update(&recent.member, |mark| mark.is_watched = false);
         } else {
             self.watch.recent.push_back(Recent { ask_at_ms: now_ms + RECENT_INTERVAL_MS, ..recent });
@@ -187,6 +198,7 @@ impl Mover {
                 return Queried { changed: Vec::new(), skipped: members };
             }
         };
+        self.watch.failures.remove(&hub);
         self.watch.has_asked_last = is_recent;
         let mut members = members.into_iter();
         let mut changed = Vec::new();

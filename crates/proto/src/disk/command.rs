@@ -43,6 +43,7 @@ const KIND_CREATE_MIGRATION: u8 = 5;
 const KIND_MIGRATION: u8 = 6;
 const KIND_LEARN: u8 = 7;
 const KIND_BATCH_REMOVE: u8 = 8;
+const KIND_LEARN_OVERRIDING: u8 = 9;
 
 const HAS_HUB: u8 = 1;
 const HAS_STATUS: u8 = 1 << 1;
@@ -74,6 +75,7 @@ pub fn encode_proposal(proposal: &Proposal) -> Result<Bytes, CodecError> {
         Command::Topology(_) => KIND_TOPOLOGY,
         Command::CreateMigration(_) => KIND_CREATE_MIGRATION,
         Command::Migration(_) => KIND_MIGRATION,
+        Command::Learn(learn) if learn.overrides => KIND_LEARN_OVERRIDING,
         Command::Learn(_) => KIND_LEARN,
     });
     out.push(u8::from(proposal.request_id.is_some()));
@@ -142,6 +144,7 @@ pub fn decode_proposal(bytes: &[u8]) -> Result<Proposal, CodecError> {
         }
         KIND_MIGRATION => Command::Migration(take_step(&mut reader)?),
         KIND_LEARN => Command::Learn(take_learn(&mut reader)?),
+        KIND_LEARN_OVERRIDING => Command::Learn(Learn { overrides: true, ..take_learn(&mut reader)? }),
         _ => return Err(CodecError::Unknown { type_name: TYPE_NAME, found: u64::from(kind) }),
     };
     reader.end()?;
@@ -436,7 +439,7 @@ fn take_learn(reader: &mut ByteReader<'_>) -> Result<Learn, CodecError> {
         let device = or_invalid(TYPE_NAME, DeviceId::parse(reader.short_text()?))?;
         devices.push((device, or_invalid(TYPE_NAME, RegistrationId::parse(reader.short_text()?))?));
     }
-    Ok(Learn { scope, devices })
+    Ok(Learn { scope, devices, overrides: false })
 }
 
 fn put_remove(out: &mut Vec<u8>, remove: &Remove) -> Result<(), CodecError> {

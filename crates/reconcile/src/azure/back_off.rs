@@ -86,6 +86,7 @@ fn to_message((key, remaining): (BudgetKey, Duration)) -> Option<BackOff> {
         | BudgetKey::HubReports(_)
         | BudgetKey::ReadThrough(_)
         | BudgetKey::Polls(_)
+        | BudgetKey::Sweeps(_)
         | BudgetKey::Grants(_)
         | BudgetKey::Disconnects(_)
         | BudgetKey::Writes(_) => {

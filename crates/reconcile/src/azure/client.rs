@@ -141,7 +141,8 @@ impl Authority for AzureAuthority {
                 .map_err(|e| AuthorityError::InvalidResponse(e.to_string()))?;
             match self.hub(hub).await?.identity(&azure_id).await {
                 Ok(identity) => Ok(observe_identity(&identity)),
-                Err(error) if error.is_missing(Missing::Device) => Ok(ObservedIdentity::Missing),
+                // A proxy or a hub in a failover can answer 404 too, but without this code.
+                Err(error) if error.code() == Some(404_001) => Ok(ObservedIdentity::Missing),
                 Err(error) => Err(classify_hub_error(error)),
             }
         })

@@ -50,7 +50,7 @@ impl Azure {
         priority: Priority,
     ) -> QueryResult<Option<RegistrationRecord>> {
         let read = || self.access.authority.read_registration(scope, id);
-        self.dps_gate(scope).call(GET_REGISTRATION, priority, read).await
+        self.registration_gate(scope, priority)?.call(GET_REGISTRATION, priority, read).await
     }
 
     /// Reads an individual enrollment. Returns `None` if DPS has none.
@@ -61,7 +61,10 @@ impl Azure {
         priority: Priority,
     ) -> QueryResult<Option<EnrollmentRecord>> {
         let read = || self.access.authority.read_enrollment(scope, id);
-        self.dps_gate(scope).call(GET_ENROLLMENT, priority, read).await
+        self.dps_gate(scope)
+            .with_report_share(GET_ENROLLMENT, 1, priority)?
+            .call(GET_ENROLLMENT, priority, read)
+            .await
     }
 
     /// Adds the keys that a write of `record` must include, if there are any.

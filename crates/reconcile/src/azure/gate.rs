@@ -20,6 +20,9 @@ const SPARE_WAIT_MAX: Duration = Duration::from_secs(15);
 /// Interval at which a wait for budget checks the term.
 const WAIT_STEP: Duration = Duration::from_secs(1);
 
+/// Beside an evacuation, sweeps get one in this many operations.
+const SWEEPS_ONE_IN: u64 = 10;
+
 /// How a call competes for its budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Priority {
@@ -237,6 +240,16 @@ impl<'a> Gate<'a> {
     pub fn is_nearly_spent(&self) -> bool {
         let (_, per_minute) = self.rates[0];
         matches!(self.time_until_spare(per_minute.div_ceil(60)), Ok(Some(_)))
+    }
+
+    /// Returns the part of a DPS budget that sweeps may use beside an evacuation, or `None` for any other budget.
+    pub(crate) fn sweep_share(&self) -> Option<Self> {
+        let (key, per_minute) = self.rates[0];
+        Some(Self::new(
+            self.azure,
+            self.name,
+            (BudgetKey::Sweeps(key.scope()?), per_minute.div_ceil(SWEEPS_ONE_IN)),
+        ))
     }
 
     /// Waits for spare budget, without charging it. Fails if the wait would exceed 15 seconds.

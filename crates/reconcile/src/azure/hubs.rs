@@ -137,6 +137,13 @@ impl Azure {
         })
     }
 
+    /// Counts a hub's identities with one query.
+    pub(crate) async fn count_identities(&self, hub: &Hub, priority: Priority) -> Option<i64> {
+        let pages =
+            self.query(hub, "SELECT COUNT() AS total FROM devices", priority, |row| row["total"].as_i64());
+        pages.page_at(None).await.ok()?.rows.pop()
+    }
+
     /// Returns true if a query can be charged now.
     pub fn may_query(&self, hub: &Hub) -> bool {
         self.query_gate(hub).check(QUERY, 1).is_ok()

@@ -52,9 +52,8 @@ impl<'a, T> Pages<'a, T> {
         self
     }
 
-    /// Returns the name of the scope or hub.
-    pub(crate) fn place(&self) -> &str {
-        self.gate.name
+    pub(crate) fn gate(&self) -> &Gate<'a> {
+        &self.gate
     }
 
     /// Returns `None` after the last page. Fails if the listing exceeds its limits.

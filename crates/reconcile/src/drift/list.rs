@@ -5,9 +5,9 @@ use std::hash::Hash;
 use std::ops::Bound;
 
 use berth_core::reconcile::{Drift, DriftClass};
-use berth_core::{DeviceId, HubNo, ScopeNo, Status};
+use berth_core::{DeviceId, HubNo, RegistrationId, ScopeNo, Status};
 
-/// Maximum number of entries. The oldest is evicted first.
+/// Maximum number of entries. The oldest of the largest class is evicted first, so leftovers hide no other drift.
 pub const DRIFTS_MAX: usize = 10_000;
 
 /// The part of a device's state that differs. Each aspect is recorded and cleared separately.
@@ -21,6 +21,8 @@ pub enum DriftAspect {
     EnrolledHub,
     /// A second enrollment names the same device ID.
     SecondEnrollment,
+    /// Another scope has a newer registration.
+    OtherScope,
     /// An identity exists on this hub, which is not the mapped one.
     StrayIdentity(HubNo),
 }
@@ -42,6 +44,8 @@ pub struct DriftEntry {
     pub mapped: MappedState,
     /// The scope that was queried, if any.
     pub scope: Option<ScopeNo>,
+    /// The ID in that scope, if an adoption must store it.
+    pub registration: Option<RegistrationId>,
     /// Unix time at which this class of drift was first found.
     pub since_ms: u64,
     /// Unix time at which it was last confirmed.
@@ -51,7 +55,7 @@ pub struct DriftEntry {
 #[derive(Debug, Default)]
 pub struct DriftList {
     by_device: BTreeMap<DriftKey, (u64, DriftEntry)>,
-    by_age: BTreeMap<u64, DriftKey>,
+    by_age: BTreeMap<(DriftClass, u64), DriftKey>,
     next: u64,
     counts: BTreeMap<DriftClass, usize>,
     dropped: u64,
@@ -75,15 +79,23 @@ impl DriftList {
             }
             _ => self.next += 1,
         }
-        if self.by_device.len() >= DRIFTS_MAX
-            && let Some(oldest) = self.by_age.first_key_value().map(|(_, oldest)| oldest.clone())
+        if self.is_full()
+            && let Some((largest, _)) = self.counts().max_by_key(|(_, count)| *count)
+            && let Some(oldest) = self.by_age.range((largest, 0)..).next().map(|(_, oldest)| oldest.clone())
         {
             self.take(&oldest);
             self.dropped += 1;
         }
         *self.counts.entry(drift.class).or_default() += 1;
-        self.by_age.insert(age, key.clone());
-        let entry = DriftEntry { drift: drift.clone(), mapped, scope, since_ms, checked_ms: now_ms };
+        self.by_age.insert((drift.class, age), key.clone());
+        let entry = DriftEntry {
+            drift: drift.clone(),
+            mapped,
+            scope,
+            registration: None,
+            since_ms,
+            checked_ms: now_ms,
+        };
         self.by_device.insert(key, (age, entry));
     }
 
@@ -146,9 +158,13 @@ impl DriftList {
         self.dropped
     }
 
+    pub fn is_full(&self) -> bool {
+        self.by_device.len() >= DRIFTS_MAX
+    }
+
     fn take(&mut self, key: &DriftKey) -> Option<(u64, DriftEntry)> {
         let (age, entry) = self.by_device.remove(key)?;
-        self.by_age.remove(&age);
+        self.by_age.remove(&(entry.drift.class, age));
         if let Some(count) = self.counts.get_mut(&entry.drift.class) {
             *count -= 1;
         }
@@ -206,6 +222,17 @@ mod tests {
         assert_eq!(after, [device(5), device(7)]);
         assert_eq!(drifts.after(None).count(), DRIFTS_MAX - 1);
         assert_eq!(drifts.unchecked_since(11).len(), DRIFTS_MAX - 2);
+    }
+
+    #[test]
+    fn leftovers_evict_no_other_drift() {
+        let mut drifts = DriftList::default();
+        insert(&mut drifts, 0, DriftClass::Pending, 0);
+        for n in 1..=DRIFTS_MAX {
+            insert(&mut drifts, n, DriftClass::Duplicate, 1);
+        }
+        assert!(drifts.get(&device(0), DriftAspect::Main).is_some());
+        assert!(drifts.get(&device(1), DriftAspect::Main).is_none());
     }
 
     #[test]

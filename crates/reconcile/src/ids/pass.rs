@@ -55,7 +55,12 @@ impl<'a> EnrollmentPass<'a> {
                 .as_ref()
                 .map_or_else(|| device.as_registration(), |m| m.registration.resolve(&device));
             match mapping {
-                Some(mapping) if mapping.scope != Some(self.scope.no) => {}
+                Some(mapping) if mapping.scope != Some(self.scope.no) => {
+                    // The cache keeps the ID for a search of this scope.
+                    if !id.same_as(device.as_str()) {
+                        learned.push((device, id));
+                    }
+                }
                 _ if is_repeat || self.is_duplicate(&device) => conflicts.push((device, id)),
                 _ if stored.is_some_and(|stored| stored.same_as(id.as_str())) => {}
                 Some(mapping) if !mapping.registration_is_guess() => conflicts.push((device, id)),

@@ -3,18 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_core::{Hub, HubNo};
-use berth_store::machine::Snapshot;
-use futures_util::future::BoxFuture;
+use berth_core::HubNo;
+use futures_util::future::{BoxFuture, OptionFuture};
 use tokio::time::timeout;
 
 use super::Reconciler;
-use crate::azure::listing::EXPECTED_PAGE_ROWS;
 use crate::budget::millis;
 use crate::leader::Leader;
+use crate::sweep::counts::watch_counts;
 use crate::sweep::names::hash;
-use crate::sweep::report::{SweepOptions, SweepPlan, SweepReport, SweepSlot, SweepState, SweepTarget};
-use crate::sweep::run::run_sweep;
+use crate::sweep::plan::plan_sweep;
+use crate::sweep::report::{SweepOptions, SweepReport, SweepSlot, SweepState, SweepTarget};
+use crate::sweep::run::{Occasion, run_sweep};
+use crate::sweep::stranded::watch_evacuations;
 
 /// Minimum delay before a new leader's first sweep. The previous leader may have just run one.
 const FIRST_SWEEP_DELAY: Duration = Duration::from_secs(600);
@@ -46,7 +47,7 @@ impl Reconciler {
             started_ms: self.clock.now_ms(),
             scope: options.scope.and_then(|no| snapshot.topology().scope(no)).map(|scope| scope.name.clone()),
             hub: options.hub.and_then(|no| snapshot.topology().hub(no)).map(|hub| hub.name.clone()),
-            pages_expected: self.sweep_plan(&snapshot, &options).iter().map(|plan| plan.pages).sum(),
+            pages_expected: plan_sweep(&self.quotas, &snapshot, &options).iter().map(|plan| plan.pages).sum(),
             ..SweepReport::default()
         };
         self.sweeps.cancelled.send_replace(false);
@@ -76,10 +77,18 @@ impl Reconciler {
         self.sweep_slot().last.clone()
     }
 
-    /// Runs requested sweeps, and a periodic one if `interval` is set. Never returns.
+    /// Runs the sweeps of operators and evacuations, and the periodic and early ones if `interval` is set. Never returns.
     pub(crate) fn run_sweeps(self, interval: Option<Duration>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            self.while_leading(|leader| self.run_term_sweeps(leader, interval)).await;
+            let run = async |leader: Arc<Leader>| {
+                let early = OptionFuture::from(interval.map(|_| watch_counts(&leader)));
+                tokio::join!(
+                    self.run_term_sweeps(Arc::clone(&leader), interval),
+                    early,
+                    watch_evacuations(&leader)
+                );
+            };
+            self.while_leading(run).await;
         })
     }
 
@@ -100,12 +109,12 @@ impl Reconciler {
             match options {
                 Some(options) => {
                     // The sweep has its own task, so that it can finish its report after the term has ended.
-                    let plan = self.sweep_plan(&self.directory.newest(), &options);
+                    let plan = plan_sweep(&self.quotas, &self.directory.newest(), &options);
                     let control = Arc::clone(&self.sweeps);
                     let leader = Arc::clone(&leader);
                     let (sender, finished) = tokio::sync::oneshot::channel::<()>();
                     self.spawn(async move {
-                        run_sweep(&leader, &control, plan, options).await;
+                        run_sweep(&leader, &control, plan, Occasion::Requested(options)).await;
                         drop(sender);
                     });
                     let _ = finished.await;
@@ -125,49 +134,6 @@ impl Reconciler {
             report.end(SweepState::Interrupted, self.clock.now_ms());
         }
         slot
-    }
-
-    /// Returns a sweep's targets, with costs estimated from the directory's device counts.
-    ///
-    /// Scopes come first, so that registration IDs are known before the hubs are listed.
-    pub fn sweep_plan(&self, snapshot: &Snapshot, options: &SweepOptions) -> Vec<SweepPlan> {
-        let topology = snapshot.topology();
-        let selected_scope = options.scope.and_then(|no| topology.scope(no));
-        let pages = |devices: u64| devices / EXPECTED_PAGE_ROWS + 1;
-        let scopes = topology.scopes().filter(|scope| {
-            let is_selected = options.hub.is_none() && options.scope.is_none_or(|no| no == scope.no);
-            is_selected && scope.has_dps()
-        });
-        let scopes = scopes.map(|scope| {
-            let devices = snapshot.scope_devices(scope.no);
-            // One more page lists the groups.
-            let pages = pages(devices) + 1;
-            SweepPlan {
-                target: SweepTarget::Scope(scope.no),
-                name: scope.name.to_string(),
-                devices,
-                pages,
-                per_minute: self.quotas.scope_rate(scope),
-            }
-        });
-        // An offline hub is down, or is a standby whose copies would all be suspects.
-        let is_online = |hub: &Hub| !topology.is_offline(hub);
-        let hubs = topology.hubs().filter(|hub| match (options.hub, selected_scope) {
-            (Some(no), _) => no == hub.no,
-            (None, Some(scope)) => scope.linked_hubs.contains(&hub.no) && is_online(hub),
-            (None, None) => options.scope.is_none() && is_online(hub),
-        });
-        let hubs = hubs.map(|hub| {
-            let devices = snapshot.hub_seats(hub.no).devices;
-            SweepPlan {
-                target: SweepTarget::Hub(hub.no),
-                name: hub.name.to_string(),
-                devices,
-                pages: pages(devices),
-                per_minute: self.quotas.query_rate(hub),
-            }
-        });
-        scopes.chain(hubs).collect()
     }
 }
 

@@ -1,7 +1,13 @@
-//! Adds unknown devices in batches, without a query for each. A batch cannot change an existing mapping.
+//! Adds unknown devices in batches, without a query for each. In an existing mapping, a batch sets only a first scope.
 
-use berth_core::reconcile::{Identities, JudgeInput, ObservedRegistration, Verdict, VerifyTrigger, judge};
-use berth_core::{Assign, Command, RegistrationId, Rejection, Scope, Timestamp};
+use berth_core::reconcile::{
+    Identities, JudgeInput, ObservedRegistration, OtherScope, Verdict, VerifyTrigger, judge,
+    judge_other_scope,
+};
+use berth_core::{
+    Assign, Command, Evidence, EvidenceSource, Mapping, Precondition, Provenance, RegistrationId, Rejection,
+    Scope, Timestamp,
+};
 use berth_store::machine::Snapshot;
 
 use super::compare::Suspect;
@@ -15,8 +21,8 @@ const ATTEMPTS_MAX: usize = 2;
 pub(super) type Addition = (Assign, Suspect);
 
 impl SweepRun {
-    /// Returns the assignment that creates a mapping for a registration, unless that needs a query or is drift.
-    pub(super) fn judge_unknown(
+    /// Returns the assignment that a registration calls for, unless that needs a query or is drift.
+    pub(super) fn judge_row(
         &self,
         snapshot: &Snapshot,
         scope: &Scope,
@@ -24,10 +30,11 @@ impl SweepRun {
         registration: &ObservedRegistration,
     ) -> Option<Assign> {
         let ObservedRegistration::Assigned { device, .. } = registration else { return None };
+        let mapping = snapshot.device(device).ok()?;
         let input = JudgeInput {
             scope,
             device,
-            mapping: None,
+            mapping: mapping.as_ref(),
             move_kind: None,
             registration,
             identities: &Identities::new(),
@@ -35,8 +42,28 @@ impl SweepRun {
             now: Timestamp(self.term.clock.now_ms()),
             feature_level: feature_level(snapshot),
         };
-        let Verdict::Write(assign) = judge(snapshot.topology(), &input) else { return None };
+        let verdict = match &mapping {
+            None => judge(snapshot.topology(), &input),
+            Some(Mapping { scope: None, .. }) => judge_other_scope(
+                snapshot.topology(),
+                &input,
+                OtherScope { id, own: &ObservedRegistration::NotEnrolled, is_new: false },
+            ),
+            Some(_) => return None,
+        };
+        let Verdict::Write(assign) = verdict else { return None };
         Some(Assign { registration: Some(id.clone()), ..*assign })
+    }
+
+    /// Like an export, the listings can miss a recent move. Any DPS record overrides an import.
+    pub(super) fn as_import(&self, snapshot: &Snapshot, mut assign: Assign) -> Assign {
+        assign.evidence = EvidenceSource::Import;
+        if feature_level(snapshot) >= 7 {
+            // A provenance exempts the device from its hub's state and limits, like one that DPS has confirmed.
+            let evidence = Evidence { source: assign.evidence, at: Timestamp(self.term.clock.now_ms()) };
+            assign.provenance = Some(Provenance { origin: assign.origin, evidence, had_scope: true });
+        }
+        assign
     }
 
     /// Commits one batch. Returns the suspects of the devices that were not added.
@@ -50,7 +77,19 @@ impl SweepRun {
             let batch = additions.iter().map(|(assign, _)| assign.clone()).collect();
             match self.term.propose("adopted from Azure's listings", Command::BatchAssign(batch)).await {
                 Ok(Ok(_)) => {
-                    self.update_report(|report| report.adopted += additions.len() as u64);
+                    let added = additions
+                        .iter()
+                        .filter(|(assign, _)| assign.precondition == Precondition::Absent)
+                        .count();
+                    self.update_report(|report| {
+                        report.adopted += added as u64;
+                        report.repaired += (additions.len() - added) as u64;
+                    });
+                    for (_, suspect) in &additions {
+                        if let Suspect::Unmapped(device, _, scope) = suspect {
+                            suspects.extend(self.unknown.lock().take_rival(*scope, device));
+                        }
+                    }
                     return Ok(suspects);
                 }
                 Ok(Err(Rejection::Batch { items })) => {

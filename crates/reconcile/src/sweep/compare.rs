@@ -3,7 +3,7 @@
 use berth_core::reconcile::{EnrollmentVerdict, ObservedRegistration, judge_enrollment};
 use berth_core::{
     DeviceId, EvidenceSource, HubNo, LabelSetNo, Mapping, Origin, RegistrationId, Scope, ScopeNo, Status,
-    Topology,
+    Timestamp, Topology,
 };
 
 use super::names::ListedNames;
@@ -22,6 +22,12 @@ pub enum Suspect {
     Identity(HubNo, IdentityRow),
     /// DPS has assigned a hub, but the device has no mapping.
     Unmapped(DeviceId, RegistrationId, ScopeNo),
+    /// This scope lists the device, but the mapping has another scope or none. A page of enrollments shows no time.
+    OtherScope(DeviceId, RegistrationId, ScopeNo, Option<Timestamp>),
+    /// The listings of the device's scope lack it.
+    Unlisted(DeviceId),
+    /// The device is in no migration, and may depend on an evacuated hub.
+    Stranded(ScopeNo, Box<EnrollmentRow>),
     /// The allocation hook placed the device, but it never registered.
     ExpiredPlacement(DeviceId),
     /// The enrollment is disabled, but the mapping is not.
@@ -36,9 +42,12 @@ impl Suspect {
             Self::Mismatch(device)
             | Self::Identity(_, IdentityRow { device, .. })
             | Self::Unmapped(device, ..)
+            | Self::OtherScope(device, ..)
+            | Self::Unlisted(device)
             | Self::ExpiredPlacement(device)
             | Self::EnrolledElsewhere(device)
             | Self::DisabledEnrollment(device) => device,
+            Self::Stranded(_, row) => &row.device,
         }
     }
 }
@@ -54,9 +63,11 @@ pub fn compare_enrollment(
     }
     // The hub listings reveal unmapped devices that have a hub.
     let mapping = mapping?;
-    let is_in_scope = mapping.scope == Some(scope.no);
+    if mapping.scope != Some(scope.no) {
+        return Some(Suspect::OtherScope(row.device.clone(), row.registration.clone(), scope.no, None));
+    }
     let contradicts = row.is_disabled && mapping.status == Status::Assigned;
-    (is_in_scope && contradicts).then(|| Suspect::DisabledEnrollment(row.device.clone()))
+    contradicts.then(|| Suspect::DisabledEnrollment(row.device.clone()))
 }
 
 pub fn compare_enrolled_hub(topology: &Topology, row: &EnrollmentRow, mapping: &Mapping) -> Option<Suspect> {
@@ -76,14 +87,15 @@ pub fn compare_registration(
         ObservedRegistration::Assigned { device, .. } => device,
         _ => enrolled,
     };
+    let has_hub = matches!(dps_state, ObservedRegistration::Assigned { .. });
     let Some(mapping) = mapping else {
-        let has_hub = matches!(dps_state, ObservedRegistration::Assigned { .. });
         return has_hub.then(|| Suspect::Unmapped(device.clone(), registration.clone(), scope.no));
     };
     let known = || Some(Suspect::Mismatch(device.clone()));
     if mapping.scope != Some(scope.no) {
-        // The device belongs to another scope. The hub listings reveal any identity that this scope created.
-        return None;
+        return has_hub.then(|| {
+            Suspect::OtherScope(device.clone(), registration.clone(), scope.no, dps_state.updated())
+        });
     }
     match dps_state {
         ObservedRegistration::Assigned { hub, .. } => {
@@ -91,7 +103,8 @@ pub fn compare_registration(
             let agrees = named.is_some() && named == mapping.hub;
             // The hub listing reveals whether the identity is disabled.
             let is_registered = matches!(mapping.status, Status::Assigned | Status::Disabled);
-            if agrees && is_registered { None } else { known() }
+            let stays_retired = mapping.is_retired() && !dps_state.follows(mapping);
+            if agrees && (is_registered || stays_retired) { None } else { known() }
         }
         ObservedRegistration::Disabled if mapping.status == Status::Disabled => None,
         ObservedRegistration::Assigning if mapping.status == Status::Enrolling => None,
@@ -136,8 +149,12 @@ pub fn compare_unlisted(
         return (lacks_hub && is_expired_placement(mapping, now_ms))
             .then(|| Suspect::ExpiredPlacement(device.clone()));
     }
-    let is_lacking = expected_listings(device, mapping).any(|(target, name)| listed.lacks(target, &name));
-    is_lacking.then(|| Suspect::Mismatch(device.clone()))
+    let (target, _) =
+        expected_listings(device, mapping).filter(|(target, name)| listed.lacks(*target, name)).last()?;
+    Some(match target {
+        SweepTarget::Scope(_) => Suspect::Unlisted(device.clone()),
+        SweepTarget::Hub(_) => Suspect::Mismatch(device.clone()),
+    })
 }
 
 /// Returns true if the allocation hook placed a new device that has not registered in time.

@@ -4,8 +4,9 @@ use berth_core::reconcile::{DriftClass, NoHubReason, ObservedIdentity, VerifyTri
 use berth_core::{DeviceId, HubNo, Scope};
 use berth_store::machine::Snapshot;
 
-use super::compare::compare_identity;
+use super::compare::{Suspect, compare_identity};
 use super::run::{SweepError, SweepRun, damaged};
+use crate::azure::gate::Priority;
 use crate::azure::listing::IdentityRow;
 use crate::drift::list::DriftAspect;
 use crate::outcome::{Finding, Verification};
@@ -35,8 +36,15 @@ impl SweepRun {
             if compare_identity(no, row, mapping.as_ref()).is_none() {
                 return Ok(());
             }
+            // The entry of a registration in another scope describes this identity.
+            if !is_revoked
+                && self.has_drift(device, DriftAspect::OtherScope)
+                && mapping.as_ref().is_some_and(|mapping| mapping.hub != Some(no))
+            {
+                return Ok(());
+            }
             // The report must count the drift of a device only once.
-            let is_counted = !is_first_visit && self.has_drift(device);
+            let is_counted = !is_first_visit && self.has_drift(device, DriftAspect::Main);
             is_first_visit = false;
             if is_counted && !is_revoked {
                 return Ok(());
@@ -60,16 +68,20 @@ impl SweepRun {
                 self.update_report(|report| report.unverified += 1);
                 return Ok(());
             }
-            let check = || self.verifier.check_stray_identity((device, mapping.as_ref()), hub, class);
+            let check = || {
+                self.verifier.check_stray_identity((device, mapping.as_ref()), hub, class, Priority::Spare)
+            };
             let result = self.retry(&[self.hub_cost(hub)], check).await?;
-            self.count(&result.unwrap_or_else(Verification::from), true);
+            let stray = result.unwrap_or_else(Verification::from);
+            self.count(&stray, true);
+            self.remember(&Suspect::Identity(no, row.clone()), mapping.as_ref(), &stray.finding);
             break;
         }
         Ok(())
     }
 
-    fn has_drift(&self, device: &DeviceId) -> bool {
-        self.term.drifts.of_device(device).iter().any(|(aspect, _)| *aspect == DriftAspect::Main)
+    fn has_drift(&self, device: &DeviceId, wanted: DriftAspect) -> bool {
+        self.term.drifts.of_device(device).iter().any(|(aspect, _)| *aspect == wanted)
     }
 
     /// Searches for an unmapped device in the scopes that link `hub`, until one of them knows it.

@@ -1,7 +1,7 @@
 //! Lists one DPS instance or hub page by page, and verifies suspects in batches along the way.
 
 use berth_core::reconcile::{DriftClass, ObservedIdentity, ObservedRegistration};
-use berth_core::{DeviceId, Hub, RegistrationId, Scope};
+use berth_core::{DeviceId, EvidenceSource, Hub, RegistrationId, Scope, Status};
 use berth_store::machine::Snapshot;
 
 use super::add::Addition;
@@ -12,7 +12,7 @@ use super::names::hash;
 use super::report::SweepTarget;
 use super::run::{SweepError, SweepRun, damaged};
 use crate::azure::gate::Priority;
-use crate::azure::listing::{EnrollmentRow, Listing};
+use crate::azure::listing::{EnrollmentRow, GroupRow, Listing};
 use crate::azure::pages::Pages;
 use crate::ids::pass::EnrollmentPass;
 use crate::outcome::FailureCause;
@@ -64,6 +64,7 @@ impl SweepRun {
         if malformed == 0 {
             self.complete.lock().insert(target);
         }
+        self.listed_rows.lock().insert(hub.no, progress.hashes.len() + malformed);
         Ok(progress.hashes)
     }
 
@@ -101,13 +102,27 @@ impl SweepRun {
                     progress.hashes.push(hash(self.seed, target, &stored.to_lowercase()));
                 }
                 let suspect = compare_enrollment(snapshot.topology(), scope, &row, mapping.as_ref());
+                let is_unconfirmed = mapping
+                    .as_ref()
+                    .is_none_or(|mapping| mapping.evidence.source == EvidenceSource::Operator);
+                if !row.is_disabled && self.may_be_stranded(&row.policy, mapping.as_ref(), is_unconfirmed) {
+                    progress.suspects.push(Suspect::Stranded(scope.no, Box::new(row)));
+                    continue;
+                }
                 match (suspect, &row.state) {
                     (Some(suspect), Some(state)) if !row.is_disabled => {
                         self.queue(&snapshot, scope, state, suspect, progress)
                     }
                     (Some(suspect), _) => progress.suspects.push(suspect),
                     (None, None) if mapping.is_none() => {
-                        self.unknown.lock().insert(snapshot.topology(), scope, &row)
+                        let mut unknown = self.unknown.lock();
+                        match unknown.take_rival(scope.no, &row.device) {
+                            Some(rival) => progress.suspects.extend([
+                                rival,
+                                Suspect::Unmapped(row.device.clone(), row.registration.clone(), scope.no),
+                            ]),
+                            None => unknown.insert(snapshot.topology(), scope, &row),
+                        }
                     }
                     (None, _) => {}
                 }
@@ -121,11 +136,11 @@ impl SweepRun {
         Ok(())
     }
 
-    async fn groups(&self, scope: &Scope) -> Result<Vec<String>, SweepError> {
+    async fn groups(&self, scope: &Scope) -> Result<Vec<GroupRow>, SweepError> {
         let mut groups = Vec::new();
         let mut pages = self.term.azure.list_groups(scope, Priority::Patient);
         while let Some(page) = self.next_page(SweepTarget::Scope(scope.no), &mut pages).await? {
-            groups.extend(page.rows.into_iter().map(|group| group.name));
+            groups.extend(page.rows);
         }
         Ok(groups)
     }
@@ -133,12 +148,12 @@ impl SweepRun {
     async fn list_registrations(
         &self,
         scope: &Scope,
-        group: &str,
+        group: &GroupRow,
         pass: &mut EnrollmentPass<'_>,
         progress: &mut ListingProgress,
     ) -> Result<(), SweepError> {
         let target = SweepTarget::Scope(scope.no);
-        let mut pages = self.term.azure.list_registrations(scope, group, Priority::Patient);
+        let mut pages = self.term.azure.list_registrations(scope, &group.name, Priority::Patient);
         while let Some(page) = self.next_page(target, &mut pages).await? {
             let mut ids = Vec::new();
             for row in &page.rows {
@@ -157,6 +172,27 @@ impl SweepRun {
                     _ => &enrolled,
                 };
                 let mapping = snapshot.device(device).map_err(damaged)?;
+                let evacuated = self.evacuated_hub(row.recorded_hub.as_ref());
+                if let (None, Some(hub)) = (&mapping, evacuated) {
+                    progress.additions.push(self.strand(
+                        scope,
+                        (device, &row.registration),
+                        hub,
+                        Status::Assigned,
+                    ));
+                    continue;
+                }
+                if self.may_be_stranded(&group.policy, mapping.as_ref(), evacuated.is_some()) {
+                    let enrollment = EnrollmentRow {
+                        registration: row.registration,
+                        device: row.device,
+                        is_disabled: group.is_disabled,
+                        policy: group.policy.clone(),
+                        state: None,
+                    };
+                    progress.suspects.push(Suspect::Stranded(scope.no, Box::new(enrollment)));
+                    continue;
+                }
                 let topology = snapshot.topology();
                 let suspect = compare_registration(
                     topology,
@@ -184,8 +220,8 @@ impl SweepRun {
         suspect: Suspect,
         progress: &mut ListingProgress,
     ) {
-        if let Suspect::Unmapped(_, id, _) = &suspect
-            && let Some(assign) = self.judge_unknown(snapshot, scope, id, record)
+        if let Suspect::Unmapped(_, id, _) | Suspect::OtherScope(_, id, ..) = &suspect
+            && let Some(assign) = self.judge_row(snapshot, scope, id, record)
         {
             progress.additions.push((assign, suspect));
         } else {
@@ -235,8 +271,9 @@ impl SweepRun {
         target: SweepTarget,
         pages: &mut Pages<'_, T>,
     ) -> Result<Option<Listing<T>>, SweepError> {
+        self.yield_to_evacuations(pages.gate(), 1).await?;
         let page = self.unless_cancelled(pages.next()).await?;
-        Ok(page.inspect(|page| self.count_page(target, pages.place(), page)))
+        Ok(page.inspect(|page| self.count_page(target, pages.gate().name, page)))
     }
 
     fn count_page<T>(&self, target: SweepTarget, name: &str, page: &Listing<T>) {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use berth_core::migration::Migration;
 use berth_core::{Hub, Mapping, Scope};
 use berth_store::machine::Snapshot;
 
@@ -81,7 +82,24 @@ impl SweepRun {
 
     pub(super) async fn wait_for_budget(&self, costs: &[AttemptCost<'_>]) -> Result<(), SweepError> {
         for (gate, count) in costs {
+            self.yield_to_evacuations(gate, *count).await?;
             self.unless_cancelled(gate.wait_for_spare_within(*count, Duration::MAX)).await?;
+        }
+        Ok(())
+    }
+
+    /// Keeps the sweep to a small share of a DPS budget that an evacuation may need.
+    pub(super) async fn yield_to_evacuations(&self, gate: &Gate<'_>, count: u64) -> Result<(), SweepError> {
+        let Some(share) = gate.sweep_share() else { return Ok(()) };
+        let is_urgent =
+            |migration: &Migration| migration.spec.is_evacuation() && !migration.pending_hubs().is_empty();
+        for _ in 0..count {
+            while self.term.directory.newest().migrations().open().any(is_urgent)
+                && gate.is_nearly_spent()
+                && let Err(error) = share.reserve()
+            {
+                self.unless_cancelled(self.term.azure.sleep(error.retry_after)).await?;
+            }
         }
         Ok(())
     }

@@ -1,10 +1,10 @@
 //! Runs one sweep: lists the targets, then scans the directory for devices that the listings lack.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use berth_core::{DeviceId, Revision, ScopeNo};
+use berth_core::{DeviceId, HubName, HubNo, Revision, ScopeNo};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
@@ -12,11 +12,12 @@ use parking_lot::Mutex;
 use super::compare::{Suspect, compare_unlisted};
 use super::forecast::Forecast;
 use super::names::{HASHES_MAX, ListedNames, hash};
+use super::plan::plan_sweep;
 use super::report::{
     SweepControl, SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState, SweepTarget,
 };
 use super::unknown::UnknownEnrollments;
-use crate::directory::feature_level;
+use crate::directory::{STEP_DEVICES, feature_level};
 use crate::enrollments::Enrollments;
 use crate::ids::RegistrationIds;
 use crate::leader::Leader;
@@ -25,10 +26,18 @@ use crate::verify::Verifier;
 
 /// Maximum concurrent listings. Each target has its own budget.
 const TARGETS_MAX: usize = 16;
-/// Devices to scan before yielding to other tasks.
-pub(super) const STEP_DEVICES: usize = 20_000;
 /// Maximum size of the set of verified devices. Beyond it, some devices are verified twice.
 const VERIFIED_MAX: usize = 1_000_000;
+
+/// The reason for a sweep.
+pub(crate) enum Occasion {
+    /// An operator or the daily schedule has asked for it. The API shows only such a sweep.
+    Requested(SweepOptions),
+    /// A hub's count of devices has changed.
+    Count,
+    /// These hubs are being evacuated.
+    Evacuation(Vec<HubName>),
+}
 
 pub(super) struct SweepRun {
     pub(super) term: Arc<Term>,
@@ -38,6 +47,10 @@ pub(super) struct SweepRun {
     pub(super) control: Arc<SweepControl>,
     pub(super) seed: u64,
     pub(super) started_ms: u64,
+    pub(super) start_revision: Revision,
+    pub(super) occasion: Occasion,
+    /// The length of each hub's listing.
+    pub(super) listed_rows: Mutex<BTreeMap<HubNo, usize>>,
     /// Hashes in memory, over all current listings.
     hash_count: AtomicUsize,
     verified: Mutex<HashSet<u64>>,
@@ -52,11 +65,13 @@ pub(crate) async fn run_sweep(
     leader: &Leader,
     control: &Arc<SweepControl>,
     plan: Vec<SweepPlan>,
-    options: SweepOptions,
+    occasion: Occasion,
 ) {
     let snapshot = leader.term.directory.newest();
     let started_ms = leader.term.clock.now_ms();
 
+    let is_requested = matches!(occasion, Occasion::Requested(_));
+    let is_whole = matches!(occasion, Occasion::Requested(SweepOptions { scope: None, hub: None, .. }));
     let run = SweepRun {
         term: Arc::clone(&leader.term),
         ids: leader.ids.clone(),
@@ -65,6 +80,9 @@ pub(crate) async fn run_sweep(
         control: Arc::clone(control),
         seed: hash(started_ms, SweepTarget::Scope(ScopeNo(0)), "seed"),
         started_ms,
+        start_revision: snapshot.revision(),
+        occasion,
+        listed_rows: Mutex::default(),
         hash_count: AtomicUsize::new(0),
         verified: Mutex::default(),
         forecast: Mutex::new(Forecast::new(&plan)),
@@ -73,20 +91,24 @@ pub(crate) async fn run_sweep(
     };
     // Put the first estimate into the report.
     run.update_forecast(|_| ());
-    let has_restored_members = snapshot.meta().azure_hold.is_some()
+    let has_restored_members = is_requested
+        && snapshot.meta().azure_hold.is_some()
         && feature_level(&snapshot) >= 5
         && snapshot.migrations().open().next().is_some();
     let restored: Vec<_> = plan.iter().filter(|_| has_restored_members).cloned().collect();
     drop(snapshot);
-    tracing::info!(places = plan.len(), "sweep started");
+    tracing::info!(places = plan.len(), early = !is_requested, "sweep started");
     let result = match run.sweep_targets(plan).await {
         Ok(()) => run.update_restored_members(&restored).await,
         result => result,
     };
     let result = match result {
-        Ok(()) if options.scope.is_none() && options.hub.is_none() => run.recheck().await,
+        Ok(()) if is_whole => run.recheck().await,
         result => result,
     };
+    if result.is_ok() {
+        run.store_baselines().await;
+    }
     // A sweep that ends early can have millions of enrollments to free.
     let unknown = run.unknown.into_inner();
     tokio::task::spawn_blocking(move || drop(unknown));
@@ -99,7 +121,7 @@ pub(crate) async fn run_sweep(
             Ok(()) => SweepState::Incomplete,
         };
         report.end(state, now_ms);
-        if state == SweepState::Completed {
+        if state == SweepState::Completed && is_requested {
             leader.term.metrics.record_sweep(report.metric_label(), now_ms);
         }
         tracing::info!(
@@ -112,6 +134,20 @@ pub(crate) async fn run_sweep(
             "sweep ended"
         );
     });
+}
+
+/// Runs a sweep beside the one that the API shows, and returns its report.
+pub(super) async fn run_early_sweep(
+    leader: &Leader,
+    targets: &BTreeSet<SweepTarget>,
+    occasion: Occasion,
+) -> SweepReport {
+    let mut plan = plan_sweep(&leader.term.quotas, &leader.term.directory.newest(), &SweepOptions::default());
+    plan.retain(|plan| targets.contains(&plan.target));
+    let control = Arc::<SweepControl>::default();
+    control.slot.lock().last = Some(SweepReport::default());
+    Box::pin(run_sweep(leader, &control, plan, occasion)).await;
+    control.slot.lock().last.take().unwrap_or_default()
 }
 
 impl SweepRun {
@@ -241,6 +277,7 @@ impl SweepRun {
         tracing::warn!(%problem, "sweep skipped a target");
         self.update_report(|report| report.add_problem(problem));
         self.complete.lock().remove(&plan.target);
+        self.listed_rows.lock().retain(|no, _| SweepTarget::Hub(*no) != plan.target);
     }
 
     pub(super) fn is_complete(&self, target: SweepTarget) -> bool {

@@ -2,7 +2,7 @@
 
 use berth_core::reconcile::{Drift, ObservedIdentity, ObservedRegistration, VerifyTrigger};
 use berth_core::{
-    Command, DeviceId, Mapping, Precondition, RegistrationId, Rejection, Remove, RepairRule, Scope,
+    Command, DeviceId, Mapping, Origin, Precondition, RegistrationId, Rejection, Remove, RepairRule, Scope,
 };
 use berth_store::machine::Snapshot;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -18,6 +18,7 @@ use crate::drift::list::DriftAspect;
 use crate::enrollments::enforce::ENFORCE_READS;
 use crate::outcome::{FailureCause, Finding, Verification};
 use crate::verify::device::VERIFY_WAIT_MAX;
+use crate::verify::scopes::Candidate;
 
 /// Maximum concurrent verifications.
 const CONCURRENCY_MAX: usize = 8;
@@ -44,10 +45,18 @@ impl SweepRun {
     async fn verify_suspect(&self, suspect: Suspect) -> Result<(), SweepError> {
         let snapshot = self.term.directory.newest();
         let mapping = snapshot.device(suspect.device()).map_err(damaged)?;
-        // The check of an enrollment is partial, so it does not count as the device's verification.
-        let is_first_visit =
-            !matches!(suspect, Suspect::DisabledEnrollment(_) | Suspect::EnrolledElsewhere(_))
-                && self.is_first_visit(&suspect);
+        if self.is_known(&snapshot, &suspect, mapping.as_ref()) {
+            return Ok(());
+        }
+        // The other checks are partial, so they do not count as the device's verification.
+        let is_full = matches!(
+            suspect,
+            Suspect::Mismatch(_)
+                | Suspect::Unlisted(_)
+                | Suspect::Identity(..)
+                | Suspect::ExpiredPlacement(_)
+        );
+        let is_first_visit = is_full && self.is_first_visit(&suspect);
         match (&suspect, &mapping) {
             (Suspect::ExpiredPlacement(device), Some(mapping)) => {
                 self.release(&snapshot, device, mapping).await
@@ -61,31 +70,60 @@ impl SweepRun {
                 {
                     return Ok(());
                 }
-                self.verify_and_count(&snapshot, device, mapping).await
+                self.verify_and_count(&snapshot, &suspect, mapping).await
             }
             (Suspect::Identity(hub, row), _) => self.verify_identity(*hub, row, is_first_visit).await,
-            (suspect, Some(mapping)) => match is_first_visit {
-                true => self.verify_and_count(&snapshot, suspect.device(), mapping).await,
-                false => Ok(()),
-            },
-            (Suspect::Unmapped(device, registration, scope), None) => {
+            (Suspect::Unmapped(_, id, scope) | Suspect::OtherScope(_, id, scope, _), _) => {
                 let Some(scope) = snapshot.topology().scope(*scope) else { return Ok(()) };
-                let verification = self.search(device, scope, Some(registration.clone())).await?;
-                self.count(&verification, false);
-                Ok(())
+                self.verify_registration(&suspect, scope, id).await
             }
-            (_, None) => Ok(()),
+            (Suspect::Stranded(scope, row), _) => self.verify_stranded(&snapshot, *scope, row).await,
+            (_, Some(mapping)) if is_first_visit => self.verify_and_count(&snapshot, &suspect, mapping).await,
+            _ => Ok(()),
         }
     }
 
     async fn verify_and_count(
         &self,
         snapshot: &Snapshot,
-        device: &DeviceId,
+        suspect: &Suspect,
         mapping: &Mapping,
     ) -> Result<(), SweepError> {
         self.update_report(|report| report.verified += 1);
-        self.count(&self.verify(VerifyTrigger::Sweep, snapshot, device, mapping).await?, true);
+        let verification = self.verify(VerifyTrigger::Sweep, snapshot, suspect.device(), mapping).await?;
+        self.count(&verification, true);
+        self.remember(suspect, Some(mapping), &verification.finding);
+        Ok(())
+    }
+
+    /// Adds the device of a registration. If another scope has it, or adds it first, compares the two.
+    async fn verify_registration(
+        &self,
+        suspect: &Suspect,
+        scope: &Scope,
+        id: &RegistrationId,
+    ) -> Result<(), SweepError> {
+        let device = suspect.device();
+        let mapping = || self.term.directory.newest().device(device).map_err(damaged);
+        if mapping()?.is_none() {
+            self.count(&self.search(device, scope, Some(id.clone())).await?, false);
+        }
+        // The listing of a third scope can change the mapping during the check.
+        for _ in 0..self.term.directory.newest().topology().scopes().count() {
+            let Some(mapping) = mapping()?.filter(|mapping| mapping.scope != Some(scope.no)) else { break };
+            // A device's first epoch is the revision that created it.
+            let is_new = mapping.origin == Origin::Adopted && mapping.epoch.0 > self.start_revision.0;
+            let check =
+                || self.verifier.check_other_scope(device, Candidate { scope, id, is_new }, Priority::Spare);
+            let verification =
+                self.retry(&[self.dps_cost(scope)], check).await?.unwrap_or_else(Verification::from);
+            self.update_report(|report| report.verified += 1);
+            self.count(&verification, true);
+            self.remember(suspect, Some(&mapping), &verification.finding);
+            if verification.finding != Finding::Superseded {
+                break;
+            }
+        }
         Ok(())
     }
 
@@ -153,7 +191,10 @@ impl SweepRun {
     ) -> Result<Verification, SweepError> {
         let search = || async {
             let deadline = Instant::now() + VERIFY_WAIT_MAX;
-            self.verifier.search_scope(device, registration.clone(), scope, deadline).await.into_result()
+            self.verifier
+                .search_scope(VerifyTrigger::Sweep, device, registration.clone(), scope, deadline)
+                .await
+                .into_result()
         };
         Ok(self.retry(&[self.dps_cost(scope)], search).await?.unwrap_or_else(Verification::from))
     }
@@ -165,7 +206,7 @@ impl SweepRun {
         mapping: &Mapping,
     ) -> Result<(), SweepError> {
         self.update_report(|report| report.verified += 1);
-        let check = || self.verifier.check_disabled_enrollment(device, mapping.epoch);
+        let check = || self.verifier.check_disabled_enrollment(device, mapping.epoch, Priority::Immediate);
         let result = self.retry(&self.device_cost(snapshot, mapping), check).await?;
         self.count(&result.unwrap_or_else(Verification::from), true);
         Ok(())
@@ -206,7 +247,9 @@ impl SweepRun {
         };
         match self.term.azure.registration(&query.scope, &query.registration, Priority::Immediate).await {
             Ok(ObservedRegistration::Unassigned | ObservedRegistration::NotEnrolled) => {}
-            Ok(_) => return self.verify_and_count(snapshot, device, mapping).await,
+            Ok(_) => {
+                return self.verify_and_count(snapshot, &Suspect::Mismatch(device.clone()), mapping).await;
+            }
             // The next sweep retries.
             Err(_) => {
                 self.update_report(|report| report.unverified += 1);
@@ -241,6 +284,12 @@ impl SweepRun {
                 }
                 DriftAspect::EnrolledHub if has_mapping => suspects.push(Suspect::EnrolledElsewhere(device)),
                 DriftAspect::Main if has_mapping => suspects.push(Suspect::Mismatch(device)),
+                DriftAspect::OtherScope => {
+                    let result = self
+                        .retry(&[], || self.verifier.recheck_other_scope(&device, Priority::Spare))
+                        .await?;
+                    self.count(&result.unwrap_or_else(Verification::from), true);
+                }
                 DriftAspect::Main => self.recheck_absent(&snapshot, &device).await?,
                 DriftAspect::DisabledEnrollment
                 | DriftAspect::EnrolledHub

@@ -6,14 +6,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
-use berth_core::{DeviceId, Revision};
+use berth_core::{DeviceId, EvidenceSource, Revision};
 
 use super::compare::expected_listings;
 use super::names::{ListedNames, hash};
 use super::report::{SweepPlan, SweepTarget};
-use super::run::{STEP_DEVICES, SweepError, SweepRun, damaged};
+use super::run::{SweepError, SweepRun, damaged};
 use crate::azure::gate::Priority;
-use crate::directory::dps_address;
+use crate::directory::{STEP_DEVICES, dps_address, is_in_transit};
 
 /// A listing is suspicious if it lacks more than this many devices and more than [`MISSING_PERCENT_MAX`].
 const MISSING_MAX: u64 = 100;
@@ -29,6 +29,8 @@ const PRESENT_ONE_IN: usize = 4;
 struct MissingDevices {
     expected: u64,
     missing: u64,
+    /// The missing devices whose mappings came from DPS.
+    confirmed: u64,
     /// The missing devices with the smallest hashes: an unbiased sample of bounded size.
     sample: BTreeSet<(u64, DeviceId)>,
 }
@@ -93,6 +95,13 @@ impl SweepRun {
                 continue;
             };
             listed.distrust(target);
+            // A deleted group keeps its records, but no listing has them. The listings of the hubs still cover its devices.
+            if matches!(target, SweepTarget::Scope(_))
+                && tally.confirmed == tally.missing
+                && tally.missing < tally.expected
+            {
+                continue;
+            }
             if let Some(plan) = plans.iter().find(|plan| plan.target == target) {
                 let (missing, expected) = (tally.missing, tally.expected);
                 self.skip_target(
@@ -124,7 +133,7 @@ impl SweepRun {
                     let _ = snapshot.devices_in_page(page, |device, mapping| {
                         scanned += 1;
                         let Ok(device) = DeviceId::parse(device) else { return };
-                        if mapping.revision > start_revision {
+                        if mapping.revision > start_revision || is_in_transit(&snapshot, &mapping) {
                             return;
                         }
                         for (target, name) in expected_listings(&device, &mapping) {
@@ -136,6 +145,7 @@ impl SweepRun {
                             if listed.lacks(target, &name) {
                                 // The hash depends on the sweep and the target, so each gets a different sample.
                                 tally.add_missing(hash(!seed, target, &name), &device);
+                                tally.confirmed += u64::from(mapping.evidence.source == EvidenceSource::Dps);
                             }
                         }
                     });

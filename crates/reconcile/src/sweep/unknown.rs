@@ -7,17 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
-use berth_core::{
-    Assign, DeviceId, Evidence, EvidenceSource, HubNo, Provenance, RegistrationId, Scope, ScopeNo, Timestamp,
-    Topology,
-};
+use berth_core::{Assign, DeviceId, HubNo, RegistrationId, Scope, ScopeNo, Topology};
 use berth_store::machine::Snapshot;
 
 use super::compare::Suspect;
 use super::report::{SweepPhase, SweepTarget};
 use super::run::{SweepError, SweepRun};
 use crate::azure::listing::{EnrollmentRow, IdentityRow};
-use crate::directory::feature_level;
 use crate::ids::UNKNOWN_IDS_MAX;
 
 /// Twice Azure's limit for one DPS instance.
@@ -48,6 +44,18 @@ pub(super) struct UnknownEnrollments {
 impl UnknownEnrollments {
     pub(super) fn count(&self) -> u64 {
         self.devices.len() as u64
+    }
+
+    pub(super) fn contains(&self, device: &DeviceId) -> bool {
+        self.devices.contains_key(device)
+    }
+
+    /// Removes the device's enrollment if it is in another scope, because only DPS can show which of the two it uses.
+    pub(super) fn take_rival(&mut self, scope: ScopeNo, device: &DeviceId) -> Option<Suspect> {
+        let rival = self.devices.get(device).filter(|enrollment| enrollment.scope != scope)?;
+        let suspect = Suspect::Unmapped(device.clone(), rival.registration.clone()?, rival.scope);
+        self.devices.remove(device);
+        Some(suspect)
     }
 
     pub(super) fn insert(&mut self, topology: &Topology, scope: &Scope, row: &EnrollmentRow) {
@@ -149,15 +157,8 @@ impl SweepRun {
         }
         let state =
             ObservedRegistration::Assigned { hub: hub.name.clone(), device: device.clone(), updated: None };
-        let mut assign = self.judge_unknown(snapshot, scope, enrollment.registration.as_ref()?, &state)?;
-        // Like an export, the listings can miss a recent move. Any DPS record overrides an import.
-        assign.evidence = EvidenceSource::Import;
-        if feature_level(snapshot) >= 7 {
-            // A provenance exempts the device from its hub's state and limits, like one that DPS has confirmed.
-            let evidence = Evidence { source: assign.evidence, at: Timestamp(self.term.clock.now_ms()) };
-            assign.provenance = Some(Provenance { origin: assign.origin, evidence, had_scope: true });
-        }
-        Some(assign)
+        let assign = self.judge_row(snapshot, scope, enrollment.registration.as_ref()?, &state)?;
+        Some(self.as_import(snapshot, assign))
     }
 
     fn has_listed_scopes_of(&self, topology: &Topology, hub: HubNo) -> bool {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use berth_core::migration::MoveKind;
 use berth_core::reconcile::{
     ASSIGNING_TTL_MS, CONFIRMED_TTL_MS, DRIFT_TTL_MS, Drift, DriftClass, DriftSide, Identities, JudgeInput,
     NEGATIVE_TTL_MS, NoHubReason, ObservedRegistration, Verdict, VerifyTrigger,
@@ -17,7 +18,7 @@ use super::Verifier;
 use super::priority::priority_of;
 use crate::azure::gate::Priority;
 use crate::budget::millis;
-use crate::directory::{directory_side, feature_level, move_kind};
+use crate::directory::{directory_side, feature_level, is_awaited_at, is_in_transit, move_kind};
 use crate::drift::list::{DriftAspect, is_second_identity};
 use crate::ids::DeviceQuery;
 use crate::outcome::{Finding, Proof, QueryError, QueryResult, Verification};
@@ -57,7 +58,10 @@ impl Verifier {
         let query = match scan.and_then(|_| self.ids.device_query(purpose, device, epoch)) {
             Ok(query) => query,
             Err(error) if purpose == VerifyTrigger::Report => {
-                return self.verify_at_both_hubs(device, epoch, deadline).await.unwrap_or(error.into());
+                if let Some(verification) = self.verify_at_both_hubs(device, epoch, deadline).await {
+                    return verification;
+                }
+                return self.verify_without_scope(device, epoch, deadline).await.unwrap_or(error.into());
             }
             Err(error) => return error.into(),
         };
@@ -83,9 +87,15 @@ impl Verifier {
         let verdict = async {
             let id = Some(&query.registration);
             let (_, registration) = self.ids.read_registration(&query.scope, device, id, priority).await?;
-            self.judge(query, &registration).await
+            Ok((self.judge(query, &registration).await?, registration))
         };
-        let (verdict, proof) = verdict.await.inspect_err(|error| self.cache_failure(device, epoch, error))?;
+        let ((verdict, proof), registration) =
+            verdict.await.inspect_err(|error| self.cache_failure(device, epoch, error))?;
+        if proof == Proof::Absent
+            && let Some(found) = self.explain_absence(query, &registration, &verdict, priority).await?
+        {
+            return Ok(found);
+        }
         let is_current = matches!(self.term.mapping(device), Ok(Some(mapping)) if mapping.epoch == epoch);
         if !is_current || !self.term.is_current() {
             return Err(QueryError::superseded());
@@ -95,7 +105,12 @@ impl Verifier {
             self.term.drifts.retain(device, |aspect, drift| !is_second_identity(aspect, drift));
         }
         let (finding, ttl_ms) = match verdict {
-            Verdict::Write(assign) => return self.repair(query, *assign).await,
+            Verdict::Write(assign) => {
+                let is_missing = assign.status == Some(Status::Unassigned)
+                    && matches!(registration, ObservedRegistration::Assigned { .. });
+                let repaired = self.repair(query, *assign).await?;
+                return Ok(if is_missing { Verification { proof, ..repaired } } else { repaired });
+            }
             Verdict::Moved(event) => {
                 let migration = query.mapping.member.ok_or_else(QueryError::superseded)?.migration;
                 // The evidence comes from DPS, even after a report. Any later registration must outrank it.
@@ -109,6 +124,35 @@ impl Verifier {
             Verdict::Negative { kind, ttl_ms, drift } => (Finding::Negative { kind, drift }, ttl_ms),
         };
         Ok(Verification { proof, ..self.record_finding(query, epoch, finding, ttl_ms) })
+    }
+
+    /// Handles a device that its mapped hub lacks. Returns `None` if the verdict of its own scope stands.
+    async fn explain_absence(
+        &self,
+        query: &DeviceQuery,
+        registration: &ObservedRegistration,
+        verdict: &Verdict,
+        priority: Priority,
+    ) -> QueryResult<Option<Verification>> {
+        let DeviceQuery { device, mapping, snapshot, .. } = query;
+        let has_moved = registration
+            .assigned_hub(snapshot.topology(), device)
+            .is_some_and(|hub| mapping.hub != Some(hub));
+        if has_moved || *registration == ObservedRegistration::Assigning || is_in_transit(snapshot, mapping) {
+            return Ok(None);
+        }
+        if let Some(found) = self.search_for_missing(device, mapping, priority).await? {
+            return Ok(Some(found));
+        }
+        // A device that moves between the read of DPS and that of its hub looks retired.
+        if matches!(verdict, Verdict::Write(assign) if assign.status == Some(Status::Unassigned)) {
+            let (_, latest) =
+                self.ids.read_registration(&query.scope, device, Some(&query.registration), priority).await?;
+            if latest != *registration {
+                return Err(QueryError::temporary("the device registered during the check"));
+            }
+        }
+        Ok(None)
     }
 
     /// Judges a registration, and queries the hubs that the verdict depends on.
@@ -126,18 +170,27 @@ impl Verifier {
         if assigned_hub.is_some() && assigned_hub == query.mapping.hub {
             self.term.drifts.retain(&query.device, |aspect, drift| {
                 let is_refuted = drift.is_elsewhere() || drift.class == DriftClass::Pending;
-                aspect != DriftAspect::Main || !is_refuted
+                let is_about_its_hub = aspect == DriftAspect::Main
+                    || (matches!(aspect, DriftAspect::StrayIdentity(_)) && !query.mapping.is_retired());
+                !is_about_its_hub || !is_refuted
             });
         }
         // A restored directory is too old to enforce.
         let hold = query.snapshot.meta().azure_hold;
         let adopting =
             hold.map(|_| Scope { repair: berth_core::RepairRule::Adopt, ..Scope::clone(&query.scope) });
+        let other_hub = assigned_hub.filter(|hub| query.mapping.hub != Some(*hub));
+        let is_late =
+            other_hub.is_some_and(|hub| is_awaited_at(&query.snapshot, &query.device, &query.mapping, hub));
         let case = JudgeInput {
             scope: adopting.as_ref().unwrap_or(&query.scope),
             device: &query.device,
             mapping: Some(&query.mapping),
-            move_kind: move_kind(&query.snapshot, &query.mapping),
+            move_kind: if is_late {
+                Some(MoveKind::Late)
+            } else {
+                move_kind(&query.snapshot, &query.mapping)
+            },
             registration,
             identities: &Identities::new(),
             trigger: query.purpose,
@@ -160,7 +213,12 @@ impl Verifier {
     /// Changes a mapping to match Azure. Records drift if the directory rejects the change.
     pub(super) async fn repair(&self, query: &DeviceQuery, assign: Assign) -> QueryResult<Verification> {
         let theirs = DriftSide { hub: assign.hub.clone(), status: assign.status };
-        match self.term.propose("repaired to match Azure", Command::Assign(assign)).await? {
+        let reason = if assign.status == Some(Status::Unassigned) {
+            "its hub has no identity for it"
+        } else {
+            "repaired to match Azure"
+        };
+        match self.term.propose(reason, Command::Assign(assign)).await? {
             Ok(Outcome::Assigned { epoch, .. }) => {
                 // Reports for the new epoch need no further query.
                 let (absence, ttl_ms) = match theirs.status {

@@ -60,6 +60,9 @@ impl Verifier {
 
 fn proof(topology: &Topology, case: &JudgeInput<'_>) -> Proof {
     let Some(hub) = case.mapping.and_then(|mapping| mapping.hub) else { return Proof::None };
+    if case.identities.get(&hub) == Some(&ObservedIdentity::Missing) {
+        return Proof::Absent;
+    }
     if case.identities.get(&hub).and_then(|identity| identity.status()).is_none() {
         return Proof::None;
     }

@@ -3,16 +3,21 @@
 use std::collections::BTreeSet;
 
 use berth_core::reconcile::{CONFIRMED_TTL_MS, NoHubReason, VerifyTrigger};
-use berth_core::{DeviceId, Epoch, Hub};
+use berth_core::{DeviceId, Epoch, Hub, Status};
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 
 use super::Verifier;
 use super::device::VERIFY_WAIT_MAX;
+use super::priority::priority_of;
 use super::secondary::stray_class;
 use crate::azure::gate::Priority;
+use crate::budget::ReportRank;
 use crate::drift::list::DriftAspect;
 use crate::outcome::{Finding, QueryError, QueryResult, Verification};
+
+/// Events can cause as many requests as reports, so both have the same share of the budgets.
+const PRIORITY: Priority = Priority::Report(ReportRank::First);
 
 impl Verifier {
     /// Verifies a device without using the cache. A device without DPS is compared with its hub only.
@@ -24,7 +29,8 @@ impl Verifier {
         };
         match self.term.directory.newest().device(device) {
             Ok(Some(mapping)) if mapping.epoch == epoch && !has_id => {
-                self.verify_by_hub(device, &mapping).await.unwrap_or_else(Verification::from)
+                let priority = priority_of(purpose, &self.term.directory.newest(), Some(&mapping));
+                self.verify_by_hub(device, &mapping, priority).await.unwrap_or_else(Verification::from)
             }
             _ => self.verify_for(purpose, device, epoch, VERIFY_WAIT_MAX).await,
         }
@@ -37,11 +43,11 @@ impl Verifier {
         }
     }
 
-    /// Verifies a device for an operator, whether or not it has a mapping.
+    /// Verifies a device for an operator or an event, whether or not it has a mapping.
     pub fn verify_device<'a>(&'a self, device: &'a DeviceId) -> BoxFuture<'a, Verification> {
         Box::pin(async move {
             let verify = async || match self.term.mapping(device) {
-                Ok(Some(mapping)) => self.verify_now(VerifyTrigger::Sweep, device, mapping.epoch).await,
+                Ok(Some(mapping)) => self.verify_now(VerifyTrigger::Hint, device, mapping.epoch).await,
                 Ok(None) => self.search_all_scopes(device).await,
                 Err(error) => error.into(),
             };
@@ -49,7 +55,10 @@ impl Verifier {
             if first.finding != Finding::Changed {
                 return first;
             }
-            // The new hub came from DPS alone. Its identity may be disabled.
+            // The new hub came from DPS alone. Its identity may be disabled or missing.
+            if !self.contradicts_repair(device).await {
+                return first;
+            }
             let second = verify().await;
             if matches!(second.finding, Finding::Drift(_)) {
                 second
@@ -59,6 +68,28 @@ impl Verifier {
         })
     }
 
+    /// Returns true if the hub of a repaired mapping shows no enabled identity.
+    async fn contradicts_repair(&self, device: &DeviceId) -> bool {
+        let snapshot = self.term.directory.newest();
+        let Ok(Some(mapping)) = snapshot.device(device) else { return false };
+        let Some(hub) = mapping.hub.and_then(|no| snapshot.topology().hub(no)) else { return false };
+        if mapping.status != Status::Assigned {
+            return false;
+        }
+        self.term.cache.put_followed(device, mapping.epoch);
+        let identity = self.term.azure.identity(hub, device, PRIORITY).await;
+        identity.is_ok_and(|identity| identity.status() != Some(Status::Assigned))
+    }
+
+    /// Returns false for a group's member, and for a device that its enrollment has just sent to its hub.
+    fn may_be_enrolled_elsewhere(&self, device: &DeviceId) -> bool {
+        let Ok(Some(mapping)) = self.term.mapping(device) else { return false };
+        let Ok(query) = self.ids.device_query(VerifyTrigger::Hint, device, mapping.epoch) else {
+            return false;
+        };
+        !self.term.cache.is_followed(device, mapping.epoch) && !self.ids.is_unenrolled(&query)
+    }
+
     /// Rechecks a device's secondary drift. If its registration is confirmed, also checks the hubs of its enrollment.
     pub fn recheck_secondary_drift<'a>(
         &'a self,
@@ -66,9 +97,10 @@ impl Verifier {
         is_confirmed: bool,
     ) -> BoxFuture<'a, ()> {
         Box::pin(async move {
+            let reads_enrollment = is_confirmed && self.may_be_enrolled_elsewhere(device);
             let listed = self.term.drifts.of_device(device).into_iter().map(|(aspect, _)| aspect);
             for aspect in
-                listed.chain(is_confirmed.then_some(DriftAspect::EnrolledHub)).collect::<BTreeSet<_>>()
+                listed.chain(reads_enrollment.then_some(DriftAspect::EnrolledHub)).collect::<BTreeSet<_>>()
             {
                 self.check_aspect(device, aspect).await;
             }
@@ -84,7 +116,7 @@ impl Verifier {
     ) -> BoxFuture<'a, Verification> {
         Box::pin(async move {
             if aspect == DriftAspect::Main {
-                return self.verify_now(VerifyTrigger::Sweep, device, epoch).await;
+                return self.verify_now(VerifyTrigger::Hint, device, epoch).await;
             }
             self.check_aspect(device, aspect).await
         })
@@ -99,7 +131,7 @@ impl Verifier {
         let mut best: Option<Verification> = None;
         for scope in snapshot.topology().scopes().filter(|scope| scope.has_dps()) {
             self.term.cache.forget_search(scope.no, device);
-            let verification = self.search_scope(device, None, scope, deadline).await;
+            let verification = self.search_scope(VerifyTrigger::Hint, device, None, scope, deadline).await;
             if rank(&verification.finding) == RANK_CONCLUSIVE {
                 return verification;
             }
@@ -113,6 +145,7 @@ impl Verifier {
     /// Records that an operator has resolved a drift in Azure's favour, which produced `epoch`.
     pub fn record_adoption(&self, device: &DeviceId, aspect: DriftAspect, epoch: Epoch) {
         self.term.cache.put_finding(device, epoch, Finding::Confirmed, CONFIRMED_TTL_MS);
+        self.term.cache.forget_enrollment(device);
         self.term.drifts.clear(device, aspect);
     }
 
@@ -124,11 +157,12 @@ impl Verifier {
                 Some(hub) => self.recheck_stray_identity(device, hub).await,
                 None => Ok(self.term.drifts.update(device, aspect, None, None)),
             },
+            (DriftAspect::OtherScope, _) => self.recheck_other_scope(device, PRIORITY).await,
             (DriftAspect::DisabledEnrollment, Ok(Some(mapping))) => {
-                self.check_disabled_enrollment(device, mapping.epoch).await
+                self.check_disabled_enrollment(device, mapping.epoch, PRIORITY).await
             }
             (DriftAspect::EnrolledHub, Ok(Some(mapping))) => {
-                let result = self.check_enrolled_hub(device, mapping.epoch, Priority::Immediate).await;
+                let result = self.check_enrolled_hub(device, mapping.epoch, PRIORITY).await;
                 result.map(|verification| verification.unwrap_or(Verification::new(Finding::Confirmed, 0)))
             }
             _ => Ok(Verification::new(Finding::Confirmed, 0)),
@@ -140,7 +174,7 @@ impl Verifier {
         let mapping = self.term.mapping(device)?;
         let class = match &mapping {
             Some(mapping) => {
-                let verification = self.verify_now(VerifyTrigger::Sweep, device, mapping.epoch).await;
+                let verification = self.verify_now(VerifyTrigger::Hint, device, mapping.epoch).await;
                 stray_class(&verification.into_result()?)
             }
             None => {
@@ -148,7 +182,7 @@ impl Verifier {
                 self.term.drifts.recorded(device, aspect).map(|entry| entry.drift.class)
             }
         };
-        self.check_stray_identity((device, mapping.as_ref()), hub, class).await
+        self.check_stray_identity((device, mapping.as_ref()), hub, class, PRIORITY).await
     }
 }
 

@@ -24,6 +24,7 @@ pub(super) fn priority_of(
 ) -> Priority {
     match (purpose, mapping) {
         (VerifyTrigger::Report, Some(mapping)) => Priority::Report(report_rank(snapshot, mapping)),
+        (VerifyTrigger::Hint, _) => Priority::Report(ReportRank::First),
         (VerifyTrigger::ReadThrough, _) => Priority::ReadThrough,
         _ => Priority::Immediate,
     }

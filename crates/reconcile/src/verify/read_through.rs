@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use berth_core::reconcile::{
-    DRIFT_TTL_MS, Drift, DriftSide, Identities, JudgeInput, NEGATIVE_TTL_MS, NoHubReason,
+    DRIFT_TTL_MS, Drift, DriftClass, DriftSide, Identities, JudgeInput, NEGATIVE_TTL_MS, NoHubReason,
     ObservedRegistration, Verdict, VerifyTrigger,
 };
 use berth_core::{Command, DeviceId, RegistrationId, Rejection, Scope, ScopeNo, Timestamp};
@@ -108,6 +108,7 @@ impl Verifier {
     /// `registration` is the device's registration ID, if the caller knows it.
     pub(crate) async fn search_scope(
         &self,
+        purpose: VerifyTrigger,
         device: &DeviceId,
         registration: Option<RegistrationId>,
         scope: &Scope,
@@ -117,7 +118,7 @@ impl Verifier {
         let device = device.clone();
         let scope = scope.clone();
         let snapshot = self.term.directory.newest();
-        let (purpose, first) = (VerifyTrigger::Sweep, scope.no);
+        let first = scope.no;
         self.search(DeviceSearch { purpose, device, registration, first, scope, snapshot }, deadline).await
     }
 
@@ -214,22 +215,25 @@ impl Verifier {
         })
     }
 
-    /// Switches a read-through to the scope in which the device registered most recently.
+    /// Switches a search to the scope in which the device registered most recently.
     async fn select_latest_scope(
         &self,
         mut search: DeviceSearch,
         mut latest: ObservedRegistration,
     ) -> (DeviceSearch, ObservedRegistration) {
         let ObservedRegistration::Assigned { updated, .. } = &latest else { return (search, latest) };
-        if search.purpose != VerifyTrigger::ReadThrough {
+        // A sweep finds the other registrations in its listings.
+        if search.purpose == VerifyTrigger::Sweep {
             return (search, latest);
         }
         let (mut last, deadline) = (*updated, Instant::now() + OTHERS_WAIT_MAX);
         let others = search.snapshot.topology().scopes().filter(|scope| scope.no != search.first);
-        let others: Vec<Scope> = others.filter(|scope| allows_read_through(scope)).cloned().collect();
+        let is_hint = search.purpose == VerifyTrigger::Hint;
+        let others: Vec<Scope> =
+            others.filter(|scope| scope.has_dps() && (scope.read_through || is_hint)).cloned().collect();
         for scope in others {
             let cached = self.term.cache.search(scope.no, &search.device);
-            if matches!(cached, Some((Finding::Negative { .. }, _))) {
+            if !is_hint && matches!(cached, Some((Finding::Negative { .. }, _))) {
                 continue;
             }
             // A device usually has the same registration ID in every scope.
@@ -254,6 +258,11 @@ impl Verifier {
     /// Records that DPS has the device on a hub that the directory cannot accept.
     fn record_not_adopted(&self, search: &DeviceSearch, drift: Drift) -> Verification {
         self.term.drifts.record(&search.device, DriftAspect::Main, &drift, Some(search.scope.no));
+        if let Some(id) = &search.registration
+            && drift.class == DriftClass::Duplicate
+        {
+            self.term.drifts.set_registration(&search.device, DriftAspect::Main, id);
+        }
         self.cache_search(search, Finding::Drift(drift), DRIFT_TTL_MS)
     }
 

@@ -1,6 +1,6 @@
-//! Detects the moves of handover members that have no DPS.
+//! Verifies reports about devices whose mappings name no DPS instance.
 //!
-//! Such a member has moved when its new hub has an enabled identity and its old hub does not. The leader
+//! A handover member has moved when its new hub has an enabled identity and its old hub does not. The leader
 //! queries both, because identities can be created long in advance and a report is not evidence.
 
 use berth_core::migration::MoveKind;
@@ -10,6 +10,8 @@ use berth_store::machine::Snapshot;
 use tokio::time::Instant;
 
 use super::Verifier;
+use super::flights::FlightKey;
+use super::priority::report_rank;
 use crate::azure::gate::Priority;
 use crate::budget::ReportRank;
 use crate::directory::{has_dps, move_kind};
@@ -32,7 +34,7 @@ pub(crate) fn other_hub(snapshot: &Snapshot, device: &DeviceId, mapping: &Mappin
         match move_kind(snapshot, mapping).filter(|_| snapshot.migrations().is_released(mapping))? {
             MoveKind::Handover | MoveKind::Return if !is_at_target => (member.target, MemberEvent::Arrived),
             MoveKind::Return => (member.source, MemberEvent::Returned),
-            MoveKind::Handover | MoveKind::CutOver | MoveKind::Staged => return None,
+            MoveKind::Handover | MoveKind::CutOver | MoveKind::Staged | MoveKind::Late => return None,
         };
     Some(OtherHub { hub, current: mapping.hub?, event, migration: member.migration })
 }
@@ -49,11 +51,38 @@ impl Verifier {
         let mapping = snapshot.device(device).ok().flatten().filter(|mapping| mapping.epoch == epoch)?;
         let other = other_hub(&snapshot, device, &mapping)?;
         drop(snapshot);
-        // The key cannot collide with a registration ID, which has no spaces.
-        let key = (ScopeNo(0), format!("device {device}"));
+
         let owned_id = device.clone();
         let run = |verifier: Self| async move { verifier.query_both_hubs(&owned_id, epoch, &other).await };
-        Some(self.run_shared(key, (device, epoch), deadline, VerifyTrigger::Report, run).await)
+        Some(self.run_shared(device_key(device), (device, epoch), deadline, VerifyTrigger::Report, run).await)
+    }
+
+    /// Looks for a reported device in all scopes. Returns `None` unless it has no scope, its hub lacks it, and a scope has it.
+    pub(super) async fn verify_without_scope(
+        &self,
+        device: &DeviceId,
+        epoch: Epoch,
+        deadline: Instant,
+    ) -> Option<Verification> {
+        let snapshot = self.term.directory.newest();
+        let mapping = snapshot.device(device).ok()??;
+        if mapping.epoch != epoch || mapping.scope.is_some() || !snapshot.topology().has_dps() {
+            return None;
+        }
+        let hub = snapshot.topology().hub(mapping.hub?)?.clone();
+        self.term.azure.check_credential(&hub).await.ok()?;
+        let priority = Priority::Report(report_rank(&snapshot, &mapping));
+        let id = device.clone();
+        let run = |verifier: Self| async move {
+            let is_missing =
+                verifier.term.azure.identity(&hub, &id, priority).await? == ObservedIdentity::Missing;
+            let found =
+                if is_missing { verifier.search_for_missing(&id, &mapping, priority).await? } else { None };
+            found.ok_or_else(QueryError::superseded)
+        };
+        let verification =
+            self.run_shared(device_key(device), (device, epoch), deadline, VerifyTrigger::Report, run).await;
+        verification.into_result().ok()
     }
 
     async fn query_both_hubs(
@@ -89,4 +118,9 @@ impl Verifier {
         self.term.cache.put_finding(device, epoch, result.finding.clone(), CONFIRMED_TTL_MS);
         Ok(result)
     }
+}
+
+/// The key cannot collide with a registration ID, which has no spaces.
+fn device_key(device: &DeviceId) -> FlightKey {
+    (ScopeNo(0), format!("device {device}"))
 }

@@ -1,5 +1,5 @@
 //! Checks that a normal verification omits: an identity on a foreign hub, an enrollment that is disabled or names
-//! another hub, and devices without DPS. They update the drift list and never change a mapping.
+//! another hub, and devices without DPS. They update the drift list.
 
 use berth_core::reconcile::{
     DRIFT_TTL_MS, Drift, DriftClass, DriftSide, EnrollmentVerdict, NEGATIVE_TTL_MS, NoHubReason,
@@ -23,13 +23,26 @@ impl Verifier {
         (device, mapping): (&DeviceId, Option<&Mapping>),
         hub: &Hub,
         class: Option<DriftClass>,
+        priority: Priority,
     ) -> QueryResult<Verification> {
         let aspect = DriftAspect::StrayIdentity(hub.no);
-        let class = match class {
+        let mut class = match class {
             Some(class) if mapping.is_none_or(|mapping| mapping.hub != Some(hub.no)) => class,
             _ => return Ok(self.term.drifts.update(device, aspect, None, None)),
         };
-        let status = self.term.azure.identity(hub, device, Priority::Immediate).await?.status();
+        let status = self.term.azure.identity(hub, device, priority).await?.status();
+        if let Some(mapping) = mapping
+            && status.is_some()
+            && class == DriftClass::Duplicate
+        {
+            // The identity is in use if another scope has registered the device since.
+            match self.search_other_scopes((device, mapping), Some(hub.no), priority).await {
+                Ok(None) => {}
+                Ok(Some(found)) => return Ok(found),
+                Err(error) if error.is_from_azure => class = DriftClass::Pending,
+                Err(error) => return Err(error),
+            }
+        }
         if self.term.mapping(device)?.map(|now| now.epoch) != mapping.map(|verified| verified.epoch) {
             return Err(QueryError::superseded());
         }
@@ -50,10 +63,10 @@ impl Verifier {
         &self,
         device: &DeviceId,
         epoch: Epoch,
+        priority: Priority,
     ) -> QueryResult<Verification> {
         let query = self.ids.device_query(VerifyTrigger::Sweep, device, epoch)?;
-        let record =
-            self.term.azure.enrollment(&query.scope, &query.registration, Priority::Immediate).await?;
+        let record = self.term.azure.enrollment(&query.scope, &query.registration, priority).await?;
         let drift = match record.map(|record| record.state) {
             Some(state @ ObservedRegistration::Disabled) => {
                 match self.judge(&query, &state).await?.0 {
@@ -100,12 +113,18 @@ impl Verifier {
         &self,
         device: &DeviceId,
         mapping: &Mapping,
+        priority: Priority,
     ) -> QueryResult<Verification> {
         let snapshot = self.term.directory.newest();
         let Some(hub) = mapping.hub.and_then(|no| snapshot.topology().hub(no)) else {
             return Err(QueryError::permanent("the device is in no scope with a DPS host, and on no hub"));
         };
-        let status = self.term.azure.identity(hub, device, Priority::Immediate).await?.status();
+        let status = self.term.azure.identity(hub, device, priority).await?.status();
+        if status.is_none()
+            && let Some(found) = self.search_for_missing(device, mapping, priority).await?
+        {
+            return Ok(found);
+        }
         if status == Some(mapping.status) {
             self.term.drifts.clear(device, DriftAspect::Main);
             let finding = match mapping.status {

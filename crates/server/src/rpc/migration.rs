@@ -398,7 +398,7 @@ impl ViewQuery for TargetCapacityCheck<'_> {
     }
 }
 
-fn parse_migration_name(name: &str) -> Result<MigrationNo, ApiError> {
+pub(super) fn parse_migration_name(name: &str) -> Result<MigrationNo, ApiError> {
     let no = migration_no(name).map_err(|problem| ApiError::invalid("name", problem))?;
     audit::note_object(migration_name(no), serde_json::Value::Null);
     Ok(no)
@@ -409,6 +409,6 @@ fn find_migration(snapshot: &Snapshot, no: MigrationNo) -> Option<v1::Migration>
     snapshot.migrations().get(no).map(|migration| migration_message(snapshot.topology(), migration))
 }
 
-fn unknown_migration(no: MigrationNo) -> ApiError {
+pub(super) fn unknown_migration(no: MigrationNo) -> ApiError {
     Rejection::Unknown { kind: ObjectKind::Migration, name: no.to_string() }.into()
 }

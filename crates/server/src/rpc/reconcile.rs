@@ -5,28 +5,26 @@ use std::sync::Arc;
 
 use berth_consensus::directory::FreshSnapshot;
 use berth_consensus::raft::Role;
-use berth_core::reconcile::{Drift, DriftSide, NoHubReason, adopt};
-use berth_core::{
-    Command, DeviceId, Hub, HubName, HubNo, ObjectKind, Outcome, Scope, ScopeName, ScopeNo, Topology,
-};
+use berth_core::reconcile::{Drift, DriftClass, DriftSide, NoHubReason};
+use berth_core::{DeviceId, Hub, HubName, HubNo, ObjectKind, Scope, ScopeName, ScopeNo, Topology};
 use berth_edge::audit;
 use berth_proto::convert::{
-    Consistency, absence_message, drift_from, drift_message, duration_message, mapping_message, parse_enum,
-    status_message, warning_message,
+    Consistency, absence_message, drift_from, drift_message, duration_message, mapping_message,
+    status_message,
 };
 use berth_proto::error::ApiError;
 use berth_proto::v1::azure_budget::Place;
 use berth_proto::v1::reconcile_service_server::ReconcileService;
-use berth_proto::v1::{self, DriftEnd, DriftResolution, ReportFinding};
+use berth_proto::v1::{self, DriftResolution, ReportFinding};
 use berth_reconcile::{
-    BudgetStatus, DriftAspect, DriftEntry, DriftKey, Enforcement, Finding, GRANT_TTL, Leader,
-    is_second_identity,
+    BudgetStatus, DriftAspect, DriftEntry, DriftKey, Finding, GRANT_TTL, Leader, is_second_identity,
 };
 use berth_store::machine::Snapshot;
 use tonic::{Request, Response, Status};
 
-use super::common::{WriteContext, request_actor, unexpected_outcome};
+use super::common::request_actor;
 use super::names::{self, find_mapping};
+use super::observations::describe_scopes;
 use super::topology::pages::{page, page_size};
 use super::{Api, parse_device_id};
 
@@ -173,13 +171,21 @@ impl Api {
         };
         // Prefer the recorded drift, which includes the time that it was first seen.
         let drifts = self.leader()?.term.drifts.of_device(&device);
-        let enrolled = drifts.iter().find(|(aspect, _)| *aspect == DriftAspect::EnrolledHub);
-        let (finding, drift, main) = match enrolled.filter(|_| finding == ReportFinding::Confirmed) {
+        let enrolled = drifts
+            .iter()
+            .rfind(|(aspect, _)| matches!(aspect, DriftAspect::EnrolledHub | DriftAspect::OtherScope));
+        let (finding, drift, main) = match enrolled
+            .filter(|(_, entry)| finding == ReportFinding::Confirmed || drift.as_ref() == Some(&entry.drift))
+        {
             Some((aspect, entry)) => (ReportFinding::Drift, Some(entry.drift.clone()), *aspect),
             None => (finding, drift, DriftAspect::Main),
         };
         response.finding = finding as i32;
         let (own, others): (Vec<_>, Vec<_>) = drifts.into_iter().partition(|(aspect, _)| *aspect == main);
+        if let Some((DriftAspect::OtherScope, entry)) = own.first() {
+            response.problem =
+                describe_scopes(topology, mapping.as_ref().and_then(|mapping| mapping.scope), entry.scope);
+        }
         response.drift = drift.map(|drift| match own.first() {
             Some((aspect, entry)) => drift_record(topology, &device, *aspect, entry),
             None => base_record(&device, mapping.is_some(), &drift),
@@ -230,165 +236,6 @@ impl Api {
                 .collect(),
             dropped: page.dropped,
         })
-    }
-
-    async fn apply_resolution(
-        &self,
-        actor: String,
-        request: &v1::ResolveDriftRequest,
-    ) -> Result<v1::ResolveDriftResponse, ApiError> {
-        let write = WriteContext::parse(actor, &request.request_id, &request.reason, request.validate_only)?;
-        let device = parse_device_id(&request.device_id)?;
-        let resolution = parse_enum("drift resolution", request.how);
-        let resolution = resolution.map_err(|problem| ApiError::invalid("how", problem))?;
-        audit::note_object(
-            format!("devices/{device}"),
-            serde_json::json!({ "how": request.how().as_str_name() }),
-        );
-        let fresh = self.leader_read().await?;
-        match resolution {
-            DriftResolution::Unspecified => {
-                Err(ApiError::invalid("how", "is missing; use ADOPT, ENFORCE or DISMISS"))
-            }
-            DriftResolution::Dismiss => {
-                let existed = match request.validate_only {
-                    true => !self.leader()?.term.drifts.of_device(&device).is_empty(),
-                    false => self.leader()?.term.drifts.dismiss(&device),
-                };
-                if !existed {
-                    return Err(self.no_drift(&device));
-                }
-                self.resolution_response(&fresh, &device, DriftEnd::Dismissed)
-            }
-            DriftResolution::Adopt => self.adopt_drift(&fresh, &write, &device).await,
-            DriftResolution::Enforce => self.enforce_mapping(&fresh, &write, &device).await,
-        }
-    }
-
-    /// Updates the directory to match Azure, if Azure still reports the recorded drift.
-    async fn adopt_drift(
-        &self,
-        fresh: &FreshSnapshot,
-        write: &WriteContext,
-        device: &DeviceId,
-    ) -> Result<v1::ResolveDriftResponse, ApiError> {
-        // Adoption removes the drift record, so a retry must get its outcome from the reply table.
-        if let Some(id) = write.request_id()
-            && let Some(outcome) = self.directory.reply(id)?
-        {
-            if !matches!(outcome, Outcome::Assigned { .. }) {
-                return Err(berth_core::Rejection::RequestIdReused { request_id: id.to_string() }.into());
-            }
-            return Ok(adoption_response(self.write_header(outcome.revision()), &outcome)?.0);
-        }
-        let mut drifts = self.leader()?.term.drifts.of_device(device);
-        // If the device has several drift records, prefer an adoptable one.
-        drifts.sort_by_key(|(_, entry)| !entry.drift.is_adoptable());
-        let (aspect, entry) = drifts.into_iter().next().ok_or_else(|| self.no_drift(device))?;
-        let Some(mapping) = find_mapping(&fresh.snapshot, device)? else {
-            let problem = "the device is not in the directory; add its hub and link it to the scope first";
-            return Err(unresolved(device, problem));
-        };
-        let Some(assign) = adopt(device, &mapping, &entry.drift) else {
-            let problem = format!(
-                "Azure reports {}, which cannot be adopted; assign or remove the device, or dismiss the \
-                 drift",
-                describe_azure_side(&entry.drift)
-            );
-            return Err(unresolved(device, problem));
-        };
-        if !write.validate_only() {
-            let result = self.leader()?.verifier.verify_drift(device, mapping.epoch, aspect).await;
-            let drift = match result.finding {
-                Finding::Drift(drift) | Finding::Negative { drift: Some(drift), .. } => drift,
-                Finding::NotVerified { problem, cause } => {
-                    return Err(cause.into_api_error(device, problem, result.retry_after));
-                }
-                Finding::Confirmed
-                | Finding::Changed
-                | Finding::Superseded
-                | Finding::Negative { drift: None, .. } => {
-                    let latest = self.directory.read(Consistency::Local).await?;
-                    return self.resolution_response(&latest, device, DriftEnd::Settled);
-                }
-            };
-            if (drift.class, &drift.theirs) != (entry.drift.class, &entry.drift.theirs) {
-                let problem = format!(
-                    "Azure now reports {}; review the drift and try again",
-                    describe_azure_side(&drift)
-                );
-                return Err(unresolved(device, problem));
-            }
-        }
-        let (header, outcome) = self.execute(write, Command::Assign(assign)).await?;
-        let (response, epoch) = adoption_response(header, &outcome)?;
-        if !write.validate_only()
-            && let Some(leader) = self.reconciler.leader()
-        {
-            leader.verifier.record_adoption(device, aspect, epoch);
-        }
-        Ok(v1::ResolveDriftResponse { azure_prevails: aspect == DriftAspect::DisabledEnrollment, ..response })
-    }
-
-    /// Updates the DPS enrollment to match the directory.
-    async fn enforce_mapping(
-        &self,
-        fresh: &FreshSnapshot,
-        write: &WriteContext,
-        device: &DeviceId,
-    ) -> Result<v1::ResolveDriftResponse, ApiError> {
-        let mut drifts = self.leader()?.term.drifts.of_device(device);
-        drifts.sort_by_key(|(_, entry)| !entry.drift.is_enforceable());
-        let (aspect, entry) = drifts.first().ok_or_else(|| self.no_drift(device))?;
-        let mapping = find_mapping(&fresh.snapshot, device)?;
-        let Some(mapping) = mapping.filter(|_| entry.drift.is_enforceable()) else {
-            let problem =
-                "DPS does not assign a different hub than the directory, so there is nothing to rewrite";
-            return Err(unresolved(device, problem));
-        };
-        if write.validate_only() {
-            return self.resolution_response(fresh, device, DriftEnd::Enforced);
-        }
-        let result = self.leader()?.verifier.verify_drift(device, mapping.epoch, *aspect).await;
-        match result.finding {
-            Finding::Drift(drift) if drift.is_enforceable() => {}
-            Finding::NotVerified { problem, cause } => {
-                return Err(cause.into_api_error(device, problem, result.retry_after));
-            }
-            _ => {
-                let latest = self.directory.read(Consistency::Local).await?;
-                return self.resolution_response(&latest, device, DriftEnd::Settled);
-            }
-        }
-        match self.leader()?.enrollments.enforce(device, mapping.epoch).await {
-            Enforcement::Written | Enforcement::UpToDate => {
-                self.resolution_response(fresh, device, DriftEnd::Enforced)
-            }
-            Enforcement::NoLever(problem) => Err(unresolved(device, problem)),
-            Enforcement::Deferred { problem, retry_after } => {
-                Err(ApiError::Unverified { device: device.to_string(), problem, retry_after })
-            }
-        }
-    }
-
-    fn resolution_response(
-        &self,
-        fresh: &FreshSnapshot,
-        device: &DeviceId,
-        end: DriftEnd,
-    ) -> Result<v1::ResolveDriftResponse, ApiError> {
-        let epoch = find_mapping(&fresh.snapshot, device)?.map_or(0, |mapping| mapping.epoch.0);
-        let header = Some(self.header(fresh));
-        Ok(v1::ResolveDriftResponse { header, end: end as i32, epoch, ..Default::default() })
-    }
-
-    /// Returns `DriftUnknown`, or `NotLeader` if this node has lost the leadership and with it the drift
-    /// records.
-    fn no_drift(&self, device: &DeviceId) -> ApiError {
-        match self.directory.role() {
-            Role::Leader => ApiError::DriftUnknown { device: device.to_string() },
-            Role::Follower | Role::Learner => self.not_leader(),
-        }
     }
 
     async fn budget_page(&self, request: &v1::GetBudgetRequest) -> Result<v1::GetBudgetResponse, ApiError> {
@@ -470,44 +317,12 @@ enum BudgetedService<'a> {
     Scope(&'a Scope),
 }
 
-fn adoption_response(
-    header: v1::ResponseHeader,
-    outcome: &Outcome,
-) -> Result<(v1::ResolveDriftResponse, berth_core::Epoch), ApiError> {
-    let Outcome::Assigned { epoch, over_soft, .. } = outcome else { return Err(unexpected_outcome(outcome)) };
-    let warnings = over_soft.iter().map(warning_message).collect();
-    let end = DriftEnd::Adopted as i32;
-    let response = v1::ResolveDriftResponse {
-        header: Some(header),
-        end,
-        epoch: epoch.0,
-        warnings,
-        azure_prevails: false,
-    };
-    Ok((response, *epoch))
-}
-
-fn unresolved(device: &DeviceId, problem: impl Into<String>) -> ApiError {
-    ApiError::DriftStands { device: device.to_string(), problem: problem.into() }
-}
-
-/// Summarizes Azure's side of a drift.
-fn describe_azure_side(drift: &Drift) -> String {
-    match (&drift.theirs.hub, drift.theirs.status) {
-        (Some(hub), _) => format!("{}: hub `{hub}`", drift.class.name()),
-        (None, Some(status)) => {
-            let status = status_message(status).as_str_name();
-            format!("{}: {}", drift.class.name(), status.trim_start_matches("MAPPING_STATUS_"))
-        }
-        (None, None) => format!("{}: no record of the device", drift.class.name()),
-    }
-}
-
 fn encode_page_token((device, aspect): &DriftKey) -> String {
     match aspect {
         DriftAspect::Main => device.to_string(),
         DriftAspect::DisabledEnrollment => format!("{device} b"),
         DriftAspect::EnrolledHub => format!("{device} h"),
+        DriftAspect::OtherScope => format!("{device} s"),
         DriftAspect::SecondEnrollment => format!("{device} e"),
         DriftAspect::StrayIdentity(HubNo(no)) => format!("{device} {no}"),
     }
@@ -519,6 +334,7 @@ fn decode_page_token(token: &str) -> Option<DriftKey> {
         None => (token, DriftAspect::Main),
         Some((device, "b")) => (device, DriftAspect::DisabledEnrollment),
         Some((device, "h")) => (device, DriftAspect::EnrolledHub),
+        Some((device, "s")) => (device, DriftAspect::OtherScope),
         Some((device, "e")) => (device, DriftAspect::SecondEnrollment),
         Some((device, no)) => (device, DriftAspect::StrayIdentity(HubNo(no.parse().ok()?))),
     };
@@ -551,11 +367,15 @@ pub(super) fn drift_record(
 ) -> v1::DriftRecord {
     let scope = entry.scope.and_then(|no| topology.scope(no)).map(|scope| scope.name.to_string());
     let has_mapping = entry.drift.ours.status.is_some();
+    let mut record = base_record(device, has_mapping, &entry.drift);
+    if entry.registration.is_some() && entry.drift.class != DriftClass::HubNotLinked {
+        record.resolutions = vec![DriftResolution::Adopt as i32, DriftResolution::Dismiss as i32];
+    }
     v1::DriftRecord {
         since: Some(timestamp(entry.since_ms)),
         scope: scope.unwrap_or_default(),
         second_identity: is_second_identity(aspect, &entry.drift),
-        ..base_record(device, has_mapping, &entry.drift)
+        ..record
     }
 }
 

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use berth_consensus::directory::FreshSnapshot;
 use berth_consensus::raft::Role;
-use berth_core::reconcile::DriftClass;
+use berth_core::reconcile::{Drift, DriftClass, DriftSide, NEGATIVE_TTL_MS, NoHubReason};
 use berth_core::{DeviceId, Epoch, HubName, Mapping, Rejection};
 use berth_proto::convert::{Consistency, absence_message, drift_message, duration_message, parse_enum};
 use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
 use berth_proto::v1::report_response::Result as ReportResult;
 use berth_proto::v1::{HubObservation, NegativeKind, ReportFinding, ReportRequest, ReportResponse};
-use berth_reconcile::{Finding, Verification, exhausted_scope_hint, report_rank};
+use berth_reconcile::{Finding, Proof, Verification, exhausted_scope_hint, report_rank};
 use berth_store::machine::Snapshot;
 
 use super::Api;
@@ -161,6 +161,18 @@ impl Api {
         // The finding is obsolete if another write changed the device after the verification.
         if mapping.epoch != epoch && verification.finding != Finding::Changed {
             verification = Verification::new(Finding::Superseded, 0);
+        }
+        // The reporter has called the hub, so it learns that the identity is missing there.
+        if verification.finding == Finding::Changed && verification.proof == Proof::Absent {
+            let drift = Drift {
+                class: DriftClass::Missing,
+                ours: DriftSide::default(),
+                theirs: DriftSide::default(),
+            };
+            verification = Verification::new(
+                Finding::Negative { kind: NoHubReason::Missing, drift: Some(drift) },
+                NEGATIVE_TTL_MS,
+            );
         }
         Ok(self.report_response(&fresh, device, &mapping, verification))
     }

@@ -12,6 +12,7 @@ use berth_proto::v1::fleet_service_server::FleetService;
 use berth_proto::v1::lookup_service_server::LookupService;
 use berth_proto::v1::migration_service_server::MigrationService;
 use berth_proto::v1::move_service_server::MoveService;
+use berth_proto::v1::observation_service_server::ObservationService;
 use berth_proto::v1::reconcile_service_server::ReconcileService;
 use berth_proto::v1::removal_service_server::RemovalService;
 use berth_proto::v1::routing_service_server::RoutingService;
@@ -56,6 +57,9 @@ pub fn services(api: &Arc<Api>, cluster: &Arc<ClusterApi>) -> Services {
         }),
         service!(api, DriftService {
             unary: get_drift_summary;
+        }),
+        service!(api, ObservationService {
+            unary: get_observations;
         }),
         service!(api, FleetService {
             unary: plan_balance, create_balance, get_cost;

@@ -6,7 +6,9 @@ use berth_proto::convert::{drift_message, duration_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::planned_place::Place;
-use berth_reconcile::{StartSweepError, SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState};
+use berth_reconcile::{
+    StartSweepError, SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState, plan_sweep,
+};
 use berth_store::machine::AzureHold;
 
 use super::Api;
@@ -34,7 +36,7 @@ impl Api {
             serde_json::json!({ "scope": request.scope, "hub": request.hub }),
         );
         let order = SweepOptions { scope, hub, request_id: write.request_id() };
-        let plan = self.reconciler.sweep_plan(&fresh.snapshot, &order);
+        let plan = plan_sweep(&self.reconciler.quotas, &fresh.snapshot, &order);
         let duration_ms = SweepPlan::total_ms(plan.iter());
         let calls = plan.iter().map(|entry| entry.pages).sum();
         let sweep = match write.validate_only() {

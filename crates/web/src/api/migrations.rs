@@ -158,7 +158,8 @@ async fn read(call: Call, read: Read, _: Empty) -> Result<Versioned<MigrationSta
     let mut response = call.rpc.call(request).await?;
     let migration = response.migration.take().ok_or_else(Problem::incomplete)?;
     let waiting = queries::waiting(&call.rpc, &migration, read.consistency.0).await;
-    Ok(Versioned(MigrationStatus::new(&migration, waiting, &response), Some(migration.revision)))
+    let observed = queries::observations(&call.rpc, &migration).await;
+    Ok(Versioned(MigrationStatus::new(&migration, waiting, &response, &observed), Some(migration.revision)))
 }
 
 async fn members(call: Call, query: MemberQuery, _: Empty) -> Result<Page<Vec<Member>>, Problem> {

@@ -7,8 +7,8 @@ use super::super::DecideResult;
 use super::super::assign::check_open;
 use super::StepContext;
 use crate::migration::{
-    Chunk, HUB_PAIRS_MAX, Member, MemberOutcome, MigrationChange, Mode, Phase, Population, device_digest,
-    is_without_lever,
+    Chunk, HUB_PAIRS_MAX, Member, MemberOutcome, MigrationChange, Mode, Phase, Population, controlling_scope,
+    device_digest, is_without_lever,
 };
 use crate::{
     BATCH_DEVICES_MAX, ChunkNo, Delta, DeviceId, Epoch, Evidence, EvidenceSource, Hub, HubName,
@@ -48,6 +48,12 @@ impl<V: View> StepContext<'_, V> {
                 }
             };
             match result {
+                Ok(NewMember { mapping, member, previous: None })
+                    if mapping.is_retired() && self.view.feature_level() >= 8 =>
+                {
+                    draft.ledger.join(&member, source.no);
+                    draft.ledger.leave(device, &member, source.no, MemberOutcome::Removed);
+                }
                 Ok(NewMember { mapping, member, previous }) => {
                     if let Some(previous) = previous {
                         draft.ledger.yield_to_evacuation(device, &previous, source.no);
@@ -210,15 +216,24 @@ impl<V: View> StepContext<'_, V> {
         self.accept(draft, Vec::new())
     }
 
-    /// Stops counting stragglers as unreachable. Their epochs do not matter, because any later write has the same effect.
+    /// Stops counting stragglers as unreachable, even if their epochs have changed. Any later write has the same effect.
     fn find_stragglers(&self, update: &MemberUpdate) -> DecideResult {
         let mut draft = self.draft();
-        for device in BTreeSet::from_iter(update.members.iter().map(|(device, _)| device)) {
+        for (device, epoch) in
+            BTreeMap::from_iter(update.members.iter().map(|(device, epoch)| (device, *epoch)))
+        {
             if let Some(outcome) = self.view.member_outcome(self.no(), device)
                 && self.migration.is_unreachable_outcome(outcome)
             {
                 draft.ledger.find_straggler(self.no(), device, outcome);
                 draft.members += 1;
+                if let Some(mut mapping) = self.view.device(device)
+                    && mapping.epoch == epoch
+                    && mapping.member.is_none()
+                    && self.confirm(device, &mut mapping)
+                {
+                    draft.delta.devices.push((device.clone(), Some(mapping)));
+                }
             }
         }
         draft.skipped = update.members.len() as u32 - draft.members;
@@ -311,6 +326,19 @@ impl<V: View> StepContext<'_, V> {
         Evidence { source, at: Timestamp::from_seconds(self.now.seconds()) }
     }
 
+    /// Gives a switched mapping the evidence of DPS, so that any later registration overrides it. Returns true if it did.
+    fn confirm(&self, device: &DeviceId, mapping: &mut Mapping) -> bool {
+        let is_switched =
+            self.migration.has_switched_lookups() && mapping.evidence.source == EvidenceSource::Operator;
+        let is_known_to_dps = !mapping.status.awaits_registration()
+            && controlling_scope(self.view.topology(), device, mapping).is_ok();
+        let applies = is_switched && is_known_to_dps && self.view.feature_level() >= 8;
+        if applies {
+            mapping.evidence.source = EvidenceSource::Dps;
+        }
+        applies
+    }
+
     /// Finalizes the next chunk: stores each member's effective mapping and clears its membership.
     pub(super) fn finalize(&self, chunk: ChunkNo, leaves_stragglers: bool) -> DecideResult {
         let phase = self.phase();
@@ -341,6 +369,9 @@ impl<V: View> StepContext<'_, V> {
                 // Store the outcome explicitly, because the device returned with a different status.
                 let listed = MigrationChange::Outcome(self.no(), device.clone(), Some(outcome));
                 draft.delta.migrations.push(listed);
+            }
+            if matches!(outcome, MemberOutcome::Settled | MemberOutcome::RolledBack) {
+                self.confirm(device, &mut mapping);
             }
             mapping.member = None;
             draft.delta.devices.push((device.clone(), Some(mapping)));

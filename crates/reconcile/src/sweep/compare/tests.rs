@@ -75,6 +75,10 @@ impl Fixture {
         compare_registration(&self.topology, &self.scope, &id("d"), state, &device("d"), mapping)
     }
 
+    fn in_other_scope(&self) -> Suspect {
+        Suspect::OtherScope(device("d"), id("d"), self.scope.no, None)
+    }
+
     fn enrolled(&self, row: &EnrollmentRow, mapping: Option<&Mapping>) -> Option<Suspect> {
         compare_enrollment(&self.topology, &self.scope, row, mapping)
     }
@@ -127,7 +131,7 @@ fn disabled_enrollment_of_assigned_device_is_suspect() {
     // The device is in another scope, in no scope, or not in the directory.
     for scope in [Some(fixture.other.no), None] {
         let mapping = Mapping { scope, ..fixture.mapping(Status::Assigned) };
-        assert_eq!(fixture.enrolled(&row(true), Some(&mapping)), None);
+        assert_eq!(fixture.enrolled(&row(true), Some(&mapping)), Some(fixture.in_other_scope()));
     }
     assert_eq!(fixture.enrolled(&row(true), None), None);
 }
@@ -184,7 +188,7 @@ fn registration_that_differs_from_mapping_is_suspect() {
                 let mapping = Mapping { scope, ..mapping.clone() };
                 assert_eq!(
                     fixture.registered(&state, Some(&mapping)),
-                    None,
+                    (!HUBLESS.contains(&state)).then(|| fixture.in_other_scope()),
                     "belongs to another scope: {state:?}"
                 );
             }
@@ -282,7 +286,8 @@ fn unlisted_device_is_suspect_only_if_expected() {
         assert_eq!(compare_unlisted(&elsewhere, &device("d"), &mapping, NOW), None, "{status:?}");
         for listed in &lacking {
             let is_suspect = matches!(status, Status::Assigned | Status::Disabled);
-            let expected = is_suspect.then(|| Suspect::Mismatch(device("d")));
+            let suspect = if listed.lacks(hub, "d") { Suspect::Mismatch } else { Suspect::Unlisted };
+            let expected = is_suspect.then(|| suspect(device("d")));
             assert_eq!(
                 compare_unlisted(listed, &device("d"), &mapping, NOW),
                 expected,

@@ -1,0 +1,35 @@
+//! Adds what the leader has seen in Azure to the output of other commands.
+
+use std::io;
+use std::time::Duration;
+
+use berth_client::Client;
+use berth_json::risk::Risk;
+use berth_proto::v1;
+
+use crate::screen::Screen;
+
+/// The command must also work without a leader.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns the default if the leader does not respond, or is too old to know the call. `migration` may be empty.
+pub(crate) async fn read(client: &Client, migration: &str) -> v1::GetObservationsResponse {
+    let mut request = v1::GetObservationsRequest::default();
+    migration.clone_into(&mut request.migration);
+    client.with_deadline(TIMEOUT).observations(request).await.unwrap_or_default()
+}
+
+/// Prints the findings, or adds them to the next JSON object.
+pub(crate) fn print_findings(
+    observations: &v1::GetObservationsResponse,
+    screen: &mut Screen,
+) -> io::Result<()> {
+    screen.attach(
+        "findings",
+        serde_json::to_value(Vec::from_iter(observations.findings.iter().map(Risk::new)))?,
+    );
+    observations
+        .findings
+        .iter()
+        .try_for_each(|finding| screen.print_text(&format!("Warning: {}", finding.text)))
+}

@@ -1,0 +1,124 @@
+//! Judges a registration in another scope than the device's mapping has.
+//!
+//! The newest registration decides, but it takes no device that still works at its mapped hub. The other scope may be a
+//! test instance, or another tenant with the same device ID.
+
+use super::registry::Unread;
+use super::{Drift, DriftClass, DriftSide, JudgeInput, ObservedIdentity, ObservedRegistration, Verdict};
+use crate::{
+    Assign, EvidenceSource, Hub, Mapping, Origin, Precondition, RegistrationId, RepairRule, Status, Topology,
+};
+
+/// The facts that [`judge_other_scope`] needs besides the other scope's registration.
+#[derive(Debug, Clone, Copy)]
+pub struct OtherScope<'a> {
+    /// The ID of the registration in the other scope.
+    pub id: &'a RegistrationId,
+    /// The registration in the mapping's own scope.
+    pub own: &'a ObservedRegistration,
+    /// The running sweep has added the device, so the order of its listings chose the scope.
+    pub is_new: bool,
+}
+
+/// `input` has the other scope and its registration. The verdict is `Confirmed` if that registration does not count.
+pub fn judge_other_scope(topology: &Topology, input: &JudgeInput<'_>, other: OtherScope<'_>) -> Verdict {
+    let hub = input.registration.assigned_hub(topology, input.device).and_then(|no| topology.hub(no));
+    let Some((mapping, hub)) = input.mapping.zip(hub) else { return Verdict::Confirmed };
+    Rival { topology, input, other, mapping, hub }.judge().unwrap_or_else(Verdict::from)
+}
+
+struct Rival<'a> {
+    topology: &'a Topology,
+    input: &'a JudgeInput<'a>,
+    other: OtherScope<'a>,
+    mapping: &'a Mapping,
+    /// The hub that the other scope has assigned.
+    hub: &'a Hub,
+}
+
+impl Rival<'_> {
+    fn judge(&self) -> Result<Verdict, Unread> {
+        let mapping = self.mapping;
+        let is_linked = self.input.scope.linked_hubs.contains(&self.hub.no);
+        if mapping.scope.is_none() && mapping.hub == Some(self.hub.no) && is_linked {
+            return Ok(self.write(mapping.status));
+        }
+        if !self.is_newest() {
+            return Ok(Verdict::Confirmed);
+        }
+        // An enabled identity at the new hub would end a revocation.
+        let is_revoked = mapping.status == Status::Disabled;
+        let can_store =
+            is_linked && !is_revoked && (mapping.scope.is_none() || self.input.feature_level >= 8);
+        if self.other.is_new && can_store && !self.topology.is_offline(self.hub) {
+            return Ok(self.write(Status::Assigned));
+        }
+        let identity = self.input.identity(self.hub.no)?;
+        if identity == ObservedIdentity::Missing {
+            return Ok(Verdict::Confirmed);
+        }
+        if can_store && self.has_left_mapped_hub()? && self.input.may_be_at(self.topology, self.hub)? {
+            return Ok(self.write(identity.status().unwrap_or(Status::Assigned)));
+        }
+        let mapped_hub = mapping.hub.and_then(|no| self.topology.hub(no));
+        Ok(Verdict::Drift(Drift {
+            class: if is_linked { DriftClass::WrongHub } else { DriftClass::HubNotLinked },
+            ours: DriftSide { hub: mapped_hub.map(|hub| hub.name.clone()), status: Some(mapping.status) },
+            theirs: DriftSide { hub: Some(self.hub.name.clone()), status: Some(Status::Assigned) },
+        }))
+    }
+
+    fn is_newest(&self) -> bool {
+        let JudgeInput { scope, registration, .. } = self.input;
+        let own_scope = self.mapping.scope.and_then(|no| self.topology.scope(no));
+        match (self.other.own, own_scope) {
+            // A DPS instance that is created again keeps its host, so both scopes show the same record.
+            (_, Some(own)) if own.service_host == scope.service_host => scope.no > own.no,
+            (ObservedRegistration::Assigning, _) => false,
+            (own @ (ObservedRegistration::Assigned { .. } | ObservedRegistration::Failed { .. }), _) => {
+                registration.updated() > own.updated()
+            }
+            // An evacuation deletes the record of a device that it expects.
+            _ => !self.is_expected(),
+        }
+    }
+
+    /// Returns true if the mapped hub was chosen after the other registration.
+    fn is_expected(&self) -> bool {
+        let is_chosen =
+            matches!(self.mapping.evidence.source, EvidenceSource::Operator | EvidenceSource::Hook);
+        is_chosen && self.mapping.hub.is_some() && !self.input.registration.follows(self.mapping)
+    }
+
+    /// Returns true if the mapping has no hub that the device can use, and none to enforce.
+    fn has_left_mapped_hub(&self) -> Result<bool, Unread> {
+        let Some(mapped) = self.mapping.hub.and_then(|no| self.topology.hub(no)) else { return Ok(true) };
+        if self.mapping.is_retired() {
+            return Ok(true);
+        }
+        let scope = self.mapping.scope.and_then(|no| self.topology.scope(no)).unwrap_or(self.input.scope);
+        // A device that is on its way to the mapped hub has no identity there either.
+        let own_hub = self.other.own.assigned_hub(self.topology, self.input.device);
+        let is_on_its_way = own_hub.is_some_and(|hub| hub != mapped.no);
+        if scope.repair == RepairRule::Enforce || self.topology.is_offline(mapped) || is_on_its_way {
+            return Ok(false);
+        }
+        Ok(self.input.identity(mapped.no)? == ObservedIdentity::Missing)
+    }
+
+    fn write(&self, status: Status) -> Verdict {
+        Verdict::Write(Box::new(Assign {
+            device: self.input.device.clone(),
+            hub: Some(self.hub.name.clone()),
+            status: Some(status),
+            labels: None,
+            merge_labels: false,
+            provenance: None,
+            scope: Some(self.input.scope.name.clone()),
+            registration: Some(self.other.id.clone()),
+            precondition: Precondition::Epoch(self.mapping.epoch),
+            origin: Origin::Adopted,
+            evidence: EvidenceSource::Dps,
+        }))
+    }
+}

@@ -1,0 +1,79 @@
+//! Omits the suspects that show nothing new: members in transit, and leftovers that this term has verified.
+
+use std::hash::{Hash, Hasher};
+
+use berth_core::reconcile::DriftClass;
+use berth_core::{Mapping, Status};
+use berth_store::machine::Snapshot;
+use xxhash_rust::xxh3::Xxh3;
+
+use super::compare::Suspect;
+use super::run::SweepRun;
+use crate::directory::is_in_transit;
+use crate::drift::list::DriftAspect;
+use crate::outcome::Finding;
+
+impl SweepRun {
+    /// Returns true if a verification would only repeat what is known. The report still counts the suspect's drift.
+    pub(super) fn is_known(&self, snapshot: &Snapshot, suspect: &Suspect, mapping: Option<&Mapping>) -> bool {
+        if mapping.is_some_and(|mapping| is_in_transit(snapshot, mapping) && fits_transit(suspect, mapping)) {
+            return true;
+        }
+        let Some((hash, aspect)) = self.fingerprint(suspect, mapping) else { return false };
+        let Some(drift) = self.term.swept.lock().leftover(hash) else { return false };
+        let Some(class) = drift else { return true };
+        let is_listed = self.term.drifts.renew(suspect.device(), aspect);
+        if is_listed {
+            self.update_report(|report| *report.found.entry(class).or_default() += 1);
+        }
+        is_listed
+    }
+
+    /// Remembers a finding that lasts until the suspect's row or mapping changes.
+    pub(super) fn remember(&self, suspect: &Suspect, mapping: Option<&Mapping>, finding: &Finding) {
+        let class = match finding {
+            Finding::Drift(drift)
+                if drift.class != DriftClass::Pending || mapping.is_some_and(Mapping::is_retired) =>
+            {
+                Some(drift.class)
+            }
+            // A hub's row can lag, so the identity may exist again by the next sweep.
+            Finding::Confirmed if !matches!(suspect, Suspect::Identity(..)) => None,
+            _ => return,
+        };
+        if let Some((hash, _)) = self.fingerprint(suspect, mapping) {
+            self.term.swept.lock().add_leftover(hash, class);
+        }
+    }
+
+    /// Hashes a suspect's row and mapping. Returns `None` if the row would not show a change.
+    fn fingerprint(&self, suspect: &Suspect, mapping: Option<&Mapping>) -> Option<(u64, DriftAspect)> {
+        let mut hasher = Xxh3::new();
+        let aspect = match suspect {
+            Suspect::Identity(hub, row) if !self.unknown.lock().contains(&row.device) => {
+                row.identity.status()?.hash(&mut hasher);
+                DriftAspect::StrayIdentity(*hub)
+            }
+            Suspect::OtherScope(_, _, scope, Some(updated)) => {
+                (scope, updated).hash(&mut hasher);
+                DriftAspect::OtherScope
+            }
+            Suspect::Unlisted(_) => DriftAspect::Main,
+            _ => return None,
+        };
+        (aspect, suspect.device(), mapping.map(|mapping| mapping.revision)).hash(&mut hasher);
+        Some((hasher.finish(), aspect))
+    }
+}
+
+/// Returns true if a member that is in transit explains the suspect. A revocation or a third hub is news.
+fn fits_transit(suspect: &Suspect, mapping: &Mapping) -> bool {
+    match (suspect, mapping.member) {
+        (Suspect::Identity(hub, row), Some(member)) => {
+            let has_same_status =
+                (row.identity.status() == Some(Status::Disabled)) == (mapping.status == Status::Disabled);
+            has_same_status && [member.source, member.target].contains(hub)
+        }
+        _ => matches!(suspect, Suspect::Mismatch(_) | Suspect::Unlisted(_)),
+    }
+}

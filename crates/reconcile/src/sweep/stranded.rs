@@ -1,0 +1,212 @@
+//! Finds the devices of an evacuated hub that the directory did not know.
+//!
+//! The sweep lists only DPS, because the hub may be lost. It maps these devices to that hub, so a second evacuation moves them.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use berth_core::member_check::EnrollmentPolicy;
+use berth_core::migration::{Migration, Phase};
+use berth_core::reconcile::{Drift, DriftClass, DriftSide};
+use berth_core::{
+    Assign, Backoff, DeviceId, EvidenceSource, Hub, HubName, Mapping, Origin, Precondition, RegistrationId,
+    Scope, ScopeNo, Status, Topology,
+};
+use berth_store::machine::Snapshot;
+
+use super::add::Addition;
+use super::compare::Suspect;
+use super::report::{SweepState, SweepTarget};
+use super::run::{Occasion, SweepError, SweepRun, damaged, run_early_sweep};
+use crate::azure::gate::Priority;
+use crate::azure::listing::EnrollmentRow;
+use crate::directory::directory_side;
+use crate::drift::list::DriftAspect;
+use crate::leader::Leader;
+use crate::term::Term;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Each leader searches again until this long after an evacuation has ended.
+const SEARCHED_FOR_MS: u64 = 86_400_000;
+const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_secs(30), Duration::from_hours(6));
+
+/// Returns the hubs that a migration has evacuated, and that are still closed.
+pub fn evacuated_hubs<'t>(topology: &'t Topology, migration: &Migration) -> Vec<&'t Hub> {
+    let has_switched = matches!(
+        migration.head.phase,
+        Phase::Moving | Phase::Settling | Phase::Completing | Phase::Completed
+    );
+    // The leader cancels an evacuation that has selected no device.
+    let was_empty = migration.head.phase == Phase::Cancelled && migration.head.population == 0;
+    if !migration.spec.is_evacuation() || !(has_switched || was_empty) {
+        return Vec::new();
+    }
+    topology
+        .hubs()
+        .filter(|hub| migration.spec.evacuates(topology, hub) && !topology.accepts_new_devices(hub))
+        .collect()
+}
+
+/// Returns true if this leader has yet to search DPS for the unknown devices of an evacuation.
+pub fn awaits_search(term: &Term, topology: &Topology, migration: &Migration) -> bool {
+    let is_recent =
+        migration.ended_at().is_none_or(|at| term.clock.now_ms().saturating_sub(at.0) < SEARCHED_FOR_MS);
+    is_recent
+        && !scopes_of(topology, &evacuated_hubs(topology, migration)).is_empty()
+        && !term.swept.lock().evacuations.contains(&migration.head.no)
+}
+
+fn scopes_of(topology: &Topology, hubs: &[&Hub]) -> BTreeSet<SweepTarget> {
+    let is_linked =
+        |scope: &&Scope| scope.has_dps() && hubs.iter().any(|hub| scope.linked_hubs.contains(&hub.no));
+    topology.scopes().filter(is_linked).map(|scope| SweepTarget::Scope(scope.no)).collect()
+}
+
+/// Sweeps the scopes of each evacuation. Never returns.
+pub(crate) async fn watch_evacuations(leader: &Leader) {
+    let term = &leader.term;
+    let mut failed = BTreeSet::new();
+    let mut delays = RETRY_DELAYS;
+    let mut retry_at = Duration::ZERO;
+    loop {
+        term.clock.idle(POLL_INTERVAL).await;
+        let snapshot = term.directory.newest();
+        let topology = snapshot.topology();
+        let due = Vec::from_iter(
+            snapshot.migrations().iter().filter(|migration| awaits_search(term, topology, migration)),
+        );
+        let numbers = BTreeSet::from_iter(due.iter().map(|migration| migration.head.no));
+        if due.is_empty() || (numbers == failed && term.clock.monotonic() < retry_at) {
+            continue;
+        }
+        let hubs = Vec::from_iter(due.iter().flat_map(|migration| evacuated_hubs(topology, migration)));
+        let scopes = scopes_of(topology, &hubs);
+        let occasion = Occasion::Evacuation(hubs.iter().map(|hub| hub.name.clone()).collect());
+        drop(snapshot);
+        if run_early_sweep(leader, &scopes, occasion).await.state == SweepState::Completed {
+            term.swept.lock().evacuations.extend(numbers);
+            delays.reset();
+        } else {
+            failed = numbers;
+            retry_at = term.clock.monotonic() + delays.next_delay();
+        }
+    }
+}
+
+impl SweepRun {
+    /// Returns the topology's name for the hub if this sweep serves its evacuation.
+    pub(super) fn evacuated_hub(&self, name: Option<&HubName>) -> Option<&HubName> {
+        let Occasion::Evacuation(hubs) = &self.occasion else { return None };
+        hubs.iter().find(|hub| name.is_some_and(|name| name.same_hub(hub)))
+    }
+
+    /// Returns the evacuated hub if the enrollment allows no other.
+    fn enrolled_hub(&self, policy: &EnrollmentPolicy) -> Option<&HubName> {
+        let is_sent_there = policy.hubs.iter().all(|hub| self.evacuated_hub(Some(hub)).is_some());
+        self.evacuated_hub(policy.hubs.first()).filter(|_| is_sent_there)
+    }
+
+    /// Returns true if a device outside all migrations may depend on an evacuated hub. `may_be_there` describes its record.
+    pub(super) fn may_be_stranded(
+        &self,
+        policy: &EnrollmentPolicy,
+        mapping: Option<&Mapping>,
+        may_be_there: bool,
+    ) -> bool {
+        let is_free = mapping.is_none_or(|mapping| mapping.member.is_none() && !mapping.is_retired());
+        matches!(self.occasion, Occasion::Evacuation(_))
+            && is_free
+            && (may_be_there || self.enrolled_hub(policy).is_some())
+    }
+
+    /// Adds an unknown device if its registration or its enrollment names only an evacuated hub. Lists a mapped one.
+    pub(super) async fn verify_stranded(
+        &self,
+        snapshot: &Snapshot,
+        scope: ScopeNo,
+        row: &EnrollmentRow,
+    ) -> Result<(), SweepError> {
+        let Some(scope) = snapshot.topology().scope(scope) else { return Ok(()) };
+        let read = || self.term.azure.registration_record(scope, &row.registration, Priority::Immediate);
+        let record = self
+            .retry(&[self.dps_cost(scope)], read)
+            .await?
+            .map_err(|error| SweepError::Skipped(error.problem))?;
+        let recorded = record.and_then(|record| record.recorded_hub());
+        let registered = self.evacuated_hub(recorded.as_ref());
+        let enrolled = self.enrolled_hub(&row.policy);
+        let is_mapped = self.term.directory.newest().device(&row.device).map_err(damaged)?.is_some();
+        let (hub, status) = match (registered, enrolled) {
+            _ if is_mapped => return self.list_stranded(scope, &row.device, registered, enrolled),
+            (Some(hub), _) => (hub, Status::Assigned),
+            (None, Some(hub)) if recorded.is_none() => (hub, Status::Unassigned),
+            // The device works at another hub.
+            (None, Some(_)) => {
+                self.search(&row.device, scope, Some(row.registration.clone())).await?;
+                return self.list_stranded(scope, &row.device, None, enrolled);
+            }
+            (None, None) => return Ok(()),
+        };
+        if !self
+            .add(vec![self.strand(scope, (&row.device, &row.registration), hub, status)])
+            .await?
+            .is_empty()
+        {
+            return Err(SweepError::Skipped(format!("device `{}` could not be added", row.device)));
+        }
+        Ok(())
+    }
+
+    /// Lists a device that is mapped to another hub, if DPS has it on an evacuated hub or sends it there.
+    fn list_stranded(
+        &self,
+        scope: &Scope,
+        device: &DeviceId,
+        registered: Option<&HubName>,
+        enrolled: Option<&HubName>,
+    ) -> Result<(), SweepError> {
+        let snapshot = self.term.directory.newest();
+        let Some(mapping) = snapshot.device(device).map_err(damaged)? else { return Ok(()) };
+        let ours = directory_side(&snapshot, &mapping);
+        let Some(hub) = registered.or(enrolled).and_then(|name| snapshot.topology().hub_named(name)) else {
+            return Ok(());
+        };
+        if mapping.scope != Some(scope.no) || mapping.hub == Some(hub.no) {
+            return Ok(());
+        }
+        let (aspect, class) = match registered {
+            Some(_) => (DriftAspect::StrayIdentity(hub.no), DriftClass::Pending),
+            None => (DriftAspect::EnrolledHub, DriftClass::Enrollment),
+        };
+        let drift = Drift { class, ours, theirs: DriftSide { hub: Some(hub.name.clone()), status: None } };
+        self.term.drifts.record(device, aspect, &drift, Some(scope.no));
+        Ok(())
+    }
+
+    /// Returns the mapping of an unknown device at an evacuated hub.
+    pub(super) fn strand(
+        &self,
+        scope: &Scope,
+        (device, id): (&DeviceId, &RegistrationId),
+        hub: &HubName,
+        status: Status,
+    ) -> Addition {
+        let assign = Assign {
+            device: device.clone(),
+            hub: Some(hub.clone()),
+            status: Some(status),
+            labels: None,
+            merge_labels: false,
+            provenance: None,
+            scope: Some(scope.name.clone()),
+            registration: Some(id.clone()),
+            precondition: Precondition::Absent,
+            origin: Origin::Adopted,
+            evidence: EvidenceSource::Import,
+        };
+        (
+            self.as_import(&self.term.directory.newest(), assign),
+            Suspect::Unmapped(device.clone(), id.clone(), scope.no),
+        )
+    }
+}

@@ -1,0 +1,37 @@
+//! What the sweeps of one term have established, so that later sweeps cost only what has changed.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+
+use berth_core::reconcile::DriftClass;
+use berth_core::{HubNo, MigrationNo};
+
+/// About 30 MiB. At this size the leader starts again, which also drops the entries of changed devices.
+const LEFTOVERS_MAX: usize = 1_500_000;
+
+#[derive(Default)]
+pub struct Swept {
+    /// Unix time at which the last sweep ended.
+    pub ended_ms: Option<u64>,
+    /// The changes that the last counts of the hubs suggest.
+    pub suggested_changes: u64,
+    /// The evacuations for which a sweep has listed all scopes.
+    pub evacuations: BTreeSet<MigrationNo>,
+    /// Each hub's listed identities, less its assigned and disabled mappings.
+    pub(crate) baselines: BTreeMap<HubNo, i64>,
+    /// The hash of each verified leftover's row and mapping, with its drift.
+    leftovers: HashMap<u64, Option<DriftClass>>,
+}
+
+impl Swept {
+    /// Returns the result of an earlier verification, if there was one.
+    pub(crate) fn leftover(&self, hash: u64) -> Option<Option<DriftClass>> {
+        self.leftovers.get(&hash).copied()
+    }
+
+    pub(crate) fn add_leftover(&mut self, hash: u64, class: Option<DriftClass>) {
+        if self.leftovers.len() >= LEFTOVERS_MAX {
+            self.leftovers.clear();
+        }
+        self.leftovers.insert(hash, class);
+    }
+}

@@ -1,0 +1,256 @@
+//! Looks for a mapped device in the scopes that its mapping does not name.
+
+use std::time::Duration;
+
+use berth_core::reconcile::{
+    DRIFT_TTL_MS, Drift, DriftSide, Identities, JudgeInput, ObservedIdentity, ObservedRegistration,
+    OtherScope, Verdict, VerifyTrigger, judge_other_scope,
+};
+use berth_core::{
+    Command, DeviceId, HubNo, Learn, Mapping, RegistrationId, Rejection, Scope, Timestamp, Topology,
+};
+use tokio::time::{Instant, timeout};
+
+use super::Verifier;
+use super::device::{VERIFY_WAIT_MAX, drift_class};
+use crate::azure::gate::Priority;
+use crate::directory::{directory_side, dps_address, feature_level};
+use crate::drift::list::DriftAspect;
+use crate::outcome::{Finding, QueryError, QueryResult, Verification};
+
+/// A scope that does not respond must not delay a report beyond its deadline.
+const SCOPE_WAIT_MAX: Duration = Duration::from_secs(3);
+
+/// A registration that may belong to a device of another scope.
+#[derive(Clone, Copy)]
+pub(crate) struct Candidate<'a> {
+    pub(crate) scope: &'a Scope,
+    pub(crate) id: &'a RegistrationId,
+    /// See [`OtherScope::is_new`].
+    pub(crate) is_new: bool,
+}
+
+impl Verifier {
+    /// Compares a mapping with one registration. The finding is `Confirmed` if that registration does not count.
+    pub(crate) async fn check_other_scope(
+        &self,
+        device: &DeviceId,
+        candidate: Candidate<'_>,
+        priority: Priority,
+    ) -> QueryResult<Verification> {
+        let Candidate { scope, id, is_new } = candidate;
+        let snapshot = self.term.directory.newest();
+        let mapping = self
+            .term
+            .mapping(device)?
+            .filter(|mapping| mapping.scope != Some(scope.no))
+            .ok_or_else(QueryError::superseded)?;
+        let Some(record) = self.term.azure.registration_record(scope, id, priority).await? else {
+            return Ok(self.record_other_scope(device, candidate, None));
+        };
+        let own = match dps_address(&snapshot, device, &mapping) {
+            Ok((own, id)) => self.term.azure.registration(own, &id, priority).await?,
+            Err(_) => ObservedRegistration::NotEnrolled,
+        };
+        let case = JudgeInput {
+            scope,
+            device,
+            mapping: Some(&mapping),
+            move_kind: None,
+            registration: &record.state,
+            identities: &Identities::new(),
+            trigger: VerifyTrigger::Sweep,
+            now: Timestamp(self.term.clock.now_ms()),
+            feature_level: feature_level(&snapshot),
+        };
+        let other = OtherScope { id, own: &own, is_new };
+        let assign = match self.judge_candidate(snapshot.topology(), case, other, priority).await? {
+            Verdict::Write(assign) => *assign,
+            Verdict::Drift(drift) => return Ok(self.record_other_scope(device, candidate, Some(drift))),
+            _ => return Ok(self.record_other_scope(device, candidate, None)),
+        };
+        if !self.term.is_current() {
+            return Err(QueryError::superseded());
+        }
+        let theirs = DriftSide { hub: assign.hub.clone(), status: assign.status };
+        match self
+            .term
+            .propose(&format!("registered in scope {}", scope.name), Command::Assign(assign))
+            .await?
+        {
+            Ok(_) => {
+                self.term.cache.forget_finding(device);
+                self.term.cache.forget_enrollment(device);
+                Ok(Verification::new(Finding::Changed, 0))
+            }
+            Err(Rejection::EpochMismatch { .. } | Rejection::DeviceUnknown { .. }) => {
+                Err(QueryError::superseded())
+            }
+            Err(rejection) => {
+                let drift = Drift {
+                    class: drift_class(&rejection),
+                    ours: directory_side(&snapshot, &mapping),
+                    theirs,
+                };
+                Ok(self.record_other_scope(device, candidate, Some(drift)))
+            }
+        }
+    }
+
+    async fn judge_candidate(
+        &self,
+        topology: &Topology,
+        case: JudgeInput<'_>,
+        other: OtherScope<'_>,
+        priority: Priority,
+    ) -> QueryResult<Verdict> {
+        let mut identities = Identities::new();
+        loop {
+            let verdict = judge_other_scope(topology, &JudgeInput { identities: &identities, ..case }, other);
+            let Verdict::QueryIdentity(no) = verdict else { return Ok(verdict) };
+            let hub = topology.hub(no).ok_or_else(QueryError::superseded)?;
+            let identity = match self.term.azure.identity(hub, case.device, priority).await {
+                Err(error) if error.is_from_azure => ObservedIdentity::Unknown,
+                identity => identity?,
+            };
+            identities.insert(no, identity);
+        }
+    }
+
+    fn record_other_scope(
+        &self,
+        device: &DeviceId,
+        candidate: Candidate<'_>,
+        drift: Option<Drift>,
+    ) -> Verification {
+        let drifts = &self.term.drifts;
+        let aspect = DriftAspect::OtherScope;
+        let scope = Some(candidate.scope.no);
+        let Some(drift) = drift else {
+            if drifts.recorded(device, aspect).is_some_and(|entry| entry.scope == scope) {
+                drifts.clear(device, aspect);
+            }
+            return Verification::new(Finding::Confirmed, 0);
+        };
+        // The device may depend on an identity that was listed as a duplicate.
+        drifts.retain(device, |aspect, _| !matches!(aspect, DriftAspect::StrayIdentity(_)));
+        drifts.record(device, aspect, &drift, scope);
+        drifts.set_registration(device, aspect, candidate.id);
+        Verification::new(Finding::Drift(drift), DRIFT_TTL_MS)
+    }
+
+    /// Asks the other scopes, or those that link `hub`. Returns `None` if none has a registration that counts.
+    pub(super) async fn search_other_scopes(
+        &self,
+        (device, mapping): (&DeviceId, &Mapping),
+        hub: Option<HubNo>,
+        priority: Priority,
+    ) -> QueryResult<Option<Verification>> {
+        let snapshot = self.term.directory.newest();
+        let mut result = Ok(None);
+        for scope in snapshot.topology().scopes() {
+            if !scope.has_dps()
+                || mapping.scope == Some(scope.no)
+                || hub.is_some_and(|no| !scope.linked_hubs.contains(&no))
+            {
+                continue;
+            }
+            // A device usually has the same registration ID in every scope.
+            let cached =
+                self.ids.known_registration(scope.no, device, None).filter(|id| !id.same_as(device.as_str()));
+            let Some(id) =
+                cached.or_else(|| mapping.registration.resolve(device)).or_else(|| device.as_registration())
+            else {
+                continue;
+            };
+            match self.check_other_scope(device, Candidate { scope, id: &id, is_new: false }, priority).await
+            {
+                Ok(verification) if verification.finding == Finding::Confirmed => {}
+                Err(error) if error.is_from_azure => result = Err(error),
+                found => return found.map(Some),
+            }
+        }
+        result
+    }
+
+    /// Looks for a device that its mapped hub lacks. A scope that fails counts as one that does not have it.
+    pub(super) async fn search_for_missing(
+        &self,
+        device: &DeviceId,
+        mapping: &Mapping,
+        priority: Priority,
+    ) -> QueryResult<Option<Verification>> {
+        // Background work has waited only for the budgets of the mapped scope and hub.
+        let priority = if priority == Priority::Immediate { Priority::Urgent } else { priority };
+        let found = match timeout(SCOPE_WAIT_MAX, self.search_other_scopes((device, mapping), None, priority))
+            .await
+        {
+            Ok(Err(error)) if !error.is_from_azure => return Err(error),
+            Ok(Ok(Some(found))) => found,
+            _ => return Ok(None),
+        };
+        if matches!(found.finding, Finding::Drift(_)) {
+            self.term.cache.put_finding(device, mapping.epoch, found.finding.clone(), DRIFT_TTL_MS);
+        }
+        Ok(Some(found))
+    }
+
+    /// Repeats the check that has listed a device's registration in another scope.
+    pub(crate) async fn recheck_other_scope(
+        &self,
+        device: &DeviceId,
+        priority: Priority,
+    ) -> QueryResult<Verification> {
+        let snapshot = self.term.directory.newest();
+        let entry = self.term.drifts.recorded(device, DriftAspect::OtherScope);
+        let address = entry.and_then(|entry| snapshot.topology().scope(entry.scope?).zip(entry.registration));
+        let Some((scope, id)) = address else {
+            return Ok(self.term.drifts.update(device, DriftAspect::OtherScope, None, None));
+        };
+        self.check_other_scope(device, Candidate { scope, id: &id, is_new: false }, priority).await
+    }
+
+    /// Takes a registration ID from its holder if DPS shows that it belongs to `device`.
+    pub async fn release_registration(
+        &self,
+        device: &DeviceId,
+        scope: &Scope,
+        id: &RegistrationId,
+    ) -> QueryResult<()> {
+        let record = self.term.azure.registration(scope, id, Priority::Urgent).await?;
+        if record.assigned_hub(self.term.directory.newest().topology(), device).is_none() {
+            return Err(QueryError::permanent(format!(
+                "registration `{id}` no longer names the device; run a sweep"
+            )));
+        }
+        let learn =
+            Learn { scope: scope.name.clone(), devices: vec![(device.clone(), id.clone())], overrides: true };
+        let outcome = self
+            .term
+            .propose(&format!("the registration belongs to `{device}`"), Command::Learn(learn))
+            .await?;
+        outcome.map(drop).map_err(QueryError::permanent)
+    }
+
+    /// Stores a registration whose ID [`Self::release_registration`] has freed.
+    pub async fn adopt_registration(
+        &self,
+        device: &DeviceId,
+        scope: &Scope,
+        id: &RegistrationId,
+    ) -> QueryResult<Verification> {
+        if self.term.mapping(device)?.is_some() {
+            return self.recheck_other_scope(device, Priority::Urgent).await;
+        }
+        self.term.cache.forget_search(scope.no, device);
+        self.search_scope(
+            VerifyTrigger::Hint,
+            device,
+            Some(id.clone()),
+            scope,
+            Instant::now() + VERIFY_WAIT_MAX,
+        )
+        .await
+        .into_result()
+    }
+}

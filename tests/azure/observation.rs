@@ -1,0 +1,194 @@
+//! Lookups follow the devices that Berth has not moved, although no app reports.
+//!
+//! All tests use S1 quotas and pages of 100 rows. `BERTH_DEVICES=20000` runs them at full size, and `--nocapture` shows their figures.
+
+mod counts;
+mod evacuations;
+mod moves;
+mod retired;
+mod scopes;
+
+use std::time::Duration;
+
+use berth_azure::IfMatch;
+use berth_azure::hub::Identity;
+use berth_core::Status;
+use berth_emulator::{Clock, Command};
+use berth_proto::v1;
+
+use crate::test_bed::{DPS, HUBS, SCOPE, TestBed, device, fail, ids, make_queries_realistic};
+
+const A: &str = HUBS[0];
+const B: &str = HUBS[1];
+/// The spare half of a budget lasts longer than this.
+const STEP: Duration = Duration::from_secs(2);
+
+fn fleet_size() -> u32 {
+    std::env::var("BERTH_DEVICES").map_or(200, |text| text.parse().unwrap())
+}
+
+/// Returns devices from all parts of the fleet. `count` is their number in a fleet of 20,000.
+fn some(count: u32) -> Vec<String> {
+    ids("unit-", fleet_size()).step_by(20_000 / count as usize).collect()
+}
+
+impl TestBed {
+    async fn realistic(fleet: &str) -> Self {
+        Self::configured_in_real_time(fleet, 1, make_queries_realistic).await
+    }
+
+    /// Starts with sleeping devices on the first hub, and loads them.
+    async fn with_individuals(count: u32) -> Self {
+        let bed = Self::realistic("").await;
+        bed.seed("unit-", A, count).await;
+        bed.finish_sweep().await;
+        bed
+    }
+
+    /// Starts with a group of connected devices on the first hub. The directory is empty.
+    async fn with_unknown_group(count: u32) -> Self {
+        let fleet = format!(
+            "[throttle]\nenabled = false\n[[fleets]]\nid_scope = \"{SCOPE}\"\ndevices = {count}\nprefix = \"unit-\"\n\
+             enrollment_group = \"meters\"\n[fleets.back_off]\nstart_spread_ms = 1\n"
+        );
+        let bed = Self::realistic(&fleet).await;
+        bed.within(10, async || bed.run(Command::Status).await["hubs"][0]["connected"] == count).await;
+        bed.set_throttles(true).await;
+        bed.point_at(A).await;
+        bed
+    }
+
+    async fn with_group(count: u32) -> Self {
+        let bed = Self::with_unknown_group(count).await;
+        bed.finish_sweep().await;
+        bed
+    }
+
+    async fn set_throttles(&self, enabled: bool) {
+        self.run(Command::Throttle { enabled, factor: 1.0 }).await;
+    }
+
+    /// Fails each read of an identity with one of Azure's error codes.
+    async fn fail_identity_reads(&self, code: u32) {
+        let Command::FailNext { mut fault } = fail("hub.identity.get", (code / 1_000) as u16, None, 1_000)
+        else {
+            unreachable!()
+        };
+        fault.code = Some(code);
+        self.run(Command::FailNext { fault }).await;
+    }
+
+    async fn point_at(&self, hub: &str) {
+        self.run(Command::PointGroup {
+            dps: DPS.to_owned(),
+            group: "meters".to_owned(),
+            hub: hub.to_owned(),
+        })
+        .await;
+    }
+
+    async fn place_all(&self, devices: &[String], hub: &str) {
+        for id in devices {
+            self.run(Command::Place {
+                dps: DPS.to_owned(),
+                registration_id: id.clone(),
+                hub: hub.to_owned(),
+            })
+            .await;
+        }
+    }
+
+    async fn delete_identities(&self, devices: &[String], hub: &str) {
+        self.set_throttles(false).await;
+        for id in devices {
+            self.hubs[hub].delete_identity(&device(id), &IfMatch::Any).await.unwrap();
+        }
+        self.set_throttles(true).await;
+    }
+
+    async fn create_identities(&self, devices: &[String], hub: &str) {
+        self.set_throttles(false).await;
+        for id in devices {
+            self.hubs[hub].put_identity(&Identity::new(device(id)), &IfMatch::Absent).await.unwrap();
+        }
+        self.set_throttles(true).await;
+    }
+
+    /// Advances the clock until a state is reached, and returns the minutes that have passed.
+    async fn within(&self, minutes_max: u32, is_done: impl AsyncFn() -> bool) -> f64 {
+        let started = self.clock.now().micros();
+        loop {
+            self.rest().await;
+            let minutes = (self.clock.now().micros() - started) as f64 / 60e6;
+            if is_done().await {
+                return minutes;
+            }
+            assert!(
+                minutes <= minutes_max.into(),
+                "the wait has not ended in {minutes_max} minutes: {:?}",
+                self.azure.calls()
+            );
+            self.clock.advance(STEP);
+        }
+    }
+
+    /// Lets time pass in steps of `step_s` seconds.
+    async fn pass_minutes(&self, minutes: u64, step_s: u64) {
+        let end = self.clock.now().plus(Duration::from_mins(minutes));
+        while self.clock.now() < end {
+            self.clock.advance(Duration::from_secs(step_s));
+            self.rest().await;
+        }
+    }
+
+    async fn finish_sweep(&self) -> v1::Sweep {
+        self.pass_query_lag();
+        self.client.start_sweep(v1::StartSweepRequest::default()).await.unwrap();
+        self.await_sweep().await
+    }
+
+    async fn await_sweep(&self) -> v1::Sweep {
+        let latest = async || {
+            self.client.sweep().await.unwrap().sweep.filter(|sweep| sweep.state() != v1::SweepState::Running)
+        };
+        self.within(600, async || latest().await.is_some()).await;
+        latest().await.unwrap()
+    }
+
+    /// Returns true if all lookups name `hub`, or no hub.
+    fn are_at(&self, devices: &[String], hub: Option<&str>) -> bool {
+        let snapshot = self.node.directory().newest();
+        devices.iter().all(|id| {
+            let mapping = snapshot
+                .device(&id.parse().unwrap())
+                .unwrap()
+                .filter(|mapping| mapping.status == Status::Assigned);
+            mapping.and_then(|mapping| snapshot.topology().hub(mapping.hub?)).map(|hub| hub.name.as_str())
+                == hub
+        })
+    }
+
+    async fn first_migration(&self) -> v1::Migration {
+        self.client.migrations(v1::ListMigrationsRequest::default()).await.unwrap().migrations.remove(0)
+    }
+
+    async fn reach(&self, phase: v1::MigrationPhase) -> v1::Migration {
+        self.within(60, async || self.first_migration().await.phase() == phase).await;
+        self.first_migration().await
+    }
+
+    fn count_calls(&self, prefix: &str) -> u64 {
+        self.azure
+            .calls()
+            .iter()
+            .filter(|((operation, _), _)| operation.starts_with(prefix))
+            .map(|(_, count)| count)
+            .sum()
+    }
+
+    /// Sends a hint, as the consumer of events does.
+    async fn hint(&self, id: &str) -> v1::ReconcileDeviceResponse {
+        self.clock.advance(Duration::from_millis(1_200));
+        self.client.reconcile_device(v1::ReconcileDeviceRequest { device_id: id.to_owned() }).await.unwrap()
+    }
+}
