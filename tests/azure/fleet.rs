@@ -53,9 +53,14 @@ fn random_cases_keep_the_invariants() {
     let failures =
         Vec::from_iter(seeds.iter().zip(&reports).filter(|(_, report)| report.violation.is_some()));
     for (seed, report) in &failures {
-        println!("seed {seed}: {:?}", report.violation.as_ref().unwrap());
+        println!("seed {seed}: {}\n{report}", case::generate(**seed).current());
     }
     if let Some((seed, report)) = failures.first() {
+        assert!(
+            runs <= COVERING_RUNS,
+            "{} of {runs} seeds failed; run one alone to shrink it",
+            failures.len()
+        );
         let (case, report) = shrink(**seed, report);
         panic!("{} of {runs} seeds failed. Seed {seed} shrinks to:\n{case}\n{report}", failures.len());
     }

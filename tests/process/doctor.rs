@@ -284,7 +284,10 @@ async fn every_node_tests_its_own_credentials() {
     };
     let report = complete_run(&cluster).await;
     report.assert("PROBLEM", &[]);
-    report.assert("UNVERIFIED", &["WRITE_ACCESS all scopes", "WRITE_ACCESS Traffic Manager"]);
+    report.assert(
+        "UNVERIFIED",
+        &["NEW_DEVICES scope 0ne00000001", "WRITE_ACCESS all scopes", "WRITE_ACCESS Traffic Manager"],
+    );
     assert_eq!(report.find("ACCESS").unwrap()["nodes"], json!(["n1", "n2", "n3"]));
 
     cluster.kill(2);
@@ -339,7 +342,10 @@ async fn large_topology_respects_time_limit_and_budget() {
     let cluster = azure.cluster(1, "", &[azure.scope(1, 1, &["h0"])]).await;
     let report = Report::run(&cluster, "120s");
     assert_eq!(report.with_status("OK").iter().filter(|check| check.starts_with("ACCESS hub")).count(), 200);
-    report.assert("UNVERIFIED", &["LINKS scope 0ne00000001", "WRITE_ACCESS all scopes"]);
+    report.assert(
+        "UNVERIFIED",
+        &["LINKS scope 0ne00000001", "NEW_DEVICES scope 0ne00000001", "WRITE_ACCESS all scopes"],
+    );
 
     // At this budget, the five DPS calls cannot be charged within the limit.
     change(&cluster, "scope update 0ne00000001 --budget-percent 1");

@@ -194,7 +194,7 @@ impl Fleet {
     }
 
     /// Returns true if the mapping has another scope than the device. Only an operator can resolve that.
-    async fn is_misfiled(&self, device: Device) -> bool {
+    pub async fn is_misfiled(&self, device: Device) -> bool {
         self.stored(device).await.is_some_and(|mapping| mapping.scope != device.scope())
     }
 

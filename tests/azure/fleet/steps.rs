@@ -355,7 +355,9 @@ impl Fleet {
         };
         let is_written = self.app.with_device(id, APP_CALL, patch).await.is_ok();
         // A failed write may have been applied, so the value is then unknown.
-        self.devices[step.device].twin = is_written.then_some(value);
+        // The identity that a change of scope leaves behind accepts writes, so no app can notice it.
+        let is_known = is_written && !self.is_misfiled(self.devices[step.device]).await;
+        self.devices[step.device].twin = is_known.then_some(value);
         is_written.then_some(())
     }
 

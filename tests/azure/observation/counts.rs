@@ -29,7 +29,8 @@ async fn early_sweep_finds_a_group_that_has_moved() {
     let calls = bed.count_calls("dps.") - before;
     println!("moved group: {minutes:.1} minutes, {calls} calls");
     assert!(calls <= u64::from(fleet_size() / 8), "{calls}");
-    assert!(bed.berth("status").await.contains("counts suggest since: 0"));
+    let status = bed.berth("status").await;
+    assert!(status.contains("counts suggest since: 0"), "{status}");
     bed.stop().await;
 }
 

@@ -57,7 +57,7 @@ async fn handover_does_not_wait_for_a_retired_device() {
 #[tokio::test]
 async fn failures_of_a_hub_retire_no_device() {
     let bed = TestBed::with_individuals(1).await;
-    for code in [401_002, 403_002, 404_000, 404_013, 500_001, 503_001] {
+    for code in [401_002, 403_002, 404_010, 500_001, 503_001] {
         bed.fail_identity_reads(code).await;
         assert_eq!(bed.hint(ID).await.finding(), ReportFinding::NotVerified, "{code}");
         assert_eq!(status(&bed).await, v1::MappingStatus::Assigned);

@@ -96,7 +96,7 @@ async fn device_without_its_old_identity_follows_the_other_scope() {
 
 #[tokio::test]
 async fn hub_that_cannot_be_read_loses_no_device_to_another_scope() {
-    for code in [401_002, 404_013, 503_001] {
+    for code in [401_002, 404_010, 503_001] {
         let bed = with_promoted_device(B).await;
         bed.fail_identity_reads(code).await;
         bed.finish_sweep().await;

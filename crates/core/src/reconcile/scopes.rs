@@ -64,7 +64,10 @@ impl Rival<'_> {
         Ok(Verdict::Drift(Drift {
             class: if is_linked { DriftClass::WrongHub } else { DriftClass::HubNotLinked },
             ours: DriftSide { hub: mapped_hub.map(|hub| hub.name.clone()), status: Some(mapping.status) },
-            theirs: DriftSide { hub: Some(self.hub.name.clone()), status: Some(Status::Assigned) },
+            theirs: DriftSide {
+                hub: Some(self.hub.name.clone()),
+                status: identity.status().or(Some(Status::Assigned)),
+            },
         }))
     }
 

@@ -26,7 +26,7 @@ pub enum Suspect {
     OtherScope(DeviceId, RegistrationId, ScopeNo, Option<Timestamp>),
     /// The listings of the device's scope lack it.
     Unlisted(DeviceId),
-    /// The device is in no migration, and may depend on an evacuated hub.
+    /// The device may depend on an evacuated hub.
     Stranded(ScopeNo, Box<EnrollmentRow>),
     /// The allocation hook placed the device, but it never registered.
     ExpiredPlacement(DeviceId),

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use berth_core::member_check::EnrollmentPolicy;
-use berth_core::migration::{Migration, Phase};
+use berth_core::migration::{Member, Migration, Phase};
 use berth_core::reconcile::{Drift, DriftClass, DriftSide};
 use berth_core::{
     Assign, Backoff, DeviceId, EvidenceSource, Hub, HubName, Mapping, Origin, Precondition, RegistrationId,
@@ -106,16 +106,21 @@ impl SweepRun {
         self.evacuated_hub(policy.hubs.first()).filter(|_| is_sent_there)
     }
 
-    /// Returns true if a device outside all migrations may depend on an evacuated hub. `may_be_there` describes its record.
+    /// Returns true if a device may depend on an evacuated hub that no migration takes it from. `may_be_there` describes its record.
     pub(super) fn may_be_stranded(
         &self,
         policy: &EnrollmentPolicy,
         mapping: Option<&Mapping>,
         may_be_there: bool,
     ) -> bool {
-        let is_free = mapping.is_none_or(|mapping| mapping.member.is_none() && !mapping.is_retired());
+        let is_evacuated = |no| {
+            self.evacuated_hub(self.term.directory.newest().topology().hub(no).map(|hub| &hub.name)).is_some()
+        };
+        let is_covered =
+            |member: Member| member.is_settled || is_evacuated(member.source) || is_evacuated(member.target);
+        let is_free = |mapping: &Mapping| !mapping.member.is_some_and(is_covered) && !mapping.is_retired();
         matches!(self.occasion, Occasion::Evacuation(_))
-            && is_free
+            && mapping.is_none_or(is_free)
             && (may_be_there || self.enrolled_hub(policy).is_some())
     }
 

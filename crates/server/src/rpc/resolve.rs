@@ -125,6 +125,7 @@ impl Api {
             }
             assign.scope = Some(scope.name.clone());
             assign.registration = Some(id);
+            assign.status = entry.drift.theirs.status;
         }
         let (header, outcome) = self.execute(write, Command::Assign(assign)).await?;
         let (response, epoch) = adoption_response(header, &outcome)?;
