@@ -213,6 +213,13 @@ groups:
           summary: "Azure has not seen {{ $value }} devices at the hub that lookups return."
           description: "Calls to them fail. Run `berth status` to see the migration or the drift that counts them."
 
+      - alert: BerthHubDown
+        expr: max by (cluster) (berth_condition{kind="HUB_DOWN"}) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "A hub with devices is down, or the leader cannot reach it."
+          description: "Run `berth status` to see the hub and the cause."
+
       - alert: BerthDevicesDisabled
         expr: max by (cluster) (berth_condition{kind="DEVICES_DISABLED"}) > 0
         for: 1m

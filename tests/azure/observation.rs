@@ -2,9 +2,12 @@
 //!
 //! All tests use S1 quotas and pages of 100 rows. `BERTH_DEVICES=20000` runs them at full size, and `--nocapture` shows their figures.
 
+mod canaries;
 mod counts;
 mod evacuations;
 mod moves;
+mod pointing;
+mod reachability;
 mod retired;
 mod scopes;
 
@@ -96,6 +99,16 @@ impl TestBed {
             })
             .await;
         }
+    }
+
+    async fn connect(&self, id: &str, hub: &str) {
+        self.run(Command::Connect { hub: hub.to_owned(), device: id.to_owned() }).await;
+    }
+
+    async fn json(&self, line: &str) -> serde_json::Value {
+        let (_, output) = self.try_berth(&format!("{line} --json")).await;
+        let start = output.find("{\n").unwrap_or_else(|| panic!("{output}"));
+        serde_json::Deserializer::from_str(&output[start..]).into_iter().next().unwrap().unwrap()
     }
 
     async fn delete_identities(&self, devices: &[String], hub: &str) {

@@ -200,6 +200,7 @@ fn skips_twins_in_a_basic_tier(site: &Site) {
             "initial-twin",
             "old-twin",
             "twin-status",
+            "id-query",
             "marker-query",
             "move-onto-copy",
             "existing-twin"

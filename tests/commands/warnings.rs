@@ -133,7 +133,8 @@ fn state_change_prints_the_command_that_dps_needs() {
         let expected = format!(
             "  az iot dps linked-hub update --dps-name my-dps --linked-hub h2.example --apply-allocation-policy {allocates}"
         );
-        assert_eq!(Vec::from_iter(output.err.lines().skip(1)), [expected], "{line}");
+        assert!(output.err.contains("this lists its names: az iot dps show"), "{line}");
+        assert_eq!(Vec::from_iter(output.err.lines().skip(2)), [expected], "{line}");
     }
     for line in ["hub cordon h3.example", "hub update h2.example --units 2"] {
         assert_eq!(bed.berth(&split_args(line)).err, "", "{line}");

@@ -122,7 +122,7 @@ az() {
     host=$6 url=http://127.0.0.1:8080/enrollmentGroups/$8 hub=${10}
     dps() { curl -fsS -H "Host: $host" -H "Authorization: Bearer $token" -H 'Content-Type: application/json' "$@"; }
     keys=$(dps -X POST "$url/attestationmechanism?api-version=2021-10-01")
-    group=$(dps "$url?api-version=2021-10-01" | jq --argjson keys "$keys" --arg hub "$hub" '.attestation = $keys | .iotHubs = [$hub]')
+    group=$(dps "$url?api-version=2021-10-01" | jq --argjson keys "$keys" --arg hub "$hub" '.attestation = $keys | .iotHubs = [$hub] | .allocationPolicy = "static"')
     dps -X PUT -H 'If-Match: *' -d "$group" -o /dev/null "$url?api-version=2021-10-01"
 }
 paste_advice() {
@@ -133,7 +133,7 @@ paste_advice() {
 const GROUP_RETURNS: &str = r#"
 berth migrate rollback 1 >rollback 2>&1
 paste_advice rollback
-berth migrate watch 1 || true
+berth migrate watch 1 --rollback
 until berth emulator status | grep prod-1.azure-devices.net | grep -q connected=20; do sleep 0.5; done
 [ "$(berth device list --hub prod-1 --output jsonl | wc -l)" -eq 20 ]
 kill $SERVER $EMULATOR && wait

@@ -525,6 +525,37 @@ test('pages show a wait for the operator, a finished rollback, a cordon and the 
   await waitFor(page.locator('.meter', { hasText: '1 of 1 returned' }));
 });
 
+test('pages explain an unreachable device, a blocked move and a dead hub', async (t) => {
+  const small = new Cluster();
+  t.after(() => small.stop());
+  await small.startFleet({ nodes: 1, devices: 3 });
+  const home = `http://${small.address(0)}/console/`;
+  const page = await open(t, '', `${home}device?id=${meter(3)}`);
+  await sees(page, 'Connection unknown');
+  await click(page, 'Compare with Azure…');
+  await click(page, 'Compare');
+  await sees(page, 'shows the device as disconnected');
+  await page.goto(`${home}device?id=${meter(3)}`);
+  await sees(page, 'shows the device as disconnected');
+  await audit(page, 'unreachable-device');
+
+  await small.berth(`emulator connect ${HUBS.test} ${meter(1)}`);
+  await small.berth(`migrate create ${meter(1)} --to ${HUBS.prod} --automatic`);
+  await eventually('the member is instructed', async () => (await small.json('migrate members 1 --phase instructed'))[0]);
+  await small.berth(`emulator place ${DPS} ${meter(1)} ${HUBS.prod}`);
+  await page.goto(`${home}migrations/1`);
+  await sees(page, '0 of 1 sampled device connected');
+  assert.doesNotMatch(await page.locator('main').innerText(), /Time left/);
+  await audit(page, 'blocked-move');
+
+  await small.berth(`emulator outage ${HUBS.test} on`);
+  await assert.rejects(small.berth(`reconcile device ${meter(3)}`), { stdout: /Losing a hub/ });
+  await page.goto(home);
+  await waitFor(page.locator('tr.down', { hasText: HUBS.test }));
+  assert.doesNotMatch(await page.locator('main').innerText(), /Healthy/);
+  await audit(page, 'dead-hub');
+});
+
 test('a name leads to its page, in the search and in a path', async (t) => {
   const page = await open(t, 'vera', base);
   await find(page, 'PROD-1.');
@@ -553,7 +584,8 @@ test('a page reports the loss of its node or of the quorum, and recovers', async
   await audit(observer, 'cluster');
   await cluster.kill('n3');
   await observer.goto(`https://${cluster.address(1)}/console/`);
-  await sees(observer, 'The cluster cannot answer');
+  await sees(observer, /shows one node's data\. It is up to .* old/);
+  await sees(observer, HUBS.test);
   await waitFor(observer.locator('#sections').getByText('Critical'));
   await Promise.all([cluster.startNode(0), cluster.startNode(2)]);
   await page.locator('body:not(.stale)').waitFor();

@@ -55,13 +55,15 @@ pub struct DpsProperties {
     pub id_scope: Option<String>,
     pub service_operations_host_name: Option<HostName>,
     pub iot_hubs: Option<Vec<LinkedHub>>,
+    pub allocation_policy: Option<String>,
 }
 
 /// A hub link. Its connection string is deliberately not read.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LinkedHub {
-    pub name: HostName,
+    /// A host name. `az` compares it with its case.
+    pub name: String,
     /// DPS assigns no device to the hub if this is `Some(false)`.
     pub apply_allocation_policy: Option<bool>,
     authentication_type: Option<String>,

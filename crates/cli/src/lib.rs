@@ -101,7 +101,7 @@ fn execute(
     let mut screen = Screen::new(cli.common.output, out, cli.common.stderr.clone());
     cli.warnings.iter().for_each(|warning| screen.print_diagnostic(&format!("warning: {warning}")));
     let result = runtime.block_on(dispatch(cli, &mut screen)).and_then(|code| {
-        screen.flush()?;
+        screen.print_closing()?;
         Ok(code)
     });
     runtime.shutdown_timeout(shutdown_timeout);

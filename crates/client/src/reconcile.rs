@@ -23,6 +23,10 @@ calls! {
     pub resume_azure_writes(ResumeAzureWritesRequest) -> ResumeAzureWritesResponse;
     /// Returns what the leader has seen in Azure about the fleet or a migration.
     pub observations(GetObservationsRequest) -> GetObservationsResponse;
+    /// Says whether calls can reach a device, and why not.
+    pub explain_device(ExplainDeviceRequest) -> ExplainDeviceResponse;
+    /// Returns the names under which a DPS instance links some hubs.
+    pub links(GetLinksRequest) -> GetLinksResponse;
     /// Returns the Azure budgets.
     pub budget(GetBudgetRequest) -> GetBudgetResponse;
     /// Requests DPS operations from the cluster's budget, for use while the cluster is unavailable. Grants

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use berth_client::{Client, Error, ExportStream, v1};
+use berth_core::pluralize;
 use berth_json::device::Mapping;
 use clap::{Args, ValueEnum};
 use serde_json::json;
@@ -171,8 +172,9 @@ async fn export(common: &GlobalArgs, args: ExportArgs, screen: &mut Screen) -> R
         let seconds = progress.seconds();
         screen.print_result(
             &format!(
-                "Exported {devices} devices at revision {revision} in {seconds:.1} s to {}.",
-                path.display()
+                "Exported {devices} {noun} at revision {revision} in {seconds:.1} s to {}.",
+                path.display(),
+                noun = pluralize("device", devices)
             ),
             &json!({
                 "devices": devices,

@@ -94,6 +94,9 @@ struct WatchArgs {
     /// Exit with 1 unless Azure has confirmed every member at its target
     #[arg(long)]
     require_confirmed: bool,
+    /// Wait for a rollback or cancellation, and exit with 0 only if every member is back
+    #[arg(long, conflicts_with = "require_confirmed")]
+    rollback: bool,
     /// Show all settings, waves and history at the end
     #[arg(long, short)]
     verbose: bool,
@@ -118,7 +121,13 @@ pub async fn run(common: &GlobalArgs, args: MigrateArgs, screen: &mut Screen) ->
         MigrateCommand::Status(args) => return inspect::status(&client, args, screen).await,
         MigrateCommand::Members(args) => return inspect::members(&client, args, screen).await,
         MigrateCommand::Watch(args) => {
-            let goal = if args.require_confirmed { Goal::ConfirmedEnd } else { Goal::End };
+            let goal = if args.rollback {
+                Goal::Undone
+            } else if args.require_confirmed {
+                Goal::ConfirmedEnd
+            } else {
+                Goal::End
+            };
             return watch::run(&client, &args.migration.name, goal, args.verbose, screen).await;
         }
         MigrateCommand::Seal(step) => (step, Action::Seal),

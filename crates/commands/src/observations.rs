@@ -10,7 +10,7 @@ use berth_proto::v1;
 use crate::screen::Screen;
 
 /// The command must also work without a leader.
-const TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the default if the leader does not respond, or is too old to know the call. `migration` may be empty.
 pub(crate) async fn read(client: &Client, migration: &str) -> v1::GetObservationsResponse {
@@ -19,15 +19,20 @@ pub(crate) async fn read(client: &Client, migration: &str) -> v1::GetObservation
     client.with_deadline(TIMEOUT).observations(request).await.unwrap_or_default()
 }
 
+pub(crate) async fn explain(client: &Client, device: &str) -> Option<v1::ExplainDeviceResponse> {
+    let mut request = v1::ExplainDeviceRequest::default();
+    device.clone_into(&mut request.device_id);
+    client.with_deadline(TIMEOUT).explain_device(request).await.ok()
+}
+
 /// Prints the findings, or adds them to the next JSON object.
 pub(crate) fn print_findings(
     observations: &v1::GetObservationsResponse,
     screen: &mut Screen,
 ) -> io::Result<()> {
-    screen.attach(
-        "findings",
-        serde_json::to_value(Vec::from_iter(observations.findings.iter().map(Risk::new)))?,
-    );
+    let findings = Vec::from_iter(observations.findings.iter().map(Risk::new));
+    screen.attach("findings", serde_json::to_value(&findings)?);
+    screen.close_with(&findings);
     observations
         .findings
         .iter()

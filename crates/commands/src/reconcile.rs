@@ -32,7 +32,7 @@ pub struct ReconcileArgs {
 
 #[derive(Debug, Subcommand)]
 enum ReconcileCommand {
-    /// Compare one device with Azure
+    /// Compare one device with Azure, and say whether calls can reach it
     #[command(after_help = "\
 Exit codes: 1 if Azure differs, has no hub for the device or cannot be queried, 3 if the device is unknown
 to both Berth and Azure.")]
@@ -170,8 +170,14 @@ async fn resume(common: &GlobalArgs, args: ResumeArgs, screen: &mut Screen) -> R
 
 async fn device(common: &GlobalArgs, args: DeviceArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let request = v1::ReconcileDeviceRequest { device_id: args.id.clone() };
-    let response = common.client()?.reconcile_device(request).await?;
-    let document = Reconciled::new(&args.id, &response);
+    let client = common.client()?;
+    let response = client.reconcile_device(request).await?;
+    let document =
+        Reconciled::new(&args.id, &response, observations::explain(&client, &args.id).await.as_ref());
+    if let Some(diagnosis) = &document.diagnosis {
+        screen.print_text(&format!("{}: {}.", args.id, diagnosis.summary))?;
+        screen.print_text(&format!("What to do: {}.", diagnosis.next_step))?;
+    }
     screen.print_row(&DEVICE_COLUMNS, &document)?;
     print_advice(&document.others, screen)?;
     let has_hub = response.mapping.is_some_and(|mapping| mapping.status() == v1::MappingStatus::Assigned);

@@ -7,6 +7,7 @@ use std::io::{self, BufWriter, IsTerminal, Write};
 use std::sync::Arc;
 
 use berth_io::terminal::{escape, escape_lines};
+use berth_json::risk::Risk;
 use clap::ValueEnum;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -80,16 +81,44 @@ pub struct Screen {
     out: BufWriter<Box<dyn Write + Send>>,
     err: StderrHandle,
     attached: serde_json::Map<String, Value>,
+    /// The lines that [`Self::print_closing`] will print.
+    closing: Vec<String>,
 }
 
 impl Screen {
     pub fn new(format: Format, out: Box<dyn Write + Send>, err: StderrHandle) -> Self {
-        Self { format, out: BufWriter::new(out), err, attached: serde_json::Map::new() }
+        Self { format, out: BufWriter::new(out), err, attached: serde_json::Map::new(), closing: Vec::new() }
     }
 
     /// Adds a field to the next JSON object that `print_object` prints. An array extends an existing one.
     pub fn attach(&mut self, key: &str, value: Value) {
         add_field(&mut self.attached, key.to_owned(), value);
+    }
+
+    /// Makes the commands of some findings the last lines of the output, each alone on its line.
+    pub(crate) fn close_with(&mut self, findings: &[Risk]) {
+        let undo = Vec::from_iter(findings.iter().flat_map(|risk| risk.undo_commands.clone()));
+        let required = Vec::from_iter(findings.iter().flat_map(|risk| risk.commands.clone()));
+        for (heading, commands) in [
+            ("To restore the setting from before the move:", undo),
+            ("The devices move only after you run:", required),
+        ] {
+            if !commands.is_empty() {
+                self.closing.push(heading.to_owned());
+                self.closing.extend(commands);
+            }
+        }
+    }
+
+    /// Prints the lines of [`Self::close_with`]. A command does so when it ends or begins to wait.
+    pub fn print_closing(&mut self) -> io::Result<()> {
+        for line in std::mem::take(&mut self.closing) {
+            match self.format {
+                Format::Table => self.print_data(&line)?,
+                _ => self.err.data(&line),
+            }
+        }
+        self.flush()
     }
 
     /// Prints rows as a table, a JSON array or JSON lines.

@@ -1,7 +1,7 @@
 //! The commands in the replicated log.
 
 use crate::disconnect::Trial;
-use crate::migration::{MigrationSpec, Nudge, Rollback, TrafficUpdate};
+use crate::migration::{Memo, MigrationSpec, Nudge, Rollback, TrafficUpdate};
 use crate::topology::edit::TopologyEdit;
 use crate::{
     ChunkNo, DeviceId, Epoch, Evidence, EvidenceSource, HubName, HubNo, Labels, MigrationNo, Origin,
@@ -168,6 +168,8 @@ pub enum MigrationAction {
     Trial(Trial),
     /// Sets [`crate::migration::MigrationHead::unreadable_hubs`], unless it is set. Requires feature level 8.
     RecordUnreadable(Vec<HubNo>),
+    /// See [`crate::migration::Migration::merge_memo`]. Requires feature level 8.
+    Remember(Memo),
 }
 
 /// Members to add. They share one source and one target.

@@ -64,6 +64,28 @@ impl Health {
         }
     }
 
+    /// Like [`Self::problem`], but says what Berth has seen. The fault may be in Berth's own network.
+    pub fn observation(self) -> &'static str {
+        match self {
+            Self::Offline => "is marked offline",
+            Self::Unresponsive => {
+                "has failed Berth's last calls, so it is down or the leader cannot reach it"
+            }
+            _ => self.problem(),
+        }
+    }
+
+    /// Says what to do for the devices of a hub that is down.
+    pub fn next_step(self) -> &'static str {
+        match self {
+            Self::OutOfMessages => self.remedy(),
+            Self::Offline => "reopen the hub, or evacuate it as in the guide \"Losing a hub\"",
+            _ => {
+                "check the hub's Resource Health in the Azure portal; if it is down, follow the guide \"Losing a hub\""
+            }
+        }
+    }
+
     pub fn remedy(self) -> &'static str {
         match self {
             Self::OutOfMessages => "add units to the hub or wait until 00:00 UTC",
@@ -80,6 +102,8 @@ impl Health {
 pub struct Enrollment {
     pub policy: EnrollmentPolicy,
     pub is_group: bool,
+    /// DPS has no enrollment, and nothing shows that the device belongs to a group.
+    pub is_unknown: bool,
     /// The group sends the device to its destination, by its list of hubs or through the allocation hook.
     pub is_directed: bool,
     pub is_disabled: bool,
@@ -118,7 +142,7 @@ impl Hop {
         if self.record == Record::Destination {
             return Vec::new();
         }
-        let Enrollment { policy, is_group, is_directed, is_disabled: is_enrollment_disabled } =
+        let Enrollment { policy, is_group, is_unknown, is_directed, is_disabled: is_enrollment_disabled } =
             &self.enrollment;
         // DPS offers no other hub to a webhook either (DPS, custom allocation).
         let can_move = !policy.keeps_hub;
@@ -142,6 +166,7 @@ impl Hop {
             (RiskKind::KeepsHub, !can_move && !is_enrollment_disabled),
             (RiskKind::OfGroup, can_move && *is_group && !is_directed && !is_enrollment_disabled),
             (RiskKind::OtherWebhook, lacks_hook && !is_group && policy.uses_webhook),
+            (RiskKind::NoLever, *is_unknown),
             (RiskKind::NoPolicy, policy.lacks_policy && !is_group),
         ];
         conditions.into_iter().filter(|(_, applies)| *applies).map(|(kind, _)| kind).collect()

@@ -36,6 +36,7 @@ mod number;
 mod outcome;
 pub mod placement;
 pub mod plan;
+pub mod reachability;
 pub mod reconcile;
 pub mod risk;
 pub mod secret;
@@ -60,6 +61,7 @@ pub use number::{ChunkNo, Epoch, HubNo, MigrationNo, Revision, ScopeNo, StampNo,
 pub use outcome::{
     DiffAction, DiffEntry, FieldChange, ItemRejection, ObjectKind, Outcome, Rejection, Reply, SoftLimit,
 };
+pub use plan::messages::{counted, pluralize};
 pub use topology::edit::{
     HubPatch, ObjectPatch, ObjectPrecondition, ObjectRef, RoutePatch, ScopePatch, StampPatch, TopologyEdit,
 };

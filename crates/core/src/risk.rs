@@ -71,7 +71,8 @@ kinds! {
     HubLimit = "HUB_LIMIT", Warning;
     TargetCheck = "TARGET_CHECK", Warning;
     OtherScope = "OTHER_SCOPE", Warning;
-    NotChecked = "NOT_CHECKED", Warning;
+    NotConnected = "NOT_CONNECTED", Warning;
+    NotChecked =  "NOT_CHECKED", Warning;
     Other = "OTHER", Warning;
     StartBlocked = "START_BLOCKED", Advice;
     NoNudge = "NO_NUDGE", Advice;
@@ -91,6 +92,10 @@ pub struct Risk {
     pub found: u32,
     pub examples: Vec<DeviceId>,
     pub text: String,
+    /// The commands without which the devices do not move.
+    pub commands: Vec<String>,
+    /// The commands that restore what those change.
+    pub undo_commands: Vec<String>,
 }
 
 impl Risk {
@@ -102,6 +107,8 @@ impl Risk {
             found: 0,
             examples: Vec::new(),
             text: text.into(),
+            commands: Vec::new(),
+            undo_commands: Vec::new(),
         }
     }
 

@@ -27,7 +27,8 @@ pub const REPLIES_MAX: u64 = 262_144;
 ///   stragglers that Azure confirms after their migration has ended, registration IDs in the history, and the log's lineage.
 /// - Level 7: a hub that Azure reports is recorded even if it is closed or full. The limits on open and stored
 ///   migrations do not apply to an evacuation.
-/// - Level 8: [`crate::MigrationAction::RecordUnreadable`], changes of a device's scope, [`crate::Learn::overrides`],
+/// - Level 8: [`crate::MigrationAction::RecordUnreadable`], [`crate::MigrationAction::Remember`],
+///   changes of a device's scope, [`crate::Learn::overrides`],
 ///   [retired](Mapping::is_retired) devices, and DPS evidence for the confirmed members of a cut-over.
 pub const FEATURE_LEVEL: u32 = 8;
 

@@ -1,8 +1,9 @@
 //! Helpers for input and output: bounded reads of files, secrets and host names, atomic file replacement,
-//! escaping for terminals and shells, and tables of metrics.
+//! escaping for terminals and shells, suggested `az` commands, and tables of metrics.
 //!
 //! `berth-client` exposes [`KeySource`], [`Secret`] and [`CredentialError`], so they are part of its stable API.
 
+pub mod az;
 pub mod blocking;
 pub mod fs;
 mod metrics;

@@ -1,6 +1,6 @@
 //! Warnings about changes that leave Azure unchanged, and the `az` commands that complete them.
 
-use berth_io::shell;
+use berth_io::az;
 use berth_proto::v1;
 
 pub const STATUS_WARNING: &str = "Azure is unchanged, and the next lookup or sweep restores the status of the device's \
@@ -18,24 +18,9 @@ pub fn for_copy(record: &v1::DriftRecord) -> Option<String> {
         return None;
     }
     Some(format!(
-        "`{}` is disabled, but its copy on {} may have the same keys and still admit it; disable the copy: \
-         az iot hub device-identity update {} {} --status disabled",
+        "`{}` is disabled, but its copy on {} may have the same keys and still admit it; disable the copy: {}",
         record.device_id,
         copy.hub,
-        shell::option("--hub-name", resource_name(&copy.hub)),
-        shell::option("--device-id", &record.device_id),
+        az::disable_identity(&copy.hub, &record.device_id),
     ))
-}
-
-/// Returns the command that makes a DPS instance assign devices to a hub, or stop doing so.
-pub fn allocation_command(dps_host: &str, hub: &str, allocates: bool) -> String {
-    format!(
-        "az iot dps linked-hub update {} {} --apply-allocation-policy {allocates}",
-        shell::option("--dps-name", resource_name(dps_host)),
-        shell::option("--linked-hub", hub),
-    )
-}
-
-fn resource_name(host: &str) -> &str {
-    host.split('.').next().unwrap_or(host)
 }

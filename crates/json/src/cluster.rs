@@ -8,10 +8,16 @@ use crate::common::Header;
 use crate::format::{each, millis, text, time};
 use crate::history::HistoryExtent;
 use crate::names::Name;
+use crate::risk::Risk;
 
 documents! {
     /// The cluster as the serving node sees it.
-    ClusterStatus(status: &v1::StatusResponse) {
+    ClusterStatus(status: &v1::StatusResponse, observed: &v1::GetObservationsResponse) {
+        /// The end of this leader's last sweep. This field and the next two need the role `viewer`.
+        last_sweep: Option<String> = time(observed.last_sweep),
+        /// The changes that the hubs' counts suggest since then.
+        suggested_changes: u64 = observed.suggested_changes,
+        findings: Vec<Risk> = each(&observed.findings, Risk::new),
         cluster_id: String = status.cluster_id.clone(),
         node_id: u64 = status.node_id,
         leader_id: u64 = status.leader_id,

@@ -13,7 +13,7 @@ use crate::names::{self, Name};
 use crate::next_steps;
 use crate::progress::{self, Progress, Returns};
 use crate::risk::{self, Risk};
-use crate::waiting::Waiting;
+use crate::waiting::{Waiting, blocker};
 
 /// Values of [`MigrationChange::done`]. Scripts depend on them.
 pub mod done {
@@ -102,6 +102,12 @@ documents! {
     MigrationStatus(migration: &v1::Migration, waiting: Vec<Waiting>, response: &v1::GetMigrationResponse, observed: &v1::GetObservationsResponse) {
         #[serde(flatten)]
         migration: Migration = Migration::new(migration),
+        /// The obstacle that needs an operator, if any.
+        blocker: Option<Risk> = blocker(observed, &waiting),
+        /// Sampled members that were connected at their source, and have arrived.
+        canaries_arrived: u32 = observed.canaries_arrived,
+        /// Those that have connected to their target.
+        canaries_connected: u32 = observed.canaries_connected,
         waiting: Vec<Waiting> = waiting,
         /// What the leader has seen in Azure, such as devices that an evacuation has omitted.
         findings: Vec<Risk> = each(&observed.findings, Risk::new),

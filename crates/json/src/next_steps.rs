@@ -27,6 +27,9 @@ impl Step {
     pub fn command(self, migration: &v1::Migration) -> Option<String> {
         let (verb, flags) = match self {
             Self::Uncordon => return uncordon_command(migration),
+            Self::Watch if matches!(migration.phase(), Phase::RollingBack | Phase::Cancelling) => {
+                ("watch", " --rollback")
+            }
             Self::Watch => ("watch", ""),
             Self::Follow => ("rollback", " --follow"),
             Self::Act(Verb::Unspecified) => return None,

@@ -35,7 +35,9 @@ documents! {
     }
 
     /// The result of comparing one device with Azure.
-    Reconciled(device_id: &str, response: &v1::ReconcileDeviceResponse) {
+    Reconciled(device_id: &str, response: &v1::ReconcileDeviceResponse, explained: Option<&v1::ExplainDeviceResponse>) {
+        /// Null if the directory lacks the device.
+        diagnosis: Option<Diagnosis> = explained.map(Diagnosis::new),
         device_id: String = device_id.to_owned(),
         finding: Name<v1::ReportFinding> = Name::new(response.finding),
         negative: Option<Name<v1::NegativeKind>> = Name::optional(response.negative),
@@ -45,6 +47,14 @@ documents! {
         problem: Option<String> = text(&response.problem),
         again_after_ms: Option<u64> = response.again_after.as_ref().map(millis),
         header: Option<Header> = Header::of(&response.header),
+    }
+
+    /// Says whether calls can reach a device, and why not.
+    Diagnosis(response: &v1::ExplainDeviceResponse) {
+        /// A stable identifier, such as `CONNECTED` or `HUB_DOWN`. Later releases may add kinds.
+        kind: String = response.kind.clone(),
+        summary: String = response.summary.clone(),
+        next_step: String = response.next_step.clone(),
     }
 
     /// The result of resolving a device's drift.

@@ -34,6 +34,10 @@ documents! {
         examples: Vec<String> = risk.examples.clone(),
         /// The consequence and the next step. The wording may change.
         text: String = risk.text.clone(),
+        /// Shell commands that an operator must run before the devices can move.
+        commands: Vec<String> = risk.commands.clone(),
+        /// Shell commands that restore the settings from before the move.
+        undo_commands: Vec<String> = risk.undo_commands.clone(),
     }
 }
 

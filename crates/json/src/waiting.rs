@@ -3,12 +3,16 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use berth_core::member_check::Hindrance;
+use berth_core::risk::{self, RiskKind};
+use berth_proto::convert::risk_message;
 use berth_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
 use v1::{MemberPhase, MigrationPhase};
 
 use crate::migration::{is_cut_over, number};
+use crate::risk::Risk;
 
 /// Number of members after which sampling stops.
 const SAMPLE_SIZE: u32 = 1_000;
@@ -22,6 +26,31 @@ pub struct Waiting {
     pub members: u32,
     /// The ID of one such device.
     pub example: String,
+    /// True if the members cannot proceed without an operator.
+    #[serde(skip)]
+    is_blocked: bool,
+}
+
+impl Waiting {
+    pub fn describe(&self) -> String {
+        let others = if self.members > 1 { " and others" } else { "" };
+        format!("{}{others}: {}", self.example, self.reason)
+    }
+}
+
+/// Returns the obstacle that every view of a migration shows first. Members count if at least half of the sample is blocked.
+pub fn blocker(observed: &v1::GetObservationsResponse, waiting: &[Waiting]) -> Option<Risk> {
+    if let Some(blocker) = &observed.blocker {
+        return Some(Risk::new(blocker));
+    }
+    let count = |is_blocked| {
+        waiting.iter().filter(|group| group.is_blocked == is_blocked).map(|group| group.members).sum::<u32>()
+    };
+    if count(true) < count(false) {
+        return None;
+    }
+    let group = waiting.iter().find(|group| group.is_blocked)?;
+    Some(Risk::new(&risk_message(risk::Risk::new(RiskKind::Other, group.describe()))))
 }
 
 /// Collects reasons from pages of members.
@@ -56,13 +85,21 @@ impl<'a> Sample<'a> {
 
     /// Adds a page. Returns true if the sample needs the next one.
     pub fn add(&mut self, page: &v1::ListMembersResponse) -> bool {
+        // Members that sleep fill the first pages, while the migration proceeds with its queue.
+        let moving =
+            self.migration.waves.iter().filter(|wave| wave.released && self.migration.not_returned.is_none());
+        let queued: u64 = moving.map(|wave| wave.members.unwrap_or_default().staged).sum();
         for member in &page.members {
             let Some(reason) = reason(self.migration, member) else { continue };
             // Members are grouped by kind, because Azure's text can differ for each member.
             let key =
                 if member.hindrance_kind.is_empty() { reason.clone() } else { member.hindrance_kind.clone() };
             let example = member.device_id.clone();
-            let group = self.groups.entry(key).or_insert(Waiting { reason, members: 0, example });
+            let is_passed = queued > SAMPLE_SIZE.into() && member.phase() != MemberPhase::Staged;
+            let is_blocked = !is_passed
+                && !member.hindrance_kind.is_empty()
+                && !Hindrance::is_transient(&member.hindrance_kind);
+            let group = self.groups.entry(key).or_insert(Waiting { reason, members: 0, example, is_blocked });
             group.members += 1;
         }
         self.pages += 1;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use berth_consensus::directory::Directory;
 use berth_consensus::raft::Clock;
-use berth_core::migration::{Migration, NextStep, next_step, next_step_ignoring_abort};
+use berth_core::migration::{Migration, NextStep, next_step_ignoring_abort, next_step_with_late};
 use berth_core::{MigrationAction, MigrationNo, Rejection, Revision, Timestamp};
 use berth_store::machine::{AzureHold, Snapshot};
 
@@ -20,9 +20,11 @@ use self::reason::step_reason;
 use self::select::SelectorScan;
 use self::settle::SettleBackoff;
 use self::throttle::StepThrottle;
+use crate::canaries::Canaries;
 use crate::lookout::Lookout;
 use crate::members::{ACTOR, propose};
 use crate::moves::Moves;
+use crate::pointing::AdvisedGroups;
 use crate::status::idle_rollback::IdleRollbacks;
 
 /// Maximum wait between rounds while the directory is unchanged.
@@ -36,6 +38,8 @@ pub struct Driver {
     directory: Directory,
     rollbacks: Arc<IdleRollbacks>,
     lookout: Arc<Lookout>,
+    canaries: Arc<Canaries>,
+    advised: Arc<AdvisedGroups>,
     clock: Arc<dyn Clock>,
     /// Extra wait after the DNS TTL of a Traffic Manager change.
     traffic_margin: Duration,
@@ -61,6 +65,8 @@ impl Driver {
             directory: term.directory.clone(),
             rollbacks: Arc::clone(&moves.rollbacks),
             lookout: Arc::clone(&moves.lookout),
+            canaries: Arc::clone(&moves.canaries),
+            advised: Arc::clone(&moves.advised),
             clock: Arc::clone(&term.clock),
             traffic_margin,
             scans: BTreeMap::new(),
@@ -91,6 +97,7 @@ impl Driver {
 
     /// Takes one step in each migration, so that a large one does not delay the others.
     async fn run_round(&mut self) -> StepOutcome {
+        self.advised.remember().await;
         let snapshot = self.directory.newest();
         let now = Timestamp(self.clock.now_ms());
         let is_active = |no: &MigrationNo| {
@@ -100,7 +107,15 @@ impl Driver {
         self.next_chunks.retain(|no, _| is_active(no));
         self.backoffs.retain(|no, _| is_active(no));
         let todo = snapshot.migrations().open().filter_map(|migration| {
-            let (head, next) = (&migration.head, due_step(&snapshot, migration, now));
+            let head = &migration.head;
+            let next = due_step(&snapshot, migration, now, self.canaries.late(&snapshot, migration));
+            if matches!(
+                next,
+                NextStep::Propose(MigrationAction::Release(_) | MigrationAction::Complete { .. })
+            ) && self.canaries.hold(&snapshot, migration).is_some()
+            {
+                return None;
+            }
             let is_ending = matches!(
                 next,
                 NextStep::Propose(
@@ -227,7 +242,7 @@ impl Driver {
 }
 
 /// Returns the next step. Pauses instead of moving or returning devices to a hub that is being drained.
-fn due_step(snapshot: &Snapshot, migration: &Migration, now: Timestamp) -> NextStep {
+fn due_step(snapshot: &Snapshot, migration: &Migration, now: Timestamp, unconnected: u64) -> NextStep {
     let (topology, migrations) = (snapshot.topology(), snapshot.migrations());
     if migrations.vacated_destination(topology, migration).is_some() {
         return NextStep::Propose(MigrationAction::Pause);
@@ -235,7 +250,7 @@ fn due_step(snapshot: &Snapshot, migration: &Migration, now: Timestamp) -> NextS
     if let Some(hold) = snapshot.meta().azure_hold {
         return step_during_hold(snapshot, hold, migration, now);
     }
-    match next_step(migration, now) {
+    match next_step_with_late(migration, now, unconnected) {
         NextStep::Abort(MigrationAction::RollBack { .. }, breach)
             if migrations.has_vacated_source(topology, migration) =>
         {

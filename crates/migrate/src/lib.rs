@@ -11,6 +11,7 @@
 //! nudge    nudge, nudge/disconnect
 //! wait     worker/watch → member/signs
 //! arrive   member → berth_reconcile::Verifier → driver
+//! connect  canaries
 //! always   lookout
 //! later    stragglers
 //! ```
@@ -21,6 +22,8 @@
 //! |---|---|
 //! | `members`, `stage` | Read and commit members, and add them to a migration |
 //! | `status` | Why members wait, which quota limits them, and whether a rollback is idle |
+//! | `canaries` | Checks that a sample of each wave connects to its target |
+//! | `pointing` | Tells the operator how to point enrollment groups, and how to restore them |
 //! | `member` | Performs the reads that the state machine requests |
 //! | `nudge` | Asks a device to register again. A disconnect leaves a marker in the identity, so any leader can release it. |
 //! | `lookout` | Finds the members and stragglers that have moved without an instruction |
@@ -50,6 +53,7 @@
 //!   (`reconcile/sweep/restored`).
 
 mod arm;
+mod canaries;
 mod driver;
 mod left_behind;
 mod lookout;
@@ -58,6 +62,7 @@ mod members;
 mod migrator;
 mod moves;
 mod nudge;
+mod pointing;
 mod stage;
 mod status;
 mod stragglers;

@@ -18,6 +18,8 @@ use berth_reconcile::{
     RegistrationIds, Term, Verifier, has_destination,
 };
 
+use crate::canaries;
+
 /// Equals the call timeout. A shorter wait would only repeat the call at the same cost.
 const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(10);
 
@@ -76,7 +78,7 @@ impl MemberSteps {
 
     /// Reads a member's identity at `hub`. A revocation or its end is stored, so that lookups and the next leader know it.
     pub async fn read_member_identity(&self, device: &DeviceId, hub: HubNo) -> QueryResult<CheckObservation> {
-        let identity = match self.health.identity_before_move(device, hub).await {
+        let (identity, twin) = match self.health.twin_before_move(device, hub).await {
             Err(error) if error.cause.is_closed_hub() => {
                 let QueryError { problem, retry_after, .. } = error;
                 return Ok(CheckObservation::Failed {
@@ -88,6 +90,12 @@ impl MemberSteps {
             result => result?,
         };
         let mapping = self.term.mapping(device)?.ok_or_else(QueryError::superseded)?;
+        if let Some(twin) = twin
+            && let Some(member) = mapping.member
+            && hub == member.source
+        {
+            canaries::sample(&self.term, device, member, &twin).await?;
+        }
         let is_untouched =
             mapping.hub == Some(hub) && mapping.member.is_some_and(|member| !member.is_instructed);
         if identity == ObservedIdentity::Missing && is_untouched && mapping.status == Status::Assigned {

@@ -2,13 +2,14 @@
 
 use berth_consensus::directory::Directory;
 use berth_core::member_check::{MoveDirection, MoveState};
-use berth_core::migration::Member;
+use berth_core::migration::{Member, Memo};
 use berth_core::{
     ChunkNo, Command, DeviceId, Epoch, Mapping, MigrationAction, MigrationNo, MigrationStep, Outcome,
     Proposal, Rejection, Revision,
 };
 use berth_proto::disk::REASON_BYTES_MAX;
 use berth_proto::error::ApiError;
+use berth_reconcile::{QueryError, QueryResult, Term, feature_level};
 use berth_store::machine::{RowDamage, Snapshot};
 
 /// The actor recorded for automatic steps.
@@ -74,6 +75,19 @@ pub(crate) async fn propose(
         command: Command::Migration(MigrationStep { migration, expected, action }),
     };
     directory.try_propose(proposal).await
+}
+
+/// Stores a memo, unless it adds nothing.
+pub async fn remember(term: &Term, no: MigrationNo, memo: Memo) -> QueryResult<()> {
+    let snapshot = term.directory.newest();
+    let is_new = snapshot.migrations().get(no).is_some_and(|migration| migration.merge_memo(&memo).is_some());
+    if !is_new || feature_level(&snapshot) < 8 {
+        return Ok(());
+    }
+    propose(&term.directory, (ACTOR, ""), no, None, MigrationAction::Remember(memo))
+        .await
+        .map(drop)
+        .map_err(QueryError::temporary)
 }
 
 /// A current member of a chunk.

@@ -11,7 +11,7 @@ use berth_core::risk::{Risk, RiskKind};
 use berth_core::{DeviceId, Epoch, HubName, HubNo, MigrationNo};
 use berth_edge::audit::AuditLog;
 use berth_proto::{internal as peer, v1};
-use berth_reconcile::{Leader, Reconciler};
+use berth_reconcile::{Doctor, Leader, Reconciler};
 use berth_store::machine::Snapshot;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
@@ -21,6 +21,7 @@ use crate::driver::Driver;
 use crate::left_behind::left_behind;
 use crate::member::hubs::awaited_hubs;
 use crate::moves::Moves;
+use crate::pointing;
 use crate::status::idle_rollback::ROLLBACK_IDLE_AFTER;
 use crate::stragglers::{StragglerChecks, devices_elsewhere};
 use crate::survey::survey_move;
@@ -29,6 +30,7 @@ use crate::worker::move_members;
 
 pub struct Migrator {
     reconciler: Reconciler,
+    doctor: Arc<Doctor>,
     /// The parts of the latest term in which this node has led.
     latest: Mutex<Arc<Moves>>,
 }
@@ -42,11 +44,17 @@ pub struct MoveProblems {
     pub disabled_at: Vec<(HubNo, String)>,
     /// The hubs that are down, each with a migration that waits for it.
     pub awaited_hubs: BTreeMap<HubName, (Health, MigrationNo)>,
+    /// The hubs that are down, each with the number of its devices.
+    pub outages: Vec<(HubName, Health, u64)>,
 }
 
 impl Migrator {
-    pub fn new(reconciler: Reconciler) -> Arc<Self> {
-        Arc::new(Self { latest: Mutex::new(Moves::new(reconciler.without_term())), reconciler })
+    pub fn new(reconciler: Reconciler, doctor: Arc<Doctor>) -> Arc<Self> {
+        Arc::new(Self {
+            latest: Mutex::new(Moves::new(reconciler.without_term(), &doctor)),
+            reconciler,
+            doctor,
+        })
     }
 
     /// Returns the tasks that every node runs. They never end, and work while the node leads.
@@ -57,7 +65,7 @@ impl Migrator {
         arm: Option<ArmClient>,
         traffic_margin: Duration,
         audit: AuditLog,
-    ) -> [BoxFuture<'static, ()>; 6] {
+    ) -> [BoxFuture<'static, ()>; 7] {
         let arm = arm.map(Arc::new);
         [
             self.task(move |moves| Driver::new(&moves, traffic_margin).run()),
@@ -68,13 +76,16 @@ impl Migrator {
             self.task(async |moves| moves.disconnects.release_abandoned().await),
             self.task(|moves| StragglerChecks::new(&moves.leader).run()),
             self.task(async |moves| moves.lookout.run().await),
+            self.task(async |moves| moves.canaries.run().await),
         ]
     }
 
     /// Finds the risks of a planned move. Only the leader calls Azure. A follower finds what the directory shows.
     pub fn survey(&self, request: peer::SurveyMove) -> BoxFuture<'_, peer::MoveSurveyed> {
-        let moves = self.moves().unwrap_or_else(|| Moves::new(self.reconciler.without_term()));
-        Box::pin(async move { survey_move(&moves.leader, &moves.groups, &moves.plan_queries, request).await })
+        let moves = self.moves().unwrap_or_else(|| Moves::new(self.reconciler.without_term(), &self.doctor));
+        Box::pin(async move {
+            survey_move(&moves.leader, &moves.groups, &moves.advised, &moves.plan_queries, request).await
+        })
     }
 
     /// Returns the reason why each member has not settled, if this node leads and knows one.
@@ -99,6 +110,7 @@ impl Migrator {
     pub async fn findings(&self, snapshot: &Snapshot, migration: &Migration) -> Vec<Risk> {
         let Some(moves) = self.moves() else { return Vec::new() };
         let mut findings = left_behind(&moves.leader.term, snapshot, migration).await;
+        findings.extend(pointing::reminder(migration));
         if moves.lookout.holds(snapshot.topology(), migration) && migration.head.phase == Phase::RollingBack {
             let text = format!(
                 "the rollback ends when DPS has shown that no other member is at the target; if DPS stays unavailable, run `berth migrate complete {}`",
@@ -109,12 +121,30 @@ impl Migrator {
         findings
     }
 
+    /// Returns the finding that holds a migration.
+    pub fn blocker(&self, snapshot: &Snapshot, migration: &Migration) -> Option<Risk> {
+        let moves = self.moves()?;
+        moves
+            .groups
+            .blocker(snapshot.topology(), migration)
+            .or_else(|| moves.canaries.blocker(snapshot, migration))
+    }
+
+    /// Counts the canaries that have arrived, and those that have connected.
+    pub fn canaries(&self, snapshot: &Snapshot, migration: &Migration) -> (u32, u32) {
+        let counts = self.moves().map(|moves| moves.canaries.counts(snapshot, migration)).unwrap_or_default();
+        let connected: usize = counts.values().map(|count| count.connected).sum();
+        let unconnected: usize = counts.values().map(|count| count.unconnected.len()).sum();
+        ((connected + unconnected) as u32, connected as u32)
+    }
+
     pub fn problems(&self) -> MoveProblems {
         let Some(moves) = self.moves() else { return MoveProblems::default() };
         MoveProblems {
             devices_elsewhere: devices_elsewhere(&moves.leader.term),
             disabled_at: moves.disconnects.problems(),
             awaited_hubs: awaited_hubs(&moves.leader),
+            outages: moves.leader.outages.list(),
         }
     }
 
@@ -155,7 +185,7 @@ impl Migrator {
     fn moves_of(&self, leader: Arc<Leader>) -> Arc<Moves> {
         let mut latest = self.latest.lock();
         if latest.leader.term.number() < leader.term.number() {
-            *latest = Moves::new(leader);
+            *latest = Moves::new(leader, &self.doctor);
         }
         Arc::clone(&latest)
     }

@@ -2,13 +2,15 @@
 
 use std::sync::Arc;
 
-use berth_reconcile::Leader;
+use berth_reconcile::{Doctor, Leader};
 
+use crate::canaries::Canaries;
 use crate::lookout::Lookout;
 use crate::member::MemberSteps;
 use crate::member::groups::Groups;
 use crate::nudge::Nudges;
 use crate::nudge::disconnect::Disconnects;
+use crate::pointing::AdvisedGroups;
 use crate::status::idle_rollback::IdleRollbacks;
 use crate::status::quota_waits::QuotaWaits;
 use crate::status::reasons::Reasons;
@@ -18,6 +20,8 @@ pub struct Moves {
     pub leader: Arc<Leader>,
     pub steps: MemberSteps,
     pub groups: Groups,
+    pub advised: Arc<AdvisedGroups>,
+    pub canaries: Arc<Canaries>,
     pub lookout: Arc<Lookout>,
     pub nudges: Nudges,
     pub disconnects: Disconnects,
@@ -28,14 +32,16 @@ pub struct Moves {
 }
 
 impl Moves {
-    pub fn new(leader: Arc<Leader>) -> Arc<Self> {
+    pub fn new(leader: Arc<Leader>, doctor: &Arc<Doctor>) -> Arc<Self> {
         let Leader { term, ids, health, verifier, .. } = &*leader;
         let reasons = Arc::new(Reasons::new(Arc::clone(term)));
         let rollbacks = Arc::new(IdleRollbacks::new(Arc::clone(term)));
         let disconnects = Disconnects::new(Arc::clone(term), ids.clone(), health.clone(), verifier.clone());
         Arc::new(Self {
             steps: MemberSteps::new(Arc::clone(term), ids.clone(), health.clone(), verifier.clone()),
-            groups: Groups::new(Arc::clone(term), ids.clone(), Arc::clone(&reasons)),
+            groups: Groups::new(Arc::clone(term), ids.clone(), Arc::clone(&reasons), Arc::clone(doctor)),
+            advised: Arc::new(AdvisedGroups::new(Arc::clone(term))),
+            canaries: Arc::new(Canaries::new(Arc::clone(term))),
             nudges: Nudges::new(
                 Arc::clone(term),
                 health.clone(),

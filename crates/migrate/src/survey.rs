@@ -2,41 +2,48 @@
 //!
 //! Each sampled member gives one [`Hop`]. Each pair of hubs gives another, which stands for the members that were not read.
 
+mod census;
 mod dps;
 mod group_advice;
 
 pub mod twins;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::hop::{Health, Hop, Record};
 use berth_core::plan::PLAN_ENROLLMENTS_MAX;
 use berth_core::risk::{Affected, Risk, RiskKind};
 use berth_core::{DeviceId, Hub, HubName, HubNo, Mapping, MigrationNo, ScopeNo, Status};
+use berth_io::az;
 use berth_proto::convert::risk_message;
 use berth_proto::{internal as peer, v1};
 use berth_reconcile::{
-    GroupRow, HubHealth, Leader, QueryError, QueryResult, RegistrationIds, Term, twin_identity,
+    FailureCause, GroupRow, HubHealth, Leader, QueryError, QueryResult, RegistrationIds, Term, twin_identity,
 };
 use berth_store::machine::Snapshot;
-use futures_util::future::join_all;
+use futures_util::future::{OptionFuture, join_all};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use self::twins::PlanQueries;
 use crate::left_behind::drifted_to;
-use crate::member::groups::Groups;
+use crate::member::groups::{GroupSearch, Groups};
 use crate::member::hubs::PROBES_MAX;
+use crate::pointing::AdvisedGroups;
 
 /// Time limit for a survey. It must be shorter than a follower's timeout for forwarded calls.
 const TIME_LIMIT: Duration = Duration::from_secs(4);
 const URGENT_TIME_LIMIT: Duration = Duration::from_secs(2);
 /// Maximum concurrent reads at one scope or hub.
 const CONCURRENCY_MAX: usize = 8;
+/// The default budget covers the whole sample of a move of this size, and leaves time for its groups.
+const FULL_SAMPLE_MAX: u64 = 10;
 /// The risks that only an enrollment or a registration shows.
-const FROM_DPS: [RiskKind; 6] = [
+const FROM_DPS: [RiskKind; 7] = [
+    RiskKind::NoLever,
     RiskKind::TwinNotCarried,
     RiskKind::EnrollmentDisabled,
     RiskKind::KeepsHub,
@@ -46,10 +53,11 @@ const FROM_DPS: [RiskKind; 6] = [
 ];
 
 struct MoveSurvey<'a> {
-    term: &'a Term,
+    term: &'a Arc<Term>,
     ids: &'a RegistrationIds,
     hub_health: &'a HubHealth,
     groups: &'a Groups,
+    advised: &'a AdvisedGroups,
     queries: &'a PlanQueries,
     snapshot: Snapshot,
     request: peer::SurveyMove,
@@ -62,7 +70,7 @@ struct MoveSurvey<'a> {
     /// The hubs whose probe has not ended in time.
     silent_hubs: Mutex<BTreeSet<HubNo>>,
     /// The facts that could not be read, each with its first cause.
-    gaps: Mutex<BTreeMap<String, String>>,
+    gaps: Mutex<BTreeMap<String, QueryError>>,
 }
 
 /// A sampled member.
@@ -77,7 +85,7 @@ struct Member<'s> {
     /// True for an individual enrollment whose update needs no read of its keys.
     lacks_keys: bool,
     /// The reason why DPS was not read.
-    dps_error: Option<String>,
+    dps_error: Option<QueryError>,
     /// Its queued cloud-to-device messages, if the origin reported them.
     messages: Option<u64>,
 }
@@ -85,6 +93,7 @@ struct Member<'s> {
 pub async fn survey_move(
     leader: &Leader,
     groups: &Groups,
+    advised: &AdvisedGroups,
     queries: &PlanQueries,
     request: peer::SurveyMove,
 ) -> peer::MoveSurveyed {
@@ -98,6 +107,7 @@ pub async fn survey_move(
         ids: &leader.ids,
         hub_health: &leader.health,
         groups,
+        advised,
         queries,
         scopes,
         twin_reads,
@@ -120,23 +130,39 @@ impl MoveSurvey<'_> {
         let probed = Vec::from_iter(destinations.iter().chain(&origins).take(PROBES_MAX));
         let sample = request.sample.iter().take(PLAN_ENROLLMENTS_MAX);
         let left_behind = drifted_to(self.term, &self.snapshot, &self.hubs(&request.evacuated));
-        let (_, with_modules, unmapped, members) = tokio::join!(
-            biased;
-            join_all(probed.iter().map(|hub| self.probe(hub))),
-            self.find_modules(),
-            self.count_unmapped(&destinations),
-            join_all(sample.map(|member| self.read_member(member))),
-        );
+        // A complete sample shows whether any member is in a group.
+        let is_partial = !request.sample.is_empty() && request.population > FULL_SAMPLE_MAX;
+        let (_, with_modules, unmapped, groups, members) = tokio::join!(
+                    biased;
+                    join_all(probed.iter().map(|hub| self.probe(hub))),
+                    self.find_modules(),
+                    self.count_unmapped(&destinations),
+                    OptionFuture::from(is_partial.then(|| self.read_groups(&destinations))),
+        join_all(sample.map(|member| self.read_member(member))),
+                );
         if let Some(hub) = destinations.iter().chain(&origins).nth(PROBES_MAX) {
-            self.note_gap(format!("the health of {} and further hubs", hub.name), "a plan probes 16 hubs");
+            self.note_gap(
+                format!("the health of {} and further hubs", hub.name),
+                &QueryError::permanent("a plan probes 16 hubs"),
+            );
         }
         let mut members = Vec::from_iter(members.into_iter().flatten());
         for member in &mut members {
             member.hop.has_modules = with_modules.contains(member.device.as_str());
             self.add_hub_facts(&mut member.hop, Some(member.origin), member.destination);
         }
+        if request.is_origin_lost {
+            self.gaps.lock().retain(|facts, _| origins.iter().all(|hub| *facts != twins::devices_at(hub)));
+        }
         let enrollments = self.summarize(&members);
-        let risks = self.list_risks(&members, &enrollments, left_behind, unmapped);
+        let groups = match groups {
+            None if members.iter().any(|member| member.hop.enrollment.is_group) => {
+                self.read_groups(&destinations).await
+            }
+            groups => groups.unwrap_or_default(),
+        };
+        let advice = self.advise_on_groups(&groups, &members).await;
+        let risks = self.list_risks(&members, &enrollments, left_behind, unmapped, advice);
         let named = |is_wanted: fn(Health) -> bool| {
             origins.iter().filter(|hub| is_wanted(self.health(hub))).map(|hub| hub.name.to_string()).collect()
         };
@@ -186,7 +212,7 @@ impl MoveSurvey<'_> {
                     at_origin = self.read_twin(hub, &member.device).await;
                 }
             }
-            Err(error) => member.dps_error = Some(error.problem),
+            Err(error) => member.dps_error = Some(error),
         }
         if member.hop.record == Record::Destination {
             return Some(member);
@@ -196,7 +222,7 @@ impl MoveSurvey<'_> {
             Ok(twin) => {
                 member.hop.destination.identity = twin.as_ref().map(twin_identity).unwrap_or_default()
             }
-            Err(error) => self.note_gap(twins::overwritten_at(member.destination), &error.problem),
+            Err(error) => self.note_gap(twins::overwritten_at(member.destination), &error),
         }
         Some(member)
     }
@@ -219,6 +245,7 @@ impl MoveSurvey<'_> {
         enrollments: &v1::PlannedEnrollments,
         left_behind: Affected,
         unmapped: Affected,
+        group_advice: Option<Risk>,
     ) -> Vec<Risk> {
         let mut affected = self.tally(members, enrollments.read);
         if left_behind.devices > 0 {
@@ -232,10 +259,23 @@ impl MoveSurvey<'_> {
             let spent = hubs.filter(|hub| self.health(hub) == Health::OutOfMessages);
             down.out_of_messages = spent.map(|hub| hub.name.clone()).collect();
         }
-        if let Some(advice) = self.advise_on_groups(members) {
-            affected.entry(RiskKind::OfGroup).or_default().advice = Some(advice);
+        for (kind, devices) in &mut affected {
+            let hubs =
+                if *kind == RiskKind::TwinOverwritten { &devices.destinations } else { &devices.origins };
+            devices.save_command = az::save_twins(hubs.first().map_or("HUB_NAME", HubName::as_str));
         }
         let mut risks = Vec::from_iter(affected.into_iter().map(|(kind, devices)| devices.into_risk(kind)));
+        match (group_advice, risks.iter_mut().find(|risk| risk.kind == RiskKind::OfGroup)) {
+            (Some(advice), Some(risk)) => {
+                *risk = Risk {
+                    devices: risk.devices,
+                    found: risk.found,
+                    examples: risk.examples.clone(),
+                    ..advice
+                }
+            }
+            (advice, _) => risks.extend(advice),
+        }
         if enrollments.messages > 0 {
             let text = format!(
                 "about {} queued messages will stay on the old hub; let the devices receive them first",
@@ -244,7 +284,12 @@ impl MoveSurvey<'_> {
             risks.push(Risk::new(RiskKind::QueuedMessages, text));
         }
         for (facts, cause) in self.gaps.lock().iter() {
-            risks.push(Risk::new(RiskKind::NotChecked, format!("Berth could not check {facts}: {cause}")));
+            // The budget sets the size of a sample. Only an empty sample shows a fault.
+            let is_sized = cause.cause == FailureCause::Overloaded
+                && enrollments.read > 0
+                && (self.request.is_origin_lost || self.silent_hubs.lock().is_empty());
+            let kind = if is_sized { RiskKind::Assumption } else { RiskKind::NotChecked };
+            risks.push(Risk::new(kind, format!("Berth could not check {facts}: {}", cause.problem)));
         }
         risks
     }
@@ -288,7 +333,7 @@ impl MoveSurvey<'_> {
     fn summarize(&self, members: &[Member<'_>]) -> v1::PlannedEnrollments {
         let population = self.request.population;
         let errors = Vec::from_iter(members.iter().filter_map(|member| member.dps_error.as_ref()));
-        if let Some(first) = errors.first() {
+        if let Some(first) = errors.iter().min_by_key(|error| error.cause == FailureCause::Overloaded) {
             self.note_gap(
                 format!("{} of {} sampled enrollments for lost twins", errors.len(), members.len()),
                 first,
@@ -299,20 +344,28 @@ impl MoveSurvey<'_> {
         v1::PlannedEnrollments {
             members: population,
             read: (members.len() - errors.len()) as u32,
-            trouble: errors.first().map(ToString::to_string).unwrap_or_default(),
+            trouble: errors.first().map(|error| error.problem.clone()).unwrap_or_default(),
             hubs_read: queued.len() as u32,
             messages: Affected::extrapolate(messages, queued.len(), population),
         }
     }
 
     async fn in_time<T>(&self, read: impl Future<Output = QueryResult<T>>) -> QueryResult<T> {
-        let seconds = self.time_limit.as_secs();
-        let late = |_| QueryError::temporary(format!("the sample reached its time limit of {seconds} s"));
-        timeout_at(self.deadline, read).await.map_err(late)?
+        timeout_at(self.deadline, read).await.map_err(|_| self.out_of_time())?
     }
 
-    fn note_gap(&self, facts: String, cause: &str) {
-        self.gaps.lock().entry(facts).or_insert_with(|| cause.to_owned());
+    fn out_of_time(&self) -> QueryError {
+        let problem = format!("the sample reached its time limit of {} s", self.time_limit.as_secs());
+        QueryError::new(FailureCause::Overloaded, problem, Duration::ZERO)
+    }
+
+    /// A search for groups gets half of the time.
+    fn group_search(&self) -> GroupSearch {
+        GroupSearch { read_since: self.started_at, deadline: self.deadline - self.time_limit / 2 }
+    }
+
+    fn note_gap(&self, facts: String, cause: &QueryError) {
+        self.gaps.lock().entry(facts).or_insert_with(|| cause.clone());
     }
 
     async fn probe(&self, hub: &Hub) {

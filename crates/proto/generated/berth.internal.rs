@@ -1060,19 +1060,19 @@ pub struct DiskPhaseChange {
     pub reason: ::prost::alloc::string::String,
 }
 /// A migration command that lists no individual members.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DiskMigrationVerb {
     /// The operation.
     #[prost(
         oneof = "disk_migration_verb::Verb",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20"
     )]
     pub verb: ::core::option::Option<disk_migration_verb::Verb>,
 }
 /// Nested message and enum types in `DiskMigrationVerb`.
 pub mod disk_migration_verb {
     /// The operation.
-    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
     pub enum Verb {
         /// Closes the member list.
         #[prost(bool, tag = "1")]
@@ -1131,6 +1131,9 @@ pub mod disk_migration_verb {
         /// Records the unreadable hubs. Requires feature level 8.
         #[prost(message, tag = "19")]
         RecordUnreadable(super::DiskHubList),
+        /// Merges a memo into the stored ones. Requires feature level 8.
+        #[prost(message, tag = "20")]
+        Remember(super::DiskMemo),
     }
 }
 /// Finalizes the members of one chunk.
@@ -1142,6 +1145,48 @@ pub struct DiskFold {
     /// Also finalizes members that have not returned.
     #[prost(bool, tag = "2")]
     pub leaves_stragglers: bool,
+}
+/// The canaries of a wave, or an enrollment group that the operator has to point.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DiskMemo {
+    /// Number of the canaries' wave.
+    #[prost(uint32, tag = "1")]
+    pub wave: u32,
+    /// The sampled members that were connected at their source.
+    #[prost(message, repeated, tag = "2")]
+    pub canaries: ::prost::alloc::vec::Vec<DiskCanary>,
+    /// If set, the other fields are unused.
+    #[prost(message, optional, tag = "3")]
+    pub group: ::core::option::Option<DiskGroupMemo>,
+}
+/// A sampled member.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiskCanary {
+    /// Device ID.
+    #[prost(string, tag = "1")]
+    pub device: ::prost::alloc::string::String,
+    /// The target has shown the device connected or active.
+    #[prost(bool, tag = "2")]
+    pub has_connected: bool,
+}
+/// An enrollment group with members of a migration.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiskGroupMemo {
+    /// Number of its scope.
+    #[prost(uint32, tag = "1")]
+    pub scope: u32,
+    /// Its ID in DPS.
+    #[prost(string, tag = "2")]
+    pub name: ::prost::alloc::string::String,
+    /// Number of its members' source hub.
+    #[prost(uint32, tag = "3")]
+    pub source: u32,
+    /// Number of their target hub.
+    #[prost(uint32, tag = "4")]
+    pub target: u32,
+    /// The command that restores its setting from before the move, if that is known.
+    #[prost(string, tag = "5")]
+    pub undo_command: ::prost::alloc::string::String,
 }
 /// Identifies the sender and intended receiver of a call.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1745,6 +1790,9 @@ pub struct CheckTargets {
     /// Shortens the time limit.
     #[prost(bool, tag = "2")]
     pub is_evacuation: bool,
+    /// The sources were declared lost, so a failed read of one is no finding.
+    #[prost(bool, tag = "3")]
+    pub is_origin_lost: bool,
 }
 /// Reads the hubs and some members of a planned move.
 #[derive(Clone, PartialEq, ::prost::Message)]

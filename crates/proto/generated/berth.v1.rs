@@ -7870,6 +7870,12 @@ pub struct Risk {
     /// Number of sampled devices with this finding. If it is not 0, `devices` is extrapolated from it.
     #[prost(uint32, tag = "6")]
     pub found: u32,
+    /// Shell commands that an operator must run before the devices can move.
+    #[prost(string, repeated, tag = "7")]
+    pub commands: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Shell commands that restore the settings from before the move.
+    #[prost(string, repeated, tag = "8")]
+    pub undo_commands: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A limit that a migration waits for.
 #[non_exhaustive]
@@ -12855,6 +12861,63 @@ pub struct GetObservationsResponse {
     /// Findings such as `OTHER_SCOPE` for the fleet, and `LEFT_BEHIND` for an evacuation.
     #[prost(message, repeated, tag = "4")]
     pub findings: ::prost::alloc::vec::Vec<Risk>,
+    /// Number of sampled members that were connected at their source and have arrived. A migration samples 20 of each wave.
+    #[prost(uint32, tag = "5")]
+    pub canaries_arrived: u32,
+    /// Number of those that their target has shown connected or active.
+    #[prost(uint32, tag = "6")]
+    pub canaries_connected: u32,
+    /// The finding that holds the migration, if any. `findings` does not repeat it.
+    #[prost(message, optional, tag = "7")]
+    pub blocker: ::core::option::Option<Risk>,
+}
+/// Request for `ExplainDevice`.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExplainDeviceRequest {
+    /// ID of a device in the directory.
+    #[prost(string, tag = "1")]
+    pub device_id: ::prost::alloc::string::String,
+}
+/// Response for `ExplainDevice`.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExplainDeviceResponse {
+    /// Header with the revision of the read.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// `CONNECTED`, `NOT_CHECKED`, `DISCONNECTED`, `HUB_DOWN`, `SWITCHED`, `OTHER_HUB`, `DISABLED`, `RETIRED`, `NO_IDENTITY` or
+    /// `NOT_REGISTERED`. Later releases may add kinds.
+    #[prost(string, tag = "2")]
+    pub kind: ::prost::alloc::string::String,
+    /// One sentence about the device. The wording may change.
+    #[prost(string, tag = "3")]
+    pub summary: ::prost::alloc::string::String,
+    /// What an operator can do next.
+    #[prost(string, tag = "4")]
+    pub next_step: ::prost::alloc::string::String,
+}
+/// Request for `GetLinks`.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetLinksRequest {
+    /// ID scope of the DPS instance.
+    #[prost(string, tag = "1")]
+    pub scope: ::prost::alloc::string::String,
+    /// Host names of hubs.
+    #[prost(string, repeated, tag = "2")]
+    pub hubs: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// Response for `GetLinks`.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetLinksResponse {
+    /// Header with the revision of the read.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<ResponseHeader>,
+    /// The links to those hubs, as Resource Manager spells them. Empty if the leader cannot read them.
+    #[prost(string, repeated, tag = "2")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Generated client implementations.
 pub mod observation_service_client {
@@ -12867,7 +12930,7 @@ pub mod observation_service_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Reads what the leader has seen in Azure. It makes no Azure call. A follower forwards each request.
+    /// Reads what the leader has seen in Azure. Only `GetLinks` calls Azure. A follower forwards each request.
     #[derive(Debug, Clone)]
     pub struct ObservationServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -12975,6 +13038,56 @@ pub mod observation_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Says whether calls can reach a device, and why not. To refresh its facts, call `ReconcileDevice` first.
+        pub async fn explain_device(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ExplainDeviceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ExplainDeviceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/berth.v1.ObservationService/ExplainDevice",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("berth.v1.ObservationService", "ExplainDevice"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the names under which a DPS instance links some hubs.
+        pub async fn get_links(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetLinksRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetLinksResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/berth.v1.ObservationService/GetLinks",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("berth.v1.ObservationService", "GetLinks"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -12998,8 +13111,24 @@ pub mod observation_service_server {
             tonic::Response<super::GetObservationsResponse>,
             tonic::Status,
         >;
+        /// Says whether calls can reach a device, and why not. To refresh its facts, call `ReconcileDevice` first.
+        async fn explain_device(
+            &self,
+            request: tonic::Request<super::ExplainDeviceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ExplainDeviceResponse>,
+            tonic::Status,
+        >;
+        /// Returns the names under which a DPS instance links some hubs.
+        async fn get_links(
+            &self,
+            request: tonic::Request<super::GetLinksRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetLinksResponse>,
+            tonic::Status,
+        >;
     }
-    /// Reads what the leader has seen in Azure. It makes no Azure call. A follower forwards each request.
+    /// Reads what the leader has seen in Azure. Only `GetLinks` calls Azure. A follower forwards each request.
     #[derive(Debug)]
     pub struct ObservationServiceServer<T> {
         inner: Arc<T>,
@@ -13107,6 +13236,97 @@ pub mod observation_service_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = GetObservationsSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/berth.v1.ObservationService/ExplainDevice" => {
+                    #[allow(non_camel_case_types)]
+                    struct ExplainDeviceSvc<T: ObservationService>(pub Arc<T>);
+                    impl<
+                        T: ObservationService,
+                    > tonic::server::UnaryService<super::ExplainDeviceRequest>
+                    for ExplainDeviceSvc<T> {
+                        type Response = super::ExplainDeviceResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ExplainDeviceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ObservationService>::explain_device(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ExplainDeviceSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/berth.v1.ObservationService/GetLinks" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetLinksSvc<T: ObservationService>(pub Arc<T>);
+                    impl<
+                        T: ObservationService,
+                    > tonic::server::UnaryService<super::GetLinksRequest>
+                    for GetLinksSvc<T> {
+                        type Response = super::GetLinksResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetLinksRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ObservationService>::get_links(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetLinksSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -9,6 +9,7 @@
 
 mod command;
 mod members;
+mod memo;
 mod migration;
 mod migration_command;
 mod object;
@@ -21,6 +22,7 @@ use std::fmt;
 
 pub use command::{ACTOR_BYTES_MAX, REASON_BYTES_MAX, decode_proposal, encode_proposal};
 pub use members::{CHUNK_PIECE_BYTES_MAX, CHUNK_PIECES_MAX, chunk_pieces, decode_chunk, encode_chunk};
+pub use memo::{decode_memo, encode_memo};
 pub use migration::{
     decode_member_outcome, decode_migration_head, decode_migration_spec, decode_pair_counts,
     decode_phase_change, decode_wave_state, encode_member_outcome, encode_migration_head,

@@ -26,6 +26,7 @@ berth_io::named_enum!(ConditionKind {
     HistoryShort = "HISTORY_SHORT",
     MigrationPaused = "MIGRATION_PAUSED",
     MigrationUnconfirmed = "MIGRATION_UNCONFIRMED",
+    HubDown = "HUB_DOWN",
     MigrationHubDown = "MIGRATION_HUB_DOWN",
     DevicesUnreachable = "DEVICES_UNREACHABLE",
     DevicesDisabled = "DEVICES_DISABLED",

@@ -173,6 +173,8 @@ methods! {
     }
     "berth.v1.ObservationService" {
         Leader Bulk   Needs(Viewer) LEADER SMALL GetObservations(GetObservationsRequest) -> GetObservationsResponse;
+        Leader Lookups NeedsEither(Report, Viewer) LEADER SMALL ExplainDevice(ExplainDeviceRequest) -> ExplainDeviceResponse;
+        Leader Bulk   Needs(Viewer) LEADER SMALL GetLinks(GetLinksRequest) -> GetLinksResponse;
     }
     "berth.v1.DriftService" {
         Leader Lookups Needs(Viewer) LEADER SMALL GetDriftSummary(GetDriftSummaryRequest) -> GetDriftSummaryResponse;

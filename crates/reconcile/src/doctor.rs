@@ -34,6 +34,7 @@ use tokio::sync::{Mutex, Semaphore};
 use tokio::time::{Instant, timeout_at};
 
 use crate::azure::gate::{Gate, Priority};
+use crate::azure::listing::Allocation;
 use crate::azure::rights::DPS_CALLS;
 use crate::budget::BudgetKey;
 use crate::config::{AzureConfig, LiveHubCredentials};
@@ -109,6 +110,26 @@ impl Doctor {
                 diagnosis.check_hub_settings()
             );
             Ok(check::merge([secrets::check(snapshot.topology()), nodes, scopes, hubs, settings].concat()))
+        })
+    }
+
+    /// Reads the links of a scope into [`Term::links`]. A failure keeps the previous ones.
+    pub fn learn_links<'a>(
+        &'a self,
+        term: &'a Arc<Term>,
+        scope: &'a Scope,
+        deadline: Instant,
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let Ok(survey) = Survey::new(self, term, deadline) else { return };
+            let instances = survey.instances(scope).await.unwrap_or_default();
+            if let Some(instance) = instances.iter().find(|instance| links::has_host(instance, scope)) {
+                let names = instance.iot_hubs.iter().flatten().map(|link| link.name.clone()).collect();
+                term.set_links(
+                    scope.no,
+                    Allocation { links: names, policy: instance.allocation_policy.clone() },
+                );
+            }
         })
     }
 
@@ -219,12 +240,20 @@ impl Diagnosis<'_> {
     async fn check_hub_settings(&self) -> Vec<Check> {
         let Ok(survey) = &self.survey else { return Vec::new() };
         let hubs = self.topology.hubs().filter(|hub| hub.state != PlaceState::Offline);
+        let scopes = Vec::from_iter(self.topology.scopes().filter(|scope| scope.has_dps()));
+        let scopes = &scopes;
         let checks = Vec::from_iter(hubs.map(|hub| async move {
             let (facts, mut checks) = Box::pin(survey.hub(hub, false)).await;
             // The Reader role is optional, so a failed read does not change the exit code.
             checks.iter_mut().for_each(|check| check.set_status(CheckStatus::Unverified));
             let findings = facts.iter().flat_map(|facts| [facts.check_alone(), facts.compare_topology(hub)]);
             checks.extend(findings.flatten());
+            if let Some(facts) = facts.filter(|facts| facts.resource.properties.disable_local_auth) {
+                for scope in scopes.iter().filter(|scope| scope.linked_hubs.contains(&hub.no)) {
+                    let instances = Box::pin(survey.instances(scope)).await.unwrap_or_default();
+                    checks.extend(ScopeLinks::new(self.topology, scope).refused_key(&instances, &facts));
+                }
+            }
             checks
         }));
         // A short queue leaves room for the reads of plans.

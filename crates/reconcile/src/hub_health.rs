@@ -1,4 +1,4 @@
-//! Probes the hubs of a move, and reads its members there.
+//! Probes hubs, and reads the members of a move there.
 //!
 //! Both prefer twins. A twin shows the identity's status, and a hub allows sixty times as many twin reads as registry reads.
 
@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_azure::hub::Twin;
 use berth_core::hop::Health;
 use berth_core::migration::Migration;
 use berth_core::reconcile::ObservedIdentity;
@@ -33,6 +34,8 @@ pub struct HubHealth {
 #[derive(Debug, Default)]
 struct ProbedHub {
     last: HubProbe,
+    /// The number of probes in a row that found the hub down or out of messages.
+    failures: u32,
     /// The monotonic time at which the next probe is due.
     due: Duration,
     /// A running probe holds this lock.
@@ -72,6 +75,10 @@ impl HubHealth {
 
     fn last_probe(&self, no: HubNo) -> HubProbe {
         self.hubs.lock().get(&no).map(|hub| hub.last).unwrap_or_default()
+    }
+
+    pub(crate) fn failed_probes(&self, no: HubNo) -> u32 {
+        self.hubs.lock().get(&no).map_or(0, |hub| hub.failures)
     }
 
     pub async fn probe_if_due(&self, hub: &Hub) {
@@ -118,21 +125,32 @@ impl HubHealth {
         let mut hubs = self.hubs.lock();
         let probed = hubs.entry(hub.no).or_default();
         probed.last = probe;
+        let has_failed = probe.responds == Some(false) || probe.is_out_of_messages;
+        probed.failures = if has_failed { probed.failures.saturating_add(1) } else { 0 };
         probed.due = self.term.clock.monotonic() + PROBE_INTERVAL;
     }
 
     /// Returns `Unknown` if the hub is down. If the hub refuses the read, this fails for a member that must wait, and
     /// returns `Unknown` for any other device.
     pub async fn identity_before_move(&self, device: &DeviceId, no: HubNo) -> QueryResult<ObservedIdentity> {
+        Ok(self.twin_before_move(device, no).await?.0)
+    }
+
+    /// Like [`Self::identity_before_move`], but also returns the twin if the hub has shown it.
+    pub async fn twin_before_move(
+        &self,
+        device: &DeviceId,
+        no: HubNo,
+    ) -> QueryResult<(ObservedIdentity, Option<Twin>)> {
         let hub =
             self.term.directory.newest().topology().hub(no).cloned().ok_or_else(QueryError::superseded)?;
         self.probe_if_due(&hub).await;
         if self.responds(no) == Some(false) {
-            return Ok(ObservedIdentity::Unknown);
+            return Ok((ObservedIdentity::Unknown, None));
         }
         match self.read_identity(&hub, device).await {
             Err(error) if error.cause.is_closed_hub() && !self.requires_identity(device, &hub) => {
-                Ok(ObservedIdentity::Unknown)
+                Ok((ObservedIdentity::Unknown, None))
             }
             Err(error) if error.is_from_azure && error.cause == FailureCause::Unavailable => {
                 self.hubs.lock().entry(no).or_default().due = Duration::ZERO;
@@ -142,16 +160,20 @@ impl HubHealth {
         }
     }
 
-    async fn read_identity(&self, hub: &Hub, device: &DeviceId) -> QueryResult<ObservedIdentity> {
+    async fn read_identity(
+        &self,
+        hub: &Hub,
+        device: &DeviceId,
+    ) -> QueryResult<(ObservedIdentity, Option<Twin>)> {
         match self.term.azure.twin(hub, device, Priority::Urgent).await {
-            Ok(Some(twin)) => return Ok(twin_identity(&twin)),
+            Ok(Some(twin)) => return Ok((twin_identity(&twin), Some(twin))),
             // A hub may also hide the twin of a disabled device.
             Ok(None) => {}
             // The small budget of a registry must not slow a move if the registry is closed too.
             Err(error) if error.cause.is_closed_hub() && self.is_readable(hub.no) => {}
             Err(error) => return Err(error),
         }
-        self.term.azure.identity(hub, device, Priority::Spare).await
+        Ok((self.term.azure.identity(hub, device, Priority::Spare).await?, None))
     }
 
     /// Returns true if only the registry can show whether a member may move.

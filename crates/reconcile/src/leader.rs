@@ -7,6 +7,8 @@ use crate::enrollments::Enrollments;
 use crate::hub_health::HubHealth;
 use crate::ids::RegistrationIds;
 use crate::node::NodeContext;
+use crate::outages::Outages;
+use crate::sightings::Sightings;
 use crate::term::Term;
 use crate::verify::Verifier;
 
@@ -16,6 +18,8 @@ pub struct Leader {
     pub health: HubHealth,
     pub verifier: Verifier,
     pub enrollments: Enrollments,
+    pub outages: Outages,
+    pub sightings: Sightings,
 }
 
 impl Leader {
@@ -25,6 +29,8 @@ impl Leader {
         let health = HubHealth::new(Arc::clone(&term));
         let verifier = Verifier::new(Arc::clone(&term), ids.clone());
         let enrollments = Enrollments::new(Arc::clone(&term), ids.clone(), health.clone());
-        Arc::new(Self { term, ids, health, verifier, enrollments })
+        let outages = Outages::new(Arc::clone(&term), health.clone());
+        let sightings = Sightings::new(Arc::clone(&term), health.clone());
+        Arc::new(Self { term, ids, health, verifier, enrollments, outages, sightings })
     }
 }

@@ -19,12 +19,13 @@
 //! | `budget`, `epoch_cache` | Token buckets and bounded caches, which do no I/O |
 //! | `directory`, `node` | What the directory knows about a device, and the handles that all terms share |
 //! | `azure` | Every call to DPS or a hub, with its budget, retries and errors |
-//! | `cache`, `drift`, `swept`, `term` | What one term has found out |
+//! | `cache`, `drift`, `swept`, `group_index`, `term` | What one term has found out |
 //! | `ids` | Finds registration IDs |
 //! | `hub_health` | Probes hubs, and reads an identity before its device moves |
+//! | `outages`, `sightings` | Watch the hubs that have devices, and read whether a device is connected |
 //! | `verify` | Compares one device with Azure and repairs its mapping |
 //! | `enrollments` | Points enrollments at hubs |
-//! | `leader` | Builds the four parts above for one term |
+//! | `leader` | Builds the parts above for one term |
 //! | `sweep` | Compares all devices: daily, when a hub's count changes, and after an evacuation |
 //! | `reconciler` | The entry point, a follower's answers, and the background tasks |
 //! | `doctor` | Tests the credentials of all nodes, within the leader's budgets. Checks the targets of a plan. |
@@ -49,6 +50,7 @@ mod doctor;
 mod drift;
 mod enrollments;
 mod epoch_cache;
+mod group_index;
 pub mod hook;
 mod hook_secrets;
 mod hub_health;
@@ -56,9 +58,11 @@ mod ids;
 mod leader;
 mod metrics;
 mod node;
+mod outages;
 mod outcome;
 mod reconciler;
 mod scope_access;
+mod sightings;
 mod sweep;
 mod swept;
 mod term;
@@ -74,7 +78,8 @@ pub use azure::errors::{AuthorityError, classify_error};
 pub use azure::gate::{BudgetStatus, DPS_OPERATIONS, Gate, Priority};
 pub use azure::hubs::{IdentityWrite, NudgeCall};
 pub use azure::listing::{
-    Cursor, EXPECTED_PAGE_ROWS, EnrollmentRow, GroupRow, IdentityRow, Listing, RegistrationRow, id_hash,
+    Allocation, Cursor, EXPECTED_PAGE_ROWS, EnrollmentRow, GroupRow, IdentityRow, Listing, RegistrationRow,
+    id_hash,
 };
 pub use azure::markers::Markers;
 pub use azure::pages::Pages;
@@ -91,12 +96,14 @@ pub use drift::{DriftPage, Drifts};
 pub use enrollments::enforce::Enforcement;
 pub use enrollments::{EnrollmentUpdate, Enrollments};
 pub use epoch_cache::EpochCache;
+pub use group_index::GroupIndex;
 pub use hook_secrets::load_secrets as load_hook_secrets;
 pub use hub_health::HubHealth;
 pub use ids::{DeviceQuery, RegistrationIds};
 pub use leader::Leader;
 pub use metrics::ReconcileMetrics;
 pub use node::NodeContext;
+pub use outages::Outages;
 pub use outcome::{
     FailureCause, Finding, HubRefusal, Proof, QueryError, QueryResult, RETRY_DELAY, Verification,
 };
@@ -104,6 +111,7 @@ pub use reconciler::Reconciler;
 pub use reconciler::follower::exhausted_scope_hint;
 pub use reconciler::sweeps::StartSweepError;
 pub use scope_access::AllowedCredentials;
+pub use sightings::Sightings;
 pub use sweep::plan::plan_sweep;
 pub use sweep::report::{SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState};
 pub use sweep::stranded::{awaits_search, evacuated_hubs};

@@ -3,7 +3,7 @@
 //! Each term starts with empty state. A task that outlives its term keeps the old value, so its late results never reach
 //! the next term, and [`Azure`] refuses its calls.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::sync::Arc;
 
@@ -11,8 +11,10 @@ use berth_core::ScopeNo;
 use parking_lot::Mutex;
 
 use crate::azure::Azure;
+use crate::azure::listing::Allocation;
 use crate::cache::DeviceCache;
 use crate::drift::Drifts;
+use crate::group_index::GroupIndex;
 use crate::node::NodeContext;
 use crate::outcome::Verification;
 use crate::swept::Swept;
@@ -22,6 +24,8 @@ pub struct Term {
     pub drifts: Drifts,
     pub cache: DeviceCache,
     pub swept: Mutex<Swept>,
+    pub group_index: GroupIndex,
+    links: Mutex<BTreeMap<ScopeNo, Allocation>>,
     node: Arc<NodeContext>,
     /// The scopes whose DPS has called the allocation hook.
     hooked: Mutex<BTreeSet<ScopeNo>>,
@@ -43,6 +47,8 @@ impl Term {
             cache: DeviceCache::new(Arc::clone(&node.clock)),
             node: Arc::clone(node),
             swept: Mutex::default(),
+            group_index: GroupIndex::default(),
+            links: Mutex::default(),
             hooked: Mutex::default(),
         }
     }
@@ -59,6 +65,15 @@ impl Term {
     /// Discards the result of a query that has outlasted this term.
     pub(crate) fn unless_ended(&self, verification: Verification) -> Verification {
         if self.is_current() { verification } else { Verification::superseded() }
+    }
+
+    pub(crate) fn set_links(&self, scope: ScopeNo, links: Allocation) {
+        self.links.lock().insert(scope, links);
+    }
+
+    /// Returns the links that Resource Manager last listed for a scope. They are empty if it has not been read.
+    pub fn links(&self, scope: ScopeNo) -> Allocation {
+        self.links.lock().get(&scope).cloned().unwrap_or_default()
     }
 
     pub(crate) fn record_hook_call(&self, scope: ScopeNo) {

@@ -74,7 +74,7 @@ impl Api {
         directory: Directory,
         reconciler: Reconciler,
         migrator: Arc<Migrator>,
-        doctor: Doctor,
+        doctor: Arc<Doctor>,
         azure: &berth_reconcile::AzureConfig,
         history_bytes_max: u64,
     ) -> Self {
@@ -82,7 +82,7 @@ impl Api {
             directory,
             reconciler,
             migrator,
-            doctor: Arc::new(doctor),
+            doctor,
             has_arm_credential: azure.arm_credential.is_some(),
             allowed_credentials: Arc::new(azure.allowed_credentials.clone()),
             resolved_drift: LocalReplies::default(),

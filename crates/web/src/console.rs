@@ -71,6 +71,16 @@ impl Visit {
     fn can_view(&self) -> bool {
         self.overview.caller.roles.iter().any(|role| role != "lookup" && role != "report")
     }
+
+    /// Without a quorum, a page shows this node's data.
+    fn consistency(&self) -> Option<v1::Consistency> {
+        self.is_cut_off()
+            .then_some(v1::Consistency { level: Some(v1::consistency::Level::Local(v1::Local {})) })
+    }
+
+    fn is_cut_off(&self) -> bool {
+        !self.overview.status.serving_reads
+    }
 }
 
 enum View {

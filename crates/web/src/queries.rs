@@ -13,7 +13,7 @@ use crate::problem::Problem;
 use crate::rpc::Rpc;
 
 /// Time limit for the optional parts of a response that only the leader knows.
-const LEADER_TIMEOUT_MS: u32 = 2_000;
+pub(crate) const LEADER_TIMEOUT_MS: u32 = 2_000;
 
 pub(crate) async fn capacity(rpc: &Rpc, stamp: &str) -> Result<v1::GetCapacityResponse, Problem> {
     read::capacity(rpc, v1::GetCapacityRequest { stamp: stamp.to_owned(), ..Default::default() }).await
@@ -39,6 +39,12 @@ pub(crate) async fn observations(rpc: &Rpc, migration: &v1::Migration) -> v1::Ge
     let mut request = v1::GetObservationsRequest::default();
     request.migration.clone_from(&migration.name);
     rpc.clone().with_timeout(LEADER_TIMEOUT_MS).call(request).await.unwrap_or_default()
+}
+
+pub(crate) async fn explain(rpc: &Rpc, device: &str) -> Option<v1::ExplainDeviceResponse> {
+    let mut request = v1::ExplainDeviceRequest::default();
+    device.clone_into(&mut request.device_id);
+    rpc.clone().with_timeout(LEADER_TIMEOUT_MS).call(request).await.ok()
 }
 
 /// Requests plans. `ids` are the devices of a listed migration.

@@ -57,7 +57,7 @@ const TABLE: &[(Coverage, &str)] = &[
         route list, route get, route lookup, cluster status, cluster digest, backup *,
         WhoAmI, Status, Digest, Backup, Get, List, Export, Diagnose, GetDriftSummary, PlanBalance, GetCost, LookupRoute,
         PlanMigration, GetMigration, ListMigrations, WatchMigration, ListMembers, PlanRollback, PlanWithNudge,
-        PlanBalanceCutOver, GetObservations,
+        PlanBalanceCutOver, GetObservations, ExplainDevice, GetLinks,
         ListDrift, GetSweep, GetBudget, GetStamp, ListStamps, GetHub, ListHubs, GetScope, ListScopes, GetRoute,
         ListRoutes, GetCapacity, SuggestPlacement, Watch",
     ),

@@ -225,7 +225,8 @@ impl Fleet {
     async fn put_group(&self, hubs: &[&str], hook: Option<CustomAllocation>) {
         let mut group = EnrollmentGroup::new(EnrollmentGroupId::new("meters").unwrap(), attestation());
         group.iot_hubs = Some(hubs.iter().map(|hub| HostName::new(hub).unwrap()).collect());
-        group.allocation_policy = hook.as_ref().map(|_| AllocationPolicy::Custom);
+        group.allocation_policy =
+            Some(if hook.is_some() { AllocationPolicy::Custom } else { AllocationPolicy::Static });
         group.custom_allocation_definition = hook;
         group.reprovision_policy = self.policy();
         // The group may be new, and a step may have made DPS fail.
@@ -386,7 +387,7 @@ impl Fleet {
             // Berth no longer knows the stragglers.
             self.devices.iter_mut().for_each(|device| device.is_astray = true);
         }
-        let advised = output.split("--iot-hubs ").nth(1);
+        let advised = required_command(&output).and_then(|command| command.split("--iot-hubs ").nth(1));
         if let Some(hub) = advised.and_then(|rest| HUBS.into_iter().find(|hub| rest.starts_with(hub))) {
             self.point_group(hub).await;
         }
@@ -478,4 +479,11 @@ pub fn attestation() -> Attestation {
 fn resolver(bed: &TestBed) -> Resolver {
     let options = ResolverOptions { last_resort: Source::Linearizable, ..ResolverOptions::default() };
     Resolver::new(bed.client.clone(), options).unwrap()
+}
+
+/// Returns the text from the first command that points a group. A command that restores one does not count.
+fn required_command(output: &str) -> Option<&str> {
+    ["only after you run:", "run `az iot dps", "\"commands\": [\n"]
+        .iter()
+        .find_map(|start| Some(output.split_once(start)?.1))
 }

@@ -2,7 +2,7 @@
 
 use berth_azure::IfMatch;
 use berth_azure::dps::InitialTwin;
-use berth_azure::id::{EnrollmentGroupId, HostName};
+use berth_azure::id::EnrollmentGroupId;
 use berth_client::v1;
 use berth_emulator::Command;
 use berth_tests::process::eventually;
@@ -44,7 +44,9 @@ impl MigrationTest {
     }
 
     pub(super) async fn point(&self, group: &str, hub: &str) {
-        self.edit_group(group, |group| group.iot_hubs = Some(vec![HostName::new(hub).unwrap()])).await;
+        self.bed
+            .run(Command::PointGroup { dps: DPS.to_owned(), group: group.to_owned(), hub: hub.to_owned() })
+            .await;
     }
 }
 

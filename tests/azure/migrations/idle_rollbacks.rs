@@ -100,7 +100,7 @@ async fn script_can_restart_devices_after_watch() {
     assert_eq!(watch.code, 1);
     assert_eq!(watch.json["phase"], "ROLLING_BACK");
     assert_eq!(watch.json["unreachable"], DEVICES);
-    assert!(watch.stderr.contains("60 devices are unreachable"), "{}", watch.stderr);
+    assert!(watch.stderr.contains("60 unreachable devices"), "{}", watch.stderr);
     assert_eq!(test.enrollment_writes().await, (2 * u64::from(DEVICES), 2));
 
     test.register(HUBS[0], DEVICES).await;

@@ -81,6 +81,17 @@ impl Twin {
     pub fn is_enabled(&self) -> bool {
         self.status.as_ref().is_none_or(|status| *status == DeviceStatus::Enabled)
     }
+
+    /// Returns true for an IoT Edge device or its child. A hub can show only the gateway's modules as connected.
+    pub fn may_work_disconnected(&self) -> bool {
+        let is_edge = self.capabilities.as_ref().is_some_and(|capabilities| capabilities.iot_edge);
+        is_edge
+            || self
+                .device_scope
+                .iter()
+                .chain(self.parent_scopes.iter().flatten())
+                .any(|scope| !scope.is_empty())
+    }
 }
 
 /// A merge patch. Both fields must be JSON objects. Omitted keys are unchanged, and `null` removes a key.

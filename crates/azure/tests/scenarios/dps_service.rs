@@ -136,6 +136,7 @@ pub async fn dps_changes_enrollments_in_bulk(clients: &ScenarioClients) -> StepR
 
 pub async fn dps_stores_groups(clients: &ScenarioClients) -> StepResult {
     let mut new = dps::EnrollmentGroup::new(group(), dps::Attestation::symmetric_made_by_dps());
+    new.allocation_policy = Some(dps::AllocationPolicy::Static);
     new.iot_hubs = Some(vec![clients.hub_b.host().clone()]);
     let stored = expect_ok("create a group", clients.dps.put_group(&new, &IfMatch::Absent).await)?;
     ensure(stored.attestation.symmetric_key.is_some(), "keys in the response to a create", &stored)?;

@@ -3,8 +3,10 @@
 use std::io;
 
 use berth_client::{Client, v1};
+use berth_core::pluralize;
 use berth_json::cluster::{ClusterStatus, MigrationSummary, Node, PlaceFill};
 use berth_json::history::HistoryExtent;
+use berth_ops::read;
 use berth_proto::kinds::ConditionKind;
 
 use super::security;
@@ -48,19 +50,14 @@ const MIGRATION_COLUMNS: [Column<MigrationSummary>; 7] = [
 
 pub(super) async fn run(client: &Client, screen: &mut Screen) -> Result<u8, Failure> {
     let status = client.status(v1::StatusRequest {}).await?;
-    let document = ClusterStatus::new(&status);
-    let observed =
-        if status.serving_writes { observations::read(client, "").await } else { Default::default() };
-    let last_sweep = berth_json::format::time(observed.last_sweep);
+    let observed = read::fleet_observations(&client.with_deadline(observations::TIMEOUT), &status).await;
+    let document = ClusterStatus::new(&status, &observed);
     if screen.format != Format::Table {
-        screen.attach("last_sweep", last_sweep.into());
-        screen.attach("suggested_changes", observed.suggested_changes.into());
-        observations::print_findings(&observed, screen)?;
         screen.print_object(&document)?;
         return Ok(EXIT_DONE);
     }
     print_summary(&status, screen)?;
-    if let Some(time) = last_sweep {
+    if let Some(time) = &document.last_sweep {
         screen.print_text(&format!(
             "The last sweep ended at {time} (changes that the hubs' counts suggest since: {}).",
             observed.suggested_changes
@@ -88,11 +85,12 @@ fn print_summary(status: &v1::StatusResponse, screen: &mut Screen) -> io::Result
         leader => format!("node {leader} is the leader"),
     };
     screen.print_text(&format!(
-        "Cluster {}: {} devices at revision {}, {leader} in term {}.",
+        "Cluster {}: {} {noun} at revision {}, {leader} in term {}.",
         status.cluster_id,
         status.devices,
         present::revision(status.header.as_ref()),
-        status.term
+        status.term,
+        noun = pluralize("device", status.devices)
     ))?;
     screen.print_text(&format!(
         "Reported by node {}, version {}: last log index {}, committed {}, applied {}, checkpoint {}; \

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use berth_client::{ApiError, Client, v1};
-use berth_core::Rejection;
+use berth_core::{Rejection, counted, pluralize};
 use berth_json::azure_advice::REMOVAL_WARNING;
 use berth_json::device::Removed;
 use clap::{ArgGroup, Args};
@@ -85,7 +85,7 @@ pub(super) async fn run(common: &GlobalArgs, args: RemoveArgs, screen: &mut Scre
     present::print_azure_warning(azure_warning, screen);
     let sample: Vec<&str> = selection.epochs.keys().take(SAMPLE_SIZE).map(String::as_str).collect();
     let more = if selection.epochs.len() > SAMPLE_SIZE { ", ..." } else { "" };
-    let preview = format!("{selected} devices would be removed ({}{more})", sample.join(", "));
+    let preview = format!("{} would be removed ({}{more})", counted(selected, "device"), sample.join(", "));
     let (mut kept, mut left) = (0, selection.migrating.clone());
     if selected == 0 {
         screen.print_text("No devices match.")?;
@@ -93,7 +93,11 @@ pub(super) async fn run(common: &GlobalArgs, args: RemoveArgs, screen: &mut Scre
         screen.print_text(&preview)?;
     } else if args.yes {
         (kept, left) = selection.remove_each(&client, &args.write.reason, screen).await?;
-        screen.print_text(&format!("Removed {} of {selected} devices.", selected - kept))?;
+        screen.print_text(&format!(
+            "Removed {} of {selected} {noun}.",
+            selected - kept,
+            noun = pluralize("device", selected)
+        ))?;
     } else {
         return Err(Failure::usage(format!("{preview}; add --yes to confirm")));
     }

@@ -218,14 +218,20 @@ impl Azure {
         Ok(differs.then(|| format!("the twin at {} lacks the status or its reason", hub.name)))
     }
 
-    /// Returns true if a query finds the device by the marker.
-    pub async fn finds_marker(&self, hub: &Hub) -> Result<bool, AzureError> {
-        let text = format!("SELECT deviceId FROM devices WHERE statusReason = '{MOVE_MARKER}'");
+    /// Returns true if a query finds the device by `condition`.
+    pub async fn finds_device(&self, hub: &Hub, condition: &str) -> Result<bool, AzureError> {
+        let text = format!("SELECT deviceId FROM devices WHERE {condition}");
         let rows = hub.service.rows(Query::new(&text));
         rows.try_any(|page| {
             std::future::ready(page.items.iter().any(|row| row["deviceId"] == self.device_id.as_str()))
         })
         .await
+    }
+
+    /// Returns a condition that names the device among 99 others, as a move's query does.
+    pub fn id_condition(&self) -> String {
+        let others = Vec::from_iter((1..100).map(|number| format!("\"{}-{number}\"", self.device_id)));
+        format!("deviceId IN [{}, \"{}\"]", others.join(", "), self.device_id)
     }
 
     pub async fn has_enrollment_key(&self, hub: &Hub) -> Result<bool, AzureError> {

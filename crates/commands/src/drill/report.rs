@@ -95,6 +95,11 @@ pub(super) const MARKER_QUERY: Assumption = Assumption {
     text: "A query finds an identity by its status reason.",
     consequence: "After a leader change, devices can stay disabled, so do not use --disconnect.",
 };
+pub(super) const ID_QUERY: Assumption = Assumption {
+    name: "id-query",
+    text: "A query finds a device in a list of 100 double-quoted IDs.",
+    consequence: "Berth polls DPS instead, so a move of sleeping devices is slower and costs more.",
+};
 pub(super) const MOVE_ONTO_COPY: Assumption = Assumption {
     name: "move-onto-copy",
     text: "A move replaces an old identity and its twin at the new hub.",
@@ -121,7 +126,7 @@ pub(super) const GROUP_MOVE: Assumption = Assumption {
     consequence: "Pointing a group at a hub does not move its devices, so do not migrate groups in that way.",
 };
 
-const CHECKED: [Assumption; 21] = [
+const CHECKED: [Assumption; 22] = [
     FIELDS,
     REPROVISIONING,
     RECORD,
@@ -138,6 +143,7 @@ const CHECKED: [Assumption; 21] = [
     STATUS_KEYS,
     TWIN_STATUS,
     MARKER_QUERY,
+    ID_QUERY,
     MOVE_ONTO_COPY,
     EXISTING_TWIN,
     EXISTING_KEYS,
@@ -146,7 +152,7 @@ const CHECKED: [Assumption; 21] = [
 ];
 
 /// The name and text of each assumption that no drill checks, and the reason.
-const UNCHECKED: [[&str; 3]; 10] = [
+const UNCHECKED: [[&str; 3]; 11] = [
     [
         "hub-down",
         "Without a registration record, a device can register while its old hub is down.",
@@ -186,6 +192,11 @@ const UNCHECKED: [[&str; 3]; 10] = [
         "move-events",
         "A move by DPS raises DeviceCreated and DeviceDeleted.",
         "the drill subscribes to no event",
+    ],
+    [
+        "connection-state",
+        "A twin shows a working device as connected or active, unless it belongs to IoT Edge.",
+        "the drill's device does not connect",
     ],
     ["hub-resource", "Reader may read a hub's settings and TotalMessages quota.", "the doctor checks this"],
     ["fallback", "A hub without a fallbackRoute drops unrouted messages.", "the drill reads no telemetry"],

@@ -34,7 +34,8 @@ enum Expected<'a> {
     NoIdentity(&'a Hub),
     Tag(&'a Hub, &'a str),
     DisabledTwin(&'a Hub),
-    Marker(&'a Hub),
+    /// A query with this condition finds the device.
+    Queried(&'a Hub, &'a str),
     Key(&'a Hub),
 }
 
@@ -72,11 +73,19 @@ impl Drill {
             self.check_twin(&report::DISABLED_MOVE, from, "rollback", findings).await?;
         } else {
             use report::{
-                EXISTING_TWIN, INITIAL_TWIN, MARKER_QUERY, MOVE_ONTO_COPY, OLD_TWIN, TWIN, TWIN_STATUS,
+                EXISTING_TWIN, ID_QUERY, INITIAL_TWIN, MARKER_QUERY, MOVE_ONTO_COPY, OLD_TWIN, TWIN,
+                TWIN_STATUS,
             };
-            for assumption in
-                [TWIN, INITIAL_TWIN, OLD_TWIN, TWIN_STATUS, MARKER_QUERY, MOVE_ONTO_COPY, EXISTING_TWIN]
-            {
+            for assumption in [
+                TWIN,
+                INITIAL_TWIN,
+                OLD_TWIN,
+                TWIN_STATUS,
+                MARKER_QUERY,
+                ID_QUERY,
+                MOVE_ONTO_COPY,
+                EXISTING_TWIN,
+            ] {
                 findings.skip(&assumption, NO_TWINS);
             }
         }
@@ -240,7 +249,13 @@ impl Drill {
         let mut keeps_keys = self.azure.set_disabled(old, true).await?;
         if has_twins {
             findings.record(&report::TWIN_STATUS, self.await_state(Expected::DisabledTwin(old)).await?);
-            findings.record(&report::MARKER_QUERY, self.await_state(Expected::Marker(old)).await?);
+            let by_marker = format!("statusReason = '{MOVE_MARKER}'");
+            findings
+                .record(&report::MARKER_QUERY, self.await_state(Expected::Queried(old, &by_marker)).await?);
+            findings.record(
+                &report::ID_QUERY,
+                self.await_state(Expected::Queried(old, &self.azure.id_condition())).await?,
+            );
         }
         self.check_signal()?;
         let refusal = match self.azure.register().await {
@@ -426,7 +441,7 @@ impl Drill {
             if difference.is_none() || is_last {
                 return Ok(difference);
             }
-            let is_query = matches!(expected, Expected::Marker(_));
+            let is_query = matches!(expected, Expected::Queried(..));
             tokio::time::sleep(if is_query { QUERY_INTERVAL } else { POLL_INTERVAL }).await;
             self.check_signal()?;
         }
@@ -437,7 +452,7 @@ impl Drill {
             Expected::Enrolled => (!self.azure.is_enrolled().await?).then(String::new),
             Expected::Tag(hub, tag) => self.azure.other_tag(hub, tag).await?,
             Expected::DisabledTwin(hub) => self.azure.other_twin_status(hub).await?,
-            Expected::Marker(hub) => match self.azure.finds_marker(hub).await {
+            Expected::Queried(hub, condition) => match self.azure.finds_device(hub, condition).await {
                 Err(error @ AzureError::Refused { .. }) => Some(error.to_string()),
                 found => (!found?).then(|| format!("the query at {} omits the device", hub.name)),
             },

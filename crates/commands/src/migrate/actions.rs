@@ -1,18 +1,20 @@
 //! Commands that change the phase of a migration, such as `start`, `pause` and `rollback`.
 
 use berth_client::{Client, v1};
+use berth_core::counted;
 use berth_json::migration::{MigrationChange, done, number, wave_members};
 use berth_json::names;
 use berth_json::progress::caveats;
+use berth_json::risk::Risk;
 use berth_ops::action::{self, Action, Context};
 use berth_ops::review::Review;
 use clap::Args;
 
 use super::plan::ListPlanner;
-use super::review;
-use super::{NameArgs, next};
+use super::{NameArgs, next, review};
 use crate::device::WriteArgs;
 use crate::failure::{EXIT_DONE, Failure};
+use crate::observations;
 use crate::screen::{Format, Screen};
 
 /// Flags shared by the commands that change a migration.
@@ -86,12 +88,20 @@ pub(super) async fn run(
     if let Some(reviewed) = &reviewed {
         review::report(reviewed, screen);
     }
+    if matches!(action, Action::Cancel) && !dry_run && screen.format == Format::Table {
+        let findings = observations::read(client, name).await.findings;
+        findings.iter().for_each(|finding| screen.print_diagnostic(&format!("warning: {}", finding.text)));
+        screen.close_with(&Vec::from_iter(findings.iter().map(Risk::new)));
+    }
     match action {
         Action::Cancel | Action::RollBack(_) => next::warn_of_cordon(outcome.migration.as_ref(), screen),
         Action::Release { wave: Some(wave) } if dry_run && screen.format == Format::Table => {
             let migration = read(client, name).await?;
             let devices = migration.waves.get(wave as usize).map_or(0, |entry| wave_members(entry).0);
-            screen.print_text(&format!("{name}: wave {wave} ({devices} devices) would be released"))?;
+            screen.print_text(&format!(
+                "{name}: wave {wave} ({}) would be released",
+                counted(devices, "device")
+            ))?;
             return Ok(EXIT_DONE);
         }
         _ => {}

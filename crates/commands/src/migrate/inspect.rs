@@ -100,8 +100,14 @@ pub(super) async fn status(client: &Client, args: StatusArgs, screen: &mut Scree
     waiting.iter_mut().for_each(|group| group.reason = screen.stderr().with_flags(&group.reason));
     let observed = observations::read(client, &migration.name).await;
     if screen.format == Format::Table {
-        observations::print_findings(&observed, screen)?;
-        render::print_status(&migration, &waiting, response.awaited_quota.as_ref(), args.verbose, screen)?;
+        render::print_status(
+            &migration,
+            &waiting,
+            &observed,
+            response.awaited_quota.as_ref(),
+            args.verbose,
+            screen,
+        )?;
         return Ok(EXIT_DONE);
     }
     screen.print_object(&MigrationStatus::new(&migration, waiting, &response, &observed))?;

@@ -1,16 +1,17 @@
 //! Prints the next commands for a migration, and adds them to errors.
 
 use berth_client::{ApiError, Client, Error, v1};
-use berth_core::Rejection;
+use berth_core::{Rejection, counted};
 use berth_json::migration::number;
 use berth_json::next_steps::{Step, pending_members, suggested, uncordon_command};
-pub(super) use berth_json::next_steps::{awaited_command, is_progressing, steps, unsettled_members};
 use berth_ops::action::Action;
 use v1::{MigrationPhase as Phase, MigrationVerb as Verb};
 
 use super::actions;
 use crate::failure::Failure;
 use crate::screen::Screen;
+
+pub(super) use berth_json::next_steps::{awaited_command, is_progressing, steps, unsettled_members};
 
 /// Warns that a rollback or cancellation does not uncordon the source.
 pub(super) fn warn_of_cordon(migration: Option<&v1::Migration>, screen: &mut Screen) {
@@ -37,11 +38,11 @@ fn completion_hint(migration: &v1::Migration, pending: u64) -> Option<(u64, Stri
 /// Describes the pending members for `migrate status`.
 pub(super) fn straggler_hint(migration: &v1::Migration) -> Option<String> {
     let state = match migration.phase() {
-        Phase::RollingBack => "have not returned yet",
-        _ => "are not confirmed at their target by Azure yet",
+        Phase::RollingBack => "not returned yet",
+        _ => "not confirmed at the target by Azure yet",
     };
     completion_hint(migration, pending_members(migration))
-        .map(|(members, hint)| format!("{members} members {state}; {hint}"))
+        .map(|(members, hint)| format!("{} {state}; {hint}", counted(members, "member")))
 }
 
 /// Prints the commands after a change. An automatic migration starts before anyone could cancel it.

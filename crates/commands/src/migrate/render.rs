@@ -1,18 +1,21 @@
 //! Renders migrations as tables.
 
 use berth_client::v1;
+use berth_core::counted;
 use berth_json::format::nonzero;
-pub(super) use berth_json::format::percent;
 use berth_json::migration::{Migration, PhaseChange, Spec, Wave};
-pub(super) use berth_json::migration::{is_listed, number, wave_size as size};
 use berth_json::progress::Progress;
-use berth_json::waiting::Waiting;
+use berth_json::waiting::{Waiting, blocker};
 use serde_json::{Value, json};
 
 use super::{next, traffic};
 use crate::failure::Failure;
+use crate::observations;
 use crate::screen::Screen;
 use crate::table::{Cell, Column, cell};
+
+pub(super) use berth_json::format::percent;
+pub(super) use berth_json::migration::{is_listed, number, wave_size as size};
 
 const LABEL_WIDTH: usize = 13;
 /// Width of a wave's progress bar.
@@ -53,6 +56,7 @@ fn bar(Progress { members: total, confirmed: done, .. }: Progress) -> String {
 pub(super) fn print_status(
     migration: &v1::Migration,
     waiting: &[Waiting],
+    observed: &v1::GetObservationsResponse,
     quota: Option<&v1::AwaitedQuota>,
     verbose: bool,
     screen: &mut Screen,
@@ -61,7 +65,19 @@ pub(super) fn print_status(
     let mut fields = if verbose { summary(&document) } else { brief(&document) };
     let operator = next::awaited_command(migration)
         .map(|command| screen.stderr().with_flags(&format!("an operator to run `{command}`")));
-    fields.push(("waiting for", operator.or(super::waiting::describe(waiting))));
+    let blocker = blocker(observed, waiting);
+    // The reasons of members already have the connection flags.
+    let blocked_by = blocker.as_ref().map(|blocker| {
+        if observed.blocker.is_some() {
+            screen.stderr().with_flags(&blocker.text)
+        } else {
+            blocker.text.clone()
+        }
+    });
+    fields.insert(0, ("blocked", blocked_by));
+    fields.push(("connected", describe_canaries(observed)));
+    let reason = if blocker.is_some() { None } else { waiting.first().map(Waiting::describe) };
+    fields.push(("waiting for", operator.or(reason)));
     fields.push(("quota", quota.map(|quota| format!("waits for {}", quota.text))));
     let endpoints = Vec::from_iter(migration.traffic.iter().map(traffic::line));
     let lines = endpoints.chunks(if verbose { 1 } else { usize::MAX });
@@ -75,6 +91,8 @@ pub(super) fn print_status(
         screen.print_section(&HISTORY_COLUMNS, &document.history)?;
         screen.print_section(&super::waiting::COLUMNS, waiting)?;
     }
+    observations::print_findings(observed, screen)?;
+    screen.close_with(blocker.as_slice());
     document.caveats.iter().try_for_each(|caveat| screen.print_text(&format!("Warning: {caveat}")))?;
     if let Some(hint) = next::straggler_hint(migration) {
         screen.print_text(&hint)?;
@@ -97,6 +115,11 @@ fn brief(migration: &Migration) -> Vec<(&'static str, Cell)> {
         ("reason", migration.history.last().filter(|_| is_stopped).and_then(|change| cell(&change.reason))),
         ("devices", cell(&Vec::from_iter(progress.iter().flatten()))),
     ]
+}
+
+pub(super) fn describe_canaries(observed: &v1::GetObservationsResponse) -> Cell {
+    let arrived = nonzero(observed.canaries_arrived.into())?;
+    Some(format!("{} of {} at the target", observed.canaries_connected, counted(arrived, "sampled device")))
 }
 
 fn devices(migration: &Migration) -> String {

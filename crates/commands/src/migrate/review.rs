@@ -13,6 +13,7 @@ pub(super) fn report(review: &Review, screen: &mut Screen) {
     for warning in &review.warnings {
         screen.print_diagnostic(&format!("warning: {warning}"));
     }
+    screen.close_with(&review.risks);
     screen.attach("warnings", json!(review.warnings));
     screen.attach("risks", json!(review.risks));
 }

@@ -24,10 +24,3 @@ pub(super) async fn reasons(
     {}
     sample.finish()
 }
-
-/// Describes the most frequent reason.
-pub(super) fn describe(waiting: &[Waiting]) -> Option<String> {
-    let Waiting { example, members, reason } = waiting.first()?;
-    let others = if *members > 1 { " and others" } else { "" };
-    Some(format!("{example}{others}: {reason}"))
-}

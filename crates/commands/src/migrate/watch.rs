@@ -3,9 +3,12 @@
 use std::time::{Duration, Instant};
 
 use berth_client::{Client, v1};
+use berth_core::counted;
 use berth_io::terminal::escape;
 use berth_json::migration::Migration;
 use berth_json::progress::{Progress, Returns};
+use berth_json::risk::Risk;
+use berth_json::waiting::{Waiting, blocker};
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget};
 
 use super::next::{self, awaited_command};
@@ -18,7 +21,9 @@ use crate::{observations, present};
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of polls after which the command stops waiting for automatic completion.
 const IDLE_POLLS_MAX: u32 = 5;
-/// Number of polls without progress after which the command explains the wait.
+/// Number of polls between two searches for a blocker.
+const BLOCKER_POLLS: u32 = 3;
+/// Number of polls without progress after which the command explains any other wait.
 const STALLED_POLLS: u32 = 15;
 
 /// The state in which the command succeeds.
@@ -28,6 +33,8 @@ pub(super) enum Goal {
     ConfirmedEnd,
     /// Azure has confirmed all members. The migration may still be open.
     Confirmed,
+    /// A rollback or a cancellation has ended without stragglers.
+    Undone,
 }
 
 pub(super) async fn run(
@@ -38,7 +45,12 @@ pub(super) async fn run(
     screen: &mut Screen,
 ) -> Result<u8, Failure> {
     let mut view = WatchView::new();
-    let (mut idle_polls, mut stalled_polls, mut counts, mut explained) = (0, 0, None, None);
+    screen.print_closing()?;
+    let mut polls = 0;
+    let mut idle_polls = 0;
+    let mut stalled_polls = 0;
+    let mut counts = None;
+    let mut explained = None;
     let is_open_goal = |migration: &_| goal == Goal::Confirmed && is_settled(migration);
     let migration = loop {
         let request = v1::GetMigrationRequest { name: name.to_owned(), consistency: None };
@@ -57,12 +69,17 @@ pub(super) async fn run(
         if is_open_goal(&migration) && !awaits_auto_completion(&migration) {
             break migration;
         }
+        polls = polls % BLOCKER_POLLS + 1;
+        if polls == BLOCKER_POLLS {
+            let reasons = waiting::reasons(client, &migration, v1::Consistency::default()).await;
+            view.set_blocker(blocker(&observations::read(client, name).await, &reasons), &migration, screen);
+        }
         view.update(&migration, Instant::now(), screen);
         let is_stalled = std::mem::replace(&mut counts, migration.members) == migration.members;
         stalled_polls = if is_stalled { stalled_polls % STALLED_POLLS + 1 } else { 0 };
-        if stalled_polls == STALLED_POLLS {
+        if stalled_polls == STALLED_POLLS && view.blocker.is_none() {
             let reasons = waiting::reasons(client, &migration, v1::Consistency::default()).await;
-            if let Some(reason) = waiting::describe(&reasons)
+            if let Some(reason) = reasons.first().map(Waiting::describe)
                 && explained.replace(reason.clone()).as_ref() != Some(&reason)
             {
                 view.say(&format!("Waiting for {reason}"), screen);
@@ -76,20 +93,34 @@ pub(super) async fn run(
         tokio::time::sleep(POLL_INTERVAL).await;
     };
     view.clear();
-    let observed = observations::read(client, name).await;
-    observations::print_findings(&observed, screen)?;
+    let observed = await_canaries(client, name).await;
     if screen.format == Format::Table {
-        render::print_status(&migration, &[], None, verbose, screen)?;
+        render::print_status(&migration, &[], &observed, None, verbose, screen)?;
     } else {
+        observations::print_findings(&observed, screen)?;
+        screen.attach("canaries_arrived", observed.canaries_arrived.into());
+        screen.attach("canaries_connected", observed.canaries_connected.into());
         screen.print_object(&Migration::new(&migration))?;
     }
     if migration.phase() == v1::MigrationPhase::RollingBack {
         screen.print_diagnostic(&format!(
-            "warning: {} devices are unreachable until they register again; restart them, and wait with \
-             `berth migrate watch {} --require-confirmed`",
-            migration.unreachable,
+            "warning: {} must register again; restart each, and wait with \
+             `berth migrate watch {} --rollback`",
+            counted(migration.unreachable, "unreachable device"),
             render::number(name)
         ));
+    }
+    if goal == Goal::Undone {
+        let is_undone =
+            matches!(migration.phase(), v1::MigrationPhase::RolledBack | v1::MigrationPhase::Cancelled);
+        return Ok(if is_undone && migration.outcomes.unwrap_or_default().stragglers == 0 {
+            EXIT_DONE
+        } else {
+            EXIT_REFUSED
+        });
+    }
+    if 2 * observed.canaries_connected < observed.canaries_arrived {
+        screen.print_diagnostic("warning: most sampled devices have registered, but not connected; check them before you complete the migration");
     }
     let is_done = migration.phase() == v1::MigrationPhase::Completed
         || awaits_auto_completion(&migration)
@@ -103,6 +134,19 @@ pub(super) async fn run(
         ));
     }
     Ok(if is_done && !(falls_short && goal != Goal::End) { EXIT_DONE } else { EXIT_REFUSED })
+}
+
+/// Gives the last arrivals a moment to connect.
+async fn await_canaries(client: &Client, name: &str) -> v1::GetObservationsResponse {
+    let mut observed = observations::read(client, name).await;
+    for _ in 0..IDLE_POLLS_MAX {
+        if observed.canaries_connected == observed.canaries_arrived {
+            break;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+        observed = observations::read(client, name).await;
+    }
+    observed
 }
 
 /// Returns true if only automatic completion remains. The leader defers it to leave time for a rollback.
@@ -160,6 +204,9 @@ struct WatchView {
     /// Description of the bottleneck.
     limit: Option<String>,
     limit_fetched: bool,
+    /// The text of the blocker.
+    blocker: Option<String>,
+    last_line: String,
 }
 
 impl WatchView {
@@ -172,6 +219,8 @@ impl WatchView {
             throttle: LineThrottle::default(),
             limit: None,
             limit_fetched: false,
+            blocker: None,
+            last_line: String::new(),
         }
     }
 
@@ -179,11 +228,18 @@ impl WatchView {
     fn record(&mut self, migration: &v1::Migration, now: Instant) -> String {
         let (label, done, total) = phase_progress(migration);
         // A waiting migration has no rate, and the wait must not lower the later one.
-        if migration.phase != self.phase || !next::is_progressing(migration) {
+        if migration.phase != self.phase || !next::is_progressing(migration) || self.blocker.is_some() {
             self.meter = ProgressMeter::new(label, total);
         }
         self.phase = migration.phase;
         self.meter.record(now, done);
+        if self.blocker.is_some() {
+            return format!(
+                "{}: blocked; {}",
+                present::migration_phase(migration.phase),
+                self.meter.describe()
+            );
+        }
         let mut line = line(migration, &self.meter);
         if let Some(limit) = self.limit.as_ref().filter(|_| is_rate_limited(migration, &self.meter)) {
             line.push_str(&format!("; {limit}"));
@@ -198,8 +254,12 @@ impl WatchView {
         let line = self.record(migration, now);
         match &mut self.bars {
             Some(bars) => bars.show(migration, &line),
-            // The line can quote an operator's reason.
-            None if self.throttle.allow(now, screen.format) => screen.stderr().data(&line),
+            // A required command stays the last line until something changes.
+            None if self.blocker.is_some() && line == self.last_line => {}
+            None if self.throttle.allow(now, screen.format) => {
+                screen.stderr().data(&line);
+                self.last_line = line;
+            }
             None => {}
         }
         let awaited_command = awaited_command(migration);
@@ -207,6 +267,21 @@ impl WatchView {
             self.say(&format!("{} is waiting for `{command}`", migration.name), screen);
         }
         self.last_awaited = awaited_command;
+    }
+
+    fn set_blocker(&mut self, blocker: Option<Risk>, migration: &v1::Migration, screen: &mut Screen) {
+        let previous =
+            std::mem::replace(&mut self.blocker, blocker.as_ref().map(|blocker| blocker.text.clone()));
+        let Some(blocker) = blocker else { return };
+        if self.blocker == previous {
+            return;
+        }
+        self.last_line = self.record(migration, Instant::now());
+        self.say(&format!("Blocked: {}", blocker.text), screen);
+        if blocker.commands.is_empty() {
+            next::straggler_hint(migration).iter().for_each(|hint| self.say(hint, screen));
+        }
+        blocker.commands.iter().for_each(|command| self.say(command, screen));
     }
 
     fn say(&self, message: &str, screen: &mut Screen) {
@@ -242,30 +317,16 @@ fn line(migration: &v1::Migration, meter: &ProgressMeter) -> String {
     let members = migration.members.unwrap_or_default();
     let pending = members.instructed.saturating_add(members.arrived);
     if pending > 0 && matches!(migration.phase(), v1::MigrationPhase::Moving | v1::MigrationPhase::Settling) {
-        line.push_str(&format!("; waiting for {pending} devices to re-register with DPS"));
+        line.push_str(&format!("; waiting for {} to re-register with DPS", counted(pending, "device")));
     }
     if migration.unreachable > 0 {
         line.push_str(&format!("; {} unreachable", migration.unreachable));
     }
-    if meter.per_second() == Some(0.0)
-        && let Some(latest_note) = latest_note(migration)
-    {
-        line.push_str(&format!("; {latest_note}"));
-    }
+
     for endpoint in &migration.traffic {
         line.push_str(&format!("; {}", traffic::line(endpoint)));
     }
     line
-}
-
-/// Returns the latest history note in the current phase. The leader records there why members are blocked.
-fn latest_note(migration: &v1::Migration) -> Option<&str> {
-    match migration.history.as_slice() {
-        [.., before, last] if before.phase == last.phase && last.phase == migration.phase => {
-            Some(&last.reason)
-        }
-        _ => None,
-    }
 }
 
 /// Returns false while the migration waits only for an operator or for devices to register.
@@ -416,24 +477,6 @@ mod tests {
         instructed.waves[1].members = instructed.members;
         let line = last_line(&[instructed]);
         assert!(line.ends_with("waiting for 250 devices to re-register with DPS"), "{line}");
-    }
-
-    #[test]
-    fn stalled_migration_shows_latest_note() {
-        let change = |reason: &str| v1::MigrationPhaseChange {
-            phase: v1::MigrationPhase::Moving.into(),
-            reason: reason.to_owned(),
-            ..Default::default()
-        };
-        let mut migration = moving(false, false);
-        migration.history = vec![change("because")];
-        assert!(!line_after(&migration, Some(40)).contains("because"));
-        migration.history.push(change("scope 0ne1 has no credential"));
-        assert!(
-            line_after(&migration, Some(40)).ends_with("; scope 0ne1 has no credential"),
-            "{}",
-            line_after(&migration, Some(40))
-        );
     }
 
     #[test]

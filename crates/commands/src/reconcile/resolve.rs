@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use berth_client::{ApiError, Client, Error, v1};
+use berth_core::counted;
 use berth_json::reconcile::{Resolved, describe_end};
 use clap::{ArgGroup, Args};
 
@@ -88,8 +89,12 @@ pub(super) async fn run(common: &GlobalArgs, args: ResolveArgs, screen: &mut Scr
             "No such drift is recorded. `berth reconcile sweep` compares all devices with Azure.",
         );
     } else if !dry_run && prompt::should_ask(args.yes, screen) {
-        prompt::confirm(&format!("Resolve the drift of {} devices?", devices.len()), "change", screen)
-            .await?;
+        prompt::confirm(
+            &format!("Resolve the drift of {}?", counted(devices.len() as u64, "device")),
+            "change",
+            screen,
+        )
+        .await?;
     }
     let mut resolved = Vec::new();
     for id in &devices {

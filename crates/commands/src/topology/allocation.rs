@@ -1,12 +1,16 @@
 //! Tells the operator that DPS does not know the state of a hub or stamp.
 
+use std::time::Duration;
+
 use berth_client::{Client, v1};
-use berth_json::azure_advice::allocation_command;
+use berth_io::az;
 
 use super::all_pages;
 use crate::failure::Failure;
 use crate::options::ReadArgs;
 use crate::screen::Screen;
+
+const LINKS_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Prints the commands that make DPS follow a new state. They are only advice, so a failed read prints nothing.
 pub(super) async fn advise(
@@ -45,8 +49,23 @@ async fn commands(
     let mut commands = Vec::new();
     for scope in all_pages::<v1::Scope>(client, all).await? {
         let Some(dps) = &scope.service_host else { continue };
-        let linked = hubs.iter().filter(|hub| scope.linked_hubs.contains(&hub.name));
-        commands.extend(linked.map(|hub| allocation_command(dps, &hub.name, is_open)));
+        let mut request = v1::GetLinksRequest::default();
+        request.hubs =
+            hubs.iter().map(|hub| hub.name.clone()).filter(|hub| scope.linked_hubs.contains(hub)).collect();
+        request.scope = scope.name;
+        if request.hubs.is_empty() {
+            continue;
+        }
+        let mut links =
+            client.with_deadline(LINKS_TIMEOUT).links(request.clone()).await.unwrap_or_default().names;
+        if links.is_empty() {
+            commands.push(format!(
+                "# If DPS spells a link differently, this lists its names: {}",
+                az::list_links(dps)
+            ));
+            links = request.hubs;
+        }
+        commands.extend(links.iter().map(|link| az::set_allocation(dps, link, is_open)));
     }
     Ok(commands)
 }

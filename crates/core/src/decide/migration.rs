@@ -11,7 +11,8 @@ use std::collections::BTreeMap;
 use super::DecideResult;
 use super::ledger::Ledger;
 use crate::migration::{
-    HISTORY_MAX, Migration, MigrationChange, MigrationHead, Phase, PhaseChange, Rollback, UNREADABLE_HUBS_MAX,
+    HISTORY_MAX, Memo, Migration, MigrationChange, MigrationHead, Phase, PhaseChange, Rollback,
+    UNREADABLE_HUBS_MAX,
 };
 use crate::{
     Delta, HubNo, MigrationAction, MigrationNo, MigrationStep, ObjectKind, Outcome, Proposal, Rejection,
@@ -69,6 +70,7 @@ pub(super) fn step(
         MigrationAction::SetNudge(nudge) => context.set_nudge(nudge.as_ref()),
         MigrationAction::Trial(trial) => context.record_trial(trial),
         MigrationAction::RecordUnreadable(hubs) => context.record_unreadable(hubs),
+        MigrationAction::Remember(memo) => context.remember(memo),
         MigrationAction::Settle => context.settle(),
         MigrationAction::Complete { stragglers_max } => context.complete(*stragglers_max),
         MigrationAction::Finish => context.finish(),
@@ -129,6 +131,17 @@ impl<'v, V: View> StepContext<'v, V> {
             head.unreadable_hubs.get_or_insert_with(|| hubs.to_vec());
         }
         self.accept(draft, Vec::new())
+    }
+
+    /// Keeps the migration's revision, so that it fails no operator's conditional step.
+    fn remember(&self, memo: &Memo) -> DecideResult {
+        if self.view.feature_level() < 8 {
+            return Err(self.invalid("a memo needs feature level 8".to_owned()));
+        }
+        let (outcome, _) = self.accept(self.draft(), Vec::new())?;
+        let change =
+            self.migration.merge_memo(memo).map(|(key, memo)| MigrationChange::Memo(self.no(), key, memo));
+        Ok((outcome, Delta { migrations: Vec::from_iter(change), ..Delta::default() }))
     }
 
     /// Sets the phase and adds a history entry with the proposal's actor and reason.

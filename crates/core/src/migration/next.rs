@@ -27,8 +27,13 @@ pub enum NextStep {
 }
 
 pub fn next_step(migration: &Migration, now: Timestamp) -> NextStep {
+    next_step_with_late(migration, now, 0)
+}
+
+/// The abort rule also counts the `unconnected` members as late, although they have arrived.
+pub fn next_step_with_late(migration: &Migration, now: Timestamp, unconnected: u64) -> NextStep {
     let head = &migration.head;
-    if let (Some(breach), Some(rule)) = (migration.breach(now), migration.spec.ramp.abort) {
+    if let (Some(breach), Some(rule)) = (migration.breach(now, unconnected), migration.spec.ramp.abort) {
         match head.phase {
             _ if rule.rolls_back => {
                 return NextStep::Abort(MigrationAction::RollBack { at_once: false }, breach);

@@ -156,7 +156,7 @@ impl Migration {
         }
     }
 
-    pub fn breach(&self, now: Timestamp) -> Option<AbortBreach> {
+    pub fn breach(&self, now: Timestamp, unconnected: u64) -> Option<AbortBreach> {
         let rule = self.spec.ramp.abort?;
         if !matches!(self.head.phase, Phase::Moving | Phase::Settling) {
             return None;
@@ -181,7 +181,8 @@ impl Migration {
             // Lookups already return the target. Only Azure can confirm that the device registered there.
             Mode::CutOver => tally.unconfirmed(),
         };
-        let (late, total) = (missing.saturating_sub(recent), tally.instructed());
+        let late = missing.saturating_sub(recent).saturating_add(unconnected);
+        let total = tally.instructed();
         let is_late = now.0.saturating_sub(resumed.at.0) >= after_ms && exceeds_share(late, total, threshold);
         is_late.then_some(AbortBreach::Late { members: late, total, seconds: seconds.into() })
     }

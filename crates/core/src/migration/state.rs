@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::{
-    Member, MemberOutcome, MemberTally, Members, MigrationSpec, Mode, MoveKind, Nudge, TrafficState,
+    Member, MemberOutcome, MemberTally, Members, Memo, MigrationSpec, Mode, MoveKind, Nudge, TrafficState,
 };
 use crate::disconnect::Trial;
 use crate::{
@@ -302,6 +302,8 @@ pub struct Migration {
     pub waves: Vec<Arc<Wave>>,
     /// Phase changes, wave releases and remarks. The latter two repeat the current phase.
     pub history: Arc<BTreeMap<u32, PhaseChange>>,
+    /// See [`Self::merge_memo`] for the keys.
+    pub memos: Arc<BTreeMap<u16, Memo>>,
 }
 
 impl Migration {
@@ -366,6 +368,7 @@ pub enum MigrationChange {
     /// The hubs are the source and the target.
     Pair(MigrationNo, WaveNo, HubNo, HubNo, PairCounts),
     History(MigrationNo, u32, Option<PhaseChange>),
+    Memo(MigrationNo, u16, Memo),
     Chunk(MigrationNo, ChunkNo, Option<Chunk>),
     /// A member's outcome, if it is an exception to [`Phase::usual_outcome`].
     Outcome(MigrationNo, DeviceId, Option<MemberOutcome>),
@@ -534,7 +537,13 @@ impl Migrations {
                 self.next = self.next_no().0.max(no.0.saturating_add(1));
                 let head = MigrationHead::planned(*no, Revision(0));
                 let waves = vec![Arc::default(); spec.waves.len()];
-                let migration = Migration { head, spec: Arc::clone(spec), waves, history: Arc::default() };
+                let migration = Migration {
+                    head,
+                    spec: Arc::clone(spec),
+                    waves,
+                    history: Arc::default(),
+                    memos: Arc::default(),
+                };
                 self.by_no.insert(*no, Arc::new(migration));
             }
             MigrationChange::Head(head) => self.change(head.no, |m| m.head = head.clone()),
@@ -552,6 +561,9 @@ impl Migrations {
                     Some(entry) => history.insert(*at, entry.clone()),
                     None => history.remove(at),
                 };
+            }),
+            MigrationChange::Memo(no, key, memo) => self.change(*no, |m| {
+                Arc::make_mut(&mut m.memos).insert(*key, memo.clone());
             }),
             MigrationChange::Chunk(..) | MigrationChange::Outcome(..) => {}
             MigrationChange::Drop(no) => {

@@ -171,14 +171,10 @@ pub(super) fn source_lost_advice(
     limits: &[PlannedLimit],
     duration_ms: u64,
 ) -> Vec<Risk> {
-    let mut texts = vec![
-        "each device gets its enrollment's initial twin, or keeps a twin that the target already has; its current \
-         tags and properties are not copied"
-            .to_owned(),
-        "each device's old identity and twin stay on the lost hub; when that hub returns, save the twins before \
-         you move the devices back or delete those identities"
-            .to_owned(),
-    ];
+    let text = "each device gets its enrollment's initial twin, or keeps a twin that the target already has; its old identity \
+                and twin stay on the lost hub, so save the twins when that hub returns; the alternative is Azure's own hub \
+                failover (`az iot hub manual-failover`), which takes 10 minutes to 2 hours and keeps the host names, identities and twins";
+    let mut risks = vec![Risk::new(RiskKind::SourceLost, text)];
     let at_quota = limits.iter().filter_map(|limit| match (limit.kind, &limit.owner) {
         (LimitKind::ScopeRegistrations, LimitOwner::Scope(name)) => {
             let quota = quotas.dps_registrations(topology.scope_named(name)?);
@@ -187,20 +183,16 @@ pub(super) fn source_lost_advice(
         _ => None,
     });
     if let Some((fastest_ms, quota)) = at_quota.max() {
-        texts.push(format!(
+        let text = format!(
             "the devices need {} at DPS's quota of {} registrations a minute, and {} within Berth's budget and \
              the hubs' limits",
             format_duration(fastest_ms),
             format_count(quota),
             format_duration(duration_ms)
-        ));
+        );
+        risks.push(Risk::new(RiskKind::SourceLost, text).with_severity(Severity::Note));
     }
-    texts.push(
-        "the alternative is Azure's own hub failover (`az iot hub manual-failover`), which takes 10 minutes to 2 \
-         hours and keeps the host names, identities and twins"
-            .to_owned(),
-    );
-    texts.into_iter().map(|text| Risk::new(RiskKind::SourceLost, text)).collect()
+    risks
 }
 
 /// Returns a warning if adding devices leaves a hub above Azure's device limit.
@@ -245,8 +237,13 @@ pub(crate) fn format_count(number: u64) -> String {
     text
 }
 
-pub(crate) fn pluralize(word: &str, count: u64) -> String {
+pub fn pluralize(word: &str, count: u64) -> String {
     if count == 1 { word.to_owned() } else { format!("{word}s") }
+}
+
+/// Formats a count with a noun that has a regular plural.
+pub fn counted(count: u64, noun: &str) -> String {
+    format!("{} {}", format_count(count), pluralize(noun, count))
 }
 
 /// Rounds up to seconds and formats the two largest nonzero units.

@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use super::{Risk, RiskKind};
 use crate::hop::Health;
 use crate::plan::PLAN_SAMPLES_MAX;
-use crate::plan::messages::{format_count, pluralize};
-use crate::{DeviceId, HubName};
+use crate::{DeviceId, HubName, counted};
 
 const HUBS_NAMED_MAX: usize = 16;
 
@@ -24,6 +23,8 @@ pub struct Affected {
     pub out_of_messages: BTreeSet<HubName>,
     /// Replaces the general sentence of the risk.
     pub advice: Option<String>,
+    /// The command that saves the twins at risk.
+    pub save_command: String,
 }
 
 impl Affected {
@@ -43,14 +44,10 @@ impl Affected {
             let about = if is_estimate { "about " } else { "" };
             text += &match self.devices {
                 1 => format!(" (affects `{example}`)"),
-                _ => format!(" (affects {about}{}, such as `{example}`)", self.count("device")),
+                _ => format!(" (affects {about}{}, such as `{example}`)", counted(self.devices, "device")),
             };
         }
         Risk { devices: self.devices, found: self.found, examples: self.examples, ..Risk::new(kind, text) }
-    }
-
-    fn count(&self, noun: &str) -> String {
-        format!("{} {}", format_count(self.devices), pluralize(noun, self.devices))
     }
 
     fn describe_down_destinations(&self) -> String {
@@ -82,18 +79,17 @@ impl Affected {
             ),
             RiskKind::TwinNotCarried => format!(
                 "DPS will not carry twins from {origins}, because the reprovisioning policy resets them or no \
-                 registration will name that hub; if the hub works, {}",
-                save_twins(&self.origins)
+                 registration will name that hub; if the hub works, save them first with `{}`", self.save_command
             ),
             // The command line of an earlier release asks for confirmation only after these first words.
             RiskKind::TwinOverwritten => format!(
                 "twins that survived an outage will be overwritten, like any other copy at {destinations}: {}, and \
-                 DPS replaces each twin when its device arrives; {}",
+                 DPS replaces each twin when its device arrives; save them first with `{}`",
                 match self.found {
-                    0 => format!("up to {} may already have an identity there", self.count("device")),
+                    0 => format!("up to {} may already have an identity there", counted(self.devices, "device")),
                     _ => "devices already have an identity there".to_owned(),
                 },
-                save_twins(&self.destinations)
+                self.save_command
             ),
             RiskKind::WritesLost => format!(
                 "lookups switch first, so twin writes go to the old twin at {destinations}, and are lost when the device \
@@ -102,12 +98,12 @@ impl Affected {
             RiskKind::IotEdge => format!(
                 "{}: module identities, module twins and automatic deployments do not move; create the deployments on \
                  the target hub first",
-                self.count("IoT Edge device")
+                counted(self.devices, "IoT Edge device")
             ),
             RiskKind::IotEdgeChild => format!(
                 "{}: parent relationships do not move; move each child with its IoT Edge gateway and set the parent \
                  again on the target hub",
-                self.count("child device")
+                counted(self.devices, "child device")
             ),
             RiskKind::Modules => format!(
                 "module identities and module twins do not move; save them first, and create them again at {destinations}"
@@ -137,7 +133,8 @@ impl Affected {
             RiskKind::OtherWebhook => "a webhook chooses the hub, and DPS has not called Berth's hook; make that webhook \
                  return the destination"
                 .to_owned(),
-            // No hop has the other kinds.
+            RiskKind::NoLever => "DPS has neither an enrollment nor a registration, so Berth cannot redirect the device; enroll it, or remove it from the directory".to_owned(),
+// No hop has the other kinds.
             _ => kind.name().to_owned(),
         }
     }
@@ -149,13 +146,6 @@ fn list(hubs: &BTreeSet<HubName>) -> String {
         0 => named,
         more => format!("{named} and {more} more"),
     }
-}
-
-fn save_twins(hubs: &BTreeSet<HubName>) -> String {
-    let name = hubs.first().and_then(|hub| hub.as_str().split('.').next()).unwrap_or("HUB_NAME");
-    format!(
-        "save them first with `az iot hub query --hub-name {name} --query-command 'SELECT * FROM devices' > twins.json`"
-    )
 }
 
 #[cfg(test)]

@@ -23,6 +23,8 @@ pub struct Switch {
 pub struct Outlook {
     /// The number of devices that Berth cannot redirect.
     pub stuck: u64,
+    /// The operator has to point an enrollment group.
+    pub awaits_command: bool,
     pub is_destination_down: bool,
     pub is_origin_down: bool,
     /// The devices have lost their hub, so they register again without a nudge.
@@ -77,6 +79,9 @@ impl Switch {
             return unbounded(
                 "until the source returns, because DPS may not move a device while its previous hub is down",
             );
+        }
+        if outlook.awaits_command {
+            return unbounded("until you point their enrollment groups and they register again");
         }
         match (self.has_nudge, self.rollback) {
             (true, Some(_)) => bounded(format!("for about {time}")),

@@ -194,6 +194,7 @@ fn describe_step<'a>(step: &'a MigrationStep) -> Subject<'a> {
         MigrationAction::Finish => subject("migration.finish", json!({})),
         MigrationAction::Forget => subject("migration.forget", json!({})),
         MigrationAction::Traffic(update) => subject("migration.traffic", describe_traffic_update(update)),
+        MigrationAction::Remember(_) => subject("migration.remember", json!({})),
         MigrationAction::RecordUnreadable(hubs) => {
             subject("migration.record_unreadable", json!({ "hubs": hubs.len() }))
         }

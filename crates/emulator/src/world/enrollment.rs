@@ -233,6 +233,12 @@ impl Enrollment {
         };
         let policy = fields.text("allocationPolicy").map_err(invalid)?;
         let policy = policy.map(|text| AllocationPolicy::parse(&text)).transpose()?;
+        if kind == EnrollmentKind::Group
+            && policy.is_none()
+            && hubs.as_ref().is_some_and(|hubs| !hubs.is_empty())
+        {
+            return Err(invalid("`iotHubs` needs `allocationPolicy`".to_owned()));
+        }
         let webhook = parse_webhook(&mut fields)?;
         if policy == Some(AllocationPolicy::Custom) && webhook.is_none() {
             return Err(invalid("`allocationPolicy` custom needs `customAllocationDefinition`".to_owned()));

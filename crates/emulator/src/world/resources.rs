@@ -36,8 +36,8 @@ impl Resource {
         });
         let instances = config.dps.iter().map(|dps| {
             let hubs: Value = dps.hubs.iter().map(|link| json!({ "name": link.host })).collect();
-            let properties =
-                json!({ "idScope": dps.id_scope, "serviceOperationsHostName": dps.host, "iotHubs": hubs });
+            let policy = format!("{:?}", dps.allocation);
+let properties = json!({ "idScope": dps.id_scope, "allocationPolicy": policy, "serviceOperationsHostName": dps.host, "iotHubs": hubs });
             Self::new("provisioningServices", &dps.host, json!({ "properties": properties }), &dps.resource)
         });
         hubs.chain(instances).collect()
@@ -54,6 +54,7 @@ impl Resource {
         let group = format!("/subscriptions/{SUBSCRIPTION}/resourceGroups/{name}");
         json["id"] = json!(format!("{group}/providers/Microsoft.Devices/{kind}/{name}"));
         json["location"] = json!("westeurope");
+        json["name"] = json!(name);
         let mut resource = Self { host: host.to_ascii_lowercase(), json };
         resource.update(given.clone());
         resource

@@ -45,7 +45,7 @@ async fn set_group_hubs(bed: &TestBed, hubs: Value) {
     let path = format!("/enrollmentGroups/{GROUP}");
     let keys =
         bed.call("POST", DPS, &format!("{path}/attestationmechanism"), request()).await.expect(200).body;
-    let body = json!({ "enrollmentGroupId": GROUP, "attestation": keys, "iotHubs": hubs });
+    let body = json!({ "enrollmentGroupId": GROUP, "attestation": keys, "allocationPolicy": "hashed", "iotHubs": hubs });
     bed.call("PUT", DPS, &path, request().with_header("if-match", "*").body(body)).await.expect(200);
 }
 
@@ -92,7 +92,7 @@ async fn fleet_reconnects_or_reprovisions_after_outage() {
     let path = format!("/enrollmentGroups/{GROUP}");
     let keys = bed.call("POST", DPS, &format!("{path}/attestationmechanism"), request()).await.body;
     let reset = json!({ "updateHubAssignment": true, "migrateDeviceData": false });
-    let body = json!({ "enrollmentGroupId": GROUP, "attestation": keys, "iotHubs": [HUB_B], "reprovisionPolicy": reset });
+    let body = json!({ "enrollmentGroupId": GROUP, "attestation": keys, "allocationPolicy": "hashed", "iotHubs": [HUB_B], "reprovisionPolicy": reset });
     bed.call("PUT", DPS, &path, request().with_header("if-match", "*").body(body)).await.expect(200);
     bed.command(Command::Outage { service: HUB_A.into(), out: true }).await;
     advance_until(&bed, 1_000, |counts| counts == [0, 100]).await;

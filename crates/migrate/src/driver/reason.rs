@@ -1,7 +1,7 @@
 //! The reasons that a migration's history shows for the driver's steps.
 
-use berth_core::MigrationAction;
 use berth_core::migration::{MemberOutcome, Migration, Mode, Phase, ROLLBACK_WINDOW_SECONDS};
+use berth_core::{MigrationAction, counted};
 
 use crate::members::ACTOR;
 
@@ -10,11 +10,11 @@ pub(super) fn step_reason(migration: &Migration, action: &MigrationAction) -> St
     let is_cut_over = migration.spec.mode == Mode::CutOver;
     match action {
         MigrationAction::BeginStaging => "automatic: staging all devices that match the selector".to_owned(),
-        MigrationAction::Start { .. } => format!("automatic: {} members are staged", tally.total()),
+        MigrationAction::Start { .. } => format!("automatic: {} staged", counted(tally.total(), "member")),
         MigrationAction::Release(_) if is_cut_over => {
             format!("automatic: {}", confirmations(migration, migration.released_tally().total()))
         }
-        MigrationAction::Release(_) => format!("automatic: {} members have arrived", tally.at_target()),
+        MigrationAction::Release(_) => format!("automatic: {} arrived", counted(tally.at_target(), "member")),
         MigrationAction::Settle if is_cut_over => format!(
             "lookups switched for {} members; so far, {}",
             tally.at_target(),

@@ -5,21 +5,26 @@
 
 mod listings;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::member_check::{
-    CheckObservation, ENROLLMENT_DISABLED, GROUP_ELSEWHERE, GroupLever, KEEPS_HUB,
+    CheckObservation, ENROLLMENT_DISABLED, GROUP_ELSEWHERE, GroupLever, KEEPS_HUB, MoveDirection,
 };
+use berth_core::migration::{GroupMemo, Memo, Migration};
 use berth_core::reconcile::VerifyTrigger;
-use berth_core::{DeviceId, Epoch, Hub, HubName, HubNo, RegistrationId, Scope, ScopeNo, Topology};
-use berth_io::shell;
-use berth_reconcile::{FailureCause, GroupRow, Priority, QueryError, QueryResult, RegistrationIds, Term};
+use berth_core::risk::{Risk, RiskKind};
+use berth_core::{DeviceId, Epoch, Hub, HubNo, RegistrationId, Scope, ScopeNo, Topology};
+use berth_reconcile::{
+    Doctor, FailureCause, GroupRow, Priority, QueryError, QueryResult, RegistrationIds, Term,
+};
 use tokio::sync::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use self::listings::ScopeGroups;
+use crate::members::remember;
+use crate::pointing::{Pointer, name_groups};
 use crate::status::reasons::Reasons;
 
 /// The groups' settings are read this often while a migration depends on them, and less often after it has been idle.
@@ -27,6 +32,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 const REFRESH_INTERVAL_MAX: Duration = Duration::from_mins(2);
 /// Maximum time for which one check of a member lists devices. The next check continues.
 const LISTING_TIME_MAX: Duration = Duration::from_secs(2);
+
+const LINKS_TIME_MAX: Duration = Duration::from_secs(4);
 
 /// The limits of a search for a device's group.
 #[derive(Clone, Copy)]
@@ -41,13 +48,23 @@ pub struct Groups {
     term: Arc<Term>,
     ids: RegistrationIds,
     reasons: Arc<Reasons>,
+    doctor: Arc<Doctor>,
+    /// The last rows of each scope, for callers that must not wait.
+    rows: parking_lot::Mutex<BTreeMap<ScopeNo, Vec<GroupRow>>>,
     /// A read of a scope's groups holds their lock, so concurrent checks share that read.
     scopes: parking_lot::Mutex<BTreeMap<ScopeNo, Arc<Mutex<ScopeGroups>>>>,
 }
 
 impl Groups {
-    pub fn new(term: Arc<Term>, ids: RegistrationIds, reasons: Arc<Reasons>) -> Self {
-        Self { term, ids, reasons, scopes: parking_lot::Mutex::default() }
+    pub fn new(term: Arc<Term>, ids: RegistrationIds, reasons: Arc<Reasons>, doctor: Arc<Doctor>) -> Self {
+        Self {
+            term,
+            ids,
+            reasons,
+            doctor,
+            rows: parking_lot::Mutex::default(),
+            scopes: parking_lot::Mutex::default(),
+        }
     }
 
     /// Returns a number that changes with the scope's groups. It reads only groups that this leader has needed before.
@@ -83,6 +100,9 @@ impl Groups {
             }
             groups => groups?,
         };
+        if groups.iter().any(|group| needs_pointing(topology, group, hub)) {
+            self.ensure_links(&query.scope).await;
+        }
         Ok(CheckObservation::Group(match agreed(&groups, lever) {
             Some(lever) => lever,
             None if self.may_use_hook(query.scope.no, &groups) => GroupLever::Directed,
@@ -106,19 +126,115 @@ impl Groups {
         self.refresh_groups(scope, &mut groups, search.read_since).await;
         let started_at = self.term.clock.monotonic();
         loop {
-            let candidates = groups.candidates(id, started_at)?;
+            let candidates = groups.candidates(self.term.group_index.group_of(scope.no, id), started_at)?;
             if agreed(&candidates, &key).is_some() || Instant::now() >= search.deadline {
                 return Ok(candidates);
             }
-            let Some((name, cursor)) = groups.next_page() else { return Ok(candidates) };
-            let page = self
-                .term
-                .azure
-                .list_registrations(scope, &name, Priority::Spare)
-                .page_at(cursor.as_ref())
-                .await?;
-            groups.add_page(name, page, self.term.clock.monotonic());
+            if !self.list_page(scope, &mut groups, |_| true).await? {
+                return Ok(candidates);
+            }
         }
+    }
+
+    /// Returns the groups that need pointing. Until the deadline, it lists those that no sweep has listed.
+    pub(crate) async fn survey(
+        &self,
+        scope: &Scope,
+        search: GroupSearch,
+        needs_pointing: impl Fn(&GroupRow) -> bool,
+    ) -> Vec<GroupRow> {
+        let groups = Arc::clone(self.scopes.lock().entry(scope.no).or_default());
+        self.refresh_groups(scope, &mut *groups.lock().await, search.read_since).await;
+        let mut rows = self.rows.lock().get(&scope.no).cloned().unwrap_or_default();
+        rows.retain(&needs_pointing);
+        if rows.is_empty() {
+            return rows;
+        }
+        let is_wanted =
+            |row: &GroupRow| needs_pointing(row) && !self.term.group_index.is_complete(scope.no, &row.name);
+        let listing =
+            async { while self.list_page(scope, &mut *groups.lock().await, is_wanted).await == Ok(true) {} };
+        let _ = tokio::join!(
+            timeout_at(search.deadline, listing),
+            self.doctor.learn_links(&self.term, scope, search.deadline)
+        );
+        rows
+    }
+
+    /// Returns false if all wanted groups are listed.
+    async fn list_page(
+        &self,
+        scope: &Scope,
+        groups: &mut ScopeGroups,
+        is_wanted: impl Fn(&GroupRow) -> bool,
+    ) -> QueryResult<bool> {
+        let Some((name, cursor)) = groups.next_page(is_wanted) else { return Ok(false) };
+        let page = self
+            .term
+            .azure
+            .list_registrations(scope, &name, Priority::Spare)
+            .page_at(cursor.as_ref())
+            .await?;
+        self.term.group_index.add_page(scope.no, &name, &page);
+        groups.add_page(name, page, self.term.clock.monotonic());
+        Ok(true)
+    }
+
+    /// Stores the group of a member that waits for it to be pointed.
+    pub async fn remember_blocked(&self, device: &DeviceId, epoch: Epoch, is_rollback: bool) -> Option<()> {
+        let query = self.ids.device_query(VerifyTrigger::Move, device, epoch).ok()?;
+        let member = query.mapping.member?;
+        let scope = query.scope.no;
+        let groups = self.scopes.lock().get(&scope).cloned()?;
+        let known = self.term.group_index.group_of(scope, &query.registration);
+        let candidates = groups.lock().await.candidates(known, self.term.clock.monotonic()).ok()?;
+        let [group] = &candidates[..] else { return None };
+        let undo_command = if is_rollback {
+            String::new()
+        } else {
+            Pointer::new(&self.term, &query.scope, group).undo_command()
+        };
+        let memo = GroupMemo {
+            scope,
+            name: group.name.clone(),
+            source: member.source,
+            target: member.target,
+            undo_command,
+        };
+        remember(&self.term, member.migration, Memo::Group(memo)).await.ok()
+    }
+
+    /// Names the groups that a running migration waits for. It makes no Azure call.
+    pub fn blocker(&self, topology: &Topology, migration: &Migration) -> Option<Risk> {
+        let direction = MoveDirection::from_migration(migration)?;
+        let pending = migration.pending_hubs();
+        let rows = self.rows.lock();
+        let mut names = Vec::new();
+        let mut commands = Vec::new();
+        let mut cautions = BTreeSet::new();
+        for memo in migration.groups() {
+            let destination =
+                topology.hub(if direction.is_rollback() { memo.source } else { memo.target })?;
+            let scope = topology.scope(memo.scope)?;
+            let Some(group) =
+                rows.get(&memo.scope).and_then(|rows| rows.iter().find(|row| row.name == memo.name))
+            else {
+                continue;
+            };
+            if pending.contains(&destination.no) && needs_pointing(topology, group, destination) {
+                let pointer = Pointer::new(&self.term, scope, group);
+                names.push(&memo.name);
+                commands.push(pointer.command(&destination.name));
+                cautions.extend(pointer.cautions());
+            }
+        }
+        if names.is_empty() {
+            return None;
+        }
+        let mut sentences =
+            vec![format!("members cannot move until you point {} at their destination", name_groups(names))];
+        sentences.extend(cautions);
+        Some(Risk { commands, ..Risk::new(RiskKind::OfGroup, sentences.join("; ")) })
     }
 
     pub(crate) fn group_lever(
@@ -137,10 +253,10 @@ impl Groups {
         } else if only_hub == Some(destination.no) && !policy.uses_webhook {
             GroupLever::Directed
         } else if !policy.uses_webhook {
-            GroupLever::Blocked(
-                GROUP_ELSEWHERE.because(&point_advice(scope, group, &destination.name)),
-                only_hub,
-            )
+            let pointer = Pointer::new(&self.term, scope, group);
+            let advice =
+                [vec![format!("run `{}`", pointer.command(&destination.name))], pointer.cautions()].concat();
+            GroupLever::Blocked(GROUP_ELSEWHERE.because(&advice.join("; ")), only_hub)
         } else if self.term.has_hook(scope.no) {
             GroupLever::Directed
         } else {
@@ -154,6 +270,14 @@ impl Groups {
             && (groups.is_empty() || groups.iter().any(|group| group.policy.uses_webhook))
     }
 
+    async fn ensure_links(&self, scope: &Scope) {
+        let groups = Arc::clone(self.scopes.lock().entry(scope.no).or_default());
+        let mut groups = groups.lock().await;
+        if !std::mem::replace(&mut groups.has_links, true) {
+            self.doctor.learn_links(&self.term, scope, Instant::now() + LINKS_TIME_MAX).await;
+        }
+    }
+
     fn refresh_time(&self, interval: Duration) -> Duration {
         self.term.clock.monotonic().saturating_sub(interval.clamp(REFRESH_INTERVAL, REFRESH_INTERVAL_MAX))
     }
@@ -164,6 +288,7 @@ impl Groups {
             let version = groups.version;
             groups.set_rows(rows, self.term.clock.monotonic());
             if groups.version != version {
+                self.rows.lock().insert(scope.no, groups.rows.clone());
                 self.reasons.forget_group_advice(scope.no);
             }
         }
@@ -176,18 +301,12 @@ pub(crate) fn agreed<K: PartialEq>(groups: &[GroupRow], key: impl Fn(&GroupRow) 
     groups.iter().all(|group| key(group) == first).then_some(first)
 }
 
-/// Tells the operator how to make a group send all its devices to `hub`, at the kind of endpoint that it uses now.
-pub(crate) fn point_advice(scope: &Scope, group: &GroupRow, hub: &HubName) -> String {
-    let host = hub.with_endpoint(group.policy.hubs.first().unwrap_or(hub).endpoint());
-    let mut advice = format!(
-        "run `az iot dps enrollment-group update {} {} {} --auth-type login --output none`",
-        shell::option("--dps-name", &scope.service_host),
-        shell::option("--enrollment-id", &group.name),
-        shell::option("--iot-hubs", host.as_str()),
-    );
-    if group.has_initial_twin {
-        advice += ", and repeat the group's initial twin with --initial-twin-tags and --initial-twin-properties, because \
-                   version 0.25 of the IoT extension damages it otherwise";
-    }
-    advice
+/// Returns true if a change of the group's hubs is all that its devices need to reach `destination`.
+pub(crate) fn needs_pointing(topology: &Topology, group: &GroupRow, destination: &Hub) -> bool {
+    let is_pointed = group
+        .policy
+        .only_hub()
+        .and_then(|name| topology.resolve_hub(name))
+        .is_some_and(|hub| hub.no == destination.no);
+    !is_pointed && !group.is_disabled && !group.policy.keeps_hub && !group.policy.uses_webhook
 }

@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use berth_core::hop::{Enrollment, Record};
 use berth_core::member_check::{GROUP_ELSEWHERE, GroupLever};
 use berth_core::reconcile::ObservedRegistration;
-use berth_core::{Hub, HubName, RegistrationId, Scope};
+use berth_core::{Hub, HubName, Origin, RegistrationId, Scope};
 use berth_reconcile::{GroupRow, Priority, QueryError, QueryResult, dps_address};
 use tokio::sync::Semaphore;
 
 use super::{CONCURRENCY_MAX, Member, MoveSurvey};
-use crate::member::groups::{GroupSearch, agreed};
+use crate::member::groups::agreed;
 
 /// Number of failed reads after which the rest of a scope is skipped.
 const FAILURES_MAX: usize = 3;
@@ -65,11 +65,21 @@ impl MoveSurvey<'_> {
             facts.enrollment.policy = record.policy;
             return Ok(facts);
         }
-        let (enrollment, group_to_point) = self.read_group(scope, member, id).await?;
+
         let facts = match self.term.azure.registration_record(scope, id, Priority::Spare).await? {
             Some(record) => self.locate(member, &record.state, record.recorded_hub()),
             None => self.locate(member, &ObservedRegistration::Unassigned, None),
         };
+        // An evacuation deletes the records that name a lost hub.
+        let may_be_deleted = member.mapping.origin == Origin::Migrated
+            || member.mapping.member.is_some_and(|member| member.is_instructed);
+        if facts.record == Record::Absent && !may_be_deleted && !member.hop.has_hook {
+            return Ok(DpsFacts {
+                enrollment: Enrollment { is_unknown: true, ..Enrollment::default() },
+                ..facts
+            });
+        }
+        let (enrollment, group_to_point) = self.read_group(scope, member, id).await?;
         Ok(DpsFacts { enrollment, group_to_point, ..facts })
     }
 
@@ -100,19 +110,22 @@ impl MoveSurvey<'_> {
         let topology = self.snapshot.topology();
         let lever = |group: &GroupRow| self.groups.group_lever(topology, scope, group, member.destination);
         let key = |group: &GroupRow| (lever(group), group.policy.resets_twin);
-        // The other half of the time remains for the registrations.
-        let search =
-            GroupSearch { read_since: self.started_at, deadline: self.deadline - self.time_limit / 2 };
-        let groups = self.groups.find_groups(scope, id, search, key).await?;
+        let mut groups = self.groups.find_groups(scope, id, self.group_search(), key).await?;
+        let allows = |group: &GroupRow| {
+            [member.origin, member.destination]
+                .iter()
+                .any(|hub| group.policy.hub_instead_of(&hub.name).is_none())
+        };
+        if agreed(&groups, key).is_none() && groups.iter().any(allows) {
+            // No page has listed the member in time, so its hub is the best sign.
+            groups.retain(allows);
+        }
 
         let mut enrollment = Enrollment { is_group: true, ..Enrollment::default() };
         let (Some(group), Some((lever, _))) = (groups.first(), agreed(&groups, key)) else {
             if !groups.is_empty() {
                 let facts = format!("the enrollment groups of members in scope {}", scope.name);
-                self.note_gap(
-                    facts,
-                    "the groups differ, and the pages that were read do not list those members",
-                );
+                self.note_gap(facts, &self.out_of_time());
             }
             enrollment.is_directed = self.groups.may_use_hook(scope.no, &groups);
             return Ok((enrollment, None));

@@ -64,7 +64,7 @@ impl MoveSurvey<'_> {
                 hop.origin.identity = identity.unwrap_or(ObservedIdentity::Missing);
             }
             Err(error) => {
-                self.note_gap(devices_at(member.origin), &error.problem);
+                self.note_gap(devices_at(member.origin), &error);
                 if error.is_from_azure && error.cause.is_closed_hub() {
                     hop.origin.identity =
                         self.read_registry(member.origin, &member.device).await.unwrap_or_default();
@@ -166,7 +166,7 @@ impl MoveSurvey<'_> {
                 Some(cached)
             }
             Err(error) => {
-                self.note_gap(facts, &error.problem);
+                self.note_gap(facts, &error);
                 None
             }
         }
@@ -174,7 +174,7 @@ impl MoveSurvey<'_> {
 }
 
 /// Names the facts that a failed read at an origin leaves open.
-fn devices_at(hub: &Hub) -> String {
+pub(super) fn devices_at(hub: &Hub) -> String {
     format!("{} for disabled identities, IoT Edge devices and modules", hub.name)
 }
 

@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::member_check::{
-    CheckAction, CheckFailure, CheckObservation, CheckRequest, KnownHubs, LeaderKnowledge, MemberCheck,
+    CheckAction, CheckFailure, CheckObservation, CheckRequest, GROUP_ELSEWHERE, KnownHubs, LeaderKnowledge,
+    MemberCheck,
 };
 use berth_core::{DeviceId, Epoch, EvidenceSource, MemberEvent, MemberUpdate, MigrationAction, Outcome};
 use berth_reconcile::{BULK_WRITE_MAX, EnrollmentUpdate, QueryError};
@@ -179,6 +180,13 @@ impl BatchRunner<'_> {
                 }
             };
             self.observe(&mut job, result.unwrap_or_else(Into::into));
+        }
+        let awaits_group = |action: &CheckAction| matches!(action, CheckAction::ShowReason(Some(reason)) if reason.kind == GROUP_ELSEWHERE.kind);
+        if job.actions.iter().any(awaits_group) {
+            moves
+                .groups
+                .remember_blocked(&job.member.device, epoch, self.migration.direction.is_rollback())
+                .await;
         }
         Some(job)
     }

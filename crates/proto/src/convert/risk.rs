@@ -18,6 +18,8 @@ pub fn risk_message(risk: Risk) -> v1::Risk {
         examples: risk.examples.iter().map(ToString::to_string).collect(),
         text: risk.text,
         found: risk.found,
+        commands: risk.commands,
+        undo_commands: risk.undo_commands,
     }
 }
 

@@ -24,6 +24,7 @@ use berth_core::{
 use prost::Message;
 
 use super::members::{MemberReader, MemberWriter};
+use super::memo::{core_memo, disk_memo};
 use super::migration::{core_hub_list, core_nudge, core_trial, disk_hub_list, disk_nudge, disk_trial};
 use super::traffic::{core_traffic_update, disk_traffic_update};
 use super::{ByteReader, CodecError, or_invalid, put_short_text, put_varint};
@@ -167,6 +168,7 @@ fn disk_action(action: &MigrationAction) -> Option<DiskVerb> {
             })
         }
         MigrationAction::SetNudge(nudge) => DiskVerb::Nudge(disk_nudge(nudge.as_ref())),
+        MigrationAction::Remember(memo) => DiskVerb::Remember(disk_memo(memo)),
         MigrationAction::RecordUnreadable(hubs) => DiskVerb::RecordUnreadable(disk_hub_list(hubs)),
         MigrationAction::Trial(trial) => DiskVerb::Trial(disk_trial(trial)),
         MigrationAction::Stage(_) | MigrationAction::UpdateMembers(_) => return None,
@@ -198,6 +200,7 @@ fn core_action(message: DiskMigrationVerb) -> Result<MigrationAction, CodecError
             MigrationAction::Return(Rollback { at_once, follows, nudge: nudge.and_then(core_nudge) })
         }
         DiskVerb::Nudge(nudge) => MigrationAction::SetNudge(core_nudge(nudge)),
+        DiskVerb::Remember(memo) => MigrationAction::Remember(core_memo(memo)?),
         DiskVerb::RecordUnreadable(hubs) => MigrationAction::RecordUnreadable(core_hub_list(hubs)),
         DiskVerb::Trial(trial) => MigrationAction::Trial(core_trial(TYPE_NAME, &trial)?),
     })

@@ -340,6 +340,16 @@ impl Authority for AzureAuthority {
                     is_disabled: group.provisioning_status == Some(ProvisioningStatus::Disabled),
                     has_initial_twin: group.initial_twin.as_ref().is_some_and(has_values),
                     policy: group_policy(group),
+                    newer_fields: group
+                        .unknown
+                        .names()
+                        .filter(|name| group.unknown.get(name) != Some(&Value::Null))
+                        .map(str::to_owned)
+                        .collect(),
+                    allocation_policy: group
+                        .allocation_policy
+                        .as_ref()
+                        .map(|policy| policy.as_str().to_owned()),
                 })
             })
             .await

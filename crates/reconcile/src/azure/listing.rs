@@ -64,7 +64,17 @@ pub struct GroupRow {
     pub is_disabled: bool,
     /// The initial twin has a tag or a desired property.
     pub has_initial_twin: bool,
+    /// The fields that an update with `az` erases, because its API version lacks them.
+    pub newer_fields: Vec<String>,
+    pub allocation_policy: Option<String>,
     pub policy: EnrollmentPolicy,
+}
+
+/// The hubs and the allocation policy of a DPS instance, as Azure spells them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Allocation {
+    pub links: Vec<String>,
+    pub policy: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

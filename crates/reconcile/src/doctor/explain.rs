@@ -1,10 +1,11 @@
 //! Turns the results of test reads into causes and fixes.
 
 use berth_azure::{AzureError, ConnectStep, CredentialRef, LoadError, SIGNATURE_LIFE};
+use berth_io::az;
 use berth_proto::kinds::CheckKind;
 use berth_proto::v1::Check;
 
-use super::check::{Subject, resource_name};
+use super::check::Subject;
 use crate::azure::errors::hub_refusal;
 use crate::azure::rights::{DELETE_RIGHT, Probes};
 use crate::outcome::HubRefusal;
@@ -121,7 +122,7 @@ impl Access<'_> {
             _ if hub_refusal(error) == Some(HubRefusal::NotInTier) => self.subject.warning(
                 "BASIC_TIER",
                 "the hub's tier has no twins or direct methods, so nudges fail",
-                &format!("`az iot hub update --name {} --sku S1`", resource_name(self.host)),
+                &format!("`{}`", az::upgrade_tier(self.host)),
             ),
             _ if hub_refusal(error) == Some(HubRefusal::OutOfMessages) => self.subject.out_of_messages(),
             (AzureError::Throttled { .. } | AzureError::Forbidden { .. }, _) => problem(
@@ -133,7 +134,7 @@ impl Access<'_> {
             (AzureError::Unavailable { .. }, _) => problem(
                 "UNAVAILABLE",
                 "the service reports an outage",
-                "check Resource Health in the Azure portal, then run `berth doctor` again",
+                "check Resource Health in the Azure portal, then run `berth doctor` again; for a hub that stays down, see \"Losing a hub\" in the manual",
             ),
             _ => problem("WRONG_HOST", "the host does not respond like this Azure service", &self.host_fix()),
         };
@@ -165,7 +166,7 @@ impl Access<'_> {
                 format!("correct the host: `berth scope update {scope} --service-host HOST`")
             }
             (ServiceKind::Hub, _) => {
-                "compare the hub's name with `az iot hub list --query '[].properties.hostName'`".to_owned()
+                format!("compare the hub's name with `{}`", az::LIST_HUBS)
             }
             _ => "correct azure.cloud".to_owned(),
         }
@@ -180,44 +181,29 @@ impl Access<'_> {
                 );
             }
         };
-        let name = resource_name(self.host);
-        let token =
-            |host| format!("az account get-access-token --resource https://{host} --query accessToken");
-        let key = |service| {
-            format!(
-                "az iot {service} connection-string show -n {name} --policy-name POLICY --query connectionString"
-            )
-        };
         let command = match (self.service, self.uses_key()) {
-            (ServiceKind::Dps, true) => key("dps"),
-            (ServiceKind::Hub, true) => key("hub"),
-            (ServiceKind::Dps, false) => token("azure-devices-provisioning.net"),
-            (ServiceKind::Hub, false) => token("iothubs.azure.net"),
-            (ServiceKind::ResourceManager, _) => token(self.host),
+            (ServiceKind::Dps, true) => az::show_key("dps", self.host),
+            (ServiceKind::Hub, true) => az::show_key("hub", self.host),
+            (ServiceKind::Dps, false) => az::show_token("azure-devices-provisioning.net"),
+            (ServiceKind::Hub, false) => az::show_token("iothubs.azure.net"),
+            (ServiceKind::ResourceManager, _) => az::show_token(self.host),
         };
-        format!("put the output of `{command} -o tsv` in {source}")
+        format!("put the output of `{command}` in {source}")
     }
 
     fn rights_fix(&self) -> String {
-        let name = resource_name(self.host);
-        let id = |service| format!("$(az iot {service} show -n {name} --query id -o tsv)");
-        let role = |role, scope: &str| {
-            format!("`az role assignment create --assignee PRINCIPAL_ID --role '{role}' --scope {scope}`")
+        let command = match (self.service, self.uses_key()) {
+            (ServiceKind::Dps, true) => az::grant_dps_rights(self.host),
+            (ServiceKind::Hub, true) => {
+                return format!("run `{}`, then {}", az::create_hub_policy(self.host), self.credential_fix());
+            }
+            (ServiceKind::Dps, false) => {
+                az::assign_role("Device Provisioning Service Data Contributor", "dps", self.host)
+            }
+            (ServiceKind::Hub, false) => az::assign_role("IoT Hub Data Contributor", "hub", self.host),
+            (ServiceKind::ResourceManager, _) => az::assign_role("Reader", "dps", "DPS_NAME"),
         };
-        match (self.service, self.uses_key()) {
-            (ServiceKind::Dps, true) => format!(
-                "`az iot dps policy update --dps-name {name} --policy-name POLICY --rights EnrollmentRead \
-                 EnrollmentWrite RegistrationStatusRead {DELETE_RIGHT}`"
-            ),
-            (ServiceKind::Hub, true) => format!(
-                "run `az iot hub policy create --hub-name {name} --name POLICY --permissions RegistryRead \
-                 ServiceConnect`, then {}",
-                self.credential_fix()
-            ),
-            (ServiceKind::Dps, false) => role("Device Provisioning Service Data Contributor", &id("dps")),
-            (ServiceKind::Hub, false) => role("IoT Hub Data Contributor", &id("hub")),
-            (ServiceKind::ResourceManager, _) => role("Reader", "DPS_RESOURCE_ID"),
-        }
+        format!("`{command}`")
     }
 }
 

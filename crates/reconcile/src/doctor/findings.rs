@@ -13,11 +13,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use berth_azure::hub::Configuration;
 use berth_azure::resources::{ConsumerGroup, EndpointHealth, HubResource, QuotaMetric};
 use berth_core::{Hub, Tier};
+use berth_io::az;
 use berth_proto::kinds::CheckKind;
 use berth_proto::v1::Check;
+use delivery::Delivery;
 
 use super::check::{Subject, names, resource_name};
-use delivery::Delivery;
 
 const OPEN_NETWORK: &str = "allow the devices' addresses in publicNetworkAccess, networkRuleSets and ipFilterRules, \
                             or approve a private endpoint";
@@ -60,7 +61,7 @@ impl HubFacts {
         }
         if !delivery.delivers_telemetry() {
             let message = "it drops telemetry, because no route for device messages is enabled";
-            let fix = format!("`az iot hub message-route fallback set -n {hub} --enabled true`");
+            let fix = format!("`{}`", az::enable_fallback_route(hub));
             checks.push(subject.problem(CheckKind::TelemetryDropped, message, &fix));
         }
         let is_bad = |id| {
@@ -148,10 +149,12 @@ impl HubFacts {
         let groups = |source: &Self| missing(source.groups(), self.groups());
         let deployed = |source: &Self| missing(source.deployed(), self.deployed());
         let features = |source: &Self| missing(Some(source.features()), Some(self.features()));
-        let add_routes = "compare its routes with `az iot hub show -n SOURCE --query properties.routing`";
-        let add_group = "`az iot hub consumer-group create --hub-name TARGET -n GROUP`";
-        let copy = "delete any differing one at TARGET, then copy with `az iot hub state migrate --origin-hub SOURCE \
-                    --destination-hub TARGET --aspects configurations --auth-type login`";
+        let add_routes = &format!("compare its routes with `{}`", az::show_routes("SOURCE"));
+        let add_group = &format!("`{}`", az::create_consumer_group("TARGET"));
+        let copy = &format!(
+            "delete any differing one at TARGET, then copy with `{}`",
+            az::copy_configurations("SOURCE", "TARGET")
+        );
         let review = "check that devices and apps do not need this, or change the hub's settings";
 
         let checks = [
@@ -172,7 +175,7 @@ impl HubFacts {
         if today.max_value > 0 && today.current_value >= today.max_value {
             return Some(subject.out_of_messages());
         }
-        let fix = format!("`az iot hub update -n {} --unit UNITS`", resource_name(&self.name));
+        let fix = format!("`{}`", az::set_units(&self.name));
         Some(subject.warning("MESSAGE_QUOTA", &self.forecast(sources, now_ms)?, &fix))
     }
 

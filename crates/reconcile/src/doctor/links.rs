@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 
 use berth_azure::resources::DpsProperties;
-use berth_core::{Hub, HubName, PlaceState, Scope, Topology};
+use berth_core::{Hub, HubEndpoint, HubName, PlaceState, Scope, Topology};
+use berth_io::az;
 use berth_proto::v1::Check;
 
-use super::check::{Subject, resource_name};
+use super::check::Subject;
 use super::findings::HubFacts;
 
-fn has_host(instance: &DpsProperties, scope: &Scope) -> bool {
+pub(super) fn has_host(instance: &DpsProperties, scope: &Scope) -> bool {
     let host = instance.service_operations_host_name.as_ref();
     host.is_some_and(|host| host.as_str().eq_ignore_ascii_case(&scope.service_host))
 }
@@ -75,7 +76,6 @@ impl<'a> ScopeLinks<'a> {
         let expected = self.targets.as_ref().unwrap_or(&self.linked);
         let mut checks = Vec::from_iter(self.missing_in_topology("DPS links", &actual));
         checks.extend(expected.difference(&actual).map(|hub| {
-            let (dps, hub_name) = (resource_name(host.as_str()), resource_name(hub.as_str()));
             let message = if self.linked.contains(hub) {
                 format!("the topology links {hub}, but DPS does not")
             } else {
@@ -84,7 +84,7 @@ impl<'a> ScopeLinks<'a> {
             self.subject.problem(
                 "LINK_MISSING_IN_DPS",
                 &message,
-                &format!("`az iot dps linked-hub create --dps-name {dps} --hub-name {hub_name}`"),
+                &format!("`{}`", az::create_link(host.as_str(), hub.as_str())),
             )
         }));
         checks.extend(self.unallocated(instance));
@@ -108,8 +108,29 @@ impl<'a> ScopeLinks<'a> {
             return None;
         }
         let message = format!("{} refuses the key of DPS's link: disableLocalAuth is true", hub.name);
-        let fix = format!("`az iot hub update -n {} --disable-local-auth false`", resource_name(&hub.name));
+        let fix = format!("`{}`", az::allow_keys(&hub.name));
         Some(self.subject.problem("LINK_REFUSED", &message, &fix))
+    }
+
+    /// Warns if a move takes devices from a classic endpoint to a device-only one, which older firmware may not reach.
+    pub fn changed_endpoint(&self, instances: &[DpsProperties], source: &Hub, target: &Hub) -> Option<Check> {
+        let instance = instances.iter().find(|instance| has_host(instance, self.scope))?;
+        let links = Vec::from_iter(
+            instance.iot_hubs.iter().flatten().filter_map(|link| HubName::parse(link.name.as_str()).ok()),
+        );
+        let has_classic = |hub: &Hub| links.contains(&hub.name.with_endpoint(HubEndpoint::Classic));
+        if !has_classic(source) || has_classic(target) {
+            return None;
+        }
+        let link = links.iter().find(|link| link.same_hub(&target.name))?;
+        let message = format!(
+            "DPS sends devices to {link}, which requires SNI and has fewer ciphers than their present endpoint"
+        );
+        Some(self.subject.warning(
+            "DEVICE_ACCESS",
+            &message,
+            "move one device of each firmware first, or link the hub's classic host name",
+        ))
     }
 
     /// Warns about the targets, or else the active hubs, to which DPS assigns no device.
@@ -120,11 +141,10 @@ impl<'a> ScopeLinks<'a> {
         };
         let links = instance.iot_hubs.iter().flatten();
         let checks = links.filter(|link| link.apply_allocation_policy == Some(false)).filter_map(|link| {
-            let (dps, host) = (resource_name(&self.scope.service_host), link.name.as_str());
+            let host = link.name.as_str();
             let hub = self.topology.resolve_hub(&HubName::parse(host).ok()?).filter(|hub| selects(hub))?;
             let message = format!("DPS assigns no device to {}: applyAllocationPolicy is false", hub.name);
-            let flags = format!("--dps-name {dps} --linked-hub {host} --apply-allocation-policy true");
-            let fix = format!("`az iot dps linked-hub update {flags}`");
+            let fix = format!("`{}`", az::set_allocation(&self.scope.service_host, host, true));
             Some(self.subject.warning("LINK_NOT_ALLOCATED", &message, &fix))
         });
         checks.collect()
@@ -134,9 +154,9 @@ impl<'a> ScopeLinks<'a> {
     pub fn compare_sample(&self, hubs: &[String], cause: &str) -> Vec<Check> {
         let fix = format!(
             "set azure.arm_credential to an identity with the Reader role on the DPS instance, or compare \
-             `berth scope get {}` with `az iot dps show -n {} --query 'properties.[idScope, iotHubs[].name]'`",
+             `berth scope get {}` with `{}`",
             self.scope.name,
-            resource_name(&self.scope.service_host)
+            az::list_links(&self.scope.service_host)
         );
         let message = "only Resource Manager can confirm the ID scope and the linked hubs";
         let mut checks =
@@ -152,7 +172,7 @@ impl<'a> ScopeLinks<'a> {
         names
             .map(|name| match self.topology.resolve_hub(&name) {
                 Some(hub) => hub.name.clone(),
-                None => name.with_endpoint(berth_core::HubEndpoint::Classic),
+                None => name.with_endpoint(HubEndpoint::Classic),
             })
             .collect()
     }

@@ -45,6 +45,9 @@ impl Doctor {
         let all = pairs.iter().map(|pair| &pair.to).chain(pairs.iter().map(|pair| &pair.from));
         let (mut skipped, mut hubs): (Vec<_>, Vec<_>) =
             all.filter_map(find).filter(|hub| seen.insert(hub.no)).partition(|hub| is_offline(hub));
+        if request.is_origin_lost {
+            skipped.clear();
+        }
         skipped.extend(hubs.split_off(HUBS_MAX.min(hubs.len())));
         let mut checks = Vec::from_iter(names(skipped.iter().map(|hub| hub.name.as_str())).map(|names| {
             let message = format!("{names} not checked: a plan reads {HUBS_MAX} hubs, and no offline source");
@@ -61,6 +64,14 @@ impl Doctor {
         );
         let facts = || reads.iter().filter_map(|(facts, _)| facts.as_ref());
         for ((scope, targets), instances) in scopes.into_iter().zip(instances) {
+            if let Ok(instances) = &instances {
+                let links = ScopeLinks::new(topology, scope);
+                checks.extend(
+                    moves
+                        .iter()
+                        .filter_map(|(source, target)| links.changed_endpoint(instances, (*source)?, target)),
+                );
+            }
             checks.extend(check_links(topology, scope, &targets, instances, facts()));
         }
         for target in facts().filter(|facts| find(&facts.name).is_some_and(is_target)) {
@@ -71,7 +82,11 @@ impl Doctor {
             checks.extend(target.check_alone());
             checks.extend(target.compare_sources(&Vec::from_iter(sources), self.reconciler.clock.now_ms()));
         }
-        checks.extend(reads.into_iter().flat_map(|(_, gaps)| gaps));
+        for (hub, (_, gaps)) in hubs.iter().zip(reads) {
+            if is_target(hub) || !request.is_origin_lost {
+                checks.extend(gaps);
+            }
+        }
         if checks.is_empty() { vec![subject.ok("TARGET", "the check found nothing")] } else { checks }
     }
 }

@@ -127,7 +127,7 @@ async fn count_changes(term: &Term) -> Changes {
 }
 
 /// Counts the mappings of each hub that should have an identity there.
-async fn count_mappings(term: &Term) -> Option<BTreeMap<HubNo, i64>> {
+pub(crate) async fn count_mappings(term: &Term) -> Option<BTreeMap<HubNo, i64>> {
     let count = |counts: &mut BTreeMap<HubNo, i64>, _: &str, mapping: &Mapping| {
         if let Some(hub) = mapping.hub
             && matches!(mapping.status, Status::Assigned | Status::Disabled)

@@ -155,6 +155,7 @@ impl SweepRun {
         let target = SweepTarget::Scope(scope.no);
         let mut pages = self.term.azure.list_registrations(scope, &group.name, Priority::Patient);
         while let Some(page) = self.next_page(target, &mut pages).await? {
+            self.term.group_index.add_page(scope.no, &group.name, &page);
             let mut ids = Vec::new();
             for row in &page.rows {
                 if let ObservedRegistration::Assigned { device, .. } = &row.state {

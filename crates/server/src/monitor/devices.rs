@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use berth_core::migration::{Migration, Phase};
-use berth_core::{Timestamp, Topology};
+use berth_core::{Timestamp, Topology, counted};
 use berth_migrate::MoveProblems;
 use berth_proto::kinds::ConditionKind;
 use berth_proto::v1::Condition;
@@ -16,14 +16,21 @@ const GRACE: Duration = Duration::from_secs(30);
 
 /// Maximum number of conditions of one kind about hubs.
 const HUBS_MAX: usize = 20;
+/// This limit is higher, because the console marks a hub by its condition.
+const OUTAGES_MAX: usize = 100;
 
 pub(super) fn migration_conditions(snapshot: &Snapshot, now: Timestamp) -> impl Iterator<Item = Condition> {
     snapshot.migrations().iter().filter_map(move |migration| {
         let (no, devices) = (migration.head.no.0, migration.unreachable(snapshot.topology()));
         (devices > 0).then(|| {
             overdue_cut_over(migration, now).unwrap_or_else(|| {
-                let problem = format!("migration {no} has {devices} unreachable devices: Azure has not seen them at the hub that lookups return");
-                let fix = format!("read the cause in `berth migrate status {no}`, then make the devices register again");
+                let problem = format!(
+                    "migration {no} has {}, which Azure has not seen at the hub that lookups return",
+                    counted(devices, "unreachable device")
+                );
+                let fix = format!(
+                    "read the cause in `berth migrate status {no}`, then make the devices register again"
+                );
                 warning(ConditionKind::DevicesUnreachable, &no.to_string(), problem, &fix)
             })
         })
@@ -34,7 +41,7 @@ pub(super) fn migration_conditions(snapshot: &Snapshot, now: Timestamp) -> impl 
 pub(super) fn leader_conditions(problems: MoveProblems, topology: &Topology) -> Vec<Condition> {
     let elsewhere = problems.devices_elsewhere;
     let unreachable = elsewhere.first().map(|first| {
-        let problem = format!("{} devices are unreachable, such as `{first}`: DPS has them on another hub than lookups return", elsewhere.len());
+        let problem = format!("DPS has {} on another hub than lookups return, such as `{first}`", counted(elsewhere.len() as u64, "unreachable device"));
         let fix = "list them with `berth reconcile drift`, then make them register again or use `berth reconcile resolve`";
         warning(ConditionKind::DevicesUnreachable, "", problem, fix)
     });
@@ -54,7 +61,11 @@ pub(super) fn leader_conditions(problems: MoveProblems, topology: &Topology) -> 
         let fix = format!("{}, or read the alternatives in `berth migrate status {no}`", health.remedy());
         warning(ConditionKind::MigrationHubDown, hub.as_str(), problem, &fix)
     });
-    unreachable.into_iter().chain(disabled).chain(down).collect()
+    let outages = problems.outages.into_iter().take(OUTAGES_MAX).map(|(hub, health, devices)| {
+        let problem = format!("hub {hub} with {} {}", counted(devices, "device"), health.observation());
+        warning(ConditionKind::HubDown, hub.as_str(), problem, health.next_step())
+    });
+    outages.chain(unreachable).chain(disabled).chain(down).collect()
 }
 
 /// Reports the members that are still unconfirmed [`GRACE`] after their wave flipped. Only a cut-over flips waves.
@@ -105,6 +116,7 @@ mod tests {
             pairs: [((HubNo(1), HubNo(2)), PairCounts { active, ..PairCounts::default() })].into(),
         };
         Migration {
+            memos: Default::default(),
             head: MigrationHead {
                 phase: Phase::Settling,
                 ..MigrationHead::planned(MigrationNo(7), Revision(1))

@@ -51,7 +51,11 @@ impl Api {
     /// Never fails: a fact that cannot be read becomes a finding.
     pub(super) async fn inspect(&self, request: peer::SurveyMove) -> Inspection {
         let is_origin_lost = request.is_origin_lost;
-        let targets = peer::CheckTargets { pairs: request.pairs.clone(), is_evacuation: request.is_urgent };
+        let targets = peer::CheckTargets {
+            pairs: request.pairs.clone(),
+            is_evacuation: request.is_urgent,
+            is_origin_lost,
+        };
         let (survey, target_checks) =
             tokio::join!(Box::pin(self.survey(request)), Box::pin(self.check_targets(targets)));
         Inspection { survey, target_checks, is_origin_lost }
@@ -62,9 +66,12 @@ impl Api {
         let Inspection { survey, target_checks, is_origin_lost } = inspection;
         let mut findings = Vec::from_iter(advice.into_iter().map(risk_message));
         findings.extend(survey.risks);
-        let stuck = findings.iter().filter(|risk| STUCK.iter().any(|kind| risk.is(*kind)));
+        let stuck = findings
+            .iter()
+            .filter(|risk| risk.commands.is_empty() && STUCK.iter().any(|kind| risk.is(*kind)));
         let (mut risks, duration_ms) = switch.risks(&Outlook {
             stuck: stuck.map(|risk| risk.devices).sum(),
+            awaits_command: findings.iter().any(|risk| !risk.commands.is_empty()),
             is_destination_down: findings.iter().any(|risk| risk.is(RiskKind::DestinationDown)),
             is_origin_down: findings.iter().any(|risk| risk.is(RiskKind::OriginDown)),
             are_disconnected: is_origin_lost && survey.origins_up.is_empty(),

@@ -1,22 +1,31 @@
 //! `ObservationService`: what the leader has seen in Azure.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use berth_core::member_check::Hindrance;
+use berth_core::migration::Member;
+use berth_core::reachability::Facts;
 use berth_core::risk::{Affected, Risk, RiskKind};
-use berth_core::{ScopeNo, Topology};
+use berth_core::{DeviceId, HubName, ObjectKind, ScopeNo, Topology};
+use berth_io::shell;
 use berth_proto::convert::risk_message;
+use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::observation_service_server::ObservationService;
 use berth_reconcile::{DRIFTS_MAX, DriftAspect, Term};
 use berth_store::machine::Snapshot;
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::Api;
 use super::migration::{parse_migration_name, unknown_migration};
-use super::reconcile::timestamp;
+use super::names::{self, find_mapping};
+use super::reconcile::{optional_scope, timestamp};
+use super::{Api, parse_device_id};
 
 /// Maximum pairs of scopes in a response.
 const PAIRS_MAX: usize = 16;
+const LINKS_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[tonic::async_trait]
 impl ObservationService for Api {
@@ -27,20 +36,95 @@ impl ObservationService for Api {
         let name = request.into_inner().migration;
         let fresh = self.leader_read().await?;
         let leader = self.leader()?;
+        let mut response = v1::GetObservationsResponse::default();
         let findings = if name.is_empty() {
             other_scopes(&leader.term, &fresh.snapshot)
         } else {
             let no = parse_migration_name(&name)?;
             let migration = fresh.snapshot.migrations().get(no).ok_or_else(|| unknown_migration(no))?;
+            (response.canaries_arrived, response.canaries_connected) =
+                self.migrator.canaries(&fresh.snapshot, migration);
+            response.blocker = self.migrator.blocker(&fresh.snapshot, migration).map(risk_message);
             self.migrator.findings(&fresh.snapshot, migration).await
         };
         let swept = leader.term.swept.lock();
-        let mut response = v1::GetObservationsResponse::default();
+
         response.header = Some(self.header(&fresh));
         response.last_sweep = swept.ended_ms.map(timestamp);
         response.suggested_changes = swept.suggested_changes;
         response.findings = findings.into_iter().map(risk_message).collect();
         Ok(Response::new(response))
+    }
+
+    async fn explain_device(
+        &self,
+        request: Request<v1::ExplainDeviceRequest>,
+    ) -> Result<Response<v1::ExplainDeviceResponse>, Status> {
+        let device = parse_device_id(&request.into_inner().device_id)?;
+        let fresh = self.leader_read().await?;
+        let diagnosis = self.device_facts(&fresh.snapshot, &device)?.diagnose();
+        let mut response = v1::ExplainDeviceResponse::default();
+        response.header = Some(self.header(&fresh));
+        diagnosis.kind.clone_into(&mut response.kind);
+        response.summary = diagnosis.summary;
+        response.next_step = diagnosis.next_step;
+        Ok(Response::new(response))
+    }
+
+    async fn get_links(
+        &self,
+        request: Request<v1::GetLinksRequest>,
+    ) -> Result<Response<v1::GetLinksResponse>, Status> {
+        let request = request.into_inner();
+        let fresh = self.leader_read().await?;
+        let scope = optional_scope(&fresh.snapshot, &request.scope)?
+            .and_then(|no| fresh.snapshot.topology().scope(no));
+        let scope = scope.ok_or_else(|| ApiError::invalid("scope", "is missing"))?;
+        let term = &self.leader()?.term;
+        self.doctor.learn_links(term, scope, Instant::now() + LINKS_TIMEOUT).await;
+        let hubs = Vec::from_iter(request.hubs.iter().filter_map(|hub| HubName::parse(hub).ok()));
+        let mut response = v1::GetLinksResponse::default();
+        response.header = Some(self.header(&fresh));
+        response.names = term.links(scope.no).links;
+        response
+            .names
+            .retain(|link| HubName::parse(link).is_ok_and(|link| hubs.iter().any(|hub| hub.same_hub(&link))));
+        Ok(Response::new(response))
+    }
+}
+
+impl Api {
+    fn device_facts(&self, snapshot: &Snapshot, device: &DeviceId) -> Result<Facts, ApiError> {
+        let leader = self.leader()?;
+        let mapping =
+            find_mapping(snapshot, device)?.ok_or_else(|| names::unknown(ObjectKind::Device, device))?;
+        let hub = mapping.hub.and_then(|no| snapshot.topology().hub(no));
+        let is_switched = |member: &Member| {
+            snapshot
+                .migrations()
+                .get(member.migration)
+                .zip(hub)
+                .is_some_and(|(migration, hub)| migration.is_unreachable(member, hub.no))
+        };
+        let mut drifts = leader.term.drifts.of_device(device).into_iter();
+        let drift = drifts.find(|(aspect, _)| {
+            matches!(aspect, DriftAspect::Main | DriftAspect::OtherScope | DriftAspect::DisabledEnrollment)
+        });
+        let reason = self.migrator.blocked_reasons(&[(device.clone(), mapping.epoch)]).pop().flatten();
+        Ok(Facts {
+            operand: shell::operand(device.as_str()),
+            status: mapping.status,
+            is_retired: mapping.is_retired(),
+            hub: hub.map(|hub| hub.name.clone()),
+            health: hub.map(|hub| leader.health.of(snapshot.topology(), hub.no)).unwrap_or_default(),
+            drift: drift.map(|(_, entry)| entry.drift),
+            registration_failure: leader.term.cache.registration_failure(device),
+            sighting: leader.sightings.get(device, mapping.epoch),
+            switched_by: mapping.member.filter(is_switched).map(|member| member.migration),
+            blocker: reason
+                .filter(|reason| !Hindrance::is_transient(reason.kind))
+                .map(|reason| reason.to_string()),
+        })
     }
 }
 

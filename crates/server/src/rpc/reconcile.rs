@@ -141,6 +141,7 @@ impl Api {
         self.leader_read().await?;
         let result = self.leader()?.verifier.verify_device(&device).await;
         self.leader()?.verifier.recheck_secondary_drift(&device, result.finding == Finding::Confirmed).await;
+        Box::pin(self.leader()?.sightings.refresh(&device)).await;
         let fresh = self.directory.read(Consistency::Local).await?;
         let (snapshot, topology) = (&fresh.snapshot, fresh.snapshot.topology());
         let mapping = find_mapping(snapshot, &device)?;

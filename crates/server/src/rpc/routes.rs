@@ -59,7 +59,7 @@ pub fn services(api: &Arc<Api>, cluster: &Arc<ClusterApi>) -> Services {
             unary: get_drift_summary;
         }),
         service!(api, ObservationService {
-            unary: get_observations;
+            unary: get_observations, explain_device, get_links;
         }),
         service!(api, FleetService {
             unary: plan_balance, create_balance, get_cost;

@@ -93,6 +93,7 @@ struct Workers {
     backups: BackupSource,
     reconciler: Reconciler,
     migrator: Arc<Migrator>,
+    doctor: Arc<Doctor>,
     corruption: watch::Sender<Option<String>>,
 }
 
@@ -300,7 +301,9 @@ impl Starter {
             tasks.spawn(scheduler.run(reconciler.clone()).boxed());
         }
 
-        let migrator = Migrator::new(reconciler.clone());
+        let doctor =
+            Arc::new(Doctor::new(reconciler.clone(), &config.azure, self.loaded.hub_credentials.clone())?);
+        let migrator = Migrator::new(reconciler.clone(), Arc::clone(&doctor));
         monitor.migrator.get_or_init(|| Arc::clone(&migrator));
 
         let corruption = watch::Sender::new(None);
@@ -328,7 +331,7 @@ impl Starter {
         for task in reconciler.tasks(config.azure.sweep_every).into_iter().chain(moving) {
             tasks.spawn(task);
         }
-        Ok(Workers { monitor, backups, reconciler, migrator, corruption })
+        Ok(Workers { monitor, backups, reconciler, migrator, doctor, corruption })
     }
 
     /// Builds the API, and accepts clients.
@@ -342,8 +345,8 @@ impl Starter {
         let Self { config, loaded, metrics, audit, access, hook, health, stop, mut listeners, tasks, .. } =
             self;
         let Replica { raft, machine, directory, leader_link, .. } = replica;
-        let Workers { monitor, backups, reconciler, migrator, corruption } = workers;
-        let doctor = Doctor::new(reconciler.clone(), &config.azure, loaded.hub_credentials)?;
+        let Workers { monitor, backups, reconciler, migrator, doctor, corruption } = workers;
+
         let api = Arc::new(Api::new(
             directory.clone(),
             reconciler.clone(),

@@ -248,6 +248,13 @@ fn read_migrations<M>(rows: &Root<M>) -> Result<Migrations, RowDamage> {
                 let change = disk::decode_phase_change(value).map_err(codec_error)?;
                 deferred.push(MigrationChange::History(no, index, Some(change)));
             }
+            MigrationRow::Memo(index) => {
+                deferred.push(MigrationChange::Memo(
+                    no,
+                    index,
+                    disk::decode_memo(value).map_err(codec_error)?,
+                ));
+            }
             MigrationRow::Chunk(..) | MigrationRow::Outcome(_) => {}
         }
         Ok(())

@@ -104,6 +104,7 @@ pub(crate) enum MigrationRow<'a> {
     Pair(WaveNo, HubNo, HubNo),
     /// A history entry, by sequence number.
     History(u32),
+    Memo(u16),
     /// One piece of a chunk of members.
     Chunk(ChunkNo, u16),
     /// How a member left the migration, by device ID.
@@ -120,6 +121,7 @@ pub(crate) fn migration(no: MigrationNo, row: MigrationRow<'_>) -> Vec<u8> {
         MigrationRow::History(_) => 5,
         MigrationRow::Chunk(..) => 6,
         MigrationRow::Outcome(_) => 7,
+        MigrationRow::Memo(_) => 8,
     };
     let mut key = vec![kind];
     key.extend_from_slice(&no.0.to_be_bytes());
@@ -131,6 +133,7 @@ pub(crate) fn migration(no: MigrationNo, row: MigrationRow<'_>) -> Vec<u8> {
             key.extend_from_slice(&source.0.to_be_bytes());
             key.extend_from_slice(&target.0.to_be_bytes());
         }
+        MigrationRow::Memo(index) => key.extend_from_slice(&index.to_be_bytes()),
         MigrationRow::History(index) => key.extend_from_slice(&index.to_be_bytes()),
         MigrationRow::Chunk(chunk, piece) => {
             key.extend_from_slice(&chunk.0.to_be_bytes());
@@ -154,6 +157,7 @@ pub(crate) fn parse_migration(key: &[u8]) -> Option<(MigrationNo, MigrationRow<'
             let (target, rest) = take_u32(rest)?;
             (MigrationRow::Pair(WaveNo(wave), HubNo(source), HubNo(target)), rest)
         }
+        8 => take_u16(rest).map(|(index, rest)| (MigrationRow::Memo(index), rest))?,
         5 => take_u32(rest).map(|(index, rest)| (MigrationRow::History(index), rest))?,
         6 => {
             let (chunk, rest) = take_u32(rest)?;

@@ -403,6 +403,9 @@ pub(super) fn write_migration(
                 }
             }
         }
+        MigrationChange::Memo(no, index, memo) => {
+            put(working, table, &keys::migration(*no, MigrationRow::Memo(*index)), &disk::encode_memo(memo))?;
+        }
         MigrationChange::Chunk(no, chunk, Some(members)) => {
             for (index, piece) in (0u16..).zip(disk::encode_chunk(members)) {
                 put(working, table, &keys::migration(*no, MigrationRow::Chunk(*chunk, index)), &piece)?;
@@ -454,7 +457,8 @@ fn drop_migration(working: &mut WorkingSet<'_, MachineMeta>, meta: &MachineMeta,
         pairs.chain([MigrationRow::Wave(index)])
     });
     let history = migration.history.keys().map(|index| MigrationRow::History(*index));
-    for row in wave_rows.chain(history).chain([MigrationRow::Spec, MigrationRow::Head]) {
+    let memos = migration.memos.keys().map(|index| MigrationRow::Memo(*index));
+    for row in wave_rows.chain(history).chain(memos).chain([MigrationRow::Spec, MigrationRow::Head]) {
         remove(working, TableId::Migrations, &keys::migration(no, row));
     }
 }

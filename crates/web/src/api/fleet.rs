@@ -5,6 +5,7 @@ use berth_json::cost::CostReport;
 use berth_json::format::each;
 use berth_json::names::Name;
 use berth_json::topology::{self, CapacityReport, Hub, Scope, Stamp, StateChange};
+use berth_ops::read;
 use berth_proto::v1;
 use v1::set_state_request::Target;
 
@@ -12,6 +13,7 @@ use super::call::{Call, Consistency, Empty, Write, inputs};
 use super::reply::{Json, Page};
 use super::{Route, get, put};
 use crate::problem::Problem;
+use crate::queries::LEADER_TIMEOUT_MS;
 use crate::rpc::path;
 
 pub(super) fn routes() -> Vec<Route> {
@@ -125,7 +127,9 @@ async fn cost(call: Call, query: CostQuery, _: Empty) -> Result<Json<CostReport>
 }
 
 async fn cluster(call: Call, _: Empty, _: Empty) -> Result<Json<ClusterStatus>, Problem> {
-    Ok(Json(ClusterStatus::new(&call.rpc.call(v1::StatusRequest {}).await?)))
+    let status = call.rpc.call(v1::StatusRequest {}).await?;
+    let observed = read::fleet_observations(&call.rpc.with_timeout(LEADER_TIMEOUT_MS), &status).await;
+    Ok(Json(ClusterStatus::new(&status, &observed)))
 }
 
 async fn who_am_i(call: Call, _: Empty, _: Empty) -> Result<Json<Caller>, Problem> {

@@ -9,6 +9,7 @@ use super::call::{Call, Empty, Write, inputs};
 use super::reply::{Json, Page};
 use super::{Route, get, post};
 use crate::problem::Problem;
+use crate::queries;
 use crate::rpc::path;
 
 pub(super) fn routes() -> Vec<Route> {
@@ -57,7 +58,7 @@ inputs! {
 
 async fn device(call: Call, _: Empty, _: Empty) -> Result<Json<Reconciled>, Problem> {
     let response = call.rpc.call(v1::ReconcileDeviceRequest { device_id: call.id.clone() }).await?;
-    Ok(Json(Reconciled::new(&call.id, &response)))
+    Ok(Json(Reconciled::new(&call.id, &response, queries::explain(&call.rpc, &call.id).await.as_ref())))
 }
 
 async fn resolve(call: Call, write: Write, body: ResolveBody) -> Result<Json<Resolved>, Problem> {

@@ -239,9 +239,7 @@ async fn evacuate(visit: &Visit, query: &Query, change: Change) -> Result<Propos
         let planned = new.plan(&planner).await;
         let prediction = match &planned {
             Ok(response) => plan::show(&planner.describe(response).await?),
-            Err(_) => {
-                widgets::messages(Tone::Warning, "Effect on devices", &Review::of_plan(&planned).warnings)
-            }
+            Err(_) => widgets::review("Effect on devices", &Review::of_plan(&planned)),
         };
         let effect = html! {
             p { "The source is closed, and all its mappings switch to the target at once. You can roll back for 15 minutes." }
@@ -332,7 +330,8 @@ async fn compare(visit: &Visit, query: &Query, dry_run: bool) -> Proposal {
             return Ok(Done { effect: html! { p { (effect) } }, next: None });
         }
         let response = visit.rpc.call(v1::ReconcileDeviceRequest { device_id: query.id.clone() }).await?;
-        let effect = html! { dl.facts {
+        let diagnosis = super::device::diagnosis(visit, &query.id).await;
+        let effect = html! { (diagnosis) dl.facts {
             (widgets::fact("Finding", words(names::finding(response.finding))))
             @if let Some(mapping) = &response.mapping { (widgets::fact("Hub now", widgets::or_none(&mapping.hub))) }
             @if let Some(record) = &response.drift { (widgets::fact("In Azure", drift::side(record.theirs.as_ref()))) }

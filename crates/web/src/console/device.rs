@@ -1,6 +1,7 @@
 //! The page of one device.
 
 use berth_core::DeviceId;
+use berth_core::reachability::Diagnosis;
 use berth_json::names;
 use berth_proto::v1;
 use maud::{Markup, html};
@@ -11,6 +12,7 @@ use super::text::{link, words};
 use super::widgets::{self, Tone, action, badge, card, empty, fact, heading, object, or_none};
 use super::{View, Visit, drift, timeline};
 use crate::problem::Problem;
+use crate::queries;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -20,7 +22,6 @@ struct Query {
 
 pub(super) fn status_badge(mapping: &v1::Mapping) -> Markup {
     let tone = match mapping.status() {
-        v1::MappingStatus::Assigned => Tone::Good,
         v1::MappingStatus::Failed => Tone::Bad,
         v1::MappingStatus::Disabled => Tone::Warning,
         _ => Tone::Neutral,
@@ -29,12 +30,13 @@ pub(super) fn status_badge(mapping: &v1::Mapping) -> Markup {
 }
 
 /// Looks for a device ID, then for a registration ID. Returns `None` if neither exists or can exist.
-async fn find(visit: &Visit, id: &str) -> Result<Option<v1::Mapping>, Problem> {
+async fn find(visit: &Visit, id: &str) -> Result<Option<v1::GetResponse>, Problem> {
     let registration = v1::RegistrationRef { registration_id: id.to_owned(), scope: String::new() };
     for device in [Device::DeviceId(id.to_owned()), Device::Registration(registration)] {
-        match visit.rpc.call(v1::GetRequest { device: Some(device), consistency: None }).await {
+        match visit.rpc.call(v1::GetRequest { device: Some(device), consistency: visit.consistency() }).await
+        {
             Err(problem) if matches!(problem.status().as_u16(), 400 | 404) => {}
-            response => return Ok(response?.mapping),
+            response => return response.map(Some),
         }
     }
     Ok(None)
@@ -42,12 +44,22 @@ async fn find(visit: &Visit, id: &str) -> Result<Option<v1::Mapping>, Problem> {
 
 pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
     let query: Query = visit.query()?;
-    let Some(mapping) = find(visit, query.id.trim()).await? else {
+    let Some(v1::GetResponse { mapping: Some(mapping), header, .. }) = find(visit, query.id.trim()).await?
+    else {
         return Ok(Box::pin(absent(visit, query.id.trim())).await);
     };
     let id = mapping.device_id.as_str();
-    let summary = visit.rpc.call(v1::GetDriftSummaryRequest { device_id: id.to_owned() }).await;
-    let drifts = summary.map(|summary| summary.drifts).unwrap_or_default();
+    let request = v1::GetDriftSummaryRequest { device_id: id.to_owned() };
+    let drifts = if visit.is_cut_off() {
+        Vec::new()
+    } else {
+        visit.rpc.call(request).await.unwrap_or_default().drifts
+    };
+    let diagnosis = if visit.is_cut_off() {
+        widgets::staleness(visit, header.as_ref())
+    } else {
+        diagnosis(visit, id).await
+    };
     let actions = html! { @if visit.can_operate() {
         (action("Compare with Azure", "", &[("do", "compare"), ("id", id)]))
         (action("Assign", "", &[("do", "assign"), ("id", id), ("seen", &mapping.epoch.to_string())]))
@@ -61,6 +73,7 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
     let evidence = mapping.evidence.unwrap_or_default();
     let content = html! {
         (heading(Some(("Devices", "devices")), id, status_badge(&mapping), actions))
+        (diagnosis)
         @if let Some(active) = &mapping.r#move { (move_notice(active)) }
         div.columns {
             (card("Mapping", html! { dl.facts {
@@ -83,14 +96,26 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
     Ok(View::live(id, content))
 }
 
+/// Says whether calls can reach a device. This makes no Azure call.
+pub(super) async fn diagnosis(visit: &Visit, id: &str) -> Markup {
+    let Some(diagnosis) = queries::explain(&visit.rpc, id).await else { return html! {} };
+    let (tone, title) = match diagnosis.kind.as_str() {
+        Diagnosis::CONNECTED => (Tone::Good, "Reachable"),
+        Diagnosis::NOT_CHECKED => (Tone::Neutral, "Connection unknown"),
+        _ => (Tone::Bad, "Unreachable"),
+    };
+    widgets::messages(tone, title, &[diagnosis.summary, diagnosis.next_step])
+}
+
 fn move_notice(active: &v1::Move) -> Markup {
     widgets::notice(
         Tone::Busy,
         if active.returning { "Returning" } else { "Moving" },
         html! { p {
             a href=(widgets::migration_link(&active.migration)) { "Migration " (berth_json::migration::number(&active.migration)) }
-            " moves this device from " (active.from) " to " (active.to) ". Its phase is "
-            (names::member_phase(active.phase).to_lowercase()) "."
+            " moves this device from " (active.from) " to " (active.to) ". "
+                @if active.phase() == v1::MemberPhase::Arrived { "It is switched, but not yet registered." }
+                @else { "Its phase is " (names::member_phase(active.phase).to_lowercase()) "." }
         } },
     )
 }

@@ -113,7 +113,7 @@ pub(super) async fn list(visit: &Visit) -> Result<View, Problem> {
     let (found, places) = (read(visit, &query).await, queries::capacity(&visit.rpc, "").await?);
     let content = html! {
         (heading(None, "Devices", html! {}, html! {}))
-        (super::fleet::named(&places, &query.search.to_lowercase()))
+        (super::fleet::named(visit, &places, &query.search.to_lowercase()))
         section.card {
             form.inline action="devices" {
                 (widgets::field("search", "Part of an ID", &query.search, ""))

@@ -7,6 +7,8 @@ use berth_core::limits::HUB_DEVICES_MAX;
 use berth_json::format::amount;
 use berth_json::migration::{Place, selector};
 use berth_json::names;
+use berth_ops::read;
+use berth_proto::kinds::ConditionKind;
 use berth_proto::v1;
 use http::StatusCode;
 use maud::{Markup, html};
@@ -39,9 +41,17 @@ struct Query {
 
 pub(super) async fn overview(visit: &Visit) -> Result<View, Problem> {
     let (query, status) = (visit.query::<Query>()?, &visit.overview.status);
-    let places = queries::capacity(&visit.rpc, "").await?;
-    let request =
-        v1::ListMigrationsRequest { open: true, page_size: HIGHLIGHTS_MAX as u32, ..Default::default() };
+    let places = read::capacity(
+        &visit.rpc,
+        v1::GetCapacityRequest { consistency: visit.consistency(), ..Default::default() },
+    )
+    .await?;
+    let request = v1::ListMigrationsRequest {
+        open: true,
+        page_size: HIGHLIGHTS_MAX as u32,
+        consistency: visit.consistency(),
+        ..Default::default()
+    };
     let active = visit.rpc.call(request).await?.migrations;
     let revision = places.header.as_ref().map_or(0, |header| header.revision);
     let changes = match timeline::is_shown(visit, revision) {
@@ -59,6 +69,7 @@ pub(super) async fn overview(visit: &Visit) -> Result<View, Problem> {
         html! { @if visit.can_operate() { a.button.primary href="new-migration" { "New migration" } } };
     let content = html! {
         (heading(None, "Fleet", html! {}, actions))
+        (widgets::staleness(visit, places.header.as_ref()))
         (widgets::conditions(&status.conditions, HIGHLIGHTS_MAX))
         dl.stats {
             (stat("Devices", count(status.devices), size))
@@ -104,33 +115,51 @@ fn places_table(visit: &Visit, places: &v1::GetCapacityResponse, query: &Query) 
         } @else if shown.is_empty() {
             (empty("No stamp or hub matches", html! { p { a href="./" { "Show all" } } }))
         } @else {
-            (table("Capacity", &COLUMNS, shown.into_iter().map(row).collect()))
+            (table("Capacity", &COLUMNS, shown.into_iter().map(|usage| row(visit, usage)).collect()))
             (widgets::next_page(visit, &next))
         }
     }
 }
 
 /// Lists the first stamps and hubs whose name contains `part`, if there are any.
-pub(super) fn named(places: &v1::GetCapacityResponse, part: &str) -> Markup {
+pub(super) fn named(visit: &Visit, places: &v1::GetCapacityResponse, part: &str) -> Markup {
     let found = places.stamps.iter().chain(&places.hubs).filter(|place| place.name.contains(part));
-    let rows = Vec::from_iter(found.take(HIGHLIGHTS_MAX).map(|place| Row { class: None, ..row(place) }));
+    let rows =
+        Vec::from_iter(found.take(HIGHLIGHTS_MAX).map(|place| Row { class: None, ..row(visit, place) }));
     html! { @if !part.is_empty() && !rows.is_empty() { section.card {
         div.toolbar { h2 { "Matching stamps and hubs" } a href=(link("./", &[("filter", part)])) { "Show all matches" } }
         (table("Capacity", &COLUMNS, rows))
     } } }
 }
 
-fn row(usage: &v1::Usage) -> Row {
+fn outage<'v>(visit: &'v Visit, usage: &v1::Usage) -> Option<&'v v1::Condition> {
+    let mut conditions = visit.overview.status.conditions.iter();
+    conditions.find(|condition| {
+        condition.kind == ConditionKind::HubDown
+            && condition.subject == usage.name
+            && usage.kind() == v1::TopologyKind::Hub
+    })
+}
+
+fn state(visit: &Visit, usage: &v1::Usage) -> Markup {
+    let is_down = outage(visit, usage).is_some();
+    html! {
+        @if is_down { (widgets::badge(Tone::Bad, "Down")) " " }
+        @if !is_down || usage.state() != v1::AcceptState::Active { (state_badge(usage.state())) }
+    }
+}
+
+fn row(visit: &Visit, usage: &v1::Usage) -> Row {
     let kind = kind_name(usage.kind());
     let cells = vec![
         object(kind, &usage.name),
-        state_badge(usage.state()),
+        state(visit, usage),
         usage_bar(usage),
         html! { (count(usage.devices)) },
         html! { @if usage.reserved > 0 { (count(usage.reserved)) } },
         html! { @if let Some(limit) = limit(usage) { (count(limit)) } },
     ];
-    Row { class: Some(kind), cells }
+    Row { class: Some(if outage(visit, usage).is_some() { "hub down" } else { kind }), cells }
 }
 
 fn kind_name(kind: v1::TopologyKind) -> &'static str {
@@ -225,7 +254,7 @@ pub(super) async fn place(visit: &Visit, kind: v1::TopologyKind) -> Result<View,
         }
     };
     let details = html! {
-        (state_badge(usage.state()))
+        (state(visit, usage))
         @if is_stamp { span { "Stamp" } } @else { span { "Hub in stamp " (object("stamp", &usage.stamp)) } }
     };
     let hub = match !is_stamp && visit.can_view() {
@@ -236,6 +265,7 @@ pub(super) async fn place(visit: &Visit, kind: v1::TopologyKind) -> Result<View,
     let or_unlimited = |limit: Option<u64>| limit.map_or("Unlimited".to_owned(), count);
     let content = html! {
         (heading(Some(("Fleet", "./")), &usage.name, details, actions))
+        @if let Some(outage) = outage(visit, usage) { (widgets::conditions(std::slice::from_ref(outage), 1)) }
         dl.stats {
             (stat("Devices", count(usage.devices), "mapped here"))
             (stat("Reserved", count(usage.reserved), "by migrations"))

@@ -3,6 +3,8 @@
 use berth_json::migration::{Place, format_traffic_step, is_cut_over, number, selector};
 use berth_json::next_steps::{awaited_command, pending_members, unsettled_members};
 use berth_json::progress::{Progress, Returns, caveats};
+use berth_json::risk::{Risk, texts};
+use berth_json::waiting::blocker;
 use berth_json::{format, names, parse};
 use berth_proto::v1;
 use maud::{Markup, html};
@@ -13,6 +15,7 @@ use super::text::{self, count, link, percent, words};
 use super::widgets::{self, Tone, card, fact, heading, object, phase_badge, row, stat, table};
 use super::{View, Visit, migration_action};
 use crate::problem::Problem;
+use crate::queries;
 
 /// A shorter run gives no useful rate.
 const PACE_SECONDS_MIN: u64 = 5;
@@ -61,19 +64,26 @@ pub(super) fn route(migration: &v1::Migration) -> Markup {
         Some(Place::Stamp(name)) => object("stamp", &name),
         None => widgets::none(),
     };
-    html! { span.route { (source) " → " (target) } }
+    html! { span.route { span { (source) } " " span { "→\u{a0}" (target) } } }
 }
 
 pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
     let migration = read(visit).await?;
     let (progress, id) = (Progress::of(&migration), number(&migration.name));
     let outcomes = migration.outcomes.unwrap_or_default();
+    let observed = queries::observations(&visit.rpc, &migration).await;
+    let blocker = blocker(&observed, &queries::waiting(&visit.rpc, &migration, None).await);
+    let findings = Vec::from_iter(observed.findings.iter().map(Risk::new));
     let details = html! { (phase_badge(&migration)) (route(&migration)) };
     let actions = html! { @if visit.can_operate() { (migration_action::buttons(&migration)) } };
     let member_list =
         |tab: &str, label: &str| html! { a href=(link("members", &[("id", id), ("show", tab)])) { (label) } };
     let content = html! {
         (heading(Some(("Migrations", "migrations")), title(&migration), details, actions))
+        (widgets::messages(Tone::Bad, "Blocked", &texts(&blocker)))
+        (widgets::commands(blocker.as_slice()))
+        (widgets::messages(Tone::Warning, "Warning", &texts(&findings)))
+        (widgets::commands(&findings))
         @if let Some(last) = migration.history.last().filter(|_| migration.phase() == Phase::Paused) {
             (widgets::notice(Tone::Warning, "Paused", html! { p { "By " (last.actor) @if !last.reason.is_empty() { ": " (last.reason) } } }))
         }
@@ -82,7 +92,10 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
             @if let Some(returns) = Returns::of(&migration) {
                 (stat("Returned", format!("{}%", percent(returns.returned, returns.members)), returns.to_string()))
             } @else {
-                (stat("Confirmed by Azure", format!("{}%", percent(progress.confirmed, progress.members)), member_list("Settled", &format!("{} of {} members", count(progress.confirmed), count(progress.members)))))
+                (stat("Confirmed by Azure", format!("{}%", percent(progress.confirmed, progress.members)), member_list("Settled", &format!("{} of {}", count(progress.confirmed), text::counted(progress.members, "member")))))
+            }
+            @if observed.canaries_arrived > 0 {
+                (stat("Connected", observed.canaries_connected, format!("of {}", text::counted(observed.canaries_arrived.into(), "sampled device"))))
             }
             @if migration.unreachable > 0 { (stat("Unreachable", count(migration.unreachable), "until Azure shows them")) }
             (stat("Lookups switched", count(progress.switched), member_list("All", "to the target")))
@@ -91,7 +104,7 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
             } @else if pending_members(&migration) > 0 {
                 (stat("Pending", count(pending_members(&migration)), member_list("Pending", "see why")))
             }
-            @if matches!(migration.phase(), Phase::Moving | Phase::Settling) && awaited_command(&migration).is_none() { (pace(&migration)) }
+            @if matches!(migration.phase(), Phase::Moving | Phase::Settling) && awaited_command(&migration).is_none() && blocker.is_none() { (pace(&migration)) }
         }
         (card("Waves", waves(&migration)))
         div.columns {

@@ -13,7 +13,7 @@ use v1::{MigrationPhase as Phase, MigrationVerb as Verb};
 
 use super::action::{Change, Done, Proposal, Query, nudge_fields};
 use super::text::{count, counted, utc, words};
-use super::widgets::{self, Tone, migration_link};
+use super::widgets::{self, migration_link};
 use super::{Visit, migration};
 use crate::problem::Problem;
 use crate::queries::ListPlanner;
@@ -105,12 +105,12 @@ async fn review(visit: &Visit, action: &Action, name: &str) -> Markup {
                 @if let Ok(plan) = &planned {
                     p { "To return: " (counted(plan.devices, "device")) ". Unreachable at first: " (count(plan.unreachable)) "." }
                 }
-                (widgets::messages(Tone::Warning, "Before you roll back", &Review::of_rollback(&planned).warnings))
+                (widgets::review("Before you roll back", &Review::of_rollback(&planned)))
             }
         }
         Action::Start { .. } => {
             let review = Review::of_staged(&ListPlanner::without_list(&visit.rpc), name).await;
-            widgets::messages(Tone::Warning, "Before you start", &review.warnings)
+            widgets::review("Before you start", &review)
         }
         _ => html! {},
     }

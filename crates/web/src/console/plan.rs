@@ -6,7 +6,7 @@ use berth_proto::v1::RiskSeverity;
 use maud::{Markup, html};
 
 use super::text::{count, counted, duration};
-use super::widgets::{Row, Tone, badge, message, messages, row, stat, table};
+use super::widgets::{Row, Tone, badge, commands, message, messages, row, stat, table};
 
 pub(super) fn show(plan: &Plan) -> Markup {
     let takes = |millis: u64| duration(millis.div_ceil(1_000));
@@ -14,6 +14,7 @@ pub(super) fn show(plan: &Plan) -> Markup {
     html! {
         (messages(Tone::Bad, "Obstacles", &plan.obstacles))
         (messages(Tone::Warning, "Effect on devices", &texts(&plan.risks)))
+        (commands(&plan.risks))
         dl.stats {
             (stat("Members", count(plan.members), format!("of {}", counted(plan.population, "matching device"))))
             (stat("Duration", takes(plan.takes_ms), format!("in {}", counted(plan.waves.len() as u64, "wave"))))

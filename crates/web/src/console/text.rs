@@ -6,6 +6,8 @@ use std::time::SystemTime;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 use prost_types::Timestamp;
 
+pub(super) use berth_core::counted;
+
 pub(super) const QUERY_VALUE: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
 
 /// Builds a relative link. Empty values are omitted.
@@ -34,11 +36,6 @@ pub(super) fn count(number: u64) -> String {
         0..1_000 => number.to_string(),
         _ => format!("{},{:03}", count(number / 1_000), number % 1_000),
     }
-}
-
-/// Formats a count with a noun that has a regular plural.
-pub(super) fn counted(number: u64, noun: &str) -> String {
-    format!("{} {noun}{}", count(number), if number == 1 { "" } else { "s" })
 }
 
 /// Returns `part` as a percentage of `whole`, rounded down.

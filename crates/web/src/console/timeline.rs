@@ -41,6 +41,9 @@ pub(super) async fn read(
     if visit.overview.status.history.is_none() {
         return Err(html! { "The history starts once all nodes run at feature level 5." });
     }
+    if visit.is_cut_off() {
+        return Err(html! { "The history is unavailable without a quorum." });
+    }
     if !visit.can_view() {
         return Err(html! { "The history is unavailable. It needs the role " code { "viewer" } "." });
     }

@@ -4,6 +4,9 @@ use berth_json::migration::number;
 use berth_json::names;
 use berth_json::next_steps::awaited_command;
 use berth_json::progress::Progress;
+use berth_json::risk::Risk;
+use berth_ops::review::Review;
+use berth_proto::kinds::ConditionKind;
 use berth_proto::v1;
 use maud::{Markup, Render, html};
 
@@ -147,10 +150,15 @@ pub(super) fn problem(title: &str, problem: &Problem) -> Markup {
     html! { div role="alert" { (notice(Tone::Bad, title, html! { p { (message(&problem.detail)) } })) } }
 }
 
+/// A hub that is down does not affect the cluster, but its devices are unreachable.
+fn is_red(condition: &v1::Condition) -> bool {
+    condition.critical || condition.kind == ConditionKind::HubDown
+}
+
 /// Shows the critical conditions, then the others. Each group lists at most `limit`.
 pub(super) fn conditions(conditions: &[v1::Condition], limit: usize) -> Markup {
     html! { @for (is_critical, tone, title) in [(true, Tone::Bad, "Critical"), (false, Tone::Warning, "Warning")] {
-        @let group = Vec::from_iter(conditions.iter().filter(|condition| condition.critical == is_critical));
+        @let group = Vec::from_iter(conditions.iter().filter(|condition| is_red(condition) == is_critical));
         @if !group.is_empty() {
             (notice(tone, title, html! { ul {
                 @for entry in group.iter().take(limit) { li { (message(&entry.problem)) " " (message(&entry.fix)) } }
@@ -176,7 +184,47 @@ pub(super) fn message(message: &str) -> Markup {
     let sentence = format!("{}.", sentence.trim_end_matches('.'));
     html! {
         @for (index, part) in sentence.split('`').enumerate() {
-            @if index % 2 == 1 { code { (part) } } @else { (part) }
+            @if index % 2 == 1 { (command(part)) } @else { (part) }
+        }
+    }
+}
+
+/// Renders a command, or a link to the page that does the same.
+fn command(text: &str) -> Markup {
+    let (href, label) = match Vec::from_iter(text.split(' '))[..] {
+        ["berth", "migrate", "status", id] => {
+            (link("migration", &[("id", id)]), format!("the page of migration {id}"))
+        }
+        ["berth", "reconcile", "drift"] => ("drift".to_owned(), "the drift page".to_owned()),
+        _ => return html! { code { (text) } },
+    };
+    html! { a href=(href) { (label) } }
+}
+
+/// Shows the commands of some findings, each on its own line.
+pub(super) fn commands(findings: &[Risk]) -> Markup {
+    let undo = Vec::from_iter(findings.iter().flat_map(|risk| &risk.undo_commands));
+    let required = Vec::from_iter(findings.iter().flat_map(|risk| &risk.commands));
+    html! {
+        @for (tone, title, commands) in [(Tone::Neutral, "To restore the setting", undo), (Tone::Bad, "To let the devices move", required)] {
+            @if !commands.is_empty() { (notice(tone, title, html! { ul { @for command in commands { li { code { (command) } } } } })) }
+        }
+    }
+}
+
+pub(super) fn review(title: &str, review: &Review) -> Markup {
+    html! { (messages(Tone::Warning, title, &review.warnings)) (commands(&review.risks)) }
+}
+
+/// Warns that a page has only this node's data.
+pub(super) fn staleness(visit: &Visit, header: Option<&v1::ResponseHeader>) -> Markup {
+    let age =
+        header.and_then(|header| header.age_bound).map(|age| text::duration(age.seconds.unsigned_abs() + 1));
+    html! {
+        @if visit.is_cut_off() {
+            (notice(Tone::Warning, "No quorum", html! {
+                p { "This page shows one node's data. " @match age { Some(age) => { "It is up to " (age) " old." } None => "Its age is unknown." } }
+            }))
         }
     }
 }

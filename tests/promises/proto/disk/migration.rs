@@ -1,18 +1,19 @@
 use berth_core::disconnect::Trial;
 use berth_core::migration::{
-    AbortRule, Chunk, EndpointKind, EndpointSetting, INSTRUCTED_BUCKETS_MAX, MIGRATION_NAME_BYTES_MAX,
-    MemberOutcome, MemberTally, Members, MigrationHead, MigrationSpec, Mode, NUDGE_BYTES_MAX, Nudge,
-    OutcomeCounts, PairCounts, Phase, PhaseChange, Population, ROUTES_BYTES_MAX, ROUTES_MAX, Ramp, Rollback,
-    SHARE_PARTS, Selector, TRAFFIC_BYTES_MAX, TRAFFIC_ERROR_BYTES_MAX, TRAFFIC_STEPS_MAX, Target,
-    TrafficBaseline, TrafficEvent, TrafficProfile, TrafficStage, TrafficState, TrafficStep, TrafficUpdate,
-    WAVES_MAX, WEIGHT_MAX, WaveSize, WaveState,
+    AbortRule, CANARIES_MAX, Canary, Chunk, EndpointKind, EndpointSetting, GROUP_MEMO_BYTES_MAX, GroupMemo,
+    INSTRUCTED_BUCKETS_MAX, MIGRATION_NAME_BYTES_MAX, MemberOutcome, MemberTally, Members, Memo,
+    MigrationHead, MigrationSpec, Mode, NUDGE_BYTES_MAX, Nudge, OutcomeCounts, PairCounts, Phase,
+    PhaseChange, Population, ROUTES_BYTES_MAX, ROUTES_MAX, Ramp, Rollback, SHARE_PARTS, Selector,
+    TRAFFIC_BYTES_MAX, TRAFFIC_ERROR_BYTES_MAX, TRAFFIC_STEPS_MAX, Target, TrafficBaseline, TrafficEvent,
+    TrafficProfile, TrafficStage, TrafficState, TrafficStep, TrafficUpdate, WAVES_MAX, WEIGHT_MAX, WaveSize,
+    WaveState,
 };
 use berth_core::{
     ArmName, BATCH_DEVICES_MAX, ChunkNo, Command, DeviceId, Epoch, EvidenceSource, HubName, HubNo,
     LABELS_MAX, Labels, MemberEvent, MemberUpdate, MigrationAction, MigrationNo, MigrationStep, Proposal,
-    Revision, RouteKey, ScopeName, StageChunk, StampName, StampNo, Status, Timestamp, WaveNo,
+    Revision, RouteKey, ScopeName, ScopeNo, StageChunk, StampName, StampNo, Status, Timestamp, WaveNo,
 };
-use berth_proto::disk::*;
+use berth_proto::disk::{decode_memo, encode_memo, *};
 use berth_tests::strategies::matching;
 use proptest::collection::vec;
 use proptest::option;
@@ -209,37 +210,38 @@ fn migration_action() -> impl Strategy<Value = MigrationAction> {
         MigrationAction::UpdateMembers(MemberUpdate { event, evidence, members })
     });
     prop_oneof![
-            4 => stage,
-            4 => update,
-            2 => (any::<u8>(), traffic_event()).prop_map(|(step, event)| MigrationAction::Traffic(TrafficUpdate { step, event })),
-            8 => select(vec![
-                MigrationAction::BeginStaging,
-                MigrationAction::Seal,
-                MigrationAction::Start { accepts_no_lever: false },
-                MigrationAction::Start { accepts_no_lever: true },
-                MigrationAction::Pause,
-                MigrationAction::Resume,
-                MigrationAction::Cancel,
-                MigrationAction::Settle,
-                MigrationAction::Finish,
-                MigrationAction::Forget,
-                MigrationAction::Remark
-            ]),
-            1 => wave().prop_map(MigrationAction::Release),
-            3 => prop_oneof![
-                nudge().prop_map(MigrationAction::SetNudge),
-                trial().prop_map(MigrationAction::Trial),
-    any::<u32>().prop_map(|hub| MigrationAction::RecordUnreadable(vec![HubNo(hub)])),
-                (any::<(bool, bool)>(), nudge())
-                    .prop_map(|((at_once, follows), nudge)| MigrationAction::Return(Rollback { at_once, follows, nudge })),
-            ].boxed(),
-            1 => any::<bool>().prop_map(|at_once| MigrationAction::RollBack { at_once }),
-            1 => any::<u64>().prop_map(|stragglers_max| MigrationAction::Complete { stragglers_max }),
-            1 => any::<(u32, bool)>().prop_map(|(chunk, leaves_stragglers)| MigrationAction::Finalize {
-                chunk: ChunkNo(chunk),
-                leaves_stragglers
-            }),
-        ]
+        4 => stage,
+        4 => update,
+        2 => (any::<u8>(), traffic_event()).prop_map(|(step, event)| MigrationAction::Traffic(TrafficUpdate { step, event })),
+        8 => select(vec![
+            MigrationAction::BeginStaging,
+            MigrationAction::Seal,
+            MigrationAction::Start { accepts_no_lever: false },
+            MigrationAction::Start { accepts_no_lever: true },
+            MigrationAction::Pause,
+            MigrationAction::Resume,
+            MigrationAction::Cancel,
+            MigrationAction::Settle,
+            MigrationAction::Finish,
+            MigrationAction::Forget,
+            MigrationAction::Remark
+        ]),
+        1 => wave().prop_map(MigrationAction::Release),
+        3 => prop_oneof![
+            nudge().prop_map(MigrationAction::SetNudge),
+            trial().prop_map(MigrationAction::Trial),
+            prop::sample::select(largest_memos()).prop_map(MigrationAction::Remember),
+            any::<u32>().prop_map(|hub| MigrationAction::RecordUnreadable(vec![HubNo(hub)])),
+            (any::<(bool, bool)>(), nudge())
+                .prop_map(|((at_once, follows), nudge)| MigrationAction::Return(Rollback { at_once, follows, nudge })),
+        ].boxed(),
+        1 => any::<bool>().prop_map(|at_once| MigrationAction::RollBack { at_once }),
+        1 => any::<u64>().prop_map(|stragglers_max| MigrationAction::Complete { stragglers_max }),
+        1 => any::<(u32, bool)>().prop_map(|(chunk, leaves_stragglers)| MigrationAction::Finalize {
+            chunk: ChunkNo(chunk),
+            leaves_stragglers
+        }),
+    ]
 }
 
 pub(super) fn step() -> impl Strategy<Value = MigrationStep> {
@@ -600,4 +602,28 @@ fn counts_missing_from_older_format_are_zero() {
     let more = berth_proto::internal::DiskTriple { pointing: vec![1; 9], ..disk };
     let bytes = [&[1], more.encode_to_vec().as_slice()].concat();
     assert!(decode_pair_counts(&bytes).unwrap_err().is_unknown());
+}
+
+fn largest_memos() -> Vec<Memo> {
+    let canaries = longest_members()
+        .into_iter()
+        .take(CANARIES_MAX)
+        .map(|(device, _)| Canary { device, has_connected: true });
+    let group = GroupMemo {
+        scope: ScopeNo(1),
+        name: "g".to_owned(),
+        source: HubNo(1),
+        target: HubNo(u32::MAX),
+        undo_command: "c".repeat(GROUP_MEMO_BYTES_MAX - 1),
+    };
+    vec![Memo::Canaries(WaveNo(63), canaries.collect()), Memo::Group(group)]
+}
+
+#[test]
+fn largest_memos_fit_in_a_row() {
+    for memo in largest_memos() {
+        let bytes = encode_memo(&memo);
+        assert!(bytes.len() <= ROW_VALUE_BYTES_MAX);
+        assert_eq!(decode_memo(&bytes).unwrap(), memo);
+    }
 }

@@ -79,6 +79,7 @@ pub(super) fn print(mode: Mode, plan: &Plan, verbose: bool, screen: &mut Screen)
     for (label, lines) in [("Note", &texts(notes)), ("Warning", &warnings), ("Obstacle", &plan.obstacles)] {
         lines.iter().try_for_each(|line| screen.print_text(&format!("{label}: {line}")))?;
     }
+    screen.close_with(&plan.risks);
     plan.next_steps.iter().try_for_each(|step| screen.print_command("Next", step))
 }
 

@@ -1,7 +1,7 @@
 //! Counts the results of staging a list, and prints them.
 
 use berth_client::{ApiError, v1};
-use berth_core::Rejection;
+use berth_core::{Rejection, pluralize};
 use berth_json::common::Header;
 use berth_json::format::text;
 use berth_json::migration::{Migration, RefusedLine, Staging as Counts, number};
@@ -133,10 +133,11 @@ impl Staging<'_> {
         if screen.format == Format::Table {
             let verb = if migration.is_none() { "would stage" } else { "staged" };
             screen.print_text(&format!(
-                "{}: {verb} {taken} devices from {}; {members_before} duplicate or already staged, \
+                "{}: {verb} {taken} {noun} from {}; {members_before} duplicate or already staged, \
                  {rejected} rejected",
                 self.name,
-                self.ids.source_name()
+                self.ids.source_name(),
+                noun = pluralize("device", taken)
             ))?;
             if let Some(migration) = migration {
                 let phase = names::migration_phase(migration.phase);

@@ -1,28 +1,25 @@
-//! The leader's cache of a scope's enrollment groups and their devices.
+//! The leader's cache of a scope's enrollment groups, and the progress of their listings.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use berth_core::RegistrationId;
 use berth_reconcile::{Cursor, GroupRow, Listing, QueryError, QueryResult, RegistrationRow, id_hash};
 
-/// Maximum registrations whose group is remembered. DPS allows 1,000,000.
-const REGISTRATIONS_MAX: usize = 1_500_000;
 /// A complete listing of a group is repeated after this time for each page that it had.
 const LIFETIME_PER_PAGE: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub struct ScopeGroups {
-    rows: Vec<GroupRow>,
+    pub rows: Vec<GroupRow>,
     /// The error of the last read of the rows.
     failure: Option<QueryError>,
     /// The monotonic time at which that read ended.
     pub read_at: Option<Duration>,
     /// Increases whenever the rows change.
     pub version: u64,
+    /// True once the leader has asked Resource Manager for the links.
+    pub has_links: bool,
     listings: BTreeMap<String, GroupListing>,
-    /// The hash of each listed registration ID, with the hash of its group's name.
-    registrations: HashMap<u64, u64>,
 }
 
 /// The progress of listing one group's registrations.
@@ -48,13 +45,13 @@ impl ScopeGroups {
         }
     }
 
-    /// Returns the groups that may have a registration.
-    pub fn candidates(&mut self, id: &RegistrationId, now: Duration) -> QueryResult<Vec<GroupRow>> {
+    /// Returns the groups that may have a registration. `known` is its entry in the [`berth_reconcile::GroupIndex`].
+    pub fn candidates(&mut self, known: Option<u64>, now: Duration) -> QueryResult<Vec<GroupRow>> {
         if let Some(error) = &self.failure {
             return Err(error.clone());
         }
-        let known = self.registrations.get(&id_hash(id.as_str()));
-        if let Some(row) = self.rows.iter().find(|row| Some(&id_hash(&row.name)) == known) {
+
+        if let Some(row) = self.rows.iter().find(|row| Some(id_hash(&row.name)) == known) {
             return Ok(vec![row.clone()]);
         }
         self.listings.retain(|_, listing| listing.complete_until.is_none_or(|until| now < until));
@@ -64,20 +61,14 @@ impl ScopeGroups {
     }
 
     /// Returns the next page to read. The groups take turns, so the largest is rarely listed to its end.
-    pub fn next_page(&self) -> Option<(String, Option<Cursor>)> {
-        if self.registrations.len() >= REGISTRATIONS_MAX {
-            return None;
-        }
+    pub fn next_page(&self, is_wanted: impl Fn(&GroupRow) -> bool) -> Option<(String, Option<Cursor>)> {
         let pages = |row: &&GroupRow| self.listings.get(&row.name).map_or(0, |listing| listing.pages);
-        let row = self.rows.iter().filter(|row| !self.is_listed(row)).min_by_key(pages)?;
+        let row = self.rows.iter().filter(|row| is_wanted(row) && !self.is_listed(row)).min_by_key(pages)?;
         let cursor = self.listings.get(&row.name).and_then(|listing| listing.next.clone());
         Some((row.name.clone(), cursor))
     }
 
     pub fn add_page(&mut self, group: String, page: Listing<RegistrationRow>, now: Duration) {
-        let group_hash = id_hash(&group);
-        self.registrations
-            .extend(page.rows.iter().map(|row| (id_hash(row.registration.as_str()), group_hash)));
         let listing = self.listings.entry(group).or_default();
         listing.pages = listing.pages.saturating_add(1);
         listing.next = page.next;

@@ -5,6 +5,7 @@
 
 use berth_core::member_check::Hindrance;
 use berth_core::{Hub, hindrances};
+use berth_io::az;
 use berth_reconcile::{Priority, QueryResult};
 
 use super::Disconnects;
@@ -18,7 +19,7 @@ hindrances! {
     HAS_PARENT = "it is not disconnected, because it has an IoT Edge parent; move the hierarchy yourself";
     HAS_CHILDREN = "it is not disconnected, because it has IoT Edge children; move the hierarchy yourself";
     SET_BY_HAND = "it is not disconnected, because no deployment sets its IoT Edge modules, and a move would remove them; create a deployment at both hubs";
-    NO_DEPLOYMENT = "it is not disconnected, because its destination lacks one of its IoT Edge deployments; copy them with `az iot hub state migrate --aspects configurations --auth-type login`";
+    NO_DEPLOYMENT = "it is not disconnected, because its destination lacks one of its IoT Edge deployments";
 }
 
 impl Disconnects {
@@ -62,7 +63,9 @@ impl Disconnects {
             return Ok(Some(SET_BY_HAND));
         }
         let deployments = self.deployments(new).await?;
-        Ok(applied.iter().any(|id| !deployments.contains(id)).then_some(NO_DEPLOYMENT))
+        let fix =
+            format!("copy them with `{}`", az::copy_configurations(old.name.as_str(), new.name.as_str()));
+        Ok(applied.iter().any(|id| !deployments.contains(id)).then(|| NO_DEPLOYMENT.because(&fix)))
     }
 
     async fn deployments(&self, hub: &Hub) -> QueryResult<Vec<String>> {

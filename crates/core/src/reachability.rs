@@ -1,0 +1,183 @@
+//! Answers "Why can't I reach this device?" from the facts that the leader has.
+
+use crate::hop::Health;
+use crate::reconcile::{Drift, DriftClass};
+use crate::{HubName, MigrationNo, Status};
+
+/// The state of a device at its mapped hub.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Sighting {
+    Connected,
+    Disconnected,
+    /// The identity is disabled, with this reason.
+    Disabled(Option<String>),
+    Missing,
+    /// The connection is unknown, for this reason.
+    Unread(String),
+}
+
+#[derive(Debug, Clone)]
+pub struct Facts {
+    /// The device ID, quoted for a shell.
+    pub operand: String,
+    pub status: Status,
+    pub is_retired: bool,
+    pub hub: Option<HubName>,
+    pub health: Health,
+    /// The difference between the mapping and the DPS record.
+    pub drift: Option<Drift>,
+    pub registration_failure: Option<String>,
+    /// The last sighting, with its age in seconds.
+    pub sighting: Option<(Sighting, u64)>,
+    /// The migration that has switched the device's lookups, while Azure has not confirmed that.
+    pub switched_by: Option<MigrationNo>,
+    /// The reason why the device's migration cannot move it.
+    pub blocker: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Diagnosis {
+    pub kind: &'static str,
+    pub summary: String,
+    pub next_step: String,
+}
+
+impl Diagnosis {
+    pub const CONNECTED: &str = "CONNECTED";
+    pub const NOT_CHECKED: &str = "NOT_CHECKED";
+
+    fn new(kind: &'static str, summary: String, next_step: impl Into<String>) -> Self {
+        Self { kind, summary, next_step: next_step.into() }
+    }
+}
+
+impl Facts {
+    /// Returns the first cause that an operator has to remove.
+    pub fn diagnose(&self) -> Diagnosis {
+        let (Some(hub), Status::Assigned | Status::Disabled) = (&self.hub, self.status) else {
+            return self.diagnose_status();
+        };
+        let sighting = self.sighting.as_ref().map(|(sighting, _)| sighting);
+        if let Some(Sighting::Disabled(reason)) = sighting {
+            return disabled(hub, reason.as_deref());
+        }
+        if self.status == Status::Disabled {
+            return disabled(hub, None);
+        }
+        let is_connected = sighting == Some(&Sighting::Connected);
+        let other_hub = self
+            .drift
+            .as_ref()
+            .and_then(|drift| drift.theirs.hub.as_ref())
+            .filter(|other| !other.same_hub(hub));
+        if let Some(other) = other_hub
+            && self.switched_by.is_none()
+            && !is_connected
+        {
+            let next_step =
+                format!("if that hub is right, run `berth reconcile resolve --adopt {}`", self.operand);
+            let next_step = if self.drift.as_ref().is_some_and(Drift::is_adoptable) {
+                &next_step
+            } else {
+                "run `berth doctor`, and compare the scope's links with DPS"
+            };
+            return Diagnosis::new(
+                "OTHER_HUB",
+                format!("lookups name {hub}, but DPS has the device on {other}"),
+                next_step,
+            );
+        }
+        // A hub that is only marked offline may work.
+        let works = self.health == Health::Offline && is_connected;
+        if self.health.is_down_as_destination() && !works {
+            return Diagnosis::new(
+                "HUB_DOWN",
+                format!("its hub {hub} {}", self.health.observation()),
+                self.health.next_step(),
+            );
+        }
+        if let Some(no) = self.switched_by
+            && !is_connected
+        {
+            let summary = format!(
+                "migration {no} has switched its lookups to {hub}, but the device has not yet registered there"
+            );
+            let next_step = self
+                .blocker
+                .clone()
+                .unwrap_or_else(|| format!("make it register again, and check `berth migrate status {no}`"));
+            return Diagnosis::new("SWITCHED", summary, next_step);
+        }
+        self.diagnose_connection(hub)
+    }
+
+    fn diagnose_status(&self) -> Diagnosis {
+        if self.is_retired {
+            let next_step = format!("let it register again, or run `berth device remove {}`", self.operand);
+            return Diagnosis::new(
+                "RETIRED",
+                "the device is retired: its hub has no identity for it".to_owned(),
+                next_step,
+            );
+        }
+        let cause = match self.status {
+            Status::Enrolling => "DPS is still assigning one",
+            Status::Failed => self.registration_failure.as_deref().unwrap_or("its last registration failed"),
+            Status::Disabled => "its enrollment is disabled",
+            _ => "it has not registered",
+        };
+        Diagnosis::new(
+            "NOT_REGISTERED",
+            format!("the device has no hub, because {cause}"),
+            "check its enrollment in DPS, and let it register",
+        )
+    }
+
+    fn diagnose_connection(&self, hub: &HubName) -> Diagnosis {
+        let check = format!("run `berth reconcile device {}`", self.operand);
+        let Some((sighting, age_s)) = &self.sighting else {
+            return Diagnosis::new(
+                Diagnosis::NOT_CHECKED,
+                format!("Berth has not checked whether the device is connected to {hub}"),
+                check,
+            );
+        };
+        let age = if *age_s < 5 { String::new() } else { format!(" (checked {age_s} s ago)") };
+        let next_step = match self.drift.as_ref().map(|drift| drift.class) {
+            Some(DriftClass::Disabled) => "enable its enrollment, because DPS refuses to register it",
+            Some(DriftClass::Orphan) => "enroll it, because DPS does not know it",
+            _ if *sighting == Sighting::Missing => "make the device register again",
+            _ => "check its power and network, and that its firewall and firmware allow this host name",
+        };
+        match sighting {
+            Sighting::Connected => Diagnosis::new(
+                Diagnosis::CONNECTED,
+                format!("the device is connected to {hub}{age}"),
+                "if calls still fail, check the caller's credential and the device's handler",
+            ),
+            Sighting::Disconnected => Diagnosis::new(
+                "DISCONNECTED",
+                format!("{hub} shows the device as disconnected{age}"),
+                next_step,
+            ),
+            Sighting::Missing => {
+                Diagnosis::new("NO_IDENTITY", format!("{hub} has no identity for the device{age}"), next_step)
+            }
+            Sighting::Disabled(reason) => disabled(hub, reason.as_deref()),
+            Sighting::Unread(cause) => Diagnosis::new(
+                Diagnosis::NOT_CHECKED,
+                format!("Berth does not know whether the device is connected to {hub}: {cause}"),
+                "look at the device in the Azure portal",
+            ),
+        }
+    }
+}
+
+fn disabled(hub: &HubName, reason: Option<&str>) -> Diagnosis {
+    let next_step = "unless it is revoked or a move has disconnected it, enable it at the hub";
+    // Backticks would make the reason look like one of Berth's commands.
+    let reason = reason
+        .map(|reason| format!(", with the reason \"{}\"", reason.replace('`', "'")))
+        .unwrap_or_default();
+    Diagnosis::new("DISABLED", format!("its identity at {hub} is disabled{reason}"), next_step)
+}

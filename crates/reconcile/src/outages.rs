@@ -1,0 +1,90 @@
+//! Watches the hubs that have devices.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use berth_core::hop::Health;
+use berth_core::{Hub, HubName, HubNo, Topology};
+use futures_util::stream::{self, StreamExt};
+use parking_lot::Mutex;
+
+use crate::hub_health::HubHealth;
+use crate::sweep::counts::count_mappings;
+use crate::term::Term;
+
+/// Each round probes the failing hubs.
+const ROUND_INTERVAL: Duration = Duration::from_secs(15);
+const HEALTHY_INTERVAL: Duration = Duration::from_mins(1);
+/// An outage needs this many failed probes in a row.
+const FAILURES_MIN: u32 = 2;
+const CONCURRENCY_MAX: usize = 64;
+
+pub struct Outages {
+    term: Arc<Term>,
+    health: HubHealth,
+    /// The devices of each hub that is down, without the retired ones. The key has the hub's seats at that count.
+    devices: Mutex<BTreeMap<(HubNo, u64), u64>>,
+}
+
+impl Outages {
+    pub(crate) fn new(term: Arc<Term>, health: HubHealth) -> Self {
+        Self { term, health, devices: Mutex::default() }
+    }
+
+    /// Returns each hub that is down, with its state and the number of its devices.
+    pub fn list(&self) -> Vec<(HubName, Health, u64)> {
+        let snapshot = self.term.directory.newest();
+        let topology = snapshot.topology();
+        let mut outages = Vec::new();
+        for (&(no, _), &devices) in self.devices.lock().iter() {
+            let devices = devices.min(snapshot.hub_seats(no).devices);
+            if let Some(hub) = topology.hub(no)
+                && devices > 0
+                && self.is_down(topology, hub)
+            {
+                outages.push((hub.name.clone(), self.health.of(topology, no), devices));
+            }
+        }
+        outages
+    }
+
+    /// Never returns.
+    pub(crate) async fn watch(&self) {
+        let mut all_due = self.term.clock.monotonic() + HEALTHY_INTERVAL;
+        loop {
+            self.term.clock.idle(ROUND_INTERVAL).await;
+            let now = self.term.clock.monotonic();
+            let probes_all = now >= all_due;
+            if probes_all {
+                all_due = now + HEALTHY_INTERVAL;
+            }
+            self.run_round(probes_all).await;
+        }
+    }
+
+    async fn run_round(&self, probes_all: bool) {
+        let snapshot = self.term.directory.newest();
+        let topology = snapshot.topology();
+        let used = Vec::from_iter(topology.hubs().filter(|hub| snapshot.hub_seats(hub.no).devices > 0));
+        let due =
+            Vec::from_iter(used.iter().filter(|hub| probes_all || self.health.failed_probes(hub.no) > 0));
+        stream::iter(due).for_each_concurrent(CONCURRENCY_MAX, |hub| self.health.probe(hub)).await;
+
+        let down = used.iter().filter(|hub| self.is_down(topology, hub));
+        let mut devices =
+            BTreeMap::from_iter(down.map(|hub| ((hub.no, snapshot.hub_seats(hub.no).devices), 0)));
+        if self.devices.lock().keys().eq(devices.keys()) {
+            return;
+        }
+        let Some(mapped) = count_mappings(&self.term).await else { return };
+        for ((no, _), count) in &mut devices {
+            *count = mapped.get(no).map_or(0, |count| count.unsigned_abs());
+        }
+        *self.devices.lock() = devices;
+    }
+
+    fn is_down(&self, topology: &Topology, hub: &Hub) -> bool {
+        topology.is_offline(hub) || self.health.failed_probes(hub.no) >= FAILURES_MIN
+    }
+}

@@ -1,0 +1,110 @@
+//! The commands that point a group, and restore it.
+
+use berth_emulator::Command;
+use berth_proto::v1::MigrationPhase;
+
+use super::{A, B, fleet_size};
+use crate::test_bed::{DPS, HUBS, SCOPE, TestBed};
+
+fn assert_ends_with_command(output: &str, hub: &str) {
+    let command = format!(
+        "az iot dps enrollment-group update --dps-name {DPS} --enrollment-id meters --iot-hubs {hub} --allocation-policy static --auth-type login --output none"
+    );
+    assert_eq!(output.lines().rfind(|line| !line.starts_with("berth: ")), Some(command.as_str()), "{output}");
+}
+
+#[tokio::test]
+async fn plan_counts_the_other_devices_and_ends_with_the_command() {
+    let bed = TestBed::with_group(20).await;
+    let plan = bed.berth(&format!("migrate plan unit-000000 unit-000001 --to {B}")).await;
+    assert!(
+        plan.contains("and 18 devices outside this move") && plan.contains(&format!("--iot-hubs {A} ")),
+        "{plan}"
+    );
+    assert_ends_with_command(&plan, B);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn plan_points_no_group_for_a_device_that_dps_lacks() {
+    let bed = TestBed::with_group(2).await;
+    bed.assign("gone-", A, 1).await;
+    let plan = bed.berth(&format!("migrate plan gone-000000 --to {B}")).await;
+    assert!(!plan.contains("meters") && plan.contains("neither an enrollment nor a registration"), "{plan}");
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn new_leader_names_every_group_of_a_hub_and_no_other() {
+    let groups = Vec::from_iter((0..12).map(|no| format!("g{no:02}")));
+    let mut fleet = "[throttle]\nenabled = false\n".to_owned();
+    let size = fleet_size() / 12;
+    for group in &groups {
+        fleet += &format!(
+            "[[fleets]]\nid_scope = \"{SCOPE}\"\ndevices = {size}\nprefix = \"{group}-\"\nenrollment_group = \"{group}\"\nback_off.start_spread_ms = 1\n"
+        );
+    }
+    let bed = TestBed::realistic(&fleet).await;
+    bed.within(10, async || bed.run(Command::Status).await["hubs"][0]["connected"] == size * 12).await;
+    for (index, group) in groups.iter().enumerate() {
+        let hub = if index < 10 { A } else { HUBS[2] };
+        bed.run(Command::PointGroup { dps: DPS.to_owned(), group: group.clone(), hub: hub.to_owned() }).await;
+        bed.assign(&format!("{group}-"), if index < 10 { A } else { B }, size).await;
+    }
+    bed.pass_minutes(1, 30).await;
+    let plan = bed.json(&format!("evacuate {A} --to {B} --reason test --dry-run")).await;
+    let risks = plan["risks"].as_array().unwrap();
+    let commands = risks.iter().find(|risk| risk["kind"] == "OF_GROUP").unwrap()["commands"].to_string();
+    assert_eq!(
+        Vec::from_iter(groups.iter().filter(|group| commands.contains(*group)).cloned()),
+        groups[..10]
+    );
+    assert!(risks.iter().all(|risk| risk["kind"] != "NOT_CHECKED"), "{risks:?}");
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn healthy_move_has_no_warning_about_its_sample() {
+    let bed = TestBed::with_group(fleet_size()).await;
+    bed.point_at(B).await;
+    let plan = bed.json(&format!("migrate plan --from {A} --to {B} --nudge reprovision")).await;
+    assert_eq!(plan["risks"], serde_json::json!([]));
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn evacuation_from_a_lost_hub_has_few_warnings_and_one_blocker() {
+    let bed = TestBed::with_group(fleet_size()).await;
+    bed.run(Command::Outage { service: A.to_owned(), out: true }).await;
+    let output = bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason test")).await;
+    assert!(output.matches("warning:").count() <= 4, "{output}");
+    assert_ends_with_command(&output, B);
+    bed.within(1, async || bed.berth("migrate status 1").await.starts_with("blocked")).await;
+    assert_ends_with_command(&bed.berth("migrate status 1").await, B);
+    bed.point_at(B).await;
+    bed.within(3, async || bed.json("migrate status 1").await["blocker"].is_null()).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn cancellation_reminds_of_the_setting_from_before_the_plan() {
+    let bed = TestBed::with_group(2).await;
+    bed.berth(&format!("migrate plan --from {A} --to {B}")).await;
+    bed.point_at(B).await;
+    bed.berth(&format!("migrate create --from {A} --to {B}")).await;
+    bed.pass_minutes(1, 30).await;
+    assert_ends_with_command(&bed.berth("migrate cancel 1").await, A);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn finished_rollback_reminds_of_the_setting_under_any_leader() {
+    let bed = TestBed::with_group(2).await;
+    bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
+    bed.reach(MigrationPhase::Moving).await;
+    let bed = bed.restart().await;
+    assert!(bed.berth("migrate rollback 1").await.contains("berth migrate watch 1 --rollback"));
+    bed.reach(MigrationPhase::RolledBack).await;
+    assert_ends_with_command(&bed.berth("migrate watch 1 --rollback").await, A);
+    bed.stop().await;
+}

@@ -1,0 +1,106 @@
+//! Berth says whether hubs and devices can be reached.
+
+use berth_azure::IfMatch;
+use berth_azure::hub::DeviceStatus;
+use berth_emulator::Command;
+use berth_proto::v1;
+use berth_tests::process::eventually;
+
+use super::{A, B};
+use crate::test_bed::{TestBed, device, fail};
+
+const ID: &str = "unit-000000";
+
+async fn assert_diagnosis(bed: &TestBed, kind: &str, detail: &str) {
+    bed.pass_minutes(1, 30).await;
+    let diagnosis = &bed.json(&format!("reconcile device {ID}")).await["diagnosis"];
+    assert!(diagnosis["kind"] == kind && diagnosis.to_string().contains(detail), "{diagnosis}");
+}
+
+/// The node collects its conditions once in a second of real time.
+async fn await_outages(bed: &TestBed, hubs: &[&str]) {
+    let is_shown = eventually(|| async {
+        let status = bed.json("status").await;
+        let outages =
+            status["conditions"].as_array()?.iter().filter(|condition| condition["kind"] == "HUB_DOWN");
+        (Vec::from_iter(outages.map(|condition| condition["subject"].clone())) == hubs).then_some(())
+    });
+    is_shown.await.expect("the status has other outages");
+}
+
+async fn set_outage(bed: &TestBed, hub: &str, out: bool) {
+    bed.run(Command::Outage { service: hub.to_owned(), out }).await;
+}
+
+#[tokio::test]
+async fn dead_hub_with_devices_has_a_condition_until_it_returns() {
+    let bed = TestBed::with_individuals(1).await;
+    set_outage(&bed, A, true).await;
+    set_outage(&bed, B, true).await;
+    bed.pass_minutes(2, 5).await;
+    await_outages(&bed, &[A]).await;
+    assert_diagnosis(&bed, "HUB_DOWN", "Losing a hub").await;
+    set_outage(&bed, A, false).await;
+    bed.pass_minutes(1, 5).await;
+    await_outages(&bed, &[]).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn one_failed_call_is_no_outage() {
+    let bed = TestBed::with_individuals(1).await;
+    bed.run(fail("hub.twin.get", 503, None, 1)).await;
+    assert_eq!(bed.json(&format!("reconcile device {ID}")).await["diagnosis"]["kind"], "NOT_CHECKED");
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn diagnosis_follows_the_life_of_a_device() {
+    let bed = TestBed::with_individuals(1).await;
+    assert_diagnosis(&bed, "DISCONNECTED", A).await;
+    bed.connect(ID, A).await;
+    assert_diagnosis(&bed, "CONNECTED", A).await;
+    bed.delete_identities(&[ID.to_owned()], A).await;
+    assert_diagnosis(&bed, "RETIRED", "berth device remove").await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn diagnosis_quotes_the_reason_of_a_revocation() {
+    let bed = TestBed::with_individuals(1).await;
+    let mut identity = bed.hubs[A].identity(&device(ID)).await.unwrap();
+    identity.status = Some(DeviceStatus::Disabled);
+    identity.status_reason = Some("stolen".to_owned());
+    bed.hubs[A].put_identity(&identity, &IfMatch::Any).await.unwrap();
+    assert_diagnosis(&bed, "DISABLED", "stolen").await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn diagnosis_names_the_other_hub_and_its_command_works() {
+    let bed = TestBed::with_individuals(1).await;
+    bed.berth(&format!("device assign {ID} --hub {B}")).await;
+    assert_diagnosis(&bed, "OTHER_HUB", A).await;
+    bed.berth(&format!("reconcile resolve --adopt {ID}")).await;
+    assert_eq!(bed.mapping(ID).await.hub, A);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn diagnosis_names_the_blocker_of_an_evacuated_device() {
+    let bed = TestBed::with_group(2).await;
+    bed.berth(&format!("evacuate {A} --to {B} --reason test")).await;
+    assert_diagnosis(&bed, "SWITCHED", "enrollment-group update").await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn explanation_makes_no_azure_call() {
+    let bed = TestBed::with_individuals(1).await;
+    let mut request = v1::ExplainDeviceRequest::default();
+    request.device_id = ID.to_owned();
+    let before = bed.count_calls("");
+    assert_eq!(bed.client.explain_device(request).await.unwrap().kind, "NOT_CHECKED");
+    assert_eq!(bed.count_calls(""), before);
+    bed.stop().await;
+}
