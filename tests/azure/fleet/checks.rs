@@ -87,7 +87,11 @@ impl Fleet {
             // Without an assignment in DPS, Berth cannot know which of several identities is in use.
             let is_assigned = self.assignment(device).is_some_and(|record| record.status == "assigned");
             let is_locatable = is_assigned || self.count_identities(device.id) == 1;
+            // A device that keeps an identity in its old scope changes its scope only when an operator adopts the drift.
+            let awaits_adoption = self.is_misfiled(device).await
+                && drifts.iter().any(|drift| drift.device_id == device.id && !drift.second_identity);
             if is_locatable
+                && !awaits_adoption
                 && self.presence(device).await == Presence::Revoked
                 && self.look_up(device).await.is_ok()
             {

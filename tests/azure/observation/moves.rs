@@ -134,8 +134,9 @@ async fn assert_sleep_is_cheap(refuses_queries: bool) {
     let step_s = if members > 100 { 2 } else { 30 };
     bed.pass_minutes(72, step_s).await;
     let before = bed.count_calls("dps.");
-    bed.pass_minutes(144, step_s).await;
-    let calls = 10 * (bed.count_calls("dps.") - before);
+    // All members can be due together, so the window must be a multiple of their rest of 70 minutes.
+    bed.pass_minutes(140, step_s).await;
+    let calls = (bed.count_calls("dps.") - before) * 1_440 / 140;
     println!("sleeping members, queries refused {refuses_queries}: {calls} calls a day");
     assert!(calls <= 4_000 + 21 * u64::from(members), "{calls}: {:?}", bed.azure.calls());
     assert_eq!(
