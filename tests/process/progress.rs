@@ -77,7 +77,7 @@ async fn watch_at_a_follower_returns_when_the_rollback_is_idle() {
     status_when(&cli, 1, |status| status["progress"] == progress(DEVICES, DEVICES)).await;
     cli.ok("migrate nudge 1 --off");
     cli.ok("migrate rollback 1");
-    assert_says(&cli.run("migrate watch 1").err, &["4 devices are unreachable"]);
+    assert_says(&cli.run("migrate watch 1").err, &["4 unreachable devices"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -23,7 +23,7 @@ fn admitted(service: &str, method: &str) -> &'static str {
         ("LookupService" | "RoutingService", _) | (_, "Status") => {
             "lookup report viewer operator topology admin"
         }
-        (_, "Get" | "GetCapacity") => "report viewer operator topology admin",
+        (_, "Get" | "GetCapacity" | "ExplainDevice") => "report viewer operator topology admin",
         _ if reads.iter().any(|verb| method.starts_with(verb)) => "viewer operator topology admin",
         ("DeviceService" | "MigrationService" | "MoveService" | "ReconcileService", _)
         | (_, "SetState" | "CreateBalance" | "BatchRemove") => "operator admin",

@@ -71,7 +71,7 @@ pub(super) fn print(mode: Mode, plan: &Plan, verbose: bool, screen: &mut Screen)
         print_tables(mode, plan, screen)?;
     } else {
         screen.print_fields(LABEL_WIDTH, &brief(mode, plan))?;
-        notes.retain(|note| note.is(RiskKind::TargetCheck));
+        notes.retain(|note| note.is(RiskKind::TargetCheck) || note.is(RiskKind::SourceLost));
     }
 
     let conflicts = plan.conflicts.iter().filter(|conflict| !repeats_risk(conflict, plan));
