@@ -179,7 +179,7 @@ mod tests {
             ("berth migrate complete 17", None)
         );
         migration.phase = Phase::RollingBack.into();
-        assert_eq!(steps(&migration)[0], "berth migrate watch 17");
+        assert_eq!(steps(&migration)[0], "berth migrate watch 17 --rollback");
         assert!(!steps(&migration).iter().any(|step| step.contains("complete")));
     }
 

@@ -69,10 +69,10 @@ fn plan_matches_a_model_that_keeps_every_revision() {
             let changes: Vec<_> = changes.skip_while(|pair| !pair[1].is_selected).collect();
             let earlier = changes.first().map_or(&*current, |pair| &pair[0].states[no]).clone();
             let is_own = changes.iter().all(|pair| pair[1].is_selected && !pair[1].is_migration);
-            // An assignment keeps the hub and the scope if it names none, and cannot replace a scope.
+            // An assignment keeps the hub and the scope if it names none.
             let is_writable = earlier.as_ref().zip(current.as_ref()).is_none_or(|(earlier, current)| {
                 (!earlier.hub.is_empty() || current.hub.is_empty())
-                    && ["", &earlier.scope].contains(&current.scope.as_str())
+                    && (!earlier.scope.is_empty() || current.scope.is_empty())
             });
             let step = first.steps.iter().find(|step| step.device == no.to_string());
             let skipped = first.skipped.iter().find(|skipped| skipped.device_id == no.to_string());
