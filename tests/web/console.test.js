@@ -463,7 +463,7 @@ test('a handover without DPS control starts only after consent', async (t) => {
   await page.getByLabel('Accept that Berth cannot control').check();
   await click(page, 'Show the dry run');
   await click(page, 'Start');
-  await sees(page, '0 of 1 members');
+  await sees(page, '0 of 1 member');
   assert.equal((await cluster.json(`migrate status ${name}`)).phase, 'MOVING');
 });
 

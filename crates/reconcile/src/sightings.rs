@@ -35,7 +35,7 @@ impl Sightings {
         Some((sighting, Duration::from_millis(TTL_MS).saturating_sub(remaining).as_secs()))
     }
 
-    /// Reads a device at its mapped hub, if the hub has spare budget.
+    /// Reads a device at its mapped hub.
     pub async fn refresh(&self, device: &DeviceId) {
         let snapshot = self.term.directory.newest();
         let Ok(Some(mapping)) = snapshot.device(device) else { return };
@@ -52,10 +52,8 @@ impl Sightings {
 
     async fn read(&self, hub: &Hub, device: &DeviceId, status: Status) -> QueryResult<Sighting> {
         let azure = &self.term.azure;
-        if azure.twin_gate(hub).time_until_spare(1)?.is_some() {
-            return Err(QueryError::temporary("the hub's budget is spent"));
-        }
-        let twin = azure.twin(hub, device, Priority::Immediate).await;
+
+        let twin = azure.twin(hub, device, Priority::Urgent).await;
         let has_failed = twin.as_ref().is_err_and(|error| {
             matches!(
                 error.cause,

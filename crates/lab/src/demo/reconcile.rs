@@ -185,7 +185,7 @@ async fn survive_outage(
 
 /// Creates four kinds of mismatch and runs a sweep. Returns the number of repaired mappings.
 ///
-/// The sweep must repair the moves and adopt the new devices. It must only list the deleted identity and the
+/// The sweep must repair the moves, adopt the new devices and retire the deleted one. It must only list the
 /// recent assignment as drift.
 async fn run_sweep(azure: &EmulatedAzure, cluster: &Client) -> Result<u64, Failure> {
     for number in UNREPORTED {
@@ -227,16 +227,15 @@ async fn run_sweep(azure: &EmulatedAzure, cluster: &Client) -> Result<u64, Failu
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     };
-    let moved = u64::from(UNREPORTED.end - UNREPORTED.start);
+    let stale = UNREPORTED.chain([DELETED]).count() as u64;
     let mut found: Vec<_> = sweep.found.iter().map(|found| (found.class(), found.count)).collect();
     found.retain(|(_, count)| *count > 0);
-    let expected = [(v1::DriftClass::Missing, 1), (v1::DriftClass::Pending, 1)];
+
     let done = (sweep.repaired, sweep.adopted);
     let is_correct = sweep.state() == v1::SweepState::Completed
-        && (done == (moved, u64::from(NEW_DEVICES))
-            || was_restarted && done.0 <= moved && done.1 <= u64::from(NEW_DEVICES))
-        && found.len() == expected.len()
-        && expected.iter().all(|expected| found.contains(expected));
+        && (done == (stale, u64::from(NEW_DEVICES))
+            || was_restarted && done.0 <= stale && done.1 <= u64::from(NEW_DEVICES))
+        && found == [(v1::DriftClass::Pending, 1)];
     check(is_correct, || format!("the sweep ended with {sweep:?}"))?;
     let assigned = look_up(cluster, &device_id(ASSIGNED)).await?;
     check(assigned.hub == FIELD_HUB_2, || {

@@ -244,7 +244,7 @@ impl Azure {
         Gate::new(self, hub.name.as_str(), (BudgetKey::HubQueries(hub.no), self.node.quotas.query_rate(hub)))
     }
 
-    pub(crate) fn twin_gate<'a>(&'a self, hub: &'a Hub) -> Gate<'a> {
+    fn twin_gate<'a>(&'a self, hub: &'a Hub) -> Gate<'a> {
         Gate::new(self, hub.name.as_str(), (BudgetKey::HubTwins(hub.no), self.node.quotas.twin_rate(hub)))
     }
 

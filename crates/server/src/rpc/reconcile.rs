@@ -17,7 +17,8 @@ use berth_proto::v1::azure_budget::Place;
 use berth_proto::v1::reconcile_service_server::ReconcileService;
 use berth_proto::v1::{self, DriftResolution, ReportFinding};
 use berth_reconcile::{
-    BudgetStatus, DriftAspect, DriftEntry, DriftKey, Finding, GRANT_TTL, Leader, is_second_identity,
+    BudgetStatus, DriftAspect, DriftEntry, DriftKey, FailureCause, Finding, GRANT_TTL, Leader,
+    is_second_identity,
 };
 use berth_store::machine::Snapshot;
 use tonic::{Request, Response, Status};
@@ -141,7 +142,19 @@ impl Api {
         self.leader_read().await?;
         let result = self.leader()?.verifier.verify_device(&device).await;
         self.leader()?.verifier.recheck_secondary_drift(&device, result.finding == Finding::Confirmed).await;
-        Box::pin(self.leader()?.sightings.refresh(&device)).await;
+        // A flood of requests must not spend the twin reads that moves need.
+        let is_shed = matches!(
+            result.finding,
+            Finding::NotVerified {
+                cause: FailureCause::BudgetSpent { .. }
+                    | FailureCause::Throttled { .. }
+                    | FailureCause::Overloaded,
+                ..
+            }
+        );
+        if !is_shed {
+            Box::pin(self.leader()?.sightings.refresh(&device)).await;
+        }
         let fresh = self.directory.read(Consistency::Local).await?;
         let (snapshot, topology) = (&fresh.snapshot, fresh.snapshot.topology());
         let mapping = find_mapping(snapshot, &device)?;
