@@ -14,6 +14,7 @@ use self::site::{Case, DPS_RIGHTS, HUB_RIGHTS, KEY, Site};
 use super::CommandOutput;
 
 const NOTHING: [u64; 5] = [0; 5];
+const QUERIES: [&str; 2] = ["marker-query", "id-query"];
 
 type Configure = fn(&mut Config);
 
@@ -53,6 +54,7 @@ fn drill_runs_and_cleans_up_in_each_environment() {
         |c| c.dps[0].hubs.iter_mut().for_each(|hub| hub.host = hub.host.replacen('.', ".device.", 1));
     let cases = [
         case("default", |_| (), confirms_assumptions_and_names_no_other_device),
+        case("refused queries", |_| (), reports_refused_queries),
         case("tokens", link_device_names, works_with_tokens_and_device_host_names),
         case(
             "arrives enabled",
@@ -158,7 +160,8 @@ fn confirms_assumptions_and_names_no_other_device(site: &Site) {
 fn works_with_tokens_and_device_host_names(site: &Site) {
     let output = site.drill(&format!("--yes --json --dps-credential {0} --hub-credential {0}", site.token()));
     output.assert_exit(0, &[]);
-    let breakable: BTreeSet<_> = BREAKS.iter().flat_map(|(_, broken)| *broken).copied().collect();
+    let breakable: BTreeSet<_> =
+        BREAKS.iter().flat_map(|(_, broken)| *broken).copied().chain(QUERIES).collect();
     assert_eq!(names(&with_status(&output, "CONFIRMED")), breakable);
     assert_eq!(site.counts(), NOTHING);
 }
@@ -170,6 +173,13 @@ fn reports_difference(site: &Site, broken: &[&str]) {
     assert_eq!(names(&lines), broken.iter().copied().collect(), "{}", output.out);
     assert!(lines.iter().all(|line| line["detail"].is_string() && line["consequence"].is_string()));
     assert_eq!(site.counts(), NOTHING);
+}
+
+fn reports_refused_queries(site: &Site) {
+    site.control(
+        json!({ "command": "fail_next", "fault": { "operation": "hub.query", "status": 400, "count": 99 } }),
+    );
+    reports_difference(site, &QUERIES);
 }
 
 fn continues_after_refused_move(site: &Site) {

@@ -110,7 +110,7 @@ impl Screen {
         }
     }
 
-    /// Prints the lines of [`Self::close_with`]. A command does so when it ends or begins to wait.
+    /// Prints the lines of `close_with`. A command does so when it ends or begins to wait.
     pub fn print_closing(&mut self) -> io::Result<()> {
         for line in std::mem::take(&mut self.closing) {
             match self.format {

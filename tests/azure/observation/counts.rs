@@ -94,7 +94,7 @@ async fn second_sweep_reads_no_leftover() {
     let first = bed.finish_sweep().await;
     let reads = || bed.count_calls("dps.registration.get") + bed.count_calls("hub.identity.get");
     let before = reads();
-    assert_eq!(bed.finish_sweep().await.found, first.found);
+    assert_eq!(bed.finish_sweep().await.found, first.found, "{first:?}");
     assert_eq!(reads(), before);
     bed.stop().await;
 }
