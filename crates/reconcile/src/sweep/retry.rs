@@ -8,10 +8,12 @@ use berth_store::machine::Snapshot;
 
 use super::run::{SweepError, SweepRun};
 use crate::azure::gate::{DPS_OPERATIONS, Gate};
-use crate::outcome::{QueryResult, RETRY_DELAY};
+use crate::outcome::{FailureCause, QueryResult, RETRY_DELAY};
 
 /// Maximum attempts per device.
 const ATTEMPTS_MAX: usize = 5;
+/// Concurrent attempts can spend a small budget after the wait for it. Azure has not failed then, so this limit is higher.
+const BUDGET_ATTEMPTS_MAX: usize = 30;
 
 /// A gate, and the maximum number of operations that one attempt needs from it.
 type AttemptCost<'a> = (Gate<'a>, u64);
@@ -54,7 +56,9 @@ impl SweepRun {
             };
             self.unless_cancelled(self.term.azure.sleep(error.retry_after.max(RETRY_DELAY))).await?;
             attempts += 1;
-            if attempts == ATTEMPTS_MAX {
+            let lacks_budget = matches!(error.cause, FailureCause::BudgetSpent { .. });
+            let limit = if lacks_budget { BUDGET_ATTEMPTS_MAX } else { ATTEMPTS_MAX };
+            if attempts >= limit {
                 return Ok(Err(error));
             }
         }
