@@ -21,6 +21,11 @@ impl Migration {
         self.waves.iter().flat_map(|wave| wave.pairs.keys().copied())
     }
 
+    /// Returns true if the migration is cancelled without a member. The leader does that if its selector finds no device.
+    pub fn was_empty(&self) -> bool {
+        matches!(self.head.phase, Phase::Cancelling | Phase::Cancelled) && self.head.population == 0
+    }
+
     /// Returns both hubs of each member that has yet to move.
     pub fn pending_hubs(&self) -> BTreeSet<HubNo> {
         let mut hubs = BTreeSet::new();

@@ -462,7 +462,7 @@ impl Migrations {
             return true;
         }
         !topology.accepts_new_devices(hub)
-            && self.evacuations(topology, hub, Some(migration)).next().is_some()
+            && self.evacuations(topology, hub, Some(migration)).any(|evacuation| !evacuation.was_empty())
     }
 
     /// Returns the first target hub if all target hubs are vacated.
@@ -484,10 +484,11 @@ impl Migrations {
             let phase = other.head.phase;
             let had_ended = phase.is_terminal()
                 && migration.is_none_or(|own| other.last_revision() < own.first_revision());
-            let is_undone = matches!(
-                phase,
-                Phase::RollingBack | Phase::RolledBack | Phase::Cancelling | Phase::Cancelled
-            );
+            let is_undone = !other.was_empty()
+                && matches!(
+                    phase,
+                    Phase::RollingBack | Phase::RolledBack | Phase::Cancelling | Phase::Cancelled
+                );
             // An evacuation may roll back to its own source.
             let is_own = migration.is_some_and(|own| own.head.no == other.head.no);
             !is_own && !had_ended && !is_undone && other.spec.evacuates(topology, hub)

@@ -36,9 +36,7 @@ pub fn evacuated_hubs<'t>(topology: &'t Topology, migration: &Migration) -> Vec<
         migration.head.phase,
         Phase::Moving | Phase::Settling | Phase::Completing | Phase::Completed
     );
-    // The leader cancels an evacuation that has selected no device.
-    let was_empty = migration.head.phase == Phase::Cancelled && migration.head.population == 0;
-    if !migration.spec.is_evacuation() || !(has_switched || was_empty) {
+    if !migration.spec.is_evacuation() || !(has_switched || migration.was_empty()) {
         return Vec::new();
     }
     topology
@@ -102,8 +100,10 @@ impl SweepRun {
 
     /// Returns the evacuated hub if the enrollment allows no other.
     fn enrolled_hub(&self, policy: &EnrollmentPolicy) -> Option<&HubName> {
-        let is_sent_there = policy.hubs.iter().all(|hub| self.evacuated_hub(Some(hub)).is_some());
-        self.evacuated_hub(policy.hubs.first()).filter(|_| is_sent_there)
+        if policy.hubs.iter().any(|hub| self.evacuated_hub(Some(hub)).is_none()) {
+            return None;
+        }
+        self.evacuated_hub(policy.hubs.first())
     }
 
     /// Returns true if a device may depend on an evacuated hub that no migration takes it from. `may_be_there` describes its record.
