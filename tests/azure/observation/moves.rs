@@ -139,10 +139,8 @@ async fn assert_sleep_is_cheap(refuses_queries: bool) {
     let calls = (bed.count_calls("dps.") - before) * 1_440 / 140;
     println!("sleeping members, queries refused {refuses_queries}: {calls} calls a day");
     assert!(calls <= 4_000 + 21 * u64::from(members), "{calls}: {:?}", bed.azure.calls());
-    assert_eq!(
-        bed.berth("migrate status 1").await.contains("does not answer Berth's queries"),
-        refuses_queries
-    );
+    let status = bed.berth("migrate status 1").await;
+    assert_eq!(status.contains("does not answer Berth's queries"), refuses_queries, "{status}");
     bed.stop().await;
 }
 

@@ -19,9 +19,10 @@ pub enum Quota {
     Rate(u64),
     Registry(HubNo),
     Registrations(ScopeNo),
+    /// The polls that replace the queries can spend the operations.
+    RefusedQueries(HubNo),
     Operations(ScopeNo),
     Queries(HubNo),
-    RefusedQueries(HubNo),
 }
 
 pub struct QuotaWaits {
