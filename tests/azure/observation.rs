@@ -13,8 +13,9 @@ mod scopes;
 
 use std::time::Duration;
 
-use berth_azure::IfMatch;
 use berth_azure::hub::Identity;
+use berth_azure::id::IdScope;
+use berth_azure::{DeviceKey, IfMatch, SharedKey, dps};
 use berth_core::Status;
 use berth_emulator::{Clock, Command};
 use berth_proto::v1;
@@ -99,6 +100,25 @@ impl TestBed {
             })
             .await;
         }
+    }
+
+    async fn register_in_group(&self, devices: &[String]) {
+        self.set_throttles(false).await;
+        let attestation = self.dps.group_attestation(&"meters".parse().unwrap()).await.unwrap();
+        let key = SharedKey::decode(&attestation.symmetric_key.unwrap().primary.unwrap()).unwrap();
+        for id in devices {
+            let id = id.parse().unwrap();
+            let key = DeviceKey::Held(key.derive(&id));
+            let firmware = dps::Device::new(
+                self.azure_client.clone(),
+                DPS.parse().unwrap(),
+                IdScope::new(SCOPE).unwrap(),
+                id,
+                key,
+            );
+            firmware.unwrap().begin(None).await.unwrap();
+        }
+        self.set_throttles(true).await;
     }
 
     async fn connect(&self, id: &str, hub: &str) {

@@ -35,6 +35,19 @@ async fn early_sweep_finds_a_group_that_has_moved() {
 }
 
 #[tokio::test]
+async fn early_sweep_finds_the_new_members_of_a_group() {
+    let bed = scheduled(TestBed::with_unknown_group(fleet_size()).await).await;
+    let before = bed.count_calls("dps.");
+    let new = Vec::from_iter(ids("new-", fleet_size() / 10));
+    bed.register_in_group(&new).await;
+    let minutes = bed.within(15, async || bed.are_at(&new, Some(A))).await;
+    let calls = bed.count_calls("dps.") - before;
+    println!("new members: {minutes:.1} minutes, {calls} calls");
+    assert!(calls <= u64::from(fleet_size() / 8), "{calls}");
+    bed.stop().await;
+}
+
+#[tokio::test]
 async fn early_sweep_finds_individual_devices_that_have_moved() {
     let bed = scheduled(TestBed::with_individuals(fleet_size()).await).await;
     bed.place_all(&some(400), B).await;
