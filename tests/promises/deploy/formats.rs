@@ -105,6 +105,25 @@ async fn compare_with_history(format: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn format_8_opens_with_all_its_data() {
     compare_with_history("8").await;
+    compare_with_history("8-memos").await;
+}
+
+/// No listing shows a migration's memos.
+#[tokio::test(flavor = "multi_thread")]
+async fn format_8_keeps_its_canaries_and_groups() {
+    let dir = open_and_compare("8-memos").await;
+    let node = start(dir.path()).await;
+    let snapshot = node.directory().newest();
+    let canaries = snapshot.migrations().iter().flat_map(|migration| migration.canaries());
+    let canaries = canaries.flat_map(|(_, canaries)| canaries);
+    let canaries = Vec::from_iter(canaries.map(|canary| (canary.device.as_str(), canary.has_connected)));
+    let expected =
+        [("unit-000000", true), ("meter-000000", false), ("unit-000001", false), ("pump-000000", false)];
+    assert_eq!(canaries, expected);
+    let groups = Vec::from_iter(snapshot.migrations().iter().flat_map(|migration| migration.groups()));
+    assert_eq!(Vec::from_iter(groups.iter().map(|group| &group.name)), ["meters", "pumps"]);
+    assert!(groups.iter().all(|group| group.undo_command.contains("--iot-hubs prod-1.")), "{groups:?}");
+    node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
