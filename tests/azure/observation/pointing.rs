@@ -1,9 +1,12 @@
 //! The commands that point a group, and restore it.
 
+use berth_azure::IfMatch;
 use berth_emulator::Command;
 use berth_proto::v1::MigrationPhase;
+use serde_json::json;
 
 use super::{A, B, fleet_size};
+use crate::KEY;
 use crate::test_bed::{DPS, HUBS, SCOPE, TestBed};
 
 fn assert_ends_with_command(output: &str, hub: &str) {
@@ -22,6 +25,33 @@ async fn plan_counts_the_other_devices_and_ends_with_the_command() {
         "{plan}"
     );
     assert_ends_with_command(&plan, B);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn commands_spell_a_link_as_dps_does() {
+    let bed = TestBed::with_group(2).await;
+    let link = "HUB-B.device.azure-devices.net";
+    let resource = json!({ "properties": { "iotHubs": [{ "name": A }, { "name": link }] } });
+    bed.run(Command::Resource { host: DPS.to_owned(), resource: serde_json::from_value(resource).unwrap() })
+        .await;
+    assert_ends_with_command(&bed.berth(&format!("migrate plan --from {A} --to {B}")).await, link);
+    let advice = bed.berth(&format!("hub cordon {B}")).await;
+    assert!(advice.contains(&format!("--linked-hub {link} ")), "{advice}");
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn plan_warns_of_the_fields_that_az_erases() {
+    let bed = TestBed::with_group(2).await;
+    let group = bed.dps.group(&"meters".parse().unwrap()).await.unwrap();
+    let mut group = serde_json::to_value(group).unwrap();
+    group["namespaceName"] = json!("ns");
+    group["attestation"]["symmetricKey"] = json!({ "primaryKey": KEY, "secondaryKey": KEY });
+    bed.dps.put_group(&serde_json::from_value(group).unwrap(), &IfMatch::Any).await.unwrap();
+    bed.pass_minutes(1, 30).await;
+    let plan = bed.berth(&format!("migrate plan --from {A} --to {B}")).await;
+    assert!(plan.contains("az erases namespaceName of `meters`"), "{plan}");
     bed.stop().await;
 }
 
@@ -68,7 +98,7 @@ async fn healthy_move_has_no_warning_about_its_sample() {
     let bed = TestBed::with_group(fleet_size()).await;
     bed.point_at(B).await;
     let plan = bed.json(&format!("migrate plan --from {A} --to {B} --nudge reprovision")).await;
-    assert_eq!(plan["risks"], serde_json::json!([]));
+    assert_eq!(plan["risks"], json!([]));
     bed.stop().await;
 }
 

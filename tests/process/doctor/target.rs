@@ -316,3 +316,18 @@ async fn second_plan_reads_only_its_own_hubs() {
         reads_little.await.expect("no plan made exactly 12 calls");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn doctor_finds_a_hub_that_refuses_the_key_of_its_link() {
+    let (azure, cluster) = start(1, &[]).await;
+    azure.set_properties(&hub("new"), json!({ "disableLocalAuth": true })).await;
+    Report::run(&cluster, "60s").assert("PROBLEM", &["LINK_REFUSED scope 0ne00000001"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn move_from_a_classic_link_to_a_device_only_link_is_a_finding() {
+    let (azure, cluster) = start(1, &[]).await;
+    let links = json!([{ "name": hub("old") }, { "name": "new.device.azure-devices.net" }]);
+    azure.set_properties(&dps(1), json!({ "iotHubs": links })).await;
+    assert_eq!(findings(&cluster, "new").await, ["DEVICE_ACCESS"]);
+}
