@@ -547,6 +547,10 @@ test('pages explain an unreachable device, a blocked move and a dead hub', async
   await sees(page, '0 of 1 sampled device connected');
   assert.doesNotMatch(await page.locator('main').innerText(), /Time left/);
   await audit(page, 'blocked-move');
+  await page.goto(home);
+  const listed = page.getByRole('region', { name: 'Migration list' });
+  await waitFor(listed.getByText('Blocked'));
+  assert.doesNotMatch(await listed.innerText(), /100%/);
 
   await small.berth(`emulator outage ${HUBS.test} on`);
   await assert.rejects(small.berth(`reconcile device ${meter(3)}`), { stdout: /Losing a hub/ });

@@ -193,7 +193,7 @@ const COLUMNS: [Column<Mapping>; 12] = [
     Column::optional("MIGRATION", |device| cell(&device.r#move.as_ref()?.migration)),
     Column::optional("SOURCE", |device| cell(&device.r#move.as_ref()?.from)),
     Column::optional("TARGET", |device| cell(&device.r#move.as_ref()?.to)),
-    Column::optional("MOVE PHASE", |device| cell(&device.r#move.as_ref()?.phase)),
+    Column::optional("MOVE PHASE", |device| cell(device.r#move.as_ref()?.describe_phase())),
 ];
 
 pub(crate) async fn run(common: &GlobalArgs, args: DeviceArgs, screen: &mut Screen) -> Result<u8, Failure> {

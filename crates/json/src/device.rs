@@ -8,7 +8,13 @@ use berth_proto::v1;
 use crate::azure_advice::{REMOVAL_WARNING, STATUS_WARNING};
 use crate::common::{CapacityWarning, Header};
 use crate::format::{each, millis, text, time};
-use crate::names::Name;
+use crate::names::{Name, describe_member_phase};
+
+impl Move {
+    pub fn describe_phase(&self) -> &'static str {
+        describe_member_phase(self.phase.number(), self.returning)
+    }
+}
 
 documents! {
     /// A device's directory entry.

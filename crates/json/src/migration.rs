@@ -106,10 +106,10 @@ documents! {
         blocker: Option<Risk> = blocker(observed, &waiting),
         /// Sampled members that were connected at their source, and have arrived.
         canaries_arrived: u32 = observed.canaries_arrived,
-        /// Those that have connected to their target.
+        /// The arrived canaries that have connected to their target.
         canaries_connected: u32 = observed.canaries_connected,
         waiting: Vec<Waiting> = waiting,
-        /// What the leader has seen in Azure, such as devices that an evacuation has omitted.
+        /// The leader's findings in Azure, such as devices that an evacuation has omitted.
         findings: Vec<Risk> = each(&observed.findings, Risk::new),
         /// The limit that has recently slowed the migration.
         awaited_quota: Option<AwaitedQuota> = response.awaited_quota.as_ref().map(AwaitedQuota::new),

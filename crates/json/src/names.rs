@@ -19,6 +19,14 @@ pub trait ApiEnum {
     fn name_of(number: i32) -> Option<&'static str>;
 }
 
+/// Describes a member's phase for people. `ARRIVED` would suggest that the device itself is at its target.
+pub fn describe_member_phase(number: i32, is_returning: bool) -> &'static str {
+    if number == i32::from(v1::MemberPhase::Arrived) && !is_returning {
+        return "switched, not yet registered";
+    }
+    member_phase(number)
+}
+
 /// Implements [`ApiEnum`], and defines a function that returns the name of a number.
 macro_rules! names {
     ($($function:ident($kind:ident) strips $prefix:literal;)+) => {$(

@@ -25,13 +25,18 @@ pub async fn capacity<C: Caller>(
     }
 }
 
+/// Returns true if one of these roles includes the permissions of `viewer`.
+pub fn can_view(roles: &[String]) -> bool {
+    roles.iter().any(|role| role != "lookup" && role != "report")
+}
+
 /// Returns what the leader has seen of the fleet. It makes no call that the node would refuse and record.
 pub async fn fleet_observations(
     caller: &impl Caller,
     status: &v1::StatusResponse,
 ) -> v1::GetObservationsResponse {
     let roles = caller.call(v1::WhoAmIRequest {}).await.unwrap_or_default().roles;
-    if !status.serving_writes || roles.iter().all(|role| role == "lookup" || role == "report") {
+    if !status.serving_writes || !can_view(&roles) {
         return v1::GetObservationsResponse::default();
     }
     caller.call(v1::GetObservationsRequest::default()).await.unwrap_or_default()

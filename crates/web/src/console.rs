@@ -69,7 +69,7 @@ impl Visit {
 
     /// Avoids optional calls that the node would refuse and record.
     fn can_view(&self) -> bool {
-        self.overview.caller.roles.iter().any(|role| role != "lookup" && role != "report")
+        berth_ops::read::can_view(&self.overview.caller.roles)
     }
 
     /// Without a quorum, a page shows this node's data.

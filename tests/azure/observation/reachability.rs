@@ -5,9 +5,10 @@ use berth_azure::hub::DeviceStatus;
 use berth_emulator::Command;
 use berth_proto::v1;
 use berth_tests::process::eventually;
+use serde_json::json;
 
 use super::{A, B};
-use crate::test_bed::{TestBed, device, fail};
+use crate::test_bed::{TestBed, device, fail, ids};
 
 const ID: &str = "unit-000000";
 
@@ -43,6 +44,18 @@ async fn dead_hub_with_devices_has_a_condition_until_it_returns() {
     set_outage(&bed, A, false).await;
     bed.pass_minutes(1, 5).await;
     await_outages(&bed, &[]).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn hub_that_has_spent_its_messages_has_a_condition() {
+    let bed = TestBed::with_individuals(1).await;
+    let metrics = json!([{ "name": "TotalMessages", "currentValue": 100, "maxValue": 100 }]);
+    let command = json!({ "command": "resource", "host": A, "resource": { "quotaMetrics": metrics } });
+    bed.run(serde_json::from_value(command).unwrap()).await;
+    bed.pass_minutes(2, 5).await;
+    await_outages(&bed, &[A]).await;
+    assert_diagnosis(&bed, "HUB_DOWN", "00:00 UTC").await;
     bed.stop().await;
 }
 
@@ -91,6 +104,23 @@ async fn diagnosis_names_the_blocker_of_an_evacuated_device() {
     let bed = TestBed::with_group(2).await;
     bed.berth(&format!("evacuate {A} --to {B} --reason test")).await;
     assert_diagnosis(&bed, "SWITCHED", "enrollment-group update").await;
+    let lookup = bed.berth(&format!("lookup {ID}")).await;
+    assert!(lookup.contains("switched, not yet registered"), "{lookup}");
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn diagnosis_names_the_blocker_of_a_member_that_has_had_no_check() {
+    let bed = TestBed::with_group(1_000).await;
+    set_outage(&bed, A, true).await;
+    bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason test")).await;
+    bed.within(1, async || !bed.json("migrate status 1").await["blocker"].is_null()).await;
+    for id in ids("unit-", 1_000).step_by(100) {
+        let mut request = v1::ExplainDeviceRequest::default();
+        request.device_id = id;
+        let next_step = bed.client.explain_device(request).await.unwrap().next_step;
+        assert!(next_step.contains("enrollment-group update"), "{next_step}");
+    }
     bed.stop().await;
 }
 

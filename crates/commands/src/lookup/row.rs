@@ -118,6 +118,6 @@ pub(super) fn columns(has_routing: bool) -> Vec<Column<Row>> {
     columns.push(Column::optional("MIGRATION", |row| cell(&row.summary().active_move?.migration)));
     columns.push(Column::optional("SOURCE", |row| cell(&row.summary().active_move?.from)));
     columns.push(Column::optional("TARGET", |row| cell(&row.summary().active_move?.to)));
-    columns.push(Column::optional("MOVE PHASE", |row| cell(&row.summary().active_move?.phase)));
+    columns.push(Column::optional("MOVE PHASE", |row| cell(row.summary().active_move?.describe_phase())));
     columns
 }

@@ -76,9 +76,12 @@ pub(super) fn print_status(
     });
     fields.insert(0, ("blocked", blocked_by));
     fields.push(("connected", describe_canaries(observed)));
-    let reason = if blocker.is_some() { None } else { waiting.first().map(Waiting::describe) };
-    fields.push(("waiting for", operator.or(reason)));
-    fields.push(("quota", quota.map(|quota| format!("waits for {}", quota.text))));
+    if blocker.is_some() {
+        fields.push(("waiting for", operator));
+    } else {
+        fields.push(("waiting for", operator.or_else(|| waiting.first().map(Waiting::describe))));
+        fields.push(("quota", quota.map(|quota| format!("waits for {}", quota.text))));
+    }
     let endpoints = Vec::from_iter(migration.traffic.iter().map(traffic::line));
     let lines = endpoints.chunks(if verbose { 1 } else { usize::MAX });
     fields.extend(lines.map(|line| ("traffic", Some(line.join("; ")))));

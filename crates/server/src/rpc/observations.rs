@@ -7,7 +7,7 @@ use berth_core::member_check::Hindrance;
 use berth_core::migration::Member;
 use berth_core::reachability::Facts;
 use berth_core::risk::{Affected, Risk, RiskKind};
-use berth_core::{DeviceId, HubName, ObjectKind, ScopeNo, Topology};
+use berth_core::{DeviceId, HubName, Mapping, ObjectKind, ScopeNo, Topology};
 use berth_io::shell;
 use berth_proto::convert::risk_message;
 use berth_proto::error::ApiError;
@@ -110,7 +110,6 @@ impl Api {
         let drift = drifts.find(|(aspect, _)| {
             matches!(aspect, DriftAspect::Main | DriftAspect::OtherScope | DriftAspect::DisabledEnrollment)
         });
-        let reason = self.migrator.blocked_reasons(&[(device.clone(), mapping.epoch)]).pop().flatten();
         Ok(Facts {
             operand: shell::operand(device.as_str()),
             status: mapping.status,
@@ -121,10 +120,25 @@ impl Api {
             registration_failure: leader.term.cache.registration_failure(device),
             sighting: leader.sightings.get(device, mapping.epoch),
             switched_by: mapping.member.filter(is_switched).map(|member| member.migration),
-            blocker: reason
-                .filter(|reason| !Hindrance::is_transient(reason.kind))
-                .map(|reason| reason.to_string()),
+            blocker: self.member_blocker(snapshot, device, &mapping),
         })
+    }
+
+    fn member_blocker(&self, snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> Option<String> {
+        let member = mapping.member?;
+        let reason = self.migrator.blocked_reasons(&[(device.clone(), mapping.epoch)]).pop().flatten();
+        if let Some(reason) = reason.filter(|reason| !Hindrance::is_transient(reason.kind)) {
+            return Some(reason.to_string());
+        }
+        if member.is_instructed {
+            return None;
+        }
+        // In a large move, the leader finds a blocked group long before it has checked each member.
+        let blocker = self.migrator.blocker(snapshot, snapshot.migrations().get(member.migration)?)?;
+        match &blocker.commands[..] {
+            [command] => Some(format!("{}; run `{command}`", blocker.text)),
+            _ => Some(format!("{}; see `berth migrate status {}`", blocker.text, member.migration)),
+        }
     }
 }
 

@@ -114,8 +114,7 @@ fn move_notice(active: &v1::Move) -> Markup {
         html! { p {
             a href=(widgets::migration_link(&active.migration)) { "Migration " (berth_json::migration::number(&active.migration)) }
             " moves this device from " (active.from) " to " (active.to) ". "
-                @if active.phase() == v1::MemberPhase::Arrived { "It is switched, but not yet registered." }
-                @else { "Its phase is " (names::member_phase(active.phase).to_lowercase()) "." }
+            "It is " (names::describe_member_phase(active.phase, active.returning).to_lowercase()) "."
         } },
     )
 }

@@ -53,6 +53,7 @@ pub(super) async fn overview(visit: &Visit) -> Result<View, Problem> {
         ..Default::default()
     };
     let active = visit.rpc.call(request).await?.migrations;
+    let migration_table = migrations::table_of(visit, &active).await;
     let revision = places.header.as_ref().map_or(0, |header| header.revision);
     let changes = match timeline::is_shown(visit, revision) {
         true => timeline::unchanged(),
@@ -79,7 +80,7 @@ pub(super) async fn overview(visit: &Visit) -> Result<View, Problem> {
                 a href="cluster" { (reachable) " of " (counted(status.nodes.len() as u64, "node")) " reachable" }
             }))
         }
-        @if !active.is_empty() { (card("Migrations in progress", migrations::table_of(&active))) }
+        @if !active.is_empty() { (card("Migrations in progress", migration_table)) }
         section.card {
             div.toolbar {
                 h2 { "Stamps and hubs" }
@@ -262,6 +263,7 @@ pub(super) async fn place(visit: &Visit, kind: v1::TopologyKind) -> Result<View,
         false => None,
     };
     let active = migrations_of(visit, usage, &places.hubs).await?;
+    let migration_table = migrations::table_of(visit, &active).await;
     let or_unlimited = |limit: Option<u64>| limit.map_or("Unlimited".to_owned(), count);
     let content = html! {
         (heading(Some(("Fleet", "./")), &usage.name, details, actions))
@@ -271,7 +273,7 @@ pub(super) async fn place(visit: &Visit, kind: v1::TopologyKind) -> Result<View,
             (stat("Reserved", count(usage.reserved), "by migrations"))
             (stat("Headroom", or_unlimited(usage.headroom), "below the hard limit"))
         }
-        @if !active.is_empty() { (card("Migrations in progress", migrations::table_of(&active))) }
+        @if !active.is_empty() { (card("Migrations in progress", migration_table)) }
         (card("Capacity", html! { dl.facts {
             (fact("Usage", usage_bar(usage)))
             (fact("Soft limit", capacity.soft.map_or("Not set".to_owned(), count)))

@@ -4,7 +4,6 @@ use berth_json::migration::{Place, format_traffic_step, is_cut_over, number, sel
 use berth_json::next_steps::{awaited_command, pending_members, unsettled_members};
 use berth_json::progress::{Progress, Returns, caveats};
 use berth_json::risk::{Risk, texts};
-use berth_json::waiting::blocker;
 use berth_json::{format, names, parse};
 use berth_proto::v1;
 use maud::{Markup, html};
@@ -71,8 +70,7 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
     let migration = read(visit).await?;
     let (progress, id) = (Progress::of(&migration), number(&migration.name));
     let outcomes = migration.outcomes.unwrap_or_default();
-    let observed = queries::observations(&visit.rpc, &migration).await;
-    let blocker = blocker(&observed, &queries::waiting(&visit.rpc, &migration, None).await);
+    let (observed, blocker) = queries::observe_migration(&visit.rpc, &migration).await;
     let findings = Vec::from_iter(observed.findings.iter().map(Risk::new));
     let details = html! { (phase_badge(&migration)) (route(&migration)) };
     let actions = html! { @if visit.can_operate() { (migration_action::buttons(&migration)) } };

@@ -5,13 +5,16 @@ use berth_json::migration::number;
 use berth_json::names;
 use berth_json::progress::{Progress, Returns};
 use berth_proto::v1;
+use futures_util::future::join_all;
 use maud::{Markup, html};
 use serde::Deserialize;
-use v1::{MemberOutcome, MemberPhase};
+use v1::{MemberOutcome, MemberPhase, MigrationPhase as Phase};
 
 use super::migration::{self, route, title};
-use super::text::{count, link, percent, words};
-use super::widgets::{self, Row, card, empty, heading, migration_link, object, phase_badge, row, table};
+use super::text::{count, counted, link, percent, words};
+use super::widgets::{
+    self, Row, Tone, badge, card, empty, heading, migration_link, object, phase_badge, row, table,
+};
 use super::{PAGE_SIZE, View, Visit};
 use crate::problem::Problem;
 use crate::queries;
@@ -38,6 +41,7 @@ pub(super) async fn list(visit: &Visit) -> Result<View, Problem> {
         .rpc
         .call(v1::ListMigrationsRequest { page_size: PAGE_SIZE, page_token, open, ..Default::default() })
         .await?;
+    let migration_table = table_of(visit, &page.migrations).await;
     let create =
         html! { @if visit.can_operate() { a.button.primary href="new-migration" { "New migration" } } };
     let tabs = [
@@ -53,7 +57,7 @@ pub(super) async fn list(visit: &Visit) -> Result<View, Problem> {
                     p { "A migration moves devices to another hub in waves. You can roll it back until you complete it." }
                 }))
             } @else {
-                (table_of(&page.migrations))
+                (migration_table)
                 (widgets::next_page(visit, &page.next_page_token))
             }
         }
@@ -61,27 +65,45 @@ pub(super) async fn list(visit: &Visit) -> Result<View, Problem> {
     Ok(View::live("Migrations", content))
 }
 
-pub(super) fn table_of(migrations: &[v1::Migration]) -> Markup {
-    let rows = migrations.iter().map(|entry| {
-        let progress = Progress::of(entry);
-        let time = |change: Option<&v1::MigrationPhaseChange>| widgets::time(change.and_then(|change| change.time));
-        // A note or a wave's release repeats the phase.
-        let phase_start = entry.history.iter().rev().take_while(|change| change.phase == entry.phase).last();
-        row(&[
-            &html! { a href=(migration_link(&entry.name)) { (title(entry)) } small { "Created " (time(entry.history.first())) } },
-            &html! { (phase_badge(entry)) @if phase_start.is_some() { small { (time(phase_start)) } } },
-            &route(entry),
-            &html! {
-                @if let Some(returns) = Returns::of(entry) { (returns.to_string()) } @else {
-                    div.meter { (migration::bar(entry, progress, &entry.waves)) (percent(progress.confirmed, progress.members)) "%" }
-                }
-                @if entry.unreachable > 0 { small { (count(entry.unreachable)) " unreachable" } }
-            },
-            &format!("{} of {}", count(progress.switched), count(progress.members)),
-        ])
-    });
+pub(super) async fn table_of(visit: &Visit, migrations: &[v1::Migration]) -> Markup {
+    let rows = join_all(migrations.iter().map(|entry| migration_row(visit, entry))).await;
     let columns = ["Migration", "Phase", "Source and target", "Confirmed by Azure", "#Lookups switched"];
-    table("Migration list", &columns, rows.collect())
+    table("Migration list", &columns, rows)
+}
+
+async fn migration_row(visit: &Visit, entry: &v1::Migration) -> Row {
+    let is_running = matches!(entry.phase(), Phase::Moving | Phase::Settling | Phase::RollingBack);
+    let (observed, blocker) = if is_running && !visit.is_cut_off() {
+        queries::observe_migration(&visit.rpc, entry).await
+    } else {
+        Default::default()
+    };
+    let progress = Progress::of(entry);
+    let time =
+        |change: Option<&v1::MigrationPhaseChange>| widgets::time(change.and_then(|change| change.time));
+    // A note or a wave's release repeats the phase.
+    let phase_start = entry.history.iter().rev().take_while(|change| change.phase == entry.phase).last();
+    row(&[
+        &html! { a href=(migration_link(&entry.name)) { (title(entry)) } small { "Created " (time(entry.history.first())) } },
+        &html! {
+            (phase_badge(entry))
+            @if blocker.is_some() { " " (badge(Tone::Bad, "Blocked")) }
+            @if phase_start.is_some() { small { (time(phase_start)) } }
+        },
+        &route(entry),
+        &html! {
+            @if let Some(returns) = Returns::of(entry) {
+                (returns.to_string())
+            } @else if 2 * observed.canaries_connected < observed.canaries_arrived {
+                (count(progress.confirmed)) " registered"
+                small { (observed.canaries_connected) " of " (counted(observed.canaries_arrived.into(), "sampled device")) " connected" }
+            } @else {
+                div.meter { (migration::bar(entry, progress, &entry.waves)) (percent(progress.confirmed, progress.members)) "%" }
+            }
+            @if entry.unreachable > 0 { small { (count(entry.unreachable)) " unreachable" } }
+        },
+        &format!("{} of {}", count(progress.switched), count(progress.members)),
+    ])
 }
 
 pub(super) async fn members(visit: &Visit) -> Result<View, Problem> {
@@ -115,7 +137,7 @@ pub(super) async fn members(visit: &Visit) -> Result<View, Problem> {
             @if page.members.is_empty() {
                 (empty("No members on this page", html! {}))
             } @else {
-                (table("Member list", &["Device", "#Wave", "State", "From", "To"], page.members.iter().map(member_row).collect()))
+                (table("Member list", &["Device", "#Wave", "State", "From", "To"], page.members.iter().map(|member| member_row(&entry, member)).collect()))
             }
             (widgets::next_page(visit, &page.next_page_token))
         }
@@ -124,9 +146,9 @@ pub(super) async fn members(visit: &Visit) -> Result<View, Problem> {
     Ok(View::still("Members", content, None))
 }
 
-fn member_row(member: &v1::MigrationMember) -> Row {
+fn member_row(migration: &v1::Migration, member: &v1::MigrationMember) -> Row {
     let state = if member.outcome == 0 {
-        names::member_phase(member.phase)
+        names::describe_member_phase(member.phase, migration.phase() == Phase::RollingBack)
     } else {
         names::member_outcome(member.outcome)
     };
