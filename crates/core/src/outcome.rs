@@ -3,7 +3,7 @@
 use std::fmt;
 
 use crate::migration::Phase;
-use crate::{ChunkNo, Epoch, HubName, MigrationNo, PlaceState, Revision, Timestamp, WaveNo};
+use crate::{ChunkNo, Epoch, HubName, MigrationNo, PlaceState, Revision, Timestamp, WaveNo, counted};
 
 /// The result of an accepted command. `over_soft` lists the soft limits that it exceeded.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -277,14 +277,14 @@ pub enum Rejection {
     #[error("migration {migration} has no members; stage some first, or cancel it")]
     PopulationEmpty { migration: MigrationNo },
     #[error(
-        "migration {migration} has {members} members that Berth cannot make DPS assign to the target; run \
+        "migration {migration} has {} that Berth cannot make DPS assign to the target; run \
          a plan to see the cause, then fix it and recreate the migration, or start it and accept members \
-         with no lever"
+         with no lever", counted(*members, "member")
     )]
     NoLever { migration: MigrationNo, members: u64 },
     #[error(
-        "migration {migration} has {stragglers} unsettled members, and at most {max} are allowed; wait, \
-         or allow more stragglers"
+        "migration {migration} has {}, and at most {max} are allowed; wait, \
+         or allow more stragglers", counted(*stragglers, "unsettled member")
     )]
     Stragglers { migration: MigrationNo, stragglers: u64, max: u64 },
     /// A Traffic Manager step or its DNS TTL is pending.

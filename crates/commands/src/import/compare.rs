@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use berth_client::{Client, Error, v1};
 use berth_core::limits::HUB_DEVICES_MAX;
-use berth_core::{HubEndpoint, HubName};
+use berth_core::{HubEndpoint, HubName, counted};
 use berth_proto::convert::{PackedIds, pack_ids};
 use parking_lot::Mutex;
 use prost::Message;
@@ -176,8 +176,9 @@ impl Comparison {
             let actual = hub.devices.cast_signed() - self.hubs[at].devices.cast_signed();
             if reports_moves && actual < growth[at].min(0) && self.other_moves.load(Ordering::Relaxed) > 0 {
                 self.warnings.once(&format!(
-                    "{} devices left hub `{}` during the import; {MOVE_ADVICE}",
-                    -actual, hub.name
+                    "{} left hub `{}` during the import; {MOVE_ADVICE}",
+                    counted(actual.unsigned_abs(), "device"),
+                    hub.name
                 ));
             }
             growth[at] = actual;

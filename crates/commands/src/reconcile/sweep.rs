@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use berth_client::{Client, v1};
+use berth_core::{counted, pluralize};
 use berth_json::format;
 use berth_json::reconcile::Sweep;
 use clap::Args;
@@ -164,8 +165,9 @@ async fn watch(client: &Client, mut sweep: v1::Sweep, screen: &mut Screen) -> Re
         let phase = present::sweep_phase(sweep.phase);
         let drift: u64 = sweep.found.iter().map(|class| class.count).sum();
         let suffix = format!(
-            "; {phase}, {} devices verified, {} added, {drift} with drift",
-            sweep.verified, sweep.adopted
+            "; {phase}, {} verified, {} added, {drift} with drift",
+            counted(sweep.verified, "device"),
+            sweep.adopted
         );
         progress.estimate_total(sweep.left.map(|_| sweep.pages_expected));
         progress.set_time_left(sweep.left.and_then(|left| left.try_into().ok()));
@@ -200,27 +202,33 @@ fn summary_lines(sweep: &v1::Sweep) -> Vec<String> {
     let mut lines =
         vec![format!("Sweep {}{filter} is {state}: started {}, {end}.", sweep.number, time(sweep.began))];
     lines.push(format!(
-        "Azure listed {} entries on {}{expected} pages; {} devices were verified individually.",
-        sweep.rows, sweep.pages, sweep.verified
+        "Azure listed {} on {}{expected} {}; Berth verified {} individually.",
+        counted(sweep.rows, "row"),
+        sweep.pages,
+        pluralize("page", sweep.pages),
+        counted(sweep.verified, "device")
     ));
-    let list_nonzero = |counts: &[(u64, &str)]| {
-        let nonzero = counts.iter().filter(|(count, _)| *count > 0);
-        nonzero.map(|(count, label)| format!("{count} {label}")).collect::<Vec<_>>().join(", ")
+    let list_nonzero = |counts: &[(u64, &str, &str)]| {
+        let nonzero = counts.iter().filter(|(count, ..)| *count > 0);
+        let parts =
+            nonzero.map(|(count, noun, label)| format!("{count} {} {label}", pluralize(noun, *count)));
+        Vec::from_iter(parts).join(", ")
     };
-    let found: Vec<_> = sweep.found.iter().map(|found| (found.count, present::drift(found.class))).collect();
+    let found = sweep.found.iter().filter(|found| found.count > 0);
+    let found = Vec::from_iter(found.map(|found| format!("{} {}", found.count, present::drift(found.class))));
     let changed = list_nonzero(&[
-        (sweep.repaired, "mappings updated to match Azure"),
-        (sweep.enforced, "enrollments updated to match the directory"),
-        (sweep.adopted, "devices added"),
-        (sweep.released, "expired placements released"),
+        (sweep.repaired, "mapping", "updated to match Azure"),
+        (sweep.enforced, "enrollment", "updated to match the directory"),
+        (sweep.adopted, "device", "added"),
+        (sweep.released, "expired placement", "released"),
     ]);
     let unresolved = list_nonzero(&[
-        (sweep.waiting, "devices await verification"),
-        (sweep.unverified, "devices could not be verified"),
-        (sweep.odd_rows, "entries could not be parsed"),
-        (sweep.distrusted_listings, "listings were incomplete"),
+        (sweep.waiting, "device", "awaiting verification"),
+        (sweep.unverified, "device", "could not be verified"),
+        (sweep.odd_rows, "row", "could not be parsed"),
+        (sweep.distrusted_listings, "listing", "incomplete"),
     ]);
-    match list_nonzero(&found) {
+    match found.join(", ") {
         none if none.is_empty() => lines.push("No unresolved drift was found.".to_owned()),
         found => lines.push(format!("Drift: {found}; `berth reconcile drift` lists them.")),
     }

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use super::messages::{format_count, format_duration, pluralize};
+use super::messages::{counted, format_count, format_duration, pluralize};
 use super::workload::{Prompt, Workload};
 use super::{CostChange, LimitKind, LimitOwner, PLAN_LIMITS_MAX, PlannedLimit, PlannedWave};
 use crate::disconnect::CALLS_PER_DISCONNECT;
@@ -173,12 +173,14 @@ impl LimitKey {
         limit: &PlannedLimit,
     ) -> Vec<String> {
         let devices = devices_by_wave.values().fold(0, |sum: u64, devices| sum.saturating_add(*devices));
-        let (count, units, per_minute) =
-            (format_count(devices), format_count(limit.units), format_count(limit.per_minute));
+        let count = counted(devices, "device");
+        let units = format_count(limit.units);
+        let per_minute = format_count(limit.per_minute);
+        let verb_ending = if devices == 1 { "s" } else { "" };
         let duration = format_duration(limit.duration_ms);
         let operations = || {
             format!(
-                "{count} devices need {} = {units} operations",
+                "{count} need{verb_ending} {} = {units} operations",
                 describe_operations(load, devices_by_wave)
             )
         };
@@ -212,12 +214,12 @@ impl LimitKey {
                     _ => share(no, QuotaConfig::dps_registrations),
                 };
                 vec![
-                    format!("{count} devices register again = {units} registrations"),
+                    format!("{count} register{verb_ending} again = {units} registrations"),
                     format!("{rate}, = {per_minute} a minute: {duration}"),
                 ]
             }
             Self::Rate => {
-                vec![format!("{count} devices at {per_minute} a minute: {duration}")]
+                vec![format!("{count} at {per_minute} a minute: {duration}")]
             }
             Self::Arrivals(no) | Self::Departures(no) => {
                 let action = match self {
@@ -261,7 +263,7 @@ impl LimitKey {
                     )
                 });
                 vec![
-                    format!("{count} devices connect to this hub = {units} connections"),
+                    format!("{count} connect{verb_ending} to this hub = {units} connections"),
                     format!("{}{per_minute} a minute: {duration}", rate.unwrap_or_default()),
                 ]
             }

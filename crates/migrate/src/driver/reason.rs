@@ -16,8 +16,8 @@ pub(super) fn step_reason(migration: &Migration, action: &MigrationAction) -> St
         }
         MigrationAction::Release(_) => format!("automatic: {} arrived", counted(tally.at_target(), "member")),
         MigrationAction::Settle if is_cut_over => format!(
-            "lookups switched for {} members; so far, {}",
-            tally.at_target(),
+            "lookups switched for {}; so far, {}",
+            counted(tally.at_target(), "member"),
             confirmations(migration, tally.at_target())
         ),
         MigrationAction::Settle => confirmations(migration, head.population),

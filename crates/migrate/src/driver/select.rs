@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use berth_core::migration::{MemberSource, MigrationSpec, Phase, Population, Selector};
-use berth_core::{DeviceId, MigrationAction, MigrationNo, Rejection};
+use berth_core::{DeviceId, MigrationAction, MigrationNo, Rejection, counted};
 use berth_store::machine::{RowDamage, Snapshot};
 
 use super::{Driver, StepOutcome};
@@ -122,7 +122,10 @@ impl Driver {
             details.push_str(&format!("; {} of them were taken from other migrations", exceptions.taken));
         }
         if exceptions.retired > 0 {
-            details.push_str(&format!("; {} devices without an identity were omitted", exceptions.retired));
+            details.push_str(&format!(
+                "; it omits {} without an identity",
+                counted(exceptions.retired, "device")
+            ));
         }
         if exceptions.refused > 0 {
             details.push_str(&format!(

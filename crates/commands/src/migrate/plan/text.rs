@@ -164,7 +164,7 @@ fn describe_enrollments(sample: &EnrollmentSample) -> String {
 fn describe_messages(sample: &EnrollmentSample) -> Cell {
     let (messages, sampled) = (sample.messages?, sample.hubs_read);
     let about = if u64::from(sampled) < sample.members { "about " } else { "" };
-    Some(format!("{about}{messages} queued messages stay on the source hubs ({sampled} devices sampled)"))
+    Some(format!("{about}{messages} queued messages stay on the source hubs (a sample of {sampled})"))
 }
 
 fn describe_costs(plan: &Plan) -> Cell {
