@@ -228,9 +228,11 @@ impl BulkCall<'_> {
             });
         }
         // No hub has the identity. An item can create it again at the hub that the mapping keeps.
+        if !item.may_create_device() {
+            return Err(not_found());
+        }
         let former = self.proxy.former_hub(&no_hub, deadline).await?;
-        let hub = disabled_at.or(former).filter(|_| item.may_create_device()).ok_or_else(not_found)?;
-        Ok(Destination::at(hub, true))
+        Ok(Destination::at(disabled_at.or(former).ok_or_else(not_found)?, true))
     }
 
     /// Reports a missing device to the directory, and waits for it if it is moving.

@@ -1,4 +1,4 @@
-//! What the sweeps of one term have established, so that later sweeps cost only what has changed.
+//! Keeps the results of one term's sweeps, so that a later sweep verifies only changes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 

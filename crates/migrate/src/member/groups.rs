@@ -245,19 +245,16 @@ impl Groups {
         destination: &Hub,
     ) -> GroupLever {
         let policy = &group.policy;
-        let only_hub = policy.only_hub().and_then(|name| topology.resolve_hub(name)).map(|hub| hub.no);
         if group.is_disabled {
             GroupLever::Blocked(ENROLLMENT_DISABLED, None)
         } else if policy.keeps_hub {
             GroupLever::Blocked(KEEPS_HUB, None)
-        } else if only_hub == Some(destination.no) && !policy.uses_webhook {
-            GroupLever::Directed
-        } else if !policy.uses_webhook {
+        } else if needs_pointing(topology, group, destination) {
             let pointer = Pointer::new(&self.term, scope, group);
             let advice =
                 [vec![format!("run `{}`", pointer.command(&destination.name))], pointer.cautions()].concat();
-            GroupLever::Blocked(GROUP_ELSEWHERE.because(&advice.join("; ")), only_hub)
-        } else if self.term.has_hook(scope.no) {
+            GroupLever::Blocked(GROUP_ELSEWHERE.because(&advice.join("; ")), only_hub(topology, group))
+        } else if !policy.uses_webhook || self.term.has_hook(scope.no) {
             GroupLever::Directed
         } else {
             GroupLever::NeedsHook
@@ -303,10 +300,11 @@ pub(crate) fn agreed<K: PartialEq>(groups: &[GroupRow], key: impl Fn(&GroupRow) 
 
 /// Returns true if a change of the group's hubs is all that its devices need to reach `destination`.
 pub(crate) fn needs_pointing(topology: &Topology, group: &GroupRow, destination: &Hub) -> bool {
-    let is_pointed = group
-        .policy
-        .only_hub()
-        .and_then(|name| topology.resolve_hub(name))
-        .is_some_and(|hub| hub.no == destination.no);
+    let is_pointed = only_hub(topology, group) == Some(destination.no);
     !is_pointed && !group.is_disabled && !group.policy.keeps_hub && !group.policy.uses_webhook
+}
+
+/// Returns the group's hub, if it names exactly one.
+pub(crate) fn only_hub(topology: &Topology, group: &GroupRow) -> Option<HubNo> {
+    Some(topology.resolve_hub(group.policy.only_hub()?)?.no)
 }

@@ -184,7 +184,7 @@ impl Api {
         drifts.sort_by_key(|(_, entry)| !entry.drift.is_enforceable());
         let (aspect, entry) = drifts.first().ok_or_else(|| self.no_drift(device))?;
         let mapping = find_mapping(&fresh.snapshot, device)?;
-        let Some(mapping) = mapping.filter(|_| entry.drift.is_enforceable()) else {
+        let (Some(mapping), true) = (mapping, entry.drift.is_enforceable()) else {
             let problem =
                 "DPS does not assign a different hub than the directory, so there is nothing to rewrite";
             return Err(unresolved(device, problem));

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 
 use super::Search;
 use crate::lookout::Stage;
+use crate::member::groups::only_hub;
 use crate::member::signs::{HubAnswer, HubRow, QUERY_DEVICES_MAX, query_rows};
 
 const CONCURRENCY_MAX: usize = 4;
@@ -271,7 +272,7 @@ impl<'a> Look<'a> {
     }
 
     fn only_hub(&self, group: &GroupRow) -> Option<HubNo> {
-        Some(self.term.directory.newest().topology().resolve_hub(group.policy.only_hub()?)?.no)
+        only_hub(self.term.directory.newest().topology(), group)
     }
 
     fn is_last(&self) -> bool {
