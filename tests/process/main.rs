@@ -79,6 +79,7 @@ mod groups;
 mod handover;
 mod hold;
 mod limits;
+mod lost_files;
 mod lost_source;
 mod membership;
 mod memory;

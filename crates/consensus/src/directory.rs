@@ -18,7 +18,7 @@ use berth_core::{
 use berth_proto::ReadToken;
 use berth_proto::convert::Consistency;
 use berth_proto::disk;
-use berth_proto::error::{ApiError, LeaderHint, rejection_reason};
+use berth_proto::error::{ApiError, LeaderHint, NEEDED_WITHOUT_FILES, rejection_reason};
 use berth_store::machine::{AzureHold, DirectoryReader, MachinePosition, Snapshot, ViewQuery};
 use futures_util::future::BoxFuture;
 use tonic::Code;
@@ -94,11 +94,12 @@ impl SpaceGate {
         self.free_and_needed.1.store(needed_bytes, Ordering::Relaxed);
     }
 
-    /// Always allows removals, because they free space.
+    /// Allows removals, because they free space, unless the files are lost.
     fn check(&self, command: &Command) -> Result<(), ApiError> {
         let free_bytes = self.free_and_needed.0.load(Ordering::Relaxed);
         let needed_bytes = self.free_and_needed.1.load(Ordering::Relaxed);
-        if free_bytes < needed_bytes && !matches!(command, Command::Remove(_) | Command::BatchRemove(_)) {
+        let is_removal = matches!(command, Command::Remove(_) | Command::BatchRemove(_));
+        if needed_bytes == NEEDED_WITHOUT_FILES || (free_bytes < needed_bytes && !is_removal) {
             return Err(ApiError::DiskFull { free_bytes, needed_bytes });
         }
         Ok(())

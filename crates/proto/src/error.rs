@@ -178,10 +178,7 @@ pub enum ApiError {
         retry_after: Duration,
     },
     /// The disk of the leader, or of a voter that a majority needs, is nearly full.
-    #[error(
-        "the disk of a voter has {free_bytes} bytes free and needs {needed_bytes} for writes; make room on \
-         the nodes that `berth cluster status` lists as DISK_FULL"
-    )]
+    #[error("{}", describe_full_disk(*free_bytes, *needed_bytes))]
     DiskFull {
         free_bytes: u64,
         /// Free space required to accept writes.
@@ -251,6 +248,19 @@ pub enum ApiError {
 /// Starts the `problem` of a membership refusal if the new node is unreachable. This is part of the protocol:
 /// released nodes send no other sign of that case, and released commands look for it.
 pub const NEW_NODE_UNREACHABLE: &str = "nobody answers";
+
+/// The space that a node reports as needed after it has lost its files. No disk has that much.
+pub const NEEDED_WITHOUT_FILES: u64 = u64::MAX;
+
+fn describe_full_disk(free_bytes: u64, needed_bytes: u64) -> String {
+    if needed_bytes == NEEDED_WITHOUT_FILES {
+        return "a voter has lost its data files, so a restart would lose this write; see `berth cluster status`".to_owned();
+    }
+    format!(
+        "the disk of a voter has {free_bytes} bytes free and needs {needed_bytes} for writes; make room on \
+         the nodes that `berth cluster status` lists as DISK_FULL"
+    )
+}
 
 impl ApiError {
     /// Returns true if the leader could not reach the node that it was asked to add.

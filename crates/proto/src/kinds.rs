@@ -16,6 +16,7 @@ berth_io::named_enum!(ConditionKind {
     BootstrapWaiting = "BOOTSTRAP_WAITING",
     DiskFull = "DISK_FULL",
     DiskLow = "DISK_LOW",
+    FilesLost = "FILES_LOST",
     ClockSkew = "CLOCK_SKEW",
     RoleFilesDiffer = "ROLE_FILES_DIFFER",
     RolesNotEnforced = "ROLES_NOT_ENFORCED",

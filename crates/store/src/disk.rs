@@ -76,6 +76,7 @@ mod keys;
 mod load;
 mod manifest;
 mod offline;
+mod presence;
 mod replace;
 mod seal;
 mod snapshot;

@@ -184,6 +184,15 @@ impl LogStore {
         self.log.read().on_disk_size()
     }
 
+    /// Returns the files that a replay would read.
+    #[must_use]
+    pub fn files(&self) -> Vec<PathBuf> {
+        let log = self.log.read();
+        let stat = log.stat();
+        let chunks = stat.closed_chunks.iter().chain([&stat.open_chunk]);
+        chunks.map(|chunk| log.config().wal.chunk_path(chunk.chunk_id).into()).collect()
+    }
+
     /// The number of synced write batches. It increases before any write in the batch is acknowledged.
     #[must_use]
     pub fn syncs(&self) -> u64 {

@@ -99,8 +99,12 @@ impl BackupSource {
             biased;
             is_complete = checkpoint_all(&self.machine, || self.raft.checkpoint()) => is_complete,
             _ = deferrals.changed() => {
-                let state = "it needs more free disk space to make a backup".to_owned();
-                return Err(ApiError::NotServing { state });
+                let state = if self.machine.has_lost_files() {
+                    "it has lost its data files and cannot make a backup, but `berth export` still works"
+                } else {
+                    "it needs more free disk space to make a backup"
+                };
+                return Err(ApiError::NotServing { state: state.to_owned() });
             }
         };
         if !is_complete {

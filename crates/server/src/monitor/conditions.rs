@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use berth_core::migration::{Migration, Phase};
 use berth_io::shell;
+use berth_proto::error::NEEDED_WITHOUT_FILES;
 use berth_proto::internal::ChangeLog;
 use berth_proto::kinds::ConditionKind;
 use berth_proto::v1::{Condition, PlaceFill};
@@ -81,6 +82,9 @@ pub(super) fn lacks_space(nodes: &[NodeHealth], leader: Option<u64>) -> bool {
 
 pub(super) fn low_disk(node: &NodeHealth, writes_fail: bool) -> Option<Condition> {
     let (free, needed) = node.space.filter(|(free, needed)| free / 2 < *needed)?;
+    if needed == NEEDED_WITHOUT_FILES {
+        return Some(files_lost(node));
+    }
     let kind = if free < needed { ConditionKind::DiskFull } else { ConditionKind::DiskLow };
     let problem = format!(
         "node {} has {} MiB of free disk space; writes need {} MiB",
@@ -90,6 +94,16 @@ pub(super) fn low_disk(node: &NodeHealth, writes_fail: bool) -> Option<Condition
     );
     let fix = "enlarge the volume, or delete files outside the data directory";
     Some(Condition { critical: writes_fail && free < needed, ..warning(kind, &node.name, problem, fix) })
+}
+
+fn files_lost(node: &NodeHealth) -> Condition {
+    let problem = format!(
+        "the log or the pages of node {} were deleted or replaced, so its data is only in memory",
+        node.name
+    );
+    let fix = "if a majority is healthy, replace the node; otherwise do not stop it before you have saved the \
+               directory with `berth export` and `berth export --topology`";
+    Condition { critical: true, ..warning(ConditionKind::FilesLost, &node.name, problem, fix) }
 }
 
 pub(super) fn entries_lost(node: &NodeHealth) -> Condition {

@@ -37,8 +37,10 @@ impl Monitor {
         let (machine, log) = (self.machine.clone(), log.clone());
         // The size of the log needs a lock that Raft holds while it writes.
         #[expect(clippy::disallowed_methods, reason = "it runs on its own thread")]
-        let measure =
-            move || Ok((machine.free_space().map_err(|error| error.to_string())?, log.on_disk_bytes()));
+        let measure = move || {
+            machine.check_files(|| log.files());
+            Ok((machine.free_space().map_err(|error| error.to_string())?, log.on_disk_bytes()))
+        };
         let measured = self.disk.reads.run("", measure).await.map_err(|error| error.to_string())??;
         *self.disk.last.lock() = Some(measured);
         Ok(measured.0)

@@ -191,6 +191,16 @@ impl Checkpointer {
         if self.poisoned {
             return Err(DiskError::Poisoned { dir: self.tree.dir().to_path_buf() });
         }
+        let dir = self.disk.dir();
+        dir.check_files(Vec::new);
+        if dir.lost_file().is_some() {
+            // Any other error would stop the process, which may have the last copy of the data.
+            return Err(DiskError::NoSpace {
+                dir: dir.path().to_path_buf(),
+                free_bytes: 0,
+                needed_bytes: live_bytes,
+            });
+        }
         let started = Instant::now();
         let is_rewrite = self.should_rewrite(&state)?;
         tracing::debug!("writing {} pages", if is_rewrite { "all" } else { "the changed" });

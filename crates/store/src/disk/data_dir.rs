@@ -7,9 +7,10 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
-const LOCK: &str = "LOCK";
-const CURRENT: &str = "CURRENT";
+pub(super) const LOCK: &str = "LOCK";
+pub(super) const CURRENT: &str = "CURRENT";
 const CURRENT_NEXT: &str = "CURRENT.next";
 /// First line of `CURRENT`. The number is the format version.
 const CURRENT_HEADER: &str = "berth pages 1";
@@ -28,7 +29,9 @@ const BALLAST_STEP_BYTES: usize = 1 << 20;
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
-    _lock: File,
+    pub(super) lock: File,
+    /// The first file that [`Self::check_files`] has missed.
+    pub(super) lost: OnceLock<PathBuf>,
     /// Lets tests override the free space.
     #[cfg(test)]
     pub(crate) free_bytes: parking_lot::Mutex<Option<u64>>,
@@ -81,7 +84,8 @@ impl DataDir {
         }
         Ok(Self {
             path,
-            _lock: lock,
+            lock,
+            lost: OnceLock::new(),
             #[cfg(test)]
             free_bytes: parking_lot::Mutex::default(),
         })
@@ -118,6 +122,9 @@ impl DataDir {
     }
 
     pub fn free_space(&self) -> Result<FreeSpace, DiskError> {
+        if self.lost.get().is_some() {
+            return Ok(FreeSpace::WITHOUT_FILES);
+        }
         let stat = rustix::fs::statvfs(&self.path)
             .map_err(|errno| DiskError::io("measure the free space of", &self.path, errno.into()))?;
         #[cfg(test)]

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use berth_proto::error::NEEDED_WITHOUT_FILES;
+
 /// Writes are rejected if less than 1/20 of the file system is free.
 const FREE_TOTAL_DIVISOR: u64 = 20;
 /// Writes are rejected if the free space is below this multiple of the live bytes. That leaves space for a
@@ -47,8 +49,14 @@ pub struct FreeSpace {
 }
 
 impl FreeSpace {
+    /// The space of a node that has lost its files. It counts as a full disk that no deletion can help.
+    pub(super) const WITHOUT_FILES: Self = Self { free_bytes: 0, total_bytes: u64::MAX };
+
     /// The required free space: 5% of the file system or twice `live_bytes`, whichever is larger.
     pub fn needed_bytes(&self, live_bytes: u64) -> u64 {
+        if *self == Self::WITHOUT_FILES {
+            return NEEDED_WITHOUT_FILES;
+        }
         (self.total_bytes / FREE_TOTAL_DIVISOR).max(live_bytes.saturating_mul(FREE_LIVE_FACTOR))
     }
 

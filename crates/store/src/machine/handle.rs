@@ -227,6 +227,15 @@ impl MachineHandle {
         self.shared.dir.free_space()
     }
 
+    /// See [`DataDir::check_files`]. Blocking.
+    pub fn check_files(&self, others: impl Fn() -> Vec<PathBuf>) {
+        self.shared.dir.check_files(others);
+    }
+
+    pub fn has_lost_files(&self) -> bool {
+        self.shared.dir.lost_file().is_some()
+    }
+
     /// See [`DataDir::create_reserve`].
     pub fn create_reserve(&self) -> Result<(), DiskError> {
         self.shared.dir.create_reserve()

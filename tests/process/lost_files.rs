@@ -1,0 +1,92 @@
+//! A node whose files are deleted while it runs.
+
+use std::fs;
+use std::path::Path;
+
+use berth_tests::process::{Cluster, ClusterOptions, copy_dir, eventually, pages_dirs};
+
+use crate::common::binary;
+
+const HUB: &str = "a.azure-devices.net";
+
+async fn start(nodes: usize) -> Cluster {
+    let cluster = Cluster::start(binary(), nodes, ClusterOptions::default());
+    cluster.wait_all_ready().await;
+    let cli = cluster.cli(0);
+    cli.ok("stamp create s");
+    cli.ok(&format!("hub create {HUB} --stamp s"));
+    cli.ok(&format!("device assign kept --hub {HUB}"));
+    cluster
+}
+
+/// Waits until node `observer` has the condition.
+async fn await_condition(cluster: &Cluster, observer: usize) {
+    let is_shown = eventually(|| async {
+        let status = cluster.status(observer).await?;
+        status.conditions.iter().any(|condition| condition.kind == "FILES_LOST").then_some(())
+    });
+    assert!(is_shown.await.is_some(), "the status has no FILES_LOST\n{}", cluster.logs());
+}
+
+async fn assert_single_node_keeps_its_last_copy(lose: impl FnOnce(&Path)) {
+    let mut cluster = start(1).await;
+    lose(&cluster.nodes()[0].data_dir);
+    await_condition(&cluster, 0).await;
+    let cli = cluster.cli(0);
+    let folder = tempfile::tempdir().unwrap();
+    for line in [
+        format!("device assign new --hub {HUB}"),
+        "device remove kept".to_owned(),
+        format!("backup --out {}/backup", folder.path().display()),
+    ] {
+        let output = cli.run(&format!("{line} --timeout 2s"));
+        assert!(
+            output.code != Some(0) && output.err.contains("has lost its data files"),
+            "{line}: {output:?}"
+        );
+    }
+    assert!(cli.ok("export").contains("kept"));
+    assert!(cli.ok("export --topology").contains(HUB));
+    assert!(cluster.is_running(0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_without_its_directory_refuses_writes_and_exports() {
+    assert_single_node_keeps_its_last_copy(|data| fs::remove_dir_all(data).unwrap()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_without_its_log_refuses_writes_and_exports() {
+    assert_single_node_keeps_its_last_copy(|data| fs::remove_dir_all(data.join("log")).unwrap()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_without_its_pages_refuses_writes_and_exports() {
+    assert_single_node_keeps_its_last_copy(|data| {
+        fs::remove_dir_all(data.join(&pages_dirs(data).0[0])).unwrap()
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_whose_directory_is_replaced_by_a_copy_refuses_writes_and_exports() {
+    assert_single_node_keeps_its_last_copy(|data| {
+        let copy = data.with_extension("copy");
+        copy_dir(data, &copy);
+        fs::rename(data, data.with_extension("old")).unwrap();
+        fs::rename(&copy, data).unwrap();
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_without_its_files_hands_over() {
+    let cluster = start(3).await;
+    let leader = cluster.leader().await;
+    let other = (leader + 1) % 3;
+    fs::remove_dir_all(&cluster.nodes()[leader].data_dir).unwrap();
+    await_condition(&cluster, other).await;
+    let has_handed_over = eventually(|| async { (cluster.leader().await != leader).then_some(()) });
+    assert!(has_handed_over.await.is_some(), "{}", cluster.logs());
+    cluster.cli(other).ok(&format!("device assign new --hub {HUB}"));
+}
