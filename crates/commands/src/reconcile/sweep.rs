@@ -275,7 +275,7 @@ mod tests {
             lines[2..],
             [
                 "Drift: 2 WRONG_HUB; `berth reconcile drift` lists them.",
-                "Changed: 1 enrollments updated to match the directory.",
+                "Changed: 1 enrollment updated to match the directory.",
                 "Problem: h1 has no credential",
                 "Problem: h2 has none",
             ]
