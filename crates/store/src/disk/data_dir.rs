@@ -7,7 +7,7 @@ use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
+use std::sync::atomic::AtomicBool;
 
 pub(super) const LOCK: &str = "LOCK";
 pub(super) const CURRENT: &str = "CURRENT";
@@ -30,8 +30,7 @@ const BALLAST_STEP_BYTES: usize = 1 << 20;
 pub struct DataDir {
     path: PathBuf,
     pub(super) lock: File,
-    /// The first file that [`Self::check_files`] has missed.
-    pub(super) lost: OnceLock<PathBuf>,
+    pub(super) has_lost_files: AtomicBool,
     /// Lets tests override the free space.
     #[cfg(test)]
     pub(crate) free_bytes: parking_lot::Mutex<Option<u64>>,
@@ -85,7 +84,7 @@ impl DataDir {
         Ok(Self {
             path,
             lock,
-            lost: OnceLock::new(),
+            has_lost_files: AtomicBool::new(false),
             #[cfg(test)]
             free_bytes: parking_lot::Mutex::default(),
         })
@@ -122,7 +121,7 @@ impl DataDir {
     }
 
     pub fn free_space(&self) -> Result<FreeSpace, DiskError> {
-        if self.lost.get().is_some() {
+        if self.has_lost_files() {
             return Ok(FreeSpace::WITHOUT_FILES);
         }
         let stat = rustix::fs::statvfs(&self.path)

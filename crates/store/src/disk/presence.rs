@@ -3,17 +3,16 @@
 //! An open file accepts writes and syncs after its deletion, so no write fails. The next start would lose them all.
 
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 
 use super::data_dir::{CURRENT, CurrentFile, DataDir, LOCK};
-
-/// The file in which sled keeps the pages.
-const DATABASE: &str = "db";
+use super::tree::DATABASE;
 
 impl DataDir {
-    /// Checks the pages, and the files that `others` lists. After a loss, [`Self::lost_file`] is set until a restart.
+    /// Checks the pages, and the files that `others` lists. After a loss, [`Self::has_lost_files`] is true until a restart.
     pub fn check_files(&self, others: impl Fn() -> Vec<PathBuf>) {
-        if self.lost.get().is_some() {
+        if self.has_lost_files() {
             return;
         }
         let needed = || [self.page_files(), others()].concat();
@@ -25,12 +24,12 @@ impl DataDir {
                 path = %path.display(),
                 "a file of the data directory was deleted or replaced; this node stops accepting writes"
             );
-            self.lost.get_or_init(|| path);
+            self.has_lost_files.store(true, Ordering::Relaxed);
         }
     }
 
-    pub fn lost_file(&self) -> Option<&Path> {
-        self.lost.get().map(PathBuf::as_path)
+    pub fn has_lost_files(&self) -> bool {
+        self.has_lost_files.load(Ordering::Relaxed)
     }
 
     fn page_files(&self) -> Vec<PathBuf> {

@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+/// The file in which sled keeps the pages.
+pub(super) const DATABASE: &str = "db";
 /// sled's cache size. Startup, snapshots and scrubs read each value once, so a larger cache would only hold memory.
 const CACHE_BYTES: u64 = 1 << 20;
 /// Extra lookups per scanned value, to make sled enforce its cache limit.
@@ -48,7 +50,7 @@ impl PageTree {
                 .flush_every_ms(Some(FLUSH_MS))
                 .mode(sled::Mode::LowSpace)
         };
-        let path = dir.join("db");
+        let path = dir.join(DATABASE);
         let db = loop {
             match with_read_ahead(&path, || config().open()) {
                 Ok(db) => break db,
@@ -104,7 +106,7 @@ impl PageTree {
     /// On macOS, only `F_FULLFSYNC` is durable. The syncs of [`File`] use it, but a plain `fsync` does not.
     pub(crate) fn sync(&self) -> Result<(), DiskError> {
         self.flush()?;
-        self.file.sync_data().map_err(|source| DiskError::Sync { path: self.dir.join("db"), source })
+        self.file.sync_data().map_err(|source| DiskError::Sync { path: self.dir.join(DATABASE), source })
     }
 
     /// Closes the tree and syncs its files, which then no longer change. Returns `false` if it is still in
@@ -116,7 +118,7 @@ impl PageTree {
         let deadline = Instant::now() + LOCK_WAIT;
         while let Err(errno) = rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
             if errno != rustix::io::Errno::WOULDBLOCK {
-                return Err(DiskError::io("lock", &dir.join("db"), errno.into()));
+                return Err(DiskError::io("lock", &dir.join(DATABASE), errno.into()));
             }
             if Instant::now() >= deadline {
                 return Ok(false);
@@ -124,7 +126,7 @@ impl PageTree {
             std::thread::sleep(LOCK_RETRY_INTERVAL);
         }
         // Sync the original descriptor: one opened after a write-back error may not report that error.
-        file.sync_data().map_err(|source| DiskError::Sync { path: dir.join("db"), source })?;
+        file.sync_data().map_err(|source| DiskError::Sync { path: dir.join(DATABASE), source })?;
         sync_files(&dir)?;
         Ok(true)
     }

@@ -233,7 +233,7 @@ impl MachineHandle {
     }
 
     pub fn has_lost_files(&self) -> bool {
-        self.shared.dir.lost_file().is_some()
+        self.shared.dir.has_lost_files()
     }
 
     /// See [`DataDir::create_reserve`].
