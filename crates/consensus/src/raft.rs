@@ -7,6 +7,7 @@
 //! - [`grouper`] packs commands into entries and `quorum` replicates them.
 //! - [`read_index`] batches reads and `barrier` confirms them.
 //! - [`network`] is the peer client and [`peer_service`] is the server. [`identity`] checks each caller.
+//! - `changes` tells the background tasks of a new role, leader or membership.
 //! - `probe` measures the links; `election` uses the result to time elections.
 //! - `fitness` says whether a node may lead. `succession` hands over while the leader may not.
 //! - `vote_guard` restricts votes after a restart. `discovery` finds members that have moved.
@@ -16,6 +17,7 @@ mod adaptor;
 mod assemble;
 mod barrier;
 pub mod bootstrap;
+mod changes;
 pub mod dial;
 mod discovery;
 pub mod disk_space;

@@ -9,6 +9,7 @@ use futures_util::future::{BoxFuture, pending};
 
 use super::barrier::RaftBarrier;
 use super::bootstrap::{ResolvedNode, resolve_node};
+use super::changes::{self, Changes};
 use super::discovery::Discovery;
 use super::feature_upgrade;
 use super::grouper::Grouper;
@@ -27,6 +28,7 @@ use super::{election, founders, probe, removal, succession};
 pub(super) struct RaftParts {
     pub(super) id: u64,
     pub(super) raft: Raft,
+    pub(super) changes: Changes,
     pub(super) membership: MembershipManager,
     pub(super) grouper: Grouper,
     pub(super) reads: ReadIndex,
@@ -110,14 +112,10 @@ pub(super) async fn assemble(
         founders::promote_replacements(raft.clone(), Arc::clone(&links), membership.clone(), start.clone())
             .boxed(),
     );
-    let discovery = Discovery {
-        raft: raft.clone(),
-        links: Arc::clone(&links),
-        membership: membership.clone(),
-        start,
-        local: node.clone(),
-    };
-    tokio::spawn(discovery.run().boxed());
+    let changes = changes::watch(&raft);
+    let discovery =
+        Discovery { links: Arc::clone(&links), membership: membership.clone(), start, local: node.clone() };
+    tokio::spawn(discovery.run(changes.clone()).boxed());
     let maintenance = MaintenanceTask {
         raft: raft.clone(),
         links: Arc::clone(&links),
@@ -127,9 +125,11 @@ pub(super) async fn assemble(
         hash_key: seed.hash_key,
         founder_levels,
     };
-    tokio::spawn(maintenance.run().boxed());
+    tokio::spawn(maintenance.run(changes.clone()).boxed());
     tokio::spawn(probe::run(raft.clone(), Arc::clone(&links), timing).boxed());
-    tokio::spawn(election::run(raft.clone(), Arc::clone(&links), Arc::clone(&guard), timing).boxed());
+    tokio::spawn(
+        election::run(raft.clone(), changes.clone(), Arc::clone(&links), Arc::clone(&guard), timing).boxed(),
+    );
     tokio::spawn(succession::run(Arc::clone(&links), membership.clone()).boxed());
     let (leader, peers) = (raft.clone(), Arc::clone(&links));
     tokio::spawn(async move { peers.detector().watch_own_term(&leader).await }.boxed());
@@ -145,5 +145,16 @@ pub(super) async fn assemble(
         work,
         audit,
     );
-    Ok(RaftParts { id: node_id, raft, membership, grouper, reads, read_task, links, forwarded, guard })
+    Ok(RaftParts {
+        id: node_id,
+        raft,
+        changes,
+        membership,
+        grouper,
+        reads,
+        read_task,
+        links,
+        forwarded,
+        guard,
+    })
 }

@@ -22,7 +22,8 @@
 //! guard again for each request, because a stream outlives changes of all three.
 //!
 //! A quorum is a majority of every voter set in the leader's membership, so the argument also holds during a
-//! membership change.
+//! membership change. That membership comes from openraft's metrics, and can be one change behind. A change adds or
+//! removes only one voter, so the old quorums intersect the new ones.
 //!
 //! # The read index
 //!
@@ -33,7 +34,8 @@
 //! - The highest commit position that it has sent to a peer. A peer can apply an entry before the leader does, and
 //!   serve it to a reader. The leader records the position before the message leaves.
 //!
-//! openraft's metrics are no substitute for the second position, because openraft sends it before it reports it.
+//! openraft's metrics are no substitute for the second position. Its main loop reports them only at the start of a round, and
+//! can commit and send several positions within one round.
 //!
 //! # Reverted disks
 //!

@@ -11,11 +11,10 @@ use std::time::Duration;
 use berth_store::raft::BerthNode;
 use futures_util::future::join_all;
 use openraft::ServerState;
-use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 
 use super::bootstrap::StartMode;
-use super::machine::Raft;
+use super::changes::Changes;
 use super::membership::{FIELD_BYTES_MAX, MembershipManager, NODES_MAX};
 use super::network::PeerLinks;
 
@@ -55,7 +54,6 @@ impl AddressBook {
 }
 
 pub(super) struct Discovery {
-    pub raft: Raft,
     pub links: Arc<PeerLinks>,
     pub membership: MembershipManager,
     pub start: StartMode,
@@ -64,20 +62,19 @@ pub(super) struct Discovery {
 
 impl Discovery {
     /// Runs until Raft's runtime shuts down.
-    pub(super) async fn run(self) {
+    pub(super) async fn run(self, mut changes: Changes) {
         let addresses = self.links.addresses();
         let _ = addresses.advertised.set(self.local.peer_addr.clone());
-        let mut metrics = self.raft.server_metrics();
         loop {
             let (stored, is_leader) = {
-                let metrics = metrics.borrow_and_update();
+                let metrics = changes.borrow_and_update();
                 (Arc::clone(&metrics.membership_config), metrics.state == ServerState::Leader)
             };
             let members = stored.membership();
             addresses.moved.lock().retain(|id, _| members.get_node(id).is_some());
             self.links.detector().retain_members(|id| members.get_node(&id).is_some());
             join_all(members.nodes().map(|(id, node)| self.update_member(*id, node, is_leader))).await;
-            if let Ok(Err(_)) = tokio::time::timeout(INTERVAL, metrics.changed()).await {
+            if let Ok(Err(_)) = tokio::time::timeout(INTERVAL, changes.changed()).await {
                 return;
             }
         }

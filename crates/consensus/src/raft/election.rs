@@ -11,6 +11,7 @@ use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
 
+use super::changes::Changes;
 use super::fitness::{local_facts, may_lead};
 use super::machine::Raft;
 use super::network::PeerLinks;
@@ -19,14 +20,19 @@ use super::timing::Timing;
 use super::vote_guard::{RETRY_PAUSE, VoteGuard};
 
 /// Starts a pre-vote whenever the election timeout expires. Runs until Raft stops.
-pub(super) async fn run(raft: Raft, links: Arc<PeerLinks>, guard: Arc<VoteGuard>, timing: Timing) {
+pub(super) async fn run(
+    raft: Raft,
+    mut changes: Changes,
+    links: Arc<PeerLinks>,
+    guard: Arc<VoteGuard>,
+    timing: Timing,
+) {
     let id = *raft.node_id();
-    let mut metrics = raft.server_metrics();
     let mut last_campaign = None;
     let mut jitter = rand::random();
     loop {
         let (state, leader, voters) = {
-            let metrics = metrics.borrow_and_update();
+            let metrics = changes.borrow_and_update();
             let voters: Vec<u64> = metrics.membership_config.membership().voter_ids().collect();
             (metrics.state, metrics.current_leader, voters)
         };
@@ -65,7 +71,7 @@ pub(super) async fn run(raft: Raft, links: Arc<PeerLinks>, guard: Arc<VoteGuard>
         tokio::select! {
             // The timeout shrinks as soon as the node may lead again.
             () = tokio::time::sleep(remaining.min(probe::INTERVAL)), if is_armed => {}
-            changed = metrics.changed() => match changed {
+            changed = changes.changed() => match changed {
                 Ok(()) => jitter = rand::random(),
                 Err(_) => return,
             },

@@ -1,11 +1,9 @@
 //! Tracks heartbeat acknowledgements. Only heartbeats sent after a read arrived can confirm that read.
 //!
-//! openraft's quorum check is not sufficient. It can take the response to one append for the response to the
-//! next append that ends at the same entry. If the leader was paused and replaced in between, the old
-//! response would confirm a stale read. Each heartbeat is a separate call, so this module always matches a
-//! response to its request.
+//! Each heartbeat is a separate call, so this module always matches a response to its request. It also counts the
+//! confirmations of `barrier`, which bypass openraft and do not wait for the peer's log.
 //!
-//! On slow links `network` also reports late heartbeat responses to openraft as new ones. Reads and the Azure
+//! On slow links `network` reports late heartbeat responses to openraft as new ones. Reads and the Azure
 //! write fence must therefore rely on this module, never on openraft's lease or acknowledgement times.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -12,9 +12,9 @@ use berth_store::machine::FIRST_LEVEL;
 use berth_store::payload::{Genesis, RaiseLevel};
 use berth_store::raft::{BerthNode, Payload};
 use openraft::ServerState;
-use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
 
+use super::changes::Changes;
 use super::identity::read_uuid;
 use super::machine::{Clock, Raft};
 use super::membership::MembershipManager;
@@ -45,12 +45,11 @@ struct MembershipView {
 
 impl MaintenanceTask {
     /// Runs until Raft stops.
-    pub async fn run(self) {
-        let mut metrics = self.raft.server_metrics();
+    pub(super) async fn run(self, mut changes: Changes) {
         loop {
             // Mark the value as seen now, so that a change during the work triggers another iteration.
             let current = {
-                let latest = metrics.borrow_and_update();
+                let latest = changes.borrow_and_update();
                 let membership = latest.membership_config.membership();
                 MembershipView {
                     is_leader: latest.state == ServerState::Leader,
@@ -67,7 +66,7 @@ impl MaintenanceTask {
                 tokio::time::sleep(RETRY_PAUSE).await;
                 continue;
             }
-            if metrics.changed().await.is_err() {
+            if changes.changed().await.is_err() {
                 return;
             }
         }

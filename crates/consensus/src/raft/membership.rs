@@ -437,8 +437,8 @@ impl MembershipManager {
 
 /// Forces an election if the target of a leadership transfer does not start one.
 ///
-/// openraft cannot cancel a transfer. The leader rejects all requests for the rest of its term, while its heartbeats keep
-/// the followers from electing another leader.
+/// openraft ends a failed transfer only with its own election timer, which `election` replaces. The leader would reject all
+/// requests for the rest of its term, while its heartbeats keep the followers from electing another leader.
 async fn recover_failed_transfer(raft: Raft, term: u64) {
     let is_over = move |metrics: &RaftMetrics<BerthConfig>| metrics.current_term > term;
     if raft.wait(Some(TRANSFER_ABANDON_AFTER)).metrics(is_over, "the term ends").await.is_err() {

@@ -3,7 +3,6 @@
 //! Each peer has four connections, so snapshots, entries and forwarded calls never block a heartbeat or a
 //! vote. Read barriers have further connections.
 
-mod append_stream;
 mod barrier_stream;
 mod client;
 mod hello;
@@ -18,7 +17,7 @@ use std::time::{Duration, Instant};
 use berth_proto::internal as pb;
 use berth_proto::internal::peer_service_client::PeerServiceClient;
 use berth_store::raft::{BerthConfig, BerthNode, LogId, Vote};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tonic::transport::Channel;
@@ -242,7 +241,7 @@ impl PeerLinks {
         // The call outlives its barrier, because HTTP/2 closes a connection with many cancelled calls.
         tokio::spawn(async move {
             if let Ok(response) = with_timeout(QUORUM_TIMEOUT, client.append(request)).await
-                && let Ok(AppendEntriesResponse::Success) = wire::from_append_response(response)
+                && let Ok(Ok(_)) = wire::from_append_response(response, None)
             {
                 acks.record(peer, vote, sent_at);
             }

@@ -25,6 +25,7 @@ use uuid::Uuid;
 
 use super::assemble::{RaftParts, assemble};
 use super::bootstrap::{BootstrapError, StartMode};
+use super::changes::Changes;
 use super::dial::Dial;
 use super::disk_space::VoterDiskSpace;
 use super::divergence::Divergence;
@@ -118,6 +119,7 @@ pub enum NodeStopReason {
 pub struct RaftNode {
     id: u64,
     raft: Raft,
+    changes: Changes,
     membership: MembershipManager,
     grouper: Grouper,
     reads: ReadIndex,
@@ -174,12 +176,23 @@ impl RaftNode {
                     return Err(error);
                 }
             };
-            let RaftParts { id, raft, membership, grouper, reads, read_task, links, forwarded, guard } =
-                parts;
+            let RaftParts {
+                id,
+                raft,
+                changes,
+                membership,
+                grouper,
+                reads,
+                read_task,
+                links,
+                forwarded,
+                guard,
+            } = parts;
             let runtime = Mutex::new(runtime.into_inner());
             Ok(Self {
                 id,
                 raft,
+                changes,
                 membership,
                 grouper,
                 reads,
@@ -344,7 +357,7 @@ impl RaftNode {
             let mut expulsion = self.identity_store.expulsion();
             // The full metrics change with every Raft event, and would wake this task for each. This channel changes
             // rarely, and it closes right after Raft has published its error.
-            let mut server = self.raft.server_metrics();
+            let mut server = self.changes.clone();
             loop {
                 tokio::select! {
                     changed = server.changed() => if changed.is_err() {

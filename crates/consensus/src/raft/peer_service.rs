@@ -17,7 +17,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, StreamExt};
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::RaftError;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tonic::body::Body;
@@ -284,7 +284,7 @@ impl PeerService for PeerPort {
 
     async fn vote(&self, request: Request<pb::VoteRequest>) -> Result<Response<pb::VoteResponse>, Status> {
         let handles = self.check_candidate(&request)?;
-        let request = wire::from_vote_request(request.get_ref()).map_err(invalid)?;
+        let request = wire::from_vote_request(request.get_ref(), handles.vote()).map_err(invalid)?;
         let response = handles.raft.vote(request).await.map_err(fatal)?;
         Ok(Response::new(wire::vote_response(&response)))
     }
@@ -294,7 +294,7 @@ impl PeerService for PeerPort {
         request: Request<pb::VoteRequest>,
     ) -> Result<Response<pb::VoteResponse>, Status> {
         let handles = self.check_candidate(&request)?;
-        let request = wire::from_vote_request(request.get_ref()).map_err(invalid)?;
+        let request = wire::from_vote_request(request.get_ref(), handles.vote()).map_err(invalid)?;
         let response = handles.raft.pre_vote(request).await.map_err(fatal)?;
         Ok(Response::new(wire::vote_response(&response)))
     }
@@ -308,12 +308,12 @@ impl PeerService for PeerPort {
         let request = wire::from_append_request(request.into_inner()).map_err(invalid)?;
         handles.check_append(self.links.detector(), &request)?;
         if confirm_only && request.vote.leader_id.term == handles.barrier.term() {
-            return Ok(Response::new(wire::append_response(AppendEntriesResponse::Success)));
+            return Ok(Response::new(wire::heartbeat_response(&Ok(None))));
         }
         self.links.health().record_leader_contact();
         *self.last_heartbeat.lock() = Instant::now();
         let response = handles.raft.append_entries(request).await.map_err(fatal)?;
-        Ok(Response::new(wire::append_response(response)))
+        Ok(Response::new(wire::heartbeat_response(&response)))
     }
 
     async fn append_stream(

@@ -12,15 +12,8 @@ const APPEND_ENTRIES_MAX: u64 = 512;
 /// Capacity of openraft's API queue. The grouper uses at most four slots. The rest are for reads, votes,
 /// membership changes and metrics.
 const API_QUEUE_MAX: u64 = 1_024;
-/// Capacity of openraft's notification queue. The core task both sends to it and drains it, so a full queue
-/// deadlocks. It must hold all ticks, five per heartbeat, of the longest disk stall. This covers half an hour
-/// at the shortest heartbeat interval and four hours at the default.
-const NOTIFICATION_QUEUE_MAX: u64 = 1 << 21;
 /// Capacity of the state machine's command queue.
 const MACHINE_QUEUE_MAX: u64 = 256;
-/// Lag at which a follower gets a snapshot although the entries still exist. It far exceeds the entries
-/// between two checkpoints, so in practice only purged entries cause a snapshot.
-const LAG_ENTRIES_MAX: u64 = 1_000_000;
 /// Entries retained before a snapshot for slightly lagging followers. Each can be 2 MiB.
 pub const KEPT_ENTRIES: u64 = 256;
 /// Timeout for a stalled snapshot transfer, and again for verification and installation.
@@ -97,7 +90,7 @@ impl Timing {
             election_timeout_min: millis(self.lease()).saturating_sub(1),
             election_timeout_max: millis(self.lease()),
             enable_pre_vote: Some(true),
-            // A restarted leader must win a new election, because its applied state may be behind.
+            // A restarted leader must not campaign before `vote_guard` allows it.
             enable_leader_restore: Some(false),
             // A follower whose disk lost acknowledged entries returns with a shorter log. By default that
             // stops the healthy leader. Replicate the entries again instead. Committed entries stay
@@ -106,14 +99,12 @@ impl Timing {
             max_payload_entries: REQUEST_ENTRIES_MAX,
             max_append_entries: Some(APPEND_ENTRIES_MAX),
             api_channel_size: Some(API_QUEUE_MAX),
-            notification_channel_size: Some(NOTIFICATION_QUEUE_MAX),
             state_machine_channel_size: Some(MACHINE_QUEUE_MAX),
             // Berth triggers checkpoints by bytes and time. openraft can only count entries.
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: KEPT_ENTRIES,
-            replication_lag_threshold: LAG_ENTRIES_MAX,
             install_snapshot_timeout: millis(SNAPSHOT_TIMEOUT),
-            backoff: BACKOFF.to_owned(),
+            backoff: Some(BACKOFF.to_owned()),
             ..Config::default()
         };
         config.validate().map(Arc::new)

@@ -7,8 +7,8 @@ use berth_store::raft::codec::{
 };
 use berth_store::raft::{BerthConfig, Entry, LeaderId, LogId, SnapshotMeta, Vote, log_id};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult, TransferLeaderError,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 
 /// Format version of entries and snapshots on the wire.
@@ -92,7 +92,7 @@ pub fn from_append_request(
     })
 }
 
-/// Refuses two faulty requests that openraft can send, and that its follower would accept.
+/// Refuses two faulty requests that a leader before Berth 0.4 can send, and that openraft would accept.
 fn check_append(request: &pb::AppendRequest, term: u64) -> Result<(), WireError> {
     // A stream can stall while its node loses and regains the leadership. Its entries may then never commit.
     if let Some(committed) = request.committed.filter(|committed| committed.term > term) {
@@ -109,54 +109,44 @@ fn check_append(request: &pb::AppendRequest, term: u64) -> Result<(), WireError>
     Ok(())
 }
 
-pub fn append_response(response: AppendEntriesResponse<BerthConfig>) -> pb::AppendResponse {
+/// Encodes the response to a heartbeat. It has no log position, because the caller knows that from its request.
+pub fn heartbeat_response(result: &AppendResult<BerthConfig>) -> pb::AppendResponse {
     use pb::append_response::Result as WireResult;
-    let encoded = match response {
-        AppendEntriesResponse::Success => WireResult::Stored(pb::Empty {}),
-        AppendEntriesResponse::PartialSuccess(upto) => WireResult::Matched(matched(upto.as_ref())),
-        // Only streamed responses carry the position. A unary caller knows it from its request.
-        AppendEntriesResponse::Conflict => WireResult::Conflict(pb::Conflict { at: None }),
-        AppendEntriesResponse::HigherVote(higher) => WireResult::HigherVote(vote(&higher)),
+    let encoded = match result {
+        Ok(_) => WireResult::Stored(pb::Empty {}),
+        Err(AppendError::Conflict { .. }) => WireResult::Conflict(pb::Conflict { at: None }),
+        Err(AppendError::HigherVote(higher)) => WireResult::HigherVote(vote(higher)),
     };
     pb::AppendResponse { result: Some(encoded) }
 }
 
-pub fn from_append_response(
-    response: pb::AppendResponse,
-) -> Result<AppendEntriesResponse<BerthConfig>, WireError> {
-    use pb::append_response::Result as WireResult;
-    Ok(match response.result.ok_or(WireError::Missing("result"))? {
-        WireResult::Stored(_) => AppendEntriesResponse::Success,
-        WireResult::Matched(matched) => {
-            AppendEntriesResponse::PartialSuccess(matched.upto.as_ref().map(from_position))
-        }
-        WireResult::Conflict(_) => AppendEntriesResponse::Conflict,
-        WireResult::HigherVote(higher) => AppendEntriesResponse::HigherVote(from_vote(Some(&higher))?),
-    })
-}
-
-pub fn stream_response(result: &StreamAppendResult<BerthConfig>) -> pb::AppendResponse {
+pub fn stream_response(result: &AppendResult<BerthConfig>) -> pb::AppendResponse {
     use pb::append_response::Result as WireResult;
     let encoded = match result {
         Ok(upto) => WireResult::Matched(matched(upto.as_ref())),
-        Err(StreamAppendError::Conflict(at)) => WireResult::Conflict(pb::Conflict { at: Some(position(at)) }),
-        Err(StreamAppendError::HigherVote(higher)) => WireResult::HigherVote(vote(higher)),
+        Err(AppendError::Conflict { log_id, hint: _ }) => {
+            WireResult::Conflict(pb::Conflict { at: Some(position(log_id)) })
+        }
+        Err(AppendError::HigherVote(higher)) => WireResult::HigherVote(vote(higher)),
     };
     pb::AppendResponse { result: Some(encoded) }
 }
 
-pub fn from_stream_response(
+/// `heartbeat_at` is the position that a heartbeat named. It is `None` for a response on a stream.
+pub fn from_append_response(
     response: pb::AppendResponse,
-) -> Result<StreamAppendResult<BerthConfig>, WireError> {
+    heartbeat_at: Option<LogId>,
+) -> Result<AppendResult<BerthConfig>, WireError> {
     use pb::append_response::Result as WireResult;
     Ok(match response.result.ok_or(WireError::Missing("result"))? {
-        WireResult::Stored(_) => return Err(WireError::Missing("position")),
+        WireResult::Stored(_) => Ok(heartbeat_at),
         WireResult::Matched(matched) => Ok(matched.upto.as_ref().map(from_position)),
         WireResult::Conflict(conflict) => {
-            let at = conflict.at.ok_or(WireError::Missing("position of the conflict"))?;
-            Err(StreamAppendError::Conflict(from_position(&at)))
+            let at = conflict.at.as_ref().map(from_position).or(heartbeat_at);
+            let log_id = at.ok_or(WireError::Missing("position of the conflict"))?;
+            Err(AppendError::Conflict { log_id, hint: None })
         }
-        WireResult::HigherVote(higher) => Err(StreamAppendError::HigherVote(from_vote(Some(&higher))?)),
+        WireResult::HigherVote(higher) => Err(AppendError::HigherVote(from_vote(Some(&higher))?)),
     })
 }
 
@@ -164,14 +154,24 @@ pub fn vote_request(request: &VoteRequest<BerthConfig>) -> pb::VoteRequest {
     pb::VoteRequest {
         vote: Some(vote(&request.vote)),
         last: request.last_log_id.as_ref().map(position),
-        leadership_transfer: request.leadership_transfer,
+        leadership_transfer: request.leadership_transfer_from.is_some(),
     }
 }
 
-pub fn from_vote_request(request: &pb::VoteRequest) -> Result<VoteRequest<BerthConfig>, WireError> {
+/// `own` is the receiver's vote.
+pub fn from_vote_request(
+    request: &pb::VoteRequest,
+    own: Vote,
+) -> Result<VoteRequest<BerthConfig>, WireError> {
     let last = request.last.as_ref().map(from_position);
-    let mut decoded = VoteRequest::new(from_vote(request.vote.as_ref())?, last);
-    decoded.leadership_transfer = request.leadership_transfer;
+    let vote = from_vote(request.vote.as_ref())?;
+    let mut decoded = VoteRequest::new(vote, last);
+    // The message does not name the leader that began a transfer. Its target campaigns for the next term, and a term has
+    // only one leader.
+    let is_next_term = own.leader_id.term.checked_add(1) == Some(vote.leader_id.term);
+    if request.leadership_transfer && is_next_term {
+        decoded.leadership_transfer_from = Some(own);
+    }
     Ok(decoded)
 }
 
@@ -284,14 +284,13 @@ mod tests {
                 let _ = from_append_request(message);
             }
             if let Ok(message) = pb::AppendResponse::decode(bytes.as_slice()) {
-                let _ = from_append_response(message);
-                let _ = from_stream_response(message);
+                let _ = from_append_response(message, None);
             }
             if let Ok(message) = pb::SnapshotHead::decode(bytes.as_slice()) {
                 let _ = from_snapshot_head(&message);
             }
             if let Ok(message) = pb::VoteRequest::decode(bytes.as_slice()) {
-                let _ = from_vote_request(&message);
+                let _ = from_vote_request(&message, Vote::new_committed(1, 1));
             }
         }
 
@@ -307,9 +306,28 @@ mod tests {
             let decoded = from_append_request(pb::AppendRequest::decode(bytes.as_slice()).unwrap()).unwrap();
             prop_assert_eq!(decoded.entries, entries);
             prop_assert_eq!((decoded.vote, decoded.leader_commit), (leader, Some(log_id(3, 4))));
-            let result = if higher { Err(StreamAppendError::HigherVote(leader)) } else { Ok(Some(log_id(1, 2))) };
-            prop_assert_eq!(from_stream_response(stream_response(&result)).unwrap(), result);
+            let result = if higher { Err(AppendError::HigherVote(leader)) } else { Ok(Some(log_id(1, 2))) };
+            prop_assert_eq!(from_append_response(stream_response(&result), None).unwrap(), result);
         }
+    }
+
+    #[test]
+    fn heartbeat_response_refers_to_the_position_of_its_request() {
+        let at = log_id(2, 7);
+        for result in [Ok(Some(at)), Err(AppendError::Conflict { log_id: at, hint: None })] {
+            assert_eq!(from_append_response(heartbeat_response(&result), Some(at)).unwrap(), result);
+        }
+    }
+
+    #[test]
+    fn transfer_overrides_only_the_lease_of_its_leader() {
+        let leader = Vote::new_committed(5, 1);
+        let mut request = VoteRequest::new(Vote::new(6, 2), None);
+        let decode = |request: &_, own| from_vote_request(&vote_request(request), own).unwrap();
+        assert_eq!(decode(&request, leader), request);
+        request.leadership_transfer_from = Some(leader);
+        assert_eq!(decode(&request, leader), request);
+        assert_eq!(decode(&request, Vote::new_committed(4, 3)).leadership_transfer_from, None);
     }
 
     fn decode(previous: Option<u64>, indexes: &[u64], committed_term: u64) -> Result<(), WireError> {

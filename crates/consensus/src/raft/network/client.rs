@@ -13,15 +13,14 @@ use openraft::network::{
     Backoff, RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential,
 };
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, errors};
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tonic::{Code, Response, Status};
 
-use super::append_stream::{end_when_stuck, fail_if_empty};
 use super::{Client, Lane, PeerLinks, STREAM_OPEN_TIMEOUT, with_timeout};
 use crate::raft::heartbeats::QUORUM_TIMEOUT;
 use crate::raft::{snapshot, wire};
@@ -38,24 +37,16 @@ pub struct PeerClient {
     /// Heartbeats are unary calls on the control lane. Entries use a stream.
     is_heartbeat: bool,
     /// The latest heartbeat response that arrived after its caller had timed out.
-    late: Arc<Mutex<Option<LateResponse>>>,
+    late: Arc<Mutex<Option<AppendResult<BerthConfig>>>>,
 }
 
-struct LateResponse {
-    prev_log_id: Option<LogId>,
-    response: AppendEntriesResponse<BerthConfig>,
-}
-
-impl LateResponse {
-    /// Converts this into the response to a later heartbeat.
-    fn reuse(self, prev_log_id: Option<LogId>) -> AppendEntriesResponse<BerthConfig> {
-        match self.response {
-            // A conflict at another log position only shows that the peer accepts this leader.
-            AppendEntriesResponse::Conflict if self.prev_log_id != prev_log_id => {
-                AppendEntriesResponse::Success
-            }
-            response => response,
-        }
+/// Converts a late response into the response to a later heartbeat, which named `prev_log_id`.
+fn reuse(late: AppendResult<BerthConfig>, prev_log_id: Option<LogId>) -> AppendResult<BerthConfig> {
+    match late {
+        Err(AppendError::HigherVote(_)) => late,
+        Err(AppendError::Conflict { log_id, .. }) if Some(log_id) == prev_log_id => late,
+        // A conflict at another log position only shows that the peer accepts this leader.
+        Ok(_) | Err(AppendError::Conflict { .. }) => Ok(prev_log_id),
     }
 }
 
@@ -84,14 +75,14 @@ impl RaftNetworkV2<BerthConfig> for PeerClient {
 
     /// Sends a heartbeat. Entries always use `stream_append`.
     ///
-    /// openraft abandons a heartbeat after one interval, which is shorter than a slow round trip. The call continues in
-    /// the background, and its response stands in for the next heartbeat that times out. This keeps the leader's lease
-    /// alive. `HeartbeatAcks` records the true send time, which is what confirms reads.
+    /// openraft sends one heartbeat at a time, so the leader's lease would lapse between slow round trips. This method
+    /// therefore returns within one interval. The call continues in the background, and its response stands in for the next
+    /// heartbeat that times out. `HeartbeatAcks` records the true send time, which is what confirms reads.
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<BerthConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<BerthConfig>, RPCError<BerthConfig>> {
+    ) -> Result<AppendResult<BerthConfig>, RPCError<BerthConfig>> {
         self.check_quorum()?;
         let (vote, prev_log_id) = (request.vote, request.prev_log_id);
         let request = self.links.with_envelope(self.target, self.links.encode_append(request));
@@ -101,11 +92,11 @@ impl RaftNetworkV2<BerthConfig> for PeerClient {
         let call = async move {
             let response = with_timeout(QUORUM_TIMEOUT, client.append(request)).await;
             let response = response.map_err(|status| rpc_error(&status))?;
-            let response = wire::from_append_response(response).map_err(network_error)?;
-            if let (AppendEntriesResponse::Conflict, Some(missing)) = (&response, prev_log_id) {
+            let response = wire::from_append_response(response, prev_log_id).map_err(network_error)?;
+            if let Err(AppendError::Conflict { log_id: missing, .. }) = response {
                 links.reversions.record_conflict(target, vote.leader_id.term, missing, progress);
             }
-            if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+            if !matches!(response, Err(AppendError::HigherVote(_))) {
                 links.acks.record(target, vote, sent_at);
             }
             Ok::<_, RPCError<BerthConfig>>(response)
@@ -114,14 +105,14 @@ impl RaftNetworkV2<BerthConfig> for PeerClient {
         let late = Arc::clone(&self.late);
         tokio::spawn(async move {
             if let Err(Ok(response)) = sender.send(call.await) {
-                *late.lock() = Some(LateResponse { prev_log_id, response });
+                *late.lock() = Some(response);
             }
         });
         let result = tokio::time::timeout(option.soft_ttl(), receiver).await;
         let late = self.late.lock().take();
         match (result, late) {
             (Ok(Ok(result)), _) => result,
-            (_, Some(late)) => Ok(late.reuse(prev_log_id)),
+            (_, Some(late)) => Ok(reuse(late, prev_log_id)),
             (_, None) => Err(self.timeout(RPCTypes::AppendEntries, option.soft_ttl())),
         }
     }
@@ -133,7 +124,7 @@ impl RaftNetworkV2<BerthConfig> for PeerClient {
     ) -> BoxFuture<
         's,
         Result<
-            BoxStream<'s, Result<StreamAppendResult<BerthConfig>, RPCError<BerthConfig>>>,
+            BoxStream<'s, Result<AppendResult<BerthConfig>, RPCError<BerthConfig>>>,
             RPCError<BerthConfig>,
         >,
     >
@@ -144,8 +135,7 @@ impl RaftNetworkV2<BerthConfig> for PeerClient {
             return stream_append_sequential(self, input, option);
         }
         Box::pin(async move {
-            // openraft applies its retry backoff inside the input stream. A call that cannot connect never
-            // polls its input and would be retried in a busy loop, so poll the input first.
+            // The first request names the leader's term.
             let Some(first) = input.next().await else {
                 return Ok(Box::pin(stream::empty()) as BoxStream<'s, _>);
             };
@@ -153,8 +143,8 @@ impl RaftNetworkV2<BerthConfig> for PeerClient {
             let (links, target, term) = (Arc::clone(&self.links), self.target, first.vote.leader_id.term);
             let progress = links.reversions.progress(target);
             let sender = Arc::clone(&links);
-            let requests = end_when_stuck(stream::iter([first]).chain(input))
-                .map(move |request| sender.encode_append(request));
+            let requests =
+                stream::iter([first]).chain(input).map(move |request| sender.encode_append(request));
             let request = self.links.with_envelope(self.target, requests);
             let mut client = self.client(Lane::Entries)?;
             let open = self.call_with_timeout(
@@ -163,17 +153,17 @@ impl RaftNetworkV2<BerthConfig> for PeerClient {
                 client.append_stream(request),
             );
             let responses = open.await?.map(|response| match response {
-                Ok(response) => wire::from_stream_response(response).map_err(network_error),
+                Ok(response) => wire::from_append_response(response, None).map_err(network_error),
                 Err(status) => Err(rpc_error(&status)),
             });
             let responses = responses.inspect(move |response| match response {
                 Ok(Ok(acked)) => links.reversions.record_ack(target, term, *acked),
-                Ok(Err(StreamAppendError::Conflict(missing))) => {
+                Ok(Err(AppendError::Conflict { log_id: missing, .. })) => {
                     links.reversions.record_conflict(target, term, *missing, progress);
                 }
                 _ => {}
             });
-            Ok(Box::pin(fail_if_empty(responses)) as BoxStream<'s, _>)
+            Ok(Box::pin(responses) as BoxStream<'s, _>)
         })
     }
 

@@ -26,6 +26,11 @@ pub struct RaftHandles {
 }
 
 impl RaftHandles {
+    /// Returns the vote that this node has stored.
+    pub(super) fn vote(&self) -> Vote {
+        self.raft.server_metrics().borrow_watched().vote
+    }
+
     /// Fails if this node must not follow the leader that sent these positions of its log.
     pub(super) fn check_leader(
         &self,
