@@ -62,7 +62,7 @@ async fn histories_with_pauses_are_linearizable() {
     let mut random = StdRng::seed_from_u64(seed);
     let cluster = Cluster::start(binary(), 3, ClusterOptions::default());
     cluster.wait_all_ready().await;
-    let load = Load::start(cluster.endpoints(), seed).await;
+    let load = Load::start(cluster.endpoints(), seed).await.with_merged_lookups(seed);
     let pauses = PAUSES_PER_ROUND * common::rounds();
     for round in 0..pauses {
         let leader = cluster.leader().await;
@@ -87,6 +87,7 @@ async fn histories_with_pauses_are_linearizable() {
             cluster.logs()
         );
     }
+    assert!(load.merged_calls() > 0, "no lookups shared a call");
     let history = load.finish().await;
     cluster.wait_all_ready().await;
     cluster.assert_equal_digests().await;

@@ -6,6 +6,7 @@
 mod caller;
 mod cut_over;
 mod handover;
+mod merged;
 mod watcher;
 
 use std::net::SocketAddr;
@@ -59,7 +60,10 @@ struct LoadState {
     started: Instant,
     stopped: AtomicBool,
     accepted: AtomicU64,
+    /// The highest revision of an acknowledged write.
+    acknowledged: AtomicU64,
     lookups: AtomicU64,
+    merged_calls: AtomicU64,
     moves: AtomicU64,
     leader: AtomicUsize,
     endpoints: Vec<SocketAddr>,
@@ -101,7 +105,9 @@ impl Load {
             started: Instant::now(),
             stopped: AtomicBool::new(false),
             accepted: AtomicU64::new(0),
+            acknowledged: AtomicU64::new(0),
             lookups: AtomicU64::new(0),
+            merged_calls: AtomicU64::new(0),
             moves: AtomicU64::new(0),
             leader: AtomicUsize::new(0),
             endpoints,
@@ -163,6 +169,17 @@ impl Load {
         Self { workers, shared }
     }
 
+    /// Adds concurrent lookups that `berth-client` merges into shared calls.
+    pub fn with_merged_lookups(mut self, seed: u64) -> Self {
+        self.workers.spawn(LoadWorker::new(&self.shared, seed, u64::MAX).run(WorkerRole::MergedRead));
+        self
+    }
+
+    /// Calls that the resolver of [`Load::with_merged_lookups`] has shared so far.
+    pub fn merged_calls(&self) -> u64 {
+        self.shared.merged_calls.load(Ordering::Relaxed)
+    }
+
     /// Writes acknowledged so far.
     pub fn accepted(&self) -> u64 {
         self.shared.accepted.load(Ordering::Relaxed)
@@ -207,6 +224,7 @@ enum WorkerRole {
     BatchWrite(Vec<Device>),
     Read { linearizable: bool },
     BatchRead,
+    MergedRead,
     Watch,
     CutOver,
     HandOver(Vec<Device>),
@@ -251,6 +269,7 @@ impl LoadWorker {
                     self.watch().await;
                     break;
                 }
+                WorkerRole::MergedRead => self.read_merged().await,
                 WorkerRole::CutOver => self.run_cut_over().await,
                 WorkerRole::HandOver(devices) => self.run_handover(devices).await,
                 WorkerRole::Report => self.report_one().await,
@@ -301,7 +320,8 @@ impl LoadWorker {
             }
         };
         let returned_ns = if outcome == OpOutcome::Unknown { u64::MAX } else { self.now_ns() };
-        if matches!(outcome, OpOutcome::Accepted { .. }) {
+        if let OpOutcome::Accepted { revision } = outcome {
+            self.shared.acknowledged.fetch_max(revision, Ordering::SeqCst);
             self.shared.accepted.fetch_add(1, Ordering::Relaxed);
         }
         self.ops.push(Op {

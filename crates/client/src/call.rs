@@ -16,6 +16,7 @@ use tonic::Code;
 use tracing::Instrument as _;
 
 use self::retries::{ClusterFacts, Next, Retries};
+use crate::batcher::{Batcher, Traffic};
 use crate::budget::RetryBudget;
 use crate::counters::ClientCounters;
 use crate::credentials::Credentials;
@@ -39,6 +40,7 @@ pub struct Client {
     request_ids: Arc<RequestIdGenerator>,
     pub(crate) budget: Arc<RetryBudget>,
     pub(crate) counters: Arc<ClientCounters>,
+    pub(crate) batcher: Arc<Batcher>,
     /// Receives the error of a call after each failed attempt, for callers that stop waiting before the call ends.
     pub(crate) last_failure: Option<Arc<Mutex<Option<Error>>>>,
     deadline: Duration,
@@ -95,6 +97,7 @@ impl Client {
             request_ids: Arc::default(),
             budget: Arc::default(),
             counters: Arc::default(),
+            batcher: Arc::new(Batcher::new(Traffic::Lists)),
             last_failure: None,
             deadline,
         })
@@ -128,6 +131,12 @@ impl Client {
     /// Returns the total time for a call, including retries.
     pub fn deadline(&self) -> Duration {
         self.deadline
+    }
+
+    /// Returns the error for a caller that began at `started`, and whose shared call is still in flight.
+    pub(crate) fn no_response(&self, started: Instant) -> Error {
+        let last = format!("no response within {} ms", started.elapsed().as_millis());
+        Error::Unavailable { attempts: 1, tried: self.addresses(), last }
     }
 
     pub(crate) fn sync_clock(&self, attempt: &AttemptError) {

@@ -21,6 +21,7 @@
 #![warn(missing_docs)]
 
 mod backup;
+mod batcher;
 mod breaker;
 mod budget;
 mod call;

@@ -1,5 +1,7 @@
 //! Single, batch, streaming and route lookups, and reports.
 
+mod merge;
+
 use std::sync::Arc;
 
 use berth_proto::convert::NO_READ_THROUGH_KEY;
@@ -23,6 +25,7 @@ pub(crate) struct BatchAnswer {
     pub(crate) response: v1::BatchLookupResponse,
     /// False if the node has said that it would not search DPS for the unknown devices.
     pub(crate) may_read_through: bool,
+    pub(crate) is_linearizable: bool,
 }
 
 calls! {
@@ -62,23 +65,26 @@ impl Client {
 
     /// Looks up at most 10,000 devices at one revision. Returns one result per ID, in order. A device without
     /// a hub yields a negative result, not an error.
+    ///
+    /// Concurrent linearizable calls with at most 512 IDs can share one call to the cluster. Each keeps its own deadline.
     pub async fn batch_lookup(
         &self,
         request: v1::BatchLookupRequest,
     ) -> Result<v1::BatchLookupResponse, Error> {
-        Ok(self.send_batch(request).await?.response)
+        self.start_merged(request).await
     }
 
-    /// This function is not generic, so the encoder and the decoder are compiled in this crate.
+    /// This function is not generic, so the batcher is compiled in this crate.
     #[inline(never)]
-    fn start_batch(&self, request: v1::BatchLookupRequest) -> Pending<'_> {
-        self.start(request)
+    fn start_merged(&self, request: v1::BatchLookupRequest) -> Pending<'_, v1::BatchLookupResponse> {
+        Box::pin(self.merge_batch(request))
     }
 
     pub(crate) async fn send_batch(&self, request: v1::BatchLookupRequest) -> Result<BatchAnswer, Error> {
         let ids = request.device_ids.len();
         let is_packed = !request.packed_device_ids.is_empty();
-        let response = self.start_batch(request).await?;
+        let is_linearizable = is_linearizable(request.consistency.as_ref());
+        let response = self.start(request).await?;
         let may_read_through = !response.metadata.contains_key(NO_READ_THROUGH_KEY);
         let response: v1::BatchLookupResponse = response.downcast()?;
         let rows = response.hub_numbers.len();
@@ -86,7 +92,7 @@ impl Client {
             let problem = format!("{rows} results for {ids} IDs");
             return Err(Error::Protocol { problem });
         }
-        Ok(BatchAnswer { response, may_read_through })
+        Ok(BatchAnswer { response, may_read_through, is_linearizable })
     }
 
     /// Opens a stream of tagged lookups to one node. The stream does not fail over: open a new one if it
@@ -109,6 +115,11 @@ impl Client {
     ) -> Result<v1::LookupRouteResponse, Error> {
         self.send_route(v1::LookupRouteRequest { key: key.to_owned(), consistency }).await
     }
+}
+
+fn is_linearizable(consistency: Option<&v1::Consistency>) -> bool {
+    let level = consistency.and_then(|consistency| consistency.level.as_ref());
+    matches!(level, None | Some(v1::consistency::Level::Linearizable(_)))
 }
 
 fn lookup_stream_request(queue: mpsc::Receiver<v1::LookupStreamRequest>) -> Request {

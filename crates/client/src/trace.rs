@@ -16,7 +16,8 @@ tokio::task_local! {
 }
 
 /// Attaches `traceparent`, a W3C trace context, to every Berth call that `calls` makes. `None` and invalid
-/// header values are ignored. Spawned tasks do not inherit the context.
+/// header values are ignored. Spawned tasks do not inherit the context. A call that several lookups share carries the
+/// first context among them.
 ///
 /// ```no_run
 /// # async fn example(resolver: berth_client::Resolver) {

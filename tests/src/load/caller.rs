@@ -190,17 +190,24 @@ impl Caller {
         let device_ids = devices.iter().map(|device| device_id(*device)).collect();
         let request = v1::BatchLookupRequest { consistency, device_ids, ..Default::default() };
         let response = client.batch_lookup(request).await.ok()?.into_inner();
-        let rows = response.hub_numbers.iter().zip(&response.epochs).zip(&response.revisions);
-        let seen = |((number, epoch), revision): ((&u32, &u64), &u64)| {
-            let hub = match number.checked_sub(1) {
-                Some(at) => hub_number(&response.hubs.get(usize::try_from(at).ok()?)?.hub)?,
-                None if *revision == 0 => return None,
-                None => NO_HUB,
-            };
-            Some(ObservedMapping { hub, epoch: *epoch, revision: *revision })
-        };
-        let seen: Vec<Option<ObservedMapping>> = rows.map(seen).collect();
+        let (revision, seen) = observed_batch(response)?;
         assert_eq!(seen.len(), devices.len(), "expected one result for each ID");
-        Some((response.header?.revision, seen))
+        Some((revision, seen))
     }
+}
+
+/// Returns the revision and the results.
+pub(super) fn observed_batch(
+    response: v1::BatchLookupResponse,
+) -> Option<(u64, Vec<Option<ObservedMapping>>)> {
+    let rows = response.hub_numbers.iter().zip(&response.epochs).zip(&response.revisions);
+    let seen = |((number, epoch), revision): ((&u32, &u64), &u64)| {
+        let hub = match number.checked_sub(1) {
+            Some(at) => hub_number(&response.hubs.get(usize::try_from(at).ok()?)?.hub)?,
+            None if *revision == 0 => return None,
+            None => NO_HUB,
+        };
+        Some(ObservedMapping { hub, epoch: *epoch, revision: *revision })
+    };
+    Some((response.header.as_ref()?.revision, rows.map(seen).collect()))
 }

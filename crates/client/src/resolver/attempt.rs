@@ -245,17 +245,18 @@ impl Resolver {
         deadline: Instant,
     ) -> Result<Resolved, ResolveError> {
         let consistency = self.shared.options.consistency.as_ref();
+        let remaining = || deadline.saturating_duration_since(Instant::now());
         for _ in 1..RUNS_MAX {
-            let result = self.resolve_until(device_id, consistency, deadline).await;
+            let result = self.resolve_within(device_id, consistency, remaining()).await;
             let wait = match &result {
                 Err(ResolveError::NoHub(no_hub)) => rules::assignment_delay(no_hub),
                 _ => None,
             };
-            match wait.filter(|wait| *wait < deadline.saturating_duration_since(Instant::now())) {
+            match wait.filter(|wait| *wait < remaining()) {
                 Some(wait) => tokio::time::sleep(wait).await,
                 None => return result,
             }
         }
-        self.resolve_until(device_id, consistency, deadline).await
+        self.resolve_within(device_id, consistency, remaining()).await
     }
 }

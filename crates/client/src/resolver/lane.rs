@@ -9,8 +9,8 @@ use berth_proto::v1::consistency::Level;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::batcher::BatcherState;
 use super::response;
+use crate::batcher::{Batcher, Traffic};
 use crate::call::Client;
 use crate::error::Error;
 
@@ -46,7 +46,8 @@ impl ReadClass {
 #[repr(align(128))]
 pub(super) struct Lane {
     pub(super) class: ReadClass,
-    pub(super) batcher: Mutex<BatcherState>,
+    singles: Batcher,
+    lists: Batcher,
     /// Reports its failed attempts to `failure`.
     pub(super) client: Client,
     failure: Arc<Mutex<Option<Error>>>,
@@ -60,14 +61,24 @@ impl Lane {
         let failure = Arc::default();
         let mut client = client.clone();
         client.last_failure = Some(Arc::clone(&failure));
+        let (singles, lists) = match class {
+            ReadClass::Quorum => (Traffic::Linearizable, Traffic::Lists),
+            ReadClass::Token => (Traffic::Tokens, Traffic::Tokens),
+            ReadClass::Recent | ReadClass::Bounded | ReadClass::Local => (Traffic::Weak, Traffic::Lists),
+        };
         Self {
             class,
-            batcher: Mutex::default(),
+            singles: Batcher::new(singles),
+            lists: Batcher::new(lists),
             client,
             failure,
             created: Instant::now(),
             unanswered_since: AtomicU64::new(0),
         }
+    }
+
+    pub(super) fn batcher(&self, is_single: bool) -> &Batcher {
+        if is_single { &self.singles } else { &self.lists }
     }
 
     pub(super) fn record_call(&self, now: Instant) {
@@ -98,10 +109,6 @@ impl Lane {
 
     /// Returns the reason why a caller that began at `started` has no answer yet.
     pub(super) fn outage(&self, started: Instant) -> Error {
-        self.failure.lock().clone().unwrap_or_else(|| Error::Unavailable {
-            attempts: 1,
-            tried: self.client.addresses(),
-            last: format!("no response within {} ms", started.elapsed().as_millis()),
-        })
+        self.failure.lock().clone().unwrap_or_else(|| self.client.no_response(started))
     }
 }

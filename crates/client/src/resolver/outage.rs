@@ -8,6 +8,8 @@ use tokio::time::Instant;
 use super::ResolverState;
 use super::lane::ReadClass;
 use super::lookup::send_batch;
+use super::pending::LaneBackend;
+use crate::batcher;
 use crate::error::Error;
 use crate::options::{bounded, local};
 
@@ -42,7 +44,8 @@ impl ResolverState {
     }
 
     fn probe(self: &Arc<Self>, class: ReadClass) {
-        let Some(permit) = self.take_idle_slot(class) else { return };
+        let backend = LaneBackend { shared: Arc::clone(self), class, is_single: true };
+        let Some(permit) = batcher::take_idle_slot(&backend) else { return };
         let consistency = match class {
             ReadClass::Bounded => bounded(self.options.bounded_age_max),
             ReadClass::Local => local(),

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use berth_proto::error::ApiError;
 use berth_proto::v1;
-use berth_proto::v1::consistency::Level;
 
 use crate::error::Error;
+use crate::lookup::BatchAnswer;
 
 /// The hub to call for a device.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -86,15 +86,6 @@ pub enum ResolveError {
     /// No source was available, or the request was rejected.
     #[error(transparent)]
     Failed(#[from] Error),
-}
-
-impl Source {
-    pub(super) fn for_consistency(consistency: Option<&v1::Consistency>) -> Self {
-        match consistency.and_then(|consistency| consistency.level.as_ref()) {
-            None | Some(Level::Linearizable(_)) => Self::Linearizable,
-            Some(Level::AtLeast(_) | Level::Bounded(_) | Level::Local(_)) => Self::Bounded,
-        }
-    }
 }
 
 impl Moving {
@@ -188,24 +179,25 @@ pub(super) fn decode_error(device_id: &str, error: Error) -> ResolveError {
     }
 }
 
-/// Decodes the result of the device at `index` in the request.
+/// Decodes the result of the device at `index` in the request. Each caller decodes its own rows, so that this work spreads
+/// over their threads.
 pub(super) fn decode_row(
-    response: &v1::BatchLookupResponse,
+    answer: &BatchAnswer,
     index: usize,
-    device_id: String,
-    source: Source,
+    device_id: &str,
 ) -> Result<Result<Resolved, NoHub>, Error> {
+    let response = &answer.response;
     if let Ok(at) = response.negatives.binary_search_by_key(&index, |negative| negative.index as usize) {
         let proto = response.negatives[at]
             .negative
             .as_ref()
             .ok_or_else(|| protocol_error("negative result is empty"))?;
-        return Ok(Err(NoHub::from_proto(&device_id, proto)));
+        return Ok(Err(NoHub::from_proto(device_id, proto)));
     }
     let hub = table_entry(&response.hubs, response.hub_numbers.get(index));
     let hub = hub.ok_or_else(|| protocol_error("a device has neither a hub nor a negative result"))?;
     Ok(Ok(Resolved {
-        device_id,
+        device_id: device_id.to_owned(),
         hub: hub.hub.clone(),
         stamp: hub.stamp.clone(),
         hub_state: hub.state(),
@@ -214,7 +206,7 @@ pub(super) fn decode_row(
         moving: table_entry(&response.moves, response.move_numbers.get(index))
             .cloned()
             .map(Moving::from_proto),
-        source,
+        source: if answer.is_linearizable { Source::Linearizable } else { Source::Bounded },
         age: age_bound(response.header.as_ref()),
     }))
 }

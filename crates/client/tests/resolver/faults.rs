@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 
 use berth_client::{
     LastKnownFile, LastKnownOptions, Options, ResolveError, Resolved, Resolver, ResolverOptions, Source,
-    bounded, local,
+    bounded, local, v1,
 };
+use futures_util::future::join_all;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use ring::hmac;
@@ -42,6 +43,8 @@ enum ScenarioStep {
     Resolve(usize),
     ResolveWeakly(usize, bool),
     ResolveAll,
+    /// Moves a device several times. After each move, new lookups start beside the earlier ones.
+    Overlap(usize),
 }
 
 /// A fault that affects the cache file while the client is stopped.
@@ -77,13 +80,14 @@ fn step() -> impl Strategy<Value = ScenarioStep> {
         1 => Just(ScenarioStep::ChangeLeader),
         2 => restart_fault().prop_map(ScenarioStep::Restart),
         8 => device.clone().prop_map(ScenarioStep::Resolve),
+        2 => device.clone().prop_map(ScenarioStep::Overlap),
         2 => (device, any::<bool>()).prop_map(|(device, is_local)| ScenarioStep::ResolveWeakly(device, is_local)),
         1 => Just(ScenarioStep::ResolveAll),
     ]
 }
 
 /// Observations across client restarts.
-#[derive(Default)]
+#[derive(Default, Clone)]
 struct ReadHistory {
     /// The highest epoch of each device.
     epochs: BTreeMap<usize, u64>,
@@ -226,6 +230,9 @@ async fn run_scenario(steps: Vec<ScenarioStep>) {
                 let consistency = bounded(Duration::from_secs(5));
                 resolve_and_check(&bed, &mut process, &mut history, device, consistency).await;
             }
+            ScenarioStep::Overlap(device) => {
+                overlap_and_check(&bed, &mut process, &mut history, device).await
+            }
             ScenarioStep::ResolveAll => {
                 process.resolutions += 1;
                 let started = Instant::now();
@@ -241,6 +248,49 @@ async fn run_scenario(steps: Vec<ScenarioStep>) {
     }
     process.check_retries();
     process.stop().await;
+}
+
+async fn overlap_and_check(
+    bed: &TestBed,
+    process: &mut ClientProcess,
+    history: &mut ReadHistory,
+    device: usize,
+) {
+    const MOVES: u32 = 8;
+    // Slow responses keep the earlier calls in flight.
+    let delays = Vec::from_iter(bed.nodes.iter().map(|node| node.delay_ms.fetch_max(8, Ordering::SeqCst)));
+    let resolver = &process.resolver;
+    let lookups = (0..MOVES).map(async |turn| {
+        tokio::time::sleep(Duration::from_millis(3) * turn).await;
+        let revision = bed.directory.put(DEVICES[device], Some(&format!("hub-{turn}")));
+        let started = Instant::now();
+        let request =
+            v1::BatchLookupRequest { device_ids: DEVICES.map(String::from).into(), ..Default::default() };
+        let (one, many, batch) = tokio::join!(
+            resolver.resolve(DEVICES[device]),
+            resolver.resolve_many(&DEVICES),
+            resolver.client().batch_lookup(request),
+        );
+        if let Ok(batch) = batch {
+            assert!(batch.revisions[device] >= revision, "{batch:?} is not the newest");
+        }
+        let of_many = many.ok().and_then(|mut results| results.swap_remove(device).ok());
+        (started, [one.ok(), of_many])
+    });
+    let results = join_all(lookups).await;
+    // Concurrent lookups have no order among themselves.
+    let before = history.clone();
+    for (started, results) in results {
+        for found in results.into_iter().flatten() {
+            check(bed, &mut before.clone(), device, &found, started);
+            let newest = history.epochs.entry(device).or_default();
+            *newest = found.epoch.max(*newest);
+        }
+    }
+    for (node, delay) in bed.nodes.iter().zip(delays) {
+        node.delay_ms.store(delay, Ordering::SeqCst);
+    }
+    process.resolutions += 3 * MOVES;
 }
 
 async fn resolve_and_check(
@@ -297,7 +347,9 @@ fn check(bed: &TestBed, history: &mut ReadHistory, device: usize, found: &Resolv
         assert!(!bed.links.iter().all(Link::is_cut), "no node was reachable for {found:?}");
     }
     match found.source {
-        Source::Linearizable => assert_eq!(replaced_at, None, "{found:?} is not the newest"),
+        Source::Linearizable => {
+            assert!(replaced_at.is_none_or(|at| at > started), "{found:?} is not the newest")
+        }
         Source::Bounded => {}
         Source::LastKnown => {
             let read_at = bed.directory.read_at(DEVICES[device]).expect("a node served the device");

@@ -8,6 +8,7 @@ mod faults;
 mod health;
 mod herd;
 mod link;
+mod merging;
 mod slowness;
 mod status;
 mod test_bed;
