@@ -13,9 +13,9 @@ use super::{DEVICES, LoadWorker, PAUSE_MS_MAX, device_id};
 use crate::history::{Device, ObservedMapping, Op, OpKind};
 
 /// Lookups of each kind in one burst. They exceed the batcher's call slots.
-const CALLERS: usize = 5;
+const CALLERS: usize = 8;
 /// The callers of a burst start within this time, so that some start while a call is in flight.
-const SPREAD_MICROS: u64 = 4_000;
+const SPREAD_MICROS: u64 = 8_000;
 
 #[derive(Clone, Copy)]
 enum Path {
@@ -33,8 +33,10 @@ impl LoadWorker {
         let resolver = Resolver::new(client, options).expect("the options are valid");
         while !self.shared.stopped.load(Ordering::Relaxed) {
             let mut burst = Vec::new();
+            // The lookups of a burst overlap, so an earlier call could answer a later one.
+            let base = self.random.random_range(0..DEVICES - 10);
             for path in [Path::BatchLookup, Path::ResolveMany, Path::Resolve].repeat(CALLERS) {
-                let first = self.random.random_range(0..DEVICES - 8);
+                let first = base + self.random.random_range(0..2);
                 let count = if matches!(path, Path::Resolve) { 1 } else { self.random.random_range(2..=8) };
                 let delay = Duration::from_micros(self.random.random_range(0..SPREAD_MICROS));
                 burst.push((path, Vec::from_iter(first..first + count), delay));
