@@ -1,47 +1,60 @@
 //! Runs the same work on Berth, on other builds of it, and on another system.
 
-use crate::Measurement::{self, Batch, Resolver, Single, Unary, Writes};
-use crate::directory::Directory;
-use crate::etcd::Etcd;
-use crate::load::{self, BATCH, CpuTime, ONE_CALLER, SETTLE, Shape, Target, UNARY};
-use crate::redis::Redis;
-use crate::{Build, Options};
+use std::time::Duration;
 
+use crate::Measurement::{self, Batch, Client, Many, Mixed, Resolver, Single, Unary, Writes};
+use crate::directory::{Directory, start_all};
+use crate::etcd::Etcd;
+use crate::load::{self, BATCH, Call, CpuTime, ONE_CALLER, SETTLE, Shape, Target, UNARY};
+use crate::redis::Redis;
+use crate::{Build, Options, clients};
+
+const MIXED_TIME: Duration = Duration::from_secs(2);
 const WITHOUT_IDS: &str = "writes without request IDs";
 
 /// Writes come last, because they change the hubs that the reads expect and slow down etcd's reads.
-const RATES: [(Measurement, &str, Shape); 6] = [
+const RATES: [(Measurement, &str, Shape); 10] = [
     (Single, "lookups, one caller", ONE_CALLER),
     (Unary, "lookups, 4 x 64 callers", UNARY),
     (Batch, "devices in batches of 128, 4 x 8 callers", BATCH),
-    (Resolver, "Resolver, 256 callers", UNARY),
+    (Client, "Client::batch_lookup, 32 callers x 128", BATCH),
+    (Many, "resolve_many, 32 callers x 128", BATCH),
+    (Resolver, "resolve, one caller", ONE_CALLER),
+    (Resolver, "resolve, 256 callers", UNARY),
+    (Resolver, "resolve, 2,048 callers", Shape { callers: 2_048, devices_per_call: 1 }),
     (Writes, "writes, 4 x 64 callers", UNARY),
     (Writes, WITHOUT_IDS, UNARY),
 ];
 
 /// Starts only the systems that the selected measurements need.
 pub async fn run(builds: &[Build], options: &Options) {
-    if !options.includes_any(&[Single, Unary, Batch, Resolver, Writes]) {
+    if !options.includes_any(&[Single, Unary, Batch, Client, Many, Mixed, Resolver, Writes]) {
         return;
     }
     let &Options { devices, rounds, .. } = options;
     eprintln!("loading {devices} devices");
     let etcd = if options.includes_any(&[Single, Writes]) { Some(Etcd::start(devices).await) } else { None };
-    let redis =
-        if options.includes_any(&[Batch, Resolver]) { Some(Redis::start(devices).await) } else { None };
-    let mut directories = Vec::new();
-    for Build { binary, .. } in builds {
-        let directory = Directory::start(binary, 3, None).await;
-        directory.import(0..devices).await;
-        directories.push(directory);
-    }
+    let redis = if options.includes_any(&[Batch, Client, Many, Mixed, Resolver]) {
+        Some(Redis::start(devices).await)
+    } else {
+        None
+    };
+    let directories = start_all(builds, devices).await;
     tokio::time::sleep(SETTLE).await;
 
+    if let Some(redis) = redis.as_ref().filter(|_| options.includes(Mixed)) {
+        let mut calls = Vec::from_iter(
+            directories.iter().map(|directory| clients::resolve(&directory.cluster.endpoints())),
+        );
+        calls.push(redis.get());
+        mixed(&[Build::names(builds), vec!["Redis"]].concat(), &calls, options).await;
+    }
     for (measurement, title, shape) in RATES.into_iter().filter(|row| options.includes(row.0)) {
         let (mut targets, mut cpu_times) = (Vec::new(), Vec::<CpuTime>::new());
         for (build, directory) in builds.iter().zip(&directories) {
             let call = match measurement {
-                Resolver => directory.resolve(),
+                Client => clients::batch_lookup(&directory.cluster.endpoints()),
+                Many | Resolver => clients::resolve(&directory.cluster.endpoints()),
                 Writes => directory.assign(title != WITHOUT_IDS).await,
                 _ => directory.lookup().await,
             };
@@ -64,6 +77,16 @@ pub async fn run(builds: &[Build], options: &Options) {
     }
 }
 
+/// Measures one caller of single lookups, while 32 others look up batches through the same client.
+async fn mixed(names: &[&'static str], calls: &[Call], &Options { devices, rounds, .. }: &Options) {
+    let results = load::run_rounds(names.len(), rounds, async |system| {
+        let batches = Target { name: names[system], devices, call: calls[system].clone() };
+        load::latency_beside(&calls[system], &batches, BATCH, MIXED_TIME).await
+    })
+    .await;
+    load::report(" µs", "resolve beside resolve_many: 99th percentile", names, &results, 0);
+}
+
 /// Each round imports the devices into a new cluster.
 pub async fn imports(builds: &[Build], options: &Options) {
     load::interleave("/s", "imported devices", &Build::names(builds), options.rounds, async |build| {
@@ -74,17 +97,17 @@ pub async fn imports(builds: &[Build], options: &Options) {
 }
 
 /// Each round fills new servers, and lets them settle.
-pub async fn memory(builds: &[Build], &Options { devices, rounds, .. }: &Options) {
+pub async fn memory(builds: &[Build], id: fn(u64) -> String, &Options { devices, rounds, .. }: &Options) {
     let names = [Build::names(builds), vec!["Redis"]].concat();
     let results = load::run_rounds(names.len(), rounds, async |system| {
         let Some(build) = builds.get(system) else {
-            let (empty, full) = (Redis::start(0).await, Redis::start(devices).await);
+            let (empty, full) = (Redis::start(0).await, Redis::start_as(devices, id).await);
             tokio::time::sleep(SETTLE).await;
             return [full.memory(), empty.memory()].map(|memory| memory.resident as f64 / 1e6);
         };
         let directory = Directory::start(&build.binary, 3, None).await;
         let empty = directory.memory();
-        directory.import(0..devices).await;
+        directory.import_as(0..devices, id).await;
         tokio::time::sleep(SETTLE).await;
         [directory.memory(), empty].map(|memory| memory.resident as f64 / 1e6)
     })

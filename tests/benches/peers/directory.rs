@@ -6,15 +6,14 @@ use std::ops::Range;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use berth_client::{Client, Resolver, ResolverOptions, Source};
 use berth_lab::bench::echo::{ECHO_PATH, EchoMethod, EchoMode, EchoProcess};
 use berth_proto::v1;
 use berth_tests::load::Caller;
 use berth_tests::process::{Cluster, ClusterOptions, Memory, Network};
 use prost::Message;
 
-use crate::fleet;
 use crate::load::{self, Call};
+use crate::{Build, fleet};
 
 pub const LOOKUP: &str = "/berth.v1.LookupService/Lookup";
 
@@ -37,12 +36,17 @@ impl Directory {
 
     /// Runs `berth import` on a CSV file and returns its duration.
     pub async fn import(&self, devices: Range<u64>) -> Duration {
+        self.import_as(devices, fleet::device_id).await
+    }
+
+    /// Like [`Self::import`], with other IDs.
+    pub async fn import_as(&self, devices: Range<u64>, id: fn(u64) -> String) -> Duration {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("devices.csv");
         let mut file = BufWriter::new(File::create(&path).unwrap());
         writeln!(file, "device_id,hub").unwrap();
         for device in devices {
-            writeln!(file, "{},{}", fleet::device_id(device), fleet::hub(device)).unwrap();
+            writeln!(file, "{},{}", id(device), fleet::hub(device)).unwrap();
         }
         file.into_inner().unwrap().sync_all().unwrap();
         let (cli, started) = (self.cluster.cli(self.cluster.leader().await), Instant::now());
@@ -107,18 +111,6 @@ impl Directory {
         })
     }
 
-    /// Uses one `Resolver` with default options, which calls all nodes.
-    pub fn resolve(&self) -> Call {
-        let endpoints: Vec<_> = self.cluster.endpoints().iter().map(ToString::to_string).collect();
-        let client = Client::connect(&endpoints, berth_client::Options::default()).unwrap();
-        let resolver = Resolver::new(client, ResolverOptions::default()).unwrap();
-        load::call_on(vec![resolver], async |resolver, devices| {
-            let found = resolver.resolve(&fleet::device_id(devices[0])).await.unwrap();
-            assert_eq!(found.source, Source::Linearizable);
-            fleet::assert_hub(devices[0], found.hub.as_bytes());
-        })
-    }
-
     /// Gives the devices of a call a new label in one write.
     pub async fn relabel(&self) -> Call {
         let leader = self.cluster.endpoints()[self.cluster.leader().await];
@@ -159,6 +151,17 @@ impl Directory {
             .await;
         })
     }
+}
+
+/// Starts three nodes of each build, and imports the devices.
+pub async fn start_all(builds: &[Build], devices: u64) -> Vec<Directory> {
+    let mut directories = Vec::new();
+    for Build { binary, .. } in builds {
+        let directory = Directory::start(binary, 3, None).await;
+        directory.import(0..devices).await;
+        directories.push(directory);
+    }
+    directories
 }
 
 /// Lookups are linearizable by default.

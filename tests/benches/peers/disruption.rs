@@ -8,12 +8,11 @@ use futures_util::future::join_all;
 use http::uri::PathAndQuery;
 use tokio::task::JoinSet;
 
-use crate::directory::{Directory, LOOKUP};
+use crate::directory::{Directory, LOOKUP, start_all};
 use crate::etcd::{Etcd, RANGE};
 use crate::load::{self, Shape, Target};
-use crate::{Options, fleet};
+use crate::{Build, Options, fleet};
 
-const NAMES: [&str; 2] = ["Berth", "etcd"];
 /// etcd allows 128 operations in a transaction.
 const BULK: Shape = Shape { callers: 4, devices_per_call: 128 };
 const BULK_TIME: Duration = Duration::from_secs(4);
@@ -21,43 +20,38 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 const PROBES_MAX: u32 = 3_000;
 
 /// Keeps each device on its hub, so that the lookups can check their results.
-pub async fn bulk(binary: &str, &Options { devices, rounds, .. }: &Options) {
-    let (etcd, directory) = (Etcd::start(devices).await, Directory::start(binary, 3, None).await);
-    directory.import(0..devices).await;
+pub async fn bulk(builds: &[Build], &Options { devices, rounds, .. }: &Options) {
+    let etcd = Etcd::start(devices).await;
+    let directories = start_all(builds, devices).await;
     tokio::time::sleep(load::SETTLE).await;
-    let calls =
-        [(directory.lookup().await, directory.relabel().await), (etcd.get().await, etcd.put_all().await)];
-    let results = load::run_rounds(NAMES.len(), rounds, async |system| {
+    let mut calls = Vec::new();
+    for directory in &directories {
+        calls.push((directory.lookup().await, directory.relabel().await));
+    }
+    calls.push((etcd.get().await, etcd.put_all().await));
+    let names = [Build::names(builds), vec!["etcd"]].concat();
+    let results = load::run_rounds(names.len(), rounds, async |system| {
         let (lookup, call) = calls[system].clone();
-        let writes = Target { name: NAMES[system], devices, call };
-        let (started, mut micros) = (Instant::now(), Vec::new());
-        let lookups = async {
-            while started.elapsed() < BULK_TIME {
-                let sent = Instant::now();
-                lookup(0, vec![rand::random_range(0..devices)]).await;
-                micros.push(sent.elapsed().as_micros());
-            }
-        };
-        let (rate, ()) = tokio::join!(load::rate(&writes, BULK, BULK_TIME), lookups);
-        micros.sort_unstable();
+        let writes = Target { name: names[system], devices, call };
+        let figures = load::latency_beside(&lookup, &writes, BULK, BULK_TIME).await;
         // Lets the followers and the checkpoints catch up.
         tokio::time::sleep(BULK_TIME).await;
-        [micros[micros.len() * 99 / 100] as f64, rate]
+        figures
     })
     .await;
-    load::report(" µs", "lookups during a bulk write: 99th percentile", &NAMES, &results, 0);
-    load::report("/s", "  written devices", &NAMES, &results, 1);
+    load::report(" µs", "lookups during a bulk write: 99th percentile", &names, &results, 0);
+    load::report("/s", "  written devices", &names, &results, 1);
 }
 
 /// An election does not depend on the number of devices, so small clusters save the time of their restarts.
-pub async fn failover(binary: &str, rounds: u32) {
-    let (mut directory, mut etcd) = (Directory::start(binary, 3, None).await, Etcd::start(1_000).await);
-    directory.import(0..1_000).await;
-    let results = load::run_rounds(NAMES.len(), rounds, async |system| {
+pub async fn failover(builds: &[Build], rounds: u32) {
+    let mut etcd = Etcd::start(1_000).await;
+    let mut directories = start_all(builds, 1_000).await;
+    let names = [Build::names(builds), vec!["etcd"]].concat();
+    let results = load::run_rounds(names.len(), rounds, async |system| {
         // A node that has just started delays its vote.
         tokio::time::sleep(Duration::from_secs(3)).await;
-        if system == 0 {
-            let cluster = &mut directory.cluster;
+        if let Some(Directory { cluster }) = directories.get_mut(system) {
             let leader = cluster.leader().await;
             let time = time_to_lookup(cluster.endpoints(), leader, LOOKUP, || cluster.kill(leader)).await;
             cluster.spawn(leader);
@@ -71,7 +65,7 @@ pub async fn failover(binary: &str, rounds: u32) {
         [time]
     })
     .await;
-    load::report(" ms", "from kill -9 of the leader to the next lookup", &NAMES, &results, 0);
+    load::report(" ms", "from kill -9 of the leader to the next lookup", &names, &results, 0);
 }
 
 /// Starts lookups at the other nodes in turn, and returns the milliseconds until one succeeds.

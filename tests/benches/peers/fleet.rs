@@ -8,6 +8,11 @@ pub fn device_id(device: u64) -> String {
     str::from_utf8(&id_bytes(device)).unwrap().to_owned()
 }
 
+/// Returns an ID in the form of a random GUID.
+pub fn guid(device: u64) -> String {
+    uuid::Uuid::from_u128(xxhash_rust::xxh3::xxh3_128(&device.to_le_bytes())).to_string()
+}
+
 /// Returns a device's ID without allocating or formatting, which would take much of the load generator's CPU time.
 pub fn id_bytes(mut device: u64) -> [u8; 16] {
     let mut id = *b"device-000000000";

@@ -161,6 +161,21 @@ pub async fn rate(target: &Target, shape: Shape, duration: Duration) -> f64 {
     (calls * shape.devices_per_call) as f64 / started.elapsed().as_secs_f64()
 }
 
+/// Makes single lookups beside a load. Returns their 99th percentile in microseconds, and the rate of the load.
+pub async fn latency_beside(lookup: &Call, load: &Target, shape: Shape, duration: Duration) -> [f64; 2] {
+    let (started, mut micros) = (Instant::now(), Vec::new());
+    let lookups = async {
+        while started.elapsed() < duration {
+            let sent = Instant::now();
+            lookup(0, vec![rand::random_range(0..load.devices)]).await;
+            micros.push(sent.elapsed().as_micros());
+        }
+    };
+    let (rate, ()) = tokio::join!(rate(load, shape, duration), lookups);
+    micros.sort_unstable();
+    [micros[micros.len() * 99 / 100] as f64, rate]
+}
+
 /// Passes each of the first `devices` devices to `call` once, in batches.
 pub async fn fill(call: Call, devices: u64) {
     let size = BATCH.devices_per_call;

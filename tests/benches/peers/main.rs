@@ -18,6 +18,7 @@
 )]
 
 mod agent;
+mod clients;
 mod compare;
 mod directory;
 mod disruption;
@@ -61,14 +62,22 @@ struct Options {
 enum Measurement {
     /// Memory of a node, against Redis
     Memory,
+    /// The same with GUIDs as device IDs
+    Guids,
     /// Lookups by one caller, against etcd
     Single,
     /// Concurrent lookups, against the echo service
     Unary,
-    /// Batch lookups, against Redis MGET
+    /// Bare `BatchLookup` calls, against Redis MGET
     Batch,
-    /// `Resolver`, against Redis GET
+    /// `Client::batch_lookup`, which merges concurrent calls, against Redis MGET
+    Client,
+    /// `Resolver::resolve_many`, against Redis MGET
+    Many,
+    /// `Resolver::resolve`, against Redis GET
     Resolver,
+    /// Latency of `resolve` beside `resolve_many`, against Redis
+    Mixed,
     /// Lookups through the agent, against a node's HTTP API
     Agent,
     /// A Python app's CPU time per lookup, against redis-py with hiredis
@@ -136,17 +145,20 @@ async fn main() {
     let mut builds = vec![Build { name: "Berth", binary: binary.clone() }];
     builds.extend(options.baseline.iter().map(|path| Build::baseline(path)));
     if options.includes(Measurement::Memory) {
-        compare::memory(&builds, &options).await;
+        compare::memory(&builds, fleet::device_id, &options).await;
+    }
+    if options.includes(Measurement::Guids) {
+        compare::memory(&builds, fleet::guid, &options).await;
     }
     compare::run(&builds, &options).await;
     if options.includes(Measurement::Bulk) {
-        disruption::bulk(&binary, &options).await;
+        disruption::bulk(&builds, &options).await;
     }
     if builds.len() > 1 && options.includes(Measurement::Import) {
         compare::imports(&builds, &options).await;
     }
     if options.includes(Measurement::Failover) {
-        disruption::failover(&binary, options.rounds).await;
+        disruption::failover(&builds, options.rounds).await;
     }
     for build in builds.iter().filter(|_| options.includes(Measurement::Watches)) {
         history::watches(build, &options).await;

@@ -34,6 +34,11 @@ struct PendingReply {
 
 impl Redis {
     pub async fn start(devices: u64) -> Self {
+        Self::start_as(devices, fleet::device_id).await
+    }
+
+    /// Like [`Self::start`], with other IDs.
+    pub async fn start_as(devices: u64, id: fn(u64) -> String) -> Self {
         let version = Command::new("redis-server").arg("--version").output().expect("redis-server on PATH");
         let version = String::from_utf8_lossy(&version.stdout);
         assert!(version.contains(" v=8."), "install Redis 8 as docs/performance.md shows; this is {version}");
@@ -47,8 +52,8 @@ impl Redis {
         for _ in 0..CONNECTIONS {
             connections.push(Connection::open(address).await);
         }
-        let set_all = load::call_on(connections.clone(), async |connection, devices| {
-            let pairs = devices.iter().flat_map(|&device| [fleet::device_id(device), fleet::record(device)]);
+        let set_all = load::call_on(connections.clone(), move |connection, devices| async move {
+            let pairs = devices.iter().flat_map(|&device| [id(device), fleet::record(device)]);
             connection.send(encode("MSET", Vec::from_iter(pairs).iter()), Vec::new()).await;
         });
         load::fill(set_all, devices).await;
