@@ -7,12 +7,16 @@ import json
 import os
 import queue
 import random
+import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
+from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 from azure.iot.device import IoTHubDeviceClient, MethodRequest, MethodResponse, ProvisioningDeviceClient
-from azure.iot.device.exceptions import ClientError, CredentialError, OperationCancelled, OperationTimeout
+from azure.iot.device.exceptions import CredentialError
 
 DPS_HOST = "global.azure-devices-provisioning.net"
 # The name of both the direct method and the desired property.
@@ -20,7 +24,9 @@ NUDGE = "reprovision"
 # Consecutive failures after which the device asks DPS for its hub.
 HUB_ATTEMPTS = 3
 MAX_DELAY_SECONDS = 300.0
-FAILURES = (ClientError, OperationCancelled, OperationTimeout)
+ANSWER_TIMEOUT_SECONDS = 60.0
+
+T = TypeVar("T")
 
 
 class State(dict[str, str]):
@@ -40,15 +46,29 @@ class State(dict[str, str]):
         os.replace(file.name, self.path)
 
 
+def with_timeout(call: Callable[[], T]) -> T:
+    """Runs a call of the SDK on a daemon thread. The SDK can wait forever if the connection drops before the answer."""
+    answer: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            answer.set_result(call())
+        except Exception as error:
+            answer.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return answer.result(ANSWER_TIMEOUT_SECONDS)
+
+
 def register(state: State, key: str) -> None:
     """Asks DPS for the device's hub. After a failure, the state keeps the previous hub."""
     dps = ProvisioningDeviceClient.create_from_symmetric_key(
         DPS_HOST, os.environ["REGISTRATION_ID"], os.environ["ID_SCOPE"], key
     )
     try:
-        result = dps.register()
-    except FAILURES as error:
-        print(f"registration failed: {error}")
+        result = with_timeout(dps.register)
+    except Exception as error:
+        print(f"registration failed: {error!r}")
         return
     if result.status == "assigned" and result.registration_state:
         state.store(hub=result.registration_state.assigned_hub, device_id=result.registration_state.device_id)
@@ -68,13 +88,14 @@ def serve(state: State, key: str) -> bool:
         hub.on_method_request_received = lambda request: events.put(request)
         hub.on_twin_desired_properties_patch_received = lambda patch: events.put(patch)
         # The property may have changed while the device was offline.
-        events.put(hub.get_twin()["desired"])
+        events.put(with_timeout(hub.get_twin)["desired"])
         print(f"connected to {state['hub']}")
         while hub.connected:
             event = events.get()
             if isinstance(event, MethodRequest):
                 status = 200 if event.name == NUDGE else 404
-                hub.send_method_response(MethodResponse.create_from_method_request(event, status))
+                response = MethodResponse.create_from_method_request(event, status)
+                with_timeout(partial(hub.send_method_response, response))
                 if event.name == NUDGE:
                     return True
             # DPS copies the twin to the new hub, so act on each value only once.
@@ -96,8 +117,9 @@ def main() -> None:
             if "hub" not in state:
                 raise CredentialError("the device has no hub")
             must_register, failures = serve(state, key), 0
-        except FAILURES as error:
-            print(f"not connected: {error}")
+        # After a dropped connection, the SDK also raises errors that it does not export.
+        except Exception as error:
+            print(f"not connected: {error!r}")
             failures += 1
             must_register = isinstance(error, CredentialError) or failures % HUB_ATTEMPTS == 0
         # A random delay keeps the devices of a lost hub from calling DPS together.

@@ -41,8 +41,9 @@ def split_text(data: bytes) -> tuple[str, bytes]:
 class Session:
     """One connection, to DPS or to a hub."""
 
-    def __init__(self, stream: ssl.SSLSocket, method_statuses: list[int]) -> None:
-        self.stream, self.method_statuses = stream, method_statuses
+    def __init__(self, stream: ssl.SSLSocket, bridge: "Bridge") -> None:
+        self.stream, self.bridge = stream, bridge
+        self.sent = 0
         self.device = self.user = self.token = self.hub = ""
         self.desired: object = None
         self.methods = count_calls("hub.method 200")
@@ -84,6 +85,10 @@ class Session:
         return data
 
     def send(self, kind: int, body: bytes) -> None:
+        if self.bridge.drop_before == ("hub" if self.hub else "dps", self.sent):
+            self.bridge.drop_before = None
+            raise ConnectionError("the test drops the connection")
+        self.sent += 1
         header, length = [kind << 4], len(body)
         while length > 0x7F:
             header.append(length & 0x7F | 0x80)
@@ -117,7 +122,7 @@ class Session:
             self.desired = properties["desired"]
             self.publish(f"$iothub/twin/res/200/?$rid={request}", properties)
         elif topic.startswith("$iothub/methods/res/"):
-            self.method_statuses.append(int(topic.split("/")[3]))
+            self.bridge.method_statuses.append(int(topic.split("/")[3]))
 
     def register(self, body: object) -> tuple[int, Any]:
         """Polls for the device, which would wait 2 s for each poll."""
@@ -157,6 +162,8 @@ class Bridge:
         self.port: int = self.listener.getsockname()[1]
         # The device's responses to direct methods.
         self.method_statuses: list[int] = []
+        # The next connection to this service closes instead of sending the packet with this number.
+        self.drop_before: tuple[str, int] | None = None
         threading.Thread(target=self.accept, daemon=True).start()
 
     def accept(self) -> None:
@@ -165,4 +172,4 @@ class Bridge:
 
     def serve(self, plain: socket.socket) -> None:
         with contextlib.suppress(OSError), self.tls.wrap_socket(plain, server_side=True) as stream:
-            Session(stream, self.method_statuses).run()
+            Session(stream, self).run()

@@ -25,6 +25,7 @@ resolve = socket.getaddrinfo
 socket.getaddrinfo = lambda host, port, *rest: resolve("127.0.0.1", int(sys.argv[1]), *rest)
 import device
 device.MAX_DELAY_SECONDS = 0.2
+device.ANSWER_TIMEOUT_SECONDS = 5.0
 device.main()
 """
 
@@ -115,6 +116,27 @@ class Scenario:
         self.device = self.start()
         self.expect(C, registrations=0)
 
+    def hub_connection_may_drop_at_any_step(self) -> None:
+        # The hub accepts the connection and three subscriptions, acknowledges the twin request and answers it.
+        for packet in range(6):
+            self.stop()
+            self.bridge.drop_before = ("hub", packet)
+            self.device = self.start()
+            self.expect(C, registrations=0)
+            assert self.bridge.drop_before is None
+
+    def dps_connection_may_drop_at_any_step(self) -> None:
+        # DPS accepts the connection and a subscription, acknowledges the registration and answers it.
+        for packet in range(4):
+            self.stop()
+            state = json.loads(Path("state.json").read_text())
+            Path("state.json").write_text(json.dumps({"nudge": state["nudge"]}))
+            self.bridge.drop_before = ("dps", packet)
+            self.device = self.start()
+            # Before the last packet, DPS has carried out the registration.
+            self.expect(C, registrations=2 if packet == 3 else 1)
+            assert self.bridge.drop_before is None
+
     def refused_device_registers(self) -> None:
         berth(f"emulator place {DPS} {DEVICE} {B}")
         self.expect(B)
@@ -140,6 +162,8 @@ def main() -> None:
         scenario.method_moves_the_device,
         scenario.property_moves_the_device_once,
         scenario.restart_needs_no_registration,
+        scenario.hub_connection_may_drop_at_any_step,
+        scenario.dps_connection_may_drop_at_any_step,
         scenario.refused_device_registers,
         scenario.device_leaves_a_lost_hub,
         scenario.page_quotes_the_example,
