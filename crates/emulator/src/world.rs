@@ -39,7 +39,7 @@ pub(crate) use error::{DpsApiError, Envelope, HubApiError, HubCode};
 pub(crate) use feedback::FeedbackBatch;
 pub(crate) use fields::Object;
 pub(crate) use hub::{
-    ConnectError, Hub, HubQuota, IdentityRef, LIST_MAX, QUEUED_MAX, QueuedMessage, Throttle,
+    ConnectError, Hub, HubQuota, IdentityRef, LIST_MAX, QUEUED_MAX, QueuedMessage, Throttle, TwinWrite,
 };
 pub(crate) use id::{DpsKey, is_device_id, is_registration_id};
 pub use message_log::{MessageEvent, MessageFilter, MessageRecord};

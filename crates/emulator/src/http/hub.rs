@@ -14,7 +14,7 @@ use super::{EmulatorService, methods};
 use crate::auth::AccessRight;
 use crate::clock::Time;
 use crate::devices::DeviceEvent;
-use crate::world::{HubApiError, HubCode, HubQuota, IdentityRef, Object, World};
+use crate::world::{HubApiError, HubCode, HubQuota, IdentityRef, Object, TwinWrite, World};
 
 /// The oldest API version that a real hub is known to accept.
 const VERSION_FIRST: &str = "2018-06-30";
@@ -399,14 +399,14 @@ fn execute(
             target.identity_ref(),
             &request.object()?,
             request.if_match(),
-            false,
+            TwinWrite::Patch,
             now,
         )?),
         HubOperation::PutTwin(target) => object(hub.write_twin(
             target.identity_ref(),
             &request.object()?,
             request.if_match(),
-            true,
+            TwinWrite::Replace,
             now,
         )?),
         HubOperation::DigitalTwin(device) => {

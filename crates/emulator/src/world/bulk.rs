@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::error::{HubApiError, HubCode};
 use super::fields::Object;
-use super::hub::{Hub, IdentityRef};
+use super::hub::{Hub, IdentityRef, TwinWrite};
 use crate::clock::{Randomness, Time};
 
 pub(crate) const BULK_MAX: usize = 100;
@@ -88,17 +88,17 @@ impl Hub {
                 if module.is_none() && listed_parent.is_none() {
                     self.unlist_child(id);
                 }
-                self.write_item_twin(target, item, None, now)
+                self.write_item_twin(target, item, None, TwinWrite::Create, now)
             }
             "update" => self.put_identity(target, item, any, random, now),
             "updateifmatchetag" => self.put_identity(target, item, Some(&required_etag()?), random, now),
             "delete" => self.delete_identity(target, any, now),
             "deleteifmatchetag" => self.delete_identity(target, Some(&required_etag()?), now),
-            "updatetwin" => self.write_item_twin(target, item, None, now),
+            "updatetwin" => self.write_item_twin(target, item, None, TwinWrite::Patch, now),
             "updatetwinifmatchetag" => {
                 let etag =
                     text(item, "twinETag").ok_or_else(|| HubApiError::argument("`twinETag` is missing"))?;
-                self.write_item_twin(target, item, Some(&etag), now)
+                self.write_item_twin(target, item, Some(&etag), TwinWrite::Patch, now)
             }
             _ => Err(HubApiError::argument(format!("Unknown `importMode` `{mode}`"))),
         }
@@ -137,6 +137,7 @@ impl Hub {
         target: IdentityRef<'_>,
         item: &Object,
         if_match: Option<&str>,
+        write: TwinWrite,
         now: Time,
     ) -> Result<(), HubApiError> {
         let mut body = Object::new();
@@ -148,6 +149,6 @@ impl Hub {
         if body.is_empty() && if_match.is_none() {
             return Ok(());
         }
-        self.write_twin(target, &body, if_match, false, now).map(drop)
+        self.write_twin(target, &body, if_match, write, now).map(drop)
     }
 }

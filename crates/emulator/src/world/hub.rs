@@ -6,6 +6,8 @@ mod keys;
 mod messages;
 mod twins;
 
+pub(crate) use twins::TwinWrite;
+
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;

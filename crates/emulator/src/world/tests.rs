@@ -267,7 +267,11 @@ impl TestWorld {
                 let id = name(device);
                 let target = IdentityRef { device: &id, module: None };
                 let body = object(json!({ "tags": { "tag": tag } }));
-                hub_status(self.world.hubs[hub].write_twin(target, &body, None, false, now).map(|_| 200))
+                hub_status(
+                    self.world.hubs[hub]
+                        .write_twin(target, &body, None, super::TwinWrite::Patch, now)
+                        .map(|_| 200),
+                )
             }
             Step::Connect { device, hub, connect } => {
                 let throttle = self.world.throttle.clone();

@@ -133,6 +133,17 @@ impl Twin {
         Ok(())
     }
 
+    /// Like [`Self::patch`] for a new twin, whose desired properties stay at version 1.
+    pub(crate) fn fill(
+        &mut self,
+        tags: Option<&Object>,
+        desired: Option<&Object>,
+        now: Time,
+    ) -> Result<(), HubApiError> {
+        self.desired = desired.map(|_| Box::default());
+        self.patch(tags, desired, now)
+    }
+
     /// Replaces the tags and desired properties. An omitted section is cleared.
     pub(crate) fn replace(
         &mut self,

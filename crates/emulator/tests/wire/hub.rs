@@ -58,6 +58,18 @@ async fn rights_and_api_version_are_enforced() {
 }
 
 #[tokio::test]
+async fn bulk_created_twin_starts_at_version_1() {
+    let bed = TestBed::new().await;
+    for (mode, version) in [("create", 1), ("updateTwin", 2)] {
+        let items = json!([{ "id": "a", "importMode": mode, "properties": { "desired": { "mode": mode } } }]);
+        bed.call("POST", HUB_A, "/devices/", request().body(items)).await.expect(200);
+        let twin = bed.call("GET", HUB_A, "/twins/a", request()).await.body;
+        assert_eq!(twin["properties"]["desired"]["mode"], mode);
+        assert_eq!(twin["properties"]["desired"]["$version"], version);
+    }
+}
+
+#[tokio::test]
 async fn bulk_ignores_case_and_applies_items_independently() {
     let bed = TestBed::new().await;
     let bulk = |items: Value| bed.call("POST", HUB_A, "/devices/", request().body(items));

@@ -13,6 +13,14 @@ use crate::clock::{Randomness, Time};
 /// Maximum modules per device (IoT Hub, quotas and throttling).
 pub(super) const MODULES_MAX: usize = 50;
 
+#[derive(Clone, Copy)]
+pub(crate) enum TwinWrite {
+    Patch,
+    Replace,
+    /// Fills the twin of an identity that a bulk request has just created.
+    Create,
+}
+
 impl Hub {
     pub(crate) fn twin(&self, target: IdentityRef<'_>, now: Time) -> Result<Object, HubApiError> {
         let device = self
@@ -27,13 +35,12 @@ impl Hub {
         Ok(twin)
     }
 
-    /// Replaces a twin (PUT) or merges into it (PATCH).
     pub(crate) fn write_twin(
         &mut self,
         target: IdentityRef<'_>,
         body: &Object,
         if_match: Option<&str>,
-        replaces: bool,
+        write: TwinWrite,
         now: Time,
     ) -> Result<Object, HubApiError> {
         let part = |value: Option<&Value>, name: &str| match value {
@@ -58,9 +65,10 @@ impl Hub {
         if if_match.is_some_and(|if_match| !etag::matches(if_match, &identity.twin.etag())) {
             return Err(HubApiError::etag_mismatch());
         }
-        match replaces {
-            true => identity.twin.replace(tags.as_ref(), desired.as_ref(), now)?,
-            false => identity.twin.patch(tags.as_ref(), desired.as_ref(), now)?,
+        match write {
+            TwinWrite::Patch => identity.twin.patch(tags.as_ref(), desired.as_ref(), now)?,
+            TwinWrite::Replace => identity.twin.replace(tags.as_ref(), desired.as_ref(), now)?,
+            TwinWrite::Create => identity.twin.fill(tags.as_ref(), desired.as_ref(), now)?,
         }
         let output = identity.twin_json(target);
         self.insert(target.device, changed, now);

@@ -10,7 +10,7 @@ fn hub() -> Hub {
         hub.put(&id, body.as_object().cloned().unwrap(), None, &random, now).unwrap();
         let twin = json!({ "tags": { "ring": index, "site": format!("s{}", index % 2) } });
         let target = IdentityRef { device: &id, module: None };
-        hub.write_twin(target, twin.as_object().unwrap(), None, false, now).unwrap();
+        hub.write_twin(target, twin.as_object().unwrap(), None, crate::world::TwinWrite::Patch, now).unwrap();
     }
     hub
 }
