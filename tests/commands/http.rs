@@ -153,6 +153,49 @@ fn responses_equal_the_command_line() {
 }
 
 #[test]
+fn routes_take_the_name_of_a_hub_in_azure() {
+    let bed = start();
+    assert_same(&bed, get(&bed, "/v1/devices?hub=A"), "device list --hub a.example");
+    assert_same(&bed, get(&bed, "/v1/budget?hub=a"), "reconcile budget --hub a.example");
+    let spec = json!({ "spec": { "selector": { "hub": "a", "percent": "1%" }, "target": { "hub": "b" } } });
+    let evacuation = json!({ "source": { "hub": "b" }, "target": { "hub": "a" } });
+    send(&bed, "PUT /v1/devices/d1", &[], r#"{"hub": "b"}"#).ok();
+    let found = get(&bed, "/v1/lookup/d1").ok();
+    assert_eq!(found["hub"], "b.example");
+    for (line, body) in [
+        ("POST /v1/migrations/plan", spec.clone()),
+        ("POST /v1/migrations?dry_run=true", spec),
+        ("POST /v1/migrations/evacuate?dry_run=true&reason=test", evacuation),
+        ("POST /v1/devices/d1/report", json!({ "hub": "b", "epoch": found["epoch"], "observed": "OK" })),
+        ("PUT /v1/hubs/b/state", json!({ "state": "CORDONED" })),
+    ] {
+        let response = send(&bed, line, &[], &body.to_string());
+        assert_eq!(response.status, 200, "{line}: {}", response.body);
+    }
+    assert_eq!(
+        watch(&bed, "hub=b&initial=true", "").len(),
+        watch(&bed, "hub=b.example&initial=true", "").len()
+    );
+}
+
+#[test]
+fn console_takes_the_name_of_a_hub_in_azure() {
+    let bed = start();
+    for (page, text) in [
+        ("hub?id=a", "Hub in stamp"),
+        ("devices?hub=a", ">d1<"),
+        ("action?do=cordon&id=hub:a", "Cordon a.example"),
+        ("new-migration?from=hub:a", r#"value="hub:a.example" selected"#),
+    ] {
+        let mut stream = TcpStream::connect(&bed.endpoint).unwrap();
+        write!(stream, "GET /console/{page} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")
+            .unwrap();
+        let response = std::io::read_to_string(stream).unwrap();
+        assert!(response.starts_with("HTTP/1.1 200") && response.contains(text), "{page}: {response}");
+    }
+}
+
+#[test]
 fn conditions_and_request_ids_protect_writes() {
     let bed = start();
     let (put, body) = ("PUT /v1/devices/d1", r#"{"hub": "b.example"}"#);

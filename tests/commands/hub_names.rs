@@ -102,3 +102,28 @@ fn part_of_a_name_is_unknown() {
     let bed = bed_with(&[]);
     bed.assert_fails(3, &["hub", "delete", "wes"], &["`wes`"]);
 }
+
+#[test]
+fn device_list_takes_the_name() {
+    let bed = bed_with(&[]);
+    bed.json(&["import", &bed.file("devices.csv", "deviceId,hubName\np1,West\n")]);
+    assert_eq!(document(&bed, "lookup p1")["hub"], WEST);
+}
+
+#[test]
+fn device_list_with_an_ambiguous_name_imports_nothing() {
+    let bed = bed_with(&[("west.azure-devices.cn", "rg")]);
+    let file = bed.file("devices.csv", "deviceId,hubName\np1,east\np2,west\n");
+    bed.assert_fails(1, &["import", &file], &["line 3", WEST, "west.azure-devices.cn"]);
+    assert_eq!(run(&bed, "lookup p1").code, 3);
+}
+
+#[test]
+fn topology_file_links_hubs_by_their_names() {
+    let bed = bed_with(&[]);
+    let hubs = json!([{ "name": EAST, "stamp": "rg" }, { "name": "new.azure-devices.net", "stamp": "rg" }]);
+    let topology =
+        json!({ "hubs": hubs, "scopes": [{ "name": "0ne1", "linked_hubs": ["East", "new", "west"] }] });
+    bed.json(&["apply", "-f", &bed.file("scope.json", &topology.to_string())]);
+    assert_eq!(document(&bed, "scope get 0ne1")["linked_hubs"], json!([EAST, "new.azure-devices.net", WEST]));
+}

@@ -344,6 +344,23 @@ fn has_bytes(path: &Path, bytes: &[u8]) -> bool {
 }
 
 #[test]
+fn import_refuses_a_connection_string_without_quoting_it() {
+    let bed = TestBed::with_topology();
+    let id = "HostName=h1;DeviceId=p1;SharedAccessKey=abc=";
+    for (name, text, flags) in [
+        ("ids.json", format!("[\"{id}\"]"), &[][..]),
+        ("ids.txt", format!("{id}\n"), &[]),
+        ("ids.txt", format!("{id}\n"), &["--format", "ids"]),
+        ("table.csv", format!("device_id,hub\n{id},h1.example\n"), &[]),
+    ] {
+        let output = bed.berth(&[&["import", &bed.file(name, &text), "--hub", "h1.example"], flags].concat());
+        output.assert_exit(1, &["is a connection string"]);
+        assert!(!format!("{}{}", output.out, output.err).contains("abc="), "{}", output.err);
+    }
+    assert_eq!(bed.json(&["device", "list"]), serde_json::json!([]));
+}
+
+#[test]
 fn import_dry_run_reports_bad_lines_and_writes_nothing() {
     let bed = TestBed::with_topology();
     let file = bed.file(

@@ -13,6 +13,7 @@ use berth_commands::ClientCommand;
 use berth_commands::failure::Failure;
 use berth_commands::options::GlobalArgs;
 use berth_core::HubName;
+use berth_ops::hub_name::find_host;
 use clap::{ArgMatches, Command, FromArgMatches, Id};
 
 /// The replacement for each typed value, by argument.
@@ -100,21 +101,11 @@ impl ShortName {
     fn host(&self, places: &v1::GetCapacityResponse) -> Result<Option<String>, Failure> {
         let prefix = if self.takes_stamp && self.typed.starts_with("hub:") { "hub:" } else { "" };
         let name = &self.typed[prefix.len()..];
-        let is_stamp = self.takes_stamp && places.stamps.iter().any(|stamp| stamp.name == self.typed);
-        let hosts = places.hubs.iter().map(|hub| hub.name.as_str());
-        if is_stamp || hosts.clone().any(|host| host.eq_ignore_ascii_case(name)) {
+        if self.takes_stamp && places.stamps.iter().any(|stamp| stamp.name == self.typed) {
             return Ok(None);
         }
-        let has_name =
-            |host: &&str| host.split_once('.').is_some_and(|(label, _)| label.eq_ignore_ascii_case(name));
-        match Vec::from_iter(hosts.filter(has_name)).as_slice() {
-            [] => Ok(None),
-            [host] => Ok(Some(format!("{prefix}{host}"))),
-            choices => Err(Failure::usage(format!(
-                "several hubs are named `{name}`; use one of {}",
-                choices.join(", ")
-            ))),
-        }
+        let host = find_host(places.hubs.iter().map(|hub| &hub.name), name).map_err(Failure::usage)?;
+        Ok(host.map(|host| format!("{prefix}{host}")))
     }
 }
 

@@ -2,12 +2,14 @@
 
 mod parts;
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use berth_client::{Client, v1};
 use berth_core::HubName;
 use berth_json::common::{CapacityWarning, Header};
 use berth_json::format::{amount, each};
+use berth_ops::hub_name::{find_host, is_short};
 use clap::Args;
 use serde_json::{Value, json};
 
@@ -117,8 +119,21 @@ async fn resolve(client: &Client, file: (Desired, Conditional), prune: bool) -> 
         scope.credential_ref = fields.initial_credentials.remove(&scope.name.to_lowercase());
     }
     let mut hubs = Vec::from_iter(desired.hubs.iter().map(|hub| hub.name.clone()));
-    if !fields.linked_if_present.is_empty() && !prune {
+    let links = desired
+        .scopes
+        .iter_mut()
+        .flat_map(|scope| &mut scope.linked_hubs)
+        .flat_map(|linked| &mut linked.hubs);
+    let short_links = Vec::from_iter(links.filter(|link| is_short(link)));
+    if (!fields.linked_if_present.is_empty() || !short_links.is_empty()) && !prune {
         hubs.extend(object_names(client, v1::TopologyKind::Hub).await?);
+    }
+    // The file and the cluster can list the same hub.
+    let hubs = BTreeSet::from_iter(hubs.iter().map(|hub| hub.to_ascii_lowercase()));
+    for link in short_links {
+        if let Some(host) = find_host(&hubs, link).map_err(Failure::usage)? {
+            host.clone_into(link);
+        }
     }
     let hubs = Vec::from_iter(hubs.iter().flat_map(|name| HubName::parse(name)));
     for scope in &mut desired.scopes {

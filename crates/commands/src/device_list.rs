@@ -118,6 +118,7 @@ impl DeviceList {
         let line = self.unexamined.take();
         let entry = self.source.entry(&self.options, &self.warnings)?;
         let (Entry::Device(device), purpose) = (&entry, self.options.purpose) else { return Ok(entry) };
+        entry::check_no_key(&device.id, &self.options)?;
         // Another command may apply to exactly the devices that a hub rejected.
         if device.is_job_error && purpose == Purpose::Import {
             if let Some(line) = line {
@@ -190,6 +191,7 @@ impl EntryReader {
             Self::Ids { lines, padding, .. } => {
                 let id = unquote(lines.current()?.trim_end_matches(padding.as_slice()).trim_end());
                 if options.format != Some(FileFormat::Ids) {
+                    entry::check_no_key(id, options)?;
                     entry::check_not_rounded(id, options)?;
                     entry::check_single_value(id, options)?;
                 }

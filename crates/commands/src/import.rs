@@ -327,7 +327,7 @@ async fn run_import(
     check_hub(&client, args.hub.as_deref()).await?;
     let comparison = &Comparison::begin(&client, warnings.clone()).await?;
     let status = client.status(v1::StatusRequest {}).await?;
-    source.set_feature_level(status.feature_level);
+    source.set_cluster(status.feature_level, &comparison.hubs);
     let writes = writes.filter(|_| !args.dry_run);
     for revision in args.written.iter().cloned().flatten().take(WRITTEN_MAX).filter(|revision| *revision > 0)
     {

@@ -17,6 +17,7 @@
 mod api;
 mod console;
 mod guard;
+mod hub_names;
 mod input;
 mod problem;
 mod queries;

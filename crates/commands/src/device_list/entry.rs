@@ -191,6 +191,18 @@ pub(super) fn has_hub_or_key(text: &str) -> bool {
         || (text.ends_with('=') && redact(text) != text)
 }
 
+/// Refuses to import a connection string as an ID. Every reader and every backup would get its key.
+pub(super) fn check_no_key(id: &str, options: &Options) -> Result<(), String> {
+    let has_key = || {
+        let id = id.to_ascii_lowercase();
+        id.contains("sharedaccesskey=") || id.contains("sharedaccesssignature")
+    };
+    if options.purpose == Purpose::Import && id.contains('=') && has_key() {
+        return Err("the device ID is a connection string with a key; list only its DeviceId".to_owned());
+    }
+    Ok(())
+}
+
 /// Refuses a table row in a one-column list. It could pass as an ID, since IDs may contain `,` and `;`.
 pub(super) fn check_single_value(id: &str, options: &Options) -> Result<(), String> {
     let is_padded = options.purpose == Purpose::Import && id.ends_with([',', ';']);

@@ -32,7 +32,7 @@ struct Arrival {
 /// The effect of an import on the directory.
 pub(super) struct Comparison {
     /// Hubs as they were when the import began.
-    hubs: Vec<v1::Usage>,
+    pub(super) hubs: Vec<v1::Usage>,
     index: BTreeMap<String, usize>,
     /// Reads at least the state at the start, which needs no quorum round trip.
     consistency: Option<v1::Consistency>,

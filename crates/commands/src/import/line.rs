@@ -1,8 +1,11 @@
 //! Validates the entries of a device list and converts them to import rows.
 
+use std::collections::HashMap;
+
 use berth_client::v1;
 use berth_core::{DeviceId, HubName, Labels, RegistrationId, ScopeName};
 use berth_json::azure_advice::STATUS_WARNING;
+use berth_ops::hub_name::{find_host, is_short};
 use berth_proto::convert::attach_provenance;
 
 use super::labels::{LabelTag, label_set, tag_labels};
@@ -26,10 +29,19 @@ pub(super) struct Converter {
     /// The hub that the cluster gives to rows without one.
     pub(super) default_hub: Option<String>,
     pub(super) feature_level: u32,
+    /// The cluster's hubs by their names in Azure.
+    pub(super) hosts: HashMap<String, Vec<String>>,
     pub(super) warnings: Warnings,
 }
 
 impl Converter {
+    pub(super) fn set_hubs(&mut self, hubs: &[v1::Usage]) {
+        for hub in hubs {
+            let name = hub.name.split('.').next().unwrap_or_default();
+            self.hosts.entry(name.to_owned()).or_default().push(hub.name.clone());
+        }
+    }
+
     /// Applies the cluster's validation rules, so that a bad line is never sent.
     pub(super) fn convert(&self, entry: Entry<'_>) -> Result<ImportLine, String> {
         let mut device = match entry {
@@ -37,6 +49,12 @@ impl Converter {
             Entry::Skipped(skip) => return Ok(ImportLine::Skipped(skip)),
         };
         DeviceId::parse(&device.id).map_err(|e| e.to_string())?;
+        if is_short(&device.hub)
+            && let Some(hosts) = self.hosts.get(&device.hub.to_ascii_lowercase())
+            && let Some(host) = find_host(hosts, &device.hub)?
+        {
+            device.hub = host.to_owned().into();
+        }
         self.check_hub(&device)?;
         if !device.scope.is_empty() {
             ScopeName::parse(&device.scope).map_err(|e| e.to_string())?;

@@ -4,6 +4,8 @@ use std::io::{self, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use berth_client::v1;
+
 use super::labels::LabelTag;
 use super::line::{Converter, ImportLine};
 use super::{ImportArgs, tag_scan};
@@ -107,16 +109,17 @@ impl ImportSource {
                 tags,
                 lacks_tag: !has_all_tags,
                 default_hub,
-                feature_level: 0,
                 warnings: warnings.clone(),
+                ..Converter::default()
             },
             peeked,
             peeked_error,
         })
     }
 
-    pub(super) fn set_feature_level(&mut self, level: u32) {
-        self.converter.feature_level = level;
+    pub(super) fn set_cluster(&mut self, feature_level: u32, hubs: &[v1::Usage]) {
+        self.converter.feature_level = feature_level;
+        self.converter.set_hubs(hubs);
     }
 
     /// The hub for rows that name none, or an empty string.

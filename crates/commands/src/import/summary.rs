@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use berth_core::{counted, pluralize};
 use serde::Serialize;
 
 use super::chunks::BadLine;
@@ -47,15 +48,16 @@ impl ImportSummary {
             lines, seconds, lines_per_second, created, moved, touched, unchanged, skipped, bad, ..
         } = self;
         let verb = if self.dry_run { "Checked" } else { "Read" };
+        let noun = pluralize("line", *lines);
         let mut text = format!(
-            "{verb} {lines} lines in {seconds:?} s ({lines_per_second}/s): {created} created, {moved} moved, \
+            "{verb} {lines} {noun} in {seconds:?} s ({lines_per_second}/s): {created} created, {moved} moved, \
              {touched} updated, {unchanged} unchanged, {skipped} skipped, {bad} rejected."
         );
         for line in present::departures(&self.left_migrations, self.dry_run) {
             text += &format!("\n{line}");
         }
         if self.passed_over > 0 {
-            text += &format!("\nSkipped {} lines before --from-chunk.", self.passed_over);
+            text += &format!("\nSkipped {} before --from-chunk.", counted(self.passed_over, "line"));
         }
         if self.left_out > 0 {
             text += &format!("\n{} more lines were not imported because the import stopped.", self.left_out);

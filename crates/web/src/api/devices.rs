@@ -77,7 +77,8 @@ inputs! {
 }
 
 async fn list(call: Call, query: ListQuery, _: Empty) -> Result<Page<Vec<Mapping>>, Problem> {
-    let ListQuery { hub, stamp, scope, status, label, page_size, page_token, consistency } = query;
+    let ListQuery { mut hub, stamp, scope, status, label, page_size, page_token, consistency } = query;
+    call.rpc.expand_hub(&mut hub).await?;
     let labels = crate::input::labels("label", label.iter().map(String::as_str))?;
     let statuses = each(&status, |status| status.number());
     let filter = Some(v1::DeviceFilter { hub, stamp, statuses, labels, scope });
@@ -96,9 +97,11 @@ async fn read(call: Call, query: GetQuery, _: Empty) -> Result<Versioned<Device>
 }
 
 async fn assign(call: Call, write: Write, body: Assignment) -> Result<Versioned<Assigned>, Problem> {
+    let mut hub = body.hub.unwrap_or_default();
+    call.rpc.expand_hub(&mut hub).await?;
     let assignment = v1::DeviceAssignment {
         device_id: call.id.clone(),
-        hub: body.hub.unwrap_or_default(),
+        hub,
         status: body.status.map_or(0, Name::number),
         labels: body.labels.map(|labels| v1::LabelSet { labels }),
         scope: body.scope.unwrap_or_default(),

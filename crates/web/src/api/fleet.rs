@@ -111,11 +111,15 @@ async fn set_state(
     write: Write,
     body: StateBody,
 ) -> Result<Json<StateChange>, Problem> {
+    let mut target = target(call.id.clone());
+    if let Target::Hub(name) = &mut target {
+        call.rpc.expand_hub(name).await?;
+    }
     let request = v1::SetStateRequest {
         request_id: call.request_id(),
         reason: write.reason,
         validate_only: write.dry_run,
-        target: Some(target(call.id.clone())),
+        target: Some(target),
         state: body.state.number(),
     };
     Ok(Json(StateChange::new(&call.id, write.dry_run, &call.rpc.call(request).await?)))

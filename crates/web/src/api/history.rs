@@ -148,7 +148,8 @@ async fn watch_devices(
 
 async fn watch(call: Call, query: WatchQuery, _: Empty) -> Result<Events<StreamedEvent>, Problem> {
     let start = start(&call, &query)?;
-    let WatchQuery { hub, stamp, scope, status, label, device, compact, stop_at_head, .. } = query;
+    let WatchQuery { mut hub, stamp, scope, status, label, device, compact, stop_at_head, .. } = query;
+    call.rpc.expand_hub(&mut hub).await?;
     for id in &device {
         DeviceId::parse(id).map_err(|error| Problem::invalid("device", error))?;
     }

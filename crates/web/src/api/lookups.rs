@@ -115,7 +115,8 @@ async fn route(call: Call, read: Read, _: Empty) -> Result<Json<RouteLookup>, Pr
 }
 
 async fn report(call: Call, _: Empty, body: ReportBody) -> Result<Json<Report>, Problem> {
-    let ReportBody { hub, epoch, observed } = body;
+    let ReportBody { mut hub, epoch, observed } = body;
+    call.rpc.expand_hub(&mut hub).await?;
     let request =
         v1::ReportRequest { device_id: call.id.clone(), hub, epoch, observation: observed.number() };
     Report::from_response(&call.id, &call.rpc.call(request).await?).map(Json).ok_or_else(Problem::incomplete)

@@ -189,7 +189,8 @@ fn invalid_spec(Invalid { field, problem }: Invalid) -> Problem {
     Problem::invalid(format_args!("spec.{field}"), problem)
 }
 
-async fn plan(call: Call, read: Read, body: PlanBody) -> Result<Json<Plan>, Problem> {
+async fn plan(call: Call, read: Read, mut body: PlanBody) -> Result<Json<Plan>, Problem> {
+    call.rpc.expand_spec(&mut body.spec).await?;
     let spec = body.spec.into_message().map_err(invalid_spec)?;
     let ids = body.device_ids.unwrap_or_default();
     let is_listed = selector(&spec).is_none();
@@ -208,7 +209,8 @@ async fn plan(call: Call, read: Read, body: PlanBody) -> Result<Json<Plan>, Prob
     planner.describe(&response).await.map(Json)
 }
 
-async fn create(call: Call, write: Write, body: CreateBody) -> Result<Json<Creation>, Problem> {
+async fn create(call: Call, write: Write, mut body: CreateBody) -> Result<Json<Creation>, Problem> {
+    call.rpc.expand_spec(&mut body.spec).await?;
     let request = v1::CreateMigrationRequest {
         request_id: call.request_id(),
         reason: write.reason,
@@ -224,7 +226,9 @@ async fn create(call: Call, write: Write, body: CreateBody) -> Result<Json<Creat
     start(&call, &new, "the migration", write.dry_run).await.map(Json)
 }
 
-async fn evacuate(call: Call, write: Write, body: EvacuateBody) -> Result<Json<Evacuation>, Problem> {
+async fn evacuate(call: Call, write: Write, mut body: EvacuateBody) -> Result<Json<Evacuation>, Problem> {
+    call.rpc.expand_place(&mut body.source).await?;
+    call.rpc.expand_place(&mut body.target).await?;
     let name = body.source.name().to_owned();
     let request = v1::EvacuateRequest {
         request_id: call.request_id(),

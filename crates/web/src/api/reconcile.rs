@@ -84,7 +84,8 @@ async fn sweep(call: Call, _: Empty, _: Empty) -> Result<Json<Option<Sweep>>, Pr
 }
 
 async fn budgets(call: Call, query: BudgetQuery, _: Empty) -> Result<Page<Vec<AzureBudget>>, Problem> {
-    let BudgetQuery { scope, hub, page_size, page_token } = query;
+    let BudgetQuery { scope, mut hub, page_size, page_token } = query;
+    call.rpc.expand_hub(&mut hub).await?;
     let page = call.rpc.call(v1::GetBudgetRequest { scope, hub, page_size, page_token }).await?;
     Ok(Page(each(&page.budgets, AzureBudget::new), page.next_page_token))
 }

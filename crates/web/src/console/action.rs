@@ -90,7 +90,12 @@ pub(super) fn intended_call(query: &str) -> Option<&'static str> {
 }
 
 pub(super) async fn serve(visit: &Visit) -> Result<View, Problem> {
-    let query: Query = visit.query()?;
+    let mut query: Query = visit.query()?;
+    visit.rpc.expand_field(&mut query.to).await?;
+    // For the other actions, the ID can be a device's.
+    if matches!(query.action.as_str(), "cordon" | "uncordon" | "evacuate") {
+        visit.rpc.expand_field(&mut query.id).await?;
+    }
     let change = match &visit.form {
         Some(form) => input::form(&form.data)?,
         None => Change { dry_run: true, ..Change::default() },

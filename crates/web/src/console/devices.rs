@@ -104,6 +104,8 @@ async fn read(visit: &Visit, query: &Query) -> Result<Found, Problem> {
 pub(super) async fn list(visit: &Visit) -> Result<View, Problem> {
     let mut query: Query = visit.query()?;
     query.search = query.search.trim().to_owned();
+    visit.rpc.expand_field(&mut query.place).await?;
+    visit.rpc.expand_hub(&mut query.hub).await?;
     match query.place.split_once(':') {
         Some(("hub", name)) => query.hub = name.to_owned(),
         Some((_, name)) => query.stamp = name.to_owned(),

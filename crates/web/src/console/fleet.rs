@@ -233,7 +233,12 @@ async fn migrations_of(
 }
 
 pub(super) async fn place(visit: &Visit, kind: v1::TopologyKind) -> Result<View, Problem> {
-    let (query, noun, is_stamp) = (visit.query::<Query>()?, kind_name(kind), kind == v1::TopologyKind::Stamp);
+    let mut query: Query = visit.query()?;
+    let noun = kind_name(kind);
+    let is_stamp = kind == v1::TopologyKind::Stamp;
+    if !is_stamp {
+        visit.rpc.expand_hub(&mut query.id).await?;
+    }
     let places = queries::capacity(&visit.rpc, if is_stamp { &query.id } else { "" }).await?;
     let candidates = if is_stamp { &places.stamps } else { &places.hubs };
     let Some(usage) = candidates.iter().find(|usage| usage.name.eq_ignore_ascii_case(&query.id)) else {

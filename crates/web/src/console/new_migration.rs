@@ -140,6 +140,8 @@ pub(super) async fn serve(visit: &Visit) -> Result<View, Problem> {
         Some(body) => (input::form(&body.data)?, input::form(&body.data)?),
         None => (visit.query()?, Change::default()),
     };
+    visit.rpc.expand_field(&mut form.from).await?;
+    visit.rpc.expand_field(&mut form.to).await?;
     let mut failure = None;
     if visit.form.is_some() && !form.plan_token.is_empty() {
         match Box::pin(create(visit, &form, &change)).await {
