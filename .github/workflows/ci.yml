@@ -1,4 +1,4 @@
-# Runs the default stages of .ci/run. A manual run can name other stages.
+# Runs the default stages of .ci/run. A manual run or another workflow can name other stages.
 name: ci
 
 on:
@@ -9,12 +9,16 @@ on:
     inputs:
       stages:
         description: Stages, separated by spaces
+  workflow_call:
+    inputs:
+      stages:
+        type: string
 
 permissions:
   contents: read
 
 concurrency:
-  group: ci-${{ github.event_name }}-${{ github.ref }}
+  group: ci-${{ github.event_name }}-${{ github.ref }}-${{ inputs.stages }}
   cancel-in-progress: true
 
 jobs:
