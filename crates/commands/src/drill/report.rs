@@ -152,7 +152,7 @@ const CHECKED: [Assumption; 22] = [
 ];
 
 /// The name and text of each assumption that no drill checks, and the reason.
-const UNCHECKED: [[&str; 3]; 11] = [
+const UNCHECKED: [[&str; 3]; 12] = [
     [
         "hub-down",
         "Without a registration record, a device can register while its old hub is down.",
@@ -196,6 +196,11 @@ const UNCHECKED: [[&str; 3]; 11] = [
     [
         "connection-state",
         "A twin shows a working device as connected or active, unless it belongs to IoT Edge.",
+        "the drill's device does not connect",
+    ],
+    [
+        "prompt-drop",
+        "A hub closes a device's connection as soon as its identity is disabled.",
         "the drill's device does not connect",
     ],
     ["hub-resource", "Reader may read a hub's settings and TotalMessages quota.", "the doctor checks this"],

@@ -28,7 +28,7 @@ const DISCONNECTS_MAX: u32 = 3;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 hindrances! {
-    DISCONNECT_IGNORED = "it did not register again after three disconnects; restart the device";
+    DISCONNECT_IGNORED = "it did not register again after three disconnects; restart the device, or disconnect for longer: IoT Edge can need `--disconnect 10m`";
     DISCONNECT_UNAUTHORIZED = "the last disconnect failed: the hub credential is missing or lacks RegistryWrite; check azure.hub_credentials";
     DISCONNECT_REFUSED = "the last disconnect failed: Azure refused a call";
     DISCONNECT_UNANSWERED = "the last disconnect failed: the hub or DPS did not answer; see the leader's log";
