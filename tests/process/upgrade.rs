@@ -51,7 +51,11 @@ async fn rolling_upgrade_under_load_loses_nothing() {
             assert_eq!(member_hubs(&old_cli), ["a.example", "b.example"]);
         }
         if node == 0 {
-            catch_up_old_node_by_snapshot(&mut cluster, &old_binary, &old_cli).await;
+            // The old leader n3 sends a snapshot to the upgraded n1, and then n1 sends one to n3.
+            catch_up_by_snapshot(&mut cluster, &old_cli, 2, 0).await;
+            cluster.set_binary(&old_binary);
+            catch_up_by_snapshot(&mut cluster, &old_cli, 0, 2).await;
+            cluster.set_binary(binary());
         }
         println!("upgraded n{} after {} writes and {} cut-overs", node + 1, load.accepted(), load.moves());
     }
@@ -106,18 +110,16 @@ fn change_count(cli: &Cli, id: &str) -> usize {
     cli.json(&format!("history {id}"))["changes"].as_array().unwrap().len()
 }
 
-/// Stops the old node n3 until the upgraded leader n1 has purged the entries that it lacks.
-async fn catch_up_old_node_by_snapshot(cluster: &mut Cluster, old_binary: &str, cli: &Cli) {
-    transfer_leadership(cluster, cli, 0).await;
-    cluster.kill(2);
-    let missed = cluster.status(0).await.unwrap().last_log_index + 1;
-    while cluster.metric(0, "berth_raft_purged_index").unwrap() <= missed {
+/// Stops `follower` until `leader` has purged the entries that it lacks.
+async fn catch_up_by_snapshot(cluster: &mut Cluster, cli: &Cli, leader: usize, follower: usize) {
+    transfer_leadership(cluster, cli, leader).await;
+    cluster.kill(follower);
+    let missed = cluster.status(leader).await.unwrap().last_log_index + 1;
+    while cluster.metric(leader, "berth_raft_purged_index").unwrap() <= missed {
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    cluster.set_binary(old_binary);
-    cluster.spawn(2);
+    cluster.spawn(follower);
     cluster.wait_all_ready().await;
-    cluster.set_binary(binary());
 }
 
 /// Starts a cut-over of two devices and leaves its second wave unreleased.
