@@ -114,7 +114,7 @@ fn device_list_takes_the_name() {
 fn device_list_with_an_ambiguous_name_imports_nothing() {
     let bed = bed_with(&[("west.azure-devices.cn", "rg")]);
     let file = bed.file("devices.csv", "deviceId,hubName\np1,east\np2,west\n");
-    bed.assert_fails(1, &["import", &file], &["line 3", WEST, "west.azure-devices.cn"]);
+    bed.berth(&["import", &file]).assert_exit(1, &["line 3", WEST, "west.azure-devices.cn"]);
     assert_eq!(run(&bed, "lookup p1").code, 3);
 }
 
@@ -125,5 +125,5 @@ fn topology_file_links_hubs_by_their_names() {
     let topology =
         json!({ "hubs": hubs, "scopes": [{ "name": "0ne1", "linked_hubs": ["East", "new", "west"] }] });
     bed.json(&["apply", "-f", &bed.file("scope.json", &topology.to_string())]);
-    assert_eq!(document(&bed, "scope get 0ne1")["linked_hubs"], json!([EAST, "new.azure-devices.net", WEST]));
+    assert_eq!(document(&bed, "scope get 0ne1")["linked_hubs"], json!([EAST, WEST, "new.azure-devices.net"]));
 }

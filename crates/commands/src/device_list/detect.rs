@@ -147,6 +147,10 @@ pub(super) fn layout(
             "it is a table formatted for display, as from `az -o table`; use `-o json` or CSV".to_owned()
         );
     }
+    // Its semicolons would make it a table without a header.
+    if first.value().starts_with("HostName=") {
+        super::entry::check_no_key(first.value(), options)?;
+    }
     Ok((id_layout(&lines, first, options, warnings)?, start))
 }
 
