@@ -126,6 +126,7 @@ pub mod access_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -243,6 +244,7 @@ pub mod access_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with AccessServiceServer.
@@ -570,7 +572,7 @@ pub mod precondition {
         #[prost(uint64, tag = "2")]
         Epoch(u64),
         /// The device must exist and must not have changed after this revision. Unlike the epoch, this also covers its labels.
-        /// It needs feature level 5, and earlier versions ignore it. With this condition, a write can replace the scope.
+        /// Berth 0.1 ignores it. With this condition, a write can replace the scope.
         #[prost(uint64, tag = "3")]
         UnchangedSince(u64),
     }
@@ -1002,10 +1004,10 @@ pub struct DeviceAssignment {
 /// Labels that replace all of a device's labels.
 ///
 /// If every key of a device's set starts with `+`, the labels are added atomically instead. An addition is skipped if the
-/// device is in a migration or would have more than 8 labels, or if the cluster is still at feature level 1.
+/// device is in a migration or would have more than 8 labels.
 ///
 /// In an import, the key `@provenance` is not a label. It restores the origin and evidence of an exported device, as in
-/// `PLACED,OPERATOR,2026-01-31T09:00:00Z`. Such a device can be created on a closed or full hub. This needs feature level 3.
+/// `PLACED,OPERATOR,2026-01-31T09:00:00Z`. Such a device can be created on a closed or full hub.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LabelSet {
     /// At most 8; key and value at most 63 bytes each.
@@ -1497,6 +1499,7 @@ pub mod device_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -1755,6 +1758,7 @@ pub mod device_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with DeviceServiceServer.
@@ -2395,7 +2399,7 @@ pub struct DeviceState {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
-    /// DPS registration ID, or empty if Berth knows none. Unset without a scope, and in records from below feature level 6.
+    /// DPS registration ID, or empty if Berth knows none. Unset without a scope, and in records from before Berth 0.3.
     #[prost(string, optional, tag = "6")]
     pub registration_id: ::core::option::Option<::prost::alloc::string::String>,
 }
@@ -2480,10 +2484,11 @@ pub mod watch_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Reads the directory's history. It needs feature level 5.
+    /// Reads the directory's history.
     #[derive(Debug, Clone)]
     pub struct WatchServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -2602,6 +2607,7 @@ pub mod watch_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with WatchServiceServer.
@@ -2622,7 +2628,7 @@ pub mod watch_service_server {
             request: tonic::Request<super::WatchRequest>,
         ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
     }
-    /// Reads the directory's history. It needs feature level 5.
+    /// Reads the directory's history.
     #[derive(Debug)]
     pub struct WatchServiceServer<T> {
         inner: Arc<T>,
@@ -2980,7 +2986,7 @@ pub struct StatusResponse {
     /// Scheduled backups. Unset if this node has no backup target.
     #[prost(message, optional, tag = "40")]
     pub backup: ::core::option::Option<BackupStatus>,
-    /// How far back the history reaches. Unset below feature level 5.
+    /// How far back the history reaches. Unset if the cluster records none.
     #[prost(message, optional, tag = "41")]
     pub history: ::core::option::Option<HistoryExtent>,
 }
@@ -3180,6 +3186,7 @@ pub mod cluster_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -3446,6 +3453,7 @@ pub mod cluster_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ClusterServiceServer.
@@ -4127,6 +4135,7 @@ pub mod doctor_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -4247,6 +4256,7 @@ pub mod doctor_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with DoctorServiceServer.
@@ -4856,6 +4866,7 @@ pub mod lookup_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -5090,6 +5101,7 @@ pub mod lookup_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with LookupServiceServer.
@@ -6106,6 +6118,7 @@ pub mod reconcile_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -6437,6 +6450,7 @@ pub mod reconcile_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ReconcileServiceServer.
@@ -7082,6 +7096,7 @@ pub mod drift_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -7201,6 +7216,7 @@ pub mod drift_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with DriftServiceServer.
@@ -8358,7 +8374,7 @@ pub struct Migration {
     #[prost(uint64, tag = "20")]
     pub unreachable: u64,
     /// Number of members and stragglers that have not returned. Unset outside a rollback, and after a rollback whose
-    /// returns Azure did not confirm, as before feature level 6.
+    /// returns Azure did not confirm.
     #[prost(uint64, optional, tag = "21")]
     pub not_returned: ::core::option::Option<u64>,
     /// True if the rollback was started with `RollbackOptions.follow`.
@@ -9375,7 +9391,7 @@ pub enum MemberOutcome {
     Straggler = 2,
     /// Azure reports the member on a hub other than the source or target.
     Diverted = 3,
-    /// A write outside this migration changed the member's hub. Before feature level 5, any change counted.
+    /// A write outside this migration changed the member's hub.
     ChangedElsewhere = 4,
     /// The device was removed from the directory, or its identity was deleted.
     Removed = 5,
@@ -9770,6 +9786,7 @@ pub mod migration_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -10332,6 +10349,7 @@ pub mod migration_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with MigrationServiceServer.
@@ -11587,6 +11605,7 @@ pub mod fleet_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -11759,6 +11778,7 @@ pub mod fleet_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with FleetServiceServer.
@@ -12219,6 +12239,7 @@ pub mod move_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -12443,6 +12464,7 @@ pub mod move_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with MoveServiceServer.
@@ -12927,6 +12949,7 @@ pub mod observation_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -13098,6 +13121,7 @@ pub mod observation_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with ObservationServiceServer.
@@ -13422,10 +13446,11 @@ pub mod removal_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Complements `DeviceService.Remove`. It needs feature level 5.
+    /// Complements `DeviceService.Remove`.
     #[derive(Debug, Clone)]
     pub struct RemovalServiceClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -13541,6 +13566,7 @@ pub mod removal_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with RemovalServiceServer.
@@ -13555,7 +13581,7 @@ pub mod removal_service_server {
             tonic::Status,
         >;
     }
-    /// Complements `DeviceService.Remove`. It needs feature level 5.
+    /// Complements `DeviceService.Remove`.
     #[derive(Debug)]
     pub struct RemovalServiceServer<T> {
         inner: Arc<T>,
@@ -14855,6 +14881,7 @@ pub mod topology_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -15545,6 +15572,7 @@ pub mod topology_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with TopologyServiceServer.
@@ -16984,6 +17012,7 @@ pub mod routing_service_client {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
@@ -17124,7 +17153,7 @@ pub mod routing_service_client {
                 );
             self.inner.unary(req, path, codec).await
         }
-        /// Like `TopologyService.Apply`, and sets endpoints in the same revision. Endpoints need feature level 4.
+        /// Like `TopologyService.Apply`, and sets endpoints in the same revision.
         /// buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
         /// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         pub async fn apply_with_routing(
@@ -17158,6 +17187,7 @@ pub mod routing_service_server {
         missing_docs,
         clippy::wildcard_imports,
         clippy::let_unit_value,
+        clippy::double_must_use,
     )]
     use tonic::codegen::*;
     /// Generated trait containing gRPC methods that should be implemented for use with RoutingServiceServer.
@@ -17183,7 +17213,7 @@ pub mod routing_service_server {
             tonic::Response<super::BatchLookupWithRoutingResponse>,
             tonic::Status,
         >;
-        /// Like `TopologyService.Apply`, and sets endpoints in the same revision. Endpoints need feature level 4.
+        /// Like `TopologyService.Apply`, and sets endpoints in the same revision.
         /// buf:lint:ignore RPC_RESPONSE_STANDARD_NAME
         /// buf:lint:ignore RPC_REQUEST_RESPONSE_UNIQUE
         async fn apply_with_routing(
