@@ -125,7 +125,7 @@ impl TestBed {
     }
 
     fn next(&self) -> NextStep {
-        next_step(self.migration(), self.now)
+        next_step(self.migration(), self.now, 0)
     }
 }
 

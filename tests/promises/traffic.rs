@@ -286,7 +286,7 @@ impl Simulation {
                 }
             }
             Event::Drive => {
-                if let NextStep::Propose(action) = next_step(self.migration(), self.now) {
+                if let NextStep::Propose(action) = next_step(self.migration(), self.now, 0) {
                     self.act(action).unwrap();
                 } else if self.migration().head.released < 2 {
                     let _ = self.act(MigrationAction::Release(WaveNo(1)));
@@ -449,16 +449,16 @@ fn handover_switches_endpoints_on_completion() {
     let event = TrafficEvent::Failed("ARM unavailable".to_owned());
     sim.act(MigrationAction::Traffic(TrafficUpdate { step: 2, event })).unwrap();
     assert_eq!(sim.migration().head.phase, Phase::Completing, "a completing migration does not pause");
-    while let NextStep::Propose(action) = next_step(sim.migration(), sim.now) {
+    while let NextStep::Propose(action) = next_step(sim.migration(), sim.now, 0) {
         sim.act(action).unwrap();
     }
     assert_eq!(
-        next_step(sim.migration(), sim.now),
+        next_step(sim.migration(), sim.now, 0),
         NextStep::Traffic(TrafficDue::Apply(2)),
         "the step is retried"
     );
     sim.act(complete()).expect("a second `complete` abandons the failed step");
-    assert!(matches!(next_step(sim.migration(), sim.now), NextStep::Traffic(TrafficDue::WaitUntil(_))));
+    assert!(matches!(next_step(sim.migration(), sim.now, 0), NextStep::Traffic(TrafficDue::WaitUntil(_))));
     assert!(sim.act(MigrationAction::Finish).is_err(), "the DNS TTL has not elapsed");
     sim.handle(Event::Elapse(u64::from(TTL_SECONDS)));
     sim.act(MigrationAction::Finish).unwrap();

@@ -15,10 +15,6 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Maximum length of a registration, enrollment group, device or module ID.
-pub const ID_CHARS_MAX: usize = DEVICE.length_max;
-pub const ID_SCOPE_CHARS_MAX: usize = SCOPE.length_max;
-pub const ARM_NAME_CHARS_MAX: usize = ARM.length_max;
 /// The DNS limit, excluding the port.
 pub const HOST_CHARS_MAX: usize = 253;
 /// Azure's etags are shorter than 100 bytes.

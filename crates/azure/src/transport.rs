@@ -157,18 +157,9 @@ impl Transport {
         Ok(BufferedResponse { status: head.status, headers: head.headers, body })
     }
 
-    /// Sends an unauthenticated GET and returns the body. Any status but 200 is an error. The caller sets the
-    /// timeout.
-    pub async fn read_public(
-        &self,
-        host: &HostName,
-        path: &str,
-        bytes_max: usize,
-    ) -> Result<Vec<u8>, String> {
-        self.read_document(host, path, None, bytes_max).await
-    }
-
-    /// Like [`Self::read_public`], with an optional bearer token. The token is never sent over plain HTTP.
+    /// Sends a GET and returns the body. Any status but 200 is an error. The caller sets the timeout.
+    ///
+    /// The bearer token is never sent over plain HTTP.
     pub async fn read_document(
         &self,
         host: &HostName,

@@ -19,6 +19,7 @@ use berth_commands::progress::Progress;
 use berth_commands::screen::{Format, Screen};
 use berth_commands::signals::Signals;
 use berth_consensus::raft::{Clock, SystemClock};
+use berth_core::counted;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
 
@@ -146,7 +147,7 @@ async fn create(common: &GlobalArgs, args: BackupArgs, screen: &mut Screen) -> R
         (path.display().to_string(), if encrypted { "encrypted" } else { "not encrypted" });
     let text = format!(
         "Backed up {} at revision {revision} to {path} ({size_bytes} bytes, {encryption}).",
-        count(devices, "device")
+        counted(devices, "device")
     );
     let object = json!({
         "file": path, "cluster_id": cluster_id, "revision": revision, "devices": devices,
@@ -223,8 +224,8 @@ pub(crate) fn describe(name: &str, Backup { header, image }: &Backup) -> (String
         "Backup of {}: revision {}, {}, {}, last write at {last_write}.",
         format_time_and_age(header.created_ms),
         header.revision,
-        count(devices, "device"),
-        count(migrations, "open migration"),
+        counted(devices, "device"),
+        counted(migrations, "open migration"),
     );
     let object = json!({
         "file": name, "format": header.format, "cluster_id": header.cluster_id,
@@ -252,11 +253,7 @@ pub(crate) fn format_time_and_age(unix_ms: u64) -> String {
     let seconds = SystemClock.now_ms().saturating_sub(unix_ms) / 1_000;
     let units = [(86_400, "day"), (3_600, "hour"), (60, "minute")];
     let (length, unit) = units.into_iter().find(|(length, _)| seconds >= 2 * length).unwrap_or((1, "second"));
-    format!("{} ({} ago)", format_time(unix_ms), count(seconds / length, unit))
-}
-
-pub(crate) fn count(number: u64, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+    format!("{} ({} ago)", format_time(unix_ms), counted(seconds / length, unit))
 }
 
 pub(crate) fn refused(error: impl ToString) -> Failure {

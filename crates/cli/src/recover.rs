@@ -9,13 +9,14 @@ use berth_commands::options::GlobalArgs;
 use berth_commands::screen::Screen;
 use berth_consensus::raft::identity::{Identity, read_identity};
 use berth_consensus::raft::{Clock, SystemClock};
+use berth_core::counted;
 use berth_io::shell;
 use berth_store::disk::{DiskError, Replacement};
 use berth_store::machine::Image;
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::backup::{blocking, count, format_time, format_time_and_age, print, refused};
+use crate::backup::{blocking, format_time, format_time_and_age, print, refused};
 use crate::rebuild::{LivePeer, NewNode, find_live_peers, is_quorum, load_tls, names};
 
 /// The value of `--lost` for a cluster with one voter, whose disk went back in time.
@@ -125,7 +126,8 @@ fn describe(
 ) -> (Vec<String>, Value) {
     let (name, meta) = (&identity.name, image.meta());
     let (term, index) = meta.applied.map_or((0, 0), |id| (id.committed_leader_id().term, id.index));
-    let (devices, last_write) = (count(image.device_count(), "device"), format_time_and_age(meta.log_time.0));
+    let (devices, last_write) =
+        (counted(image.device_count(), "device"), format_time_and_age(meta.log_time.0));
     let mut lines = vec![
         format!("{name}: {devices}, log ends at term {term}, index {index}, last write at {last_write}."),
         match log_damage {

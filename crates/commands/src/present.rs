@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use berth_client::v1;
+use berth_core::counted;
 use berth_json::device::departure_warning;
 pub(crate) use berth_json::format::millis;
 pub use berth_json::names::*;
@@ -41,7 +42,7 @@ pub(crate) fn print_departure(device: &str, migration: &str, dry_run: bool, scre
 /// Returns one sentence for each migration that devices have left.
 pub(crate) fn departures(counts: &BTreeMap<String, u64>, dry_run: bool) -> impl Iterator<Item = String> {
     counts.iter().map(move |(migration, count)| {
-        let subject = format!("{count} device{}", if *count == 1 { "" } else { "s" });
+        let subject = counted(*count, "device");
         departure_warning(&subject, migration, dry_run) + "."
     })
 }

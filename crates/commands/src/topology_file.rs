@@ -112,7 +112,7 @@ mod tests {
         assert_eq!(
             names,
             ["test-1.azure-devices.net", "prod-1.azure-devices.net", "prod-2.azure-devices.net"],
-            "README.md uses these names"
+            "the manual uses these names"
         );
         assert_eq!(desired.stamps[0].state, None);
         let stamp = &desired.stamps[1];

@@ -38,7 +38,7 @@ pub enum Trial {
 impl Migration {
     /// Returns true if the migration's hubs may have identities with the marker.
     pub fn may_have_disabled(&self, now: Timestamp) -> bool {
-        self.head.trial.is_some() && self.ended_at().is_none_or(|at| now.0 < at.0.saturating_add(LINGER_MS))
+        self.head.trial.is_some() && self.is_recent(now.0, LINGER_MS)
     }
 }
 

@@ -24,8 +24,8 @@ pub use conflict::Conflict;
 pub(crate) use enrollment::controlling_scope;
 pub use enrollment::is_without_lever;
 pub use member::{Member, MemberOutcome, MemberPhase, MemberTally, MoveKind};
-pub use memo::{CANARIES_MAX, Canary, GROUP_MEMO_BYTES_MAX, GroupMemo, Memo};
-pub use next::{NextStep, ROLLBACK_WINDOW_SECONDS, next_step, next_step_ignoring_abort, next_step_with_late};
+pub use memo::{CANARIES_MAX, Canary, GROUP_MEMO_BYTES_MAX, GroupMemo, Memo, too_few_connected};
+pub use next::{NextStep, ROLLBACK_WINDOW_SECONDS, next_step, next_step_ignoring_abort};
 pub use ramp::{
     AbortBreach, AbortRule, INSTRUCTED_BUCKETS_MAX, LATE_SECONDS_MAX, NUDGE_BYTES_MAX, Nudge, READY_PARTS,
     Ramp,

@@ -197,7 +197,7 @@ impl Conflict {
             Class::TargetNotLinked => "the target is not linked to its DPS scope",
             Class::KeepsHub => "its reprovisioning policy keeps its first hub",
             Class::OfGroup => {
-                "its enrollment group does not use the allocation hook, and does not name only the target"
+                "its enrollment group does not use the allocation hook, and can send it to another hub than the target"
             }
             Class::EnrollmentDisabled => "its enrollment is disabled",
             Class::OtherWebhook => "its enrollment uses another webhook",

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_azure::hub::{ConnectionState, Twin};
-use berth_core::migration::{Canary, Member, Memo, Migration, Phase};
+use berth_core::migration::{Canary, Member, Memo, Migration, Phase, too_few_connected};
 use berth_core::risk::{Risk, RiskKind};
 use berth_core::{DeviceId, MigrationNo, Status, WaveNo, counted};
-use berth_reconcile::{Priority, QueryResult, Term};
+use berth_reconcile::{Priority, QueryResult, Term, millis};
 use berth_store::machine::Snapshot;
 use futures_util::stream::{self, StreamExt};
 use parking_lot::Mutex;
@@ -43,7 +43,8 @@ struct Awaited {
 /// The canaries of one wave that have arrived.
 #[derive(Default)]
 pub struct Count {
-    pub connected: usize,
+    pub arrived: u32,
+    pub connected: u32,
     pub unconnected: Vec<DeviceId>,
 }
 
@@ -67,9 +68,11 @@ impl Canaries {
         for (wave, canary) in arrived(snapshot, migration) {
             let count = counts.entry(wave).or_default();
             if canary.has_connected {
+                count.arrived += 1;
                 count.connected += 1;
             } else if self.state(migration, &canary.device).is_none_or(|state| state.failures < FAILURES_MAX)
             {
+                count.arrived += 1;
                 count.unconnected.push(canary.device.clone());
             }
         }
@@ -85,7 +88,7 @@ impl Canaries {
         // A release has passed or overridden each earlier wave.
         let count =
             self.counts(snapshot, migration).remove(&WaveNo(migration.head.released.checked_sub(1)?))?;
-        (count.connected < count.unconnected.len()).then_some(count)
+        too_few_connected(count.connected, count.arrived).then_some(count)
     }
 
     /// Counts the holding canaries that have been unconnected for longer than the abort rule allows.
@@ -99,14 +102,14 @@ impl Canaries {
     }
 
     pub fn blocker(&self, snapshot: &Snapshot, migration: &Migration) -> Option<Risk> {
-        let Count { connected, unconnected } = self.hold(snapshot, migration)?;
+        let Count { arrived, connected, unconnected } = self.hold(snapshot, migration)?;
         let example = unconnected.first()?;
         let no = migration.head.no;
         let verb = if migration.is_all_released() { "complete" } else { "release" };
         let text = format!(
             "`{example}` has registered but not connected ({connected} of {} connected); check that firmware and firewalls \
              allow the target; if the devices work, `berth migrate {verb} {no}` overrides this",
-            counted((connected + unconnected.len()) as u64, "sampled device")
+            counted(arrived.into(), "sampled device")
         );
         Some(Risk {
             devices: unconnected.len() as u64,
@@ -149,9 +152,7 @@ impl Canaries {
 
     /// A move can complete before its last canaries connect.
     fn is_watched(&self, migration: &Migration) -> bool {
-        migration.ended_at().is_none_or(|end| {
-            Duration::from_millis(self.term.clock.now_ms().saturating_sub(end.0)) < WAIT_MAX
-        })
+        migration.is_recent(self.term.clock.now_ms(), millis(WAIT_MAX))
     }
 
     async fn read(
@@ -184,10 +185,7 @@ impl Canaries {
 
 /// Returns the enabled canaries that have registered at their target.
 fn arrived<'m>(snapshot: &Snapshot, migration: &'m Migration) -> impl Iterator<Item = (WaveNo, &'m Canary)> {
-    let is_forward = !matches!(
-        migration.head.phase,
-        Phase::RollingBack | Phase::RolledBack | Phase::Cancelling | Phase::Cancelled
-    );
+    let is_forward = !migration.head.phase.is_undone();
     let all =
         migration.canaries().flat_map(|(wave, canaries)| canaries.iter().map(move |canary| (wave, canary)));
     all.filter(move |(_, canary)| {

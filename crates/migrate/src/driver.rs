@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use berth_consensus::directory::Directory;
 use berth_consensus::raft::Clock;
-use berth_core::migration::{Migration, NextStep, next_step_ignoring_abort, next_step_with_late};
+use berth_core::migration::{Migration, NextStep, next_step, next_step_ignoring_abort};
 use berth_core::{MigrationAction, MigrationNo, Rejection, Revision, Timestamp};
 use berth_store::machine::{AzureHold, Snapshot};
 
@@ -250,7 +250,7 @@ fn due_step(snapshot: &Snapshot, migration: &Migration, now: Timestamp, unconnec
     if let Some(hold) = snapshot.meta().azure_hold {
         return step_during_hold(snapshot, hold, migration, now);
     }
-    match next_step_with_late(migration, now, unconnected) {
+    match next_step(migration, now, unconnected) {
         NextStep::Abort(MigrationAction::RollBack { .. }, breach)
             if migrations.has_vacated_source(topology, migration) =>
         {

@@ -133,9 +133,9 @@ impl Migrator {
     /// Counts the canaries that have arrived, and those that have connected.
     pub fn canaries(&self, snapshot: &Snapshot, migration: &Migration) -> (u32, u32) {
         let counts = self.moves().map(|moves| moves.canaries.counts(snapshot, migration)).unwrap_or_default();
-        let connected: usize = counts.values().map(|count| count.connected).sum();
-        let unconnected: usize = counts.values().map(|count| count.unconnected.len()).sum();
-        ((connected + unconnected) as u32, connected as u32)
+        let arrived = counts.values().map(|count| count.arrived).sum();
+        let connected = counts.values().map(|count| count.connected).sum();
+        (arrived, connected)
     }
 
     pub fn problems(&self) -> MoveProblems {

@@ -15,7 +15,7 @@ use std::time::Duration;
 use berth_core::hop::{Health, Hop, Record};
 use berth_core::plan::PLAN_ENROLLMENTS_MAX;
 use berth_core::risk::{Affected, Risk, RiskKind};
-use berth_core::{DeviceId, Hub, HubName, HubNo, Mapping, MigrationNo, ScopeNo, Status};
+use berth_core::{DeviceId, Hub, HubName, HubNo, Mapping, MigrationNo, ScopeNo, Status, counted};
 use berth_io::az;
 use berth_proto::convert::risk_message;
 use berth_proto::{internal as peer, v1};
@@ -278,8 +278,8 @@ impl MoveSurvey<'_> {
         }
         if enrollments.messages > 0 {
             let text = format!(
-                "about {} queued messages will stay on the old hub; let the devices receive them first",
-                enrollments.messages
+                "about {} will stay on the old hub; let the devices receive them first",
+                counted(enrollments.messages, "queued message")
             );
             risks.push(Risk::new(RiskKind::QueuedMessages, text));
         }

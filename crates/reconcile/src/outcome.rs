@@ -127,6 +127,11 @@ impl FailureCause {
         matches!(self, Self::NoHubAccess | Self::HubRefused(_))
     }
 
+    /// Returns true if DPS does not let Berth read a listing, so that an early retry cannot succeed.
+    pub fn is_closed_listing(&self) -> bool {
+        matches!(self, Self::NoDpsAccess | Self::InvalidResponse)
+    }
+
     /// Returns the error for an API call that cannot succeed without Azure.
     pub fn into_api_error(self, device: &DeviceId, problem: String, retry_after: Duration) -> ApiError {
         match self {

@@ -284,7 +284,7 @@ impl Simulation {
 
     /// Takes the migration driver's next step.
     fn run_driver(&mut self, index: usize) {
-        match (next_step(self.cluster.migration(), self.cluster.now), self.cluster.epoch(index)) {
+        match (next_step(self.cluster.migration(), self.cluster.now, 0), self.cluster.epoch(index)) {
             (NextStep::ReturnAtOnce, Some(epoch)) => {
                 let member = self.cluster.mapping(index).and_then(|mapping| mapping.member);
                 if member.is_some_and(|member| self.cluster.migration().returns_without_evidence(&member)) {

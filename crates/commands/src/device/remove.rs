@@ -103,7 +103,7 @@ pub(super) async fn run(common: &GlobalArgs, args: RemoveArgs, screen: &mut Scre
     }
     present::departures(&left, dry_run).try_for_each(|line| screen.print_text(&line))?;
     if missing > 0 {
-        screen.print_text(&format!("Skipped {missing} unknown IDs."))?;
+        screen.print_text(&format!("Skipped {}.", counted(missing, "unknown ID")))?;
     }
     if screen.format != Format::Table {
         screen.print_object(&json!({

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use berth_client::{ApiError, Client, Error, v1};
 use berth_core::balance::format_fill;
+use berth_core::counted;
 use berth_json::common::Header;
 use berth_json::format::{each, text};
 use berth_json::plan::CostChange;
@@ -263,8 +264,8 @@ fn describe_effects(devices: u64, takes: Option<prost_types::Duration>, costs: &
         [] => "cost per device not set".to_owned(),
         _ => each(costs, |cost| format_cost(&CostChange::new(cost))).join(" and ") + " per month",
     };
-    let noun = if devices == 1 { "device" } else { "devices" };
-    format!("{devices} {noun}, {}, {cost}", format_millis(takes.as_ref().map_or(0, present::millis)))
+    let devices = counted(devices, "device");
+    format!("{devices}, {}, {cost}", format_millis(takes.as_ref().map_or(0, present::millis)))
 }
 
 fn conclusion(plan: &v1::BalancePlan, empties: bool, is_automatic: bool) -> String {

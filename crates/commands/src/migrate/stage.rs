@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use berth_client::{Client, Error, v1};
+use berth_core::counted;
 use berth_json::migration::{RefusedLine, done};
 use berth_ops::action::{Action, Context, accepts_members};
 use clap::{Args, ValueEnum};
@@ -239,7 +240,8 @@ impl Staging<'_> {
                     let unlisted = summary.refused.saturating_sub(summary.reported);
                     if unlisted > 0 {
                         screen.print_diagnostic(&format!(
-                            "the cluster rejected {unlisted} more devices without listing them"
+                            "the cluster rejected {} without listing them",
+                            counted(unlisted, "more device")
                         ));
                     }
                     present::print_warnings(&summary.warnings, screen);

@@ -3,7 +3,8 @@
 use std::time::{Duration, Instant};
 
 use berth_client::{Client, v1};
-use berth_core::counted;
+use berth_core::migration::too_few_connected;
+use berth_core::{counted, pluralize};
 use berth_io::terminal::escape;
 use berth_json::migration::Migration;
 use berth_json::progress::{Progress, Returns};
@@ -119,7 +120,7 @@ pub(super) async fn run(
             EXIT_REFUSED
         });
     }
-    if 2 * observed.canaries_connected < observed.canaries_arrived {
+    if too_few_connected(observed.canaries_connected, observed.canaries_arrived) {
         screen.print_diagnostic("warning: most sampled devices have registered, but not connected; check them before you complete the migration");
     }
     let is_done = migration.phase() == v1::MigrationPhase::Completed
@@ -129,8 +130,10 @@ pub(super) async fn run(
     let falls_short = is_done && !progress.is_all_confirmed();
     if falls_short {
         screen.print_diagnostic(&format!(
-            "warning: Azure has confirmed only {} of {} members at their target",
-            progress.confirmed, progress.members
+            "warning: Azure has confirmed only {} of {} {} at their target",
+            progress.confirmed,
+            progress.members,
+            pluralize("member", progress.members)
         ));
     }
     Ok(if is_done && !(falls_short && goal != Goal::End) { EXIT_DONE } else { EXIT_REFUSED })

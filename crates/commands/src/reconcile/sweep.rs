@@ -205,7 +205,7 @@ fn summary_lines(sweep: &v1::Sweep) -> Vec<String> {
         "Azure listed {} on {}{expected} {}; Berth verified {} individually.",
         counted(sweep.rows, "row"),
         sweep.pages,
-        pluralize("page", sweep.pages),
+        pluralize("page", if sweep.left.is_some() { sweep.pages_expected } else { sweep.pages }),
         counted(sweep.verified, "device")
     ));
     let list_nonzero = |counts: &[(u64, &str, &str)]| {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
+use berth_core::counted;
 use serde::Serialize;
 
 use super::plan::{Cause, Skipped, Step};
@@ -166,5 +167,5 @@ fn describe(cause: Cause) -> &'static str {
 }
 
 fn devices(count: usize) -> String {
-    format!("{count} device{}", if count == 1 { "" } else { "s" })
+    counted(count as u64, "device")
 }

@@ -7,7 +7,7 @@ use super::solver::{HubState, Solver, Transfers};
 use super::{BalanceMove, BalancePlan, Cohort, Fleet, Goal, HubUsage, Mobility};
 use crate::plan::CostChange;
 use crate::plan::estimate::costs;
-use crate::plan::messages::{format_count, format_duration, pluralize};
+use crate::plan::messages::{counted, format_duration};
 use crate::plan::workload::{EnrollmentMix, MovesByPair, UpdatesByScope, Workload};
 use crate::secret::redact;
 use crate::{Cost, ScopeNo, WaveNo};
@@ -127,14 +127,14 @@ fn check_seats(pool: &[&HubState<'_>], plan: &mut BalancePlan) {
     if missing > 0 {
         plan.problems.push(format!(
             "{} missing on {}, and no more devices can move; raise a capacity or add a hub",
-            count(missing, "seat"),
+            counted(missing, "seat"),
             names(&overfull)
         ));
     } else if devices > 0 && pool.iter().all(|hub| hub.load == hub.size()) {
         plan.problems.push(format!(
             "no seat is free on {}: {} missing to get down to 90%; raise a capacity or add a hub",
             names(pool),
-            count(devices.div_ceil(9), "seat")
+            counted(devices.div_ceil(9), "seat")
         ));
     }
 }
@@ -165,7 +165,7 @@ fn check_empty(solver: &Solver<'_>, plan: &mut BalancePlan) -> bool {
             plan.problems.push(format!(
                 "{} missing for the devices of `{name}`; add capacity on an ACTIVE hub that has the same stamp \
                  labels and is linked to their scope",
-                count(unplaced, "seat")
+                counted(unplaced, "seat")
             ));
         }
         if fixed > 0 {
@@ -173,7 +173,7 @@ fn check_empty(solver: &Solver<'_>, plan: &mut BalancePlan) -> bool {
                 true => "in other migrations; end those and plan again",
                 false => "in other migrations or excluded by --label; plan again without it",
             };
-            plan.problems.push(format!("`{name}` keeps {} {cause}", count(fixed.unsigned_abs(), "device")));
+            plan.problems.push(format!("`{name}` keeps {} {cause}", counted(fixed.unsigned_abs(), "device")));
         }
     }
     plan.problems.is_empty()
@@ -193,7 +193,7 @@ fn add_notes(fleet: &Fleet<'_>, solver: &Solver<'_>, plan: &mut BalancePlan) {
         ));
     }
     if plan.pending > 0 {
-        let devices = count(plan.pending, "device");
+        let devices = counted(plan.pending, "device");
         plan.notes.push(format!(
             "the figures assume that open migrations move {devices}; see `berth migrate list`"
         ));
@@ -201,7 +201,7 @@ fn add_notes(fleet: &Fleet<'_>, solver: &Solver<'_>, plan: &mut BalancePlan) {
     if plan.deferred > 0 {
         plan.notes.push(format!(
             "Azure's throttles leave no time for {} within {}; plan again after the moves, or raise --within",
-            count(plan.deferred, "more device"),
+            counted(plan.deferred, "more device"),
             format_duration(solver.spec.within_seconds.saturating_mul(1_000))
         ));
     }
@@ -212,7 +212,7 @@ fn add_notes(fleet: &Fleet<'_>, solver: &Solver<'_>, plan: &mut BalancePlan) {
         plan.notes.push(format!(
             "Berth cannot update DPS for {} without a scope or service host; a handover would wait for them, and \
              --cut-over changes only their lookups",
-            count(unserved, "device")
+            counted(unserved, "device")
         ));
     }
 }
@@ -220,17 +220,13 @@ fn add_notes(fleet: &Fleet<'_>, solver: &Solver<'_>, plan: &mut BalancePlan) {
 /// Formats a load as a percentage, or as a count if the hub has no capacity.
 fn level(hub: &HubState<'_>, load: i64) -> String {
     let load = load.unsigned_abs();
-    format_fill(load, hub.capacity).unwrap_or_else(|| count(load, "device"))
+    format_fill(load, hub.capacity).unwrap_or_else(|| counted(load, "device"))
 }
 
 /// Formats a percentage with one decimal. Returns `None` if `capacity` is 0.
 pub fn format_fill(devices: u64, capacity: u64) -> Option<String> {
     let tenths = devices.saturating_mul(1_000).checked_div(capacity)?;
     Some(format!("{}.{}%", tenths / 10, tenths % 10))
-}
-
-fn count(number: u64, noun: &str) -> String {
-    format!("{} {}", format_count(number), pluralize(noun, number))
 }
 
 fn names(hubs: &[&HubState<'_>]) -> String {

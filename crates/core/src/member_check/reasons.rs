@@ -62,7 +62,7 @@ macro_rules! hindrances {
 
 hindrances! {
     pub GROUP_WITHOUT_HOOK = "a group enrolled it, and DPS has not called the allocation hook; configure the group to use Berth's hook";
-    pub GROUP_ELSEWHERE = "its enrollment group does not name only its destination; use the allocation hook, or redirect the whole group";
+    pub GROUP_ELSEWHERE = "its enrollment group can send it to another hub than its destination; use the allocation hook, or redirect the whole group";
     pub NOT_ENROLLED = "DPS has neither an enrollment nor a registration for it; enroll it, or let it register through its group";
     pub NOT_LINKED = "its scope is not linked to the hub that it moves to; link the hub";
     pub THIRD_HUB = "its enrollment names a third hub; change the enrollment or the mapping";

@@ -35,6 +35,11 @@ pub struct GroupMemo {
     pub undo_command: String,
 }
 
+/// Returns true if fewer than half of the canaries that have arrived have connected.
+pub fn too_few_connected(connected: u32, arrived: u32) -> bool {
+    connected < arrived.div_ceil(2)
+}
+
 impl Migration {
     pub fn canaries(&self) -> impl Iterator<Item = (WaveNo, &[Canary])> {
         self.memos.values().filter_map(|memo| match memo {

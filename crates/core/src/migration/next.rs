@@ -26,12 +26,8 @@ pub enum NextStep {
     Abort(MigrationAction, AbortBreach),
 }
 
-pub fn next_step(migration: &Migration, now: Timestamp) -> NextStep {
-    next_step_with_late(migration, now, 0)
-}
-
 /// The abort rule also counts the `unconnected` members as late, although they have arrived.
-pub fn next_step_with_late(migration: &Migration, now: Timestamp, unconnected: u64) -> NextStep {
+pub fn next_step(migration: &Migration, now: Timestamp, unconnected: u64) -> NextStep {
     let head = &migration.head;
     if let (Some(breach), Some(rule)) = (migration.breach(now, unconnected), migration.spec.ramp.abort) {
         match head.phase {

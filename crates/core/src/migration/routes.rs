@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::{MemberTally, Migration, Migrations, Phase};
-use crate::{Hub, HubNo, Topology};
+use crate::{Hub, HubNo, Mapping, Topology};
 
 impl Migration {
     /// Returns the origin, the destination and the members of each wave's hub pairs. A rollback swaps the hubs.
@@ -43,6 +43,12 @@ impl Migration {
 }
 
 impl Migrations {
+    /// Returns true if the device is a member that its migration counts as unreachable.
+    pub fn is_unreachable(&self, mapping: &Mapping) -> bool {
+        let Some((member, hub)) = mapping.member.zip(mapping.hub) else { return false };
+        self.get(member.migration).is_some_and(|migration| migration.is_unreachable(&member, hub))
+    }
+
     /// Returns true if another migration has evacuated the hub as lost while `migration` was open, and the hub is still closed.
     pub fn is_declared_lost(&self, topology: &Topology, hub: &Hub, migration: Option<&Migration>) -> bool {
         !topology.accepts_new_devices(hub)

@@ -77,6 +77,11 @@ impl Phase {
         matches!(self, Self::Completed | Self::RolledBack | Self::Cancelled)
     }
 
+    /// Returns true from the start of a rollback or a cancellation.
+    pub fn is_undone(self) -> bool {
+        matches!(self, Self::RollingBack | Self::RolledBack | Self::Cancelling | Self::Cancelled)
+    }
+
     pub fn name(self) -> &'static str {
         match self {
             Self::Planned => "PLANNED",
@@ -330,6 +335,11 @@ impl Migration {
         self.history.values().next_back().filter(|_| self.head.phase.is_terminal()).map(|change| change.at)
     }
 
+    /// Returns true if the migration is open, or has ended less than `within_ms` ago.
+    pub fn is_recent(&self, now_ms: u64, within_ms: u64) -> bool {
+        self.ended_at().is_none_or(|at| now_ms.saturating_sub(at.0) < within_ms)
+    }
+
     pub fn is_all_released(&self) -> bool {
         usize::from(self.head.released) == self.waves.len()
     }
@@ -484,11 +494,7 @@ impl Migrations {
             let phase = other.head.phase;
             let had_ended = phase.is_terminal()
                 && migration.is_none_or(|own| other.last_revision() < own.first_revision());
-            let is_undone = !other.was_empty()
-                && matches!(
-                    phase,
-                    Phase::RollingBack | Phase::RolledBack | Phase::Cancelling | Phase::Cancelled
-                );
+            let is_undone = !other.was_empty() && phase.is_undone();
             // An evacuation may roll back to its own source.
             let is_own = migration.is_some_and(|own| own.head.no == other.head.no);
             !is_own && !had_ended && !is_undone && other.spec.evacuates(topology, hub)
@@ -510,10 +516,8 @@ impl Migrations {
 
     /// Returns true if a rollback would send members to a vacated hub.
     pub fn has_vacated_source(&self, topology: &Topology, migration: &Migration) -> bool {
-        let sources = migration.waves.iter().flat_map(|wave| wave.pairs.keys());
-        sources
-            .filter_map(|(source, _)| topology.hub(*source))
-            .any(|hub| self.is_vacated(topology, hub, migration))
+        let mut sources = migration.hub_pairs().filter_map(|(source, _)| topology.hub(source));
+        sources.any(|hub| self.is_vacated(topology, hub, migration))
     }
 
     /// Returns the migrations that have not ended.

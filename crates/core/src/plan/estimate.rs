@@ -236,13 +236,13 @@ impl LimitKey {
                     )
                 });
                 vec![
-                    format!("DPS {action} {count} identities on this hub = {units} registry operations"),
+                    format!("DPS {action} an identity on this hub for {count} = {units} registry operations"),
                     format!("{}{per_minute} a minute: {duration}", rate.unwrap_or_default()),
                 ]
             }
             Self::Disconnects(no) => vec![
                 format!(
-                    "{count} disconnects × {CALLS_PER_DISCONNECT} (read, disable, enable) = {units} registry operations"
+                    "{count} to disconnect × {CALLS_PER_DISCONNECT} (read, disable, enable) = {units} registry operations"
                 ),
                 format!(
                     "{HUB_PERCENT} % of the hub's quota, Berth's share, = {per_minute} a minute: {duration}"

@@ -1,7 +1,7 @@
 //! The reasons that a migration's history shows for the driver's steps.
 
 use berth_core::migration::{MemberOutcome, Migration, Mode, Phase, ROLLBACK_WINDOW_SECONDS};
-use berth_core::{MigrationAction, counted};
+use berth_core::{MigrationAction, counted, pluralize};
 
 use crate::members::ACTOR;
 
@@ -40,7 +40,8 @@ pub(super) fn step_reason(migration: &Migration, action: &MigrationAction) -> St
 fn confirmations(migration: &Migration, members: u64) -> String {
     let tally = migration.released_tally();
     let without_dps = if migration.spec.mode == Mode::CutOver { tally.settled_uninstructed() } else { 0 };
-    let confirmed = format!("Azure has confirmed {} of {members} members", tally.settled() - without_dps);
+    let noun = pluralize("member", members);
+    let confirmed = format!("Azure has confirmed {} of {members} {noun}", tally.settled() - without_dps);
     match without_dps {
         0 => confirmed,
         _ => format!("{confirmed}, and cannot confirm {without_dps} that have no DPS instance"),
@@ -50,15 +51,15 @@ fn confirmations(migration: &Migration, members: u64) -> String {
 /// Describes what the final phase does not say about the devices.
 fn shortfall(migration: &Migration) -> Option<String> {
     let head = &migration.head;
+    let members = format!("{} {}", head.population, pluralize("member", head.population));
     match head.phase {
         Phase::Completing => {
             let missing = head.population.saturating_sub(head.outcomes.count(MemberOutcome::Settled));
-            (missing > 0)
-                .then(|| format!("{missing} of {} members are stragglers or have left", head.population))
+            (missing > 0).then(|| format!("{missing} of {members} stayed behind or left"))
         }
         Phase::RollingBack => {
             let missing = head.outcomes.stragglers();
-            (missing > 0).then(|| format!("{missing} of {} members have not returned", head.population))
+            (missing > 0).then(|| format!("{missing} of {members} did not return"))
         }
         _ => None,
     }

@@ -9,7 +9,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use berth_core::{Backoff, MigrationNo, Scope, ScopeNo};
-use berth_reconcile::{EXPECTED_PAGE_ROWS, FailureCause, GroupRow, Priority, QueryError, QueryResult};
+use berth_reconcile::{EXPECTED_PAGE_ROWS, GroupRow, Priority, QueryError, QueryResult};
 use parking_lot::Mutex;
 
 use self::signs::Look;
@@ -142,12 +142,7 @@ impl<'a> Search<'a> {
         let term = &self.lookout.term;
         let mut groups = match term.azure.list_groups(scope, Priority::Spare).all_rows().await {
             // A credential that may not list groups has moved no member of one.
-            Err(error)
-                if self.groups.is_empty()
-                    && matches!(error.cause, FailureCause::NoDpsAccess | FailureCause::InvalidResponse) =>
-            {
-                Vec::new()
-            }
+            Err(error) if self.groups.is_empty() && error.cause.is_closed_listing() => Vec::new(),
             groups => groups?,
         };
         // The hook instructs a member before it sends it to the target.

@@ -16,9 +16,7 @@ use berth_core::migration::{GroupMemo, Memo, Migration};
 use berth_core::reconcile::VerifyTrigger;
 use berth_core::risk::{Risk, RiskKind};
 use berth_core::{DeviceId, Epoch, Hub, HubNo, RegistrationId, Scope, ScopeNo, Topology};
-use berth_reconcile::{
-    Doctor, FailureCause, GroupRow, Priority, QueryError, QueryResult, RegistrationIds, Term,
-};
+use berth_reconcile::{Doctor, GroupRow, Priority, QueryError, QueryResult, RegistrationIds, Term};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
@@ -93,11 +91,7 @@ impl Groups {
         };
         let groups = match self.find_groups(&query.scope, &query.registration, search, lever).await {
             // The hook moves a member even if Berth may not list groups.
-            Err(error)
-                if matches!(error.cause, FailureCause::NoDpsAccess | FailureCause::InvalidResponse) =>
-            {
-                Vec::new()
-            }
+            Err(error) if error.cause.is_closed_listing() => Vec::new(),
             groups => groups?,
         };
         if groups.iter().any(|group| needs_pointing(topology, group, hub)) {

@@ -44,9 +44,7 @@ impl StragglerList {
             if count == 0 || all.len() >= DEVICES_MAX {
                 continue;
             }
-            let is_recent = migration
-                .ended_at()
-                .is_none_or(|at| term.clock.now_ms().saturating_sub(at.0) < CHECKED_FOR_MS);
+            let is_recent = migration.is_recent(term.clock.now_ms(), CHECKED_FOR_MS);
             let stragglers = match previous.remove(&migration.head.no) {
                 Some((scanned, stragglers)) if scanned == count => stragglers,
                 _ => scan(&snapshot, migration, is_recent).await,
@@ -139,13 +137,10 @@ pub fn devices_elsewhere(term: &Term) -> Vec<DeviceId> {
 
 /// Returns true if an open migration, or one of `ended`, counts the device as unreachable.
 fn is_counted(snapshot: &Snapshot, ended: &[&Migration], device: &DeviceId) -> bool {
-    let as_member = |mapping: Mapping| {
-        let member = mapping.member?;
-        Some(snapshot.migrations().get(member.migration)?.is_unreachable(&member, mapping.hub?))
-    };
+    let as_member = |mapping: Mapping| snapshot.migrations().is_unreachable(&mapping);
     let as_straggler = |migration: &&Migration| {
         let outcome = snapshot.member_outcome(migration.head.no, device).ok().flatten();
         outcome.is_some_and(|outcome| migration.is_unreachable_outcome(outcome))
     };
-    snapshot.device(device).ok().flatten().and_then(as_member) == Some(true) || ended.iter().any(as_straggler)
+    snapshot.device(device).ok().flatten().is_some_and(as_member) || ended.iter().any(as_straggler)
 }

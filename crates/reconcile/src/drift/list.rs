@@ -1,7 +1,6 @@
 //! The list of unrepaired mismatches with Azure. The leader keeps it in memory for one term.
 
 use std::collections::BTreeMap;
-use std::hash::Hash;
 use std::ops::Bound;
 
 use berth_core::reconcile::{Drift, DriftClass};

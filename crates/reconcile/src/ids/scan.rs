@@ -14,7 +14,7 @@ use super::{DeviceQuery, RegistrationIds};
 use crate::azure::gate::Priority;
 use crate::azure::listing::{EnrollmentRow, PAGES_MAX};
 use crate::budget::millis;
-use crate::outcome::{FailureCause, QueryError, QueryResult};
+use crate::outcome::{QueryError, QueryResult};
 
 /// How long after the start of a scan callers wait for it. The scan continues without them.
 const WAIT_MAX: Duration = Duration::from_secs(3);
@@ -98,7 +98,7 @@ impl RegistrationIds {
         match &scan.failed {
             _ if scan.completed.is_some_and(|(coverage, _)| coverage.includes(mapping)) => Ok(()),
             // If DPS does not let Berth list enrollments, the guess is the best ID available.
-            Some((error, _)) if is_permanent(error) => Ok(()),
+            Some((error, _)) if error.cause.is_closed_listing() => Ok(()),
             // The scan has its own back-off, so callers must not cache its error per device.
             Some((error, _)) => Err(QueryError { is_from_azure: false, ..error.clone() }),
             None => {
@@ -177,10 +177,6 @@ impl RegistrationIds {
     fn operation_ms(&self, scope: &Scope) -> u64 {
         60_000u64.div_ceil(self.term.quotas.scope_rate(scope).max(1))
     }
-}
-
-fn is_permanent(error: &QueryError) -> bool {
-    matches!(error.cause, FailureCause::NoDpsAccess | FailureCause::InvalidResponse)
 }
 
 /// Returns the scopes that have devices and a DPS host.

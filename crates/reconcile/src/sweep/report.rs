@@ -1,7 +1,6 @@
 //! The options, plan and progress of a sweep.
 
 use std::collections::BTreeMap;
-use std::hash::Hash;
 
 use berth_core::reconcile::DriftClass;
 use berth_core::{HubName, HubNo, RequestId, ScopeName, ScopeNo};

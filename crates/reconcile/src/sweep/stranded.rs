@@ -47,9 +47,7 @@ pub fn evacuated_hubs<'t>(topology: &'t Topology, migration: &Migration) -> Vec<
 
 /// Returns true if this leader has yet to search DPS for the unknown devices of an evacuation.
 pub fn awaits_search(term: &Term, topology: &Topology, migration: &Migration) -> bool {
-    let is_recent =
-        migration.ended_at().is_none_or(|at| term.clock.now_ms().saturating_sub(at.0) < SEARCHED_FOR_MS);
-    is_recent
+    migration.is_recent(term.clock.now_ms(), SEARCHED_FOR_MS)
         && !scopes_of(topology, &evacuated_hubs(topology, migration)).is_empty()
         && !term.swept.lock().evacuations.contains(&migration.head.no)
 }

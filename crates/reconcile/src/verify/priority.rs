@@ -9,11 +9,7 @@ use crate::budget::ReportRank;
 
 /// A report about a member that counts as unreachable tells nothing new, so it must not delay that member's move.
 pub fn report_rank(snapshot: &Snapshot, mapping: &Mapping) -> ReportRank {
-    let Some((member, hub)) = mapping.member.zip(mapping.hub) else { return ReportRank::First };
-    match snapshot.migrations().get(member.migration) {
-        Some(migration) if migration.is_unreachable(&member, hub) => ReportRank::Last,
-        _ => ReportRank::First,
-    }
+    if snapshot.migrations().is_unreachable(mapping) { ReportRank::Last } else { ReportRank::First }
 }
 
 /// Returns the priority of a verification's reads. Background work has waited for spare budget before it began.

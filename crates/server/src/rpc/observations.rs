@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use berth_core::member_check::Hindrance;
-use berth_core::migration::Member;
 use berth_core::reachability::Facts;
 use berth_core::risk::{Affected, Risk, RiskKind};
 use berth_core::{DeviceId, HubName, Mapping, ObjectKind, ScopeNo, Topology};
@@ -99,13 +98,7 @@ impl Api {
         let mapping =
             find_mapping(snapshot, device)?.ok_or_else(|| names::unknown(ObjectKind::Device, device))?;
         let hub = mapping.hub.and_then(|no| snapshot.topology().hub(no));
-        let is_switched = |member: &Member| {
-            snapshot
-                .migrations()
-                .get(member.migration)
-                .zip(hub)
-                .is_some_and(|(migration, hub)| migration.is_unreachable(member, hub.no))
-        };
+        let is_switched = snapshot.migrations().is_unreachable(&mapping);
         let mut drifts = leader.term.drifts.of_device(device).into_iter();
         let drift = drifts.find(|(aspect, _)| {
             matches!(aspect, DriftAspect::Main | DriftAspect::OtherScope | DriftAspect::DisabledEnrollment)
@@ -119,7 +112,7 @@ impl Api {
             drift: drift.map(|(_, entry)| entry.drift),
             registration_failure: leader.term.cache.registration_failure(device),
             sighting: leader.sightings.get(device, mapping.epoch),
-            switched_by: mapping.member.filter(is_switched).map(|member| member.migration),
+            switched_by: mapping.member.filter(|_| is_switched).map(|member| member.migration),
             blocker: self.member_blocker(snapshot, device, &mapping),
         })
     }

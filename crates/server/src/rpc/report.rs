@@ -249,7 +249,6 @@ fn mapping_result(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> 
 
 #[cfg(test)]
 mod tests {
-    use berth_core::reconcile::{Drift, DriftSide, NoHubReason};
     use berth_reconcile::FailureCause;
 
     use super::*;

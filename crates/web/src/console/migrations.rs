@@ -1,5 +1,6 @@
 //! The lists of migrations and of their members.
 
+use berth_core::migration::too_few_connected;
 use berth_json::format::each;
 use berth_json::migration::number;
 use berth_json::names;
@@ -94,7 +95,7 @@ async fn migration_row(visit: &Visit, entry: &v1::Migration) -> Row {
         &html! {
             @if let Some(returns) = Returns::of(entry) {
                 (returns.to_string())
-            } @else if 2 * observed.canaries_connected < observed.canaries_arrived {
+            } @else if too_few_connected(observed.canaries_connected, observed.canaries_arrived) {
                 (count(progress.confirmed)) " registered"
                 small { (observed.canaries_connected) " of " (counted(observed.canaries_arrived.into(), "sampled device")) " connected" }
             } @else {

@@ -106,12 +106,11 @@ impl Disconnects {
 
     fn hubs_of(&self, filter: impl Fn(&Migration) -> bool) -> BTreeSet<HubNo> {
         let snapshot = self.term.directory.newest();
-        let waves = snapshot
-            .migrations()
-            .iter()
-            .filter(|migration| filter(migration))
-            .flat_map(|migration| &migration.waves);
-        waves.flat_map(|wave| wave.pairs.keys()).flat_map(|(source, target)| [*source, *target]).collect()
+        let migrations = snapshot.migrations().iter().filter(|migration| filter(migration));
+        migrations
+            .flat_map(|migration| migration.hub_pairs())
+            .flat_map(|(source, target)| [source, target])
+            .collect()
     }
 
     /// Every term searches the hub once, even long after its migrations have ended: the cluster may have been down since.

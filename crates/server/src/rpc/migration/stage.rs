@@ -357,8 +357,7 @@ impl StagingCall {
 /// Returns the target hubs and stamps that exceed their soft capacity.
 fn soft_limits(snapshot: &Snapshot, migration: &Migration) -> Vec<SoftLimit> {
     let topology = snapshot.topology();
-    let pairs = migration.waves.iter().flat_map(|wave| wave.pairs.keys());
-    let targets: BTreeSet<HubNo> = pairs.map(|(_, target)| *target).collect();
+    let targets: BTreeSet<HubNo> = migration.hub_pairs().map(|(_, target)| target).collect();
     let hubs = targets.iter().filter_map(|no| topology.hub(*no)).map(|hub| {
         (ObjectKind::Hub, hub.name.to_string(), hub.capacity.soft, snapshot.hub_seats(hub.no).taken())
     });
