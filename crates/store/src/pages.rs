@@ -5,7 +5,7 @@
 //! small pages cost little.
 //!
 //! A page is an immutable, versioned byte string. A [`Root`] is one version of all tables. A reader sees that
-//! version for as long as it holds the root, and never waits for the writer. The single writer collects
+//! version for as long as it holds the root, and waits at most while the writer stores a few pointers. The single writer collects
 //! changes in a [`WorkingSet`], which reads its own writes. It then publishes them atomically as the next
 //! root, or discards them.
 //!

@@ -111,7 +111,7 @@ impl Snapshot {
     }
 
     /// Calls `visit` with each device's mapping, in the order of `ids`. Stops at the first damaged row.
-    /// Earlier results remain valid.
+    /// Earlier results remain valid. `visit` delays the writer, and must not call this method.
     pub fn devices<'a>(
         &self,
         ids: impl IntoIterator<Item = DeviceIdRef<'a>>,
