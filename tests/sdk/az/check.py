@@ -21,6 +21,9 @@ VALUES = {
     "ID": "d-000000",
     "UNITS": "2",
 }
+# What the manual's shell variables get from Azure.
+GUID = "00000000-0000-0000-0000-000000000000"
+RESULTS = {"PRINCIPAL": GUID, "IOT_SCOPE": f"/subscriptions/{GUID}/resourceGroups/rg-iot", "ISSUER": "https://issuer"}
 SERVED = ("az iot dps enrollment", "az iot hub query", "az iot hub device-identity update")
 
 
@@ -55,10 +58,14 @@ def main() -> None:
     manual = "\n".join(path.read_text() for path in sorted(ROOT.glob("docs/**/*.md")))
     commands = printed + re.findall(r"^az (?!login).*", manual.replace("\\\n", " "), re.MULTILINE)
     commands += re.findall(r"\$\((az .*)\)", "\n".join(commands))
+    commands += re.findall(r"^[A-Z_]+=\$\((az .*)\)$", manual, re.MULTILINE)
+    variables = dict(re.findall(r"^([A-Z_]+)=([\w.-]+)$", (ROOT / "docs/deploy.md").read_text(), re.MULTILINE))
     host = f"127.{random.randint(1, 254)}.{random.randint(1, 254)}.1"
     with tempfile.TemporaryDirectory() as folder:
         os.chdir(folder)
         os.environ.update(BERTH_EMULATOR_CONTROL=f"{host}:8080", AZURE_CONFIG_DIR=folder)
+        # The CLI writes SSH keys to the home directory.
+        os.environ.update(variables | RESULTS, HOME=folder)
         fleet = (ROOT / "deploy/emulated/fleet.toml").read_text().replace("127.0.0.1", host)
         Path("fleet.toml").write_text(fleet + 'enrollment_group = "meters"\n')
         with subprocess.Popen([BERTH, "emulator", "--config", "fleet.toml"], stdout=subprocess.DEVNULL) as emulator:
