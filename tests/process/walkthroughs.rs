@@ -50,12 +50,21 @@ fn fleet_page_prints_documented_output() {
     check_page(&read_page("fleet.md"));
 }
 
+#[test]
+fn fleet_page_is_true_for_a_group() {
+    let page = read_page("fleet.md");
+    let quoted = |start: &str| page.split('`').find(|text| text.starts_with(start)).unwrap();
+    let set_up =
+        format!("echo '{}' >>deploy/emulated/fleet.toml\nmkdir rehearsal", quoted("enrollment_group"));
+    let point = format!("{}\nberth migrate run", quoted("berth emulator point-group"));
+    check_page(&page.replace("mkdir rehearsal", &set_up).replace("berth migrate run", &point));
+}
+
 /// Runs the section once for each way home. Each time, the rehearsal of the fleet page first loses its hub.
 #[test]
 fn hub_returns_as_documented() {
-    let (fleet, page) = (read_page("fleet.md"), read_page("standby.md"));
-    let set_up =
-        blocks(&fleet).into_iter().take(5).filter(|block| !block.contains("berth drill")).collect::<String>();
+    let set_up = load_fleet();
+    let page = read_page("standby.md");
     let section = page.split("## When the hub returns").nth(1).unwrap().split("\n## ").next().unwrap();
     let [save, roll_back, hand_over, check] = <[String; 4]>::try_from(blocks(section)).unwrap();
     let ways = [roll_back, hand_over].map(|way| {
@@ -96,24 +105,16 @@ kill $SERVER $EMULATOR && wait
 
 #[test]
 fn group_moves_and_returns_without_the_hook() {
-    let rehearsal = blocks(&read_page("fleet.md"))[..2].concat();
-    let readme = blocks(&read_page("../README.md"))[0]
-        .replace(
-            "--subscription ID",
-            &format!("--subscription {SUBSCRIPTION} --credential managed-identity $EMULATOR_FLAGS"),
-        )
-        .replace("meter-1 meter-2", "--from prod-1 --nudge reprovision");
-    let (load, run_move) = readme.trim_end().rsplit_once('\n').unwrap();
-    let plan = run_move.replace("migrate run", "migrate plan");
+    let set_up = load_fleet();
+    let selection = "--from prod-1 --to prod-2 --nudge reprovision";
     let output = run(&format!(
-        "{GROUP}{rehearsal}{load}\n{plan} >plan 2>&1\npaste_advice plan\n{run_move}\n{GROUP_RETURNS}"
+        "{GROUP}{set_up}berth migrate plan {selection} >plan 2>&1\npaste_advice plan\nberth migrate run {selection}\n{GROUP_RETURNS}"
     ));
     for text in ["redirects the whole group", "20 of 20 confirmed by Azure at the target", "ROLLED_BACK"] {
         assert!(output.contains(text), "`{text}` is missing from:\n{output}");
     }
 }
 
-const SUBSCRIPTION: &str = "00000000-0000-0000-0000-000000000000";
 /// Puts the devices in a group. `az` is replaced by the requests that it sends.
 const GROUP: &str = r#"
 sed -i 's/^devices = 20$/&\nenrollment_group = "meters"/' deploy/emulated/fleet.toml
@@ -138,6 +139,15 @@ until berth emulator status | grep prod-1.azure-devices.net | grep -q connected=
 [ "$(berth device list --hub prod-1 --output jsonl | wc -l)" -eq 20 ]
 kill $SERVER $EMULATOR && wait
 "#;
+
+/// Returns the commands of the fleet page that start its rehearsal and load its devices.
+fn load_fleet() -> String {
+    blocks(&read_page("fleet.md"))
+        .into_iter()
+        .take(5)
+        .filter(|block| !block.contains("berth drill"))
+        .collect()
+}
 
 /// Returns the `sh` blocks of a text.
 fn blocks(text: &str) -> Vec<String> {
