@@ -171,7 +171,12 @@ impl Load {
 
     /// Adds concurrent lookups that `berth-client` merges into shared calls.
     pub fn with_merged_lookups(mut self, seed: u64) -> Self {
-        self.workers.spawn(LoadWorker::new(&self.shared, seed, u64::MAX).run(WorkerRole::MergedRead));
+        let worker = LoadWorker::new(&self.shared, seed, u64::MAX);
+        // The worker stalls its whole runtime, so it needs its own.
+        self.workers.spawn_blocking(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            runtime.expect("a runtime starts").block_on(worker.run(WorkerRole::MergedRead))
+        });
         self
     }
 
@@ -216,6 +221,13 @@ impl Load {
             history.extend(reader.ops);
         }
         history
+    }
+}
+
+/// Ends the workers of a failed test. Its runtime would otherwise wait for the blocking one.
+impl Drop for Load {
+    fn drop(&mut self) {
+        self.shared.stopped.store(true, Ordering::Relaxed);
     }
 }
 

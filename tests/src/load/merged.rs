@@ -13,9 +13,11 @@ use super::{DEVICES, LoadWorker, PAUSE_MS_MAX, device_id};
 use crate::history::{Device, ObservedMapping, Op, OpKind};
 
 /// Lookups of each kind in one burst. They exceed the batcher's call slots.
-const CALLERS: usize = 8;
-/// The callers of a burst start within this time, so that some start while a call is in flight.
-const SPREAD_MICROS: u64 = 8_000;
+const CALLERS: usize = 4;
+/// The second burst of a round starts within this time, while calls of the first are in flight.
+const GAP_MICROS_MAX: u64 = 10_000;
+/// The client stalls this long before the second burst. Writes then commit between a call's read and its response.
+const STALL: Duration = Duration::from_millis(20);
 
 #[derive(Clone, Copy)]
 enum Path {
@@ -32,24 +34,30 @@ impl LoadWorker {
         let options = ResolverOptions { last_resort: Source::Linearizable, ..ResolverOptions::default() };
         let resolver = Resolver::new(client, options).expect("the options are valid");
         while !self.shared.stopped.load(Ordering::Relaxed) {
-            let mut burst = Vec::new();
-            // The lookups of a burst overlap, so an earlier call could answer a later one.
-            let base = self.random.random_range(0..DEVICES - 10);
-            for path in [Path::BatchLookup, Path::ResolveMany, Path::Resolve].repeat(CALLERS) {
-                let first = base + self.random.random_range(0..2);
-                let count = if matches!(path, Path::Resolve) { 1 } else { self.random.random_range(2..=8) };
-                let delay = Duration::from_micros(self.random.random_range(0..SPREAD_MICROS));
-                burst.push((path, Vec::from_iter(first..first + count), delay));
-            }
-            let lookups = burst.into_iter().map(async |(path, devices, delay)| {
-                tokio::time::sleep(delay).await;
-                self.look_up_through(&resolver, path, devices).await
-            });
-            let ops = join_all(Vec::from_iter(lookups)).await;
-            self.ops.extend(ops.into_iter().flatten());
+            let first = self.random.random_range(0..DEVICES - 8);
+            let gap = Duration::from_micros(self.random.random_range(0..GAP_MICROS_MAX));
+            let late = async {
+                tokio::time::sleep(gap).await;
+                std::thread::sleep(STALL);
+                self.burst(&resolver, first).await
+            };
+            let (early, late) = tokio::join!(self.burst(&resolver, first), late);
+            self.ops.extend(early.into_iter().chain(late).flatten());
             self.shared.merged_calls.store(resolver.stats().shared_calls, Ordering::Relaxed);
             tokio::time::sleep(Duration::from_millis(self.random.random_range(0..=PAUSE_MS_MAX))).await;
         }
+    }
+
+    /// Starts overlapping lookups together, so that an earlier call could answer them.
+    async fn burst(&self, resolver: &Resolver, first: Device) -> Vec<Option<Op>> {
+        let mut lookups = Vec::new();
+        for path in [Path::BatchLookup, Path::ResolveMany, Path::Resolve] {
+            for start in (first..).take(CALLERS) {
+                let count = if matches!(path, Path::Resolve) { 1 } else { 4 };
+                lookups.push(self.look_up_through(resolver, path, Vec::from_iter(start..start + count)));
+            }
+        }
+        join_all(lookups).await
     }
 
     async fn look_up_through(&self, resolver: &Resolver, path: Path, devices: Vec<Device>) -> Option<Op> {
