@@ -36,10 +36,12 @@ impl SweepRun {
 
     /// The rows need no verification. Either event only makes a migration read the enrollment before it ends.
     async fn record_events(&self, scope: &Scope, rows: &[EnrollmentRow]) -> Result<(), SweepError> {
-        let (snapshot, mut events) = (self.term.directory.newest(), BTreeMap::<_, Vec<_>>::new());
+        let snapshot = self.term.directory.newest();
+        let mut events = BTreeMap::<_, Vec<_>>::new();
         for row in rows {
             if let Some(mapping) = snapshot.device(&row.device).map_err(damaged)?
-                && let Some(member) = mapping.member.filter(|_| mapping.scope == Some(scope.no))
+                && mapping.scope == Some(scope.no)
+                && let Some(member) = mapping.member
                 && let Some(event) = event_after_restore(snapshot.topology(), &mapping, &row.policy)
             {
                 events

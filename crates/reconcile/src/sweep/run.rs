@@ -95,7 +95,7 @@ pub(crate) async fn run_sweep(
         && snapshot.meta().azure_hold.is_some()
         && feature_level(&snapshot) >= 5
         && snapshot.migrations().open().next().is_some();
-    let restored: Vec<_> = plan.iter().filter(|_| has_restored_members).cloned().collect();
+    let restored = if has_restored_members { plan.clone() } else { Vec::new() };
     drop(snapshot);
     tracing::info!(places = plan.len(), early = !is_requested, "sweep started");
     let result = match run.sweep_targets(plan).await {

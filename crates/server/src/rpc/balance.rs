@@ -59,7 +59,8 @@ impl Api {
 
     async fn run_planner(&self, snapshot: &Snapshot, spec: BalanceSpec) -> Result<BalancePlan, ApiError> {
         let cohorts = count_devices(snapshot, classifier(snapshot, &spec)).await?;
-        let (snapshot, quotas) = (snapshot.clone(), self.reconciler.quotas.0.clone());
+        let snapshot = snapshot.clone();
+        let quotas = self.reconciler.quotas.0.clone();
         let task = scan_pool::run_long(move || {
             let fleet = Fleet {
                 topology: snapshot.topology(),

@@ -98,7 +98,7 @@ impl Api {
         let mapping =
             find_mapping(snapshot, device)?.ok_or_else(|| names::unknown(ObjectKind::Device, device))?;
         let hub = mapping.hub.and_then(|no| snapshot.topology().hub(no));
-        let is_switched = snapshot.migrations().is_unreachable(&mapping);
+        let switched = if snapshot.migrations().is_unreachable(&mapping) { mapping.member } else { None };
         let mut drifts = leader.term.drifts.of_device(device).into_iter();
         let drift = drifts.find(|(aspect, _)| {
             matches!(aspect, DriftAspect::Main | DriftAspect::OtherScope | DriftAspect::DisabledEnrollment)
@@ -112,7 +112,7 @@ impl Api {
             drift: drift.map(|(_, entry)| entry.drift),
             registration_failure: leader.term.cache.registration_failure(device),
             sighting: leader.sightings.get(device, mapping.epoch),
-            switched_by: mapping.member.filter(|_| is_switched).map(|member| member.migration),
+            switched_by: switched.map(|member| member.migration),
             blocker: self.member_blocker(snapshot, device, &mapping),
         })
     }

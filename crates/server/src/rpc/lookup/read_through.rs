@@ -32,10 +32,11 @@ impl Api {
             }
             (_, None) => false,
             (_, Some(mapping)) => {
-                let device = DeviceId::parse(&entry.name).ok();
-                match device.filter(|_| berth_reconcile::served_scope(&fresh.snapshot, mapping).is_ok()) {
-                    Some(device) => self.recheck(&device, mapping.epoch, fresh.role).await,
-                    None => false,
+                let is_served = berth_reconcile::served_scope(&fresh.snapshot, mapping).is_ok();
+                if is_served && let Ok(device) = DeviceId::parse(&entry.name) {
+                    self.recheck(&device, mapping.epoch, fresh.role).await
+                } else {
+                    false
                 }
             }
         };
