@@ -8,12 +8,12 @@ use std::time::Duration;
 use berth_edge::audit::AuditLog;
 use berth_store::machine::FeatureLevels;
 use berth_store::payload::{Admit, RaiseLevel};
-use berth_store::raft::{BerthConfig, BerthNode, LogId, Payload};
+use berth_store::raft::{BerthNode, LogId, Payload};
+use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesOrdered;
-use futures_util::{FutureExt, StreamExt};
 use openraft::async_runtime::WatchReceiver;
-use openraft::{ChangeMembers, RaftMetrics, ServerState};
+use openraft::{ChangeMembers, ServerState};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -35,8 +35,6 @@ use limits::{LAG_MAX, TRANSFER_TIMEOUT};
 
 /// Timeout for a membership change to commit.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A leader stops its heartbeats if the transfer target has not started an election after this long.
-const TRANSFER_ABANDON_AFTER: Duration = Duration::from_secs(1);
 /// A node counts as responsive if it responded within this time, which allows for several lost heartbeats. A
 /// new leader waits equally long for the first response.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(1);
@@ -259,11 +257,10 @@ impl MembershipManager {
                 self.check_may_lead(to, heir)
             );
             checks.0.and(checks.1).and(checks.2).and(checks.3)?;
-            let term = self.status().term;
             self.check_leader()?;
             let record = audit::begin_node_change(&self.audit, "cluster.transfer", to, &members.nodes);
+            // openraft now stops its heartbeats. If the target does not take over, the followers elect a leader.
             self.raft.trigger().transfer_leader(to).await.map_err(|_| MembershipError::Stopped)?;
-            tokio::spawn(recover_failed_transfer(self.raft.clone(), term).boxed());
             let result =
                 self.raft.wait(Some(TRANSFER_TIMEOUT)).current_leader(to, "leadership is transferred").await;
             record.observe(result.map(drop).map_err(|_| MembershipError::TransferTimeout(to)))
@@ -432,20 +429,6 @@ impl MembershipManager {
     /// Raft has stopped.
     async fn membership_log_id(&self) -> Option<Option<LogId>> {
         self.raft.with_raft_state(|state| *state.membership_state.effective().log_id()).await.ok()
-    }
-}
-
-/// Forces an election if the target of a leadership transfer does not start one.
-///
-/// openraft ends a failed transfer only with its own election timer, which `election` replaces. The leader would reject all
-/// requests for the rest of its term, while its heartbeats keep the followers from electing another leader.
-async fn recover_failed_transfer(raft: Raft, term: u64) {
-    let is_over = move |metrics: &RaftMetrics<BerthConfig>| metrics.current_term > term;
-    if raft.wait(Some(TRANSFER_ABANDON_AFTER)).metrics(is_over, "the term ends").await.is_err() {
-        raft.runtime_config().heartbeat(false);
-        // This fails only when Raft stops.
-        let _ = raft.wait(None).metrics(is_over, "the term ends").await;
-        raft.runtime_config().heartbeat(true);
     }
 }
 
