@@ -9,8 +9,8 @@ use crate::common::binary;
 
 const HUB: &str = "a.azure-devices.net";
 
-async fn start(nodes: usize) -> Cluster {
-    let cluster = Cluster::start(binary(), nodes, ClusterOptions::default());
+async fn start(nodes: usize, options: ClusterOptions) -> Cluster {
+    let cluster = Cluster::start(binary(), nodes, options);
     cluster.wait_all_ready().await;
     let cli = cluster.cli(0);
     cli.ok("stamp create s");
@@ -29,7 +29,8 @@ async fn await_condition(cluster: &Cluster, observer: usize) {
 }
 
 async fn assert_single_node_keeps_its_last_copy(lose: impl FnOnce(&Path)) {
-    let mut cluster = start(1).await;
+    // With the production interval, no checkpoint has the writes, so a backup needs a new one.
+    let mut cluster = start(1, ClusterOptions::production()).await;
     lose(&cluster.nodes()[0].data_dir);
     await_condition(&cluster, 0).await;
     let cli = cluster.cli(0);
@@ -80,8 +81,27 @@ async fn node_whose_directory_is_replaced_by_a_copy_refuses_writes_and_exports()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_without_its_directory_backs_up_a_checkpoint_that_has_every_write() {
+    let cluster = start(1, ClusterOptions::default()).await;
+    let is_checkpointed = eventually(|| async {
+        let status = cluster.status(0).await?;
+        (status.checkpoint_index == status.applied_index).then_some(())
+    });
+    assert!(is_checkpointed.await.is_some(), "{}", cluster.logs());
+    fs::remove_dir_all(&cluster.nodes()[0].data_dir).unwrap();
+    await_condition(&cluster, 0).await;
+
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("backup");
+    let cli = cluster.cli(0);
+    cli.ok(&format!("backup --out {}", file.display()));
+    let summary = cli.ok(&format!("backup verify {}", file.display()));
+    assert!(summary.contains("revision 3, 1 device"), "{summary}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_without_its_files_hands_over() {
-    let cluster = start(3).await;
+    let cluster = start(3, ClusterOptions::production()).await;
     let leader = cluster.leader().await;
     let other = (leader + 1) % 3;
     fs::remove_dir_all(&cluster.nodes()[leader].data_dir).unwrap();
