@@ -213,12 +213,10 @@ pub(crate) async fn handle(
     service.wait(latency).await;
     // The response reflects the time after the injected latency.
     let trace = &RequestTrace { id: trace.id.clone(), now: service.clock.now() };
-    let fault = service.with_world(|world, _| match is_down(world, &routed) {
-        true => Some(None),
-        false => world.faults.take(name, &request.host).map(Some),
-    });
+    let fault = service
+        .with_world(|world, _| outage(world, &routed).or_else(|| world.faults.take(name, &request.host)));
     let response = match fault {
-        Some(fault) => fault_response(&routed, fault.as_ref(), trace),
+        Some(fault) => fault_response(&routed, &fault, trace),
         None => match &routed {
             RequestRoute::Dps(index, operation) => {
                 dps_service::handle(service, *index, operation, request, trace)
@@ -239,26 +237,34 @@ pub(crate) async fn handle(
     response
 }
 
-fn is_down(world: &World, routed: &RequestRoute) -> bool {
-    match routed {
+/// Returns the failure of a service that is down.
+fn outage(world: &World, routed: &RequestRoute) -> Option<FailNext> {
+    let is_down = match routed {
         RequestRoute::Dps(index, _) | RequestRoute::Device(index, _) => {
             world.faults.is_down(&world.dps[*index].host)
         }
         RequestRoute::Hub(index, _) => world.hubs[*index].is_down,
         RequestRoute::Arm(_) => world.faults.is_down("arm"),
         RequestRoute::Rejected(_) => false,
-    }
+    };
+    let code = if matches!(routed, RequestRoute::Hub(..)) { world.switches.hub_outage_code } else { 503_001 };
+    is_down.then(|| FailNext {
+        operation: String::new(),
+        host: None,
+        status: (code / 1_000) as u16,
+        code: Some(code),
+        message: None,
+        retry_after_s: None,
+        body: None,
+        count: 1,
+    })
 }
 
-/// Builds the response for an injected failure, or for an outage if `fault` is `None`.
-fn fault_response(routed: &RequestRoute, fault: Option<&FailNext>, trace: &RequestTrace) -> ApiResponse {
-    let status = fault.map_or(503, |fault| fault.status);
-    let code = fault.and_then(|fault| fault.code).unwrap_or(match fault {
-        Some(fault) => u32::from(fault.status) * 1_000,
-        None => 503_001,
-    });
-    let message = fault.and_then(|fault| fault.message.clone());
-    let message = message.unwrap_or_else(|| "Service Unavailable".to_owned());
+/// Builds the response for an injected failure or an outage.
+fn fault_response(routed: &RequestRoute, fault: &FailNext, trace: &RequestTrace) -> ApiResponse {
+    let status = fault.status;
+    let code = fault.code.unwrap_or(u32::from(status) * 1_000);
+    let message = fault.message.clone().unwrap_or_else(|| "Service Unavailable".to_owned());
     let mut response = match routed {
         RequestRoute::Dps(..) | RequestRoute::Device(..) => {
             ApiResponse::dps_error(&DpsApiError::new(status, code, message), trace)
@@ -281,10 +287,10 @@ fn fault_response(routed: &RequestRoute, fault: Option<&FailNext>, trace: &Reque
         }
         _ => ApiResponse::arm_error(&ArmApiError::new(status, "ServiceUnavailable", message)),
     };
-    if let Some(body) = fault.and_then(|fault| fault.body.clone()) {
+    if let Some(body) = fault.body.clone() {
         response = response.with_body(body);
     }
-    match fault.and_then(|fault| fault.retry_after_s) {
+    match fault.retry_after_s {
         Some(seconds) => response.with_header("retry-after", seconds.to_string()),
         None => response,
     }

@@ -83,6 +83,7 @@ impl Config {
         check_range("webhook.timeout_ms", self.webhook.timeout_ms, 1, WAIT_MS_MAX)?;
         check_range("switches.query_page_default", self.switches.query_page_default, 1, 10_000)?;
         check_range("switches.query_page_max", self.switches.query_page_max, 1, 10_000)?;
+        check_range("switches.hub_outage_code", self.switches.hub_outage_code, 400_000, 599_999)?;
         check_range("switches.unlinked_hub_status", self.switches.unlinked_hub_status, 400, 599)?;
         check_range(
             "switches.unsupported_version_status",

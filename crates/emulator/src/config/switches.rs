@@ -10,6 +10,8 @@ pub struct Switches {
     pub service_error_body: ErrorBody,
     /// `errorCode` of a DPS 412.
     pub precondition_failed_code: u32,
+    /// The error code of a hub during an outage. Its first three digits are the HTTP status.
+    pub hub_outage_code: u32,
     /// `errorCode` of a DPS 403.
     pub forbidden_code: u32,
     /// `errorCode` for an unknown operation ID.
@@ -91,6 +93,7 @@ impl Default for Switches {
         Self {
             service_error_body: ErrorBody::Envelope,
             precondition_failed_code: 412_001,
+            hub_outage_code: 503_001,
             forbidden_code: 403_000,
             operation_not_found_code: 404_203,
             too_many_enrollments_code: 400_205,

@@ -76,7 +76,7 @@ pub(crate) enum HubCode {
     BulkRegistryOperationFailure, IotHubNotFound, IotHubUnauthorizedAccess, IotHubUnauthorized, DeviceNotFound,
     ModuleNotFound, DeviceNotOnline, DeviceAlreadyExists, ModuleAlreadyExistsOnDevice, PreconditionFailed,
     MessageTooLarge, TooManyDevices, ThrottlingBacklogTimeout, ServerError, ServiceUnavailable, GatewayTimeout,
-    OperationNotAvailableInCurrentTier, IotHubQuotaExceeded,
+    OperationNotAvailableInCurrentTier, IotHubQuotaExceeded, IotHubSuspended, IotHubFailingOver,
 }
 
 impl HubCode {
@@ -92,10 +92,12 @@ impl HubCode {
             Self::IotHubNotFound => 401_001,
             Self::IotHubUnauthorizedAccess => 401_002,
             Self::IotHubUnauthorized => 401_003,
+            Self::IotHubSuspended => 403_001,
             Self::IotHubQuotaExceeded => 403_002,
             Self::OperationNotAvailableInCurrentTier => 403_010,
             Self::DeviceNotFound => 404_001,
             Self::ModuleNotFound => 404_010,
+            Self::IotHubFailingOver => 404_012,
             Self::DeviceNotOnline => 404_103,
             Self::DeviceAlreadyExists => 409_001,
             Self::ModuleAlreadyExistsOnDevice => 409_301,
@@ -122,7 +124,7 @@ impl HubCode {
     /// Looks up the code of an injected fault.
     pub(crate) fn from_number(number: u32) -> Option<Self> {
         #[rustfmt::skip]
-        const ALL: [HubCode; 23] = [
+        const ALL: [HubCode; 25] = [
             HubCode::InvalidProtocolVersion, HubCode::ArgumentInvalid, HubCode::ArgumentNull,
             HubCode::IotHubFormatError, HubCode::DeviceDefinedMultipleTimes, HubCode::BulkRegistryOperationFailure,
             HubCode::IotHubNotFound, HubCode::IotHubUnauthorizedAccess, HubCode::IotHubUnauthorized,
@@ -130,7 +132,7 @@ impl HubCode {
             HubCode::ModuleAlreadyExistsOnDevice, HubCode::PreconditionFailed, HubCode::MessageTooLarge,
             HubCode::TooManyDevices, HubCode::ThrottlingBacklogTimeout, HubCode::ServerError,
             HubCode::ServiceUnavailable, HubCode::GatewayTimeout, HubCode::OperationNotAvailableInCurrentTier,
-            HubCode::IotHubQuotaExceeded,
+            HubCode::IotHubQuotaExceeded, HubCode::IotHubSuspended, HubCode::IotHubFailingOver,
         ];
         ALL.into_iter().find(|code| code.number() == number)
     }
