@@ -12,7 +12,7 @@ use std::time::Duration;
 pub(crate) use code::ResourceKind;
 pub use code::{Conflicting, Missing};
 pub(crate) use redact::{masked_prefix, redact};
-pub(crate) use response::{ErrorResponse, is_from_azure, retry_after};
+pub(crate) use response::{ErrorResponse, is_from_azure, is_hub_away, retry_after};
 
 use crate::id::HostName;
 use crate::secret::CredentialError;
@@ -218,6 +218,16 @@ impl AzureError {
 
     pub fn is_missing(&self, resource: Missing) -> bool {
         matches!(self, Self::NotFound { missing, .. } if *missing == resource)
+    }
+
+    /// Returns `true` for code 404001. A proxy or a hub in a failover can answer 404 too, but without this code.
+    pub fn is_device_not_found(&self) -> bool {
+        self.is_missing(Missing::Device) && self.code() == Some(404_001)
+    }
+
+    /// Returns `true` if a hub is failing over (404012), is suspended (403001), or is unknown to its server (401001).
+    pub fn is_hub_away(&self) -> bool {
+        self.details().is_some_and(|details| code::is_hub_away(details.code, details.name.as_deref()))
     }
 
     /// Returns `true` if the response is malformed, or is a 404 that did not come from Azure.

@@ -12,7 +12,7 @@ use http::{HeaderMap, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Client as Pool;
-use hyper_util::client::legacy::connect::capture_connection;
+use hyper_util::client::legacy::connect::{CaptureConnection, capture_connection};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use rustls::ClientConfig;
 use tokio::sync::OwnedSemaphorePermit;
@@ -22,6 +22,7 @@ use zeroize::Zeroizing;
 pub use connector::{AmqpStream, ByteStream};
 pub use endpoints::{EXTRA_AUTHORITIES_MAX, EndpointError, Endpoints, OVERRIDES_MAX};
 
+use crate::error::is_hub_away;
 use crate::id::HostName;
 use crate::secret::{Secret, reserve_zeroizing};
 use connector::Connector;
@@ -153,7 +154,7 @@ impl Transport {
         let _permit = request_permit;
         let (head, body) = self.send_streaming(request).await?.into_parts();
         *self.clock_offset_seconds.lock() = clock_offset(&head.headers);
-        let body = read_body(body, body_limit(head.status)).await?;
+        let body = read_body(&head, body, body_limit(head.status)).await?;
         Ok(BufferedResponse { status: head.status, headers: head.headers, body })
     }
 
@@ -209,21 +210,31 @@ impl Transport {
         mut request: Request<Full<Bytes>>,
     ) -> Result<Response<Incoming>, TransportError> {
         let captured = capture_connection(&mut request);
-        let response = connector::with_request_scope(self.pool.request(request)).await.map_err(|error| {
-            let message = format_error_chain(&error);
-            if error.is_connect() {
-                TransportError::Connect(message)
-            } else {
-                TransportError::Broken(message)
-            }
-        })?;
-        // After a failover, the host's old address keeps answering with 5xx. Only a new connection finds the new one.
+        let mut response =
+            connector::with_request_scope(self.pool.request(request)).await.map_err(|error| {
+                let message = format_error_chain(&error);
+                if error.is_connect() {
+                    TransportError::Connect(message)
+                } else {
+                    TransportError::Broken(message)
+                }
+            })?;
         if response.status().is_server_error()
-            && let Some(connection) = &*captured.connection_metadata()
+            || (response.status().is_client_error() && is_hub_away(response.headers(), &[]))
         {
-            connection.poison();
+            discard(&captured);
+        } else if response.status().is_client_error() {
+            // The error code may be only in the body.
+            response.extensions_mut().insert(captured);
         }
         Ok(response)
+    }
+}
+
+/// After a failover, the host's old address keeps answering with errors. Only a new connection finds the new one.
+fn discard(captured: &CaptureConnection) {
+    if let Some(connection) = &*captured.connection_metadata() {
+        connection.poison();
     }
 }
 
@@ -236,6 +247,7 @@ fn clock_offset(headers: &HeaderMap) -> Option<i64> {
 }
 
 pub(crate) async fn read_body(
+    head: &http::response::Parts,
     mut body: Incoming,
     body_limit: BodyLimit,
 ) -> Result<Zeroizing<Vec<u8>>, TransportError> {
@@ -266,6 +278,11 @@ pub(crate) async fn read_body(
         }
         reserve_zeroizing(&mut bytes, data.remaining());
         bytes.extend_from_slice(&data);
+    }
+    if let Some(captured) = head.extensions.get()
+        && is_hub_away(&head.headers, &bytes)
+    {
+        discard(captured);
     }
     Ok(bytes)
 }

@@ -15,6 +15,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 /// Minimum time between warnings about one hub.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
+/// After a failover, the old server keeps its connections. Only a new connection finds the hub.
+const HUB_AWAY: [&str; 2] = ["com.microsoft:iot-hub-not-found-error", "com.microsoft:iot-hub-suspended"];
 
 /// `None` while the attempt is in progress.
 type ConnectResult = Option<Result<Client, ClientError>>;
@@ -61,6 +63,10 @@ impl HubConnection {
             Err(SendError::Rejected(refusal)) if refusal.condition == Condition::Unauthorized => {
                 self.report(&ClientError::Unauthorized(refusal.description));
                 Err(refused())
+            }
+            Err(SendError::Rejected(refusal)) if HUB_AWAY.contains(&refusal.condition.as_str()) => {
+                client.close();
+                Err(SendError::NotSent(format!("{hub} is failing over, is suspended or was deleted")))
             }
             result => result,
         }

@@ -287,6 +287,15 @@ impl HubError {
         };
         let RelayError { error, response, .. } = *failure;
         match response {
+            // The hub's status would make the caller suspect its credential, or forget the device.
+            Some(_) if error.is_hub_away() => {
+                tracing::debug!(hub, %error, "hub is away");
+                let message = format!(
+                    "{hub} is failing over, is suspended or was deleted; retry, and check the hub in Azure"
+                );
+                Err(GatewayError::new(HubErrorCode::ServiceUnavailable, message)
+                    .with_retry_after(CHECK_RETRY_AFTER))
+            }
             // The hub rejected the gateway's credential. A 401 would make the caller suspect its own.
             Some(response) if response.status() == StatusCode::UNAUTHORIZED && !is_module_identity => {
                 tracing::warn!(hub, %error, "hub rejected the gateway's credential");

@@ -169,7 +169,7 @@ impl HostClient {
         }
         let error_body = match select(
             clock.until(deadline.at),
-            Box::pin(read_body(body, BodyLimit::Truncate(ERROR_BYTES_MAX))),
+            Box::pin(read_body(&head, body, BodyLimit::Truncate(ERROR_BYTES_MAX))),
         )
         .await
         {

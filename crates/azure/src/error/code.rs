@@ -124,6 +124,16 @@ const HUB_CODES: [(&str, u32); 36] = [
     ("GatewayTimeout", 504_101),
 ];
 
+/// The errors of a server that no longer has the hub, or cannot serve it (IoT Hub, error codes).
+const HUB_AWAY: [(&str, u32); 3] =
+    [("IotHubNotFound", 401_001), ("IotHubSuspended", 403_001), ("IotHubFailingOver", 404_012)];
+
+pub(super) fn is_hub_away(code: Option<u32>, name: Option<&str>) -> bool {
+    HUB_AWAY.iter().any(|(known, number)| {
+        code == Some(*number) || name.is_some_and(|name| known.eq_ignore_ascii_case(name))
+    })
+}
+
 pub(super) fn code_for_name(name: &str) -> Option<u32> {
     HUB_CODES.iter().find(|(known, _)| known.eq_ignore_ascii_case(name)).map(|(_, number)| *number)
 }

@@ -73,6 +73,12 @@ pub(crate) fn is_from_azure(status: StatusCode, headers: &HeaderMap, body: &[u8]
     envelope::parse(headers, body).is_from_azure(status.as_u16())
 }
 
+/// See [`AzureError::is_hub_away`].
+pub(crate) fn is_hub_away(headers: &HeaderMap, body: &[u8]) -> bool {
+    let parsed = envelope::parse(headers, body);
+    code::is_hub_away(parsed.code, parsed.name.as_deref())
+}
+
 /// Parses `Retry-After` as seconds or a date (RFC 9110, 10.2.3) and caps it at [`RETRY_AFTER_TOLD_MAX`].
 pub(crate) fn retry_after(headers: &HeaderMap, now: Duration) -> Option<Duration> {
     let text = headers.get(http::header::RETRY_AFTER)?.to_str().ok()?.trim();

@@ -130,3 +130,21 @@ async fn relayed_body_times_out_with_slow_reader() {
     let error = body.frame().await.unwrap().unwrap_err();
     assert!(matches!(error, RelayedBodyError::Timeout), "{error}");
 }
+
+#[tokio::test]
+async fn hub_that_is_away_loses_its_connection() {
+    for (response, connections) in [
+        (json(401, "{}").with_header("iothub-errorcode", "IotHubNotFound"), 2),
+        (json(403, r#"{"Message":"ErrorCode:IotHubSuspended;"}"#), 2),
+        (json(404, r#"{"errorCode":404012}"#), 2),
+        (json(404, body!("hub/error_404001.json")), 1),
+        (json(403, r#"{"errorCode":403002}"#), 1),
+    ] {
+        let bed = TestBed::new().await;
+        bed.server.enqueue([response, json(200, body!("hub/twin.json"))]);
+        let device = "meter-1".parse().unwrap();
+        let error = bed.hub().attempts(1).twin(&device).await.unwrap_err();
+        let _ = bed.hub().twin(&device).await;
+        assert_eq!(bed.transport.connections_opened(), connections, "{error}");
+    }
+}

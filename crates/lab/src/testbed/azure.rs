@@ -10,7 +10,7 @@ use std::time::Duration;
 use berth_azure::dps;
 use berth_azure::hub::{self, MethodCall};
 use berth_azure::id::{DeviceId, HostName, RegistrationId};
-use berth_azure::{Client, Credential, Endpoints, IfMatch, KeySource, Missing, System, Transport};
+use berth_azure::{Client, Credential, Endpoints, IfMatch, KeySource, System, Transport};
 use berth_client::v1;
 use berth_commands::failure::Failure;
 use berth_emulator::{
@@ -386,7 +386,7 @@ impl EmulatedAzure {
         let device = DeviceId::new(device).map_err(|e| failed(&e))?;
         match self.hub(hub)?.invoke(&device, &MethodCall::new("ping")).await {
             Ok(_) => Ok(MethodOutcome::Responded),
-            Err(error) if error.is_missing(Missing::Device) => Ok(MethodOutcome::NotFound),
+            Err(error) if error.is_device_not_found() => Ok(MethodOutcome::NotFound),
             Err(error) => Err(failed(&error)),
         }
     }
