@@ -11,7 +11,7 @@ use berth_azure::hub::{ConnectionState, Twin};
 use berth_core::migration::{Canary, Member, Memo, Migration, Phase, too_few_connected};
 use berth_core::risk::{Risk, RiskKind};
 use berth_core::{DeviceId, MigrationNo, Status, WaveNo, counted};
-use berth_reconcile::{Priority, QueryResult, Term, millis};
+use berth_reconcile::{FailureCause, HubRefusal, Priority, QueryResult, Term, millis};
 use berth_store::machine::Snapshot;
 use futures_util::stream::{self, StreamExt};
 use parking_lot::Mutex;
@@ -23,8 +23,8 @@ const ROUND_INTERVAL: Duration = Duration::from_millis(250);
 const WAIT_DIVISOR: u32 = 8;
 const WAIT_MIN: Duration = Duration::from_secs(1);
 const WAIT_MAX: Duration = Duration::from_mins(10);
-/// A canary does not count after this many failed reads in a row.
-const FAILURES_MAX: u32 = 3;
+/// A canary does not count after this many refused reads in a row. An outage or a spent quota ends, so it is no refusal.
+const REFUSALS_MAX: u32 = 3;
 const CONCURRENCY_MAX: usize = 20;
 
 pub struct Canaries {
@@ -37,7 +37,7 @@ pub struct Canaries {
 struct Awaited {
     since: Duration,
     due: Duration,
-    failures: u32,
+    refusals: u32,
 }
 
 /// The canaries of one wave that have arrived.
@@ -70,7 +70,7 @@ impl Canaries {
             if canary.has_connected {
                 count.arrived += 1;
                 count.connected += 1;
-            } else if self.state(migration, &canary.device).is_none_or(|state| state.failures < FAILURES_MAX)
+            } else if self.state(migration, &canary.device).is_none_or(|state| state.refusals < REFUSALS_MAX)
             {
                 count.arrived += 1;
                 count.unconnected.push(canary.device.clone());
@@ -136,7 +136,7 @@ impl Canaries {
                 let mut state = self.state(migration, &canary.device).unwrap_or(Awaited {
                     since: now,
                     due: now,
-                    failures: 0,
+                    refusals: 0,
                 });
                 if state.due <= now {
                     state.due =
@@ -165,7 +165,13 @@ impl Canaries {
         let hub = snapshot.topology().hub(snapshot.device(device).ok()??.hub?)?;
         let result = self.term.azure.twin(hub, device, Priority::Urgent).await;
         if let Some(state) = self.awaited.lock().get_mut(&(migration.head.no, device.clone())) {
-            state.failures = if result.is_err() { state.failures.saturating_add(1) } else { 0 };
+            match &result {
+                Ok(_) => state.refusals = 0,
+                Err(error) if error.cause == FailureCause::HubRefused(HubRefusal::OutOfMessages) => {}
+                Err(error) => {
+                    state.refusals = state.refusals.saturating_add(error.cause.is_closed_hub().into())
+                }
+            }
         }
         let twin = result.ok()??;
         // An identity from an earlier stay at this hub has its old time of activity.

@@ -75,3 +75,14 @@ async fn unreadable_target_holds_nothing() {
     bed.within(2, async || is_released(&bed).await).await;
     bed.stop().await;
 }
+
+#[tokio::test]
+async fn outage_of_the_target_does_not_end_the_hold() {
+    let (bed, _) = with_silent_canary("").await;
+    for out in [true, false] {
+        bed.run(Command::Outage { service: B.to_owned(), out }).await;
+        bed.pass_minutes(1, 2).await;
+    }
+    assert!(!is_released(&bed).await);
+    bed.stop().await;
+}
