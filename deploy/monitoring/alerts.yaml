@@ -220,6 +220,13 @@ groups:
           summary: "A hub with devices is down, or the leader cannot reach it."
           description: "Run `berth status` to see the hub and the cause."
 
+      - alert: BerthHubEmptied
+        expr: max by (cluster) (berth_condition{kind="HUB_EMPTIED"}) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "A hub has lost most of its identities."
+          description: "Run `berth status` to see the hub."
+
       - alert: BerthDevicesDisabled
         expr: max by (cluster) (berth_condition{kind="DEVICES_DISABLED"}) > 0
         for: 1m

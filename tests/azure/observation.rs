@@ -2,13 +2,16 @@
 //!
 //! All tests use S1 quotas and pages of 100 rows. `BERTH_DEVICES=20000` runs them at full size, and `--nocapture` shows their figures.
 
+mod absence;
 mod canaries;
+mod costs;
 mod counts;
 mod evacuations;
 mod moves;
 mod pointing;
 mod reachability;
 mod retired;
+mod retired_members;
 mod scopes;
 
 use std::time::Duration;
@@ -199,6 +202,25 @@ impl TestBed {
             mapping.and_then(|mapping| snapshot.topology().hub(mapping.hub?)).map(|hub| hub.name.as_str())
                 == hub
         })
+    }
+
+    async fn enrolled_hub(&self, id: &str) -> String {
+        self.dps.enrollment(&id.parse().unwrap()).await.unwrap().iot_hubs.unwrap()[0].to_string()
+    }
+
+    async fn await_instructed(&self, count: u64) {
+        self.within(10, async || {
+            self.first_migration().await.members.unwrap_or_default().instructed == count
+        })
+        .await;
+    }
+
+    /// Turns the schedule on, and waits for the leader's first sweep.
+    async fn scheduled(self) -> Self {
+        let bed = self.with_scheduled_sweeps().await;
+        bed.pass_minutes(21, 60).await;
+        bed.await_sweep().await;
+        bed
     }
 
     async fn first_migration(&self) -> v1::Migration {

@@ -552,6 +552,7 @@ fn report_does_not_undo_immediate_rollback() {
 
     let (topology, mapping) = (&bed.checked.model.topology, bed.checked.model.device(&device).unwrap());
     let case = JudgeInput {
+        absent_ms: 0,
         scope: topology.scope(mapping.scope.unwrap()).unwrap(),
         device: &device,
         mapping: Some(&mapping),

@@ -164,6 +164,26 @@ impl ShadowModel {
         let is_handover = migration.spec.mode == Mode::Handover;
         let (is_rolling_back, follows) =
             (migration.head.phase == Phase::RollingBack, migration.head.follows_devices);
+        for (device, epoch) in &update.members {
+            let Some(tracked) =
+                self.members.get(&(migration.head.no, device.clone())).filter(|tracked| tracked.is_active)
+            else {
+                continue;
+            };
+            let Some(row) = before.device(device).filter(|row| row.is_retired() && row.epoch == *epoch)
+            else {
+                continue;
+            };
+            // The end of its check moves a retired member.
+            let to_target = match update.event {
+                MemberEvent::Settled if !is_rolling_back && tracked.wave.0 < migration.head.released => true,
+                MemberEvent::Uninstructed if is_rolling_back => false,
+                _ => continue,
+            };
+            if to_target != (row.hub == Some(tracked.target)) {
+                changes.extend([moved(device, tracked, row, to_target)]);
+            }
+        }
         let to_target = match update.event {
             // An immediate rollback ignores arrivals.
             MemberEvent::Arrived
@@ -172,7 +192,7 @@ impl ShadowModel {
                 return changes;
             }
             MemberEvent::Arrived => Some(true),
-            MemberEvent::Returned if is_rolling_back => Some(false),
+            MemberEvent::Returned => Some(false),
             MemberEvent::Online => None,
             _ => return changes,
         };
@@ -180,6 +200,9 @@ impl ShadowModel {
             let Some(tracked) = self.members.get(&(migration.head.no, device.clone())) else { continue };
             let row = before.device(device);
             let Some(mut row) = row.filter(|row| tracked.is_active && row.epoch == *epoch) else { continue };
+            if update.event == MemberEvent::Returned && !is_rolling_back && !row.is_retired() {
+                continue;
+            }
             let is_observed = matches!(update.evidence, EvidenceSource::Dps | EvidenceSource::Gateway);
             let status = match (row.status, to_target) {
                 (Status::Disabled, Some(_)) => Status::Disabled,
@@ -217,15 +240,15 @@ impl ShadowModel {
                     let row = before.device(device).unwrap();
                     let (source, target) = (row.hub.unwrap(), after.topology.hub_named(&chunk.target));
                     let target = target.unwrap().no;
-                    let is_retired = row.is_retired() && row.member.is_none();
+
                     let tracked = ShadowMember {
                         wave: *wave,
                         source,
                         target,
                         original: (row.hub, row.status, row.labels, row.origin),
-                        outcome: is_retired.then_some(MemberOutcome::Removed),
-                        has_reservation: !is_retired,
-                        is_active: !is_retired,
+                        outcome: None,
+                        has_reservation: true,
+                        is_active: true,
                         came_online: false,
                         reserved_at: target,
                     };
@@ -250,11 +273,7 @@ impl ShadowModel {
                     assert!(other.is_none_or(|other| !other.is_active), "{device} was staged twice");
                     let memberships =
                         self.members.iter().filter(|((_, key), tracked)| key == device && tracked.is_active);
-                    assert_eq!(
-                        memberships.count(),
-                        usize::from(!is_retired),
-                        "{device} is in two migrations"
-                    );
+                    assert_eq!(memberships.count(), 1, "{device} is in two migrations");
                 }
             }
             // After the end, this event finds the stragglers that count as unreachable.
@@ -294,6 +313,7 @@ impl ShadowModel {
                         let row = before.device(device).unwrap();
                         let member = row.member.unwrap();
                         let outcome = expected_outcome(phase, &member, row.hub == Some(tracked.target));
+                        tracked.has_reservation = !member.is_retired;
                         tracked.outcome = Some(outcome);
                         assert!(
                             !member.is_instructed || outcome != MemberOutcome::Cancelled,
@@ -361,9 +381,7 @@ impl ShadowModel {
         new: &BTreeMap<DeviceId, Mapping>,
     ) {
         for ((no, device), tracked) in self.members.iter_mut().filter(|(_, tracked)| tracked.is_active) {
-            let retires =
-                |row: &Mapping| row.is_retired() && row.revision == after.revision && row.member.is_none();
-            if let Some(row) = new.get(device).filter(|row| row.hub == old[device].hub && !retires(row)) {
+            if let Some(row) = new.get(device).filter(|row| row.hub == old[device].hub) {
                 let origin = if row.hub == Some(tracked.source) { row.origin } else { tracked.original.3 };
                 tracked.original = (Some(tracked.source), row.status, row.labels, origin);
                 continue;
@@ -383,7 +401,7 @@ impl ShadowModel {
                 .and_then(|row| row.hub)
                 .filter(|hub| *hub != tracked.source && *hub != tracked.target);
             match outcome {
-                MemberOutcome::Removed => assert!(new.get(device).is_none_or(Mapping::is_retired)),
+                MemberOutcome::Removed => assert!(!new.contains_key(device)),
                 MemberOutcome::Diverted => assert!(third.is_some(), "{device} is not on a third hub"),
                 other => assert_eq!(other, MemberOutcome::ChangedElsewhere),
             }
@@ -426,20 +444,26 @@ impl ShadowModel {
             let open = own.clone().filter(|(_, tracked)| tracked.is_active).count() as u64;
             assert_eq!(migration.head.population, own.count() as u64, "the population equals a recount");
             assert_eq!(migration.head.outcomes.total(), former, "outcomes equal a recount");
-            assert_eq!(migration.tally().total(), open, "active members equal a recount");
+            let pairs = migration.waves.iter().flat_map(|wave| wave.pairs.values());
+            assert_eq!(
+                pairs.map(|counts| counts.all().total()).sum::<u64>(),
+                open,
+                "active members equal a recount"
+            );
             assert_eq!(former + open, migration.head.population, "outcomes add up to the population");
             let is_terminal = migration.head.phase.is_terminal();
             assert_eq!(self.ended.get(&no).copied(), is_terminal.then_some(migration.head.phase));
             for (at, wave) in (0u16..).zip(&migration.waves) {
                 for ((source, target), counts) in &wave.pairs {
-                    let mut tally = MemberTally::default();
+                    let mut tallies = [MemberTally::default(); 2];
                     let in_pair = active.iter().filter(|(_, m)| {
                         (m.migration, m.wave.0, m.source, m.target) == (no, at, *source, *target)
                     });
                     for (device, member) in in_pair {
-                        tally.add(member, rows[*device].hub.unwrap(), 1);
+                        assert_eq!(member.is_retired, rows[*device].is_retired(), "{device}");
+                        tallies[usize::from(member.is_retired)].add(member, rows[*device].hub.unwrap(), 1);
                     }
-                    assert_eq!(counts.active, tally, "members equal a recount");
+                    assert_eq!([counts.active, counts.retired], tallies, "members equal a recount");
                 }
             }
             for outcome in MemberOutcome::ALL {
@@ -464,6 +488,14 @@ fn visible(row: &Mapping) -> (Option<HubNo>, Status, Epoch, Origin, LabelSetNo) 
 
 fn expected_outcome(phase: Phase, member: &Member, is_at_target: bool) -> MemberOutcome {
     match phase {
+        Phase::Completing if member.is_retired && member.is_settled && member.is_instructed => {
+            MemberOutcome::Retired
+        }
+        Phase::Completing if member.is_retired && member.is_settled => MemberOutcome::RetiredSkipped,
+        _ if member.is_retired && phase.is_undone() && !is_at_target && !member.is_instructed => {
+            MemberOutcome::Retired
+        }
+        _ if member.is_retired => MemberOutcome::Removed,
         Phase::Completing if is_at_target && member.is_settled => MemberOutcome::Settled,
         Phase::RollingBack if !is_at_target && !member.is_instructed => MemberOutcome::RolledBack,
         Phase::Cancelling => MemberOutcome::Cancelled,
@@ -499,7 +531,7 @@ fn moves_cover_phases_outcomes_and_rejections() {
     use proptest::strategy::ValueTree;
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let mut counts = BTreeMap::<String, u32>::new();
-    for number in 0..700 {
+    for number in 0..1_500 {
         let intentions = moves(120).new_tree(&mut runner).unwrap().current();
         let run = if number % 10 == 0 { MigrationRun::after_takeover() } else { MigrationRun::new() };
         let MigrationRun { checked, shadow, .. } = run.execute(&intentions);

@@ -564,8 +564,11 @@ fn target_choice_prefers_linked_hub() {
     let spec = evacuation(HUBS[0], Target::Stamp("beta".parse().unwrap()));
     // Hub 3 has more free capacity, but is not linked.
     for (scope, expected) in [(None, HUBS[3]), (scope, HUBS[1])] {
-        let chosen =
-            choose_target(&model, &spec, MemberSource { hub: no(HUBS[0]), scope, reserved_at: None });
+        let chosen = choose_target(
+            &model,
+            &spec,
+            MemberSource { hub: no(HUBS[0]), scope, reserved_at: None, is_retired: false },
+        );
         assert_eq!(chosen.map(|(hub, _)| hub), Some(no(expected)), "{scope:?}");
     }
 }

@@ -193,6 +193,7 @@ proptest! {
             updated: updated_s_ago.map(seconds_ago),
         };
         let input = JudgeInput {
+absent_ms: 0,
             scope: &scope,
             device: &device,
             mapping: Some(&mapping),
@@ -248,6 +249,7 @@ proptest! {
         prop_assume!(older && located_hub(&registration, &identities).is_none());
         prop_assume!(!has_lost_confirmed_identity(&mapping, &identities));
         let input = JudgeInput {
+absent_ms: 0,
             scope: &scope, device: &device, mapping: Some(&mapping), move_kind: None, registration: &registration, identities: &identities, trigger,
             now: Timestamp(NOW),
             feature_level: FEATURE_LEVEL,
@@ -297,6 +299,7 @@ proptest! {
             }
             let before = model.devices[&device].clone();
             let input = JudgeInput {
+absent_ms: 0,
                 scope: &scope, device: &device, mapping: Some(&before), move_kind: None, registration: &registration, identities: &identities, trigger,
                 now: Timestamp(now),
                 feature_level: FEATURE_LEVEL,
@@ -373,6 +376,7 @@ proptest! {
             now += elapsed_ms;
             let before = model.devices[&device].clone();
             let input = JudgeInput {
+absent_ms: 0,
                 scope: &scope, device: &device, mapping: Some(&before), move_kind: None, registration: &registration, identities: &identities, trigger,
                 now: Timestamp(now),
                 feature_level: FEATURE_LEVEL,
@@ -419,12 +423,14 @@ proptest! {
             is_instructed: false,
             is_settled: false,
             came_online: false,
+            is_retired: false,
             source_origin: Origin::Imported,
         };
         let device: DeviceId = "d".parse().unwrap();
         let moving = Mapping { hub: Some(no(0)), member: Some(member), ..base.clone() };
         let non_member = Mapping { member: None, ..moving.clone() };
         let input = |mapping| JudgeInput {
+absent_ms: 0,
             scope: &scope,
             device: &device,
             mapping: Some(mapping),
@@ -481,6 +487,7 @@ proptest! {
         let (mut model, scope) = setup(RepairRule::Adopt);
         let device: DeviceId = "d".parse().unwrap();
         let input = JudgeInput {
+absent_ms: 0,
             scope: &scope, device: &device, mapping: None, move_kind: None, registration: &registration, identities: &identities, trigger,
             now: Timestamp(NOW),
             feature_level: FEATURE_LEVEL,
@@ -520,6 +527,7 @@ fn hub_identity_decides_when_dps_agrees() {
     let verdict = |status, registration: &ObservedRegistration, identity| {
         let mapping = mapping(status);
         let input = JudgeInput {
+            absent_ms: 0,
             scope: &scope,
             device: &device,
             mapping: Some(&mapping),
@@ -541,22 +549,21 @@ fn hub_identity_decides_when_dps_agrees() {
     );
     for (status, identity, expected) in [
         (Status::Assigned, ObservedIdentity::Disabled, Some(Status::Disabled)),
-        (Status::Assigned, ObservedIdentity::Missing, Some(Status::Unassigned)),
+        // A report retires no device.
+        (Status::Assigned, ObservedIdentity::Missing, None),
         (Status::Disabled, ObservedIdentity::Enabled, Some(Status::Assigned)),
         (Status::Enrolling, ObservedIdentity::Enabled, Some(Status::Assigned)),
         (Status::Disabled, ObservedIdentity::Disabled, None),
     ] {
         let written = match verdict(status, &same, Some(identity)) {
             Verdict::Write(assign) => {
-                let evidence = if identity == ObservedIdentity::Missing {
-                    EvidenceSource::Dps
-                } else {
-                    EvidenceSource::Gateway
-                };
-                assert_eq!((assign.hub.clone(), assign.evidence), (None, evidence));
+                assert_eq!((assign.hub.clone(), assign.evidence), (None, EvidenceSource::Gateway));
                 assign.status
             }
             Verdict::Negative { kind: NoHubReason::Disabled, .. } => None,
+            Verdict::Negative { kind: NoHubReason::Missing, .. } if identity == ObservedIdentity::Missing => {
+                None
+            }
             other => panic!("{other:?}"),
         };
         assert_eq!(written, expected, "{status:?} and {identity:?}");
@@ -582,6 +589,7 @@ proptest! {
         let (mut model, scope) = setup(rule);
         let device: DeviceId = "d".parse().unwrap();
         let input = JudgeInput {
+absent_ms: 0,
             scope: &scope,
             device: &device,
             mapping: Some(&row),

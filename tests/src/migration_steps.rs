@@ -14,7 +14,7 @@ use berth_core::migration::{
 use berth_core::{
     ArmName, Assign, ChunkNo, Command, DeviceId, Epoch, EvidenceSource, MemberEvent, MemberUpdate,
     MigrationAction, MigrationNo, MigrationStep, Origin, Precondition, Revision, RouteKey, StageChunk,
-    Timestamp, View, WaveNo,
+    Status, Timestamp, View, WaveNo,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -123,6 +123,7 @@ pub fn intention() -> impl Strategy<Value = Intention> {
     prop_oneof![
         3 => command().prop_map(Intention::Plain),
         3 => assign().prop_map(|assign| Intention::Plain(Command::Assign(assign))),
+        1 => assign().prop_map(|assign| Intention::Plain(Command::Assign(retirement(assign)))),
         4 => prop_oneof![9 => spec().boxed(), 1 => evacuation().boxed()]
             .prop_map(|spec| Intention::Create(Box::new(spec))),
         5 => (index(), vec(index(), 1..6), index(), mistake())
@@ -133,6 +134,19 @@ pub fn intention() -> impl Strategy<Value = Intention> {
         5 => (index(), vec(index(), 1..6), event(), select(EvidenceSource::ALL), mistake())
             .prop_map(|(migration_index, device_indexes, event, evidence, mistake)| Intention::UpdateMembers { migration_index, device_indexes, event, evidence, mistake }),
     ]
+}
+
+fn retirement(assign: Assign) -> Assign {
+    Assign {
+        hub: None,
+        status: Some(Status::Unassigned),
+        scope: None,
+        registration: None,
+        provenance: None,
+        precondition: Precondition::None,
+        evidence: EvidenceSource::Dps,
+        ..assign
+    }
 }
 
 /// Generates handover settings, mostly the defaults.
@@ -402,6 +416,9 @@ fn stage(
 
 /// Picks a member event that the leader could record next. The revision serves as the random number.
 fn next_event(migration: &Migration) -> Option<MemberEvent> {
+    if migration.is_completing_retired() {
+        return Some(MemberEvent::Settled);
+    }
     let event = match migration.head.revision.0 % 6 {
         0 => MemberEvent::Instructed,
         1 => MemberEvent::Arrived,

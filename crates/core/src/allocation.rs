@@ -162,8 +162,10 @@ impl<V: View> Allocator<'_, V> {
             let drift = self.build_drift(DriftClass::HubNotLinked, Some(mapping));
             return Err(AllocationError::HubNotLinked { device, hub, drift });
         }
-        // Moves omit a retired device, so its hub may have been vacated since.
-        if mapping.is_retired() && mapping.member.is_none() {
+        let topology = self.view.topology();
+        let stored = mapping.hub.and_then(|no| topology.hub(no));
+        let is_open = stored.is_some_and(|hub| topology.accepts_new_devices(hub) && is_linked(&hub.name));
+        if mapping.is_retired() && mapping.member.is_none() && !is_open {
             return self.place(device, Some(mapping));
         }
         let destination = self.view.migrations().hub_to_register_at(mapping);
@@ -173,6 +175,10 @@ impl<V: View> Allocator<'_, V> {
                 Some(step) => {
                     let fallback = mapping.hub.and_then(name).filter(is_linked);
                     Allocation::Instruct { device, step: Box::new(step), fallback }
+                }
+                None if mapping.is_retired() => {
+                    let assign = Assign { origin: mapping.origin, ..self.enrolling(device, Some(mapping)) };
+                    Allocation::Place { hub, assign: Box::new(assign) }
                 }
                 None => Allocation::Existing { device, hub },
             });
@@ -270,21 +276,26 @@ impl<V: View> Allocator<'_, V> {
         let Some(hub) = current_if_eligible.or(best).and_then(|no| topology.hub(no)) else {
             return Err(AllocationError::NoCapacity { device });
         };
+        let assign = Assign { hub: Some(hub.name.clone()), ..self.enrolling(device, mapping) };
+        Ok(Allocation::Place { hub: hub.name.clone(), assign: Box::new(assign) })
+    }
+
+    /// Returns the command that records a registration in progress. It keeps the mapped hub.
+    fn enrolling(&self, device: DeviceId, mapping: Option<&Mapping>) -> Assign {
         let has_registration = mapping.is_some_and(|m| m.registration != Registration::None);
-        let assign = Assign {
+        Assign {
             device,
-            hub: Some(hub.name.clone()),
+            hub: None,
             status: Some(Status::Enrolling),
             labels: None,
             merge_labels: false,
             provenance: None,
             scope: Some(self.scope.name.clone()),
-            registration: (!has_registration).then(|| request.registration.clone()),
+            registration: (!has_registration).then(|| self.request.registration.clone()),
             precondition: mapping.map_or(Precondition::Absent, |m| Precondition::Epoch(m.epoch)),
             origin: Origin::Placed,
             evidence: EvidenceSource::Hook,
-        };
-        Ok(Allocation::Place { hub: hub.name.clone(), assign: Box::new(assign) })
+        }
     }
 
     fn duplicate_error(&self, device: DeviceId, mapping: &Mapping) -> AllocationError {

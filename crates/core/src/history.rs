@@ -43,8 +43,9 @@ impl<'a> Cause<'a> {
         };
         let (cause, is_rollback, is_delegated) = match &step.action {
             MigrationAction::UpdateMembers(update) => match update.event {
-                MemberEvent::Arrived => (from(update.evidence), false, true),
-                MemberEvent::Returned => (from(update.evidence), true, true),
+                // Of all members, only a retired one changes its hub when it settles or is no longer instructed.
+                MemberEvent::Arrived | MemberEvent::Settled => (from(update.evidence), false, true),
+                MemberEvent::Returned | MemberEvent::Uninstructed => (from(update.evidence), true, true),
                 _ => return from(update.evidence),
             },
             MigrationAction::RollBack { .. } => (from(EvidenceSource::Operator), true, false),

@@ -130,7 +130,7 @@ pub struct Mapping {
 }
 
 impl Mapping {
-    /// Returns true if Azure has shown that the mapped hub has no identity for the device. Moves omit such a device.
+    /// Returns true if Azure has shown that the mapped hub has no identity for the device. The device may return.
     pub fn is_retired(&self) -> bool {
         self.status == Status::Unassigned && self.hub.is_some() && self.evidence.source == EvidenceSource::Dps
     }

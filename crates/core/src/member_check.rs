@@ -20,6 +20,7 @@ mod group;
 mod guard;
 mod lost_hub;
 mod reasons;
+mod retired;
 mod state;
 mod steps;
 
@@ -27,8 +28,8 @@ use std::time::Duration;
 
 use guard::Guard;
 use reasons::{
-    CANNOT_DELETE, DEFERRED, DRIFT, IDENTITY_REFUSED, IDENTITY_UNREAD, NOT_ENROLLED, NOT_LINKED, REFUSED,
-    REGISTERING, REGISTRATION_FAILED, SOURCE_MAY_BE_LOST, THIRD_HUB, TWIN_NOT_CARRIED, UNAUTHORIZED,
+    CANNOT_DELETE, CONFIRMING, DEFERRED, DRIFT, IDENTITY_REFUSED, IDENTITY_UNREAD, NOT_ENROLLED, NOT_LINKED,
+    REFUSED, REGISTERING, REGISTRATION_FAILED, SOURCE_MAY_BE_LOST, THIRD_HUB, TWIN_NOT_CARRIED, UNAUTHORIZED,
 };
 
 use crate::hop::Record as HopRecord;
@@ -39,8 +40,8 @@ use crate::risk::RiskKind;
 use crate::{HubName, MemberEvent, Topology};
 
 pub use reasons::{
-    ENROLLMENT_DISABLED, GROUP_ELSEWHERE, GROUP_WITHOUT_HOOK, Hindrance, KEEPS_HUB, NOT_RETURNED, REVOKED,
-    WRITE_REFUSED,
+    ENROLLMENT_DISABLED, GROUP_ELSEWHERE, GROUP_WITHOUT_HOOK, Hindrance, KEEPS_HUB, NOT_RETURNED, RETIRED,
+    REVOKED, WRITE_REFUSED,
 };
 pub use state::{
     CachedEnrollment, EnrollmentPolicy, GroupLever, KnownHub, KnownHubs, LeaderKnowledge, MoveDirection,
@@ -57,6 +58,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 pub struct MemberCheck {
     member: MoveState,
     has_hook: bool,
+    lag_left: Duration,
     enrollment: Option<CachedEnrollment>,
     /// True if the enrollment came from the cache.
     is_cached: bool,
@@ -77,7 +79,7 @@ pub struct MemberCheck {
 
 impl MemberCheck {
     pub fn start(member: MoveState, known: LeaderKnowledge) -> (Self, Vec<CheckAction>) {
-        let LeaderKnowledge { enrollment, has_hook, hubs } = known;
+        let LeaderKnowledge { enrollment, has_hook, hubs, lag_left } = known;
         let cached = enrollment.filter(|(cached, age)| match cached {
             // Only the enrollment shows whether a disabled member is held.
             CachedEnrollment::UpToDate | CachedEnrollment::Webhook => {
@@ -90,6 +92,7 @@ impl MemberCheck {
         let mut check = Self {
             member,
             has_hook,
+            lag_left,
             enrollment: cached.as_ref().map(|(enrollment, _)| enrollment.clone()),
             is_cached: cached.is_some(),
             group: None,
@@ -102,6 +105,11 @@ impl MemberCheck {
             actions: Vec::new(),
         };
         match cached {
+            _ if member.is_retired => check.start_retired(),
+            // A poll could not end the rollback yet.
+            Some(_) if check.confirms_return() && !member.is_unreachable && !lag_left.is_zero() => {
+                check.defer(CONFIRMING, lag_left)
+            }
             None if member.direction == MoveDirection::Paused => check.send(CheckRequest::Poll),
             None => check.send(CheckRequest::ReadEnrollment),
             // The device may still move without Berth's help.
@@ -150,6 +158,9 @@ impl MemberCheck {
         let Some(request) = self.request.take() else { return Vec::new() };
         match (request, observation) {
             (Record(MemberEvent::Uninstructed), _) | (WriteEnrollment, Changed) => self.stays_due = true,
+            (_, observation) if self.member.is_retired => {
+                self.observe_retired(topology, request, observation)
+            }
             (ReadIdentity(hub), Identity(identity)) if hub == self.guard.origin => {
                 self.on_identity(topology, identity)
             }
@@ -479,6 +490,9 @@ impl MemberCheck {
             {
                 // The device's next registration would undo the rollback.
                 return self.block(reason);
+            }
+            if !self.lag_left.is_zero() {
+                return self.defer(CONFIRMING, self.lag_left);
             }
             return self.finish(MemberEvent::Uninstructed);
         }

@@ -12,6 +12,7 @@ mod memo;
 mod next;
 mod ramp;
 mod reach;
+mod retired;
 mod routes;
 mod spec;
 mod state;
@@ -31,6 +32,7 @@ pub use ramp::{
     Ramp,
 };
 pub use reach::Rollback;
+pub use retired::RetiredCounts;
 pub(crate) use spec::stable_hash;
 pub use spec::{
     MIGRATION_NAME_BYTES_MAX, Members, MigrationSpec, Mode, Population, ROUTES_BYTES_MAX, ROUTES_MAX,

@@ -188,7 +188,7 @@ pub enum Rejection {
     Closed { hub: HubName, kind: ObjectKind, name: String, state: PlaceState },
     #[error(
         "{kind} `{name}` is full: {asked} more requested, {used} devices and {reserved} reserved of \
-         {hard}; raise its capacity or choose another hub"
+         {hard}; raise its capacity, remove retired devices, or choose another hub"
     )]
     Full { kind: ObjectKind, name: String, asked: u64, used: u64, reserved: u64, hard: u64 },
     #[error("device `{device}` cannot be ASSIGNED without a hub; name one")]

@@ -148,6 +148,8 @@ pub struct Plan {
     pub candidates: u64,
     /// Number of candidates that would become members.
     pub members: u64,
+    /// Number of those members that are retired.
+    pub retired: u64,
     /// Order-independent digest of the members.
     pub digest: u64,
     pub conflicts: BTreeMap<Conflict, DeviceGroup>,
@@ -197,7 +199,7 @@ impl Plan {
 
     pub fn switch(&self, spec: &MigrationSpec) -> Switch {
         let is_first = spec.mode == Mode::CutOver;
-        let enabled = self.members.saturating_sub(self.conflict_count(Conflict::Disabled));
+        let enabled = self.members.saturating_sub(self.conflict_count(Conflict::Disabled) + self.retired);
         Switch {
             devices: if is_first { enabled } else { 0 },
             is_first,
@@ -218,6 +220,11 @@ pub struct Planner {
     members: u64,
     digest: u64,
     enrollment_sample: EnrollmentSample,
+    /// Below feature level 9, a selector omits retired devices.
+    selects_retired: bool,
+    retired: u64,
+    /// A plan reads the enrollments of retired members only if it has no others.
+    retired_sample: EnrollmentSample,
     /// Member count of each wave.
     by_wave: Vec<u64>,
     conflicts: BTreeMap<Conflict, DeviceGroup>,
@@ -292,6 +299,9 @@ impl Planner {
             members: 0,
             digest: 0,
             enrollment_sample: EnrollmentSample::default(),
+            selects_retired: view.feature_level() >= 9,
+            retired: 0,
+            retired_sample: EnrollmentSample::default(),
             conflicts: BTreeMap::new(),
             listed: BTreeSet::new(),
             hubs,
@@ -329,7 +339,7 @@ impl Planner {
             };
             let fits = |mapping: &Mapping, labels| {
                 is_selected(mapping.hub)
-                    && !mapping.is_retired()
+                    && (self.selects_retired || !mapping.is_retired())
                     && selector.matches_device(topology, device, mapping, labels)
             };
             if !mapping.zip(labels).is_some_and(|(mapping, labels)| fits(mapping, labels)) {
@@ -381,31 +391,49 @@ impl Planner {
         self.members += 1;
         let digest = device_digest(&sample.device);
         self.digest = self.digest.wrapping_add(digest);
-        let wave = self.waves.assign(&sample.device);
+        let wave = if source.is_retired { self.waves.last() } else { self.waves.assign(&sample.device) };
         if let Some(count) = self.by_wave.get_mut(usize::from(wave.0)) {
             *count += 1;
         }
-        let mut record_conflict =
-            |conflict| self.conflicts.entry(conflict).or_default().record(sample.clone());
-        for (label, conflict) in [("iot-edge", Conflict::IotEdge), ("iot-edge-child", Conflict::IotEdgeChild)]
-        {
-            if labels.and_then(|labels| labels.get(label)) == Some("true") {
-                record_conflict(conflict);
-            }
-        }
-        if mapping.status == Status::Disabled {
-            record_conflict(Conflict::Disabled);
-        }
         let scope = controlling_scope(topology, &sample.device, mapping);
-        match scope {
-            Ok(_) => self.enrollment_sample.offer(digest, &sample),
-            Err(conflict) => record_conflict(conflict),
+        if source.is_retired {
+            self.retired += 1;
+        } else {
+            self.record_conflicts(mapping, labels, scope.err(), &sample);
+        }
+        if scope.is_ok() {
+            let sampled =
+                if source.is_retired { &mut self.retired_sample } else { &mut self.enrollment_sample };
+            sampled.offer(digest, &sample);
         }
         if self.pending.add(source, (wave, scope.ok()), sample) >= BATCH_DEVICES_MAX as u64 {
             self.place_pending(topology, source);
         } else if self.pending.devices() > PENDING_MAX {
             let fullest = self.pending.fullest();
             self.place_pending(topology, fullest.unwrap_or(source));
+        }
+    }
+
+    /// Records what can harm or hold a live member.
+    fn record_conflicts(
+        &mut self,
+        mapping: &Mapping,
+        labels: Option<&Labels>,
+        in_dps: Option<Conflict>,
+        sample: &SampleDevice,
+    ) {
+        let mut record = |conflict| self.conflicts.entry(conflict).or_default().record(sample.clone());
+        for (label, conflict) in [("iot-edge", Conflict::IotEdge), ("iot-edge-child", Conflict::IotEdgeChild)]
+        {
+            if labels.and_then(|labels| labels.get(label)) == Some("true") {
+                record(conflict);
+            }
+        }
+        if mapping.status == Status::Disabled {
+            record(Conflict::Disabled);
+        }
+        if let Some(conflict) = in_dps {
+            record(conflict);
         }
     }
 
@@ -509,7 +537,12 @@ impl Planner {
             members: self.members,
             digest: self.digest,
             conflicts: self.conflicts,
-            enrollment_sample: self.enrollment_sample,
+            retired: self.retired,
+            enrollment_sample: if self.retired == self.members {
+                self.retired_sample
+            } else {
+                self.enrollment_sample
+            },
             pairs,
             seats: seats.into_iter().take(PLAN_PLACES_MAX).collect(),
             limits: Vec::new(),

@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 pub use adopt::adopt;
 pub use enrollment::{
     EnrollmentVerdict, event_after_restore, judge_enrollment, judge_member_enrollment, judge_removed_member,
+    judge_retired_in_group,
 };
 pub use judge::judge;
 pub use scopes::{OtherScope, judge_other_scope};
@@ -40,6 +41,12 @@ pub const DRIFT_TTL_MS: u64 = 30_000;
 pub const NEGATIVE_TTL_MS: u64 = 60_000;
 /// Cache time of an assignment in progress, which takes a few seconds.
 pub const ASSIGNING_TTL_MS: u64 = 2_000;
+
+/// Berth assumes that a read of DPS shows each change after this time.
+pub const DPS_LAG_MS: u64 = 5_000;
+
+/// An instructed member is retired only after it has been absent for this long.
+pub const MEMBER_ABSENCE_MS: u64 = 5 * 60_000;
 
 /// A device's state in DPS (REST API: DeviceRegistrationState and IndividualEnrollment).
 ///
@@ -74,6 +81,11 @@ impl ObservedRegistration {
             }
             _ => None,
         }
+    }
+
+    /// Returns true if DPS shows no registration record.
+    pub fn is_absent(&self) -> bool {
+        matches!(self, Self::Unassigned | Self::Disabled | Self::NotEnrolled)
     }
 
     /// Returns the time of the last registration, if DPS reports one.
@@ -135,6 +147,11 @@ pub enum VerifyTrigger {
 }
 
 impl VerifyTrigger {
+    /// Returns true if the verification may retire a device. An app's call can come in the middle of a registration.
+    pub fn may_retire(self) -> bool {
+        matches!(self, Self::Sweep | Self::Hint | Self::Revocation)
+    }
+
     /// Returns the evidence source to store with the result.
     pub fn evidence(self) -> EvidenceSource {
         match self {
@@ -156,6 +173,8 @@ pub struct JudgeInput<'a> {
     pub registration: &'a ObservedRegistration,
     pub identities: &'a Identities,
     pub trigger: VerifyTrigger,
+    /// The time since the leader first missed the identity at the mapped hub, or 0.
+    pub absent_ms: u64,
     /// The leader's clock.
     pub now: Timestamp,
     pub feature_level: u32,

@@ -78,6 +78,7 @@ kinds! {
     NoNudge = "NO_NUDGE", Advice;
     SourceOpen = "SOURCE_OPEN", Advice;
     Capacity = "CAPACITY", Advice;
+    Retired = "RETIRED", Advice;
     NoPolicy = "NO_POLICY", Note;
     Assumption = "ASSUMPTION", Note;
 }

@@ -108,6 +108,12 @@ documents! {
         canaries_arrived: u32 = observed.canaries_arrived,
         /// The arrived canaries that have connected to their target.
         canaries_connected: u32 = observed.canaries_connected,
+        /// Members without an identity. The other counts omit them.
+        retired: u64 = observed.retired,
+        /// The retired members whose enrollments the move, or its rollback, has yet to check.
+        retired_pending: u64 = observed.retired_pending,
+        /// The retired members without an individual enrollment that Berth could redirect.
+        retired_skipped: u64 = observed.retired_skipped,
         waiting: Vec<Waiting> = waiting,
         /// The leader's findings in Azure, such as devices that an evacuation has omitted.
         findings: Vec<Risk> = each(&observed.findings, Risk::new),

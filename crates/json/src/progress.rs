@@ -85,6 +85,24 @@ impl std::fmt::Display for Returns {
     }
 }
 
+/// Says how far a migration is with its retired members, if it has any.
+pub fn describe_retired(migration: &v1::Migration, observed: &v1::GetObservationsResponse) -> Option<String> {
+    let is_undone = matches!(
+        migration.phase(),
+        Phase::RollingBack | Phase::RolledBack | Phase::Cancelling | Phase::Cancelled
+    );
+    let done = observed.retired.saturating_sub(observed.retired_pending + observed.retired_skipped);
+    let states = [
+        (done, if is_undone { "mapped to the source" } else { "redirected" }),
+        (observed.retired_pending, "not redirected yet"),
+        (observed.retired_skipped, "without an individual enrollment that Berth can redirect"),
+    ];
+    let parts = Vec::from_iter(
+        states.iter().filter(|(count, _)| *count > 0).map(|(count, state)| format!("{count} {state}")),
+    );
+    (!parts.is_empty()).then(|| parts.join(", "))
+}
+
 /// Returns notes about members whose move Azure has not confirmed.
 pub fn caveats(migration: &v1::Migration) -> Vec<String> {
     let (progress, outcomes) = (Progress::of(migration), migration.outcomes.unwrap_or_default());

@@ -56,10 +56,7 @@ async fn mapped_to(snapshot: &Snapshot, hubs: &[&Hub]) -> Affected {
         return Affected::default();
     }
     let count = |(numbers, affected): &mut (Vec<HubNo>, Affected), device: &str, mapping: &Mapping| {
-        if mapping.hub.is_some_and(|hub| numbers.contains(&hub))
-            && mapping.member.is_none()
-            && !mapping.is_retired()
-        {
+        if mapping.hub.is_some_and(|hub| numbers.contains(&hub)) && mapping.member.is_none() {
             affected.devices += 1;
             if affected.examples.len() < PLAN_SAMPLES_MAX {
                 affected.examples.extend(DeviceId::parse(device));

@@ -35,6 +35,17 @@
 //! | `driver`, `worker` | Advance each migration through its phases, and move its members |
 //! | `migrator` | The entry point |
 //!
+//! Six schedules watch a device. None of them polls a retired member.
+//!
+//! | Schedule | Devices | Interval | Budget | After a failed read |
+//! |---|---|---|---|---|
+//! | Recent queries (`worker/watch`) | Members that were just redirected or nudged | 3 s, for a minute | The destination's queries | The polling pass takes over |
+//! | Polling pass (`worker/mover`) | All members that wait | 5 s, doubling to 2 min | The destination's queries | For 30 s, it reads DPS for members that have rested |
+//! | Turns (`worker/mover`) | The same | An eighth of the time since the last change, up to 70 min | The polls' share of DPS | The member stays due |
+//! | `lookout` | Members of groups, and stragglers | 10 s, doubling to 45 min; 2 min while a group allows the target | Pages of DPS or hub queries, whichever is faster | It repeats a page, and leaves a query's devices to their turns |
+//! | `stragglers` | Former members, absent members, and devices at another hub | 30 s, doubling to an hour; up to a day if `lookout` sees arrivals | The polls' share of DPS | The device waits for its next turn |
+//! | `canaries` | Sampled members that have arrived | An eighth of the time since the arrival, from 1 s to 10 min | The target's twin reads | The hold stays; only three refusals drop the canary |
+//!
 //! All progress is in the directory. The tasks hold only caches, cursors and timers, so a new leader just starts over.
 //!
 //! Each leader starts polling at a different position, so frequent failovers do not starve the end of the list. Traffic

@@ -58,13 +58,21 @@ pub struct Lookout {
     verifier: Verifier,
     /// The scopes in which a migration's last look has ended.
     cleared: Mutex<BTreeSet<(MigrationNo, ScopeNo, Stage)>>,
+    /// The migrations for which a query of a hub has failed in the last look.
+    blind: Mutex<BTreeSet<MigrationNo>>,
     /// Signals the end of a last look.
     pub has_cleared: Notify,
 }
 
 impl Lookout {
     pub fn new(term: Arc<Term>, verifier: Verifier) -> Self {
-        Self { term, verifier, cleared: Mutex::default(), has_cleared: Notify::new() }
+        Self {
+            term,
+            verifier,
+            cleared: Mutex::default(),
+            blind: Mutex::default(),
+            has_cleared: Notify::new(),
+        }
     }
 
     /// Returns true while a rollback or a cancellation must not finalize its members, because some may be at the target.
@@ -72,6 +80,11 @@ impl Lookout {
         let Some(stage @ Stage::LastLook { .. }) = Stage::of(migration) else { return false };
         let cleared = self.cleared.lock();
         scopes_of(topology, migration).any(|scope| !cleared.contains(&(migration.head.no, scope.no, stage)))
+    }
+
+    /// Returns true if a look would find the arrival of a straggler.
+    pub fn sees_arrivals(&self, no: MigrationNo) -> bool {
+        !self.blind.lock().contains(&no)
     }
 
     /// Runs one search for each migration and scope. Never returns.

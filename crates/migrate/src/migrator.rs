@@ -46,6 +46,8 @@ pub struct MoveProblems {
     pub awaited_hubs: BTreeMap<HubName, (Health, MigrationNo)>,
     /// The hubs that are down, each with the number of its devices.
     pub outages: Vec<(HubName, Health, u64)>,
+    /// The hubs that have lost most of their identities, each with the number of those.
+    pub emptied: Vec<(HubName, u64)>,
 }
 
 impl Migrator {
@@ -74,7 +76,7 @@ impl Migrator {
                 TrafficSwitcher::new(Arc::clone(&moves.leader.term), arm.clone(), audit.clone()).run()
             }),
             self.task(async |moves| moves.disconnects.release_abandoned().await),
-            self.task(|moves| StragglerChecks::new(&moves.leader).run()),
+            self.task(|moves| StragglerChecks::new(&moves.leader, Arc::clone(&moves.lookout)).run()),
             self.task(async |moves| moves.lookout.run().await),
             self.task(async |moves| moves.canaries.run().await),
         ]
@@ -111,6 +113,13 @@ impl Migrator {
         let Some(moves) = self.moves() else { return Vec::new() };
         let mut findings = left_behind(&moves.leader.term, snapshot, migration).await;
         findings.extend(pointing::reminder(migration));
+        if migration.is_completing_retired() {
+            let text = format!(
+                "the migration ends when its retired devices are redirected; if DPS stays unavailable, `berth migrate complete {}` gives them up",
+                migration.head.no
+            );
+            findings.push(Risk::new(RiskKind::NotChecked, text));
+        }
         if moves.lookout.holds(snapshot.topology(), migration) && migration.head.phase == Phase::RollingBack {
             let text = format!(
                 "the rollback ends when DPS has shown that no other member is at the target; if DPS stays unavailable, run `berth migrate complete {}`",
@@ -145,6 +154,7 @@ impl Migrator {
             disabled_at: moves.disconnects.problems(),
             awaited_hubs: awaited_hubs(&moves.leader),
             outages: moves.leader.outages.list(),
+            emptied: moves.leader.outages.emptied.list(),
         }
     }
 

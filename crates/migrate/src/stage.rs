@@ -121,7 +121,7 @@ impl Stager {
         source: MemberSource,
         tag: u64,
     ) -> Result<(), StagingError> {
-        let wave = self.waves.assign(&device);
+        let wave = if source.is_retired { self.waves.last() } else { self.waves.assign(&device) };
         let buffered = self.buffered.entry(source).or_default();
         buffered.push(BufferedDevice { device, wave, tag });
         self.buffered_count += 1;

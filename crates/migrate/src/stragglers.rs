@@ -19,11 +19,15 @@ use berth_reconcile::{
 
 pub use self::list::devices_elsewhere;
 use self::list::{Need, Straggler, StragglerList};
+use crate::lookout::Lookout;
 use crate::member::signs::grant_polls;
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// Delays between the turns of one device. Some devices never register again.
 const TURN_DELAYS: Backoff = Backoff::new(Duration::from_secs(30), Duration::from_hours(1));
+/// If `lookout` would find its arrival, a straggler rests for this fraction of the time since its migration has ended.
+const REST_DIVISOR: u32 = 8;
+const REST_MAX: Duration = Duration::from_hours(24);
 /// Checks per round. The next round also has the devices that have left a migration meanwhile.
 const ROUND_CHECKS_MAX: usize = 200;
 
@@ -43,15 +47,17 @@ struct Schedule {
 pub struct StragglerChecks {
     term: Arc<Term>,
     verifier: Verifier,
+    lookout: Arc<Lookout>,
     list: StragglerList,
     schedules: HashMap<Straggler, Schedule>,
 }
 
 impl StragglerChecks {
-    pub fn new(leader: &Leader) -> Self {
+    pub fn new(leader: &Leader, lookout: Arc<Lookout>) -> Self {
         Self {
             term: Arc::clone(&leader.term),
             verifier: leader.verifier.clone(),
+            lookout,
             list: StragglerList::default(),
             schedules: HashMap::new(),
         }
@@ -85,10 +91,23 @@ impl StragglerChecks {
                 }
                 schedule.is_first = false;
                 schedule.is_listed = self.is_listed(&straggler.device);
-                schedule.due = self.term.clock.monotonic() + schedule.delays.next_delay();
+                let mut delay = schedule.delays.next_delay();
+                // A look shows the arrival of a switched straggler only by ending its drift.
+                if !failed_scopes.contains(&scope) && (need != Need::Confirmation || schedule.is_listed) {
+                    delay = delay.max(self.rest(&straggler).unwrap_or_default());
+                }
+                schedule.due = self.term.clock.monotonic() + delay;
                 self.schedules.insert(straggler, schedule);
             }
         }
+    }
+
+    /// Returns `None` if only a turn can find the device.
+    fn rest(&self, straggler: &Straggler) -> Option<Duration> {
+        let (no, _) = straggler.left.filter(|(no, _)| self.lookout.sees_arrivals(*no))?;
+        let ended = self.term.directory.newest().migrations().get(no)?.ended_at()?;
+        let age = Duration::from_millis(self.term.clock.now_ms().saturating_sub(ended.0));
+        Some((age / REST_DIVISOR).min(REST_MAX))
     }
 
     /// Updates the schedules, and returns those that are due. The longest wait comes first.

@@ -1039,6 +1039,9 @@ pub struct DiskTriple {
     /// Number of members that failed after their wave was released.
     #[prost(uint64, tag = "4")]
     pub failed: u64,
+    /// The same counts as `pointing`, for retired members. Empty if there is none.
+    #[prost(uint64, repeated, tag = "5")]
+    pub retired: ::prost::alloc::vec::Vec<u64>,
 }
 /// An entry in a migration's history.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -12892,6 +12892,15 @@ pub struct GetObservationsResponse {
     /// The finding that holds the migration, if any. `findings` does not repeat it.
     #[prost(message, optional, tag = "7")]
     pub blocker: ::core::option::Option<Risk>,
+    /// Number of members without an identity. The counts of `Migration` omit them, because the move does not wait for them to register.
+    #[prost(uint64, tag = "8")]
+    pub retired: u64,
+    /// Number of retired members whose enrollments the move, or its rollback, has yet to check.
+    #[prost(uint64, tag = "9")]
+    pub retired_pending: u64,
+    /// Number of retired members without an individual enrollment that Berth could redirect. It is 0 in a rollback.
+    #[prost(uint64, tag = "10")]
+    pub retired_skipped: u64,
 }
 /// Request for `ExplainDevice`.
 #[non_exhaustive]

@@ -28,6 +28,7 @@ berth_io::named_enum!(ConditionKind {
     MigrationPaused = "MIGRATION_PAUSED",
     MigrationUnconfirmed = "MIGRATION_UNCONFIRMED",
     HubDown = "HUB_DOWN",
+    HubEmptied = "HUB_EMPTIED",
     MigrationHubDown = "MIGRATION_HUB_DOWN",
     DevicesUnreachable = "DEVICES_UNREACHABLE",
     DevicesDisabled = "DEVICES_DISABLED",

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_azure::id::Etag;
 use berth_consensus::raft::Clock;
 use berth_core::member_check::CachedEnrollment;
-use berth_core::reconcile::ObservedRegistration;
-use berth_core::{DeviceId, Epoch, HubNo, ScopeNo};
+use berth_core::reconcile::{ASSIGNING_TTL_MS, NEGATIVE_TTL_MS, ObservedRegistration};
+use berth_core::{Backoff, DeviceId, Epoch, HubNo, ScopeNo, Timestamp};
 use parking_lot::Mutex;
 
 use crate::epoch_cache::EpochCache;
@@ -19,8 +20,24 @@ const FAILURE_TTL_MS: u64 = 6 * 3_600_000;
 
 /// The two events of a move and their repeats arrive within this time.
 const FOLLOWED_TTL_MS: u64 = 2 * 60_000;
+/// The cache times of a device's absence from its hub. A device that registers again is back within seconds.
+const ABSENCE_TTLS: Backoff =
+    Backoff::new(Duration::from_millis(ASSIGNING_TTL_MS), Duration::from_millis(NEGATIVE_TTL_MS));
+/// This outlasts the time between two daily sweeps.
+const ABSENCE_KEPT_MS: u64 = 48 * 3_600_000;
+const REPLACED_TTL_MS: u64 = 60_000;
+
 /// The epoch of an entry that does not depend on a mapping. No mapping has this epoch.
 pub(crate) const NO_EPOCH: Epoch = Epoch(0);
+
+/// The verifications in a row that have missed a device at its mapped hub.
+#[derive(Clone, Copy)]
+struct Absence {
+    since_ms: u64,
+    /// The time of the device's registration. A new one shows that the device was back meanwhile.
+    registered: Option<Timestamp>,
+    ttls: Backoff,
+}
 
 pub struct DeviceCache {
     clock: Arc<dyn Clock>,
@@ -33,6 +50,9 @@ pub struct DeviceCache {
     failures: Mutex<EpochCache<DeviceId, u32>>,
     /// Each device's destination and the state of its enrollment.
     enrollments: Mutex<EpochCache<DeviceId, (HubNo, CachedEnrollment)>>,
+    absences: Mutex<EpochCache<DeviceId, Absence>>,
+    /// The etags of the enrollments that this leader has just overwritten.
+    replaced: Mutex<EpochCache<DeviceId, Etag>>,
 }
 
 impl DeviceCache {
@@ -44,6 +64,8 @@ impl DeviceCache {
             followed: Mutex::default(),
             failures: Mutex::default(),
             enrollments: Mutex::default(),
+            absences: Mutex::default(),
+            replaced: Mutex::default(),
         }
     }
 
@@ -58,6 +80,58 @@ impl DeviceCache {
 
     pub fn forget_finding(&self, device: &DeviceId) {
         self.findings.lock().remove(device);
+    }
+
+    /// Notes that the mapped hub lacks a device. Returns the time for which to cache that finding.
+    pub(crate) fn put_absence(
+        &self,
+        device: &DeviceId,
+        epoch: Epoch,
+        registration: &ObservedRegistration,
+    ) -> Duration {
+        let now_ms = self.clock.now_ms();
+        let first = Absence { since_ms: now_ms, registered: registration.updated(), ttls: ABSENCE_TTLS };
+        let mut absence = self.absence(device, epoch, registration).unwrap_or(first);
+        let ttl = absence.ttls.next_delay();
+        self.absences.lock().put(device.clone(), epoch, absence, ABSENCE_KEPT_MS, now_ms);
+        ttl
+    }
+
+    pub(crate) fn forget_absence(&self, device: &DeviceId) {
+        self.absences.lock().remove(device);
+    }
+
+    /// See [`berth_core::reconcile::JudgeInput::absent_ms`].
+    pub(crate) fn absent_ms(
+        &self,
+        device: &DeviceId,
+        epoch: Epoch,
+        registration: &ObservedRegistration,
+    ) -> u64 {
+        self.absence(device, epoch, registration)
+            .map_or(0, |absence| self.clock.now_ms().saturating_sub(absence.since_ms))
+    }
+
+    fn absence(
+        &self,
+        device: &DeviceId,
+        epoch: Epoch,
+        registration: &ObservedRegistration,
+    ) -> Option<Absence> {
+        let (absence, _) = self.absences.lock().get(device, epoch, self.clock.now_ms())?;
+        (registration.updated() <= absence.registered).then_some(absence)
+    }
+
+    pub(crate) fn put_replaced(&self, device: &DeviceId, etag: Etag) {
+        self.replaced.lock().put(device.clone(), NO_EPOCH, etag, REPLACED_TTL_MS, self.clock.now_ms());
+    }
+
+    /// Returns true if DPS has returned a version of the enrollment that this leader has overwritten.
+    pub(crate) fn is_replaced(&self, device: &DeviceId, etag: &Etag) -> bool {
+        self.replaced
+            .lock()
+            .get(device, NO_EPOCH, self.clock.now_ms())
+            .is_some_and(|(replaced, _)| replaced == *etag)
     }
 
     /// Returns the finding for an unmapped device, with its remaining lifetime.

@@ -1,9 +1,11 @@
 //! Reads what the directory knows about a device's place in Azure.
 
+use std::collections::BTreeMap;
+
 use berth_core::member_check::{Hindrance, MoveState};
 use berth_core::migration::MoveKind;
 use berth_core::reconcile::DriftSide;
-use berth_core::{DeviceId, Epoch, HubNo, Mapping, RegistrationId, Scope};
+use berth_core::{DeviceId, Epoch, HubNo, Mapping, RegistrationId, Scope, Status};
 use berth_store::machine::Snapshot;
 
 use crate::outcome::{QueryError, QueryResult};
@@ -97,4 +99,16 @@ pub async fn fold_devices<T: Send + 'static>(
         (state, page) = step.await.map_err(QueryError::temporary)??;
     }
     Ok(state)
+}
+
+/// Counts the mappings of each hub that should have an identity there.
+pub(crate) async fn count_mappings(snapshot: &Snapshot) -> Option<BTreeMap<HubNo, i64>> {
+    let count = |counts: &mut BTreeMap<HubNo, i64>, _: &str, mapping: &Mapping| {
+        if let Some(hub) = mapping.hub
+            && matches!(mapping.status, Status::Assigned | Status::Disabled)
+        {
+            *counts.entry(hub).or_default() += 1;
+        }
+    };
+    fold_devices(snapshot, BTreeMap::new(), count).await.ok()
 }

@@ -108,7 +108,10 @@ impl Enrollments {
             if has_destination(&self.term.directory.newest(), &device, epoch, hub_no) {
                 // The outcome of the write may stay unknown.
                 self.term.cache.forget_enrollment(&device);
-                subjects.insert(record.registration.to_lowercase(), (device, epoch, hub_no));
+                subjects.insert(
+                    record.registration.to_lowercase(),
+                    (device, epoch, hub_no, record.etag().cloned()),
+                );
                 if record.state == ObservedRegistration::Disabled {
                     disabled.push(record.registration.to_lowercase());
                 }
@@ -120,7 +123,7 @@ impl Enrollments {
         }
         let ids: Vec<_> = changes.iter().map(|(record, _)| record.registration.clone()).collect();
         let is_wanted = || {
-            subjects.values().all(|(device, epoch, hub)| {
+            subjects.values().all(|(device, epoch, hub, _)| {
                 has_destination(&self.term.directory.newest(), device, *epoch, *hub)
             })
         };
@@ -140,14 +143,14 @@ impl Enrollments {
             // One bad enrollment can fail the whole request. Single writes will isolate it.
             Err(error) => {
                 let now_ms = self.term.clock.now_ms();
-                for (device, epoch, _) in subjects.into_values() {
+                for (device, epoch, ..) in subjects.into_values() {
                     self.unbatched.lock().put(device, epoch, (), UNBATCHED_TTL_MS, now_ms);
                 }
                 return Err(QueryError::temporary(error.problem));
             }
         };
         let mut results = WriteResults::new();
-        for (id, (device, epoch, hub)) in subjects {
+        for (id, (device, epoch, hub, etag)) in subjects {
             if let Some(refused) = skipped.refused.iter().find(|refused| refused.registration.same_as(&id)) {
                 let error = QueryError::new(FailureCause::InvalidResponse, &refused.problem, RETRY_DELAY);
                 if refused.is_final {
@@ -156,6 +159,9 @@ impl Enrollments {
                 }
                 results.insert(device, Err(error));
             } else if !skipped.changed.iter().any(|changed| changed.same_as(&id)) {
+                if let Some(etag) = etag {
+                    self.term.cache.put_replaced(&device, etag);
+                }
                 // The next check must read a disabled enrollment again, to show that it is.
                 if !disabled.contains(&id) {
                     self.term.cache.put_enrollment(&device, epoch, hub, CachedEnrollment::UpToDate);

@@ -145,7 +145,7 @@ impl HubHealth {
         let hub =
             self.term.directory.newest().topology().hub(no).cloned().ok_or_else(QueryError::superseded)?;
         self.probe_if_due(&hub).await;
-        if self.responds(no) == Some(false) {
+        if self.responds(no) == Some(false) && !self.last_probe(no).is_erratic {
             return Ok((ObservedIdentity::Unknown, None));
         }
         match self.read_identity(&hub, device).await {

@@ -22,7 +22,7 @@
 //! | `cache`, `drift`, `swept`, `group_index`, `term` | What one term has found out |
 //! | `ids` | Finds registration IDs |
 //! | `hub_health` | Probes hubs, and reads an identity before its device moves |
-//! | `outages`, `sightings` | Watch the hubs that have devices, and read whether a device is connected |
+//! | `emptied`, `outages`, `sightings` | Watch the hubs that have devices, and read whether a device is connected |
 //! | `verify` | Compares one device with Azure and repairs its mapping |
 //! | `enrollments` | Points enrollments at hubs |
 //! | `leader` | Builds the parts above for one term |
@@ -48,6 +48,7 @@ mod config;
 mod directory;
 mod doctor;
 mod drift;
+mod emptied;
 mod enrollments;
 mod epoch_cache;
 mod group_index;

@@ -8,9 +8,11 @@ use berth_core::hop::Health;
 use berth_core::{Hub, HubName, HubNo, Topology};
 use futures_util::stream::{self, StreamExt};
 use parking_lot::Mutex;
+use tokio::time::timeout;
 
+use crate::directory::count_mappings;
+use crate::emptied::EmptiedHubs;
 use crate::hub_health::HubHealth;
-use crate::sweep::counts::count_mappings;
 use crate::term::Term;
 
 /// Each round probes the failing hubs.
@@ -19,8 +21,10 @@ const HEALTHY_INTERVAL: Duration = Duration::from_mins(1);
 /// An outage needs this many failed probes in a row.
 const FAILURES_MIN: u32 = 2;
 const CONCURRENCY_MAX: usize = 64;
+const SAMPLING_TIME_MAX: Duration = Duration::from_secs(10);
 
 pub struct Outages {
+    pub emptied: EmptiedHubs,
     term: Arc<Term>,
     health: HubHealth,
     /// The devices of each hub that is down, without the retired ones. The key has the hub's seats at that count.
@@ -29,7 +33,7 @@ pub struct Outages {
 
 impl Outages {
     pub(crate) fn new(term: Arc<Term>, health: HubHealth) -> Self {
-        Self { term, health, devices: Mutex::default() }
+        Self { emptied: EmptiedHubs::new(Arc::clone(&term)), term, health, devices: Mutex::default() }
     }
 
     /// Returns each hub that is down, with its state and the number of its devices.
@@ -59,7 +63,9 @@ impl Outages {
             if probes_all {
                 all_due = now + HEALTHY_INTERVAL;
             }
-            self.run_round(probes_all).await;
+            // A slow DPS must not delay the next probes. An unfinished check keeps its reads for the next round.
+            let _ =
+                tokio::join!(self.run_round(probes_all), timeout(SAMPLING_TIME_MAX, self.emptied.check()));
         }
     }
 
@@ -77,7 +83,7 @@ impl Outages {
         if self.devices.lock().keys().eq(devices.keys()) {
             return;
         }
-        let Some(mapped) = count_mappings(&self.term).await else { return };
+        let Some(mapped) = count_mappings(&self.term.directory.newest()).await else { return };
         for ((no, _), count) in &mut devices {
             *count = mapped.get(no).map_or(0, |count| count.unsigned_abs());
         }

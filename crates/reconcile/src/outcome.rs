@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use berth_consensus::fence::FenceError;
 use berth_core::member_check::{CheckFailure, CheckObservation};
-use berth_core::reconcile::{Drift, NoHubReason};
+use berth_core::reconcile::{Drift, NoHubReason, VerifyTrigger};
 use berth_core::{DeviceId, ScopeNo};
 use berth_proto::error::ApiError;
 
@@ -34,6 +34,11 @@ pub enum Finding {
 impl Finding {
     pub(crate) fn negative(kind: NoHubReason) -> Self {
         Self::Negative { kind, drift: None }
+    }
+
+    /// Returns false if a report has found the device absent, and a verification for `purpose` could retire it.
+    pub(crate) fn serves(&self, purpose: VerifyTrigger) -> bool {
+        !purpose.may_retire() || *self != Self::negative(NoHubReason::Missing)
     }
 }
 

@@ -57,7 +57,9 @@ impl Sightings {
         let has_failed = twin.as_ref().is_err_and(|error| {
             matches!(
                 error.cause,
-                FailureCause::Unavailable | FailureCause::HubRefused(HubRefusal::OutOfMessages)
+                FailureCause::Unavailable
+                    | FailureCause::InvalidResponse
+                    | FailureCause::HubRefused(HubRefusal::OutOfMessages)
             )
         });
         if has_failed != (self.health.failed_probes(hub.no) > 0) {

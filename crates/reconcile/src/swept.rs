@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use berth_core::reconcile::DriftClass;
-use berth_core::{HubNo, MigrationNo};
+use berth_core::{HubNo, MigrationNo, ScopeNo};
 
 /// About 30 MiB. At this size the leader starts again, which also drops the entries of changed devices.
 const LEFTOVERS_MAX: usize = 1_500_000;
@@ -18,6 +18,10 @@ pub struct Swept {
     pub evacuations: BTreeSet<MigrationNo>,
     /// Each hub's listed identities, less its assigned and disabled mappings.
     pub(crate) baselines: BTreeMap<HubNo, i64>,
+    /// The length of each scope's last listing.
+    pub(crate) scope_rows: BTreeMap<ScopeNo, u64>,
+    /// The number of devices that this leader has retired.
+    pub(crate) retirements: u64,
     /// The hash of each verified leftover's row and mapping, with its drift.
     leftovers: HashMap<u64, Option<DriftClass>>,
 }

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use berth_consensus::raft::Clock as _;
+use berth_core::Timestamp;
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_proto::convert::Consistency;
 use berth_proto::error::ApiError;
@@ -33,9 +35,21 @@ async fn lookup_rechecks_negative_result_after_expiry() {
     let mut bed = TestBed::start().await;
     for (device, state, kind, seconds) in [
         ("d-1", ObservedRegistration::Assigning, NegativeKind::Enrolling, 2),
-        ("d-2", ObservedRegistration::Unassigned, NegativeKind::Unassigned, 60),
+        (
+            "d-2",
+            ObservedRegistration::Failed {
+                updated: Some(Timestamp(bed.clock.now_ms() + 600_000)),
+                code: None,
+            },
+            NegativeKind::Failed,
+            60,
+        ),
     ] {
         let epoch = adopt(&mut bed, device).await;
+        // A failure counts only if it is newer than the mapping.
+        if kind == NegativeKind::Failed {
+            bed.clock.advance(Duration::from_secs(600));
+        }
         bed.authority.set_registration(device, Ok(Some(state)));
         let changed = bed.report(device, HUB_1, epoch, HubObservation::NotFound).await.unwrap();
         assert_eq!((changed.finding(), negative_of(&changed).kind()), (ReportFinding::Changed, kind));

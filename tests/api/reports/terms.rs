@@ -127,8 +127,7 @@ async fn reelected_leader_starts_with_empty_state() {
     let other = cluster.transfer(first, None).await;
     cluster.transfer(other, Some(first)).await;
     let calls = cluster.authority.calls();
-    // The first report has retired the device.
-    find_missing(first, epoch + 1).await;
+    find_missing(first, epoch).await;
     assert!(cluster.authority.calls() >= calls + 2, "DPS and the hub must be queried again");
     // DPS confirms the hub, so the next step would be a hub query.
     cluster.authority.set_registration("d-2", Ok(Some(assigned("d-2", HUB_1, None))));

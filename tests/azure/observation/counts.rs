@@ -6,21 +6,13 @@ use berth_proto::v1::{self, ReportFinding};
 use super::{A, B, fleet_size, some};
 use crate::test_bed::{TestBed, fail, ids};
 
-/// Turns the schedule on, and waits for the leader's first sweep.
-async fn scheduled(bed: TestBed) -> TestBed {
-    let bed = bed.with_scheduled_sweeps().await;
-    bed.pass_minutes(21, 60).await;
-    bed.await_sweep().await;
-    bed
-}
-
 fn count_sweeps(bed: &TestBed) -> u64 {
     bed.count_calls("dps.group.query")
 }
 
 #[tokio::test]
 async fn early_sweep_finds_a_group_that_has_moved() {
-    let bed = scheduled(TestBed::with_unknown_group(fleet_size()).await).await;
+    let bed = TestBed::with_unknown_group(fleet_size()).await.scheduled().await;
     let before = bed.count_calls("dps.");
     bed.point_at(B).await;
     bed.place_all(&some(2_000), B).await;
@@ -36,7 +28,7 @@ async fn early_sweep_finds_a_group_that_has_moved() {
 
 #[tokio::test]
 async fn early_sweep_finds_the_new_members_of_a_group() {
-    let bed = scheduled(TestBed::with_unknown_group(fleet_size()).await).await;
+    let bed = TestBed::with_unknown_group(fleet_size()).await.scheduled().await;
     let before = bed.count_calls("dps.");
     let new = Vec::from_iter(ids("new-", fleet_size() / 10));
     bed.register_in_group(&new).await;
@@ -49,7 +41,7 @@ async fn early_sweep_finds_the_new_members_of_a_group() {
 
 #[tokio::test]
 async fn early_sweep_finds_individual_devices_that_have_moved() {
-    let bed = scheduled(TestBed::with_individuals(fleet_size()).await).await;
+    let bed = TestBed::with_individuals(fleet_size()).await.scheduled().await;
     bed.place_all(&some(400), B).await;
     println!(
         "moved individuals: {:.1} minutes",
@@ -60,7 +52,7 @@ async fn early_sweep_finds_individual_devices_that_have_moved() {
 
 #[tokio::test]
 async fn early_sweep_finds_deleted_identities() {
-    let bed = scheduled(TestBed::with_individuals(fleet_size()).await).await;
+    let bed = TestBed::with_individuals(fleet_size()).await.scheduled().await;
     bed.delete_identities(&some(400), A).await;
     println!(
         "deleted identities: {:.1} minutes",
@@ -71,7 +63,7 @@ async fn early_sweep_finds_deleted_identities() {
 
 #[tokio::test]
 async fn early_sweep_finds_new_devices() {
-    let bed = scheduled(TestBed::with_individuals(fleet_size()).await).await;
+    let bed = TestBed::with_individuals(fleet_size()).await.scheduled().await;
     bed.seed("new-", B, fleet_size() / 10).await;
     let new = Vec::from_iter(ids("new-", fleet_size() / 10));
     println!("new individuals: {:.1} minutes", bed.within(45, async || bed.are_at(&new, Some(B))).await);
@@ -82,7 +74,7 @@ async fn early_sweep_finds_new_devices() {
 async fn leftovers_start_no_early_sweep() {
     let bed = TestBed::with_unknown_group(fleet_size()).await;
     bed.create_identities(&some(2_000), B).await;
-    let bed = scheduled(bed).await;
+    let bed = bed.scheduled().await;
     let queries = bed.count_calls("hub.query");
     bed.pass_minutes(12 * 60, 300).await;
     assert_eq!(count_sweeps(&bed), 1);
@@ -92,7 +84,7 @@ async fn leftovers_start_no_early_sweep() {
 
 #[tokio::test]
 async fn count_that_is_always_wrong_starts_few_sweeps() {
-    let bed = scheduled(TestBed::with_unknown_group(10).await).await;
+    let bed = TestBed::with_unknown_group(10).await.scheduled().await;
     bed.run(fail("hub.query", 200, Some(r#"[{"total": 99}]"#), 1_000_000)).await;
     bed.pass_minutes(23 * 60, 300).await;
     println!("wrong count: {} early sweeps", count_sweeps(&bed) - 1);
@@ -137,5 +129,27 @@ async fn each_event_of_a_move_costs_one_call() {
         }
     }
     assert_eq!(bed.count_calls("dps.") - before, 50);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn early_sweep_runs_beside_an_open_migration() {
+    let bed = TestBed::with_individuals(fleet_size()).await.scheduled().await;
+    bed.berth(&format!("migrate create unit-000001 --to {B} --automatic")).await;
+    bed.place_all(&some(400), B).await;
+    bed.within(45, async || bed.are_at(&some(400), Some(B))).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn unmanaged_identities_delay_no_early_sweep() {
+    let bed = TestBed::with_individuals(100).await.scheduled().await;
+    for id in ids("other-", 36) {
+        bed.create_identities(&[id], A).await;
+        bed.pass_minutes(5, 30).await;
+    }
+    let moved = Vec::from_iter(ids("unit-", 5));
+    bed.place_all(&moved, B).await;
+    bed.within(45, async || bed.are_at(&moved, Some(B))).await;
     bed.stop().await;
 }

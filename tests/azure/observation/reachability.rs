@@ -19,14 +19,13 @@ async fn assert_diagnosis(bed: &TestBed, kind: &str, detail: &str) {
 }
 
 /// The node collects its conditions once in a second of real time.
-async fn await_outages(bed: &TestBed, hubs: &[&str]) {
+async fn await_conditions(bed: &TestBed, kind: &str, hubs: &[&str]) {
     let is_shown = eventually(|| async {
         let status = bed.json("status").await;
-        let outages =
-            status["conditions"].as_array()?.iter().filter(|condition| condition["kind"] == "HUB_DOWN");
+        let outages = status["conditions"].as_array()?.iter().filter(|condition| condition["kind"] == kind);
         (Vec::from_iter(outages.map(|condition| condition["subject"].clone())) == hubs).then_some(())
     });
-    is_shown.await.expect("the status has other outages");
+    is_shown.await.expect("the status has other conditions");
 }
 
 async fn set_outage(bed: &TestBed, hub: &str, out: bool) {
@@ -39,11 +38,11 @@ async fn dead_hub_with_devices_has_a_condition_until_it_returns() {
     set_outage(&bed, A, true).await;
     set_outage(&bed, B, true).await;
     bed.pass_minutes(2, 5).await;
-    await_outages(&bed, &[A]).await;
+    await_conditions(&bed, "HUB_DOWN", &[A]).await;
     assert_diagnosis(&bed, "HUB_DOWN", "Losing a hub").await;
     set_outage(&bed, A, false).await;
     bed.pass_minutes(1, 5).await;
-    await_outages(&bed, &[]).await;
+    await_conditions(&bed, "HUB_DOWN", &[]).await;
     bed.stop().await;
 }
 
@@ -54,7 +53,7 @@ async fn hub_that_has_spent_its_messages_has_a_condition() {
     let command = json!({ "command": "resource", "host": A, "resource": { "quotaMetrics": metrics } });
     bed.run(serde_json::from_value(command).unwrap()).await;
     bed.pass_minutes(2, 5).await;
-    await_outages(&bed, &[A]).await;
+    await_conditions(&bed, "HUB_DOWN", &[A]).await;
     assert_diagnosis(&bed, "HUB_DOWN", "00:00 UTC").await;
     bed.stop().await;
 }
@@ -132,5 +131,35 @@ async fn explanation_makes_no_azure_call() {
     let before = bed.count_calls("");
     assert_eq!(bed.client.explain_device(request).await.unwrap().kind, "NOT_CHECKED");
     assert_eq!(bed.count_calls(""), before);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn hub_in_a_failover_is_down() {
+    for code in [401_001, 403_001, 404_012] {
+        let bed =
+            TestBed::configured_in_real_time("", 1, |config| config.switches.hub_outage_code = code).await;
+        bed.seed_and_assign("unit-", A, 1).await;
+        set_outage(&bed, A, true).await;
+        bed.pass_minutes(2, 5).await;
+        await_conditions(&bed, "HUB_DOWN", &[A]).await;
+        assert_diagnosis(&bed, "HUB_DOWN", "Losing a hub").await;
+        bed.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn emptied_hub_has_a_condition_while_dps_assigns_its_devices() {
+    let bed = TestBed::with_individuals(9).await;
+    bed.delete_identities(&Vec::from_iter(ids("unit-", 5)), A).await;
+    bed.finish_sweep().await;
+    let bed = bed.crash().await;
+    bed.pass_minutes(1, 5).await;
+    await_conditions(&bed, "HUB_EMPTIED", &[A]).await;
+    // Without its record, a device is like one in a box.
+    bed.dps.delete_registration(&"unit-000000".parse().unwrap(), &berth_azure::IfMatch::Any).await.unwrap();
+    bed.finish_sweep().await;
+    bed.pass_minutes(1, 5).await;
+    await_conditions(&bed, "HUB_EMPTIED", &[]).await;
     bed.stop().await;
 }

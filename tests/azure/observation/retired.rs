@@ -34,8 +34,8 @@ async fn retired_device_costs_no_second_check_and_an_identity_revives_it() {
 #[tokio::test]
 async fn handover_does_not_wait_for_a_retired_device() {
     let by_hub = format!("--from {A}");
-    for (is_swept, selection, removed) in
-        [(true, by_hub.as_str(), 0), (false, &by_hub, 1), (true, "unit-000000 unit-000001", 1)]
+    for (is_swept, selection) in
+        [(true, by_hub.as_str()), (false, &by_hub), (true, "unit-000000 unit-000001")]
     {
         let bed = with_deleted_identity().await;
         if is_swept {
@@ -48,7 +48,8 @@ async fn handover_does_not_wait_for_a_retired_device() {
         .await;
         bed.place_all(&["unit-000001".to_owned()], B).await;
         let outcomes = bed.reach(MigrationPhase::Completed).await.outcomes.unwrap();
-        assert_eq!((outcomes.settled, outcomes.removed), (1, removed));
+        assert_eq!((outcomes.settled, outcomes.removed), (1, 0));
+        assert_eq!(bed.enrolled_hub(ID).await, B);
         bed.node.directory().newest().recount().unwrap();
         bed.stop().await;
     }

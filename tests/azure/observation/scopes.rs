@@ -147,3 +147,39 @@ async fn adoption_takes_a_registration_id_from_another_mapping() {
     assert_eq!(bed.mapping("old").await.registration_id, "");
     bed.stop().await;
 }
+
+/// Starts with a retired device that registered at the second hub through the second scope, before it was mapped.
+async fn with_old_test_registration() -> TestBed {
+    let bed = TestBed::realistic("").await;
+    bed.add_second_scope().await;
+    register_in_second_scope(&bed, B, 1).await;
+    bed.clock.advance(Duration::from_hours(2));
+    bed.seed("unit-", A, 1).await;
+    bed.finish_sweep().await;
+    bed.dps.delete_registration(&ID.parse().unwrap(), &berth_azure::IfMatch::Any).await.unwrap();
+    bed.delete_identities(&[ID.to_owned()], A).await;
+    for _ in 0..2 {
+        bed.finish_sweep().await;
+    }
+    bed
+}
+
+#[tokio::test]
+async fn old_registration_takes_no_retired_device() {
+    let bed = with_old_test_registration().await;
+    assert_eq!(address(&bed).await, [SCOPE, ID, A]);
+    assert!(bed.are_at(&[ID.to_owned()], None));
+    assert!(!bed.berth("reconcile drift").await.contains("WRONG_HUB"));
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn connection_at_the_hub_of_an_old_registration_is_drift() {
+    let bed = with_old_test_registration().await;
+    bed.connect(ID, B).await;
+    bed.finish_sweep().await;
+    assert!(bed.berth("reconcile drift").await.contains("WRONG_HUB"));
+    bed.berth(&format!("reconcile resolve {ID} --adopt")).await;
+    assert!(bed.are_at(&[ID.to_owned()], Some(B)));
+    bed.stop().await;
+}

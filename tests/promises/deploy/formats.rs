@@ -108,6 +108,25 @@ async fn format_8_opens_with_all_its_data() {
     compare_with_history("8-memos").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn format_9_opens_with_all_its_data() {
+    compare_with_history("9").await;
+}
+
+/// No listing counts retired members.
+#[tokio::test(flavor = "multi_thread")]
+async fn format_9_keeps_its_retired_members() {
+    let dir = open_and_compare("9").await;
+    let node = start(dir.path()).await;
+    let counts =
+        Vec::from_iter(node.directory().newest().migrations().iter().map(|migration| migration.retired()));
+    assert_eq!(
+        Vec::from_iter(counts.iter().map(|counts| (counts.total, counts.skipped))),
+        [(2, 1), (1, 0), (1, 0), (1, 0)]
+    );
+    node.shutdown().await;
+}
+
 /// No listing shows a migration's memos.
 #[tokio::test(flavor = "multi_thread")]
 async fn format_8_keeps_its_canaries_and_groups() {

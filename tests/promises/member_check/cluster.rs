@@ -209,6 +209,7 @@ impl Cluster {
         };
         let identities = self.model.topology.hubs().map(|hub| (hub.no, identity(hub.no))).collect();
         let case = JudgeInput {
+            absent_ms: 0,
             scope: self.model.topology.scopes().next().unwrap(),
             device: &device_id(index),
             mapping: mapping.as_ref(),

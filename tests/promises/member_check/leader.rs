@@ -199,6 +199,7 @@ impl Simulation {
             (no, KnownHub { name: name.parse().unwrap(), health, is_lost: false })
         };
         let known = LeaderKnowledge {
+            lag_left: Duration::ZERO,
             hubs: Arc::new([state.source, state.target].map(known_hub).into()),
             enrollment: cached
                 .map(|(_, cached, at)| (cached, Duration::from_millis(self.cluster.now.0 - at.0))),

@@ -73,6 +73,7 @@ fn in_migration(mapping: Mapping) -> Mapping {
         is_instructed: true,
         is_settled: false,
         came_online: false,
+        is_retired: false,
         source_origin: Origin::Adopted,
     };
     Mapping { member: Some(member), ..mapping }

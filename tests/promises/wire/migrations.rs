@@ -183,7 +183,7 @@ fn migration_progress() {
         failed_at_resume: 0,
         digest: 0,
         recently_instructed: Vec::new(),
-        outcomes: OutcomeCounts::from_counts([1, 0, 300, 4, 5, 6, 7, 8, 9, 0]),
+        outcomes: OutcomeCounts::from_counts([1, 0, 300, 4, 5, 6, 7, 8, 9, 0, 0, 0]),
         switched_routes: vec![(RouteKey::parse("app.example").unwrap(), StampNo(300))],
         traffic: Vec::new(),
         returns_at_once: true,
@@ -198,7 +198,13 @@ fn migration_progress() {
     let wave =
         WaveState { flips: 3, flipped_revision: Revision(300), flipped_at: Timestamp(1_700_000_000_000) };
     let pointing = MemberTally::from_counts([1, 0, 3, 4, 5, 6, 7, 300]);
-    let counts = PairCounts { active: pointing, finalized_at_source: 8, finalized_at_target: 9, failed: 0 };
+    let counts = PairCounts {
+        active: pointing,
+        retired: MemberTally::default(),
+        finalized_at_source: 8,
+        finalized_at_target: 9,
+        failed: 0,
+    };
     let failing = PairCounts { failed: 300, ..counts };
     let change = PhaseChange {
         phase: Phase::RollingBack,

@@ -152,7 +152,7 @@ const CHECKED: [Assumption; 22] = [
 ];
 
 /// The name and text of each assumption that no drill checks, and the reason.
-const UNCHECKED: [[&str; 3]; 12] = [
+const UNCHECKED: [[&str; 3]; 13] = [
     [
         "hub-down",
         "Without a registration record, a device can register while its old hub is down.",
@@ -192,6 +192,11 @@ const UNCHECKED: [[&str; 3]; 12] = [
         "move-events",
         "A move by DPS raises DeviceCreated and DeviceDeleted.",
         "the drill subscribes to no event",
+    ],
+    [
+        "dps-lag",
+        "A read of DPS shows each change within five seconds.",
+        "one device cannot show the longest lag",
     ],
     [
         "connection-state",

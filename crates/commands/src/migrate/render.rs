@@ -4,7 +4,7 @@ use berth_client::v1;
 use berth_core::counted;
 use berth_json::format::nonzero;
 use berth_json::migration::{Migration, PhaseChange, Spec, Wave};
-use berth_json::progress::Progress;
+use berth_json::progress::{Progress, describe_retired};
 use berth_json::waiting::{Waiting, blocker};
 use serde_json::{Value, json};
 
@@ -75,6 +75,7 @@ pub(super) fn print_status(
         }
     });
     fields.insert(0, ("blocked", blocked_by));
+    fields.push(("retired", describe_retired(migration, observed)));
     fields.push(("connected", describe_canaries(observed)));
     if blocker.is_some() {
         fields.push(("waiting for", operator));

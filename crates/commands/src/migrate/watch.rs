@@ -52,6 +52,7 @@ pub(super) async fn run(
     let mut stalled_polls = 0;
     let mut counts = None;
     let mut explained = None;
+    let mut has_named_retired = false;
     let is_open_goal = |migration: &_| goal == Goal::Confirmed && is_settled(migration);
     let migration = loop {
         let request = v1::GetMigrationRequest { name: name.to_owned(), consistency: None };
@@ -73,7 +74,18 @@ pub(super) async fn run(
         polls = polls % BLOCKER_POLLS + 1;
         if polls == BLOCKER_POLLS {
             let reasons = waiting::reasons(client, &migration, v1::Consistency::default()).await;
-            view.set_blocker(blocker(&observations::read(client, name).await, &reasons), &migration, screen);
+            let observed = observations::read(client, name).await;
+            view.set_blocker(blocker(&observed, &reasons), &migration, screen);
+            if observed.retired_pending > 0 && !has_named_retired && is_moving(&migration) {
+                has_named_retired = true;
+                view.say(
+                    &format!(
+                        "The migration also waits for the enrollments of {}.",
+                        counted(observed.retired_pending, "retired device")
+                    ),
+                    screen,
+                );
+            }
         }
         view.update(&migration, Instant::now(), screen);
         let is_stalled = std::mem::replace(&mut counts, migration.members) == migration.members;
@@ -101,6 +113,9 @@ pub(super) async fn run(
         observations::print_findings(&observed, screen)?;
         screen.attach("canaries_arrived", observed.canaries_arrived.into());
         screen.attach("canaries_connected", observed.canaries_connected.into());
+        screen.attach("retired", observed.retired.into());
+        screen.attach("retired_pending", observed.retired_pending.into());
+        screen.attach("retired_skipped", observed.retired_skipped.into());
         screen.print_object(&Migration::new(&migration))?;
     }
     if migration.phase() == v1::MigrationPhase::RollingBack {

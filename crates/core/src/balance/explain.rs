@@ -143,7 +143,9 @@ fn describe_gap(solver: &Solver<'_>, pool: &[&HubState<'_>]) -> Option<String> {
     let fullest = pool.iter().max_by_key(|hub| hub.fill)?;
     let emptiest = pool.iter().filter(|hub| hub.is_target).min_by_key(|hub| hub.fill)?;
     let cause = match fullest.movable() {
-        0 => "its other devices are in migrations, not ASSIGNED, IoT Edge devices or excluded by --label",
+        0 => {
+            "its other devices are in migrations, not ASSIGNED, IoT Edge devices or excluded by --label; retired devices count as load until you run `berth device remove`"
+        }
         _ => "the scopes' linked hubs and the capacities allow no further move",
     };
     (fullest.fill - emptiest.fill > solver.tolerance()).then(|| {

@@ -195,15 +195,21 @@ impl<'v, V: View> AssignBatch<'v, V> {
         Ok(DeviceChange { epoch, kind })
     }
 
-    /// Removes the device from its migration if its hub changes or it is retired. Below feature level 5, any change does.
+    /// Removes the device from its migration if its hub changes. Below feature level 5, any change does.
     fn update_membership(&mut self, assign: &Assign, current: &Mapping, after: &mut Mapping) {
         let (Some(member), Some(old_hub)) = (&current.member, current.hub) else { return };
-        if after.is_retired() && self.view.feature_level() >= 8 {
+        if after.is_retired() && self.view.feature_level() == 8 {
             return self.ledger.leave(&assign.device, member, old_hub, MemberOutcome::Removed);
         }
         if after.hub == current.hub && self.view.feature_level() >= 5 {
             let source_origin = if old_hub == member.source { after.origin } else { member.source_origin };
-            after.member = Some(Member { source_origin, ..*member });
+            let is_retired = after.is_retired() && self.view.feature_level() >= 9;
+            let is_settled = member.is_settled && is_retired == member.is_retired;
+            after.member = Some(Member { source_origin, is_retired, is_settled, ..*member });
+            // An update without a change would still write the counters, which earlier levels did not do.
+            if is_retired != member.is_retired {
+                self.ledger.update_member(current, after);
+            }
             return super::learn::update_member(self.view, &mut self.ledger, &assign.device, current, after);
         }
         let is_third_hub = after.hub.is_some_and(|hub| hub != member.source && hub != member.target);

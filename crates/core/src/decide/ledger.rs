@@ -84,9 +84,7 @@ impl<'v, V: View> Ledger<'v, V> {
 
     /// Adds a member that is on `hub` and reserves capacity at its other hub.
     pub(super) fn join(&mut self, member: &Member, hub: HubNo) {
-        self.pair_counts(member.migration, member.wave, member.source, member.target)
-            .active
-            .add(member, hub, 1);
+        self.pair_counts(member.migration, member.wave, member.source, member.target).add(member, hub, 1);
         self.reserve(member.reserved_at(hub), hub, 1);
     }
 
@@ -94,7 +92,7 @@ impl<'v, V: View> Ledger<'v, V> {
     pub(super) fn leave(&mut self, device: &DeviceId, member: &Member, hub: HubNo, outcome: MemberOutcome) {
         let migration = self.view.migrations().get(member.migration);
         let is_released = migration.is_some_and(|migration| member.wave.0 < migration.head.released);
-        let has_failed = is_released && outcome.is_failure();
+        let has_failed = is_released && outcome.is_failure() && !member.is_retired;
         let counts = self.pair_counts(member.migration, member.wave, member.source, member.target);
         counts.failed = counts.failed.saturating_add(has_failed.into());
         self.remove_member(device, member, hub, outcome);
@@ -107,9 +105,7 @@ impl<'v, V: View> Ledger<'v, V> {
     }
 
     fn remove_member(&mut self, device: &DeviceId, member: &Member, hub: HubNo, outcome: MemberOutcome) {
-        self.pair_counts(member.migration, member.wave, member.source, member.target)
-            .active
-            .add(member, hub, -1);
+        self.pair_counts(member.migration, member.wave, member.source, member.target).add(member, hub, -1);
         self.reserve(member.reserved_at(hub), hub, -1);
         self.record_outcome(member.migration, device, outcome);
     }
@@ -122,8 +118,12 @@ impl<'v, V: View> Ledger<'v, V> {
         hub: HubNo,
         outcome: MemberOutcome,
     ) {
+        // The counts of finalized members show the progress of live devices.
+        if member.is_retired {
+            return self.remove_member(device, member, hub, outcome);
+        }
         let counts = self.pair_counts(member.migration, member.wave, member.source, member.target);
-        counts.active.add(member, hub, -1);
+        counts.add(member, hub, -1);
         let finalized = if hub == member.target {
             &mut counts.finalized_at_target
         } else {
@@ -157,8 +157,8 @@ impl<'v, V: View> Ledger<'v, V> {
             return;
         };
         let counts = self.pair_counts(old.migration, old.wave, old.source, old.target);
-        counts.active.add(&old, from, -1);
-        counts.active.add(&new, to, 1);
+        counts.add(&old, from, -1);
+        counts.add(&new, to, 1);
         if from != to {
             self.add_devices(from, -1);
             self.add_devices(to, 1);
@@ -174,13 +174,18 @@ impl<'v, V: View> Ledger<'v, V> {
             return;
         };
         for (&(source, target), counts) in &wave.pairs {
-            let active = counts.active.flipped(wave.state.flips.is_multiple_of(2));
-            let arrivals = signed(active.at_target()) - signed(counts.active.at_target());
+            let to_target = wave.state.flips.is_multiple_of(2);
+            let flipped = PairCounts {
+                active: counts.active.flipped(to_target),
+                retired: counts.retired.flipped(to_target),
+                ..*counts
+            };
+            let arrivals = signed(flipped.all().at_target()) - signed(counts.all().at_target());
             self.add_devices(source, -arrivals);
             self.add_devices(target, arrivals);
             self.reserve(target, source, -arrivals);
             self.reserve(source, target, arrivals);
-            self.pairs.insert((no, wave_no, source, target), PairCounts { active, ..*counts });
+            self.pairs.insert((no, wave_no, source, target), flipped);
         }
         let state = WaveState {
             flips: wave.state.flips.saturating_add(1),

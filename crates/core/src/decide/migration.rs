@@ -4,6 +4,7 @@ mod create;
 mod members;
 mod nudge;
 mod phases;
+mod retired;
 mod traffic;
 
 use std::collections::BTreeMap;

@@ -28,7 +28,16 @@ impl Hindrance {
 
     /// Returns true if a member can get past this kind of hindrance without an operator.
     pub fn is_transient(kind: &str) -> bool {
-        let transient = [DEFERRED, IDENTITY_UNREAD, REGISTERING, REGISTRATION_FAILED, DRIFT, NOT_AT_SOURCE];
+        let transient = [
+            DEFERRED,
+            IDENTITY_UNREAD,
+            REGISTERING,
+            REGISTRATION_FAILED,
+            DRIFT,
+            NOT_AT_SOURCE,
+            CONFIRMING,
+            RETIRED,
+        ];
         kind == NOT_RETURNED || transient.iter().any(|hindrance| hindrance.kind == kind)
     }
 
@@ -70,6 +79,8 @@ hindrances! {
     pub REGISTRATION_FAILED = "its last registration failed; see its registration record in DPS";
     pub NOT_AT_SOURCE = "its source has no identity for it, and DPS names no hub; the device must register again";
     pub REGISTERING = "DPS is still assigning the device to a hub";
+    pub CONFIRMING = "Berth waits a few seconds, because DPS can show a registration late";
+    pub RETIRED = "it has no identity, so the move takes only its enrollment and its stored hub along";
     pub DRIFT = "DPS disagrees with the directory; run `berth reconcile device` with its ID";
     pub REFUSED = "Azure refused a call for it, or returned an invalid response";
     pub WRITE_REFUSED = "DPS refuses its enrollment with the new hub";

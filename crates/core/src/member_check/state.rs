@@ -27,6 +27,7 @@ impl MoveDirection {
         let (head, is_cut_over) = (&migration.head, migration.spec.mode == Mode::CutOver);
         Some(match (head.phase, head.paused_in) {
             (Phase::Moving | Phase::Settling, _) => Self::Forward,
+            _ if migration.is_completing_retired() => Self::Forward,
             // Lookups already return the target, so DPS must follow even during a pause.
             (Phase::Paused, Some(Phase::Moving)) if is_cut_over && !head.is_frozen => Self::Forward,
             (Phase::Paused, Some(Phase::Moving)) => Self::Paused,
@@ -55,6 +56,7 @@ pub struct MoveState {
     pub is_instructed: bool,
     /// The mapping is disabled.
     pub is_disabled: bool,
+    pub is_retired: bool,
     /// See [`Migration::is_unreachable`].
     pub is_unreachable: bool,
     pub is_evacuation: bool,
@@ -75,6 +77,7 @@ impl MoveState {
             target: member.target,
             is_instructed: member.is_instructed,
             is_disabled: mapping.status == Status::Disabled,
+            is_retired: member.is_retired,
             is_unreachable: migration.is_unreachable(&member, mapping.hub?),
             is_evacuation: migration.spec.is_evacuation(),
             is_source_lost: migration.spec.is_source_lost,
@@ -84,6 +87,8 @@ impl MoveState {
             MoveDirection::Rollback | MoveDirection::ImmediateRollback => {
                 state.is_instructed || state.is_at_target()
             }
+            MoveDirection::Paused if state.is_retired => false,
+            MoveDirection::Forward if migration.head.phase == Phase::Completing && !state.is_retired => false,
             // A member settles only after its enrollment has been checked, which a pause prevents.
             MoveDirection::Paused => is_released && state.is_instructed && !state.is_at_target(),
             MoveDirection::Forward => is_released && !(state.is_at_target() && member.is_settled),
@@ -133,6 +138,8 @@ pub struct LeaderKnowledge {
     /// True if DPS has called the allocation hook for the member's scope.
     pub has_hook: bool,
     pub hubs: KnownHubs,
+    /// The time until DPS must show each registration that began before the member was last redirected.
+    pub lag_left: Duration,
 }
 
 /// The hubs that a migration depends on.

@@ -40,6 +40,10 @@ pub fn is_without_lever(
     mapping: &Mapping,
     (target, mode): (HubNo, Mode),
 ) -> bool {
+    // A move skips a retired member that it cannot redirect.
+    if mapping.member.is_some_and(|member| member.is_retired) {
+        return false;
+    }
     let conflict = control_conflict(topology, device, mapping, target);
     conflict.is_some_and(|conflict| conflict != Conflict::NoScope || mode == Mode::Handover)
 }

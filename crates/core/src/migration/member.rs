@@ -20,6 +20,9 @@ pub struct Member {
     pub is_settled: bool,
     /// True if the status became `ASSIGNED` during the migration. A rollback does not undo that.
     pub came_online: bool,
+    /// True while the mapping is retired, from feature level 9. The migration then only redirects the enrollment, and
+    /// `is_settled` means that it has done so or has skipped it.
+    pub is_retired: bool,
     /// The origin to restore on rollback.
     pub source_origin: Origin,
 }
@@ -33,7 +36,7 @@ impl Member {
     /// Returns the member's phase while it is mapped to `hub`.
     pub fn phase(&self, mode: Mode, hub: HubNo) -> MemberPhase {
         match (mode, hub == self.target) {
-            (_, true) if self.is_settled => MemberPhase::Settled,
+            (_, true) if self.is_settled && !self.is_retired => MemberPhase::Settled,
             (_, true) => MemberPhase::Arrived,
             (Mode::Handover, false) if self.is_instructed => MemberPhase::Instructed,
             (_, false) => MemberPhase::Staged,
@@ -65,7 +68,9 @@ impl Mapping {
         self.origin = if is_at_target { Origin::Migrated } else { member.source_origin };
         self.epoch = Epoch(self.epoch.0.saturating_add(moves.into()));
         self.revision = wave.flipped_revision;
-        self.evidence = Evidence { source: EvidenceSource::Operator, at: wave.flipped_at };
+        if !member.is_retired {
+            self.evidence = Evidence { source: EvidenceSource::Operator, at: wave.flipped_at };
+        }
         self
     }
 }
@@ -121,7 +126,7 @@ pub enum MemberOutcome {
     Diverted = 2,
     /// Changed by another command, or taken over by an evacuation.
     ChangedElsewhere = 3,
-    /// Removed from the directory, or retired in Azure.
+    /// Removed from the directory, or retired and given up before its enrollment was checked.
     Removed = 4,
     Cancelled = 5,
     RolledBack = 6,
@@ -131,6 +136,10 @@ pub enum MemberOutcome {
     StragglerUntold = 8,
     /// A straggler that no longer counts as unreachable: Azure has confirmed it, or it has been moved or removed.
     StragglerFound = 9,
+    /// Retired. Its enrollment was redirected, or the migration was undone.
+    Retired = 10,
+    /// Retired, without an enrollment that Berth could redirect.
+    RetiredSkipped = 11,
 }
 
 impl MemberOutcome {
@@ -145,6 +154,8 @@ impl MemberOutcome {
         Self::StragglerAway,
         Self::StragglerUntold,
         Self::StragglerFound,
+        Self::Retired,
+        Self::RetiredSkipped,
     ];
 
     pub const STRAGGLERS: &'static [Self] =
@@ -157,7 +168,11 @@ impl MemberOutcome {
 
     /// Returns true if the migration stopped looking after the member before Azure agreed with its mapping.
     pub fn is_unconfirmed(self) -> bool {
-        !matches!(self, Self::Settled | Self::Cancelled | Self::RolledBack)
+        !matches!(self, Self::Settled | Self::Cancelled | Self::RolledBack) && !self.is_retired()
+    }
+
+    pub fn is_retired(self) -> bool {
+        matches!(self, Self::Retired | Self::RetiredSkipped)
     }
 
     pub fn is_straggler(self) -> bool {

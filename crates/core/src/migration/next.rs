@@ -54,6 +54,7 @@ pub fn next_step_ignoring_abort(migration: &Migration, now: Timestamp) -> NextSt
         // updated.
         Phase::Moving if migration.is_all_released() => match migration.traffic_due(now) {
             Some(due) => NextStep::Traffic(due),
+            None if migration.awaits_retired() => NextStep::Wait,
             None if migration.is_ready_for_next_wave() => NextStep::Propose(MigrationAction::Settle),
             None => NextStep::Wait,
         },
@@ -79,6 +80,7 @@ pub fn next_step_ignoring_abort(migration: &Migration, now: Timestamp) -> NextSt
         Phase::RollingBack if !head.leaves_stragglers && migration.tally().not_returned() > 0 => {
             NextStep::Return
         }
+        Phase::Completing | Phase::RollingBack if migration.awaits_retired() => NextStep::Wait,
         Phase::Completing | Phase::RollingBack | Phase::Cancelling => {
             match head.finalized_chunks < head.chunks {
                 true => NextStep::Propose(MigrationAction::Finalize {

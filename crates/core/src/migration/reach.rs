@@ -31,6 +31,9 @@ impl Migration {
 
     /// Returns true if a member that is mapped to `hub` counts as unreachable.
     pub fn is_unreachable(&self, member: &Member, hub: HubNo) -> bool {
+        if member.is_retired {
+            return false;
+        }
         // A member that is found at its target becomes instructed.
         let may_have_left = self.head.phase == Phase::RollingBack && member.is_instructed;
         // An immediate rollback ignores what Azure says about a member whose mapping it has yet to reset.
@@ -82,6 +85,9 @@ impl Migration {
     ///
     /// Lookups follow a member of a cut-over only if Azure has confirmed it at the target. Most others never left.
     pub fn returns_without_evidence(&self, member: &Member) -> bool {
+        if member.is_retired {
+            return false;
+        }
         let is_confirmed = member.is_settled && member.is_instructed;
         self.is_immediate_rollback() || self.spec.mode == Mode::CutOver && !is_confirmed
     }

@@ -26,15 +26,18 @@ impl Migration {
         matches!(self.head.phase, Phase::Cancelling | Phase::Cancelled) && self.head.population == 0
     }
 
+    fn unsettled(&self, members: &MemberTally) -> u64 {
+        match self.head.phase {
+            Phase::RollingBack => members.not_returned(),
+            _ => members.total() - members.settled(),
+        }
+    }
+
     /// Returns both hubs of each member that has yet to move.
     pub fn pending_hubs(&self) -> BTreeSet<HubNo> {
         let mut hubs = BTreeSet::new();
         for (origin, destination, members) in self.routes() {
-            let is_pending = match self.head.phase {
-                Phase::RollingBack => members.not_returned() > 0,
-                _ => members.settled() < members.total(),
-            };
-            if is_pending {
+            if self.unsettled(members) > 0 {
                 hubs.extend([origin, destination]);
             }
         }
@@ -43,6 +46,19 @@ impl Migration {
 }
 
 impl Migrations {
+    /// Counts the members that have yet to move from or to `hub`.
+    pub fn unsettled_at(&self, hub: HubNo) -> u64 {
+        let mut count = 0;
+        for migration in self.open() {
+            for (origin, destination, members) in migration.routes() {
+                if origin == hub || destination == hub {
+                    count += migration.unsettled(members);
+                }
+            }
+        }
+        count
+    }
+
     /// Returns true if the device is a member that its migration counts as unreachable.
     pub fn is_unreachable(&self, mapping: &Mapping) -> bool {
         let Some((member, hub)) = mapping.member.zip(mapping.hub) else { return false };

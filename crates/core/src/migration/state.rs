@@ -118,14 +118,14 @@ impl std::fmt::Display for Phase {
 
 /// Counts of former members, in the order of [`MemberOutcome::ALL`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct OutcomeCounts([u64; 10]);
+pub struct OutcomeCounts([u64; 12]);
 
 impl OutcomeCounts {
-    pub fn from_counts(counts: [u64; 10]) -> Self {
+    pub fn from_counts(counts: [u64; 12]) -> Self {
         Self(counts)
     }
 
-    pub fn counts(&self) -> [u64; 10] {
+    pub fn counts(&self) -> [u64; 12] {
         self.0
     }
 
@@ -188,7 +188,7 @@ pub struct MigrationHead {
     pub traffic: Vec<TrafficState>,
     /// The rollback maps members to the source without waiting for them to register there.
     pub returns_at_once: bool,
-    /// The rollback also finalizes members that have not returned.
+    /// The rollback also finalizes members that have not returned. A completion no longer waits for retired members.
     pub leaves_stragglers: bool,
     /// Each mapping returns with its device, even after a cut-over or an immediate rollback.
     pub follows_devices: bool,
@@ -254,8 +254,9 @@ pub struct WaveState {
 /// Member counts for one source-target pair in one wave.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PairCounts {
-    /// Members whose mappings still refer to the migration.
+    /// Members whose mappings still refer to the migration, without the retired ones.
     pub active: MemberTally,
+    pub retired: MemberTally,
     /// These keep their reservation at the target until the migration ends.
     pub finalized_at_source: u64,
     /// These keep their reservation at the source until the migration ends.
@@ -265,11 +266,23 @@ pub struct PairCounts {
 }
 
 impl PairCounts {
+    /// Adds `change` to the counter for a member in this state on `hub`.
+    pub fn add(&mut self, member: &Member, hub: HubNo, change: i64) {
+        let tally = if member.is_retired { &mut self.retired } else { &mut self.active };
+        tally.add(member, hub, change);
+    }
+
+    /// Counts the active and the retired members.
+    pub fn all(&self) -> MemberTally {
+        self.active.plus(&self.retired)
+    }
+
     /// Returns the reservations as `(at target, at source)`.
     pub fn reserved(&self) -> (u64, u64) {
+        let all = self.all();
         (
-            self.active.at_source().saturating_add(self.finalized_at_source),
-            self.active.at_target().saturating_add(self.finalized_at_target),
+            all.at_source().saturating_add(self.finalized_at_source),
+            all.at_target().saturating_add(self.finalized_at_target),
         )
     }
 }
@@ -369,7 +382,6 @@ pub struct Chunk {
 
 /// A write to one part of a migration. `None` deletes that part.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[expect(clippy::large_enum_variant, reason = "every step writes the head, so a box would save nothing")]
 pub enum MigrationChange {
     /// Creates the migration. Must precede its other changes.
     Spec(MigrationNo, Arc<MigrationSpec>),
@@ -419,6 +431,7 @@ impl Migrations {
         };
         match head.phase {
             Phase::Moving | Phase::Settling if member.wave.0 < head.released => Some(member.target),
+            Phase::Completing if member.is_retired => Some(member.target),
             Phase::RollingBack => Some(member.source),
             _ => mapping.hub,
         }
@@ -509,7 +522,7 @@ impl Migrations {
         }
         let released = migration.waves.iter().take(usize::from(migration.head.released));
         let unfinished =
-            released.flat_map(|wave| &wave.pairs).filter(|(_, counts)| counts.active.at_source() > 0);
+            released.flat_map(|wave| &wave.pairs).filter(|(_, counts)| counts.all().at_source() > 0);
         let mut targets = unfinished.filter_map(|((_, target), _)| topology.hub(*target));
         targets.find(|hub| self.is_vacated(topology, hub, migration))
     }

@@ -125,6 +125,7 @@ pub struct MemberSource {
     pub scope: Option<ScopeNo>,
     /// The hub at which the devices' previous migration has reserved capacity for them.
     pub reserved_at: Option<HubNo>,
+    pub is_retired: bool,
 }
 
 impl MemberSource {
@@ -132,7 +133,7 @@ impl MemberSource {
     pub fn from_mapping(mapping: &Mapping) -> Option<Self> {
         let hub = mapping.hub?;
         let reserved_at = mapping.member.map(|member| member.reserved_at(hub));
-        Some(Self { hub, scope: mapping.scope, reserved_at })
+        Some(Self { hub, scope: mapping.scope, reserved_at, is_retired: mapping.is_retired() })
     }
 }
 

@@ -47,10 +47,15 @@ impl WaveCursor {
         Self { waves: waves.collect() }
     }
 
+    /// Returns the wave of retired devices. They count toward no wave's size.
+    pub fn last(&self) -> WaveNo {
+        WaveNo(u16::try_from(self.waves.len().saturating_sub(1)).unwrap_or(u16::MAX))
+    }
+
     /// Assigns the device to the first wave that accepts it.
     pub fn assign(&mut self, device: &DeviceId) -> WaveNo {
         let share = share_bucket(device, WAVE_SALT);
-        let last = self.waves.len().saturating_sub(1);
+
         let index = self.waves.iter_mut().position(|quota| match quota {
             WaveQuota::Devices(0) => false,
             WaveQuota::Devices(remaining) => {
@@ -60,6 +65,6 @@ impl WaveCursor {
             WaveQuota::Share { from, to } => (*from..*to).contains(&share),
             WaveQuota::Rest => true,
         });
-        WaveNo(u16::try_from(index.unwrap_or(last)).unwrap_or(u16::MAX))
+        index.and_then(|index| u16::try_from(index).ok()).map_or(self.last(), WaveNo)
     }
 }

@@ -45,7 +45,15 @@ impl Planner {
         traffic: &[PlannedTraffic],
     ) -> Vec<Risk> {
         let mut advice = Vec::new();
-        let members = self.members;
+        if self.retired > 0 && self.selects_retired {
+            let text = format!(
+                "the members include {}; the move redirects such devices last and does not wait for them to \
+                 register, but they need seats at the target; remove scrapped ones with `berth device remove`",
+                counted(self.retired, "retired device")
+            );
+            advice.push(Risk { devices: self.retired, ..Risk::new(RiskKind::Retired, text) });
+        }
+        let members = self.members - self.retired;
         if members > 0 {
             let text = format!(
                 "queued cloud-to-device messages stay on the old hub: up to {QUEUED_MESSAGES_MAX} for \

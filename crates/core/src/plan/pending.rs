@@ -121,8 +121,12 @@ mod tests {
         let (mut pending, device) = (Pending::default(), DeviceId::parse("a").unwrap());
         for ordinal in 0..5_000 {
             let hub = HubNo((stable_hash(&device, ordinal) % 50) as u32);
-            let source =
-                MemberSource { hub, scope: (ordinal % 3 == 0).then_some(ScopeNo(0)), reserved_at: None };
+            let source = MemberSource {
+                hub,
+                scope: (ordinal % 3 == 0).then_some(ScopeNo(0)),
+                reserved_at: None,
+                is_retired: false,
+            };
             pending.add(source, (WaveNo(0), None), SampleDevice { ordinal, device: device.clone() });
             if pending.devices() > 500 {
                 let fullest =

@@ -197,7 +197,7 @@ mod tests {
             };
             let (topology, mut targets) = (&model.topology, Targets::new(&model, spec));
             for (hub, reserved_at, devices) in steps {
-                let source = MemberSource { hub: HubNo(hub), scope: None, reserved_at: reserved_at.map(HubNo) };
+                let source = MemberSource { hub: HubNo(hub), scope: None, reserved_at: reserved_at.map(HubNo), is_retired: false };
                 let all = topology.hubs().filter(|hub| hub.no != HubNo(0));
                 let (at_hub, at_stamp) = (|no| targets.hub_seats(no).unwrap(), |no| targets.stamp_seats(no).unwrap());
                 let expected = choose_target_among(topology, spec, source, all, at_hub, at_stamp);

@@ -24,9 +24,22 @@ pub fn judge_enrollment(
     let hub = mapping.hub.and_then(|no| topology.hub(no)).filter(|_| mapping.member.is_none());
     let Some(hub) = hub else { return EnrollmentVerdict::Agrees };
     let Some((policy, registration)) = enrollment else { return EnrollmentVerdict::VerifyRegistration };
+    let mut policy = policy;
+    let without_rule;
+    if mapping.is_retired() {
+        if *registration == ObservedRegistration::Disabled {
+            return EnrollmentVerdict::Agrees;
+        }
+        // The device is not at the mapped hub, so no rule keeps it there.
+        without_rule = EnrollmentPolicy { keeps_hub: false, ..policy.clone() };
+        policy = &without_rule;
+    }
     let Some(other) = policy.hub_instead_of(&hub.name) else { return EnrollmentVerdict::Agrees };
     match registration {
-        ObservedRegistration::Assigned { hub, .. } if policy.hub_instead_of(hub).is_none() => {
+        ObservedRegistration::Assigned { hub, .. }
+            if policy.hub_instead_of(hub).is_none()
+                && (!mapping.is_retired() || registration.follows(mapping)) =>
+        {
             EnrollmentVerdict::VerifyRegistration
         }
         _ => {
@@ -34,6 +47,23 @@ pub fn judge_enrollment(
             EnrollmentVerdict::Drift(drift(ours, topology.canonical_hub(other)))
         }
     }
+}
+
+/// Returns drift if the policy of a group keeps a retired device at another hub than a move has stored for it.
+pub fn judge_retired_in_group(
+    topology: &Topology,
+    mapping: &Mapping,
+    policy: &EnrollmentPolicy,
+    recorded: &HubName,
+) -> Option<Drift> {
+    let mapped = &topology.hub(mapping.hub?)?.name;
+    if !policy.keeps_hub || !mapping.is_retired() || mapped.same_hub(recorded) {
+        return None;
+    }
+    Some(drift(
+        DriftSide { hub: Some(mapped.clone()), status: Some(mapping.status) },
+        topology.canonical_hub(recorded),
+    ))
 }
 
 /// Returns drift if a member's enrollment allows neither of its migration's hubs. No rollback will repair that.

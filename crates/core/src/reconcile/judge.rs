@@ -2,8 +2,8 @@
 
 use super::registry::{Location, Unread};
 use super::{
-    ASSIGNING_TTL_MS, CLOCK_SKEW_MARGIN_MS, Drift, DriftClass, DriftSide, JudgeInput, NEGATIVE_TTL_MS,
-    NoHubReason, ObservedIdentity, ObservedRegistration, Verdict, VerifyTrigger,
+    ASSIGNING_TTL_MS, CLOCK_SKEW_MARGIN_MS, Drift, DriftClass, DriftSide, JudgeInput, MEMBER_ABSENCE_MS,
+    NEGATIVE_TTL_MS, NoHubReason, ObservedIdentity, ObservedRegistration, Verdict, VerifyTrigger,
 };
 use crate::migration::{Member, MoveKind};
 use crate::{
@@ -44,6 +44,9 @@ impl KnownDevice<'_> {
         if device != self.input.device {
             return drift(DriftClass::Duplicate);
         }
+        if self.mapping.is_retired() && !self.has_returned_to(self.topology.hub_named(hub))? {
+            return Ok(self.stay_retired());
+        }
         let Some(dps_hub) = self.topology.hub_named(hub) else { return drift(DriftClass::HubUnknown) };
         if let Some(event) = self.arrival_event(dps_hub.no) {
             return Ok(Verdict::Moved(event));
@@ -56,6 +59,29 @@ impl KnownDevice<'_> {
             return drift(DriftClass::HubNotLinked);
         }
         self.judge_other_hub(dps_hub, self.dps_takes_precedence(updated))
+    }
+
+    /// Returns true if a retired device is at the hub that DPS names. The record outlasts the identity, and any move.
+    fn has_returned_to(&self, hub: Option<&Hub>) -> Result<bool, Unread> {
+        let identity = match hub {
+            Some(hub) if self.mapping.hub == Some(hub.no) || !self.topology.is_offline(hub) => {
+                self.input.identity(hub.no)?
+            }
+            _ => ObservedIdentity::Unknown,
+        };
+        Ok(match identity {
+            ObservedIdentity::Unknown => {
+                self.input.registration.follows(self.mapping) || self.input.feature_level < 8
+            }
+            identity => identity != ObservedIdentity::Missing,
+        })
+    }
+
+    /// A device that has just lost its identity may be registering again, so the result is cached briefly at first.
+    fn stay_retired(&self) -> Verdict {
+        let retired_ms = self.input.now.0.saturating_sub(self.mapping.evidence.at.0);
+        let ttl_ms = retired_ms.clamp(ASSIGNING_TTL_MS, NEGATIVE_TTL_MS);
+        Verdict::Negative { kind: NoHubReason::Unassigned, ttl_ms, drift: None }
     }
 
     /// DPS can take minutes if a webhook fails. The device keeps its hub for as long as its identity is there.
@@ -130,11 +156,7 @@ impl KnownDevice<'_> {
         }
         let is_missing = identity == ObservedIdentity::Missing;
         if self.mapping.is_retired() && (is_missing || !self.input.registration.follows(self.mapping)) {
-            return Ok(Some(Verdict::Negative {
-                kind: NoHubReason::Unassigned,
-                ttl_ms: NEGATIVE_TTL_MS,
-                drift: None,
-            }));
+            return Ok(Some(self.stay_retired()));
         }
         if !is_missing
             || self.mapping.status != Status::Assigned
@@ -142,6 +164,19 @@ impl KnownDevice<'_> {
             || self.is_expected()
         {
             return Ok(None);
+        }
+        if !self.input.trigger.may_retire() {
+            // No later report says that the device is back, so an entry in the drift list would outlast the absence.
+            return Ok(Some(Verdict::Negative {
+                kind: NoHubReason::Missing,
+                ttl_ms: NEGATIVE_TTL_MS,
+                drift: None,
+            }));
+        }
+        if self.mapping.member.is_some_and(|member| member.is_instructed)
+            && self.input.absent_ms < MEMBER_ABSENCE_MS
+        {
+            return Ok(Some(self.judge_identity(identity)));
         }
         // A member can reach its other hub before DPS shows that.
         if let Some((member, hub)) = self.mapping.member.zip(self.mapping.hub)
@@ -181,6 +216,10 @@ impl KnownDevice<'_> {
         let member = self.mapping.member?;
         let move_kind = self.input.move_kind?;
         match move_kind {
+            // A retired member has reappeared. It keeps its place as a live one.
+            MoveKind::CutOver if member.is_retired => {
+                (hub == member.source || hub == member.target).then_some(MemberEvent::Online)
+            }
             // A rollback waits only for instructed members.
             MoveKind::CutOver => {
                 (hub == member.target && !member.is_instructed).then_some(MemberEvent::Instructed)
@@ -188,6 +227,7 @@ impl KnownDevice<'_> {
             _ if self.mapping.hub == Some(hub) => None,
             _ if hub == member.target => Some(MemberEvent::Arrived),
             MoveKind::Return if hub == member.source => Some(MemberEvent::Returned),
+            MoveKind::Handover if hub == member.source && member.is_retired => Some(MemberEvent::Returned),
             MoveKind::Handover | MoveKind::Return | MoveKind::Staged | MoveKind::Late => None,
         }
     }
@@ -294,7 +334,8 @@ impl KnownDevice<'_> {
                 _ => self.negative(Some(DriftClass::Pending), Some(status)),
             };
         }
-        if self.moving_member().is_some() {
+        let would_retire = has_hub && status == Status::Unassigned;
+        if self.moving_member().is_some() || (would_retire && !self.input.trigger.may_retire()) {
             return self.negative(None, None);
         }
         self.write(None, status, EvidenceSource::Dps)

@@ -18,6 +18,8 @@ pub struct OtherScope<'a> {
     pub own: &'a ObservedRegistration,
     /// The running sweep has added the device, so the order of its listings chose the scope.
     pub is_new: bool,
+    /// The hub of the other registration shows the device connected. It is false if `own` is a record.
+    pub is_connected: bool,
 }
 
 /// `input` has the other scope and its registration. The verdict is `Confirmed` if that registration does not count.
@@ -44,7 +46,11 @@ impl Rival<'_> {
             return Ok(self.write(mapping.status));
         }
         if !self.is_newest() {
-            return Ok(Verdict::Confirmed);
+            return Ok(if self.other.is_connected {
+                self.drift(DriftClass::WrongHub, Status::Assigned)
+            } else {
+                Verdict::Confirmed
+            });
         }
         // An enabled identity at the new hub would end a revocation.
         let is_revoked = mapping.status == Status::Disabled;
@@ -60,15 +66,20 @@ impl Rival<'_> {
         if can_store && self.has_left_mapped_hub()? && self.input.may_be_at(self.topology, self.hub)? {
             return Ok(self.write(identity.status().unwrap_or(Status::Assigned)));
         }
-        let mapped_hub = mapping.hub.and_then(|no| self.topology.hub(no));
-        Ok(Verdict::Drift(Drift {
-            class: if is_linked { DriftClass::WrongHub } else { DriftClass::HubNotLinked },
-            ours: DriftSide { hub: mapped_hub.map(|hub| hub.name.clone()), status: Some(mapping.status) },
-            theirs: DriftSide {
-                hub: Some(self.hub.name.clone()),
-                status: identity.status().or(Some(Status::Assigned)),
+        let class = if is_linked { DriftClass::WrongHub } else { DriftClass::HubNotLinked };
+        Ok(self.drift(class, identity.status().unwrap_or(Status::Assigned)))
+    }
+
+    fn drift(&self, class: DriftClass, status: Status) -> Verdict {
+        let mapped_hub = self.mapping.hub.and_then(|no| self.topology.hub(no));
+        Verdict::Drift(Drift {
+            class,
+            ours: DriftSide {
+                hub: mapped_hub.map(|hub| hub.name.clone()),
+                status: Some(self.mapping.status),
             },
-        }))
+            theirs: DriftSide { hub: Some(self.hub.name.clone()), status: Some(status) },
+        })
     }
 
     fn is_newest(&self) -> bool {
@@ -81,16 +92,22 @@ impl Rival<'_> {
             (own @ (ObservedRegistration::Assigned { .. } | ObservedRegistration::Failed { .. }), _) => {
                 registration.updated() > own.updated()
             }
-            // An evacuation deletes the record of a device that it expects.
-            _ => !self.is_expected(),
+            // An evacuation or an operator has deleted the record, so the mapping's evidence stands in for it.
+            _ => registration.follows(self.mapping) || self.is_mapping_a_guess(),
         }
     }
 
-    /// Returns true if the mapped hub was chosen after the other registration.
-    fn is_expected(&self) -> bool {
-        let is_chosen =
-            matches!(self.mapping.evidence.source, EvidenceSource::Operator | EvidenceSource::Hook);
-        is_chosen && self.mapping.hub.is_some() && !self.input.registration.follows(self.mapping)
+    /// Returns true if nothing has shown that the device belongs to its mapped scope.
+    fn is_mapping_a_guess(&self) -> bool {
+        let mapping = self.mapping;
+        match mapping.evidence.source {
+            _ if mapping.hub.is_none() => true,
+            EvidenceSource::Operator | EvidenceSource::Hook => false,
+            _ if mapping.scope.is_none() || self.other.is_new => true,
+            // A sweep's listings also count as an import. They show the hub, but an enrollment can be an unused copy.
+            EvidenceSource::Import => mapping.origin == Origin::Imported || mapping.hub == Some(self.hub.no),
+            EvidenceSource::Dps | EvidenceSource::Gateway => false,
+        }
     }
 
     /// Returns true if the mapping has no hub that the device can use, and none to enforce.

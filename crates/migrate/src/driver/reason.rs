@@ -6,7 +6,7 @@ use berth_core::{MigrationAction, counted, pluralize};
 use crate::members::ACTOR;
 
 pub(super) fn step_reason(migration: &Migration, action: &MigrationAction) -> String {
-    let (head, tally) = (&migration.head, migration.tally());
+    let tally = migration.tally();
     let is_cut_over = migration.spec.mode == Mode::CutOver;
     match action {
         MigrationAction::BeginStaging => "automatic: staging all devices that match the selector".to_owned(),
@@ -20,14 +20,14 @@ pub(super) fn step_reason(migration: &Migration, action: &MigrationAction) -> St
             counted(tally.at_target(), "member"),
             confirmations(migration, tally.at_target())
         ),
-        MigrationAction::Settle => confirmations(migration, head.population),
+        MigrationAction::Settle => confirmations(migration, migration.live_population()),
         MigrationAction::Complete { .. } if is_cut_over => format!(
             "automatic, {} min after the last flip: {}",
             ROLLBACK_WINDOW_SECONDS / 60,
-            confirmations(migration, head.population)
+            confirmations(migration, migration.live_population())
         ),
         MigrationAction::Complete { .. } => {
-            format!("automatic: {}", confirmations(migration, head.population))
+            format!("automatic: {}", confirmations(migration, migration.live_population()))
         }
         MigrationAction::Finish => {
             let parts = shortfall(migration).into_iter().chain([inherited_reason(migration)]);
@@ -51,10 +51,12 @@ fn confirmations(migration: &Migration, members: u64) -> String {
 /// Describes what the final phase does not say about the devices.
 fn shortfall(migration: &Migration) -> Option<String> {
     let head = &migration.head;
-    let members = format!("{} {}", head.population, pluralize("member", head.population));
+    let members =
+        format!("{} {}", migration.live_population(), pluralize("member", migration.live_population()));
     match head.phase {
         Phase::Completing => {
-            let missing = head.population.saturating_sub(head.outcomes.count(MemberOutcome::Settled));
+            let missing =
+                migration.live_population().saturating_sub(head.outcomes.count(MemberOutcome::Settled));
             (missing > 0).then(|| format!("{missing} of {members} stayed behind or left"))
         }
         Phase::RollingBack => {

@@ -14,7 +14,10 @@ impl Driver {
         let Some(migration) = self.directory.newest().migrations().get(no).cloned() else {
             return StepOutcome::Idle;
         };
-        if migration.nudge().is_some() || !self.rollbacks.is_idle(no, ROLLBACK_ENDS_AFTER) {
+        if migration.nudge().is_some()
+            || migration.awaits_retired()
+            || !self.rollbacks.is_idle(no, ROLLBACK_ENDS_AFTER)
+        {
             return StepOutcome::Idle;
         }
         let action = MigrationAction::Complete { stragglers_max: migration.tally().not_returned() };

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use berth_core::migration::{MemberSource, MigrationSpec, Phase, Population, Selector};
 use berth_core::{DeviceId, MigrationAction, MigrationNo, Rejection, counted};
+use berth_reconcile::feature_level;
 use berth_store::machine::{RowDamage, Snapshot};
 
 use super::{Driver, StepOutcome};
@@ -26,6 +27,7 @@ struct SelectionExceptions {
     skipped: u64,
     /// Devices that an evacuation takes from other migrations.
     taken: u64,
+    /// Retired devices are omitted below feature level 9.
     retired: u64,
     /// Devices that changed after the scan, or had already left this migration.
     refused: u64,
@@ -181,7 +183,7 @@ fn scan_pages(
             };
             if selector.matches(snapshot.topology(), &device, &mapping, labels) {
                 let member = mapping.member;
-                if mapping.is_retired() {
+                if mapping.is_retired() && feature_level(snapshot) < 9 {
                     exceptions.retired += 1;
                 } else if member.is_some_and(|member| !snapshot.migrations().can_take_over(&member, no)) {
                     exceptions.skipped += 1;

@@ -119,6 +119,7 @@ impl<'a> Search<'a> {
             // Before its instruction, only a group or an earlier migration can move a member.
             _ => has_groups && !uses_pages,
         };
+        self.lookout.blind.lock().remove(&self.no);
         look.read_devices(is_uncovered).await?;
         let is_urgent = self.stage != Stage::Ended
             && unwatched > 0

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use berth_core::migration::{MemberOutcome, Migration};
+use berth_core::reconcile::DriftClass;
 use berth_core::{ChunkNo, DeviceId, HubNo, Mapping, MigrationNo};
 use berth_reconcile::{DRIFTS_MAX, DriftAspect, Term, feature_level, has_dps};
 use berth_store::machine::{RowDamage, Snapshot};
@@ -62,7 +63,7 @@ impl StragglerList {
             }
             tokio::task::yield_now().await;
         }
-        for device in devices_elsewhere(term) {
+        for device in devices_elsewhere(term).into_iter().chain(absent_members(term, &snapshot)) {
             let Ok(mapping) = snapshot.device(&device) else { continue };
             all.push((Straggler { device, left: None }, mapping, Need::Arrival));
         }
@@ -133,6 +134,19 @@ pub fn devices_elsewhere(term: &Term) -> Vec<DeviceId> {
         }
     }
     devices
+}
+
+/// Returns the instructed members that their hubs lack. A later turn retires those that stay absent.
+fn absent_members(term: &Term, snapshot: &Snapshot) -> Vec<DeviceId> {
+    let missing = term.drifts.recorded_devices(|_, drift| drift.class == DriftClass::Missing);
+    let is_instructed = |mapping: Mapping| {
+        mapping.member.is_some_and(|member| member.is_instructed)
+            && !snapshot.migrations().is_unreachable(&mapping)
+    };
+    missing
+        .into_iter()
+        .filter(|device| snapshot.device(device).ok().flatten().is_some_and(is_instructed))
+        .collect()
 }
 
 /// Returns true if an open migration, or one of `ended`, counts the device as unreachable.

@@ -35,9 +35,7 @@ impl Counter {
     fn add(&mut self, id: &str, mapping: &Mapping) {
         let Ok(device) = DeviceId::parse(id) else { return };
         let Some(hub) = mapping.hub else { return };
-        if mapping.is_retired() {
-            return;
-        }
+
         let registration = mapping.scope.zip(mapping.registration.resolve(&device));
         let class = Class {
             scope: mapping.scope,

@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::member_check::{
-    CheckAction, CheckFailure, CheckObservation, CheckRequest, GROUP_ELSEWHERE, KnownHubs, LeaderKnowledge,
-    MemberCheck,
+    CachedEnrollment, CheckAction, CheckFailure, CheckObservation, CheckRequest, GROUP_ELSEWHERE, KnownHubs,
+    LeaderKnowledge, MemberCheck,
 };
+use berth_core::reconcile::DPS_LAG_MS;
 use berth_core::{DeviceId, Epoch, EvidenceSource, MemberEvent, MemberUpdate, MigrationAction, Outcome};
 use berth_reconcile::{BULK_WRITE_MAX, EnrollmentUpdate, QueryError};
 use futures_util::StreamExt;
@@ -67,6 +68,8 @@ pub struct BatchRunner<'a> {
     pub context: &'a Context,
     pub migration: ActiveMigration,
     pub hubs: KnownHubs,
+    /// The time of the last change of the direction, a hub or a group. See [`Context::now_ms`].
+    pub changed_ms: u64,
 }
 
 impl BatchRunner<'_> {
@@ -121,8 +124,14 @@ impl BatchRunner<'_> {
 
         let epoch = member.epoch;
         let destination = member.state.destination;
+        let enrollment = term.cache.enrollment(&member.device, epoch, destination);
+        let redirected_for = match enrollment {
+            Some((CachedEnrollment::UpToDate, age)) => age,
+            _ => Duration::from_millis(self.context.now_ms().saturating_sub(self.changed_ms)),
+        };
         let known = LeaderKnowledge {
-            enrollment: term.cache.enrollment(&member.device, epoch, destination),
+            enrollment,
+            lag_left: Duration::from_millis(DPS_LAG_MS).saturating_sub(redirected_for),
             has_hook: scope.is_some_and(|scope| term.has_hook(scope)),
             hubs: Arc::clone(&self.hubs),
         };

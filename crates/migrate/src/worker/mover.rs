@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use berth_core::MigrationAction;
 use berth_core::member_check::{GROUP_WITHOUT_HOOK, KnownHubs};
-use berth_core::migration::Migration;
 use berth_reconcile::{BULK_WRITE_MAX, millis};
 
 use super::batch::{BatchRunner, BatchSummary};
@@ -295,8 +294,12 @@ impl Mover {
         for member in &members {
             self.marks.wake(member);
         }
-        let runner =
-            BatchRunner { context: &self.context, migration: self.migration, hubs: Arc::clone(&self.hubs) };
+        let runner = BatchRunner {
+            context: &self.context,
+            migration: self.migration,
+            hubs: Arc::clone(&self.hubs),
+            changed_ms: self.created_ms + u64::from(self.changed_s) * 1_000,
+        };
         let is_large = members.len() >= BULK_WRITE_MAX;
         let mut summary = runner.run(members, blocked).await;
         if let Some(scope) = self.context.scope
@@ -347,9 +350,17 @@ impl Mover {
     /// Returns true if the migration moves forward and all members of its released waves are instructed.
     fn is_fully_instructed(&self) -> bool {
         let snapshot = self.context.term.directory.newest();
-        let counts =
-            snapshot.migrations().get(self.migration.no).map(Migration::released_tally).unwrap_or_default();
-        !self.migration.direction.is_rollback() && counts.instructed() == counts.total()
+        let Some(migration) = snapshot.migrations().get(self.migration.no) else { return true };
+        let counts = migration.released_tally();
+        !self.migration.direction.is_rollback()
+            && counts.instructed() == counts.total()
+            && !migration.awaits_retired()
+    }
+
+    /// Returns true once a whole pass has redirected the live members. One that is blocked does not hold the retired ones.
+    pub(super) fn has_served_live_members(&self) -> bool {
+        let kind = if self.migration.direction.is_rollback() { PassKind::Poll } else { PassKind::Instruct };
+        self.passes.get(&kind).is_some_and(|pass| pass.is_repeated)
     }
 
     /// Returns the number of chunks with members of this scope, or `None` while the index is incomplete.

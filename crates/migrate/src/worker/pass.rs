@@ -17,7 +17,7 @@ const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PassKind {
-    /// Checks the uninstructed members that are due.
+    /// Checks the uninstructed members that are due, and the retired ones.
     Instruct,
     /// Checks the instructed members that are due, and queries the hubs about all members that wait.
     Poll,
@@ -40,7 +40,7 @@ pub(super) struct MemberPass {
     pub(super) has_deferred: bool,
     pub(super) not_before_ms: u64,
     /// False for a leader's first pass.
-    is_repeated: bool,
+    pub(super) is_repeated: bool,
     /// The position in `PASS_INTERVALS` that follows this pass if it makes no progress.
     idle_position: u32,
 }

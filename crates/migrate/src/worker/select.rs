@@ -83,6 +83,14 @@ impl Mover {
             }
             let Some(state) = MoveState::pending(snapshot.migrations(), &mapping) else { continue };
             let member = PendingMember { chunk, position, device, epoch: mapping.epoch, state };
+            if state.is_retired {
+                match kind {
+                    PassKind::Instruct if self.has_served_live_members() => members.push(member),
+                    PassKind::Instruct => pass.has_progress = true,
+                    PassKind::Poll | PassKind::Turn => {}
+                }
+                continue;
+            }
             let is_due = self.marks.is_due(&member);
             let is_selected = match kind {
                 PassKind::Instruct => is_due && !state.is_instructed,

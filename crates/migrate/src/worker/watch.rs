@@ -131,7 +131,7 @@ impl Mover {
             let mapping = snapshot.device(&member.device).ok().flatten();
             let mapping = mapping.filter(|mapping| mapping.epoch == member.epoch);
             match mapping.and_then(|mapping| MoveState::pending(snapshot.migrations(), &mapping)) {
-                Some(state) if state.is_instructed => {
+                Some(state) if state.is_instructed && !state.is_retired => {
                     member.state = state;
                     if !recent.has_answered
                         && self.context.moves.nudges.has_answered(&member.device, member.epoch)

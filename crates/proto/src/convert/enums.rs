@@ -69,7 +69,9 @@ pub fn outcome_message(outcome: MemberOutcome) -> (v1::MemberOutcome, v1::Stragg
         MemberOutcome::StragglerFound => (Outcome::Straggler, Reason::Unspecified),
         MemberOutcome::Diverted => (Outcome::Diverted, Reason::Unspecified),
         MemberOutcome::ChangedElsewhere => (Outcome::ChangedElsewhere, Reason::Unspecified),
-        MemberOutcome::Removed => (Outcome::Removed, Reason::Unspecified),
+        MemberOutcome::Removed | MemberOutcome::Retired | MemberOutcome::RetiredSkipped => {
+            (Outcome::Removed, Reason::Unspecified)
+        }
         MemberOutcome::Cancelled => (Outcome::Cancelled, Reason::Unspecified),
         MemberOutcome::RolledBack => (Outcome::RolledBack, Reason::Unspecified),
     }

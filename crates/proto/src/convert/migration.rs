@@ -394,7 +394,7 @@ pub fn migration_message(topology: &Topology, migration: &Migration) -> v1::Migr
         }),
         phase: phase_message(head.phase) as i32,
         paused_in: head.paused_in.map_or(0, |phase| phase_message(phase) as i32),
-        population: head.population,
+        population: migration.live_population(),
         members: Some(member_counts(&migration.tally(), spec.mode)),
         outcomes: Some(outcomes_message(&head.outcomes)),
         waves: waves

@@ -190,8 +190,10 @@ pub fn encode_migration_head(head: &MigrationHead) -> Vec<u8> {
     let disk_route =
         |(key, stamp): &(RouteKey, StampNo)| DiskTurnedRoute { key: key.to_string(), stamp: stamp.0 };
     let mut outcomes = head.outcomes.counts().to_vec();
-    // Feature level 6 added the last outcome. Without it, the row must equal that of an older node.
-    outcomes.pop_if(|found| *found == 0);
+    // Later feature levels have added outcomes. Without them, the row must equal that of an older node.
+    while outcomes.len() > MemberOutcome::StragglerFound as usize && outcomes.last() == Some(&0) {
+        outcomes.pop();
+    }
     encode_versioned(&DiskMigrationHead {
         no: head.no.0,
         phase: u32::from(head.phase as u8),
@@ -292,6 +294,7 @@ pub fn encode_pair_counts(pair: &PairCounts) -> Vec<u8> {
         folded_at_source: pair.finalized_at_source,
         folded_at_target: pair.finalized_at_target,
         failed: pair.failed,
+        retired: if pair.retired.total() > 0 { pair.retired.counts().to_vec() } else { Vec::new() },
     })
 }
 
@@ -303,6 +306,7 @@ pub fn decode_pair_counts(bytes: &[u8]) -> Result<PairCounts, CodecError> {
         finalized_at_source: disk.folded_at_source,
         finalized_at_target: disk.folded_at_target,
         failed: disk.failed,
+        retired: MemberTally::from_counts(counts(TYPE_NAME, &disk.retired)?),
     })
 }
 

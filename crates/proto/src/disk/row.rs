@@ -17,7 +17,8 @@
 //! 3 bytes    target hub number                                           }
 //! 2 bytes    flips seen                                                  }
 //! byte       bit 0 instructed, bit 1 settled,                            }
-//!            bits 2-3 origin at the source, bit 4 came online            }
+//!            bits 2-3 origin at the source, bit 4 came online,           }
+//!            bit 5 retired                                               }
 //! ```
 //! Integers are little-endian. The most common update, a change of hub, overwrites bytes in place. Each
 //! mapping has exactly one encoding, so equal mappings have equal digests.
@@ -42,6 +43,7 @@ const INSTRUCTED: u8 = 1;
 const SETTLED: u8 = 1 << 1;
 const SOURCE_ORIGIN_SHIFT: u8 = 2;
 const CAME_ONLINE: u8 = 1 << 4;
+const RETIRED: u8 = 1 << 5;
 
 /// Appends an encoded mapping to `out`.
 ///
@@ -101,7 +103,8 @@ fn put_member(out: &mut Vec<u8>, member: &Member) -> Result<(), CodecError> {
     let instructed = if member.is_instructed { INSTRUCTED } else { 0 };
     let settled = if member.is_settled { SETTLED } else { 0 };
     let online = if member.came_online { CAME_ONLINE } else { 0 };
-    out.push(instructed | settled | online | (member.source_origin as u8) << SOURCE_ORIGIN_SHIFT);
+    let retired = if member.is_retired { RETIRED } else { 0 };
+    out.push(instructed | settled | online | retired | (member.source_origin as u8) << SOURCE_ORIGIN_SHIFT);
     Ok(())
 }
 
@@ -170,8 +173,8 @@ fn take_member(reader: &mut ByteReader<'_>) -> Result<Member, CodecError> {
     let flags = reader.u8()?;
     let came_online = flags & CAME_ONLINE != 0;
     // Unknown high bits make the origin invalid, so flags from a newer version are rejected.
-    let source_origin =
-        Origin::from_byte((flags & !CAME_ONLINE) >> SOURCE_ORIGIN_SHIFT).ok_or_else(|| unknown(flags))?;
+    let source_origin = Origin::from_byte((flags & !(CAME_ONLINE | RETIRED)) >> SOURCE_ORIGIN_SHIFT)
+        .ok_or_else(|| unknown(flags))?;
     let (is_instructed, is_settled) = (flags & INSTRUCTED != 0, flags & SETTLED != 0);
     Ok(Member {
         migration,
@@ -182,6 +185,7 @@ fn take_member(reader: &mut ByteReader<'_>) -> Result<Member, CodecError> {
         is_instructed,
         is_settled,
         came_online,
+        is_retired: flags & RETIRED != 0,
         source_origin,
     })
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use berth_azure::dps::{AttestationKind, IndividualEnrollment, RegistrationState};
 use berth_azure::hub::{self, Twin};
+use berth_azure::id::Etag;
 use berth_consensus::fence::{FenceError, WritePermit};
 use berth_core::member_check::EnrollmentPolicy;
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
@@ -183,6 +184,10 @@ pub struct EnrollmentRecord {
 }
 
 impl EnrollmentRecord {
+    pub(crate) fn etag(&self) -> Option<&Etag> {
+        self.body.as_ref()?.etag.as_ref()
+    }
+
     /// Returns false if the registration or the enrollment names another device.
     pub fn belongs_to(&self, device: &DeviceId) -> bool {
         if let ObservedRegistration::Assigned { device: named, .. } = &self.state {

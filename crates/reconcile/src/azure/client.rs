@@ -141,8 +141,7 @@ impl Authority for AzureAuthority {
                 .map_err(|e| AuthorityError::InvalidResponse(e.to_string()))?;
             match self.hub(hub).await?.identity(&azure_id).await {
                 Ok(identity) => Ok(observe_identity(&identity)),
-                // A proxy or a hub in a failover can answer 404 too, but without this code.
-                Err(error) if error.code() == Some(404_001) => Ok(ObservedIdentity::Missing),
+                Err(error) if error.is_device_not_found() => Ok(ObservedIdentity::Missing),
                 Err(error) => Err(classify_hub_error(error)),
             }
         })
@@ -274,7 +273,9 @@ impl Authority for AzureAuthority {
                     "the device responded with status {}",
                     response.status
                 ))),
-                Err(error @ (AzureError::NotOnline { .. } | AzureError::NotFound { .. })) => {
+                Err(error)
+                    if error.is_device_not_found() || matches!(error, AzureError::NotOnline { .. }) =>
+                {
                     Err(AuthorityError::Undelivered(error.to_string()))
                 }
                 Err(error) => Err(classify_hub_error(error)),

@@ -63,6 +63,9 @@ pub fn classify_error(error: AzureError) -> AuthorityError {
 }
 
 pub(super) fn classify_hub_error(error: AzureError) -> AuthorityError {
+    if error.is_hub_away() {
+        return AuthorityError::Unavailable(error.to_string());
+    }
     match hub_refusal(&error) {
         Some(refusal) => AuthorityError::HubRefused(refusal, error.to_string()),
         None => classify_error(error),

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use berth_azure::hub::{Configuration, Identity, Service, Twin};
-use berth_azure::{AzureError, IfMatch, Missing, id};
+use berth_azure::hub::{Configuration, ConnectionState, Identity, Service, Twin};
+use berth_azure::{AzureError, IfMatch, id};
 use berth_core::limits::HUB_PERCENT;
 use berth_core::reconcile::ObservedIdentity;
 use berth_core::{DeviceId, Hub};
@@ -33,13 +33,20 @@ pub(crate) struct HubProbe {
     pub(crate) responds: Option<bool>,
     pub(crate) is_out_of_messages: bool,
     pub(crate) refuses_twins: bool,
+    /// The hub has failed the probe with an answer that Berth does not know. DPS may still be able to use it.
+    pub(crate) is_erratic: bool,
     /// The hub shows its twins or its registry to Berth.
     pub(crate) is_readable: bool,
 }
 
 impl HubProbe {
-    pub(crate) const SILENT: Self =
-        Self { responds: Some(false), is_out_of_messages: false, refuses_twins: false, is_readable: false };
+    pub(crate) const SILENT: Self = Self {
+        responds: Some(false),
+        is_out_of_messages: false,
+        refuses_twins: false,
+        is_erratic: false,
+        is_readable: false,
+    };
 }
 
 /// The result of a conditional write of an identity.
@@ -92,6 +99,12 @@ impl Azure {
         let id = azure_id(device)?;
         let read = |service: Service| async move { unless_missing(service.twin(&id).await) };
         self.twin_gate(hub).call(GET_TWIN, priority, || self.at_hub(hub, read)).await
+    }
+
+    /// Returns false also if the twin cannot be read.
+    pub(crate) async fn is_connected(&self, hub: &Hub, device: &DeviceId) -> bool {
+        let twin = self.twin(hub, device, Priority::Urgent).await;
+        matches!(twin, Ok(Some(twin)) if twin.connection_state == Some(ConnectionState::Connected))
     }
 
     pub async fn edge_agent_twin(
@@ -153,11 +166,15 @@ impl Azure {
     pub(crate) async fn probe(&self, hub: &Hub) -> Option<HubProbe> {
         let service = self.access.authority.hub_service(&hub.name).await.ok()?;
         let id = id::DeviceId::new(PROBE_DEVICE).ok()?;
+        let mut is_erratic = false;
         // One failed call is no outage.
         for _ in 0..2 {
             match service.twin(&id).await {
                 Err(AzureError::Credential { .. }) => return None,
-                Err(error) if is_outage(&error) => self.node.metrics.record_azure_call(GET_TWIN, "away"),
+                Err(error) if !is_sign_of_life(&error) => {
+                    self.node.metrics.record_azure_call(GET_TWIN, "away");
+                    is_erratic = matches!(classify_hub_error(error), AuthorityError::InvalidResponse(_));
+                }
                 twin => {
                     self.node.metrics.record_azure_call(GET_TWIN, "ok");
                     let refuses_twins = is_refused(&twin);
@@ -175,11 +192,12 @@ impl Azure {
                         is_out_of_messages,
                         refuses_twins,
                         is_readable,
+                        is_erratic: false,
                     });
                 }
             }
         }
-        Some(HubProbe::SILENT)
+        Some(HubProbe { is_erratic, ..HubProbe::SILENT })
     }
 
     /// Replaces an identity if its etag is unchanged.
@@ -271,7 +289,7 @@ fn azure_id(device: &DeviceId) -> QueryResult<id::DeviceId> {
 fn unless_missing<T>(result: Result<T, AzureError>) -> Result<Option<T>, AuthorityError> {
     match result {
         Ok(found) => Ok(Some(found)),
-        Err(error) if error.is_missing(Missing::Device) => Ok(None),
+        Err(error) if error.is_device_not_found() => Ok(None),
         Err(error) => Err(classify_hub_error(error)),
     }
 }
@@ -281,7 +299,11 @@ fn is_refused<T>(result: &Result<T, AzureError>) -> bool {
     matches!(classify_hub_error(error.clone()), AuthorityError::NoAccess(_) | AuthorityError::HubRefused(..))
 }
 
-fn is_outage(error: &AzureError) -> bool {
-    matches!(error, AzureError::Unavailable { .. })
-        || matches!(classify_hub_error(error.clone()), AuthorityError::Unavailable(_))
+/// Returns true for the errors that a working hub gives. A wrong key or a Basic tier is no outage.
+fn is_sign_of_life(error: &AzureError) -> bool {
+    match error {
+        AzureError::Throttled { .. } => true,
+        AzureError::Unauthorized { .. } | AzureError::Forbidden { .. } => !error.is_hub_away(),
+        _ => error.is_device_not_found(),
+    }
 }

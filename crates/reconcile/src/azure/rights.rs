@@ -47,10 +47,11 @@ impl Probes {
                 self.granted.push(right);
                 return Some(value);
             }
-            Err(AzureError::NotFound {
-                missing: Missing::Device | Missing::Enrollment | Missing::Registration,
-                ..
-            }) => self.granted.push(right),
+            Err(error) if error.is_hub_away() => self.failure = Some(error),
+            Err(error) if error.is_device_not_found() => self.granted.push(right),
+            Err(AzureError::NotFound { missing: Missing::Enrollment | Missing::Registration, .. }) => {
+                self.granted.push(right)
+            }
             Err(error) if is_denial(&error) => self.denied.push((right, error)),
             Err(error) => self.failure = Some(error),
         }

@@ -39,6 +39,7 @@ impl SweepRun {
             registration,
             identities: &Identities::new(),
             trigger: VerifyTrigger::Sweep,
+            absent_ms: 0,
             now: Timestamp(self.term.clock.now_ms()),
             feature_level: feature_level(snapshot),
         };
@@ -47,7 +48,12 @@ impl SweepRun {
             Some(Mapping { scope: None, .. }) => judge_other_scope(
                 snapshot.topology(),
                 &input,
-                OtherScope { id, own: &ObservedRegistration::NotEnrolled, is_new: false },
+                OtherScope {
+                    id,
+                    own: &ObservedRegistration::NotEnrolled,
+                    is_new: false,
+                    is_connected: false,
+                },
             ),
             Some(_) => return None,
         };

@@ -71,7 +71,9 @@ pub fn compare_enrollment(
 }
 
 pub fn compare_enrolled_hub(topology: &Topology, row: &EnrollmentRow, mapping: &Mapping) -> Option<Suspect> {
-    let verdict = judge_enrollment(topology, mapping, Some((&row.policy, &ObservedRegistration::Unassigned)));
+    let state =
+        if row.is_disabled { ObservedRegistration::Disabled } else { ObservedRegistration::Unassigned };
+    let verdict = judge_enrollment(topology, mapping, Some((&row.policy, &state)));
     (verdict != EnrollmentVerdict::Agrees).then(|| Suspect::EnrolledElsewhere(row.device.clone()))
 }
 
@@ -104,7 +106,7 @@ pub fn compare_registration(
             // The hub listing reveals whether the identity is disabled.
             let is_registered = matches!(mapping.status, Status::Assigned | Status::Disabled);
             let stays_retired = mapping.is_retired() && !dps_state.follows(mapping);
-            if agrees && (is_registered || stays_retired) { None } else { known() }
+            if (agrees && is_registered) || stays_retired { None } else { known() }
         }
         ObservedRegistration::Disabled if mapping.status == Status::Disabled => None,
         ObservedRegistration::Assigning if mapping.status == Status::Enrolling => None,

@@ -6,25 +6,33 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use berth_core::{Backoff, HubNo, Mapping, Scope, ScopeNo, Status};
+use berth_core::{Backoff, HubNo, Scope, ScopeNo};
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 
 use super::report::SweepTarget;
 use super::run::{Occasion, SweepRun, run_early_sweep};
 use crate::azure::gate::Priority;
-use crate::directory::fold_devices;
+use crate::directory::count_mappings;
 use crate::leader::Leader;
 use crate::term::Term;
 
 const COUNT_INTERVAL: Duration = Duration::from_mins(5);
-/// A scope is swept when one in this many of its devices has changed. Its pages then cost about one call for each.
+/// A sweep starts when one in this many of the rows that it will list has changed. It then costs about one call for each.
 const CHANGED_ONE_IN: u64 = 100;
-/// The waits after sweeps that have found nothing, as for a hub whose count is always wrong.
+/// The waits after sweeps that have not explained the change, as for a hub whose count is always wrong.
 const EMPTY_SWEEP_DELAYS: Backoff = Backoff::new(Duration::from_mins(10), Duration::from_hours(24));
 
-/// The difference of each hub's surplus from its baseline, unless it is 0.
-type Changes = BTreeMap<HubNo, u64>;
+/// The hubs whose surplus differs from their baseline.
+type Changes = BTreeMap<HubNo, Change>;
+
+struct Change {
+    /// The difference, less the members that can explain it.
+    devices: u64,
+    /// The hub's count.
+    rows: u64,
+}
 
 struct CountWatch<'a> {
     leader: &'a Leader,
@@ -46,7 +54,7 @@ pub(crate) async fn watch_counts(leader: &Leader) {
             }
         };
         if !hubs.is_empty() && hub_sweep.is_empty() {
-            hub_sweep.push(watch.sweep(scopes, hubs));
+            hub_sweep.push(watch.sweep(scopes, hubs).map(drop));
         }
     }
 }
@@ -62,15 +70,19 @@ impl CountWatch<'_> {
         if scopes.is_empty() {
             return Default::default();
         }
-        self.sweep(scopes.clone(), scopes.iter().map(|scope| SweepTarget::Scope(scope.no)).collect()).await;
-        let changes = count_changes(term).await;
-        scopes.retain(|scope| has_changed(term, scope, &changes));
+        let changes = self
+            .sweep(scopes.clone(), scopes.iter().map(|scope| SweepTarget::Scope(scope.no)).collect())
+            .await;
+        scopes.retain(|scope| {
+            let rows = changes_of(scope, &changes).map(|change| change.rows).sum();
+            has_changed(term, scope, &changes) && is_worth_listing(scope, &changes, rows)
+        });
         let linked = scopes.iter().flat_map(|scope| &scope.linked_hubs);
         let hubs = linked.filter(|no| changes.contains_key(no)).map(|no| SweepTarget::Hub(*no)).collect();
         (scopes, hubs)
     }
 
-    /// Returns true if the scope is due. It then waits longer for its next turn, unless the sweep finds something.
+    /// Returns true if the scope is due. It then waits longer for its next turn, unless the sweep explains the change.
     fn take_turn(&self, scope: &Scope, changes: &Changes) -> bool {
         let term = &self.leader.term;
         let now = term.clock.monotonic();
@@ -86,68 +98,77 @@ impl CountWatch<'_> {
         true
     }
 
-    async fn sweep(&self, scopes: Vec<Scope>, targets: BTreeSet<SweepTarget>) {
+    /// Returns the changes that remain after the sweep.
+    async fn sweep(&self, scopes: Vec<Scope>, targets: BTreeSet<SweepTarget>) -> Changes {
         let report = run_early_sweep(self.leader, &targets, Occasion::Count).await;
-        if report.adopted + report.repaired > 0 {
-            self.waits.lock().retain(|no, _| scopes.iter().all(|scope| scope.no != *no));
+        let changes = count_changes(&self.leader.term).await;
+        for scope in scopes {
+            if report.adopted + report.repaired > 0 || !has_changed(&self.leader.term, &scope, &changes) {
+                self.waits.lock().remove(&scope.no);
+            }
         }
+        changes
     }
 }
 
-fn has_changed(term: &Term, scope: &Scope, changes: &Changes) -> bool {
-    let changed: u64 = scope.linked_hubs.iter().filter_map(|no| changes.get(no)).sum();
-    changed >= (term.directory.newest().scope_devices(scope.no) / CHANGED_ONE_IN).max(1)
+fn changes_of<'c>(scope: &Scope, changes: &'c Changes) -> impl Iterator<Item = &'c Change> {
+    scope.linked_hubs.iter().filter_map(|no| changes.get(no))
 }
 
-/// Counts the online hubs that have a baseline. It omits those of open migrations, whose counts change anyway.
+/// Returns true if the changes justify a listing of the scope. It can have far more enrollments than devices.
+fn has_changed(term: &Term, scope: &Scope, changes: &Changes) -> bool {
+    let listed = term.swept.lock().scope_rows.get(&scope.no).copied().unwrap_or(0);
+    is_worth_listing(scope, changes, listed.max(term.directory.newest().scope_devices(scope.no)))
+}
+
+fn is_worth_listing(scope: &Scope, changes: &Changes, rows: u64) -> bool {
+    let changed: u64 = changes_of(scope, changes).map(|change| change.devices).sum();
+    changed >= (rows / CHANGED_ONE_IN).max(1)
+}
+
+/// Counts the online hubs that have a baseline.
 async fn count_changes(term: &Term) -> Changes {
     let snapshot = term.directory.newest();
     let topology = snapshot.topology();
-    let mut baselines = term.swept.lock().baselines.clone();
-    for (source, target) in snapshot.migrations().open().flat_map(|migration| migration.hub_pairs()) {
-        baselines.remove(&source);
-        baselines.remove(&target);
-    }
-    let surpluses = join_all(baselines.into_iter().map(async |(no, baseline)| {
+    let baselines = term.swept.lock().baselines.clone();
+    let counts = join_all(baselines.into_iter().map(async |(no, baseline)| {
         let hub = topology.hub(no).filter(|hub| !topology.is_offline(hub))?;
-        Some((no, term.azure.count_identities(hub, Priority::Urgent).await?.saturating_sub(baseline)))
+        Some((no, baseline, term.azure.count_identities(hub, Priority::Urgent).await?))
     }));
-    let counts = Vec::from_iter(surpluses.await.into_iter().flatten());
+    let counts = Vec::from_iter(counts.await.into_iter().flatten());
     let mut changes = Changes::new();
     if !counts.is_empty()
-        && let Some(mapped) = count_mappings(term).await
+        && let Some(mapped) = count_mappings(&term.directory.newest()).await
     {
-        for (no, count) in counts {
-            changes.insert(no, count.abs_diff(mapped.get(&no).copied().unwrap_or(0)).min(u32::MAX.into()));
+        for (no, baseline, count) in counts {
+            let difference = count.saturating_sub(baseline).abs_diff(mapped.get(&no).copied().unwrap_or(0));
+            let devices =
+                difference.saturating_sub(snapshot.migrations().unsettled_at(no)).min(u32::MAX.into());
+            changes.insert(no, Change { devices, rows: count.unsigned_abs().min(u32::MAX.into()) });
         }
     }
-    changes.retain(|_, change| *change > 0);
-    term.swept.lock().suggested_changes = changes.values().sum();
+    changes.retain(|_, change| change.devices > 0);
+    term.swept.lock().suggested_changes = changes.values().map(|change| change.devices).sum();
     changes
-}
-
-/// Counts the mappings of each hub that should have an identity there.
-pub(crate) async fn count_mappings(term: &Term) -> Option<BTreeMap<HubNo, i64>> {
-    let count = |counts: &mut BTreeMap<HubNo, i64>, _: &str, mapping: &Mapping| {
-        if let Some(hub) = mapping.hub
-            && matches!(mapping.status, Status::Assigned | Status::Disabled)
-        {
-            *counts.entry(hub).or_default() += 1;
-        }
-    };
-    fold_devices(&term.directory.newest(), BTreeMap::new(), count).await.ok()
 }
 
 impl SweepRun {
     /// Records the end of this sweep, and the surplus of each hub that it has compared.
     pub(super) async fn store_baselines(&self) {
-        let Some(mapped) = count_mappings(&self.term).await else { return };
+        let Some(mapped) = count_mappings(&self.term.directory.newest()).await else { return };
         let listed = self.listed_rows.lock().clone();
         let mut swept = self.term.swept.lock();
         swept.ended_ms = Some(self.term.clock.now_ms());
-        for (no, rows) in listed {
-            swept.baselines.insert(no, rows as i64 - mapped.get(&no).copied().unwrap_or(0));
-            swept.suggested_changes = 0;
+        for (target, rows) in listed {
+            match target {
+                SweepTarget::Scope(no) => {
+                    swept.scope_rows.insert(no, rows as u64);
+                }
+                SweepTarget::Hub(no) => {
+                    swept.baselines.insert(no, rows as i64 - mapped.get(&no).copied().unwrap_or(0));
+                    swept.suggested_changes = 0;
+                }
+            }
         }
     }
 }

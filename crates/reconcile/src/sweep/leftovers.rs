@@ -8,16 +8,37 @@ use berth_store::machine::Snapshot;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::compare::Suspect;
-use super::run::SweepRun;
+use super::run::{Occasion, SweepRun};
 use crate::directory::is_in_transit;
 use crate::drift::list::DriftAspect;
 use crate::outcome::Finding;
 
 impl SweepRun {
     /// Returns true if a verification would only repeat what is known. The report still counts the suspect's drift.
-    pub(super) fn is_known(&self, snapshot: &Snapshot, suspect: &Suspect, mapping: Option<&Mapping>) -> bool {
+    pub(super) async fn is_known(
+        &self,
+        snapshot: &Snapshot,
+        suspect: &Suspect,
+        mapping: Option<&Mapping>,
+    ) -> bool {
         if mapping.is_some_and(|mapping| is_in_transit(snapshot, mapping) && fits_transit(suspect, mapping)) {
             return true;
+        }
+        match (suspect, &self.occasion) {
+            // An enrollment in another scope may be an unused copy. A hub's listing shows if it has caused an identity.
+            (Suspect::OtherScope(.., None), Occasion::Count) => return true,
+            (Suspect::OtherScope(.., None), Occasion::Requested(options)) if options.scope.is_some() => {
+                return false;
+            }
+            // A row does not show that a retired device has begun to use a leftover.
+            (Suspect::Identity(no, row), _) if mapping.is_some_and(Mapping::is_retired) => {
+                if let Some(hub) = snapshot.topology().hub(*no)
+                    && self.term.azure.is_connected(hub, &row.device).await
+                {
+                    return false;
+                }
+            }
+            _ => {}
         }
         let Some((hash, aspect)) = self.fingerprint(suspect, mapping) else { return false };
         let Some(drift) = self.term.swept.lock().leftover(hash) else { return false };
@@ -54,7 +75,7 @@ impl SweepRun {
                 row.identity.status()?.hash(&mut hasher);
                 DriftAspect::StrayIdentity(*hub)
             }
-            Suspect::OtherScope(_, _, scope, Some(updated)) => {
+            Suspect::OtherScope(_, _, scope, updated) => {
                 (scope, updated).hash(&mut hasher);
                 DriftAspect::OtherScope
             }

@@ -1,6 +1,6 @@
 //! Lists one DPS instance or hub page by page, and verifies suspects in batches along the way.
 
-use berth_core::reconcile::{DriftClass, ObservedIdentity, ObservedRegistration};
+use berth_core::reconcile::{DriftClass, ObservedIdentity, ObservedRegistration, judge_retired_in_group};
 use berth_core::{DeviceId, EvidenceSource, Hub, RegistrationId, Scope, Status};
 use berth_store::machine::Snapshot;
 
@@ -14,6 +14,7 @@ use super::run::{SweepError, SweepRun, damaged};
 use crate::azure::gate::Priority;
 use crate::azure::listing::{EnrollmentRow, GroupRow, Listing};
 use crate::azure::pages::Pages;
+use crate::drift::list::DriftAspect;
 use crate::ids::pass::EnrollmentPass;
 use crate::outcome::FailureCause;
 
@@ -64,7 +65,7 @@ impl SweepRun {
         if malformed == 0 {
             self.complete.lock().insert(target);
         }
-        self.listed_rows.lock().insert(hub.no, progress.hashes.len() + malformed);
+        self.listed_rows.lock().insert(target, progress.hashes.len() + malformed);
         Ok(progress.hashes)
     }
 
@@ -76,6 +77,7 @@ impl SweepRun {
             self.list_registrations(scope, &group, &mut pass, &mut progress).await?;
         }
         self.complete.lock().insert(SweepTarget::Scope(scope.no));
+        self.listed_rows.lock().insert(SweepTarget::Scope(scope.no), progress.hashes.len());
         Ok(progress.hashes)
     }
 
@@ -195,6 +197,20 @@ impl SweepRun {
                     continue;
                 }
                 let topology = snapshot.topology();
+                if let Some((mapping, recorded)) = mapping.as_ref().zip(row.recorded_hub.as_ref())
+                    && mapping.scope == Some(scope.no)
+                    && let Some(drift) = judge_retired_in_group(topology, mapping, &group.policy, recorded)
+                {
+                    self.count(
+                        &self.term.drifts.update(
+                            device,
+                            DriftAspect::EnrolledHub,
+                            Some(drift),
+                            Some(scope.no),
+                        ),
+                        true,
+                    );
+                }
                 let suspect = compare_registration(
                     topology,
                     scope,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use berth_core::{DeviceId, HubName, HubNo, Revision, ScopeNo};
+use berth_core::{DeviceId, HubName, Revision, ScopeNo};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
@@ -49,8 +49,8 @@ pub(super) struct SweepRun {
     pub(super) started_ms: u64,
     pub(super) start_revision: Revision,
     pub(super) occasion: Occasion,
-    /// The length of each hub's listing.
-    pub(super) listed_rows: Mutex<BTreeMap<HubNo, usize>>,
+    /// The length of each listing.
+    pub(super) listed_rows: Mutex<BTreeMap<SweepTarget, usize>>,
     /// Hashes in memory, over all current listings.
     hash_count: AtomicUsize,
     verified: Mutex<HashSet<u64>>,
@@ -277,7 +277,7 @@ impl SweepRun {
         tracing::warn!(%problem, "sweep skipped a target");
         self.update_report(|report| report.add_problem(problem));
         self.complete.lock().remove(&plan.target);
-        self.listed_rows.lock().retain(|no, _| SweepTarget::Hub(*no) != plan.target);
+        self.listed_rows.lock().remove(&plan.target);
     }
 
     pub(super) fn is_complete(&self, target: SweepTarget) -> bool {

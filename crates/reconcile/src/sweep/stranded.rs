@@ -116,7 +116,7 @@ impl SweepRun {
         };
         let is_covered =
             |member: Member| member.is_settled || is_evacuated(member.source) || is_evacuated(member.target);
-        let is_free = |mapping: &Mapping| !mapping.member.is_some_and(is_covered) && !mapping.is_retired();
+        let is_free = |mapping: &Mapping| !mapping.member.is_some_and(is_covered);
         matches!(self.occasion, Occasion::Evacuation(_))
             && mapping.is_none_or(is_free)
             && (may_be_there || self.enrolled_hub(policy).is_some())

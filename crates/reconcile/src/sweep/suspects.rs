@@ -45,7 +45,7 @@ impl SweepRun {
     async fn verify_suspect(&self, suspect: Suspect) -> Result<(), SweepError> {
         let snapshot = self.term.directory.newest();
         let mapping = snapshot.device(suspect.device()).map_err(damaged)?;
-        if self.is_known(&snapshot, &suspect, mapping.as_ref()) {
+        if self.is_known(&snapshot, &suspect, mapping.as_ref()).await {
             return Ok(());
         }
         // The other checks are partial, so they do not count as the device's verification.

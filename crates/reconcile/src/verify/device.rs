@@ -91,7 +91,11 @@ impl Verifier {
         };
         let ((verdict, proof), registration) =
             verdict.await.inspect_err(|error| self.cache_failure(device, epoch, error))?;
-        if proof == Proof::Absent
+        // After a move, the record of a retired device names its former hub, so the mapped hub has not been read.
+        let stays_retired = query.purpose != VerifyTrigger::Move
+            && query.mapping.is_retired()
+            && matches!(verdict, Verdict::Negative { .. });
+        if (proof == Proof::Absent || stays_retired)
             && let Some(found) = self.explain_absence(query, &registration, &verdict, priority).await?
         {
             return Ok(found);
@@ -103,6 +107,9 @@ impl Verifier {
         if proof != Proof::Full && query.purpose != VerifyTrigger::Move {
             // The device may now depend on an identity that was listed as a duplicate.
             self.term.drifts.retain(device, |aspect, drift| !is_second_identity(aspect, drift));
+        }
+        if matches!(proof, Proof::Registry | Proof::Full) {
+            self.term.cache.forget_absence(device);
         }
         let (finding, ttl_ms) = match verdict {
             Verdict::Write(assign) => {
@@ -121,6 +128,10 @@ impl Verifier {
             }
             Verdict::Confirmed => (Finding::Confirmed, CONFIRMED_TTL_MS),
             Verdict::Drift(drift) => (Finding::Drift(drift), DRIFT_TTL_MS),
+            Verdict::Negative { kind: kind @ NoHubReason::Missing, drift, .. } => (
+                Finding::Negative { kind, drift },
+                millis(self.term.cache.put_absence(device, epoch, &registration)),
+            ),
             Verdict::Negative { kind, ttl_ms, drift } => (Finding::Negative { kind, drift }, ttl_ms),
         };
         Ok(Verification { proof, ..self.record_finding(query, epoch, finding, ttl_ms) })
@@ -137,7 +148,7 @@ impl Verifier {
         let DeviceQuery { device, mapping, snapshot, .. } = query;
         let has_moved = registration
             .assigned_hub(snapshot.topology(), device)
-            .is_some_and(|hub| mapping.hub != Some(hub));
+            .is_some_and(|hub| mapping.hub != Some(hub) && !mapping.is_retired());
         if has_moved || *registration == ObservedRegistration::Assigning || is_in_transit(snapshot, mapping) {
             return Ok(None);
         }
@@ -194,6 +205,7 @@ impl Verifier {
             registration,
             identities: &Identities::new(),
             trigger: query.purpose,
+            absent_ms: self.term.cache.absent_ms(&query.device, query.mapping.epoch, registration),
             now: Timestamp(self.term.clock.now_ms()),
             feature_level: feature_level(&query.snapshot),
         };
@@ -224,7 +236,10 @@ impl Verifier {
                 let (absence, ttl_ms) = match theirs.status {
                     None | Some(Status::Assigned) => (None, CONFIRMED_TTL_MS),
                     Some(Status::Enrolling) => (Some(NoHubReason::Enrolling), ASSIGNING_TTL_MS),
-                    Some(Status::Unassigned) => (Some(NoHubReason::Unassigned), NEGATIVE_TTL_MS),
+                    Some(Status::Unassigned) => {
+                        self.term.swept.lock().retirements += 1;
+                        (Some(NoHubReason::Unassigned), ASSIGNING_TTL_MS)
+                    }
                     Some(Status::Disabled) => (Some(NoHubReason::Disabled), NEGATIVE_TTL_MS),
                     Some(Status::Failed) => (Some(NoHubReason::Failed), NEGATIVE_TTL_MS),
                 };
@@ -279,7 +294,7 @@ impl Verifier {
         if query.purpose != VerifyTrigger::Move {
             if let Finding::Drift(drift) | Finding::Negative { drift: Some(drift), .. } = &finding {
                 self.term.drifts.record(device, DriftAspect::Main, drift, Some(query.scope.no));
-            } else {
+            } else if finding != Finding::negative(NoHubReason::Missing) {
                 self.term.drifts.clear(device, DriftAspect::Main);
             }
             self.term.cache.put_finding(device, epoch, finding.clone(), ttl_ms);
@@ -307,6 +322,9 @@ impl Verifier {
     ) -> Option<Verification> {
         let (finding, ttl) = self.term.cache.finding(device, epoch)?;
         if purpose == VerifyTrigger::Move && !matches!(finding, Finding::NotVerified { .. }) {
+            return None;
+        }
+        if !finding.serves(purpose) {
             return None;
         }
         self.term.metrics.record_cached_report();

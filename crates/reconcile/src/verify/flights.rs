@@ -88,7 +88,7 @@ impl Verifier {
             // Only the check of a revocation always queries the hub that DPS names.
             VerifyTrigger::Revocation => result.purpose == VerifyTrigger::Revocation,
             // A migration poll queries no hub.
-            _ => result.purpose != VerifyTrigger::Move,
+            _ => result.purpose != VerifyTrigger::Move && result.verification.finding.serves(purpose),
         };
         let is_sufficient =
             serves_purpose || matches!(result.verification.finding, Finding::Changed | Finding::Superseded);
@@ -109,8 +109,15 @@ impl Verifier {
         let device = query.device.clone();
         let id = query.registration.clone();
         let run = |verifier: Self| async move {
-            let _ =
-                sender.send(verifier.ids.find_enrollment(&scope, &device, &id, Priority::Immediate).await?);
+            let record = verifier.ids.find_enrollment(&scope, &device, &id, Priority::Immediate).await?;
+            if record
+                .as_ref()
+                .and_then(EnrollmentRecord::etag)
+                .is_some_and(|etag| verifier.term.cache.is_replaced(&device, etag))
+            {
+                return Err(QueryError::temporary("DPS does not show the last update of the enrollment yet"));
+            }
+            let _ = sender.send(record);
             // Callers that joined this flight need a verification, so they must retry.
             Err(QueryError::temporary("the enrollment was being read for a migration"))
         };

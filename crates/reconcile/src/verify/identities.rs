@@ -1,7 +1,7 @@
 //! Reads the hub identities that [`judge`] asks for.
 
 use berth_core::reconcile::{Identities, JudgeInput, ObservedIdentity, Verdict, VerifyTrigger, judge};
-use berth_core::{Hub, Topology};
+use berth_core::{Hub, Mapping, Topology};
 
 use super::Verifier;
 use super::priority::priority_of;
@@ -23,7 +23,16 @@ impl Verifier {
                 verdict => return Ok((verdict, proof(topology, &case))),
             };
             let hub = topology.hub(no).ok_or_else(QueryError::superseded)?;
-            let identity = self.read_identity(topology, hub, &case).await?;
+            let mut identity = self.read_identity(topology, hub, &case).await?;
+            // An identity that another scope has created does not locate the device. That scope's record is judged instead.
+            if let Some(mapping) = case.mapping
+                && mapping.hub != Some(no)
+                && case.registration.assigned_hub(topology, case.device) != Some(no)
+                && identity.status().is_some()
+                && self.is_assigned_by_other_scope(case.device, mapping, no).await?
+            {
+                identity = ObservedIdentity::Missing;
+            }
             identities.insert(no, identity);
         }
     }
@@ -52,7 +61,11 @@ impl Verifier {
             lacks_access && case.mapping.is_some_and(|mapping| mapping.status.awaits_registration())
         } else {
             // A lookup can return what DPS says.
-            lacks_access || topology.is_offline(hub) || case.trigger == VerifyTrigger::ReadThrough
+            let is_lookup = case.trigger == VerifyTrigger::ReadThrough;
+            // The record of a retired device can name a hub that was given up after a move.
+            let is_former_hub =
+                is_assigned && case.mapping.is_some_and(Mapping::is_retired) && error.is_from_azure;
+            lacks_access || topology.is_offline(hub) || is_lookup || is_former_hub
         };
         if can_continue { Ok(ObservedIdentity::Unknown) } else { Err(error) }
     }

@@ -179,6 +179,7 @@ impl Verifier {
             registration: &registration,
             identities: &Identities::new(),
             trigger: search.purpose,
+            absent_ms: 0,
             now: Timestamp(self.term.clock.now_ms()),
             feature_level: feature_level(&search.snapshot),
         };

@@ -16,7 +16,7 @@ use super::device::{VERIFY_WAIT_MAX, drift_class};
 use crate::azure::gate::Priority;
 use crate::directory::{directory_side, dps_address, feature_level};
 use crate::drift::list::DriftAspect;
-use crate::outcome::{Finding, QueryError, QueryResult, Verification};
+use crate::outcome::{FailureCause, Finding, QueryError, QueryResult, Verification};
 
 /// A scope that does not respond must not delay a report beyond its deadline.
 const SCOPE_WAIT_MAX: Duration = Duration::from_secs(3);
@@ -45,9 +45,16 @@ impl Verifier {
             .mapping(device)?
             .filter(|mapping| mapping.scope != Some(scope.no))
             .ok_or_else(QueryError::superseded)?;
-        let Some(record) = self.term.azure.registration_record(scope, id, priority).await? else {
+        let Some(mut record) = self.term.azure.registration_record(scope, id, priority).await? else {
             return Ok(self.record_other_scope(device, candidate, None));
         };
+        // A failed registration leaves the device at the hub of its previous one.
+        if let ObservedRegistration::Failed { updated, .. } = record.state
+            && let Some(hub) = record.recorded_hub()
+            && record.belongs_to(device)
+        {
+            record.state = ObservedRegistration::Assigned { hub, device: device.clone(), updated };
+        }
         let own = match dps_address(&snapshot, device, &mapping) {
             Ok((own, id)) => self.term.azure.registration(own, &id, priority).await?,
             Err(_) => ObservedRegistration::NotEnrolled,
@@ -60,10 +67,19 @@ impl Verifier {
             registration: &record.state,
             identities: &Identities::new(),
             trigger: VerifyTrigger::Sweep,
+            absent_ms: 0,
             now: Timestamp(self.term.clock.now_ms()),
             feature_level: feature_level(&snapshot),
         };
-        let other = OtherScope { id, own: &own, is_new };
+        let mut other = OtherScope { id, own: &own, is_new, is_connected: false };
+        if own.is_absent()
+            && let Some(hub) = record
+                .state
+                .assigned_hub(snapshot.topology(), device)
+                .and_then(|no| snapshot.topology().hub(no))
+        {
+            other.is_connected = self.term.azure.is_connected(hub, device).await;
+        }
         let assign = match self.judge_candidate(snapshot.topology(), case, other, priority).await? {
             Verdict::Write(assign) => *assign,
             Verdict::Drift(drift) => return Ok(self.record_other_scope(device, candidate, Some(drift))),
@@ -148,7 +164,47 @@ impl Verifier {
     ) -> QueryResult<Option<Verification>> {
         let snapshot = self.term.directory.newest();
         let mut result = Ok(None);
-        for scope in snapshot.topology().scopes() {
+        for (scope, id) in self.other_addresses(snapshot.topology(), device, mapping, hub) {
+            match self.check_other_scope(device, Candidate { scope, id: &id, is_new: false }, priority).await
+            {
+                Ok(verification) if verification.finding == Finding::Confirmed => {}
+                Err(error) if error.is_from_azure => result = Err(error),
+                found => return found.map(Some),
+            }
+        }
+        result
+    }
+
+    /// Returns true if another scope has assigned the device to `hub`. That explains its identity there.
+    pub(super) async fn is_assigned_by_other_scope(
+        &self,
+        device: &DeviceId,
+        mapping: &Mapping,
+        hub: HubNo,
+    ) -> QueryResult<bool> {
+        let snapshot = self.term.directory.newest();
+        for (scope, id) in self.other_addresses(snapshot.topology(), device, mapping, Some(hub)) {
+            match self.term.azure.registration(scope, &id, Priority::Spare).await {
+                Ok(record) if record.assigned_hub(snapshot.topology(), device) == Some(hub) => {
+                    return Ok(true);
+                }
+                Err(error) if error.cause != FailureCause::NoDpsAccess => return Err(error),
+                _ => {}
+            }
+        }
+        Ok(false)
+    }
+
+    /// Returns the other scopes, or those that link `hub`, each with the device's likely registration ID.
+    fn other_addresses<'t>(
+        &self,
+        topology: &'t Topology,
+        device: &DeviceId,
+        mapping: &Mapping,
+        hub: Option<HubNo>,
+    ) -> Vec<(&'t Scope, RegistrationId)> {
+        let mut addresses = Vec::new();
+        for scope in topology.scopes() {
             if !scope.has_dps()
                 || mapping.scope == Some(scope.no)
                 || hub.is_some_and(|no| !scope.linked_hubs.contains(&no))
@@ -158,19 +214,13 @@ impl Verifier {
             // A device usually has the same registration ID in every scope.
             let cached =
                 self.ids.known_registration(scope.no, device, None).filter(|id| !id.same_as(device.as_str()));
-            let Some(id) =
+            if let Some(id) =
                 cached.or_else(|| mapping.registration.resolve(device)).or_else(|| device.as_registration())
-            else {
-                continue;
-            };
-            match self.check_other_scope(device, Candidate { scope, id: &id, is_new: false }, priority).await
             {
-                Ok(verification) if verification.finding == Finding::Confirmed => {}
-                Err(error) if error.is_from_azure => result = Err(error),
-                found => return found.map(Some),
+                addresses.push((scope, id));
             }
         }
-        result
+        addresses
     }
 
     /// Looks for a device that its mapped hub lacks. A scope that fails counts as one that does not have it.

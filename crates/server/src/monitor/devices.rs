@@ -65,7 +65,12 @@ pub(super) fn leader_conditions(problems: MoveProblems, topology: &Topology) -> 
         let problem = format!("hub {hub} with {} {}", counted(devices, "device"), health.observation());
         warning(ConditionKind::HubDown, hub.as_str(), problem, health.next_step())
     });
-    outages.chain(unreachable).chain(disabled).chain(down).collect()
+    let emptied = problems.emptied.into_iter().take(OUTAGES_MAX).map(|(hub, devices)| {
+let problem = format!("hub {hub} has no identity for about {} that DPS assigns to it", counted(devices, "device"));
+let fix = "restore the identities, let the devices register again, or evacuate the hub; remove scrapped devices with `berth device remove`";
+warning(ConditionKind::HubEmptied, hub.as_str(), problem, fix)
+});
+    outages.chain(emptied).chain(unreachable).chain(disabled).chain(down).collect()
 }
 
 /// Reports the members that are still unconfirmed [`GRACE`] after their wave flipped. Only a cut-over flips waves.

@@ -43,6 +43,10 @@ impl ObservationService for Api {
             let migration = fresh.snapshot.migrations().get(no).ok_or_else(|| unknown_migration(no))?;
             (response.canaries_arrived, response.canaries_connected) =
                 self.migrator.canaries(&fresh.snapshot, migration);
+            let retired = migration.retired();
+            response.retired = retired.total;
+            response.retired_pending = retired.pending;
+            response.retired_skipped = retired.skipped;
             response.blocker = self.migrator.blocker(&fresh.snapshot, migration).map(risk_message);
             self.migrator.findings(&fresh.snapshot, migration).await
         };

@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use berth_consensus::directory::FreshSnapshot;
 use berth_consensus::raft::Role;
-use berth_core::reconcile::{Drift, DriftClass, DriftSide, NEGATIVE_TTL_MS, NoHubReason};
+use berth_core::member_check::MoveState;
+use berth_core::reconcile::{Drift, DriftClass, DriftSide, NoHubReason};
 use berth_core::{DeviceId, Epoch, HubName, Mapping, Rejection};
 use berth_proto::convert::{Consistency, absence_message, drift_message, duration_message, parse_enum};
 use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
 use berth_proto::v1::report_response::Result as ReportResult;
 use berth_proto::v1::{HubObservation, NegativeKind, ReportFinding, ReportRequest, ReportResponse};
-use berth_reconcile::{Finding, Proof, Verification, exhausted_scope_hint, report_rank};
+use berth_reconcile::{Finding, Verification, exhausted_scope_hint, report_rank};
 use berth_store::machine::Snapshot;
 
 use super::Api;
@@ -162,17 +163,18 @@ impl Api {
         if mapping.epoch != epoch && verification.finding != Finding::Changed {
             verification = Verification::new(Finding::Superseded, 0);
         }
-        // The reporter has called the hub, so it learns that the identity is missing there.
-        if verification.finding == Finding::Changed && verification.proof == Proof::Absent {
-            let drift = Drift {
-                class: DriftClass::Missing,
-                ours: DriftSide::default(),
-                theirs: DriftSide::default(),
-            };
-            verification = Verification::new(
-                Finding::Negative { kind: NoHubReason::Missing, drift: Some(drift) },
-                NEGATIVE_TTL_MS,
-            );
+        if let Finding::Negative { kind: kind @ NoHubReason::Missing, drift } = &mut verification.finding {
+            if may_be_between_hubs(&fresh.snapshot, &mapping) {
+                // DPS can show a registration late. Every client waits for this kind.
+                *kind = NoHubReason::Enrolling;
+                *drift = None;
+            } else {
+                drift.get_or_insert(Drift {
+                    class: DriftClass::Missing,
+                    ours: DriftSide::default(),
+                    theirs: DriftSide::default(),
+                });
+            }
         }
         Ok(self.report_response(&fresh, device, &mapping, verification))
     }
@@ -224,6 +226,12 @@ impl Api {
         }
         response
     }
+}
+
+/// Returns true for a member that has yet to settle or to return. A pointed group can move one before its wave.
+fn may_be_between_hubs(snapshot: &Snapshot, mapping: &Mapping) -> bool {
+    let is_unsettled = mapping.member.is_some_and(|member| !member.is_settled);
+    is_unsettled || MoveState::pending(snapshot.migrations(), mapping).is_some()
 }
 
 fn unknown_device(device: &DeviceId) -> ApiError {

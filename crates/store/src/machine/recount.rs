@@ -12,9 +12,12 @@ use super::view::{RowDamage, decode_device};
 use crate::pages::{Root, TableId};
 use crate::parallel;
 
-/// Member counts by migration, wave, source and target, computed from the device rows.
+/// The migration, the wave, the source, the target, and whether the members are retired.
+type MemberKey = (MigrationNo, WaveNo, HubNo, HubNo, bool);
+
+/// Member counts, computed from the device rows.
 #[derive(Debug, Default)]
-pub(crate) struct MemberCounts(BTreeMap<(MigrationNo, WaveNo, HubNo, HubNo), MemberTally>);
+pub(crate) struct MemberCounts(BTreeMap<MemberKey, MemberTally>);
 
 impl MemberCounts {
     /// Returns a migration whose stored counts differ from these.
@@ -26,8 +29,9 @@ impl MemberCounts {
             })
             .flat_map(|(migration, index, wave)| {
                 let no = migration.head.no;
-                wave.pairs.iter().map(move |((source, target), counts)| {
-                    ((no, WaveNo(index), *source, *target), counts.active)
+                wave.pairs.iter().flat_map(move |((source, target), counts)| {
+                    let key = |is_retired| (no, WaveNo(index), *source, *target, is_retired);
+                    [(key(false), counts.active), (key(true), counts.retired)]
                 })
             })
             .filter(|(_, tally)| tally.total() > 0)
@@ -35,10 +39,9 @@ impl MemberCounts {
         if stored == self.0 {
             return None;
         }
-        let differs = |(key, tally): (&(MigrationNo, WaveNo, HubNo, HubNo), &MemberTally)| {
-            (self.0.get(key) != Some(tally)).then_some(key.0)
-        };
-        let unknown = |key: &(MigrationNo, WaveNo, HubNo, HubNo)| !stored.contains_key(key);
+        let differs =
+            |(key, tally): (&MemberKey, &MemberTally)| (self.0.get(key) != Some(tally)).then_some(key.0);
+        let unknown = |key: &MemberKey| !stored.contains_key(key);
         stored.iter().find_map(differs).or_else(|| self.0.keys().find(|key| unknown(key)).map(|key| key.0))
     }
 }
@@ -64,7 +67,8 @@ fn count_pages<M>(
             if let Some(hub) = mapping.hub {
                 *counts.hubs.entry(hub).or_default() += 1;
                 if let Some(member) = &mapping.member {
-                    let key = (member.migration, member.wave, member.source, member.target);
+                    let key =
+                        (member.migration, member.wave, member.source, member.target, member.is_retired);
                     counts.members.0.entry(key).or_default().add(member, hub, 1);
                 }
             }

@@ -2,7 +2,7 @@
 
 use berth_json::migration::{Place, format_traffic_step, is_cut_over, number, selector};
 use berth_json::next_steps::{awaited_command, pending_members, unsettled_members};
-use berth_json::progress::{Progress, Returns, caveats};
+use berth_json::progress::{Progress, Returns, caveats, describe_retired};
 use berth_json::risk::{Risk, texts};
 use berth_json::{format, names, parse};
 use berth_proto::v1;
@@ -95,6 +95,7 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
             @if observed.canaries_arrived > 0 {
                 (stat("Connected", observed.canaries_connected, format!("of {}", text::counted(observed.canaries_arrived.into(), "sampled device"))))
             }
+            @if let Some(state) = describe_retired(&migration, &observed) { (stat("Retired", count(observed.retired), state)) }
             @if migration.unreachable > 0 { (stat("Unreachable", count(migration.unreachable), "until Azure shows them")) }
             (stat("Lookups switched", count(progress.switched), member_list("All", "to the target")))
             @if outcomes.stragglers > 0 {

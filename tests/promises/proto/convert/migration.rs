@@ -289,6 +289,7 @@ fn mapping(hub: HubNo, is_instructed: bool) -> Mapping {
         is_instructed,
         is_settled: false,
         came_online: false,
+        is_retired: false,
         source_origin: Origin::Placed,
     };
     Mapping {
@@ -414,7 +415,7 @@ fn migration_counts_add_up() {
         migrations(core_spec(Mode::Handover, Population::Listed, 2), Phase::Moving, |head| {
             head.population = 36 + 21;
             head.released = 1;
-            head.outcomes = OutcomeCounts::from_counts([1, 2, 3, 4, 0, 0, 0, 5, 6, 0]);
+            head.outcomes = OutcomeCounts::from_counts([1, 2, 3, 4, 0, 0, 0, 5, 6, 0, 0, 0]);
             head.switched_routes = vec![
                 (RouteKey::parse("k").unwrap(), StampNo(1)),
                 (RouteKey::parse("l").unwrap(), StampNo(9)),
@@ -424,6 +425,7 @@ fn migration_counts_add_up() {
     let counts = berth_core::migration::PairCounts {
         active: pointing,
         finalized_at_source: 4,
+        retired: MemberTally::default(),
         finalized_at_target: 5,
         failed: 0,
     };

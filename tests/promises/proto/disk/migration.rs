@@ -258,7 +258,7 @@ fn head() -> impl Strategy<Value = MigrationHead> {
         numbers,
         phase(),
         option::of(phase()),
-        any::<[u64; 10]>(),
+        any::<[u64; 12]>(),
         lists,
         any::<bool>(),
         nudge(),
@@ -342,7 +342,7 @@ proptest! {
         prop_assert_eq!(decode_wave_state(&encode_wave_state(&state)).unwrap(), state);
         let active = MemberTally::from_counts(counts);
         let pair =
-            PairCounts { active, finalized_at_source: finalized.0, finalized_at_target: finalized.1, failed: finalized.2 };
+            PairCounts { active, retired: active, finalized_at_source: finalized.0, finalized_at_target: finalized.1, failed: finalized.2 };
         prop_assert_eq!(decode_pair_counts(&encode_pair_counts(&pair)).unwrap(), pair);
         let change = PhaseChange {
             phase, revision: flipped_revision, at: flipped_at, actor: text.clone(), reason: text,
@@ -461,7 +461,7 @@ fn largest_valid_records_fit_in_a_row() {
             failed_at_resume: u64::MAX,
             digest: u64::MAX,
             recently_instructed: vec![(Timestamp(u64::MAX), u64::MAX); INSTRUCTED_BUCKETS_MAX],
-            outcomes: OutcomeCounts::from_counts([u64::MAX; 10]),
+            outcomes: OutcomeCounts::from_counts([u64::MAX; 12]),
             switched_routes: routes.into_iter().map(|key| (key, StampNo(u32::MAX))).collect(),
             traffic: vec![longest_state(); TRAFFIC_STEPS_MAX],
             returns_at_once: true,

@@ -44,13 +44,13 @@ fn mapping() -> impl Strategy<Value = Mapping> {
 
 fn member() -> impl Strategy<Value = Member> {
     let hub = || (0u32..0xff_ffff).prop_map(HubNo);
-    let flags = (any::<[bool; 3]>(), select(Origin::ALL));
+    let flags = (any::<[bool; 4]>(), select(Origin::ALL));
     (any::<(u32, u16, u16)>(), hub(), hub(), flags).prop_map(
         |(
             (migration, wave, flips_seen),
             source,
             target,
-            ([is_instructed, is_settled, came_online], source_origin),
+            ([is_instructed, is_settled, came_online, is_retired], source_origin),
         )| Member {
             migration: MigrationNo(migration),
             wave: WaveNo(wave),
@@ -60,6 +60,7 @@ fn member() -> impl Strategy<Value = Member> {
             is_instructed,
             is_settled,
             came_online,
+            is_retired,
             source_origin,
         },
     )
@@ -131,6 +132,7 @@ fn out_of_range_numbers_are_rejected() {
         is_instructed: false,
         is_settled: false,
         came_online: false,
+        is_retired: false,
         source_origin: Origin::Placed,
     };
     let with_member = |member| Mapping { hub: None, member: Some(member), ..mapping.clone() };

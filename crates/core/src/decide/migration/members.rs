@@ -49,7 +49,7 @@ impl<V: View> StepContext<'_, V> {
             };
             match result {
                 Ok(NewMember { mapping, member, previous: None })
-                    if mapping.is_retired() && self.view.feature_level() >= 8 =>
+                    if mapping.is_retired() && self.view.feature_level() == 8 =>
                 {
                     draft.ledger.join(&member, source.no);
                     draft.ledger.leave(device, &member, source.no, MemberOutcome::Removed);
@@ -149,6 +149,7 @@ impl<V: View> StepContext<'_, V> {
                 .is_some_and(|previous| self.is_sent_elsewhere(device, &mapping, &previous)),
             is_settled: false,
             came_online: false,
+            is_retired: mapping.is_retired() && self.view.feature_level() >= 9,
             source_origin: mapping.origin,
         };
         mapping.member = Some(member);
@@ -175,6 +176,7 @@ impl<V: View> StepContext<'_, V> {
         let is_allowed = match update.event {
             MemberEvent::Settled if level >= 6 && phase.is_terminal() => return self.find_stragglers(update),
             _ if matches!(phase, Phase::Moving | Phase::Settling | Phase::RollingBack) => true,
+            _ if self.migration.is_completing_retired() => true,
             MemberEvent::Instructed | MemberEvent::Arrived => self.migration.accepts_early_moves(level),
             MemberEvent::Unsettled => level >= 5 && !phase.is_terminal(),
             _ => false,
@@ -193,8 +195,10 @@ impl<V: View> StepContext<'_, V> {
             match change {
                 Some((before, after)) => {
                     draft.ledger.update_member(before, &after);
-                    instructed += u64::from(update.event == MemberEvent::Instructed);
-                    uninstructed += u64::from(update.event == MemberEvent::Uninstructed);
+                    if before.member.is_some_and(|member| !member.is_retired) {
+                        instructed += u64::from(update.event == MemberEvent::Instructed);
+                        uninstructed += u64::from(update.event == MemberEvent::Uninstructed);
+                    }
                     draft.delta.devices.push((device.clone(), Some(after)));
                     draft.members = draft.members.saturating_add(1);
                 }
@@ -253,6 +257,9 @@ impl<V: View> StepContext<'_, V> {
         if before.epoch != epoch {
             return None;
         }
+        if let Some(redirected) = self.redirect_retired(before, update.event) {
+            return Some(redirected);
+        }
         let is_at_target = before.hub == Some(member.target);
         let is_level_5 = self.view.feature_level() >= 5;
         let is_released = member.wave.0 < self.migration.head.released;
@@ -286,7 +293,12 @@ impl<V: View> StepContext<'_, V> {
                     is_level_5 && !is_without_lever(self.view.topology(), device, before, route);
                 Some(member.target)
             }
-            MemberEvent::Returned if moves_singly && is_rolling_back && is_at_target => Some(member.source),
+            // The stored hub of a retired member changes without the device, which can reappear at its source.
+            MemberEvent::Returned
+                if moves_singly && (is_rolling_back || member.is_retired) && is_at_target =>
+            {
+                Some(member.source)
+            }
             MemberEvent::Settled if !member.is_settled && is_at_target != is_rolling_back => {
                 member.is_settled = true;
                 None
@@ -297,6 +309,8 @@ impl<V: View> StepContext<'_, V> {
             }
             // A rollback does not undo this status change. The hub is unchanged, so the evidence stays.
             MemberEvent::Online if before.status != Status::Assigned => {
+                member.is_settled &= !member.is_retired;
+                member.is_retired = false;
                 member.came_online = true;
                 after.status = Status::Assigned;
                 after.epoch = after.epoch.next();
@@ -306,6 +320,7 @@ impl<V: View> StepContext<'_, V> {
             _ => return None,
         };
         if let Some(hub) = moves_to {
+            member.is_retired = false;
             // A move that is based on the DPS record also settles the member.
             member.is_settled =
                 update.event == MemberEvent::Arrived || follows && update.evidence.is_observer();
@@ -362,7 +377,11 @@ impl<V: View> StepContext<'_, V> {
                 continue;
             };
             let Some(hub) = mapping.hub else { continue };
-            let outcome = final_outcome(phase, &member, hub == member.target);
+            let outcome = if member.is_retired {
+                self.retired_outcome(&member, hub)
+            } else {
+                final_outcome(phase, &member, hub == member.target)
+            };
             stragglers += u64::from(outcome.is_straggler());
             draft.ledger.finalize(device, &member, hub, outcome);
             if outcome == MemberOutcome::RolledBack && member.came_online {

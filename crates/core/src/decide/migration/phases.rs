@@ -156,7 +156,9 @@ impl<'v, V: View> StepContext<'v, V> {
         let phase = self.migration.head.paused_in.unwrap_or(self.phase());
         match phase {
             Phase::Planned => self.transition_to(Phase::Cancelled),
-            Phase::Staging | Phase::Staged if self.migration.tally().not_returned() > 0 => {
+            Phase::Staging | Phase::Staged
+                if self.migration.tally().plus(&self.migration.retired_tally()).not_returned() > 0 =>
+            {
                 self.transition_to(Phase::RollingBack)
             }
             Phase::Staging | Phase::Staged => self.transition_to(Phase::Cancelling),
@@ -215,6 +217,12 @@ impl<'v, V: View> StepContext<'v, V> {
 
     /// Ends the migration or its rollback, if at most `stragglers_max` members are outstanding.
     pub(super) fn complete(&self, stragglers_max: u64) -> DecideResult {
+        if self.migration.is_completing_retired() {
+            let mut draft = self.draft();
+            self.stop_waiting(&mut draft);
+            self.enter(&mut draft, Phase::Completing);
+            return self.accept(draft, Vec::new());
+        }
         if self.migration.is_blocked_by_traffic() {
             let mut draft = self.draft();
             self.abandon_pending_steps(&mut draft);
@@ -258,19 +266,27 @@ impl<'v, V: View> StepContext<'v, V> {
         let mut draft = self.draft();
         if self.phase() != Phase::RollingBack {
             self.enter(&mut draft, Phase::Completing);
+            // A pause stops the writes of enrollments, perhaps because the target is being vacated.
+            if self.phase() == Phase::Paused && self.migration.awaits_retired() {
+                self.stop_waiting(&mut draft);
+            }
             if self.migration.spec.mode == Mode::Handover {
                 // Handover members arrive gradually, so the routes switch only on completion.
                 self.switch_routes(&mut draft);
             }
             return self.accept(draft, Vec::new());
         }
-        if let Some(head) = draft.ledger.head(self.no()) {
-            head.leaves_stragglers = true;
-        }
+        self.stop_waiting(&mut draft);
         self.abandon_failed_restores(&mut draft);
         // The phase is unchanged, but the history records the actor and reason.
         self.enter(&mut draft, Phase::RollingBack);
         self.accept(draft, Vec::new())
+    }
+
+    fn stop_waiting(&self, draft: &mut StepDraft<'v, V>) {
+        if let Some(head) = draft.ledger.head(self.no()) {
+            head.leaves_stragglers = true;
+        }
     }
 
     /// Releases the reservations and enters the terminal phase, once all chunks are finalized.

@@ -4,8 +4,8 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::time::Duration;
 
 use berth_core::migration::{MemberOutcome, Migration, Phase};
-use berth_core::reconcile::{ASSIGNING_TTL_MS, NoHubReason, ObservedRegistration, VerifyTrigger};
-use berth_core::{ChunkNo, DeviceId, EvidenceSource, HubNo, Mapping, MemberEvent, Scope};
+use berth_core::reconcile::{ASSIGNING_TTL_MS, DPS_LAG_MS, NoHubReason, ObservedRegistration, VerifyTrigger};
+use berth_core::{ChunkNo, DeviceId, EvidenceSource, HubNo, Mapping, MemberEvent, Scope, Timestamp};
 use berth_reconcile::{
     DPS_OPERATIONS, FailureCause, Finding, GroupRow, Priority, QueryError, QueryResult, RegistrationRow,
     Term, is_in_transit,
@@ -24,6 +24,15 @@ const CONCURRENCY_MAX: usize = 4;
 const SEEN_MAX: usize = 1_000_000;
 /// A last look reads a registration this often while it is in progress.
 const ATTEMPTS_MAX: usize = 5;
+
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Sign {
+    /// The other hub has an identity, which may be a copy, or a last look reads the device without a sign.
+    Weak,
+    Connected,
+    /// A page of a group shows a registration at this time.
+    Registered(Option<Timestamp>),
+}
 
 pub(super) struct Look<'a> {
     search: &'a Search<'a>,
@@ -64,10 +73,17 @@ impl<'a> Look<'a> {
         targets.map(|hub| self.term.quotas.query_rate(hub)).min().unwrap_or(1).max(1)
     }
 
-    /// Returns false if each group names one hub, and that is no target.
+    /// Returns false if each group lists its hubs, and no target is among them.
     pub(super) fn may_move_members(&self) -> bool {
-        let is_target = |hub| self.migration.hub_pairs().any(|(_, target)| target == hub);
-        self.search.groups.iter().any(|group| self.only_hub(group).is_none_or(is_target))
+        let snapshot = self.term.directory.newest();
+        let mut targets =
+            self.migration.hub_pairs().filter_map(|(_, target)| snapshot.topology().hub(target));
+        targets.any(|target| {
+            self.search
+                .groups
+                .iter()
+                .any(|group| !group.policy.keeps_hub && group.policy.hub_instead_of(&target.name).is_none())
+        })
     }
 
     /// Lists the groups. Returns the number of the migration's devices in them.
@@ -81,8 +97,9 @@ impl<'a> Look<'a> {
                 let rows = Vec::from_iter(
                     page.rows.iter().filter_map(|row| Some((row, self.sought(&snapshot, &row.device)?))),
                 );
-                listed += rows.len() as u64;
-                if let Some((row, mapping)) = rows.first()
+                let mut live = rows.iter().filter(|(_, mapping)| !mapping.is_retired());
+                listed += live.clone().count() as u64;
+                if let Some((row, mapping)) = live.next()
                     && !is_checked
                 {
                     is_checked = true;
@@ -93,7 +110,7 @@ impl<'a> Look<'a> {
                 );
                 stream::iter(signs)
                     .for_each_concurrent(CONCURRENCY_MAX, |(row, mapping)| {
-                        self.verify(&row.device, mapping, row.state.updated())
+                        self.verify(&row.device, mapping, Sign::Registered(row.state.updated()))
                     })
                     .await;
             }
@@ -105,7 +122,16 @@ impl<'a> Look<'a> {
         if row.state == ObservedRegistration::Assigning {
             return self.is_last();
         }
-        row.state.assigned_hub(snapshot.topology(), &row.device).is_some_and(|hub| mapping.hub != Some(hub))
+        if mapping.is_retired() {
+            return row.state.updated().is_some_and(|at| at.0 + DPS_LAG_MS > mapping.evidence.at.0);
+        }
+        let Some(hub) = row.state.assigned_hub(snapshot.topology(), &row.device) else { return false };
+        (mapping.hub == Some(hub)) == self.is_switched(snapshot, &row.device)
+    }
+
+    /// Returns true for a straggler that is expected at its mapped hub. Its verification ends its drift, and `stragglers` does the rest.
+    fn is_switched(&self, snapshot: &Snapshot, device: &DeviceId) -> bool {
+        matches!(snapshot.member_outcome(self.search.no, device), Ok(Some(outcome)) if self.migration.is_unreachable_outcome(outcome))
     }
 
     /// Instructs one member of a group that still names only the target. Its check holds the rollback, and shows the command.
@@ -161,7 +187,7 @@ impl<'a> Look<'a> {
             while let Some((device, mapping, hub)) = rest.first() {
                 self.current_snapshot()?;
                 let done = if self.is_last() {
-                    self.verify(device, mapping, ()).await;
+                    self.verify(device, mapping, Sign::Weak).await;
                     self.result.lock().clone().map(|_| 1)?
                 } else {
                     self.query(*hub, rest).await
@@ -181,7 +207,8 @@ impl<'a> Look<'a> {
             HubAnswer::Rows(rows) => {
                 for ((device, mapping, _), row) in devices.iter().zip(&rows) {
                     if *row != HubRow::Absent {
-                        self.verify(device, mapping, *row == HubRow::Connected).await;
+                        let sign = if *row == HubRow::Connected { Sign::Connected } else { Sign::Weak };
+                        self.verify(device, mapping, sign).await;
                     }
                 }
                 rows.len()
@@ -191,17 +218,20 @@ impl<'a> Look<'a> {
                 0
             }
             // The turns of members and stragglers remain.
-            HubAnswer::Failed => at_hub.count(),
+            HubAnswer::Failed => {
+                self.search.lookout.blind.lock().insert(self.search.no);
+                at_hub.count()
+            }
         }
     }
 
     /// Verifies a device, unless the same sign has led to nothing before.
-    async fn verify(&self, device: &DeviceId, mapping: &Mapping, sign: impl Hash) {
+    async fn verify(&self, device: &DeviceId, mapping: &Mapping, sign: Sign) {
         let key = hash((device, mapping.epoch, sign));
         if !self.is_last() && self.search.seen.lock().contains(&key) {
             return;
         }
-        match self.read_registration(device, mapping).await {
+        match self.read_registration(device, mapping, sign).await {
             Ok(Finding::Changed) => self.result.lock().iter_mut().for_each(|has_changed| *has_changed = true),
             Err(error)
                 if !matches!(error.cause, FailureCause::Permanent | FailureCause::InvalidResponse)
@@ -219,11 +249,19 @@ impl<'a> Look<'a> {
         }
     }
 
-    async fn read_registration(&self, device: &DeviceId, mapping: &Mapping) -> QueryResult<Finding> {
-        // Only a settled member needs its hub to show that it has left.
+    async fn read_registration(
+        &self,
+        device: &DeviceId,
+        mapping: &Mapping,
+        sign: Sign,
+    ) -> QueryResult<Finding> {
+        // Only a hub shows that a settled member has left, or that a retired one is back.
         let is_settled = mapping.member.is_some_and(|member| member.is_settled)
             && self.migration.head.phase != Phase::RollingBack;
-        let trigger = if is_settled { VerifyTrigger::Sweep } else { VerifyTrigger::Move };
+        let trigger =
+            if is_settled || mapping.is_retired() { VerifyTrigger::Sweep } else { VerifyTrigger::Move };
+        let mut may_lag = sign != Sign::Weak;
+        let is_switched = self.is_switched(&self.term.directory.newest(), device);
         for _ in 0..ATTEMPTS_MAX {
             self.term.azure.dps_gate(self.scope).wait_for_spare(DPS_OPERATIONS).await?;
             let verification = self.search.lookout.verifier.verify_now(trigger, device, mapping.epoch).await;
@@ -231,13 +269,20 @@ impl<'a> Look<'a> {
                 Finding::Negative { kind: NoHubReason::Enrolling, .. } => {
                     self.term.clock.sleep(Duration::from_millis(ASSIGNING_TTL_MS)).await
                 }
+                finding @ Finding::Changed => return Ok(finding),
+                finding @ Finding::Confirmed if is_switched => return Ok(finding),
+                // DPS contradicts the sign, but its read may be older.
+                _ if may_lag => {
+                    may_lag = false;
+                    self.term.clock.sleep(Duration::from_millis(DPS_LAG_MS)).await;
+                }
                 finding => return Ok(finding),
             }
         }
         Err(QueryError::temporary("DPS is still assigning the device"))
     }
 
-    /// Returns the chunk's devices to look for, each with the hub that it is not mapped to.
+    /// Returns the chunk's live devices to look for, each with the hub at which it may appear.
     fn devices_of(&self, chunk: u32) -> QueryResult<Vec<(DeviceId, Mapping, HubNo)>> {
         let snapshot = self.current_snapshot()?;
         let chunk = snapshot
@@ -245,18 +290,22 @@ impl<'a> Look<'a> {
             .map_err(QueryError::temporary)?
             .ok_or_else(QueryError::superseded)?;
         let devices = chunk.members.into_iter().filter_map(|(device, _)| {
-            let mapping = self.sought(&snapshot, &device)?;
+            let mapping = self.sought(&snapshot, &device).filter(|mapping| !mapping.is_retired())?;
+            if self.is_switched(&snapshot, &device) {
+                return mapping.hub.map(|hub| (device, mapping, hub));
+            }
             let other = if mapping.hub == Some(chunk.target) { chunk.source } else { chunk.target };
             Some((device, mapping, other))
         });
         Ok(devices.collect())
     }
 
-    /// Returns the mapping of a member or a straggler whose lookups are to follow it.
+    /// Returns the mapping of a member whose lookups are to follow it, or of a straggler.
     fn sought(&self, snapshot: &Snapshot, device: &DeviceId) -> Option<Mapping> {
         let mapping = snapshot.device(device).ok()?.filter(|mapping| mapping.scope == Some(self.scope.no))?;
         let is_sought = match mapping.member {
             Some(member) => member.migration == self.search.no && !is_in_transit(snapshot, &mapping),
+            None if self.is_switched(snapshot, device) => true,
             None => self
                 .migration
                 .awaits_straggler(snapshot.member_outcome(self.search.no, device).ok()??, &mapping),

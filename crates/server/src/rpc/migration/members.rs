@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use berth_consensus::directory::data_loss;
+use berth_core::member_check::{MoveState, RETIRED};
 use berth_core::{ChunkNo, Mapping, MigrationNo};
 use berth_edge::listener::Holder;
 use berth_edge::scan_pool;
@@ -40,9 +41,12 @@ struct MemberFilter {
 }
 
 impl MemberFilter {
+    fn is_empty(&self) -> bool {
+        self.phases.is_empty() && self.outcomes.is_empty()
+    }
+
     fn matches(&self, member: &v1::MigrationMember) -> bool {
-        let matches_all = self.phases.is_empty() && self.outcomes.is_empty();
-        matches_all || self.phases.contains(&member.phase) || self.outcomes.contains(&member.outcome)
+        self.is_empty() || self.phases.contains(&member.phase) || self.outcomes.contains(&member.outcome)
     }
 
     fn hash(&self, no: MigrationNo) -> u64 {
@@ -146,7 +150,19 @@ fn scan_members(
             let Some(chunk) = &chunk else { continue };
             let message =
                 member_message(snapshot.topology(), migration, chunk, index, mapping.as_ref(), outcome);
-            if let Some(mut member) = message.filter(|member| filter.matches(member)) {
+            if outcome.is_some_and(|outcome| outcome.is_retired())
+                || mapping.as_ref().is_some_and(|mapping| is_resting_retired(snapshot, no, mapping))
+            {
+                // The counts of phases and outcomes omit a retired member, so the filters do too.
+                if let Some(mut member) = message
+                    && filter.is_empty()
+                {
+                    member.hindrance = RETIRED.to_string();
+                    member.hindrance_kind = RETIRED.kind.to_owned();
+                    bytes += prost::Message::encoded_len(&member) + 4;
+                    members.push(MemberRow { member, is_pending: false, is_queued: false });
+                }
+            } else if let Some(mut member) = message.filter(|member| filter.matches(member)) {
                 let destination = |mapping: &Mapping| snapshot.migrations().hub_to_register_at(mapping);
                 let is_pending = mapping.as_ref().is_some_and(|mapping| is_pending(migration, mapping));
                 let awaits_update =
@@ -170,4 +186,10 @@ fn scan_members(
         cursor = ScanCursor { page: cursor.page + 1, row: 0 };
     }
     Ok((members, None))
+}
+
+/// Returns true for a retired member of this migration whose enrollment needs no check now.
+fn is_resting_retired(snapshot: &Snapshot, no: MigrationNo, mapping: &Mapping) -> bool {
+    mapping.member.is_some_and(|member| member.migration == no && member.is_retired)
+        && MoveState::pending(snapshot.migrations(), mapping).is_none()
 }

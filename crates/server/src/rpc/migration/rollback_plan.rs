@@ -69,7 +69,7 @@ fn sample_instructed(
     let mut sample = EnrollmentSample::default();
     for chunk in 0..chunks {
         for (device, _, member) in chunk_members(snapshot, no, chunk)? {
-            if member.is_instructed {
+            if member.is_instructed && !member.is_retired {
                 sample.offer(device_digest(&device), &SampleDevice { ordinal: 0, device });
             }
         }

@@ -188,8 +188,8 @@ impl Packer {
 fn flip_event(topology: &Topology, no: WaveNo, wave: &Wave) -> Option<WaveEvent> {
     let is_forward = wave.state.flips.is_multiple_of(2);
     let moves = wave.pairs.iter().map(|(&(source, target), counts)| match is_forward {
-        true => (Some(source), Some(target), counts.active.at_source()),
-        false => (Some(target), Some(source), counts.active.at_target()),
+        true => (Some(source), Some(target), counts.all().at_source()),
+        false => (Some(target), Some(source), counts.all().at_target()),
     });
     let same = |a: Option<HubNo>, b| a.filter(|_| a == b);
     let (from, to, devices) = moves

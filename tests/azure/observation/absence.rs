@@ -1,0 +1,90 @@
+//! A device that its hub lacks for a moment keeps its mapping and its migration.
+
+use std::time::Duration;
+
+use berth_emulator::{Clock as _, Command};
+use berth_proto::v1::{self, MappingStatus, MigrationPhase, NegativeKind};
+
+use super::{A, B};
+use crate::test_bed::{DPS, TestBed};
+
+const ID: &str = "unit-000000";
+
+/// Reports that the mapped hub lacks the device. Returns the kind of the answer, and its retry delay in seconds.
+async fn report(bed: &TestBed) -> (NegativeKind, i64) {
+    let mapping = bed.mapping(ID).await;
+    let request = v1::ReportRequest {
+        device_id: ID.to_owned(),
+        hub: mapping.hub,
+        epoch: mapping.epoch,
+        observation: v1::HubObservation::NotFound.into(),
+    };
+    let response = bed.client.report(request).await.unwrap();
+    let Some(v1::report_response::Result::Negative(negative)) = &response.result else {
+        panic!("{response:?}")
+    };
+    (negative.kind(), response.retry_after.unwrap().seconds)
+}
+
+async fn with_instructed_member(lag_ms: u64) -> TestBed {
+    let bed = TestBed::with_individuals(1).await;
+    bed.run(Command::Lie { service: DPS.to_owned(), ms: lag_ms }).await;
+    bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
+    bed.await_instructed(1).await;
+    bed
+}
+
+#[tokio::test]
+async fn reports_retire_no_device_and_back_off() {
+    let bed = TestBed::with_individuals(1).await;
+    bed.delete_identities(&[ID.to_owned()], A).await;
+    for seconds in [2, 4, 8, 16, 32, 60, 60] {
+        bed.clock.advance(Duration::from_secs(61));
+        assert_eq!(report(&bed).await, (NegativeKind::Missing, seconds));
+    }
+    assert!(bed.are_at(&[ID.to_owned()], Some(A)));
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn absence_of_a_moving_member_is_temporary() {
+    let bed = with_instructed_member(0).await;
+    bed.delete_identities(&[ID.to_owned()], A).await;
+    assert_eq!(report(&bed).await.0, NegativeKind::Enrolling);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn instructed_member_is_retired_after_five_minutes() {
+    let bed = with_instructed_member(0).await;
+    bed.delete_identities(&[ID.to_owned()], A).await;
+    bed.hint(ID).await;
+    bed.pass_minutes(4, 10).await;
+    bed.hint(ID).await;
+    assert_eq!(bed.mapping(ID).await.status(), MappingStatus::Assigned);
+    bed.reach(MigrationPhase::Completed).await;
+    assert_eq!(bed.mapping(ID).await.status(), MappingStatus::Unassigned);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn rollback_restores_an_enrollment_whose_update_dps_does_not_show_yet() {
+    let bed = with_instructed_member(30_000).await;
+    bed.berth("migrate rollback 1").await;
+    bed.reach(MigrationPhase::RolledBack).await;
+    bed.run(Command::ClearFaults).await;
+    assert_eq!(bed.enrolled_hub(ID).await, A);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn rollback_waits_for_an_arrival_that_dps_does_not_show_yet() {
+    let bed = with_instructed_member(0).await;
+    bed.run(Command::Lie { service: DPS.to_owned(), ms: 4_900 }).await;
+    bed.place_all(&[ID.to_owned()], B).await;
+    bed.berth("migrate rollback 1").await;
+    bed.pass_minutes(1, 1).await;
+    assert_eq!(bed.first_migration().await.not_returned, Some(1));
+    assert_eq!(bed.mapping(ID).await.hub, B);
+    bed.stop().await;
+}
