@@ -6,10 +6,12 @@
 //! `BERTH_RUNS=N` runs N seeds, starting at `BERTH_SEED`. The first failure is shrunk to one line. Add that line to
 //! `fleet/kept.txt`.
 
+mod azure;
 mod case;
 mod checks;
 mod coverage;
 mod ending;
+mod exemptions;
 mod guards;
 mod moves;
 mod refusals;

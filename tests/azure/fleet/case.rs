@@ -39,6 +39,7 @@ pub enum Kind {
     Enable,
     Delete,
     Retire,
+    Unbox,
     EnrollLate,
     ChangeScope,
     Call,
@@ -84,13 +85,27 @@ pub enum Trait {
     FollowsNudges,
     /// After the steps, a move starts, all devices restart, and the operator rolls back.
     Regrets,
+    /// DPS's reads lag by one second. With [`Self::LagsLonger`], the lags add up.
+    Lags,
+    /// DPS's reads lag by three seconds.
+    LagsLonger,
+    /// A hub that is down answers 404012.
+    FailsOver,
+    /// A hub that is down answers 401001. With [`Self::FailsOver`], it answers 403001.
+    Vanishes,
+    /// A registration takes a second, and an app calls the device meanwhile.
+    CallsEarly,
+    /// The last device is imported to the first hub, and stays in its box.
+    Boxed,
+    /// The first device has an old registration in the second scope, and an identity at the third hub.
+    Tested,
 }
 
 impl Trait {
     fn probability(self) -> f64 {
         match self {
             Self::StaysClosed | Self::Sleeps | Self::NoHook | Self::SecondScope | Self::SmallPages => 0.5,
-            Self::Group => 0.45,
+            Self::Group | Self::CallsEarly => 0.45,
             Self::NeverMoves => 0.08,
             _ => 0.25,
         }

@@ -1,9 +1,9 @@
-//! The invariants, which compare what Berth says with the emulator's state.
+//! The invariants, which compare what Berth says with the emulator's state. `exemptions` lists their exceptions.
 
 use berth_client::ResolveError;
 use berth_client::v1::{self, DriftResolution, NegativeKind};
 
-use super::case::{DEVICES, Trait};
+use super::case::DEVICES;
 use super::ending::ROUNDS_MAX;
 use super::steps::resolution_flag;
 use super::world::{Device, Fleet, Presence};
@@ -21,6 +21,10 @@ pub enum Invariant {
     CallsSucceed,
     /// After a sweep, a retired device has no hub, unless an operator has chosen one.
     RetiredDevicesHaveNoHub,
+    /// An app's call does not retire a device that is registering.
+    ReportsRetireNothing,
+    /// A device does not get the scope of a registration that is older than its mapping.
+    OldRecordsTakeNothing,
     /// The resolution that a drift entry offers puts the lookup right, at once or after a restart of the device.
     ResolutionsWork,
     /// A revocation that a sweep has seen shows in lookups.
@@ -35,7 +39,7 @@ pub enum Invariant {
     TwinsSurvive,
     /// The commands that `migrate status` prints end every migration, and leave no working device that keeps restarting.
     MigrationsEnd,
-    /// A restart moves no device unless Berth said so.
+    /// After a power cut, every device registers at the hub that the directory stores.
     RestartsAreAnnounced,
     /// When all lookups are right, no drift, seat or unreachable count remains, except real second identities.
     NothingRemains,
@@ -84,14 +88,16 @@ impl Fleet {
         }
         let drifts = self.drifts().await;
         for device in self.devices {
-            // Without an assignment in DPS, Berth cannot know which of several identities is in use.
-            let is_assigned = self.assignment(device).is_some_and(|record| record.status == "assigned");
-            let is_locatable = is_assigned || self.count_identities(device.id) == 1;
-            // A device that keeps an identity in its old scope changes its scope only when an operator adopts the drift.
-            let awaits_adoption = self.is_misfiled(device).await
-                && drifts.iter().any(|drift| drift.device_id == device.id && !drift.second_identity);
-            if is_locatable
-                && !awaits_adoption
+            if !device.is_in_second_scope
+                && self.is_misfiled(device).await
+                && !self.is_exempt(Invariant::OldRecordsTakeNothing, device).await
+            {
+                self.violate(
+                    Invariant::OldRecordsTakeNothing,
+                    format!("{} has the scope of its factory test", device.id),
+                );
+            }
+            if !self.is_exempt(Invariant::RevocationsShow, device).await
                 && self.presence(device).await == Presence::Revoked
                 && self.look_up(device).await.is_ok()
             {
@@ -100,14 +106,9 @@ impl Fleet {
                     format!("{} is revoked, but its lookup names a hub", device.id),
                 );
             }
-            if device.is_retired
-                && !device.is_astray
+            if device.is_boxed
                 && self.count_identities(device.id) == 0
-                && self
-                    .stored(device)
-                    .await
-                    .and_then(|mapping| mapping.evidence)
-                    .is_some_and(|evidence| evidence.source() != v1::EvidenceSource::Operator)
+                && !self.is_exempt(Invariant::RetiredDevicesHaveNoHub, device).await
                 && let Ok(hub) = self.look_up(device).await
             {
                 self.violate(
@@ -146,8 +147,7 @@ impl Fleet {
             let mut drifts = self.drifts().await;
             drifts.retain(|drift| drift.device_id == device.id && !drift.second_identity);
             if let Some(problem) = self.wrong_lookup(device).await
-                && drifts.is_empty()
-                && !self.is_counted(device).await
+                && !self.is_exempt(Invariant::LookupsAreRight, device).await
             {
                 self.violate(Invariant::LookupsAreRight, problem);
             }
@@ -174,30 +174,12 @@ impl Fleet {
         }
     }
 
-    /// Returns true if the device is a straggler of a migration that still counts unreachable devices.
-    pub async fn is_counted(&self, device: Device) -> bool {
-        for migration in self.migrations().await.into_iter().filter(|migration| migration.unreachable > 0) {
-            let mut pages = self
-                .bed
-                .client
-                .members(v1::ListMembersRequest { parent: migration.name, ..Default::default() });
-            let members = pages.next().await.unwrap().unwrap_or_default().members;
-            if members.iter().any(|member| {
-                member.device_id == device.id && member.outcome() == v1::MemberOutcome::Straggler
-            }) {
-                return true;
-            }
-        }
-        false
-    }
-
     pub async fn check_twins(&mut self) {
         for written in self.devices {
             let (Some(hub), Some(value)) = (written.hub, written.twin) else { continue };
             let Ok(twin) = self.bed.hubs[hub].twin(&device(written.id)).await else { continue };
             let stored = &serde_json::to_value(twin).unwrap()["properties"]["desired"]["value"];
-            // The reset policy drops the twin at every registration, with or without Berth.
-            if *stored != value && !written.may_lose_twin && !self.has(Trait::Resets) {
+            if *stored != value && !self.is_exempt(Invariant::TwinsSurvive, written).await {
                 self.violate(
                     Invariant::TwinsSurvive,
                     format!("the twin of {} has {stored}, not {value}", written.id),
@@ -206,23 +188,21 @@ impl Fleet {
         }
     }
 
-    /// Restarts every device. Returns whether each has registered.
-    pub async fn check_restarts(&mut self) -> [bool; DEVICES] {
+    /// Lets every device register, also those in boxes. Returns whether each has succeeded.
+    pub async fn check_power_cut(&mut self) -> [bool; DEVICES] {
         self.sweep().await;
-        let drifts = self.drifts().await;
+        self.log("the power fails and returns");
         let mut has_registered = [false; DEVICES];
         for (index, before) in self.devices.into_iter().enumerate() {
             let mapped = self.stored(before).await.map(|mapping| mapping.hub);
-            let is_listed = drifts.iter().any(|drift| drift.device_id == before.id && !drift.second_identity);
-            let was_present = self.presence(before).await != Presence::Missing;
+            let is_exempt = self.is_exempt(Invariant::RestartsAreAnnounced, before).await;
+            self.devices[index].is_boxed = false;
             has_registered[index] = self.register(index).await;
             let hub = self.devices[index].hub;
-            // The advice to point a group says that it redirects every device.
-            let is_announced = hub == mapped.as_deref() || is_listed || hub == self.group_hub;
-            if was_present && hub != before.hub && !is_announced {
+            if has_registered[index] && hub != mapped.as_deref() && !is_exempt {
                 self.violate(
                     Invariant::RestartsAreAnnounced,
-                    format!("{} has left {:?} unannounced", before.id, before.hub),
+                    format!("{} is at {hub:?}, but the directory had {mapped:?}", before.id),
                 );
             }
         }

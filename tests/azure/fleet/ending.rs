@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use berth_azure::dps::ProvisioningStatus;
 use berth_azure::id::RegistrationId;
 use berth_client::v1::{self, MigrationPhase as Phase};
-use berth_emulator::Command;
 
 use super::case::{DEVICES, HUB_COUNT, Trait};
 use super::checks::Invariant;
@@ -37,7 +36,7 @@ impl Fleet {
         self.check_calls().await;
         self.check_lookups(self.has(Trait::PrefersEnforce)).await;
         self.check_twins().await;
-        let has_registered = self.check_restarts().await;
+        let has_registered = self.check_power_cut().await;
 
         self.call_and_sweep().await;
         self.check_lookups(false).await;
@@ -49,7 +48,7 @@ impl Fleet {
         for hub in self.hubs_down.clone() {
             self.set_outage(hub, false).await;
         }
-        self.bed.run(Command::ClearFaults).await;
+        self.clear_faults().await;
         let client = self.bed.client.clone();
         let stays_closed = self.has(Trait::StaysClosed);
         let must_open = |state| match state {
@@ -99,7 +98,7 @@ impl Fleet {
 
     pub async fn sweep(&mut self) {
         self.log("a sweep runs");
-        self.bed.pass_query_lag();
+        self.pass_lags();
         self.bed.client.start_sweep(v1::StartSweepRequest::default()).await.unwrap();
         self.check_sweep().await;
     }
@@ -186,22 +185,11 @@ impl Fleet {
         for index in 0..DEVICES {
             let is_working =
                 self.register(index).await && self.presence(self.devices[index]).await == Presence::Enabled;
-            let is_misfiled = self.is_misfiled(self.devices[index]).await;
-            count +=
-                usize::from(!is_working || is_misfiled || self.is_at_third_hub(self.devices[index]).await);
+            count += usize::from(
+                !is_working || self.is_exempt(Invariant::MigrationsEnd, self.devices[index]).await,
+            );
         }
         count
-    }
-
-    /// Returns true if the mapping has another scope than the device. Only an operator can resolve that.
-    pub async fn is_misfiled(&self, device: Device) -> bool {
-        self.stored(device).await.is_some_and(|mapping| mapping.scope != device.scope())
-    }
-
-    /// A migration does not overwrite an enrollment that names neither of its hubs.
-    async fn is_at_third_hub(&self, device: Device) -> bool {
-        let Some(active) = self.stored(device).await.and_then(|mapping| mapping.r#move) else { return false };
-        device.hub.is_some_and(|hub| hub != active.from && hub != active.to)
     }
 
     /// Evacuates the only hub that is down as lost, and checks that no registration then fails because of it.
@@ -210,7 +198,7 @@ impl Fleet {
         if self.has(Trait::Sleeps) || self.has(Trait::NeverMoves) {
             return;
         }
-        self.bed.run(Command::ClearFaults).await;
+        self.clear_faults().await;
         self.set_outage(lost, true).await;
         let target = HUBS[usize::from(lost == HUBS[0])];
         let line = format!("evacuate {lost} --to {target} --source-lost --overcommit --reason lost --json");
@@ -242,12 +230,11 @@ impl Fleet {
             lists.any(|risk| risk["examples"].as_array().unwrap().iter().any(|example| example == id))
         };
         for index in 0..DEVICES {
+            self.devices[index].is_boxed = false;
             let device = self.devices[index];
-            let is_held = self.stored_status(device).await == v1::MappingStatus::Disabled;
             if !is_named(device.id)
-                && !is_held
-                && !device.is_retired
-                && !self.is_misfiled(device).await
+                && !device.is_scrapped
+                && !self.is_exempt(Invariant::LostHubIsLeft, device).await
                 && self.keeps_failing(index).await
             {
                 self.violate(
@@ -267,7 +254,7 @@ impl Fleet {
             self.pass(120).await;
         }
         // The hook refuses a new device if no hub accepts it.
-        self.devices[index].hub.is_some()
+        self.devices[index].hub.is_some() || self.stored(self.devices[index]).await.is_some()
     }
 
     async fn is_enrollment_enabled(&self, device: Device) -> bool {

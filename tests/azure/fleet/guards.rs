@@ -230,7 +230,14 @@ async fn refusal_shows_the_status_and_text_of_azure() {
         ("hub.identity.put", 400, &refusal, "--disconnect 60s", "HTTP 400"),
     ] {
         let mut fleet = Fleet::start(&[]).await;
-        fleet.bed.run(fail(operation, status, Some(&body.to_string()), 1_000)).await;
+        let mut failure = fail(operation, status, Some(&body.to_string()), 1_000);
+        if let berth_emulator::Command::FailNext { fault } = &mut failure
+            && operation.starts_with("hub.")
+        {
+            // A destination that fails its probe would be the member's reason.
+            fault.host = Some(A.to_owned());
+        }
+        fleet.bed.run(failure).await;
         fleet.run(&format!("migrate create m0 --to {B} --automatic {nudge}")).await;
         let reason = fleet.wait_for_members(1, expected).await;
         assert!(reason.contains("not today") && reason.contains("refuse"), "{operation}: {reason}");

@@ -28,25 +28,24 @@ impl Fleet {
 
     async fn trailing_lookup(&self, device: Device) -> Option<String> {
         let mapping = self.stored(device).await?;
-        if device.is_astray || mapping.hub == device.hub? || self.is_unreachable(device).await {
+        if mapping.hub == device.hub? || self.is_exempt(Invariant::LookupsFollowMoves, device).await {
             return None;
         }
         self.wrong_lookup(device).await
     }
 
-    async fn is_unreachable(&self, device: Device) -> bool {
-        let snapshot = self.bed.node.directory().newest();
-        if let Some(mapping) = snapshot.device(&device.id.parse().unwrap()).unwrap()
-            && let Some(member) = mapping.member
-            && snapshot
-                .migrations()
-                .get(member.migration)
-                .unwrap()
-                .is_unreachable(&member, mapping.hub.unwrap())
-        {
-            return true;
+    /// Calls a device that is registering, and reports it if its hub lacks it.
+    pub async fn check_report(&mut self, device: Device) {
+        self.bed.rest().await;
+        let Some(before) = self.stored(device).await else { return };
+        if self.identity(device.id, &before.hub).is_some() || before.status() != v1::MappingStatus::Assigned {
+            return;
         }
-        self.is_counted(device).await
+        self.log(format!("an app calls {} during its registration", device.id));
+        self.call(device).await;
+        if self.stored_status(device).await == v1::MappingStatus::Unassigned {
+            self.violate(Invariant::ReportsRetireNothing, format!("a call has retired {}", device.id));
+        }
     }
 
     /// Checks the migrations that have ended since a device last registered.
@@ -71,8 +70,7 @@ impl Fleet {
                 };
                 if let Some(hub) = device.hub
                     && hub != expected
-                    && !device.is_astray
-                    && !self.is_counted(device).await
+                    && !self.is_exempt(Invariant::OutcomesAreTrue, device).await
                 {
                     self.violate(
                         Invariant::OutcomesAreTrue,
@@ -99,7 +97,7 @@ impl Fleet {
         false
     }
 
-    async fn members_of(&self, migration: &v1::Migration) -> Vec<v1::MigrationMember> {
+    pub async fn members_of(&self, migration: &v1::Migration) -> Vec<v1::MigrationMember> {
         let request = v1::ListMembersRequest { parent: migration.name.clone(), ..Default::default() };
         self.bed.client.members(request).next().await.ok().flatten().unwrap_or_default().members
     }
@@ -107,13 +105,7 @@ impl Fleet {
     /// All hubs must be up.
     pub async fn check_calls(&mut self) {
         for device in self.devices {
-            let is_listed = self
-                .drifts()
-                .await
-                .iter()
-                .any(|drift| drift.device_id == device.id && !drift.second_identity);
-            if is_listed
-                || self.is_unreachable(device).await
+            if self.is_exempt(Invariant::CallsSucceed, device).await
                 || self.presence(device).await != Presence::Enabled
             {
                 continue;

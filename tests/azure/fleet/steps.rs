@@ -125,6 +125,12 @@ impl Fleet {
             Kind::EditEnrollment => self.edit_enrollment(step).await,
             Kind::Disable | Kind::Enable | Kind::Delete => self.edit_identity(step).await,
             Kind::Retire => self.retire(step).await,
+            Kind::Unbox => {
+                let index =
+                    step.pick(&Vec::from_iter((0..DEVICES).filter(|index| self.devices[*index].is_boxed)))?;
+                self.devices[index].is_boxed = false;
+                self.register(index).await.then_some(())
+            }
             Kind::EnrollLate | Kind::ChangeScope => self.enroll_anew(step).await,
             Kind::Call => {
                 self.log(format!("an app calls {id}"));
@@ -238,7 +244,7 @@ impl Fleet {
             // The hubs may still list what the last step has changed, so this sweep proves nothing.
             return self.operate("reconcile sweep").await;
         }
-        self.bed.pass_query_lag();
+        self.pass_lags();
         self.operate("reconcile sweep").await?;
         // A sweep waits an hour for a hub that is down, so it then runs beside the next steps.
         if self.hubs_down.is_empty() {
@@ -282,12 +288,18 @@ impl Fleet {
             .await
             .ok()?;
         self.log(format!("{} is retired", retired.id));
-        self.devices[step.device] = Device { is_retired: true, twin: None, ..retired };
+        self.devices[step.device] = Device { is_boxed: true, twin: None, ..retired };
+        let id = RegistrationId::new(retired.id).unwrap();
         if step.pick(&[false, true])? {
-            let id = RegistrationId::new(retired.id).unwrap();
+            self.log("its registration is deleted");
             let _ = self.dps(retired).delete_registration(&id, &IfMatch::Any).await;
-            let _ = self.dps(retired).delete_enrollment(&id, &IfMatch::Any).await;
             self.devices[step.device].hub = None;
+            if step.pick(&[true, false])?
+                && self.dps(retired).delete_enrollment(&id, &IfMatch::Any).await.is_ok()
+            {
+                self.log("its enrollment is deleted");
+                self.devices[step.device].is_scrapped = true;
+            }
         }
         Some(())
     }
@@ -296,7 +308,7 @@ impl Fleet {
     async fn enroll_anew(&mut self, step: Step) -> Option<()> {
         let before = self.devices[step.device];
         let (after, hub) = match step.kind {
-            _ if before.is_retired => return None,
+            _ if before.is_boxed || before.is_scrapped => return None,
             Kind::EnrollLate if before.is_in_group => (before, before.hub?),
             Kind::ChangeScope if self.has(Trait::SecondScope) => {
                 (Device { is_in_second_scope: true, is_astray: true, twin: None, ..before }, HUBS[step.hub])

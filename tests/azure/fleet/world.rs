@@ -16,9 +16,7 @@ use berth_emulator::{Clock as _, Command, Config};
 
 use super::case::{DEVICES, HUB_COUNT, Kind, Trait};
 use super::checks::Invariant;
-use crate::test_bed::{
-    DPS, HOOK_SECRET, HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, TestBed, device, make_queries_realistic,
-};
+use crate::test_bed::{DPS, HOOK_SECRET, HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, TestBed, device};
 use crate::{KEY, OTHER_KEY};
 
 pub const ACTOR: &str = "operator";
@@ -64,8 +62,10 @@ pub struct Device {
     pub may_lose_twin: bool,
     /// The device or its mapping has changed without a migration, so only a report or a sweep can find it.
     pub is_astray: bool,
-    /// It never registers again.
-    pub is_retired: bool,
+    /// It has no identity, and registers only after it has left its box.
+    pub is_boxed: bool,
+    /// Its enrollment was deleted, so it cannot register.
+    pub is_scrapped: bool,
     pub is_in_group: bool,
     pub is_in_second_scope: bool,
 }
@@ -113,10 +113,7 @@ impl Fleet {
     pub async fn configured(traits: &[Trait], edit: impl FnOnce(&mut Config)) -> Self {
         let throttle = format!("[throttle]\nfactor = {QUOTA_FACTOR}.0\n");
         let edit = |config: &mut Config| {
-            make_queries_realistic(config);
-            if traits.contains(&Trait::SmallPages) {
-                config.switches.query_page_max = 2;
-            }
+            super::azure::configure(config, traits);
             edit(config);
         };
         let bed = TestBed::configured_in_real_time(&throttle, QUOTA_FACTOR, edit).await;
@@ -136,14 +133,21 @@ impl Fleet {
             report: Report::default(),
         };
         fleet.link_scope().await;
-        if fleet.has(Trait::SecondScope) {
+        if fleet.has(Trait::SecondScope) || fleet.has(Trait::Tested) {
             fleet.bed.add_second_scope().await;
+        }
+        if fleet.has(Trait::Tested) && !fleet.has(Trait::Unloaded) {
+            fleet.run_factory_test().await;
         }
         for (index, hub) in [HUBS[0], HUBS[0], HUBS[1]].into_iter().enumerate() {
             fleet.enroll(index, hub).await;
             fleet.register(index).await;
         }
-        fleet.enroll(DEVICES - 1, HUBS[2]).await;
+        if fleet.has(Trait::Boxed) {
+            fleet.import_boxed(DEVICES - 1, HUBS[0]).await;
+        } else {
+            fleet.enroll(DEVICES - 1, HUBS[2]).await;
+        }
         if fleet.has(Trait::Group) && fleet.has(Trait::NoHook) {
             fleet.point_group(HUBS[0]).await;
         }
@@ -154,8 +158,17 @@ impl Fleet {
             fleet.finish_sweep().await;
         }
         fleet.pass(120).await;
+        fleet.start_lag().await;
         fleet.report.events.clear();
         fleet
+    }
+
+    async fn import_boxed(&mut self, index: usize, hub: &str) {
+        self.enroll(index, hub).await;
+        self.devices[index].is_boxed = true;
+        let path = self.bed.dir.path().join("boxed.txt");
+        std::fs::write(&path, self.devices[index].id).unwrap();
+        self.bed.berth(&format!("import {} --format ids --hub {hub} --scope {SCOPE}", path.display())).await;
     }
 
     pub fn has(&self, name: Trait) -> bool {
@@ -241,7 +254,7 @@ impl Fleet {
     /// Restarts a device. If its registration fails, it stays on its hub. Returns true if DPS assigned a hub.
     pub async fn register(&mut self, index: usize) -> bool {
         let before = self.devices[index];
-        if before.is_retired {
+        if before.is_boxed || before.is_scrapped {
             return false;
         }
         self.check_outcomes().await;
@@ -259,6 +272,9 @@ impl Fleet {
         let operation =
             operation.unwrap_or_else(|error| panic!("{}: {error}, after:\n{}", before.id, self.report));
         let is_accepted = operation.status == dps::RegistrationStatus::Assigning;
+        if self.has(Trait::CallsEarly) && mapping.is_some() {
+            self.check_report(before).await;
+        }
         // DPS retries a hook that refuses the device.
         self.pass_while(async |fleet| {
             fleet.assignment(before).is_some_and(|record| record.status == "assigning")
@@ -371,6 +387,11 @@ impl Fleet {
     /// Runs a command. Returns its output, or `None` if it was refused.
     pub async fn berth(&mut self, line: &str) -> Option<String> {
         self.note_revocations().await;
+        let mut forgotten = Vec::new();
+        if let Some(name) = line.strip_prefix("migrate forget ") {
+            forgotten =
+                self.stragglers_of(&v1::Migration { name: name.to_owned(), ..Default::default() }).await;
+        }
         let (code, output) = self.bed.try_berth(&format!("{line} --actor {ACTOR}")).await;
 
         self.log(format!("$ berth {}", Vec::from_iter(line.split_whitespace()).join(" ")));
@@ -383,9 +404,8 @@ impl Fleet {
         if output.contains("internal error") {
             self.violate(Invariant::NothingFails, &output);
         }
-        if code == 0 && line.starts_with("migrate forget") {
-            // Berth no longer knows the stragglers.
-            self.devices.iter_mut().for_each(|device| device.is_astray = true);
+        for device in &mut self.devices {
+            device.is_astray |= code == 0 && forgotten.iter().any(|id| id == device.id);
         }
         let advised = required_command(&output).and_then(|command| command.split("--iot-hubs ").nth(1));
         if let Some(hub) = advised.and_then(|rest| HUBS.into_iter().find(|hub| rest.starts_with(hub))) {

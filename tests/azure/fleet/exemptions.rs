@@ -1,0 +1,143 @@
+//! Every case in which an invariant does not apply to a device, each with its reason.
+
+use berth_client::v1::{self, MappingStatus};
+
+use super::case::Trait;
+use super::checks::Invariant;
+use super::world::{Device, Fleet, Presence};
+
+#[derive(Debug, Clone, Copy)]
+enum Exemption {
+    /// The drift list has the device, so an operator knows of it.
+    Listed,
+    /// An ended migration counts the device as unreachable.
+    CountedStraggler,
+    /// An open migration counts the device as unreachable.
+    CountedMember,
+    /// Only a report or a sweep can find the device. It or its mapping has changed without a migration, or the operator
+    /// has forgotten the migration that left it as a straggler.
+    Astray,
+    /// The mapping is retired. Berth does not poll such a device, so its return needs a lookup, an event or a sweep.
+    Retired,
+    /// The mapping has another scope than the device. Only an operator can say that it is the same device.
+    Misfiled,
+    /// The same, and the drift list asks the operator to decide.
+    AwaitsAdoption,
+    /// DPS names no hub and several have an identity, so Berth cannot know which one is in use.
+    Ambiguous,
+    /// An operator has chosen the hub, so Berth expects the device there.
+    Expected,
+    /// The directory lacks the device, so a lookup that reads through returns what DPS says.
+    Unmapped,
+    /// The mapping is disabled. Berth does not redirect such a device, because DPS could enable it.
+    Held,
+    /// The operator has had a warning about twins in a move of the device.
+    WarnedOfTwin,
+    /// The reset policy drops the twin at every registration, with or without Berth.
+    ResetsTwin,
+    /// The group names one hub for all its devices. Berth does not report such a group.
+    PointedGroup,
+    /// The directory has no hub for a device without an identity, or the hook places it anew because that hub is closed.
+    FreeChoice,
+    /// The case restarts no device while the migrations end, or its policy forbids moves.
+    Immobile,
+    /// A migration does not overwrite an enrollment that names neither of its hubs.
+    AtThirdHub,
+}
+
+fn exemptions(invariant: Invariant) -> &'static [Exemption] {
+    use Exemption as E;
+    match invariant {
+        Invariant::LookupsAreRight => &[E::Listed, E::CountedStraggler],
+        Invariant::LookupsFollowMoves => &[E::Astray, E::Retired, E::CountedMember, E::CountedStraggler],
+        Invariant::OutcomesAreTrue => &[E::Astray, E::CountedStraggler],
+        Invariant::CallsSucceed => &[E::Listed, E::CountedMember, E::CountedStraggler],
+        Invariant::RetiredDevicesHaveNoHub => &[E::Astray, E::Expected, E::Unmapped],
+        Invariant::OldRecordsTakeNothing => &[E::Astray],
+        Invariant::RevocationsShow => &[E::Ambiguous, E::AwaitsAdoption],
+        Invariant::TwinsSurvive => &[E::WarnedOfTwin, E::ResetsTwin],
+        Invariant::MigrationsEnd => &[E::Immobile, E::Misfiled, E::AtThirdHub],
+        Invariant::RestartsAreAnnounced => &[E::Listed, E::PointedGroup, E::FreeChoice],
+        Invariant::LostHubIsLeft => &[E::Immobile, E::Held, E::Misfiled],
+        Invariant::ReportsRetireNothing
+        | Invariant::ResolutionsWork
+        | Invariant::MovesKeepRevocations
+        | Invariant::MarkersAreReleased
+        | Invariant::SecondIdentitiesAreSpare
+        | Invariant::NothingRemains
+        | Invariant::NothingFails => &[],
+    }
+}
+
+impl Fleet {
+    pub async fn is_exempt(&self, invariant: Invariant, device: Device) -> bool {
+        for exemption in exemptions(invariant) {
+            if self.applies(*exemption, device).await {
+                return true;
+            }
+        }
+        false
+    }
+
+    async fn applies(&self, exemption: Exemption, device: Device) -> bool {
+        let snapshot = self.bed.node.directory().newest();
+        let topology = snapshot.topology();
+        let mapping = snapshot.device(&device.id.parse().unwrap()).unwrap();
+        match exemption {
+            Exemption::Listed => self.is_listed(device).await,
+            Exemption::CountedStraggler => self.is_counted(device).await,
+            Exemption::CountedMember => {
+                mapping.is_some_and(|mapping| snapshot.migrations().is_unreachable(&mapping))
+            }
+            Exemption::Astray => device.is_astray,
+            Exemption::Retired => mapping.is_some_and(|mapping| mapping.is_retired()),
+            Exemption::Misfiled => self.is_misfiled(device).await,
+            Exemption::AwaitsAdoption => self.is_misfiled(device).await && self.is_listed(device).await,
+            Exemption::Ambiguous => {
+                let is_assigned = self.assignment(device).is_some_and(|record| record.status == "assigned");
+                !is_assigned && self.count_identities(device.id) > 1
+            }
+            Exemption::Expected => {
+                mapping.is_some_and(|mapping| mapping.evidence.source == berth_core::EvidenceSource::Operator)
+            }
+            Exemption::Unmapped => mapping.is_none(),
+            Exemption::Held => self.stored_status(device).await == MappingStatus::Disabled,
+            Exemption::WarnedOfTwin => device.may_lose_twin,
+            Exemption::ResetsTwin => self.has(Trait::Resets),
+            Exemption::PointedGroup => device.is_in_group && self.group_hub.is_some(),
+            Exemption::FreeChoice => {
+                let hub = mapping.and_then(|mapping| topology.hub(mapping.hub?));
+                let is_free = hub.is_none_or(|hub| device.is_in_group && !topology.accepts_new_devices(hub));
+                is_free && self.presence(device).await == Presence::Missing
+            }
+            Exemption::Immobile => self.has(Trait::Sleeps) || self.has(Trait::NeverMoves),
+            Exemption::AtThirdHub => {
+                let active = self.stored(device).await.and_then(|mapping| mapping.r#move);
+                device.hub.zip(active).is_some_and(|(hub, active)| hub != active.from && hub != active.to)
+            }
+        }
+    }
+
+    async fn is_listed(&self, device: Device) -> bool {
+        self.drifts().await.iter().any(|drift| drift.device_id == device.id && !drift.second_identity)
+    }
+
+    pub async fn is_misfiled(&self, device: Device) -> bool {
+        self.stored(device).await.is_some_and(|mapping| mapping.scope != device.scope())
+    }
+
+    async fn is_counted(&self, device: Device) -> bool {
+        for migration in self.migrations().await.iter().filter(|migration| migration.unreachable > 0) {
+            if self.stragglers_of(migration).await.iter().any(|id| id == device.id) {
+                return true;
+            }
+        }
+        false
+    }
+
+    pub async fn stragglers_of(&self, migration: &v1::Migration) -> Vec<String> {
+        let mut members = self.members_of(migration).await;
+        members.retain(|member| member.outcome() == v1::MemberOutcome::Straggler);
+        members.into_iter().map(|member| member.device_id).collect()
+    }
+}
