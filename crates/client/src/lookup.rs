@@ -36,6 +36,10 @@ calls! {
     ///
     /// Fails with ABORTED if the epoch is newer than the mapping's, and with NOT_FOUND for an unknown device.
     pub report(ReportRequest) -> ReportResponse;
+    /// Returns the next step of an operation on a device: call a hub, wait, or stop. Retries are safe.
+    ///
+    /// [`Resolver::with_device`](crate::Resolver::with_device) applies the same rules, and adds fallbacks.
+    pub follow(FollowRequest) -> FollowResponse;
     send_route(LookupRouteRequest) -> LookupRouteResponse;
 }
 

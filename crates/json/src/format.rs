@@ -19,6 +19,11 @@ pub fn millis(duration: &prost_types::Duration) -> u64 {
     seconds.saturating_mul(1_000).saturating_add(nanos / 1_000_000)
 }
 
+/// Like [`millis`], but rounds up. Callers could take a delay of 0 for an absent one.
+pub fn delay_millis(delay: &prost_types::Duration) -> u64 {
+    millis(delay).saturating_add(u64::from(delay.nanos % 1_000_000 > 0))
+}
+
 /// Formats a time as RFC 3339.
 pub fn time(time: Option<prost_types::Timestamp>) -> Option<String> {
     time.map(|time| time.to_string())
@@ -46,6 +51,13 @@ pub fn each<'a, T, U>(items: &'a [T], convert: impl FnMut(&'a T) -> U) -> Vec<U>
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn delays_are_rounded_up() {
+        for (nanos, expected) in [(1, 1), (1_000_000, 1), (1_000_001, 2)] {
+            assert_eq!(delay_millis(&prost_types::Duration { seconds: 0, nanos }), expected);
+        }
+    }
 
     #[test]
     fn amounts_are_formatted_exactly() {

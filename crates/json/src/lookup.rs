@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 
 use berth_proto::v1;
+use berth_proto::v1::follow_response::Next;
 use schemars::JsonSchema;
 use serde::Serialize;
 
 use crate::common::Header;
 use crate::device::{Evidence, Move};
-use crate::format::{millis, nonzero, text};
+use crate::format::{delay_millis, hex, millis, nonzero, text};
 use crate::names::Name;
 use crate::topology::{Endpoints, endpoints};
 
@@ -58,9 +59,37 @@ documents! {
         drift: Option<Name<v1::DriftClass>> = Name::optional(response.drift),
         /// The hub that DPS reports, if it differs from the mapping.
         other_hub: Option<String> = text(&response.other_hub),
-        retry_after_ms: Option<u64> = response.retry_after.as_ref().map(millis),
+        retry_after_ms: Option<u64> = response.retry_after.as_ref().map(delay_millis),
         problem: Option<String> = text(&response.problem),
         header: Option<Header> = Header::of(&response.header),
+    }
+
+    /// The next step of an operation. Exactly one of `call`, `wait_ms` and `stop` is not null.
+    Follow(device_id: &str, response: &v1::FollowResponse) {
+        /// Send it with the next request. Empty with `stop`.
+        token: String = hex(&response.token),
+        /// Run the operation at this hub.
+        call: Option<Found> = match &response.next {
+            Some(Next::Call(found)) => Some(Found::new(device_id, found)),
+            _ => None,
+        },
+        /// Wait for this long, and send only the token. Never 0.
+        wait_ms: Option<u32> = match response.next {
+            Some(Next::WaitMs(wait_ms)) => Some(wait_ms),
+            _ => None,
+        },
+        stop: Option<FollowStop> = match &response.next {
+            Some(Next::Stop(stop)) => Some(FollowStop::new(stop)),
+            _ => None,
+        },
+    }
+
+    /// The end of an operation that has failed.
+    FollowStop(stop: &v1::FollowStop) {
+        /// If true, fail with a temporary error. Otherwise the hub's last answer stands.
+        temporary: bool = stop.temporary,
+        /// An explanation for logs. Its wording can change.
+        reason: String = stop.reason.clone(),
     }
 }
 

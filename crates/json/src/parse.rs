@@ -112,7 +112,7 @@ pub fn with_rest(mut waves: Vec<v1::WaveSize>) -> Result<Vec<v1::WaveSize>, Stri
     Ok(waves)
 }
 
-fn from_hex(text: &str) -> Option<Vec<u8>> {
+pub fn from_hex(text: &str) -> Option<Vec<u8>> {
     if text.is_empty() || !text.len().is_multiple_of(2) || !text.is_ascii() {
         return None;
     }

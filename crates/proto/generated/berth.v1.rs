@@ -4770,7 +4770,7 @@ pub enum HubObservation {
     Ok = 1,
     /// The device is unknown to the hub or disabled (IoT Hub error 404001).
     NotFound = 2,
-    /// The device is not connected (IoT Hub error 404103). This never triggers verification.
+    /// The device is not connected (IoT Hub error 404103). Berth may check its registration in the background.
     Offline = 3,
     /// The hub's registry reports the identity as disabled.
     Disabled = 4,
@@ -4801,13 +4801,14 @@ impl HubObservation {
         }
     }
 }
-/// Outcome of a report. A device is moving if its lookup or the response has a `move` whose phase is not STAGED.
+/// Outcome of a report. A device is moving if its lookup or the response has a `move` that is `returning`, or whose
+/// phase is not STAGED.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum ReportFinding {
     /// Never returned.
     Unspecified = 0,
-    /// The observation is consistent with the mapping. Berth did not query Azure.
+    /// The observation is consistent with the mapping. Berth did not wait for Azure.
     NothingToCheck = 1,
     /// The caller used an outdated mapping. Berth did not query Azure. Look up the device and call it again.
     Stale = 2,
@@ -12058,6 +12059,372 @@ pub mod fleet_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "berth.v1.FleetService";
     impl<T> tonic::server::NamedService for FleetServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Request for `Follow`.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FollowRequest {
+    /// Device ID, case-sensitive, 1 to 128 bytes.
+    #[prost(string, tag = "1")]
+    pub device_id: ::prost::alloc::string::String,
+    /// Token of the last response. Without it, the request is a linearizable lookup.
+    #[prost(bytes = "bytes", tag = "2")]
+    pub token: ::prost::bytes::Bytes,
+    /// The hub's answer: NOT_FOUND, OFFLINE or DISABLED. Required after `call`, and not allowed otherwise.
+    #[prost(enumeration = "HubObservation", tag = "3")]
+    pub observation: i32,
+}
+/// The next step of the operation.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FollowResponse {
+    /// Opaque history of the operation, for the next request. Empty with `stop`.
+    #[prost(bytes = "bytes", tag = "1")]
+    pub token: ::prost::bytes::Bytes,
+    /// What to do now.
+    #[prost(oneof = "follow_response::Next", tags = "2, 3, 4")]
+    pub next: ::core::option::Option<follow_response::Next>,
+}
+/// Nested message and enum types in `FollowResponse`.
+pub mod follow_response {
+    /// What to do now.
+    #[non_exhaustive]
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Oneof)]
+    pub enum Next {
+        /// Run the operation at this hub. A success needs no further request.
+        #[prost(message, tag = "2")]
+        Call(super::LookupResult),
+        /// Wait for this many milliseconds, and send the token. Never 0.
+        #[prost(uint32, tag = "3")]
+        WaitMs(u32),
+        /// Give up. This step only follows a failure at a hub.
+        #[prost(message, tag = "4")]
+        Stop(super::FollowStop),
+    }
+}
+/// The end of an operation that has failed.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FollowStop {
+    /// If true, fail with a temporary error, and not with "device not found". Otherwise the hub's last answer stands.
+    #[prost(bool, tag = "1")]
+    pub temporary: bool,
+    /// An explanation for logs. Its wording can change.
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+}
+/// Generated client implementations.
+pub mod follow_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Combines `Lookup` and `Report`, and decides the retries for the caller.
+    #[derive(Debug, Clone)]
+    pub struct FollowServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl FollowServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> FollowServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> FollowServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            FollowServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Returns the next step of one operation on a device: call a hub, wait, or stop.
+        ///
+        /// Start each operation without a token. If the hub does not find the device, or the device is offline, send the token
+        /// with that observation. After a wait, send only the token. The loop ends within 32 hub calls, and within five minutes
+        /// of the first failure. Any node continues it.
+        ///
+        /// Fails like a linearizable `Lookup` or a `Report`. After UNAVAILABLE, RESOURCE_EXHAUSTED or DEADLINE_EXCEEDED, wait
+        /// for a second and repeat the request. A damaged token, or one of another device or cluster, is an INVALID_ARGUMENT.
+        pub async fn follow(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FollowRequest>,
+        ) -> std::result::Result<tonic::Response<super::FollowResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/berth.v1.FollowService/Follow",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("berth.v1.FollowService", "Follow"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod follow_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with FollowServiceServer.
+    #[async_trait]
+    pub trait FollowService: std::marker::Send + std::marker::Sync + 'static {
+        /// Returns the next step of one operation on a device: call a hub, wait, or stop.
+        ///
+        /// Start each operation without a token. If the hub does not find the device, or the device is offline, send the token
+        /// with that observation. After a wait, send only the token. The loop ends within 32 hub calls, and within five minutes
+        /// of the first failure. Any node continues it.
+        ///
+        /// Fails like a linearizable `Lookup` or a `Report`. After UNAVAILABLE, RESOURCE_EXHAUSTED or DEADLINE_EXCEEDED, wait
+        /// for a second and repeat the request. A damaged token, or one of another device or cluster, is an INVALID_ARGUMENT.
+        async fn follow(
+            &self,
+            request: tonic::Request<super::FollowRequest>,
+        ) -> std::result::Result<tonic::Response<super::FollowResponse>, tonic::Status>;
+    }
+    /// Combines `Lookup` and `Report`, and decides the retries for the caller.
+    #[derive(Debug)]
+    pub struct FollowServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> FollowServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for FollowServiceServer<T>
+    where
+        T: FollowService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/berth.v1.FollowService/Follow" => {
+                    #[allow(non_camel_case_types)]
+                    struct FollowSvc<T: FollowService>(pub Arc<T>);
+                    impl<
+                        T: FollowService,
+                    > tonic::server::UnaryService<super::FollowRequest>
+                    for FollowSvc<T> {
+                        type Response = super::FollowResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FollowRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as FollowService>::follow(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FollowSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for FollowServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "berth.v1.FollowService";
+    impl<T> tonic::server::NamedService for FollowServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

@@ -4,11 +4,14 @@
 //! additive changes. [`internal`] is for peers, the log and the disk.
 //!
 //! The other modules convert core types to messages ([`convert`]), gRPC statuses ([`error`]), opaque tokens
-//! ([`token`]) and stored bytes ([`disk`]). This crate has no business logic and performs no I/O.
+//! ([`token`]) and stored bytes ([`disk`]). `follow` has the retry rules that nodes and clients share. This crate
+//! performs no I/O.
 
 pub mod convert;
 pub mod disk;
 pub mod error;
+#[doc(hidden)]
+pub mod follow;
 pub mod kinds;
 pub mod method;
 pub mod nudge;

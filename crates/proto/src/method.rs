@@ -186,6 +186,10 @@ methods! {
             { response_bytes_max: PAGE_BYTES_MAX };
         Leader Bulk Needs(Viewer)   ANY_NODE SMALL GetCost(GetCostRequest) -> GetCostResponse { response_bytes_max: PAGE_BYTES_MAX };
     }
+    "berth.v1.FollowService" {
+        // Nearly all requests are lookups. The reconciler bounds the number that wait for Azure.
+        Read Lookups Needs(Report) ANY_NODE SINGLE Follow(FollowRequest) -> FollowResponse [no_header];
+    }
     "berth.v1.LookupService" {
         Lookup Lookups Needs(Lookup) LOOKUP   SINGLE Lookup(LookupRequest) -> LookupResponse;
         Lookup Lookups Needs(Lookup) LOOKUP   SINGLE LookupRoute(LookupRouteRequest) -> LookupRouteResponse;

@@ -15,6 +15,7 @@ mod doctor;
 mod drift;
 mod export;
 mod fleet;
+mod follow;
 mod import;
 mod list;
 mod lookup;

@@ -18,7 +18,7 @@ fn admitted(service: &str, method: &str) -> &'static str {
     let reads = ["Get", "List", "Watch", "Plan", "Suggest", "Export", "Digest", "Backup", "Diagnose"];
     match (service, method) {
         (_, "WhoAmI") => "anonymous unlisted lookup report viewer operator topology admin",
-        (_, "Report" | "GrantOperations" | "ReconcileDevice") => "report operator admin",
+        (_, "Report" | "Follow" | "GrantOperations" | "ReconcileDevice") => "report operator admin",
         (_, "ApplyWithRouting") => "topology admin",
         ("LookupService" | "RoutingService", _) | (_, "Status") => {
             "lookup report viewer operator topology admin"

@@ -11,8 +11,12 @@ use prost::Message;
 /// Folders of the protobuf packages.
 const PACKAGES: [&str; 2] = ["berth/v1", "berth/internal"];
 /// Files whose messages are `#[non_exhaustive]`, so that they can gain fields. Every new message belongs in such a file.
-const EXTENSIBLE_FILES: [&str; 3] =
-    ["berth/v1/move_service.proto", "berth/v1/observation_service.proto", "berth/v1/risk.proto"];
+const EXTENSIBLE_FILES: [&str; 4] = [
+    "berth/v1/follow_service.proto",
+    "berth/v1/move_service.proto",
+    "berth/v1/observation_service.proto",
+    "berth/v1/risk.proto",
+];
 
 fn main() -> Result<(), Box<dyn Error>> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../proto");

@@ -3,9 +3,10 @@
 
 mod token;
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use berth_core::Backoff;
+use berth_proto::follow::{CALLS_MAX, DEFAULT_DELAY, scale_delay};
 use berth_proto::v1;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
@@ -13,7 +14,7 @@ use tokio::time::Instant;
 use super::Resolver;
 use super::hub::{Call, HubFailureKind};
 use super::response::{ResolveError, Resolved};
-use super::rules::{self, DEFAULT_DELAY, RUNS_MAX, ReportOutcome, RetryAction, RetryHistory};
+use super::rules::{self, ReportOutcome, RetryAction, RetryHistory};
 use crate::call::DEADLINE_MAX;
 
 /// Timeout for a read at the device's previous hub.
@@ -115,7 +116,8 @@ impl Resolver {
         kind: HubFailureKind,
         call: Call,
     ) -> Result<Attempt, RetriesEnded> {
-        let deadline = Instant::now() + call.deadline.min(DEADLINE_MAX);
+        let failed_at = Instant::now();
+        let deadline = failed_at + call.deadline.min(DEADLINE_MAX);
         // The previous hub is tried only because the current one did not find the device. That failure still stands.
         let kind = if attempt.previous_hub.take().is_some() {
             HubFailureKind::NotFound
@@ -130,6 +132,7 @@ impl Resolver {
         let mut history = RetryHistory {
             retried_immediately: attempt.retried_immediately,
             is_repeated_report: false,
+            failure_age: Duration::ZERO,
             offline_for: attempt.offline_since.map(|since| since.elapsed()).unwrap_or_default(),
         };
         let may_read_previous =
@@ -139,7 +142,11 @@ impl Resolver {
                 Some(action) => (action, ReportOutcome::default()),
                 None => {
                     let outcome = self.report_failure(&attempt.at, kind, deadline).await;
-                    (rules::action_after_report(kind, &attempt.at, &outcome, history), outcome)
+                    history.failure_age = failed_at.elapsed();
+                    (
+                        rules::action_after_report(kind, &attempt.at, &outcome, history, SystemTime::now()),
+                        outcome,
+                    )
                 }
             };
             if may_read_previous && outcome.previous_hub.is_some() {
@@ -176,10 +183,10 @@ impl Resolver {
         deadline: Instant,
     ) -> Result<Resolved, RetriesEnded> {
         let at = Box::new(attempt.at.clone());
-        let again_after = rules::retry_hint(kind, &at, &outcome, action);
+        let again_after = rules::retry_hint(kind, &at, action);
         // Give up if the next attempt would start after the deadline.
         let Some(wait) = self.delay(attempt, action, deadline).filter(|wait| {
-            attempt.runs < RUNS_MAX && *wait < deadline.saturating_duration_since(Instant::now())
+            attempt.runs < CALLS_MAX && *wait < deadline.saturating_duration_since(Instant::now())
         }) else {
             return Err(RetriesEnded { at, again_after });
         };
@@ -203,11 +210,11 @@ impl Resolver {
         let now = Instant::now();
         let remaining = deadline.saturating_duration_since(now);
         match action {
-            RetryAction::Stop => None,
+            RetryAction::Stop | RetryAction::StopForNow => None,
             RetryAction::RetryNow => Some(Duration::ZERO),
             RetryAction::RetryAfter(wait) | RetryAction::ReportAfter(wait) => {
                 let waited = attempt.awaited_since.get_or_insert(attempt.started).elapsed();
-                let scaled = rules::scale_delay(wait, waited);
+                let scaled = scale_delay(wait, waited);
                 Some(if scaled < remaining { scaled } else { wait })
             }
             // Spend a token only if the retry fits within the deadline.
@@ -246,7 +253,7 @@ impl Resolver {
     ) -> Result<Resolved, ResolveError> {
         let consistency = self.shared.options.consistency.as_ref();
         let remaining = || deadline.saturating_duration_since(Instant::now());
-        for _ in 1..RUNS_MAX {
+        for _ in 1..CALLS_MAX {
             let result = self.resolve_within(device_id, consistency, remaining()).await;
             let wait = match &result {
                 Err(ResolveError::NoHub(no_hub)) => rules::assignment_delay(no_hub),

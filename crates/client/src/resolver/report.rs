@@ -1,9 +1,7 @@
 //! Reports a hub's failure to the cluster.
 
-use std::time::{Duration, SystemTime};
-
 use berth_proto::v1::report_response::Result as ReportResult;
-use berth_proto::v1::{self, DriftClass, HubObservation, ReportFinding};
+use berth_proto::v1::{self, DriftClass, HubObservation};
 use tokio::time::Instant;
 
 use super::Resolver;
@@ -48,12 +46,12 @@ impl Resolver {
                 if error.is_access_denied() {
                     tracing::warn!(%error, "cannot report a hub failure");
                 }
-                let is_unverified = error.is_unavailable();
+                let is_unavailable = error.is_unavailable();
                 let next = match response::decode_error(&at.device_id, error) {
                     ResolveError::NoHub(no_hub) => Some(Err(no_hub)),
                     ResolveError::Failed(_) => None,
                 };
-                ReportOutcome { next, is_unverified, ..ReportOutcome::default() }
+                ReportOutcome { next, is_unavailable, ..ReportOutcome::default() }
             }
         };
         let read = self.shared.begin_read(sent_at, read_at);
@@ -70,48 +68,19 @@ impl Resolver {
             self.shared.cache.invalidate(at);
             self.shared.dps.invalidate(at);
         }
-        ReportOutcome { is_unverified: true, ..ReportOutcome::default() }
+        ReportOutcome { is_unavailable: true, ..ReportOutcome::default() }
     }
 }
 
 fn decode_report(at: &Resolved, report: v1::ReportResponse) -> ReportOutcome {
-    let confirmed = report.finding() == ReportFinding::Confirmed;
     let is_pending = report.drift() == DriftClass::Pending && !report.other_hub.is_empty();
-    // `retry_after` is absent if the cluster has no way to verify the device.
-    let is_unverified = match report.finding() {
-        ReportFinding::NotVerified => report.retry_after.is_some(),
-        // The cluster does not check a stale report against Azure.
-        ReportFinding::Stale => true,
-        _ => false,
-    };
-    let retry_after = report.retry_after.map(response::duration).unwrap_or_default();
     let previous_hub = is_pending.then(|| report.other_hub.clone());
-    let is_disputed = !report.other_hub.is_empty() && report.drift() != DriftClass::Duplicate;
     let age = response::age_bound(report.header.as_ref());
-    let (next, mapping_age) = match report.result {
-        Some(ReportResult::Found(found)) => {
-            let mapping_age = found.evidence.as_ref().and_then(|evidence| elapsed_since(evidence.time?));
-            (Some(Ok(response::decode_found(&at.device_id, found, Source::Linearizable, age))), mapping_age)
+    let next = report.result.clone().map(|result| match result {
+        ReportResult::Found(found) => {
+            Ok(response::decode_found(&at.device_id, found, Source::Linearizable, age))
         }
-        Some(ReportResult::Negative(negative)) => {
-            (Some(Err(NoHub::from_proto(&at.device_id, &negative))), None)
-        }
-        None => (None, None),
-    };
-    ReportOutcome {
-        next,
-        mapping_age,
-        confirmed,
-        is_pending,
-        previous_hub,
-        is_disputed,
-        is_unverified,
-        retry_after,
-    }
-}
-
-/// Returns the time since `time`, or zero if clock skew puts it in the future.
-fn elapsed_since(time: prost_types::Timestamp) -> Option<Duration> {
-    let time = SystemTime::try_from(time).ok()?;
-    Some(SystemTime::now().duration_since(time).unwrap_or_default())
+        ReportResult::Negative(negative) => Err(NoHub::from_proto(&at.device_id, &negative)),
+    });
+    ReportOutcome { response: next.is_some().then_some(report), next, previous_hub, is_unavailable: false }
 }

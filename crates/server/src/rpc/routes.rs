@@ -9,6 +9,7 @@ use berth_proto::v1::device_service_server::DeviceService;
 use berth_proto::v1::doctor_service_server::DoctorService;
 use berth_proto::v1::drift_service_server::DriftService;
 use berth_proto::v1::fleet_service_server::FleetService;
+use berth_proto::v1::follow_service_server::FollowService;
 use berth_proto::v1::lookup_service_server::LookupService;
 use berth_proto::v1::migration_service_server::MigrationService;
 use berth_proto::v1::move_service_server::MoveService;
@@ -39,6 +40,9 @@ pub fn services(api: &Arc<Api>, cluster: &Arc<ClusterApi>) -> Services {
             unary: lookup, lookup_route, report;
             batch: batch_lookup;
             streaming: lookup_stream;
+        }),
+        service!(api, FollowService {
+            unary: follow;
         }),
         service!(api, AccessService {
             unary: who_am_i;

@@ -1,7 +1,8 @@
 //! Lookups and reports.
 
-use berth_json::lookup::{BatchRow, Lookup, Report, batch_rows};
+use berth_json::lookup::{BatchRow, Follow, Lookup, Report, batch_rows};
 use berth_json::names::Name;
+use berth_json::parse::from_hex;
 use berth_json::topology::RouteLookup;
 use berth_proto::method::{BATCH_LOOKUP_WITH_ROUTING, LOOKUP_WITH_ROUTING};
 use berth_proto::v1;
@@ -30,6 +31,12 @@ pub(super) fn routes() -> Vec<Route> {
             "Report the result of a hub call",
             report,
         ),
+        Route::new(
+            post("/v1/devices/{device_id}/follow", path::<v1::FollowRequest>()),
+            "follow",
+            "Get the next step of an operation: call a hub, wait, or stop",
+            follow,
+        ),
     ]
 }
 
@@ -57,6 +64,13 @@ inputs! {
     struct BatchBody {
         #[schemars(length(min = 1, max = 10_000))]
         device_ids: Vec<String>,
+    }
+
+    struct FollowBody {
+        /// Token of the last response. Omit it to start an operation.
+        token: Option<String>,
+        /// The hub's answer. Required after `call`, and not allowed otherwise.
+        observed: Option<Name<v1::HubObservation>>,
     }
 
     struct ReportBody {
@@ -112,6 +126,18 @@ async fn batch(call: Call, query: BatchQuery, body: BatchBody) -> Result<Json<Ve
 async fn route(call: Call, read: Read, _: Empty) -> Result<Json<RouteLookup>, Problem> {
     let request = v1::LookupRouteRequest { key: call.id, consistency: read.consistency.0 };
     Ok(Json(RouteLookup::new(&call.rpc.call(request).await?)))
+}
+
+async fn follow(call: Call, _: Empty, body: FollowBody) -> Result<Json<Follow>, Problem> {
+    let mut request = v1::FollowRequest::default();
+    request.device_id.clone_from(&call.id);
+    request.observation = body.observed.map_or(0, |observed| observed.number());
+    if let Some(token) = body.token.filter(|token| !token.is_empty()) {
+        let damaged =
+            || Problem::invalid("token", "is damaged; pass it exactly as it was returned, or omit it");
+        request.token = from_hex(&token).ok_or_else(damaged)?.into();
+    }
+    Ok(Json(Follow::new(&call.id, &call.rpc.call(request).await?)))
 }
 
 async fn report(call: Call, _: Empty, body: ReportBody) -> Result<Json<Report>, Problem> {

@@ -1,0 +1,165 @@
+//! Decides what follows an answered report. A node's `Follow` and the Rust client share these pure rules.
+
+use std::time::{Duration, SystemTime};
+
+use crate::v1::report_response::Result as ReportResult;
+use crate::v1::{DriftClass, LookupResult, MemberPhase, Move, NegativeKind, ReportFinding, ReportResponse};
+
+/// Maximum hub calls of one operation. The delays grow, so this is enough for a long deadline.
+pub const CALLS_MAX: u32 = 32;
+/// Delay for a moving device if the cluster suggested none.
+pub const DEFAULT_DELAY: Duration = Duration::from_secs(1);
+pub const DELAY_MIN: Duration = Duration::from_millis(20);
+/// Maximum wait for a device that is registered at its hub but offline. A device that is registering again
+/// reconnects or leaves within seconds. One that is switched off would only tie up callers.
+pub const OFFLINE_WAIT_MAX: Duration = Duration::from_secs(8);
+
+/// The delay for a moving device is at least the time waited so far divided by this. That adds at most 20% to
+/// the wait, and limits the load on the target hub to about 15 calls in 30 seconds.
+const DELAY_DIVISOR: u32 = 5;
+/// How long after a mapping change a device may still be registering and connecting.
+const MOVE_GRACE_PERIOD: Duration = Duration::from_secs(60);
+/// Interval of the reports while DPS assigns a device, which takes about a second.
+const ASSIGNMENT_POLL: Duration = Duration::from_millis(250);
+/// After this time, the hub is called again. The device may be back there while its absence is still cached.
+const ASSIGNMENT_WAIT_MAX: Duration = Duration::from_secs(3);
+/// A report suggests up to a minute for a late device, which would outlast the caller's deadline.
+const PENDING_DELAY_MAX: Duration = Duration::from_secs(5);
+
+/// A hub call that has not reached its device.
+#[derive(Debug, Clone, Copy)]
+pub struct Failure<'a> {
+    pub hub: &'a str,
+    /// The move in the mapping that named `hub`.
+    pub moving: Option<&'a Move>,
+    /// The time since the call failed.
+    pub age: Duration,
+    /// How long this hub has reported the device as offline. `None` means that it did not find the device.
+    pub offline_for: Option<Duration>,
+    /// The operation has already called one hub twice without a wait.
+    pub retried_immediately: bool,
+}
+
+impl Failure<'_> {
+    fn is_at_target(&self) -> bool {
+        self.moving.is_some_and(|moving| moving.to == self.hub)
+    }
+}
+
+/// The step after a report. Pass each delay through [`scale_delay`], and look up the device after it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Decision {
+    /// Call the hub that the report names.
+    CallNow,
+    CallAfter(Duration),
+    /// Repeat only the report while the mapping stays the same. That spares the hub's quota.
+    ReportAfter(Duration),
+    /// The hub's answer stands, for this reason.
+    Final(&'static str),
+    /// The operation ends, but the hub's answer does not prove that the device is gone.
+    Inconclusive(&'static str),
+}
+
+pub fn decide(failure: &Failure<'_>, report: &ReportResponse, now: SystemTime) -> Decision {
+    let retry = match &report.result {
+        Some(ReportResult::Found(found)) if found.hub != failure.hub => return Decision::CallNow,
+        Some(ReportResult::Found(found)) => {
+            arrival_delay(failure, found, report, now).map(Decision::CallAfter)
+        }
+        Some(ReportResult::Negative(negative)) => retry_without_hub(failure, negative.kind(), report),
+        None => None,
+    };
+    match (failure.offline_for, retry) {
+        (None, Some(retry)) => retry,
+        (None, None) => decide_not_found(failure, report),
+        (Some(offline_for), Some(retry)) if offline_for < OFFLINE_WAIT_MAX => retry,
+        (Some(_), _) => Decision::Final("the device is offline"),
+    }
+}
+
+/// Lengthens the delay in proportion to the time already waited.
+pub fn scale_delay(wait: Duration, waited: Duration) -> Duration {
+    wait.max(waited / DELAY_DIVISOR)
+}
+
+/// Returns the reason to give up on a device without a usable hub.
+pub fn no_hub_reason(kind: NegativeKind) -> &'static str {
+    match kind {
+        NegativeKind::Disabled => "the device is disabled",
+        _ => "Azure has no usable hub for the device",
+    }
+}
+
+/// Returns a delay if the device may appear at its mapped hub at any moment.
+fn arrival_delay(
+    failure: &Failure<'_>,
+    found: &LookupResult,
+    report: &ReportResponse,
+    now: SystemTime,
+) -> Option<Duration> {
+    if let Some(delay) = move_delay(found.r#move.as_ref()) {
+        return Some(delay);
+    }
+    let changed_at = SystemTime::try_from(found.evidence.as_ref()?.time?).ok()?;
+    if now.duration_since(changed_at).unwrap_or_default() >= MOVE_GRACE_PERIOD {
+        return None;
+    }
+    let phase = found.r#move.as_ref().map(Move::phase);
+    let has_switched = matches!(phase, Some(MemberPhase::Arrived | MemberPhase::Settled));
+    let must_register = report.drift() == DriftClass::Pending && !report.other_hub.is_empty();
+    // The epoch of a device that never moved still equals its revision.
+    let must_connect = failure.offline_for.is_some() && found.revision > found.epoch;
+    (has_switched || must_register || must_connect).then_some(DEFAULT_DELAY)
+}
+
+/// Returns `None` unless the device is about to get a hub.
+fn retry_without_hub(failure: &Failure<'_>, kind: NegativeKind, report: &ReportResponse) -> Option<Decision> {
+    let has_just_left =
+        failure.offline_for.is_none() && !failure.is_at_target() && failure.age < ASSIGNMENT_WAIT_MAX;
+    match kind {
+        NegativeKind::Enrolling if has_just_left => Some(Decision::ReportAfter(ASSIGNMENT_POLL)),
+        NegativeKind::Enrolling => Some(Decision::CallAfter(DEFAULT_DELAY)),
+        // The mapping has already switched and the finding is cached, so only the hub can show the arrival.
+        _ if report.drift() == DriftClass::Pending => {
+            Some(Decision::CallAfter(suggested_delay(report).min(PENDING_DELAY_MAX)))
+        }
+        // The source hub has removed the identity, and the target does not have it yet.
+        NegativeKind::Missing | NegativeKind::Unassigned => {
+            move_delay(failure.moving).map(Decision::CallAfter)
+        }
+        _ => None,
+    }
+}
+
+/// Decides for a device that its hub did not find, and that is not expected anywhere.
+fn decide_not_found(failure: &Failure<'_>, report: &ReportResponse) -> Decision {
+    let report_again = Decision::ReportAfter(suggested_delay(report));
+    match (report.finding(), &report.result) {
+        (ReportFinding::Confirmed, _) if !failure.retried_immediately => Decision::CallNow,
+        (ReportFinding::Confirmed, _) => {
+            Decision::Inconclusive("Azure confirms the hub that did not find the device")
+        }
+        // The cluster does not check a stale report against Azure.
+        (ReportFinding::Stale, _) => report_again,
+        // `retry_after` is absent if the cluster has no way to verify the device.
+        (ReportFinding::NotVerified, _) if report.retry_after.is_some() => report_again,
+        _ if !report.other_hub.is_empty() && report.drift() != DriftClass::Duplicate => {
+            Decision::Inconclusive("Azure and the directory name different hubs")
+        }
+        (_, Some(ReportResult::Negative(negative))) if negative.kind() == NegativeKind::Disabled => {
+            Decision::Final(no_hub_reason(negative.kind()))
+        }
+        _ if failure.is_at_target() => Decision::Inconclusive("the device has not registered at its new hub"),
+        (_, Some(ReportResult::Negative(negative))) => Decision::Final(no_hub_reason(negative.kind())),
+        _ => Decision::Final("no other hub is known for the device"),
+    }
+}
+
+/// Returns a delay if the device can change hubs at any moment.
+fn move_delay(moving: Option<&Move>) -> Option<Duration> {
+    Some(Duration::try_from(moving?.retry_after?).unwrap_or_default().max(DELAY_MIN))
+}
+
+fn suggested_delay(report: &ReportResponse) -> Duration {
+    Duration::try_from(report.retry_after.unwrap_or_default()).unwrap_or_default().max(DEFAULT_DELAY)
+}
