@@ -6,7 +6,7 @@ use std::time::Duration;
 use berth_azure::id::Etag;
 use berth_consensus::raft::Clock;
 use berth_core::member_check::CachedEnrollment;
-use berth_core::reconcile::{ASSIGNING_TTL_MS, NEGATIVE_TTL_MS, ObservedRegistration};
+use berth_core::reconcile::{ASSIGNING_TTL_MS, NEGATIVE_TTL_MS, NoHubReason, ObservedRegistration};
 use berth_core::{Backoff, DeviceId, Epoch, HubNo, ScopeNo, Timestamp};
 use parking_lot::Mutex;
 
@@ -26,6 +26,10 @@ const ABSENCE_TTLS: Backoff =
 /// This outlasts the time between two daily sweeps.
 const ABSENCE_KEPT_MS: u64 = 48 * 3_600_000;
 const REPLACED_TTL_MS: u64 = 60_000;
+/// DPS assigns a device in about a second, so a report may repeat a read that said "assigning" after this time.
+const REFRESH_AGE_MS: u64 = 400;
+/// Maximum early reads for each device and epoch. DPS can take minutes if a webhook fails.
+const REFRESHES_MAX: u8 = 4;
 
 /// The epoch of an entry that does not depend on a mapping. No mapping has this epoch.
 pub(crate) const NO_EPOCH: Epoch = Epoch(0);
@@ -51,6 +55,8 @@ pub struct DeviceCache {
     /// Each device's destination and the state of its enrollment.
     enrollments: Mutex<EpochCache<DeviceId, (HubNo, CachedEnrollment)>>,
     absences: Mutex<EpochCache<DeviceId, Absence>>,
+    /// The number of early reads for each device that DPS was assigning.
+    refreshes: Mutex<EpochCache<DeviceId, u8>>,
     /// The etags of the enrollments that this leader has just overwritten.
     replaced: Mutex<EpochCache<DeviceId, Etag>>,
 }
@@ -65,6 +71,7 @@ impl DeviceCache {
             failures: Mutex::default(),
             enrollments: Mutex::default(),
             absences: Mutex::default(),
+            refreshes: Mutex::default(),
             replaced: Mutex::default(),
         }
     }
@@ -80,6 +87,29 @@ impl DeviceCache {
 
     pub fn forget_finding(&self, device: &DeviceId) {
         self.findings.lock().remove(device);
+    }
+
+    /// Forgets that DPS is assigning a device, if that finding is due for an early read and `has_budget` allows one.
+    pub(crate) fn expire_assigning(
+        &self,
+        device: &DeviceId,
+        epoch: Epoch,
+        has_budget: impl FnOnce() -> bool,
+    ) {
+        let now_ms = self.clock.now_ms();
+        let mut findings = self.findings.lock();
+        let Some((Finding::Negative { kind: NoHubReason::Enrolling, .. }, remaining)) =
+            findings.get(device, epoch, now_ms)
+        else {
+            return;
+        };
+        let is_due = remaining <= Duration::from_millis(ASSIGNING_TTL_MS - REFRESH_AGE_MS);
+        let mut refreshes = self.refreshes.lock();
+        let count = refreshes.get(device, epoch, now_ms).map_or(0, |(count, _)| count);
+        if is_due && count < REFRESHES_MAX && has_budget() {
+            refreshes.put(device.clone(), epoch, count + 1, u64::MAX, now_ms);
+            findings.remove(device);
+        }
     }
 
     /// Notes that the mapped hub lacks a device. Returns the time for which to cache that finding.

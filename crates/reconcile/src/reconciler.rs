@@ -4,6 +4,7 @@ mod clock;
 mod exhausted;
 pub mod follower;
 mod hold;
+mod offline;
 pub mod sweeps;
 
 use std::future::poll_fn;
@@ -21,6 +22,7 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use self::exhausted::ExhaustedScopes;
+use self::offline::{FORWARDS_PER_MINUTE, OfflineLimit, READS_PER_MINUTE};
 use crate::azure::authority::Authority;
 use crate::azure::{Azure, AzureAccess};
 use crate::leader::Leader;
@@ -41,6 +43,8 @@ pub struct Reconciler {
     /// The parts of the latest term in which this node has led.
     latest: Arc<Mutex<Arc<Leader>>>,
     exhausted_scopes: Arc<Mutex<ExhaustedScopes>>,
+    offline_reads: Arc<Mutex<OfflineLimit>>,
+    offline_forwards: Arc<Mutex<OfflineLimit>>,
     sweeps: Arc<SweepControl>,
 }
 
@@ -57,7 +61,15 @@ impl Reconciler {
         let node = Arc::new(node);
         let access = Arc::new(AzureAccess::new(Arc::clone(&node), authority, fence));
         let latest = Arc::new(Mutex::new(Leader::new(&node, Azure::new(&access, NO_TERM))));
-        Self { node, access, latest, exhausted_scopes: Arc::default(), sweeps: Arc::default() }
+        Self {
+            node,
+            access,
+            latest,
+            exhausted_scopes: Arc::default(),
+            offline_reads: Arc::new(Mutex::new(OfflineLimit::new(READS_PER_MINUTE))),
+            offline_forwards: Arc::new(Mutex::new(OfflineLimit::new(FORWARDS_PER_MINUTE))),
+            sweeps: Arc::default(),
+        }
     }
 
     /// Returns the tasks that every node runs. They never end.

@@ -31,7 +31,16 @@ const RECHECK_WAIT_MAX: Duration = Duration::from_secs(2);
 impl Verifier {
     /// Verifies a reported device, unless a recent finding is cached.
     pub fn verify<'a>(&'a self, device: &'a DeviceId, epoch: Epoch) -> BoxFuture<'a, Verification> {
-        Box::pin(async move { self.verify_for(VerifyTrigger::Report, device, epoch, VERIFY_WAIT_MAX).await })
+        Box::pin(async move {
+            self.term.cache.expire_assigning(device, epoch, || self.may_read_early(device, epoch));
+            self.verify_for(VerifyTrigger::Report, device, epoch, VERIFY_WAIT_MAX).await
+        })
+    }
+
+    /// Returns true if a read of the device would take nothing from migrations, sweeps or other reports.
+    fn may_read_early(&self, device: &DeviceId, epoch: Epoch) -> bool {
+        let Ok(query) = self.ids.device_query(VerifyTrigger::Report, device, epoch) else { return false };
+        !self.is_in_flight(&query) && !self.term.azure.dps_gate(&query.scope).is_nearly_spent()
     }
 
     /// Verifies a device without a usable hub, on the read-through budget. Returns true if its mapping may have changed.

@@ -69,7 +69,7 @@ impl DeviceReport {
         }
         match self.observation {
             HubObservation::NotFound | HubObservation::Disabled => Ok(None),
-            // An offline device is still registered at its hub.
+            // An offline device is nearly always asleep at its hub, so the caller waits for no check.
             HubObservation::Ok | HubObservation::Offline | HubObservation::Unspecified => {
                 Ok(Some(ReportFinding::NothingToCheck))
             }
@@ -86,12 +86,25 @@ struct CheckedReport {
     local_finding: Option<ReportFinding>,
 }
 
+impl CheckedReport {
+    fn is_offline_at_mapped_hub(&self) -> bool {
+        self.report.observation == HubObservation::Offline && self.report.epoch == self.mapping.epoch
+    }
+}
+
 impl Api {
     /// Handles a client's report on any node.
     pub(super) async fn handle_report(&self, request: ReportRequest) -> Result<ReportResponse, ApiError> {
         let checked = self.check_report(&request).await?;
         let CheckedReport { report, mapping, fresh, local_finding } = &checked;
         if let Some(finding) = local_finding {
+            if checked.is_offline_at_mapped_hub() {
+                if fresh.role == Role::Leader {
+                    self.reconciler.check_offline(&fresh.snapshot, &report.device, mapping);
+                } else {
+                    self.reconciler.forward_offline(&fresh.snapshot, &report.device, mapping, request);
+                }
+            }
             return Ok(self.local_report_response(&checked, *finding));
         }
         if fresh.role == Role::Leader {
@@ -115,6 +128,9 @@ impl Api {
         request: &ReportRequest,
     ) -> Result<peer::ForwardResponse, ApiError> {
         let checked = self.check_report(request).await?;
+        if checked.is_offline_at_mapped_hub() {
+            self.reconciler.check_offline(&checked.fresh.snapshot, &checked.report.device, &checked.mapping);
+        }
         let (response, no_leave) = match checked.local_finding {
             Some(finding) => (self.local_report_response(&checked, finding), None),
             None if checked.fresh.role == Role::Leader => {

@@ -1,0 +1,153 @@
+//! Checks a few of the devices that are reported as offline, in the background.
+//!
+//! DPS can leave an identity at a device's former hub, which then answers "offline" instead of "not found".
+//! Nearly all offline devices are only asleep, so most reports are dropped.
+
+use std::collections::BTreeMap;
+
+use berth_core::member_check::MoveState;
+use berth_core::reconcile::VerifyTrigger;
+use berth_core::token_bucket::{RefillRate, TokenBucket};
+use berth_core::{DeviceId, Epoch, Mapping, Scope, ScopeNo};
+use berth_edge::audit::side_effect;
+use berth_proto::internal as peer;
+use berth_proto::v1::ReportRequest;
+use berth_store::machine::Snapshot;
+
+use super::Reconciler;
+use crate::azure::gate::Priority;
+use crate::directory::served_scope;
+use crate::epoch_cache::EpochCache;
+use crate::leader::Leader;
+use crate::outcome::{Finding, QueryResult};
+
+pub(super) const READS_PER_MINUTE: u64 = 1;
+/// This exceeds the leader's rate, because a follower does not know which reads the leader skips or refunds.
+pub(super) const FORWARDS_PER_MINUTE: u64 = 60;
+const BURST: u64 = 20;
+/// A device is skipped for this long after it has had its turn.
+const TURN_TTL_MS: u64 = 30_000;
+/// A device is skipped for this long after DPS has named its hub.
+const CHECKED_TTL_MS: u64 = 3_600_000;
+
+/// Chooses the reports to act on. It outlasts terms, so that elections add no bursts.
+pub(super) struct OfflineLimit {
+    rate: RefillRate,
+    buckets: BTreeMap<ScopeNo, TokenBucket>,
+    skipped: EpochCache<DeviceId, ()>,
+}
+
+impl OfflineLimit {
+    pub(super) fn new(per_minute: u64) -> Self {
+        Self {
+            rate: RefillRate::new(per_minute, 0, BURST),
+            buckets: BTreeMap::new(),
+            skipped: EpochCache::default(),
+        }
+    }
+
+    fn admit(&mut self, scope: ScopeNo, device: &DeviceId, epoch: Epoch, now_ms: u64) -> bool {
+        if self.bucket(scope, now_ms).available() == 0 || self.skipped.get(device, epoch, now_ms).is_some() {
+            return false;
+        }
+        self.bucket(scope, now_ms).take(1);
+        self.skipped.put(device.clone(), epoch, (), TURN_TTL_MS, now_ms);
+        true
+    }
+
+    fn bucket(&mut self, scope: ScopeNo, now_ms: u64) -> &mut TokenBucket {
+        let bucket = self.buckets.entry(scope).or_insert(TokenBucket::full(self.rate, now_ms));
+        bucket.refill(self.rate, now_ms);
+        bucket
+    }
+}
+
+impl Reconciler {
+    /// On the leader, may start one read of the device's registration.
+    pub fn check_offline(&self, snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) {
+        let Some(scope) = scope_to_ask(snapshot, mapping) else { return };
+        let Some(leader) = self.leader() else { return };
+        let epoch = mapping.epoch;
+        if leader.term.azure.dps_gate(scope).is_nearly_spent()
+            || !self.offline_reads.lock().admit(scope.no, device, epoch, self.clock.now_ms())
+        {
+            return;
+        }
+        let reconciler = self.clone();
+        let device = device.clone();
+        self.spawn(side_effect(async move {
+            // The gate logs a failed read, and a later report repeats it.
+            let _ = reconciler.compare_offline(&leader, &device, epoch).await;
+        }));
+    }
+
+    /// On a follower, may pass the report to the leader, without waiting for it.
+    pub fn forward_offline(
+        &self,
+        snapshot: &Snapshot,
+        device: &DeviceId,
+        mapping: &Mapping,
+        report: ReportRequest,
+    ) {
+        let Some(scope) = scope_to_ask(snapshot, mapping) else { return };
+        if !self.offline_forwards.lock().admit(scope.no, device, mapping.epoch, self.clock.now_ms()) {
+            return;
+        }
+        let reconciler = self.clone();
+        let call = peer::ForwardRequest { call: Some(peer::forward_request::Call::Report(report)) };
+        self.spawn(side_effect(async move { drop(reconciler.forward(call).await) }));
+    }
+
+    /// Verifies the device only if DPS names another hub. A cached confirmation would delay a later "not found".
+    async fn compare_offline(&self, leader: &Leader, device: &DeviceId, epoch: Epoch) -> QueryResult<()> {
+        let query = leader.ids.device_query(VerifyTrigger::Report, device, epoch)?;
+        let record = leader
+            .term
+            .azure
+            .registration_record(&query.scope, &query.registration, Priority::Immediate)
+            .await?;
+        let Some(hub) =
+            record.and_then(|record| record.state.assigned_hub(query.snapshot.topology(), device))
+        else {
+            return Ok(());
+        };
+        if query.mapping.hub != Some(hub) {
+            leader.term.cache.forget_finding(device);
+            let verification = leader.verifier.verify(device, epoch).await;
+            let mut reads = self.offline_reads.lock();
+            let bucket = reads.bucket(query.scope.no, self.clock.now_ms());
+            if verification.finding == Finding::Changed {
+                bucket.refund(1);
+                return Ok(());
+            }
+            // The verification has read DPS again.
+            bucket.take(1);
+            verification.into_result()?;
+        }
+        self.offline_reads.lock().skipped.put(device.clone(), epoch, (), CHECKED_TTL_MS, self.clock.now_ms());
+        Ok(())
+    }
+}
+
+/// Returns `None` for a device without a DPS, and for one that its migration is watching.
+fn scope_to_ask<'a>(snapshot: &'a Snapshot, mapping: &Mapping) -> Option<&'a Scope> {
+    if MoveState::pending(snapshot.migrations(), mapping).is_some() {
+        return None;
+    }
+    served_scope(snapshot, mapping).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sleeping_fleet_costs_at_most_1500_reads_a_day() {
+        let mut limit = OfflineLimit::new(READS_PER_MINUTE);
+        let reads = (0..86_400_000).step_by(250).filter(|now_ms| {
+            let device = format!("d-{}", now_ms / 250 % 100_000).parse().unwrap();
+            limit.admit(ScopeNo(1), &device, Epoch(1), *now_ms)
+        });
+        assert_eq!(reads.count(), 1_459);
+    }
+}
