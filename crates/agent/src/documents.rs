@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_64;
 #[derive(Serialize)]
 pub(crate) struct Found {
     #[serde(flatten)]
-    mapping: BatchFound,
+    pub(crate) mapping: BatchFound,
     source: &'static str,
     /// Upper bound on the mapping's age. It is null if that is unknown.
     age_ms: Option<u64>,

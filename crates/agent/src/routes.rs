@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use berth_client::{Attempt, Call, RetriesEnded};
+use berth_client::{Attempt, Call, RetriesEnded, in_trace};
+use berth_edge::call_log;
 use berth_frontend::buffers::BodyError;
 use berth_web::AllowedHosts;
 use berth_web::parts::{self, BODY_BYTES_MAX, Problem};
@@ -19,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use tonic::Status;
 use tonic::body::Body;
+use tracing::Instrument as _;
 
 use crate::documents::{self, Found, Row};
 use crate::failure::Failure;
@@ -67,7 +69,17 @@ struct RetryBody {
 }
 
 pub(crate) async fn serve(agent: Arc<Agent>, caller: String, request: Request<Incoming>) -> Response<Body> {
-    route(&agent, &caller, request).await.unwrap_or_else(Problem::into_http)
+    let name = ["/v1/lookup", "/v1/retry", "/v1/watch"]
+        .into_iter()
+        .find(|name| request.uri().path().starts_with(name));
+    let span = call_log::span(name.unwrap_or("other"), request.headers());
+    span.record("caller", &caller);
+    let trace = request.headers().get("traceparent").cloned();
+    let trace = trace.as_ref().and_then(|value| value.to_str().ok());
+    let answer = in_trace(trace, route(&agent, &caller, request)).instrument(span.clone()).await;
+    let response = answer.unwrap_or_else(Problem::into_http);
+    tracing::debug!(target: call_log::TARGET, parent: &span, status = response.status().as_u16(), "call");
+    response
 }
 
 async fn route(agent: &Arc<Agent>, caller: &str, mut request: Request<Incoming>) -> Answer {
@@ -108,6 +120,7 @@ async fn lookup(agent: &Agent, request: &Request<Incoming>) -> Answer {
     let query: LookupQuery = parts::form(request.uri().query().unwrap_or_default().as_bytes())?;
     let id = request.uri().path().strip_prefix(LOOKUP_PREFIX).unwrap_or_default();
     let id = percent_decode_str(id).decode_utf8_lossy();
+    call_log::note_device(&id);
     let attempt = match query.timeout_ms {
         Some(timeout) => agent.resolver.first_attempt(&id, time_limit(timeout)).await,
         None => agent
@@ -117,7 +130,7 @@ async fn lookup(agent: &Agent, request: &Request<Incoming>) -> Answer {
             .await
             .map(Attempt::new),
     };
-    Ok(respond(JSON, json(&Found::for_attempt(&attempt.map_err(errors::for_resolution)?, Duration::ZERO))))
+    Ok(respond_with_attempt(&attempt.map_err(errors::for_resolution)?, Duration::ZERO))
 }
 
 async fn batch(agent: &Agent, caller: &str, request: Request<Incoming>) -> Answer {
@@ -128,6 +141,9 @@ async fn batch(agent: &Agent, caller: &str, request: Request<Incoming>) -> Answe
     let charge = agent.calls.charge(caller, bytes).map_err(Status::from)?;
     let resolver = agent.resolver.with_deadline(deadline.saturating_duration_since(Instant::now()));
     let results = resolver.resolve_many(&device_ids).await.map_err(errors::status)?;
+    for (id, result) in device_ids.iter().zip(&results) {
+        call_log::item(id, result.as_ref().ok().map(|at| at.hub.as_str()));
+    }
     Ok(respond(JSON, charge.attach(json(&Vec::from_iter(results.into_iter().map(Row::new))))))
 }
 
@@ -136,14 +152,15 @@ async fn retry(agent: &Agent, caller: &str, request: Request<Incoming>) -> Answe
         read_json(agent, caller, request).await?;
     let _charge = agent.calls.charge(caller, 2 * attempt.len() + failure.body.len()).map_err(Status::from)?;
     let attempt = documents::decode_attempt(&attempt)?;
-    let kind = failure.classify(&attempt.target().hub)?;
+    let failed_at = attempt.target();
+    call_log::note_device(&failed_at.device_id);
+    let kind = failure.classify(&failed_at.hub)?;
     let deadline = timeout_ms.map_or(Call::default().deadline, time_limit);
     let started = Instant::now();
     match agent.resolver.next_attempt(attempt, kind, Call { deadline, repeatable, only_reads }).await {
-        Ok(next) => {
-            Ok(respond(JSON, json(&Found::for_attempt(&next, deadline.saturating_sub(started.elapsed())))))
-        }
+        Ok(next) => Ok(respond_with_attempt(&next, deadline.saturating_sub(started.elapsed()))),
         Err(RetriesEnded { at, again_after }) => {
+            call_log::note_hub(&at.hub);
             let advice = match again_after {
                 Some(_) => "its last error may be temporary, so try again later",
                 None => "return its last error",
@@ -155,6 +172,12 @@ async fn retry(agent: &Agent, caller: &str, request: Request<Incoming>) -> Answe
             Err(Problem::new(StatusCode::CONFLICT, "RETRIES_ENDED", detail).with_retry_after(again_after))
         }
     }
+}
+
+fn respond_with_attempt(attempt: &Attempt, remaining: Duration) -> Response<Body> {
+    let found = Found::for_attempt(attempt, remaining);
+    call_log::note_hub(&found.mapping.hub);
+    respond(JSON, json(&found))
 }
 
 /// The app's timeout can only shorten the agent's own.

@@ -25,7 +25,7 @@ static QUEUE: OnceLock<Arc<LogQueue>> = OnceLock::new();
 const WAITING_LEVEL: tracing::Level = tracing::Level::INFO;
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Holds the log filter, such as `info` or `berth_server=debug`.
+/// Holds the log filter, such as `info` or `berth_server=debug`. The word `default` stands for [`FILTER_DEFAULT`].
 const FILTER_VARIABLE: &str = "BERTH_LOG";
 /// openraft warns about every heartbeat that a dead peer misses, so its warnings are off. Its API handle and
 /// heartbeat tasks log an error when a call races with a normal shutdown, so they are off entirely. Raft's
@@ -163,6 +163,11 @@ impl<W: Write> Write for EscapedJson<W> {
 fn normalize(text: &str) -> (String, Vec<&str>) {
     let (mut directives, mut unknown, mut has_level) = (Vec::new(), Vec::new(), false);
     for directive in text.split(',').map(str::trim).filter(|directive| !directive.is_empty()) {
+        if directive == "default" {
+            directives.insert(0, FILTER_DEFAULT);
+            has_level = true;
+            continue;
+        }
         let directive = if directive.eq_ignore_ascii_case("warning") { "warn" } else { directive };
         if directive.contains(['[', ']']) || directive.parse::<Targets>().is_err() {
             unknown.push(directive);
@@ -205,6 +210,11 @@ mod tests {
         }
         assert_eq!(normalize(" Warning, h2=off").0, "warn,h2=off");
         assert_eq!(normalize(" ,").0, FILTER_DEFAULT);
+    }
+
+    #[test]
+    fn directives_extend_the_default_filter() {
+        assert_eq!(normalize("h2=off,default"), (format!("{FILTER_DEFAULT},h2=off"), vec![]));
     }
 
     #[test]

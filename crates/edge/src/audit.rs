@@ -115,7 +115,7 @@ pub struct CallInfo {
     actor: String,
     address: SocketAddr,
     rpc: &'static str,
-    trace_id: Option<u128>,
+    trace: Option<TraceContext>,
 }
 
 impl CallInfo {
@@ -126,7 +126,7 @@ impl CallInfo {
             actor: Envelope::actor(&declared_actor(headers).unwrap_or_default()),
             address,
             rpc,
-            trace_id: TraceContext::from_headers(headers).map(|context| context.trace_id),
+            trace: TraceContext::from_headers(headers),
         }
     }
 }

@@ -14,6 +14,7 @@
 pub mod accept_loop;
 pub mod access;
 pub mod audit;
+pub mod call_log;
 pub mod config_file;
 pub mod executor;
 pub mod listener;

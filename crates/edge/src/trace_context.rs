@@ -23,6 +23,12 @@ impl TraceContext {
     pub fn from_headers(headers: &HeaderMap) -> Option<Self> {
         headers.get(TRACEPARENT)?.to_str().ok()?.parse().ok()
     }
+
+    pub(crate) fn write(&self, headers: &mut HeaderMap) {
+        if let Ok(value) = self.to_string().try_into() {
+            headers.insert(TRACEPARENT, value);
+        }
+    }
 }
 
 impl FromStr for TraceContext {

@@ -9,6 +9,8 @@ use berth_io::named_enum;
 use berth_proto::method::Permission;
 pub use berth_proto::method::Role;
 
+use crate::trace_context::TraceContext;
+
 /// An authenticated or anonymous caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Caller {
@@ -27,6 +29,18 @@ pub struct Caller {
 pub struct Origin {
     pub address: SocketAddr,
     pub caller: Option<Arc<Caller>>,
+    pub trace: Option<TraceContext>,
+}
+
+impl Origin {
+    /// Returns the client of a call on the client port. The edge does not record it for a unary lookup.
+    pub fn of<T>(request: &tonic::Request<T>) -> Option<Self> {
+        Some(Self {
+            address: *request.extensions().get()?,
+            caller: request.extensions().get().cloned(),
+            trace: TraceContext::from_headers(request.metadata().as_ref()),
+        })
+    }
 }
 
 impl Caller {

@@ -45,12 +45,12 @@ impl AuditedCall {
         Arc::new(Self { log: AuditLog::default(), info, notes: Mutex::default() })
     }
 
-    /// Returns the caller's name and address, for the leader's audit log.
+    /// Returns the caller's name, address and trace, for the leader's audit log.
     pub fn origin(&self) -> Origin {
         let (name, credential) = (self.info.name.clone(), self.info.credential);
         let caller =
             Caller { name, credential, roles: Roles::default(), expires_at: None, omits_groups: false };
-        Origin { address: self.info.address, caller: Some(Arc::new(caller)) }
+        Origin { address: self.info.address, caller: Some(Arc::new(caller)), trace: self.info.trace }
     }
 
     pub fn current() -> Option<Arc<Self>> {
@@ -119,8 +119,9 @@ pub fn side_effect<F: Future>(future: F) -> impl Future<Output = F::Output> {
 
 /// Attributes the repairs that a report causes to its sender.
 pub fn for_report<F: Future>(origin: Option<Origin>, future: F) -> impl Future<Output = F::Output> {
-    let info = origin.map(|Origin { address, caller }| {
-        CallInfo::new(caller.as_deref(), address, "berth.v1.LookupService/Report", &http::HeaderMap::new())
+    let info = origin.map(|Origin { address, caller, trace }| {
+        let rpc = "berth.v1.LookupService/Report";
+        CallInfo { trace, ..CallInfo::new(caller.as_deref(), address, rpc, &http::HeaderMap::new()) }
     });
     CURRENT.scope(info.map(|info| AuditedCall::without_line(Arc::new(info))), future)
 }

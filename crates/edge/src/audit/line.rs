@@ -74,7 +74,7 @@ pub(super) fn append(text: &mut String, node: &str, time: SystemTime, record: &R
         object: non_empty(&subject.object),
         reason: non_empty(proposal.map_or(record.reason.as_str(), |proposal| proposal.reason.as_str())),
         request_id: request_id.as_deref().or(non_empty(&record.request_id)),
-        trace_id: call.and_then(|call| call.trace_id).map(|id| format!("{id:032x}")),
+        trace_id: call.and_then(|call| call.trace).map(|trace| format!("{:032x}", trace.trace_id)),
         result,
         error,
         revision: record.revision,

@@ -33,6 +33,7 @@ use super::limit::LowPriority;
 use super::receive::{header_bytes, stream_body};
 use super::{ResponseFuture, errors};
 use crate::access::Caller;
+use crate::call_log;
 
 /// The headers that can carry a bearer token, in order of precedence.
 pub(super) static TOKEN_HEADERS: [HeaderName; 2] =
@@ -75,6 +76,7 @@ where
 
     fn call(&mut self, mut call: Call<B>) -> Self::Future {
         if call.request.extensions().get::<Probe>().is_none() && self.control.admits_unidentified(&call) {
+            call_log::note_caller(Caller::ANONYMOUS);
             // Anyone can open health watches, so they must leave permits for callers with roles.
             if call.method.streams() && self.control.requires_tls() {
                 call.request.extensions_mut().insert(LowPriority);
@@ -108,6 +110,7 @@ impl<S> AccessService<S> {
         S: Service<Call<B>, Response = Response<Body>, Error = Infallible>,
         S::Future: Send + 'static,
     {
+        call_log::note_caller(&caller.name);
         if let Some(probe) = call.request.extensions().get::<Probe>() {
             return Either::Right(respond(self.control.probe(probe, &caller, &call)));
         }

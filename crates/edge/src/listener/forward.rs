@@ -185,7 +185,8 @@ fn forwarded_headers<B>(request: &Request<B>, client: SocketAddr, envelope: &Hea
     }
     // These replace any headers of the same names that the client sent.
     headers.extend(envelope.clone());
-    Origin { address: client, caller: request.extensions().get().cloned() }.write(&mut headers);
+    // The copied headers already name the trace.
+    Origin { address: client, caller: request.extensions().get().cloned(), trace: None }.write(&mut headers);
     headers
 }
 
@@ -340,6 +341,9 @@ mod tests {
         let headers = forwarded_headers(&request.body(()).unwrap(), client, &HeaderMap::new());
         let values = Vec::from_iter(headers.values());
         assert_eq!(values, ["127.0.0.1:1", "oidc;report,topology;ops%2FZo%C3%AB%3B%20100%25"]);
-        assert_eq!(Origin::read(&headers), Some(Origin { address: client, caller: Some(caller) }));
+        assert_eq!(
+            Origin::read(&headers),
+            Some(Origin { address: client, caller: Some(caller), trace: None })
+        );
     }
 }

@@ -8,17 +8,17 @@ use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
 
-use http::{HeaderMap, Response};
+use http::Response;
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::{Code, Status};
-use tracing::{Level, Span};
+use tracing::Span;
 
 use super::call::Call;
 use super::completion::{CompletionObserver, ObservedBody, header_code};
 use super::method::Method;
 use super::rpc_metrics::RpcMetrics;
-use crate::trace_context::TraceContext;
+use crate::call_log::{self, TARGET};
 
 /// Maximum error sources to log, in case the chain is cyclic.
 const CAUSES_MAX: usize = 16;
@@ -36,11 +36,10 @@ pub(super) struct Observer {
 
 impl Observer {
     pub(super) fn start<B>(metrics: &Arc<RpcMetrics>, call: &Call<B>) -> Self {
-        let span = if tracing::enabled!(target: "berth::rpc", Level::DEBUG) {
-            span(call.method, call.request.headers())
-        } else {
-            Span::none()
-        };
+        let span = call_log::span(call.method.name(), call.request.headers());
+        if !span.is_none() {
+            span.record("address", tracing::field::display(call.account.remote()));
+        }
         Self {
             metrics: Some(Arc::clone(metrics)),
             span,
@@ -73,13 +72,13 @@ impl Observer {
             metrics.record(self.method, code, duration);
         }
         let method = self.method.name();
-        let message = message.unwrap_or_default();
+        let error = message.filter(|message| !message.is_empty());
         if matches!(code, Code::Internal | Code::DataLoss | Code::Unknown) {
             let causes = ErrorChain(source);
-            tracing::error!(target: "berth::rpc", parent: &self.span, method, ?code, message, %causes, "call failed");
+            tracing::error!(target: TARGET, parent: &self.span, method, ?code, error, %causes, "call failed");
         } else if !self.span.is_none() {
             let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
-            tracing::debug!(target: "berth::rpc", parent: &self.span, method, ?code, message, micros, "call");
+            tracing::debug!(target: TARGET, parent: &self.span, method, ?code, error, micros, "call");
         }
     }
 }
@@ -94,21 +93,6 @@ impl Drop for Observer {
     fn drop(&mut self) {
         self.record(Code::Cancelled, None, None);
     }
-}
-
-fn span(method: Method, headers: &HeaderMap) -> Span {
-    let span = tracing::debug_span!(
-        target: "berth::rpc",
-        "call",
-        rpc.method = method.name(),
-        trace_id = tracing::field::Empty,
-        parent_id = tracing::field::Empty,
-    );
-    if let Some(context) = TraceContext::from_headers(headers) {
-        span.record("trace_id", tracing::field::display(format_args!("{:032x}", context.trace_id)));
-        span.record("parent_id", tracing::field::display(format_args!("{:016x}", context.parent_id)));
-    }
-    span
 }
 
 /// The causes of an error, outermost first.

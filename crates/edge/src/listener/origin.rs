@@ -7,6 +7,7 @@ use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode
 
 use super::budget::Account;
 use crate::access::{Caller, Origin, Role};
+use crate::trace_context::TraceContext;
 
 /// Carries the client's address. Only the peer port reads it, together with the sender's envelope.
 ///
@@ -28,20 +29,24 @@ impl Origin {
         for value in values.filter_map(|value| HeaderValue::try_from(value).ok()) {
             headers.append(FORWARDED_FOR, value);
         }
+        if let Some(trace) = &self.trace {
+            trace.write(headers);
+        }
     }
 
     /// Returns the client that a peer names. Only a node certificate can name a caller, because anyone can build a
     /// peer envelope.
     pub fn from_peer(headers: &HeaderMap, peer: &Account) -> Option<Self> {
-        let Self { address, caller } = Self::read(headers)?;
+        let Self { address, caller, trace } = Self::read(headers)?;
         let is_node = peer.certificate().is_some_and(|certificate| certificate.is_node);
-        Some(Self { address, caller: caller.filter(|_| is_node) })
+        Some(Self { address, caller: caller.filter(|_| is_node), trace })
     }
 
     pub(super) fn read(headers: &HeaderMap) -> Option<Self> {
         let mut values = headers.get_all(FORWARDED_FOR).iter();
         let address = values.next()?.to_str().ok()?.parse().ok()?;
-        Some(Self { address, caller: values.next().and_then(decode_caller) })
+        let caller = values.next().and_then(decode_caller);
+        Some(Self { address, caller, trace: TraceContext::from_headers(headers) })
     }
 }
 

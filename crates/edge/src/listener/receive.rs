@@ -249,7 +249,10 @@ impl MessageReader {
             self.unread = Bytes::new();
             match self.body.frame().await {
                 Some(Ok(frame)) => self.unread = frame.into_data().unwrap_or_default(),
-                Some(Err(error)) => return Err(Status::from_error(error)),
+                // The client has reset the stream or lost its connection. Neither is a failure of this node.
+                Some(Err(error)) => {
+                    return Err(Status::cancelled(format!("the request was cut off: {error}")));
+                }
                 None => return Ok(false),
             }
         }

@@ -1,6 +1,7 @@
 //! `DeviceService`: reads and writes of device mappings.
 
 use berth_core::{Assign, Command, DeviceId, Epoch, EvidenceSource, Origin, Outcome, Remove};
+use berth_edge::call_log;
 use berth_edge::listener::Allowance;
 use berth_edge::listener::StreamActivity;
 use berth_proto::convert::{
@@ -98,6 +99,8 @@ impl DeviceService for Api {
         let snapshot = &fresh.snapshot;
         let labels = snapshot.labels(mapping.labels);
         let mapping = mapping_message(snapshot.topology(), snapshot.migrations(), labels, &name, &mapping);
+        call_log::note_device(&name);
+        call_log::note_hub(&mapping.hub);
         Ok(Response::new(GetResponse { header: Some(self.header(&fresh)), mapping: Some(mapping) }))
     }
 

@@ -8,6 +8,7 @@ use std::pin::Pin;
 
 use berth_consensus::metrics::LookupOutcome;
 use berth_core::{Mapping, ObjectKind, Rejection, RouteKey};
+use berth_edge::call_log;
 use berth_edge::listener::LookupLimit;
 use berth_proto::convert::{
     Consistency, NO_READ_THROUGH_KEY, duration_message, mapping_evidence_message, state_message,
@@ -18,6 +19,7 @@ use berth_proto::v1::lookup_request::Device;
 use berth_proto::v1::lookup_response::Result as UnaryResult;
 use berth_proto::v1::lookup_service_server::LookupService;
 use berth_proto::v1::lookup_stream_response::Result as StreamResult;
+use berth_proto::v1::report_response::Result as ReportResult;
 use berth_proto::v1::{
     AcceptState, BatchLookupRequest, BatchLookupResponse, LookupRequest, LookupResponse, LookupResult,
     LookupRouteRequest, LookupRouteResponse, LookupStreamRequest, LookupStreamResponse, Negative,
@@ -27,6 +29,7 @@ use berth_store::machine::Snapshot;
 use futures_util::{Stream, StreamExt};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status, Streaming};
+use tracing::{Instrument as _, Span};
 
 pub(super) use packing::decode_batch;
 
@@ -64,18 +67,22 @@ impl LookupService for Api {
     ) -> Result<Response<Self::LookupStreamStream>, Status> {
         let api = self.clone();
         let gate = request.extensions().get::<LookupLimit>().cloned();
+        let call = Span::current();
         let responses = request.into_inner().map(move |message| {
             let (api, gate) = (api.clone(), gate.clone());
             async move { Ok(api.look_up_tagged(message?, gate.as_ref()).await) }
+                .instrument(call_log::message_span(&call))
         });
         Ok(Response::new(Box::pin(responses.buffer_unordered(STREAM_IN_FLIGHT_MAX))))
     }
 
     async fn report(&self, request: Request<ReportRequest>) -> Result<Response<ReportResponse>, Status> {
-        let caller = request.extensions().get().cloned();
-        let origin =
-            request.extensions().get().map(|&address| berth_edge::access::Origin { address, caller });
+        call_log::note_device(&request.get_ref().device_id);
+        let origin = berth_edge::access::Origin::of(&request);
         let response = berth_edge::audit::for_report(origin, self.handle_report(request.into_inner())).await;
+        if let Ok(ReportResponse { result: Some(ReportResult::Found(found)), .. }) = &response {
+            call_log::note_hub(&found.hub);
+        }
         response.map(Response::new).map_err(|error| self.lookup_status(error))
     }
 
@@ -130,8 +137,14 @@ impl Api {
         on_found: impl FnOnce(&Snapshot, &Mapping),
     ) -> Result<LookupResponse, ApiError> {
         let key = match &request.device {
-            Some(Device::DeviceId(id)) => DeviceKey::device(id)?,
-            Some(Device::Registration(registration)) => DeviceKey::registration(registration)?,
+            Some(Device::DeviceId(id)) => {
+                call_log::note_device(id);
+                DeviceKey::device(id)?
+            }
+            Some(Device::Registration(registration)) => {
+                call_log::note_device(&registration.registration_id);
+                DeviceKey::registration(registration)?
+            }
             None => {
                 return Err(ApiError::invalid("device_id", "is missing; name a device or a registration"));
             }
@@ -146,7 +159,9 @@ impl Api {
         let result = match (names::negative(entry.mapping.as_ref()), entry.mapping.as_ref()) {
             (None, Some(mapping)) => {
                 on_found(&fresh.snapshot, mapping);
-                UnaryResult::Found(lookup_result(&fresh.snapshot, &key, &entry.name, mapping))
+                let found = lookup_result(&fresh.snapshot, &key, &entry.name, mapping);
+                call_log::note_hub(&found.hub);
+                UnaryResult::Found(found)
             }
             (negative, mapping) if !is_confirmed => {
                 UnaryResult::Negative(negative_message(negative, mapping, false))
@@ -170,6 +185,7 @@ impl Api {
             Ok(_permit) => self.look_up(message.lookup.unwrap_or_default(), |_, _| ()).await,
             Err(full) => Err(full),
         };
+        tracing::debug!(target: call_log::TARGET, error = lookup.as_ref().err().map(ApiError::reason), "item");
         let result = match lookup {
             Ok(response) => StreamResult::Answer(response),
             Err(error) => StreamResult::Error(self.lookup_status(error).into()),

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use berth_edge::listener::is_peer_rejection;
 use berth_proto::internal as pb;
+use berth_store::disk::DiskError;
 use berth_store::raft::{BerthConfig, BerthNode, LogId, Snapshot, SnapshotHandle, Vote};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt};
@@ -200,7 +201,13 @@ impl RaftNetworkV2<BerthConfig> for PeerClient {
             return Err(Unreachable::from_string("the peer has not reported its history").into());
         }
         let source = self.links.view.open_snapshot(&snapshot.snapshot).await.map_err(|error| {
-            tracing::error!(%error, target = self.target, "cannot open the snapshot for a peer");
+            match error.get_ref().and_then(|cause| cause.downcast_ref()) {
+                // A newer checkpoint has replaced this one, or other peers come first. Raft tries again.
+                Some(DiskError::NoCheckpoint | DiskError::TooManySnapshots) => {
+                    tracing::debug!(%error, target = self.target, "the snapshot for a peer is delayed");
+                }
+                _ => tracing::error!(%error, target = self.target, "cannot open the snapshot for a peer"),
+            }
             StreamingError::Unreachable(Unreachable::new(&error))
         })?;
         let rate = self.links.snapshot_bytes_per_second;
@@ -234,6 +241,8 @@ impl RaftNetworkV2<BerthConfig> for PeerClient {
             response = sending => response?,
         };
         let vote = wire::from_vote(response.vote.as_ref()).map_err(network_error)?;
+        let index = snapshot.meta.last_log_id.map(|id| id.index());
+        tracing::info!(index, target = self.target, "sent a snapshot to a peer");
         Ok(SnapshotResponse::new(vote))
     }
 

@@ -3,6 +3,7 @@
 use berth_consensus::directory::{FreshSnapshot, data_loss};
 use berth_consensus::metrics::LookupOutcome;
 use berth_core::{DeviceIdRef, HubNo, Mapping};
+use berth_edge::call_log;
 use berth_proto::convert::{Consistency, PackedIds, state_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1::{
@@ -40,6 +41,9 @@ impl Api {
             }
         }
         self.count_batch(&batch.response);
+        if call_log::is_enabled() {
+            log_items(&ids, &batch.response).await;
+        }
         Ok((BatchLookupResponse { header: Some(self.header(&fresh)), ..batch.response }, fresh))
     }
 
@@ -57,6 +61,14 @@ impl Api {
                 self.directory.work().record_lookups(outcome, devices as u64);
             }
         }
+    }
+}
+
+async fn log_items(ids: &[DeviceIdRef<'_>], response: &BatchLookupResponse) {
+    for (id, number) in ids.iter().zip(&response.hub_numbers) {
+        let hub = number.checked_sub(1).and_then(|index| response.hubs.get(index as usize));
+        call_log::item(id.as_str(), hub.map(|hub| hub.hub.as_str()));
+        tokio::task::consume_budget().await;
     }
 }
 
