@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use berth_azure::Relay;
 use berth_client::{Call, DeviceError, HubFailure as _, HubFailureKind, ResolveError};
+use berth_edge::call_log;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use http::{Method, Response};
@@ -116,6 +117,7 @@ impl BulkCall<'_> {
         let (mut by_hub, mut disabled) = (BTreeMap::<String, Vec<&BulkItem>>::new(), Vec::new());
         let mut placed = BTreeMap::new();
         for (item, destination) in items.into_iter().zip(destinations) {
+            call_log::item(item.device.as_str(), destination.as_ref().ok().map(|to| to.hub.as_str()));
             match destination {
                 Ok(Destination { hub, needs_recheck, placed: new }) => {
                     placed.extend(new.map(|new| (item.device.as_str(), new)));
@@ -155,6 +157,9 @@ impl BulkCall<'_> {
             Ok(at) => at,
             Err(error) => return self.locate_unresolved(item, error, deadline).await,
         };
+        if item.writes_only_twin() {
+            self.proxy.check_twin_write(&at, deadline).await?;
+        }
         let is_new =
             item.may_create_device() && self.check_create(item, &at.hub, &self.hubs, deadline).await?;
         if is_new && at.moving.as_ref().is_some_and(is_between_hubs) {

@@ -10,6 +10,7 @@ use berth_client::{
     Call, DeviceError, HubFailure as _, HubFailureKind, Moving, NoHub, ResolveError, Resolved, Resolver,
     Source,
 };
+use berth_edge::call_log;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, stream};
@@ -261,6 +262,9 @@ struct IdentitySearch<'a> {
 impl HubCall<'_> {
     async fn attempt(self, at: Resolved) -> Result<Response<RelayedBody>, HubError> {
         self.acquire_permit(&at.hub)?;
+        if self.operation.writes_twin() {
+            self.proxy.check_twin_write(&at, self.deadline).await?;
+        }
         let result = match self.search {
             // The identity may be at neither hub. Creating it would make a duplicate with different keys.
             // Return a conflict if it is found, or "not found" so that the resolver waits.
@@ -350,6 +354,7 @@ impl HubCall<'_> {
     }
 
     fn acquire_permit(self, hub: &str) -> Result<(), HubError> {
+        call_log::note_hub(hub);
         let acquired = self.proxy.hubs.acquire_permit(self.operation, hub, &mut self.permit.lock());
         if let Err(HubError::Overloaded(_)) = &acquired {
             self.proxy.metrics.record_shed("one_hub");

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use berth_client::{ApiError, in_trace};
+use berth_edge::call_log;
 use berth_frontend::buffers::{BodyError, Buffers};
 use http::{HeaderMap, Request, Response};
 use hyper::body::Incoming;
@@ -80,19 +81,21 @@ impl RequestHandler {
         });
         let mut call = self.proxy.metrics.begin(route.as_ref().ok().map(|route| route.operation));
         let format = ErrorFormat::of(request.method(), request.uri().path(), request.headers());
+        let name = route.as_ref().map_or("other", |route| route.operation.name());
+        let span = call_log::span(name, request.headers());
         let result = match route {
             Ok(route) => {
                 // The forwarded headers carry the trace context to the hub. `in_trace` carries it to the
                 // directory.
                 let trace = request.headers().get("traceparent").and_then(|value| value.to_str().ok());
                 let trace = trace.map(str::to_owned);
-                let span = tracing::debug_span!("call", operation = route.operation.name(), trace);
-                let future = self.process(&mut call, &route, request).instrument(span);
+                let future = self.process(&mut call, &route, request).instrument(span.clone());
                 in_trace(trace.as_deref(), future).await
             }
             Err(error) => Err(GatewayError::new(HubErrorCode::ArgumentInvalid, error.to_string())),
         };
         let response = result.unwrap_or_else(|error| error.into_response_as(format).map(Payload::buffered));
+        tracing::debug!(target: call_log::TARGET, parent: &span, status = response.status().as_u16(), "call");
         call.set_status(response.status());
         response.map(|payload| ResponseBody::new(payload, call))
     }
@@ -120,6 +123,7 @@ impl RequestHandler {
         call.hold_permit(permit);
         let caller =
             self.policies.check(request.headers(), route.operation.permission(), &route.resource())?;
+        call_log::note_caller(&caller);
         let requested_timeout = requested_timeout?;
         let (head, body) = request.into_parts();
         let bytes_max = if route.target == RouteTarget::Bulk { BULK_BYTES_MAX } else { BODY_BYTES_MAX };
@@ -158,6 +162,7 @@ impl RequestHandler {
         };
         match &route.target {
             RouteTarget::Device { device, .. } => {
+                call_log::note_device(device.as_str());
                 self.proxy.forward_device_call(route, device, request).await
             }
             RouteTarget::Fleet => {

@@ -92,9 +92,9 @@ pub(crate) enum HubError {
     /// The identity to create already exists.
     #[error("a device with ID `{device}` is already registered at {hub}")]
     AlreadyExists { device: String, hub: String },
-    /// The gateway refused or undid a create.
+    /// The gateway refused the call, or undid a create.
     #[error(transparent)]
-    Placement(#[from] GatewayError),
+    Refused(#[from] GatewayError),
     /// A hub could not be checked for an existing identity.
     #[error("cannot check whether {hub} has the device, so the call did not run: {failure}")]
     CheckFailed { hub: String, failure: Box<HubError> },
@@ -266,7 +266,7 @@ impl HubError {
         let (failure, is_module_identity) = match self {
             Self::Hub(failure) => (failure, false),
             Self::ModuleDeviceNotFound(failure) => (failure, true),
-            Self::Placement(error) => return Err(error),
+            Self::Refused(error) => return Err(error),
             other @ Self::AlreadyExists { .. } => {
                 return Err(GatewayError::new(HubErrorCode::DeviceAlreadyExists, other.to_string()));
             }
@@ -368,7 +368,7 @@ impl HubFailure for HubError {
             Self::ModuleDeviceNotFound(_) => return HubFailureKind::NotFound,
             // Do not retry these. Repeating an identity search would spend every other hub's quota.
             Self::AlreadyExists { .. }
-            | Self::Placement(_)
+            | Self::Refused(_)
             | Self::NoCredential(_)
             | Self::CheckFailed { .. }
             | Self::Overloaded(_) => {

@@ -37,6 +37,7 @@ mod policy;
 mod probes;
 mod proxy;
 mod refusals;
+mod rollback;
 mod route;
 mod run;
 mod start_error;

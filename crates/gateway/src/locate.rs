@@ -39,33 +39,32 @@ pub(crate) fn is_unmapped(no_hub: &NoHub) -> bool {
 }
 
 impl Proxy {
-    /// Succeeds if `hub` has the device. Uses half the remaining time, so that a timeout can be reported.
+    /// Succeeds if `hub` has the device.
     pub(crate) async fn probe(&self, hub: &str, device: &str, deadline: Instant) -> Result<(), HubError> {
-        let read = |operation: Operation, collection: &'static str| async move {
-            let (path, query) = ([collection, device], format!("api-version={API_VERSION}"));
-            let relay = Relay::new(
-                operation.name(),
-                Method::GET,
-                &path,
-                Some(&query),
-                HeaderMap::new(),
-                Bytes::new(),
-            );
-            let timeout = deadline.saturating_duration_since(Instant::now()) / 2;
-            let result = self.hubs.send(operation, hub, &relay, timeout).await;
-            self.metrics
-                .record_hub_request(operation, result.as_ref().map_or_else(HubError::outcome, |_| "ok"));
-            // Drain the body, so that the connection can be reused.
-            let _ = result?.into_body().collect().await;
-            Ok::<_, HubError>(())
-        };
         // Twin reads have a much larger quota than registry reads, but a basic-tier hub refuses them.
-        match read(Operation::GetTwin, "twins").await {
+        match self.read(Operation::GetTwin, hub, ["twins", device], deadline).await {
             Err(failure) if failure.seen() == HubFailureKind::Final => {
-                read(Operation::GetIdentity, "devices").await
+                self.read(Operation::GetIdentity, hub, ["devices", device], deadline).await.map(drop)
             }
-            result => result,
+            result => result.map(drop),
         }
+    }
+
+    /// Returns a document, which is empty if it was cut off. Uses half the remaining time, so that a timeout can be reported.
+    pub(crate) async fn read(
+        &self,
+        operation: Operation,
+        hub: &str,
+        path: [&str; 2],
+        deadline: Instant,
+    ) -> Result<Bytes, HubError> {
+        let query = format!("api-version={API_VERSION}");
+        let relay =
+            Relay::new(operation.name(), Method::GET, &path, Some(&query), HeaderMap::new(), Bytes::new());
+        let timeout = deadline.saturating_duration_since(Instant::now()) / 2;
+        let result = self.hubs.send(operation, hub, &relay, timeout).await;
+        self.metrics.record_hub_request(operation, result.as_ref().map_or_else(HubError::outcome, |_| "ok"));
+        Ok(result?.into_body().collect().await.map(|body| body.to_bytes()).unwrap_or_default())
     }
 
     pub(crate) async fn has_device(

@@ -145,6 +145,14 @@ impl Operation {
         }
     }
 
+    /// A configuration's content goes into the twins of the device's modules.
+    pub(crate) fn writes_twin(self) -> bool {
+        matches!(
+            self,
+            Self::PatchTwin | Self::ReplaceTwin | Self::PatchDigitalTwin | Self::ApplyConfiguration
+        )
+    }
+
     fn is_identity_operation(self) -> bool {
         matches!(self, Self::GetIdentity | Self::PutIdentity | Self::DeleteIdentity)
     }

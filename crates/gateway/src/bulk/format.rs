@@ -99,6 +99,11 @@ impl BulkItem {
             && self.mode().is_none_or(|mode| mode.to_ascii_lowercase().starts_with("create"))
     }
 
+    /// The other modes can disable a device, which must never wait.
+    pub(super) fn writes_only_twin(&self) -> bool {
+        self.mode().is_some_and(|mode| mode.to_ascii_lowercase().starts_with("updatetwin"))
+    }
+
     /// Returns true if `error` is about this item, or names no device and so concerns the whole request.
     pub(super) fn is_failed_by(&self, error: &Value) -> bool {
         error.as_object().is_some_and(|error| text(error, "deviceId").is_none() || self.is_named_in(error))

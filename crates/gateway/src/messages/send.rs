@@ -175,6 +175,7 @@ impl<'a> MessageSend<'a> {
     }
 
     async fn send_to(&self, hub: &str) -> Result<(), AttemptError> {
+        berth_edge::call_log::item(&self.delivery.to.device, Some(hub));
         let connection =
             self.proxy.hubs.connection(hub).map_err(|error| not_queued(Condition::Internal, error))?;
         // Retries for a moving device keep their slot, so that newer messages cannot displace them.
