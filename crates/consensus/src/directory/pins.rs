@@ -6,9 +6,12 @@ use std::time::{Duration, Instant};
 
 use berth_core::Revision;
 use berth_edge::listener::Holder;
+use berth_proto::convert::Consistency;
 use berth_proto::error::ApiError;
 use berth_store::machine::Snapshot;
 use parking_lot::Mutex;
+
+use super::FreshSnapshot;
 
 /// Maximum number of pinned revisions. Each keeps the storage pages that were replaced after it in memory.
 pub const PINS_MAX: usize = 16;
@@ -23,6 +26,8 @@ const EVICTION_GRACE: Duration = Duration::from_secs(30);
 /// Grace period of a pin that has not been reused. Most callers read only the first page, and the others
 /// continue immediately.
 const FIRST_PAGE_GRACE: Duration = Duration::from_secs(2);
+/// Time for which local listings share a snapshot. At this rate, a caller's pins last for [`EVICTION_GRACE`].
+const LOCAL_SHARING: Duration = Duration::from_secs(5);
 
 /// The pinned snapshots of one node. Clones share state.
 #[derive(Clone, Default)]
@@ -44,6 +49,29 @@ struct Pin<S> {
     is_reused: bool,
     /// Number of unfinished listings and export partitions.
     readers: u32,
+    /// Set if later listings may share the snapshot.
+    freshness: Option<Freshness>,
+}
+
+/// The staleness bound that a snapshot had when it was read.
+#[derive(Clone, Copy)]
+struct Freshness {
+    read_at: Instant,
+    age_bound: Duration,
+}
+
+impl Freshness {
+    fn age_bound_at(self, now: Instant) -> Duration {
+        self.age_bound.saturating_add(now.duration_since(self.read_at))
+    }
+
+    fn satisfies(self, consistency: Consistency, now: Instant) -> bool {
+        match consistency {
+            Consistency::Bounded(age_max) => self.age_bound_at(now) <= age_max,
+            Consistency::Local => now.duration_since(self.read_at) <= LOCAL_SHARING,
+            Consistency::Linearizable | Consistency::AtLeast(_) => false,
+        }
+    }
 }
 
 #[derive(Clone)]
@@ -78,6 +106,26 @@ impl Pins {
         let revisions = (oldest, snapshot.revision());
         let (pin, snapshot) = self.table.lock().hold(Instant::now(), holder, snapshot, revisions, readers)?;
         Ok(PinnedSnapshot { pin, snapshot })
+    }
+
+    /// Joins an unfinished listing of `holder` whose snapshot satisfies `consistency`. Otherwise pins `fresh`, which was
+    /// read after `read_at`, for others to join. Returns the pin and its snapshot, or `None` if no pin is free.
+    pub fn share(
+        &self,
+        holder: &Holder,
+        consistency: Consistency,
+        fresh: &FreshSnapshot,
+        read_at: Instant,
+    ) -> Option<(u64, FreshSnapshot)> {
+        let mut table = self.table.lock();
+        let now = Instant::now();
+        if let Some((pin, snapshot, age_bound)) = table.join(now, holder, consistency) {
+            return Some((pin, FreshSnapshot { snapshot, age_bound, role: fresh.role }));
+        }
+        let revision = fresh.snapshot.revision();
+        let (pin, _) = table.hold(now, holder, fresh.snapshot.clone(), (revision, revision), 1).ok()?;
+        table.pins.get_mut(&pin)?.freshness = Some(Freshness { read_at, age_bound: fresh.age_bound });
+        Some((pin, fresh.clone()))
     }
 
     pub fn find(&self, pin: u64) -> Option<PinnedSnapshot> {
@@ -139,9 +187,26 @@ impl<S: Clone> PinTable<S> {
             }
         }
         let ((snapshot, revision), holder) = (shared.unwrap_or((new, newest)), holder.clone());
-        let pin = Pin { snapshot, revision, holder, last_used: now, is_reused: false, readers };
+        let pin =
+            Pin { snapshot, revision, holder, last_used: now, is_reused: false, readers, freshness: None };
         self.last_id += 1;
         Ok((self.last_id, self.pins.entry(self.last_id).or_insert(pin).snapshot.clone()))
+    }
+
+    /// Adds a reader to the caller's newest pin that satisfies `consistency`. Also returns its staleness bound.
+    fn join(
+        &mut self,
+        now: Instant,
+        holder: &Holder,
+        consistency: Consistency,
+    ) -> Option<(u64, S, Duration)> {
+        let mut open = self.pins.iter_mut().rev().filter(|(_, pin)| pin.holder == *holder && pin.readers > 0);
+        open.find_map(|(id, pin)| {
+            let freshness = pin.freshness.filter(|freshness| freshness.satisfies(consistency, now))?;
+            pin.last_used = now;
+            pin.readers = pin.readers.saturating_add(1);
+            Some((*id, pin.snapshot.clone(), freshness.age_bound_at(now)))
+        })
     }
 
     fn revisions(&self) -> BTreeSet<Revision> {
@@ -171,10 +236,10 @@ impl<S: Clone> PinTable<S> {
         });
     }
 
-    /// Evicts the pin whose grace period ended first. Returns false if all pins are still protected.
+    /// Evicts a pin without readers, or else the least recently used one. Returns false if all pins are still protected.
     fn evict_one(&mut self, now: Instant, among: impl Fn(&Pin<S>) -> bool) -> bool {
         let evictable = self.pins.iter().filter(|(_, pin)| among(pin) && pin.protected_until() <= now);
-        let first = evictable.min_by_key(|(_, pin)| pin.protected_until()).map(|(id, _)| *id);
+        let first = evictable.min_by_key(|(_, pin)| (pin.readers > 0, pin.last_used)).map(|(id, _)| *id);
         first.is_some_and(|id| self.pins.remove(&id).is_some())
     }
 }
@@ -242,6 +307,32 @@ mod tests {
         assert_eq!(table.find(later, 1), None);
         assert_eq!(hold(&mut table, later, 101), None);
         assert!(hold(&mut table, now + EVICTION_GRACE, 101).is_some());
+    }
+
+    #[test]
+    fn pin_is_shared_only_within_the_bound() {
+        let read_at = Instant::now();
+        let seconds = Duration::from_secs;
+        let mut table = full_table(read_at);
+        table.pins.get_mut(&1).unwrap().freshness = Some(Freshness { read_at, age_bound: seconds(2) });
+        let mut join = |holder: &str, after, consistency| {
+            table.join(read_at + seconds(after), &Holder::Name(holder.to_owned()), consistency)
+        };
+        assert_eq!(join("0", 1, Consistency::Bounded(seconds(3))), Some((1, 0, seconds(3))));
+        assert_eq!(join("0", 2, Consistency::Bounded(seconds(3))), None);
+        assert_eq!(join("other", 2, Consistency::Local), None);
+        assert_eq!(join("0", 5, Consistency::Local), Some((1, 0, seconds(7))));
+        assert_eq!(join("0", 6, Consistency::Local), None);
+    }
+
+    #[test]
+    fn finished_listing_is_evicted_before_an_idle_one() {
+        let now = Instant::now();
+        let mut table = full_table(now);
+        let later = now + EVICTION_GRACE;
+        table.release(later, 3);
+        assert!(hold(&mut table, later, 100).is_some());
+        assert_eq!(table.find(later, 3), None);
     }
 
     #[test]

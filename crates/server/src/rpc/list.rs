@@ -1,5 +1,7 @@
 //! Lists devices. All pages of a listing read the same revision.
 
+use std::time::Instant;
+
 use berth_consensus::directory::{FreshSnapshot, data_loss};
 use berth_edge::listener::Holder;
 use berth_edge::scan_pool;
@@ -30,17 +32,17 @@ impl Api {
             }
         };
         let parse_filter = |snapshot: &Snapshot| ScanFilter::parse(snapshot, request.filter.as_ref());
-        let (fresh, filter, from) = match request.page_token.as_str() {
+        let (fresh, filter, pin, from) = match request.page_token.as_str() {
             "" => {
                 let consistency = Consistency::from_message(request.consistency.as_ref())?;
-                let (fresh, filter) = self.directory.find(consistency, parse_filter).await?;
-                (fresh, filter, None)
+                let (fresh, filter, pin) = self.start_listing(&holder, consistency, parse_filter).await?;
+                (fresh, filter, pin, None)
             }
             token => {
                 let token = parse_token("page_token", token)?;
                 let fresh = self.pinned_snapshot(&token)?;
                 let filter = parse_filter(&fresh.snapshot)?;
-                (fresh, filter, Some(token))
+                (fresh, filter, Some(token.pin), Some(token))
             }
         };
         if from.is_some_and(|token| token.filter != filter.hash) {
@@ -51,8 +53,31 @@ impl Api {
         let snapshot = fresh.snapshot.clone();
         let step = move || scan::step(&snapshot, &filter, cursor, snapshot.device_pages(), count as usize);
         let (devices, next) = scan_pool::run(step).await?.map_err(|damage| data_loss(&damage))?;
-        let next_page_token = self.next_token(&holder, &fresh, from, next, hash)?;
+        let next_page_token = self.next_token(&holder, &fresh, pin, next, hash)?;
         Ok(ListResponse { header: Some(self.header(&fresh)), devices, next_page_token })
+    }
+
+    /// Runs `find` on the snapshot of a new listing. A bounded or local listing gets its pin before it scans, so that
+    /// concurrent first pages share it too.
+    pub(super) async fn start_listing<T>(
+        &self,
+        holder: &Holder,
+        consistency: Consistency,
+        find: impl Fn(&Snapshot) -> Result<T, ApiError>,
+    ) -> Result<(FreshSnapshot, T, Option<u64>), ApiError> {
+        let read_at = Instant::now();
+        let (fresh, found) = self.directory.find(consistency, &find).await?;
+        let pins = self.directory.pins();
+        if matches!(consistency, Consistency::Bounded(_) | Consistency::Local)
+            && let Some((pin, shared)) = pins.share(holder, consistency, &fresh, read_at)
+        {
+            match find(&shared.snapshot) {
+                Ok(found) => return Ok((shared, found, Some(pin))),
+                // The request names an object that is newer than the shared snapshot.
+                Err(_) => pins.release(pin),
+            }
+        }
+        Ok((fresh, found, None))
     }
 
     /// Returns the pinned snapshot that `token` refers to.
@@ -72,24 +97,24 @@ impl Api {
         }
     }
 
-    /// Returns the next page's token, and pins the snapshot after the first page. After the last page,
+    /// Returns the next page's token, and pins the snapshot if it has no `pin` yet. After the last page,
     /// releases the pin and returns an empty token.
     pub(super) fn next_token(
         &self,
         holder: &Holder,
         fresh: &FreshSnapshot,
-        from: Option<SnapshotToken>,
+        pin: Option<u64>,
         next: Option<ScanCursor>,
         filter: u64,
     ) -> Result<String, ApiError> {
         let Some(cursor) = next else {
-            if let Some(token) = from {
-                self.directory.pins().release(token.pin);
+            if let Some(pin) = pin {
+                self.directory.pins().release(pin);
             }
             return Ok(String::new());
         };
-        let pin = match from {
-            Some(token) => token.pin,
+        let pin = match pin {
+            Some(pin) => pin,
             None => self.directory.pins().hold(holder, fresh.snapshot.clone(), 1)?.pin,
         };
         let token = SnapshotToken {

@@ -73,18 +73,19 @@ impl Api {
         })?;
         let filter = parse_filter(&request)?;
         let hash = filter.hash(no);
-        let (fresh, from) = match request.page_token.as_str() {
+        let (fresh, pin, from) = match request.page_token.as_str() {
             "" => {
                 let consistency = Consistency::from_message(request.consistency.as_ref())?;
                 let find = |snapshot: &Snapshot| match snapshot.migrations().get(no) {
                     Some(_) => Ok(()),
                     None => Err(unknown_migration(no)),
                 };
-                (self.directory.find(consistency, find).await?.0, None)
+                let (fresh, (), pin) = self.start_listing(&holder, consistency, find).await?;
+                (fresh, pin, None)
             }
             token => {
                 let token = parse_token("page_token", token)?;
-                (self.pinned_snapshot(&token)?, Some(token))
+                (self.pinned_snapshot(&token)?, Some(token.pin), Some(token))
             }
         };
         if from.is_some_and(|token| token.filter != hash) {
@@ -104,7 +105,7 @@ impl Api {
             row.member.hindrance_kind = QUEUED.kind.to_owned();
         }
         let members = Vec::from_iter(members.into_iter().map(|row| row.member));
-        let next_page_token = self.next_token(&holder, &fresh, from, next, hash)?;
+        let next_page_token = self.next_token(&holder, &fresh, pin, next, hash)?;
         Ok(v1::ListMembersResponse { header: Some(self.header(&fresh)), members, next_page_token })
     }
 }
