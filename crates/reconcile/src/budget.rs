@@ -24,6 +24,8 @@ const TWINS_PER_SECOND_TIER_2: u64 = 5;
 const TWINS_PER_SECOND_TIER_3: u64 = 250;
 /// Reports have priority for one in this many operations of a budget.
 const REPORTS_ONE_IN: u32 = 2;
+/// Early reads may take one in this many operations from the reserve for reports.
+const EARLY_READS_ONE_IN: u32 = 100;
 /// The share of a scope's budget that read-through may use.
 const READ_THROUGH_PERCENT: u64 = 20;
 /// The share of a scope's budget that clients may be granted for direct DPS calls.
@@ -65,6 +67,8 @@ pub enum BudgetKey {
     Reports(ScopeNo),
     /// The same for a hub's registry budget.
     HubReports(HubNo),
+    /// The part of the reserve for reports that early reads may use. This bucket starts full in every term.
+    EarlyReads(ScopeNo),
     /// The part of a scope's budget that read-through may use.
     ReadThrough(ScopeNo),
     /// The part of a scope's budget for checks of devices that show no sign of a move.
@@ -88,6 +92,10 @@ impl Quotas {
 
     pub fn read_through_rate(&self, scope: &Scope) -> u64 {
         self.scope_rate(scope) * READ_THROUGH_PERCENT / 100
+    }
+
+    pub(crate) fn early_read_bucket(&self, scope: &Scope) -> Rate {
+        (BudgetKey::EarlyReads(scope.no), self.scope_rate(scope) / u64::from(EARLY_READS_ONE_IN))
     }
 
     fn grant_rate(&self, scope: &Scope) -> u64 {
@@ -157,10 +165,11 @@ pub enum BudgetError {
 impl BudgetKey {
     /// Returns the refill rate of a bucket that holds `burst_ms` of its budget.
     ///
-    /// The bucket for reports refills more slowly than that of the whole budget, but has the same capacity.
+    /// The buckets for reports refill more slowly than that of the whole budget, but have the same capacity.
     fn refill_rate(self, per_minute: u64, burst_ms: u32) -> RefillRate {
         let burst_ms = match self {
             Self::Reports(_) | Self::HubReports(_) => burst_ms * REPORTS_ONE_IN,
+            Self::EarlyReads(_) => burst_ms * EARLY_READS_ONE_IN,
             _ => burst_ms,
         };
         RefillRate::new(per_minute, burst_ms, OPERATIONS_MAX)
@@ -177,6 +186,7 @@ impl BudgetKey {
             | Self::Disconnects(_)
             | Self::Reports(_)
             | Self::HubReports(_)
+            | Self::EarlyReads(_)
             | Self::ReadThrough(_)
             | Self::Polls(_)
             | Self::Sweeps(_)
@@ -350,6 +360,9 @@ impl Budgets {
     fn bucket_at(&self, key: BudgetKey, per_minute: u64, now_ms: u64) -> TokenBucket {
         let mut bucket = match self.buckets.get(&key) {
             Some(bucket) => *bucket,
+            None if matches!(key, BudgetKey::EarlyReads(_)) => {
+                TokenBucket::full(key.refill_rate(per_minute, BURST_MS), self.started_ms)
+            }
             None if self.started_empty || matches!(key, BudgetKey::Writes(_)) => {
                 TokenBucket::empty(self.started_ms)
             }

@@ -63,8 +63,10 @@ pub fn classify_error(error: AzureError) -> AuthorityError {
 }
 
 pub(super) fn classify_hub_error(error: AzureError) -> AuthorityError {
-    if error.is_hub_away() {
-        return AuthorityError::Unavailable(error.to_string());
+    if error.is_hub_away()
+        && let Some(details) = error.details()
+    {
+        return AuthorityError::Unavailable(details.to_string());
     }
     match hub_refusal(&error) {
         Some(refusal) => AuthorityError::HubRefused(refusal, error.to_string()),

@@ -231,3 +231,12 @@ fn throttled_bucket_honours_retry_after() {
     assert!(budgets.take(&rates, 1, 9_000_000 - millis(THROTTLED_MAX)).is_ok());
     assert_eq!(budgets.throttled_for(SCOPE, 9_000_000 - millis(THROTTLED_MAX)), None);
 }
+
+#[test]
+fn early_reads_get_one_burst_and_then_their_share() {
+    let mut budgets = Budgets::default().into_term(2, 0);
+    let share = [(BudgetKey::EarlyReads(ScopeNo(1)), 6)];
+    let mut take_all = |now_ms| (0..1_000).filter(|_| budgets.take(&share, 1, now_ms).is_ok()).count();
+    assert_eq!(take_all(0), 50);
+    assert_eq!(take_all(60_000), 6);
+}

@@ -43,7 +43,10 @@ impl SweepRun {
         let Some((hash, aspect)) = self.fingerprint(suspect, mapping) else { return false };
         let Some(drift) = self.term.swept.lock().leftover(hash) else { return false };
         let Some(class) = drift else { return true };
-        let is_listed = self.term.drifts.renew(suspect.device(), aspect);
+        // A failed registration may have changed the entry since.
+        let recorded = self.term.drifts.recorded(suspect.device(), aspect);
+        let is_listed = recorded.is_some_and(|entry| entry.drift.class == class)
+            && self.term.drifts.renew(suspect.device(), aspect);
         if is_listed {
             self.update_report(|report| *report.found.entry(class).or_default() += 1);
         }

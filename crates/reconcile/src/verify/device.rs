@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::Verifier;
 use super::priority::priority_of;
-use crate::azure::gate::Priority;
+use crate::azure::gate::{Gate, Priority};
 use crate::budget::millis;
 use crate::directory::{directory_side, feature_level, is_awaited_at, is_in_transit, move_kind};
 use crate::drift::list::{DriftAspect, is_second_identity};
@@ -37,10 +37,21 @@ impl Verifier {
         })
     }
 
-    /// Returns true if a read of the device would take nothing from migrations, sweeps or other reports.
+    /// Returns true if the budget has room to read the device before its finding expires.
     fn may_read_early(&self, device: &DeviceId, epoch: Epoch) -> bool {
         let Ok(query) = self.ids.device_query(VerifyTrigger::Report, device, epoch) else { return false };
-        !self.is_in_flight(&query) && !self.term.azure.dps_gate(&query.scope).is_nearly_spent()
+        if self.is_in_flight(&query) {
+            return false;
+        }
+        let azure = &self.term.azure;
+        let scope = &query.scope;
+        if !azure.dps_gate(scope).is_nearly_spent() {
+            return true;
+        }
+        // Even a small move has just spent the spare budget when its devices register.
+        let allowance = Gate::new(azure, scope.name.as_str(), self.term.quotas.early_read_bucket(scope));
+        let priority = priority_of(query.purpose, &query.snapshot, Some(&query.mapping));
+        allowance.reserve().is_ok() && azure.check_registration_budget(scope, priority).is_ok()
     }
 
     /// Verifies a device without a usable hub, on the read-through budget. Returns true if its mapping may have changed.
