@@ -172,6 +172,28 @@ async fn list_pages_share_one_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn weak_listings_of_one_caller_page_during_writes() {
+    for consistency in [berth_client::local(), berth_client::bounded(std::time::Duration::from_secs(60))] {
+        let mut server = TestNode::start().await;
+        server.devices.batch_assign(packed(HUB_1, names("d", 50))).await.unwrap();
+        let first = v1::ListRequest { page_size: 10, consistency, ..Default::default() };
+        let mut pages = Vec::new();
+        for user in 0..20 {
+            server.assign(&format!("new-{user}"), HUB_2).await;
+            pages.push(server.devices.list(first.clone()).await.unwrap().into_inner());
+        }
+        for page in pages {
+            let request = v1::ListRequest { page_token: page.next_page_token, ..first.clone() };
+            let second = server.devices.list(request).await.unwrap().into_inner();
+            assert_eq!(second.header.unwrap().revision, page.header.unwrap().revision);
+        }
+        let linearizable = server.devices.list(v1::ListRequest::default()).await.unwrap().into_inner();
+        assert_eq!(linearizable.devices.len(), 70);
+        server.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn finished_lists_and_exports_release_snapshots() {
     let mut server = TestNode::start().await;
     server.devices.batch_assign(packed(HUB_1, names("d", 50))).await.unwrap();

@@ -7,6 +7,7 @@ mod keys;
 mod messages;
 mod placement;
 mod queries;
+mod rollback;
 mod routing;
 mod sdk_requests;
 pub(crate) mod service_api;

@@ -19,17 +19,22 @@ use crate::secure_clients::{self, HUB, KillOnDrop};
 /// A running agent or gateway.
 pub struct Service {
     process: KillOnDrop,
-    log: PathBuf,
+    pub log: PathBuf,
     pub address: String,
     headers: String,
 }
 
 impl Service {
     pub async fn start(cluster: &Cluster, name: &str, flags: &str) -> Self {
+        Self::with_log_filter(cluster, name, flags, "").await
+    }
+
+    pub async fn with_log_filter(cluster: &Cluster, name: &str, flags: &str, filter: &str) -> Self {
         let log = cluster.path(&format!("{name}.log"));
         let endpoints = Vec::from_iter(cluster.endpoints().iter().map(ToString::to_string)).join(",");
         let mut command = Command::new(binary());
         command.args([name, "--listen", "127.0.0.1:0", "--endpoints", &endpoints]).args(flags.split(' '));
+        command.env("BERTH_LOG", filter);
         let process = KillOnDrop(command.stderr(File::create(&log).unwrap()).spawn().unwrap());
         let mut service = Self { process, log, address: String::new(), headers: "Host: localhost".into() };
         service.address = service.logged("apps").await;

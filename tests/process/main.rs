@@ -106,6 +106,7 @@ mod targeted_kills;
 mod tls;
 mod tokens;
 mod topology;
+mod traces;
 mod upgrade;
 mod walkthroughs;
 mod watch;

@@ -20,7 +20,7 @@ fn timeout_header(ms: u32) -> HeaderMap {
     [("berth-timeout-ms".parse::<http::HeaderName>().unwrap(), ms.into())].into_iter().collect()
 }
 
-fn place(device: &str, hub: &str) -> Command {
+pub(super) fn place(device: &str, hub: &str) -> Command {
     Command::Place { dps: DPS.to_owned(), registration_id: device.to_owned(), hub: hub.to_owned() }
 }
 
@@ -87,7 +87,7 @@ async fn create_device(test: &GatewayTest, id: &str, wait_ms: u32) -> (u16, Head
 }
 
 /// Evacuates the first hub to the second and waits until the mapping of `id` changes.
-async fn evacuate(test: &GatewayTest, id: &str) {
+pub(super) async fn evacuate(test: &GatewayTest, id: &str) {
     let hub = |name: &str| Some(MigrationPlace { place: Some(migration_place::Place::Hub(name.to_owned())) });
     let request = EvacuateRequest {
         reason: "its hub is down".to_owned(),

@@ -93,6 +93,19 @@ async fn incomplete_request_times_out() {
 }
 
 #[tokio::test]
+async fn disconnect_before_the_message_counts_as_cancelled() {
+    let node = TestListener::start(LIMITS);
+    let (send, connection) = connect(&node).await;
+    let mut send = send.ready().await.unwrap();
+    let _unfinished = send.send_request(request(LOOKUP, &[]), false).unwrap();
+    // This response shows that the node has read the earlier headers.
+    assert_eq!(call(&send, &[], "d").await.code(), Code::Ok);
+    connection.abort();
+    let labels = "rpc_method=\"berth.v1.LookupService/Lookup\",rpc_response_status_code=\"CANCELLED\"";
+    node.wait_for(&format!("rpc_server_call_duration_seconds_count{{{labels}}} 1")).await;
+}
+
+#[tokio::test]
 async fn disconnect_is_counted_and_releases_permit() {
     let node = TestListener::start(LIMITS);
     let (send, connection) = connect(&node).await;
