@@ -4,6 +4,7 @@ mod azure;
 mod cluster;
 mod exhausted_budget;
 mod fence;
+mod follow;
 mod in_flight;
 mod interleavings;
 mod members;

@@ -8,6 +8,7 @@ mod costs;
 mod counts;
 mod evacuations;
 mod moves;
+mod offline;
 mod pointing;
 mod reachability;
 mod retired;

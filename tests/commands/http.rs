@@ -179,6 +179,20 @@ fn routes_take_the_name_of_a_hub_in_azure() {
 }
 
 #[test]
+fn follow_names_the_new_hub_and_then_stops() {
+    let bed = start();
+    let follow = |body: Value| send(&bed, "POST /v1/devices/d1/follow", &[], &body.to_string());
+    let first = follow(json!({})).ok();
+    assert_eq!(first["call"]["hub"], "a.example");
+    send(&bed, "PUT /v1/devices/d1", &[], r#"{"hub": "b"}"#).ok();
+    let second = follow(json!({ "token": first["token"], "observed": "NOT_FOUND" })).ok();
+    assert_eq!(second["call"]["hub"], "b.example");
+    let last = follow(json!({ "token": second["token"], "observed": "NOT_FOUND" })).ok();
+    assert_eq!(last["stop"]["temporary"], false, "{last}");
+    assert_eq!(follow(json!({ "token": "not hex" })).status, 400);
+}
+
+#[test]
 fn console_takes_the_name_of_a_hub_in_azure() {
     let bed = start();
     for (page, text) in [

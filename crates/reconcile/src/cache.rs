@@ -26,10 +26,9 @@ const ABSENCE_TTLS: Backoff =
 /// This outlasts the time between two daily sweeps.
 const ABSENCE_KEPT_MS: u64 = 48 * 3_600_000;
 const REPLACED_TTL_MS: u64 = 60_000;
-/// DPS assigns a device in about a second, so a report may repeat a read that said "assigning" after this time.
-const REFRESH_AGE_MS: u64 = 400;
-/// Maximum early reads for each device and epoch. DPS can take minutes if a webhook fails.
-const REFRESHES_MAX: u8 = 4;
+/// The ages at which a report may repeat a read that said "assigning", for one device and epoch.
+/// DPS takes about a second, but minutes if a webhook fails.
+const REFRESH_AGES_MS: [u64; 6] = [400, 200, 200, 200, 400, 400];
 
 /// The epoch of an entry that does not depend on a mapping. No mapping has this epoch.
 pub(crate) const NO_EPOCH: Epoch = Epoch(0);
@@ -56,7 +55,7 @@ pub struct DeviceCache {
     enrollments: Mutex<EpochCache<DeviceId, (HubNo, CachedEnrollment)>>,
     absences: Mutex<EpochCache<DeviceId, Absence>>,
     /// The number of early reads for each device that DPS was assigning.
-    refreshes: Mutex<EpochCache<DeviceId, u8>>,
+    refreshes: Mutex<EpochCache<DeviceId, usize>>,
     /// The etags of the enrollments that this leader has just overwritten.
     replaced: Mutex<EpochCache<DeviceId, Etag>>,
 }
@@ -103,10 +102,10 @@ impl DeviceCache {
         else {
             return;
         };
-        let is_due = remaining <= Duration::from_millis(ASSIGNING_TTL_MS - REFRESH_AGE_MS);
         let mut refreshes = self.refreshes.lock();
         let count = refreshes.get(device, epoch, now_ms).map_or(0, |(count, _)| count);
-        if is_due && count < REFRESHES_MAX && has_budget() {
+        let Some(age_ms) = REFRESH_AGES_MS.get(count) else { return };
+        if remaining <= Duration::from_millis(ASSIGNING_TTL_MS - age_ms) && has_budget() {
             refreshes.put(device.clone(), epoch, count + 1, u64::MAX, now_ms);
             findings.remove(device);
         }

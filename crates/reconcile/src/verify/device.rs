@@ -51,7 +51,7 @@ impl Verifier {
         // Even a small move has just spent the spare budget when its devices register.
         let allowance = Gate::new(azure, scope.name.as_str(), self.term.quotas.early_read_bucket(scope));
         let priority = priority_of(query.purpose, &query.snapshot, Some(&query.mapping));
-        allowance.reserve().is_ok() && azure.check_registration_budget(scope, priority).is_ok()
+        azure.check_registration_budget(scope, priority).is_ok() && allowance.reserve().is_ok()
     }
 
     /// Verifies a device without a usable hub, on the read-through budget. Returns true if its mapping may have changed.

@@ -1,0 +1,188 @@
+//! `Follow`, and the checks that keep its answers fresh.
+
+use std::time::Duration;
+
+use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
+use berth_proto::v1::HubObservation::{self, NotFound, Offline, Unspecified};
+use berth_proto::v1::follow_response::Next;
+use berth_proto::v1::follow_service_client::FollowServiceClient;
+use berth_proto::v1::lookup_service_client::LookupServiceClient;
+use berth_proto::v1::{self, FollowRequest, FollowResponse};
+use berth_tests::node::RunningNode;
+use berth_tests::process::eventually;
+use futures_util::future::join_all;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use super::cluster::TestCluster;
+use super::test_bed::{SCOPE, TestBed, assigned, node_metric};
+use crate::{HUB_1, HUB_2, assignment};
+
+const ID: &str = "d-1";
+
+async fn send(
+    channel: Channel,
+    device: &str,
+    token: &[u8],
+    seen: HubObservation,
+) -> Result<FollowResponse, Status> {
+    let mut request = FollowRequest::default();
+    request.device_id = device.to_owned();
+    request.token = token.to_vec().into();
+    request.set_observation(seen);
+    Ok(FollowServiceClient::new(channel).follow(request).await?.into_inner())
+}
+
+/// Repeats the request during an election.
+async fn follow(node: &RunningNode, token: &[u8], seen: HubObservation) -> FollowResponse {
+    let attempt = || async {
+        let result = send(node.channel(), ID, token, seen).await;
+        result.inspect_err(|status| assert_eq!(status.code(), Code::Unavailable, "{status:?}")).ok()
+    };
+    eventually(attempt).await.unwrap()
+}
+
+/// Starts an operation whose first call fails.
+async fn fail(node: &RunningNode, seen: HubObservation) -> FollowResponse {
+    follow(node, &follow(node, b"", Unspecified).await.token, seen).await
+}
+
+fn hub(step: &FollowResponse) -> &str {
+    let Some(Next::Call(found)) = &step.next else { panic!("{step:?}") };
+    &found.hub
+}
+
+/// Starts with a full budget, and a device that its hub lacks.
+async fn with_registration(state: ObservedRegistration) -> TestBed {
+    let mut bed = TestBed::start().await;
+    bed.enroll(ID, HUB_1).await;
+    bed.authority.set_registration(ID, Ok(Some(state)));
+    bed.authority.set_identity(ID, Ok(ObservedIdentity::Missing));
+    bed.clock.advance(Duration::from_secs(600));
+    bed
+}
+
+async fn assign(cluster: &TestCluster, hub: &str) {
+    let assignment = Some(v1::DeviceAssignment { scope: SCOPE.to_owned(), ..assignment(ID, hub) });
+    let client = cluster.leader().await.client();
+    client.assign(v1::AssignRequest { assignment, ..Default::default() }).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn assignment_is_followed_without_a_second_call_to_the_old_hub() {
+    let bed = with_registration(ObservedRegistration::Assigning).await;
+    let mut step = fail(&bed.server.node, NotFound).await;
+    bed.authority.set_registration(ID, Ok(Some(assigned(ID, HUB_2, Some(bed.clock.now())))));
+    bed.authority.set_identity(ID, Ok(ObservedIdentity::Enabled));
+    for _ in 0..2 {
+        assert_eq!(step.next, Some(Next::WaitMs(250)));
+        bed.clock.advance(Duration::from_millis(250));
+        step = follow(&bed.server.node, &step.token, Unspecified).await;
+    }
+    assert_eq!(hub(&step), HUB_2);
+    assert_eq!(bed.authority.registration_queries(), 2);
+    bed.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_assignment_is_read_early_six_times() {
+    let bed = with_registration(ObservedRegistration::Assigning).await;
+    for reads in [1, 2, 3, 4, 5, 6, 7, 7, 7, 7, 7, 8, 8] {
+        fail(&bed.server.node, NotFound).await;
+        assert_eq!(bed.authority.registration_queries(), reads);
+        bed.clock.advance(Duration::from_millis(400));
+    }
+    bed.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn spent_budget_allows_no_early_read() {
+    let mut bed = with_registration(ObservedRegistration::Assigning).await;
+    fail(&bed.server.node, NotFound).await;
+    bed.clock.advance(Duration::from_millis(400));
+    for n in 0..60 {
+        let device = format!("other-{n}");
+        let epoch = bed.enroll(&device, HUB_1).await;
+        bed.authority.set_registration(&device, Ok(Some(assigned(&device, HUB_1, None))));
+        bed.report(&device, HUB_1, epoch, NotFound).await.unwrap();
+    }
+    let reads = bed.authority.registration_queries();
+    assert_eq!(fail(&bed.server.node, NotFound).await.next, Some(Next::WaitMs(250)));
+    assert_eq!(bed.authority.registration_queries(), reads);
+    bed.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damaged_foreign_and_misused_tokens_are_refused() {
+    let bed = with_registration(ObservedRegistration::Assigning).await;
+    let other = with_registration(ObservedRegistration::Assigning).await;
+    let refuses = async |device: &str, token: &[u8], seen, problem: &str| {
+        let status = send(bed.server.node.channel(), device, token, seen).await.unwrap_err();
+        assert!(status.code() == Code::InvalidArgument && status.message().contains(problem), "{status:?}");
+    };
+    let token = follow(&bed.server.node, b"", Unspecified).await.token;
+    for at in 1..token.len() {
+        let mut flipped = token.to_vec();
+        flipped[at] ^= 1;
+        refuses(ID, &flipped, NotFound, "damaged").await;
+        refuses(ID, &token[..at], NotFound, "damaged").await;
+    }
+    let foreign = follow(&other.server.node, b"", Unspecified).await.token;
+    refuses(ID, &foreign, NotFound, "another device or cluster").await;
+    refuses("d-2", &token, NotFound, "another device or cluster").await;
+    refuses(ID, b"", NotFound, "needs a token").await;
+    refuses(ID, &token, Unspecified, "after `call`").await;
+    refuses(ID, &fail(&bed.server.node, NotFound).await.token, NotFound, "after a wait").await;
+    other.stop().await;
+    bed.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn thousand_waiting_operations_leave_their_channel_free() {
+    let bed = with_registration(ObservedRegistration::Unassigned).await;
+    let channel = bed.server.node.channel();
+    let step = async |token: &[u8], seen| send(channel.clone(), ID, token, seen).await.unwrap();
+    let waiting =
+        join_all((0..1_000).map(|_| async { step(&step(b"", Unspecified).await.token, NotFound).await }))
+            .await;
+    assert!(waiting.iter().all(|step| matches!(step.next, Some(Next::WaitMs(1_000..=5_000)))));
+
+    let device = Some(v1::lookup_request::Device::DeviceId(ID.to_owned()));
+    let mut lookups = LookupServiceClient::new(channel.clone());
+    lookups.lookup(v1::LookupRequest { device, consistency: None }).await.unwrap();
+    let resumed = join_all(waiting.iter().map(|wait| step(&wait.token, Unspecified))).await;
+    assert!(resumed.iter().all(|step| hub(step) == HUB_1));
+    assert_eq!(bed.authority.registration_queries(), 1);
+    bed.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn any_node_continues_an_operation() {
+    let cluster = TestCluster::start().await;
+    cluster.set_up().await;
+    assign(&cluster, HUB_1).await;
+    cluster.authority.set_registration(ID, Ok(Some(ObservedRegistration::Assigning)));
+    let call = follow(&cluster.nodes[0], b"", Unspecified).await;
+    let wait = follow(&cluster.nodes[1], &call.token, NotFound).await;
+    assert!(matches!(wait.next, Some(Next::WaitMs(_))), "{wait:?}");
+    assign(&cluster, HUB_2).await;
+    assert_eq!(hub(&follow(&cluster.nodes[2], &wait.token, Unspecified).await), HUB_2);
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn follower_passes_an_offline_report_to_the_leader() {
+    let cluster = TestCluster::start().await;
+    cluster.set_up().await;
+    // The mock has no whole registration records, so the leader's read fails.
+    let reads = r#"berth_azure_calls_total{operation="get registration",outcome="no_access"}"#;
+    let has_read = eventually(|| async {
+        // A new leader has no spare budget. A new epoch gives the device another turn.
+        assign(&cluster, HUB_2).await;
+        assign(&cluster, HUB_1).await;
+        fail(cluster.nodes.iter().find(|node| !node.raft().is_leader())?, Offline).await;
+        (node_metric(cluster.leader().await, reads).await > 0).then_some(())
+    });
+    has_read.await.expect("the leader reads DPS");
+    cluster.stop().await;
+}
