@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::member_check::{CheckFailure, CheckObservation, ObservedEnrollment, PollResult};
-use berth_core::reconcile::{ObservedIdentity, VerifyTrigger, judge_member_enrollment};
+use berth_core::reconcile::{NoHubReason, ObservedIdentity, VerifyTrigger, judge_member_enrollment};
 use berth_core::{DeviceId, Epoch, HubNo, ScopeNo, Status};
 use berth_reconcile::{
     DPS_OPERATIONS, DriftAspect, EnrollmentUpdate, Finding, HubHealth, Priority, QueryError, QueryResult,
@@ -153,6 +153,14 @@ impl MemberSteps {
             Finding::Negative { kind, .. } => PollResult::NoHub(kind),
             _ => return Ok(CheckObservation::Changed),
         };
+        // An operator may have scrapped the device. If its hub lacks it too, `stragglers` checks it until it is retired.
+        if result == PollResult::NoHub(NoHubReason::Unknown)
+            && query.mapping.status == Status::Assigned
+            && !query.snapshot.migrations().is_unreachable(&query.mapping)
+            && self.term.drifts.recorded(device, DriftAspect::Main).is_none()
+        {
+            self.verifier.verify_now(VerifyTrigger::Sweep, device, epoch).await;
+        }
         Ok(CheckObservation::Polled { result, may_be_stale })
     }
 }

@@ -65,6 +65,20 @@ impl Fleet {
         }
     }
 
+    /// Gives Berth ten minutes to retire an instructed member.
+    async fn look_up_absent(&mut self, device: Device) -> Result<String, NegativeKind> {
+        for _ in 0..5 {
+            let mapping = self.bed.node.directory().newest().device(&device.id.parse().unwrap()).unwrap();
+            if mapping
+                .and_then(|mapping| mapping.member)
+                .is_some_and(|member| member.is_instructed && !member.is_retired)
+            {
+                self.pass(120).await;
+            }
+        }
+        self.look_up(device).await
+    }
+
     /// Describes the lookup if it does not name the hub of an enabled device.
     pub async fn wrong_lookup(&self, device: Device) -> Option<String> {
         let hub = device.hub?;
@@ -109,7 +123,7 @@ impl Fleet {
             if device.is_boxed
                 && self.count_identities(device.id) == 0
                 && !self.is_exempt(Invariant::RetiredDevicesHaveNoHub, device).await
-                && let Ok(hub) = self.look_up(device).await
+                && let Ok(hub) = self.look_up_absent(device).await
             {
                 self.violate(
                     Invariant::RetiredDevicesHaveNoHub,

@@ -88,3 +88,13 @@ async fn rollback_waits_for_an_arrival_that_dps_does_not_show_yet() {
     assert_eq!(bed.mapping(ID).await.hub, B);
     bed.stop().await;
 }
+
+#[tokio::test]
+async fn move_retires_a_scrapped_member_without_a_sweep() {
+    let bed = with_instructed_member(0).await;
+    bed.dps.delete_registration(&ID.parse().unwrap(), &berth_azure::IfMatch::Any).await.unwrap();
+    bed.dps.delete_enrollment(&ID.parse().unwrap(), &berth_azure::IfMatch::Any).await.unwrap();
+    bed.delete_identities(&[ID.to_owned()], A).await;
+    bed.within(15, async || bed.first_migration().await.phase() == MigrationPhase::Completed).await;
+    bed.stop().await;
+}

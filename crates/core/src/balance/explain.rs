@@ -144,7 +144,7 @@ fn describe_gap(solver: &Solver<'_>, pool: &[&HubState<'_>]) -> Option<String> {
     let emptiest = pool.iter().filter(|hub| hub.is_target).min_by_key(|hub| hub.fill)?;
     let cause = match fullest.movable() {
         0 => {
-            "its other devices are in migrations, not ASSIGNED, IoT Edge devices or excluded by --label; retired devices count as load until you run `berth device remove`"
+            "its other devices are in migrations, not ASSIGNED, IoT Edge devices or excluded by --label; retired devices count as load until you run `berth device remove ID`"
         }
         _ => "the scopes' linked hubs and the capacities allow no further move",
     };

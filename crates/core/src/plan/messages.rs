@@ -48,7 +48,7 @@ impl Planner {
         if self.retired > 0 && self.selects_retired {
             let text = format!(
                 "the members include {}; the move redirects such devices last and does not wait for them to \
-                 register, but they need seats at the target; remove scrapped ones with `berth device remove`",
+                 register, but they need seats at the target; a selection with --status assigned leaves them at the source",
                 counted(self.retired, "retired device")
             );
             advice.push(Risk { devices: self.retired, ..Risk::new(RiskKind::Retired, text) });

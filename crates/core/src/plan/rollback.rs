@@ -2,6 +2,7 @@
 
 use super::PlannedMove;
 use super::estimate::estimate;
+use super::messages::counted;
 use super::workload::{EnrollmentMix, MoveCounts, MovesByPair, UpdatesByScope, Workload};
 use crate::limits::QuotaConfig;
 use crate::migration::{Migration, Mode, Nudge, Phase, Rollback};
@@ -43,6 +44,11 @@ impl RollbackEstimate {
                  `berth migrate nudge {no} --method METHOD` or `--disconnect 60s`"
             );
             advice.push(Risk::new(RiskKind::NoNudge, text));
+        }
+        let retired = migration.retired_tally().not_returned();
+        if retired > 0 {
+            let text = format!("the rollback also redirects {}", counted(retired, "retired device"));
+            advice.push(Risk { devices: retired, ..Risk::new(RiskKind::Retired, text) });
         }
         let name = |no| topology.hub(no).map(|hub| hub.name.clone());
         let pairs = workload.moves.iter().filter_map(|(&(_, origin, destination), counts)| {

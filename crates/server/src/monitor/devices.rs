@@ -67,7 +67,7 @@ pub(super) fn leader_conditions(problems: MoveProblems, topology: &Topology) -> 
     });
     let emptied = problems.emptied.into_iter().take(OUTAGES_MAX).map(|(hub, devices)| {
 let problem = format!("hub {hub} has no identity for about {} that DPS assigns to it", counted(devices, "device"));
-let fix = "restore the identities, let the devices register again, or evacuate the hub; remove scrapped devices with `berth device remove`";
+let fix = "restore the identities, let the devices register again, or evacuate the hub; remove scrapped devices with `berth device remove ID`";
 warning(ConditionKind::HubEmptied, hub.as_str(), problem, fix)
 });
     outages.chain(emptied).chain(unreachable).chain(disabled).chain(down).collect()

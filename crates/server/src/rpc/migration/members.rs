@@ -154,9 +154,9 @@ fn scan_members(
             if outcome.is_some_and(|outcome| outcome.is_retired())
                 || mapping.as_ref().is_some_and(|mapping| is_resting_retired(snapshot, no, mapping))
             {
-                // The counts of phases and outcomes omit a retired member, so the filters do too.
+                // Callers filter by phase to find the members that a migration waits for.
                 if let Some(mut member) = message
-                    && filter.is_empty()
+                    && (filter.is_empty() || filter.outcomes.contains(&member.outcome))
                 {
                     member.hindrance = RETIRED.to_string();
                     member.hindrance_kind = RETIRED.kind.to_owned();
@@ -166,8 +166,10 @@ fn scan_members(
             } else if let Some(mut member) = message.filter(|member| filter.matches(member)) {
                 let destination = |mapping: &Mapping| snapshot.migrations().hub_to_register_at(mapping);
                 let is_pending = mapping.as_ref().is_some_and(|mapping| is_pending(migration, mapping));
-                let awaits_update =
-                    |mapping| is_queued(migration, mapping) && has_dps(snapshot, device, mapping);
+                let awaits_update = |mapping: &Mapping| {
+                    (mapping.is_retired() || is_queued(migration, mapping))
+                        && has_dps(snapshot, device, mapping)
+                };
                 let is_queued = is_pending && mapping.as_ref().is_some_and(awaits_update);
                 let must_move = |mapping: &Mapping| is_pending && destination(mapping) != mapping.hub;
                 let mapping = mapping.filter(must_move);
