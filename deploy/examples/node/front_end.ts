@@ -1,8 +1,8 @@
-// Finds the IoT hub that a device is on now, as a front-end does before it calls the device.
+// Runs an operation at a device's IoT hub, even while the device moves. See docs/grpc.md.
 //
 //     npm install
 //     npx proto-loader-gen-types --keepCase --longs=String --enums=String --oneofs --defaults \
-//         --grpcLib=@grpc/grpc-js --includeDirs=../../../proto --outDir=generated berth/v1/lookup_service.proto
+//         --grpcLib=@grpc/grpc-js --includeDirs=../../../proto --outDir=generated berth/v1/follow_service.proto
 //     npx tsc
 //     BERTH_ENDPOINTS=127.0.0.1:7400 BERTH_PROTO=../../../proto node build/front_end.js meter-000001 meter-000002
 //
@@ -15,17 +15,17 @@ import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 import * as grpc from '@grpc/grpc-js';
 import * as protoLoader from '@grpc/proto-loader';
-import type { LookupResponse__Output } from './generated/berth/v1/LookupResponse';
+import type { FollowRequest } from './generated/berth/v1/FollowRequest';
+import type { FollowResponse__Output } from './generated/berth/v1/FollowResponse';
 import type { LookupResult__Output } from './generated/berth/v1/LookupResult';
-import type { ReportResponse__Output } from './generated/berth/v1/ReportResponse';
-import type { ProtoGrpcType } from './generated/lookup_service';
+import type { ProtoGrpcType } from './generated/follow_service';
 
-// Any node serves any lookup. The retries skip an unavailable node and wait for an election.
+// Any node serves any call. The retries skip an unavailable node and wait for an election.
 const SERVICE_CONFIG = {
   loadBalancingConfig: [{ round_robin: {} }],
   methodConfig: [
     {
-      name: [{ service: 'berth.v1.LookupService' }],
+      name: [{ service: 'berth.v1.FollowService' }],
       retryPolicy: {
         maxAttempts: 5,
         initialBackoff: '0.05s',
@@ -47,71 +47,27 @@ const CHANNEL_OPTIONS = {
   'grpc.max_reconnect_backoff_ms': 2000,
 };
 const DEADLINE_MS = 30_000;
-// A report waits up to four seconds for Azure.
+// A node waits up to four seconds for Azure.
 const ATTEMPT_MS = 6000;
-// A moving device connects within seconds. One that is switched off would only tie up its callers.
-const OFFLINE_MS = 8000;
 const TEMPORARY_CODES = [grpc.status.UNAVAILABLE, grpc.status.DEADLINE_EXCEEDED, grpc.status.RESOURCE_EXHAUSTED];
 
 /** An operation throws this for error 404001: the hub does not have the device, and the call did not run. */
-export class DeviceNotFound extends Error {}
+export class DeviceNotFound extends Error {
+  readonly observation = 'HUB_OBSERVATION_NOT_FOUND';
+}
 
 /** An operation throws this for error 404103: the device is not connected, and the call did not run. */
-export class DeviceOffline extends Error {}
+export class DeviceOffline extends Error {
+  readonly observation = 'HUB_OBSERVATION_OFFLINE';
+}
 
 /** The operation has not run, and the device may still exist. */
-export class TimeoutError extends Error {}
+export class TryLater extends Error {}
 
-/** Paces the retries of one call. */
-class Deadline {
-  private readonly started = performance.now();
-
-  constructor(private readonly ms: number) {}
-
-  elapsed(): number {
-    return performance.now() - this.started;
-  }
-
-  remaining(): number {
-    return this.ms - this.elapsed();
-  }
-
-  /** Throws TimeoutError if no time would be left. The pauses grow, so that a late device costs few hub calls. */
-  async wait(cause: string, atLeastMs = 0): Promise<void> {
-    const pause = Math.max(atLeastMs, 1000, Math.min(this.elapsed() / 5, this.remaining() / 2));
-    if (pause >= this.remaining()) throw new TimeoutError(`${cause}; try again later`);
-    await sleep(pause);
-  }
-}
-
-type Send<T> = (metadata: grpc.Metadata, options: grpc.CallOptions, callback: grpc.requestCallback<T>) => void;
-
-/** Calls Berth until it gives an answer or a final error. */
-async function ask<T>(send: Send<T>, deadline: Deadline): Promise<T> {
-  for (;;) {
-    const metadata = new grpc.Metadata({ waitForReady: true });
-    const options = { deadline: Date.now() + Math.ceil(Math.min(ATTEMPT_MS, deadline.remaining())) };
-    try {
-      return await new Promise<T>((resolve, reject) => {
-        send(metadata, options, (error, answer) => (error ? reject(error) : resolve(answer!)));
-      });
-    } catch (error) {
-      const { code, message } = error as grpc.ServiceError;
-      if (!TEMPORARY_CODES.includes(code)) throw error;
-      await deadline.wait(message);
-    }
-  }
-}
-
-/** Returns true if the hub's "not found" stands for a device that no migration is moving. */
-function isFinal(report: ReportResponse__Output): boolean {
-  if (report.finding === 'REPORT_FINDING_NOT_VERIFIED') return !report.retry_after;
-  if (!report.negative) return false;
-  return report.negative.kind !== 'NEGATIVE_KIND_ENROLLING' && report.drift !== 'DRIFT_CLASS_PENDING';
-}
-
-function isMoving(at?: LookupResult__Output | null): boolean {
-  return !!at?.move && at.move.phase !== 'MEMBER_PHASE_STAGED';
+/** Sleeps, or throws TryLater if no time would be left. */
+async function wait(ms: number, deadline: number, cause: string): Promise<void> {
+  if (performance.now() + ms >= deadline) throw new TryLater(`${cause}; try again later`);
+  await sleep(ms);
 }
 
 /**
@@ -169,71 +125,74 @@ function channelSecurity(): [grpc.ChannelCredentials, grpc.ChannelOptions] {
   return [credentials, { 'grpc.ssl_target_name_override': name, 'grpc.default_authority': name }];
 }
 
-/** Looks up the device for each call. It caches nothing, because devices move. */
+/** Asks Berth before each call to a hub. It caches nothing, because devices move. */
 export class Devices {
-  private readonly lookups;
+  private readonly stub;
 
   constructor(endpoints: string[], protoFolder: string) {
     const options = { keepCase: true, longs: String, enums: String, oneofs: true, defaults: true };
-    const read = protoLoader.loadSync('berth/v1/lookup_service.proto', { ...options, includeDirs: [protoFolder] });
+    const read = protoLoader.loadSync('berth/v1/follow_service.proto', { ...options, includeDirs: [protoFolder] });
     const { berth } = grpc.loadPackageDefinition(read) as unknown as ProtoGrpcType;
     const [credentials, tlsOptions] = channelSecurity();
-    this.lookups = channelTarget(endpoints).then(
-      (target) => new berth.v1.LookupService(target, credentials, { ...CHANNEL_OPTIONS, ...tlsOptions }),
+    this.stub = channelTarget(endpoints).then(
+      (target) => new berth.v1.FollowService(target, credentials, { ...CHANNEL_OPTIONS, ...tlsOptions }),
     );
   }
 
   /** Returns the device's hub and epoch. Rejects with a grpc.ServiceError if it has no hub. */
-  async hubOf(deviceId: string, deadline = new Deadline(DEADLINE_MS)): Promise<LookupResult__Output> {
-    const lookups = await this.lookups;
-    const answer = await ask<LookupResponse__Output>((...call) => lookups.Lookup({ device_id: deviceId }, ...call), deadline);
-    return answer.found!;
+  async hubOf(deviceId: string): Promise<LookupResult__Output> {
+    const step = await this.ask({ device_id: deviceId }, performance.now() + DEADLINE_MS);
+    return step.call!;
   }
 
-  /** Runs an operation at the device's hub, and follows the device if it moves. DeviceNotFound is final. */
+  /**
+   * Runs an operation at the device's hub, and follows the device if it moves.
+   * DeviceNotFound and DeviceOffline are final. Any other error of the operation passes through.
+   */
   async withDevice<T>(deviceId: string, operation: (hub: string) => Promise<T>, timeoutMs = DEADLINE_MS): Promise<T> {
-    const deadline = new Deadline(timeoutMs);
-    let at = await this.hubOf(deviceId, deadline);
-    let offlineUntil: number | undefined;
+    const deadline = performance.now() + timeoutMs;
+    let request: FollowRequest = { device_id: deviceId };
+    let failure: Error | undefined;
     for (;;) {
-      try {
-        return await operation(at.hub);
-      } catch (error) {
-        if (error instanceof DeviceNotFound) {
-          offlineUntil = undefined;
-          const next = await this.follow(deviceId, at, deadline);
-          if (!next) throw error;
-          at = next;
-        } else if (error instanceof DeviceOffline) {
-          offlineUntil ??= deadline.elapsed() + OFFLINE_MS;
-          if (deadline.elapsed() > offlineUntil || !isMoving(await this.hubOf(deviceId, deadline))) throw error;
-          await deadline.wait(`${deviceId} is moving, and has not connected yet`);
-          at = await this.hubOf(deviceId, deadline);
-        } else {
-          throw error;
+      const step = await this.ask(request, deadline);
+      request = { device_id: deviceId, token: step.token };
+      if (step.call) {
+        try {
+          return await operation(step.call.hub);
+        } catch (error) {
+          if (!(error instanceof DeviceNotFound || error instanceof DeviceOffline)) throw error;
+          failure = error;
+          request.observation = error.observation;
         }
+      } else if (step.wait_ms) {
+        await wait(step.wait_ms, deadline, `${deviceId} is not reachable yet`);
+      } else if (step.stop?.temporary) {
+        throw new TryLater(`${deviceId}: ${step.stop.reason}; try again later`);
+      } else {
+        throw failure;
       }
     }
   }
 
   async close() {
-    (await this.lookups).close();
+    (await this.stub).close();
   }
 
-  /** Reports that a hub lacks the device. Returns the mapping to call next, or null if the device is gone. */
-  private async follow(deviceId: string, at: LookupResult__Output, deadline: Deadline): Promise<LookupResult__Output | null> {
-    const seen = { device_id: deviceId, hub: at.hub, epoch: at.epoch, observation: 'HUB_OBSERVATION_NOT_FOUND' } as const;
-    const lookups = await this.lookups;
+  /** Repeats a request until Berth gives an answer or a final error. */
+  private async ask(request: FollowRequest, deadline: number): Promise<FollowResponse__Output> {
+    const stub = await this.stub;
     for (;;) {
-      // Berth queries Azure once for all callers that report this device.
-      const report = await ask<ReportResponse__Output>((...call) => lookups.Report(seen, ...call), deadline);
-      if (report.found && report.found.hub !== at.hub) return report.found;
-      const moving = isMoving(at) || isMoving(report.found);
-      if (isFinal(report) && !moving) return null;
-      const { seconds = 0, nanos = 0 } = report.retry_after ?? {};
-      await deadline.wait(report.problem || `${deviceId} has not arrived at ${at.hub}`, Number(seconds) * 1000 + nanos / 1e6);
-      // Until Berth can verify the report, another call would only spend the hub's quota.
-      if (moving || report.finding !== 'REPORT_FINDING_NOT_VERIFIED') return this.hubOf(deviceId, deadline);
+      const metadata = new grpc.Metadata({ waitForReady: true });
+      const options = { deadline: Date.now() + Math.ceil(Math.min(ATTEMPT_MS, deadline - performance.now())) };
+      try {
+        return await new Promise((resolve, reject) => {
+          stub.Follow(request, metadata, options, (error, step) => (error ? reject(error) : resolve(step!)));
+        });
+      } catch (error) {
+        const { code, message } = error as grpc.ServiceError;
+        if (!TEMPORARY_CODES.includes(code)) throw error;
+        await wait(1000, deadline, message);
+      }
     }
   }
 }

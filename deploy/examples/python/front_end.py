@@ -1,4 +1,4 @@
-"""Finds the IoT hub that a device is on now, as a front-end does before it calls the device.
+"""Runs an operation at a device's IoT hub, even while the device moves. See docs/grpc.md.
 
     pip install -r requirements.txt
     python -m grpc_tools.protoc -I ../../../proto --python_out=. --grpc_python_out=. ../../../proto/berth/v1/*.proto
@@ -13,20 +13,21 @@ import os
 import socket
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
+from typing import TypeVar
 
 import grpc
-from berth.v1 import common_pb2 as common
+from berth.v1 import follow_service_pb2 as follow
 from berth.v1 import lookup_service_pb2 as lookup
-from berth.v1 import lookup_service_pb2_grpc as services
+from berth.v1.follow_service_pb2_grpc import FollowServiceStub
 
-# Any node serves any lookup. The retries skip an unavailable node and wait for an election.
+# Any node serves any call. The retries skip an unavailable node and wait for an election.
 SERVICE_CONFIG = {
     "loadBalancingConfig": [{"round_robin": {}}],
     "methodConfig": [
         {
-            "name": [{"service": "berth.v1.LookupService"}],
+            "name": [{"service": "berth.v1.FollowService"}],
             "retryPolicy": {
                 "maxAttempts": 5,
                 "initialBackoff": "0.05s",
@@ -50,63 +51,34 @@ CHANNEL_OPTIONS = [
     ("grpc.max_reconnect_backoff_ms", 2000),
 ]
 DEADLINE_SECONDS = 30
-# A report waits up to four seconds for Azure.
+# A node waits up to four seconds for Azure.
 ATTEMPT_SECONDS = 6
-# A moving device connects within seconds. One that is switched off would only tie up its callers.
-OFFLINE_SECONDS = 8
 TEMPORARY_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.RESOURCE_EXHAUSTED)
+
+T = TypeVar("T")
 
 
 class DeviceNotFound(Exception):
     """An operation raises this for error 404001: the hub does not have the device, and the call did not run."""
 
+    observation = lookup.HUB_OBSERVATION_NOT_FOUND
+
 
 class DeviceOffline(Exception):
     """An operation raises this for error 404103: the device is not connected, and the call did not run."""
 
-
-class Deadline:
-    """Paces the retries of one call."""
-
-    def __init__(self, seconds: float) -> None:
-        self._started = time.monotonic()
-        self._seconds = seconds
-
-    def elapsed(self) -> float:
-        return time.monotonic() - self._started
-
-    def remaining(self) -> float:
-        return self._seconds - self.elapsed()
-
-    def wait(self, cause: str, at_least: float = 0) -> None:
-        """Raises TimeoutError if no time would be left. The pauses grow, so that a late device costs few hub calls."""
-        pause = max(at_least, 1, min(self.elapsed() / 5, self.remaining() / 2))
-        if pause >= self.remaining():
-            raise TimeoutError(f"{cause}; try again later")
-        time.sleep(pause)
+    observation = lookup.HUB_OBSERVATION_OFFLINE
 
 
-def ask(method: grpc.UnaryUnaryMultiCallable, request: object, deadline: Deadline) -> Any:
-    """Calls Berth until it gives an answer or a final error."""
-    while True:
-        try:
-            return method(request, timeout=min(ATTEMPT_SECONDS, deadline.remaining()), wait_for_ready=True)
-        except grpc.RpcError as error:
-            if error.code() not in TEMPORARY_CODES:
-                raise
-            deadline.wait(f"{error.code().name}: {error.details()}")
+class TryLater(TimeoutError):
+    """The operation has not run, and the device may still exist."""
 
 
-def is_final(report: lookup.ReportResponse) -> bool:
-    """Returns True if the hub's "not found" stands for a device that no migration is moving."""
-    if report.finding == lookup.REPORT_FINDING_NOT_VERIFIED:
-        return not report.HasField("retry_after")
-    is_on_its_way = report.negative.kind == lookup.NEGATIVE_KIND_ENROLLING or report.drift == common.DRIFT_CLASS_PENDING
-    return report.HasField("negative") and not is_on_its_way
-
-
-def is_moving(at: lookup.LookupResult) -> bool:
-    return at.HasField("move") and at.move.phase != common.MEMBER_PHASE_STAGED
+def wait(seconds: float, deadline: float, cause: str) -> None:
+    """Sleeps, or raises TryLater if no time would be left."""
+    if time.monotonic() + seconds >= deadline:
+        raise TryLater(f"{cause}; try again later")
+    time.sleep(seconds)
 
 
 def channel_target(endpoints):
@@ -166,58 +138,48 @@ def open_channel(target: str, options: list[tuple[str, str | int]]) -> grpc.Chan
 
 
 class Devices:
-    """Looks up the device for each call. It caches nothing, because devices move."""
+    """Asks Berth before each call to a hub. It caches nothing, because devices move."""
 
-    def __init__(self, endpoints):
-        channel = open_channel(channel_target(endpoints), CHANNEL_OPTIONS)
-        self._lookups = services.LookupServiceStub(channel)
+    def __init__(self, endpoints: list[str]) -> None:
+        self._stub = FollowServiceStub(open_channel(channel_target(endpoints), CHANNEL_OPTIONS))
 
-    def hub_of(self, device_id, deadline=None):
+    def hub_of(self, device_id: str) -> lookup.LookupResult:
         """Returns the device's hub and epoch. Raises grpc.RpcError if it has no hub."""
-        asked = lookup.LookupRequest(device_id=device_id)
-        return ask(self._lookups.Lookup, asked, deadline or Deadline(DEADLINE_SECONDS)).found
+        return self._ask(follow.FollowRequest(device_id=device_id), time.monotonic() + DEADLINE_SECONDS).call
 
-    def with_device(self, device_id, operation, timeout=DEADLINE_SECONDS):
+    def with_device(self, device_id: str, operation: Callable[[str], T], timeout: float = DEADLINE_SECONDS) -> T:
         """Runs `operation(hub)` at the device's hub, and follows the device if it moves.
 
-        DeviceNotFound is final. TimeoutError means that the operation has not run, and that the device may still exist.
+        DeviceNotFound and DeviceOffline are final. Any other error of the operation passes through.
         """
-        deadline = Deadline(timeout)
-        at = self.hub_of(device_id, deadline)
-        offline_until = None
+        deadline = time.monotonic() + timeout
+        request = follow.FollowRequest(device_id=device_id)
         while True:
-            try:
-                return operation(at.hub)
-            except DeviceNotFound:
-                offline_until = None
-                at = self._follow(device_id, at, deadline)
-                if at is None:
-                    raise
-            except DeviceOffline:
-                offline_until = offline_until or deadline.elapsed() + OFFLINE_SECONDS
-                if deadline.elapsed() > offline_until or not is_moving(self.hub_of(device_id, deadline)):
-                    raise
-                deadline.wait(f"{device_id} is moving, and has not connected yet")
-                at = self.hub_of(device_id, deadline)
+            step = self._ask(request, deadline)
+            request = follow.FollowRequest(device_id=device_id, token=step.token)
+            if step.HasField("call"):
+                try:
+                    return operation(step.call.hub)
+                except (DeviceNotFound, DeviceOffline) as error:
+                    failure = error
+                    request.observation = error.observation
+            elif step.wait_ms:
+                wait(step.wait_ms / 1000, deadline, f"{device_id} is not reachable yet")
+            elif step.stop.temporary:
+                raise TryLater(f"{device_id}: {step.stop.reason}; try again later")
+            else:
+                raise failure
 
-    def _follow(self, device_id: str, at: lookup.LookupResult, deadline: Deadline) -> lookup.LookupResult | None:
-        """Reports that a hub lacks the device. Returns the mapping to call next, or None if the device is gone."""
-        seen = lookup.ReportRequest(
-            device_id=device_id, hub=at.hub, epoch=at.epoch, observation=lookup.HUB_OBSERVATION_NOT_FOUND
-        )
+    def _ask(self, request: follow.FollowRequest, deadline: float) -> follow.FollowResponse:
+        """Repeats a request until Berth gives an answer or a final error."""
         while True:
-            # Berth queries Azure once for all callers that report this device.
-            report = ask(self._lookups.Report, seen, deadline)
-            if report.found.hub not in ("", at.hub):
-                return report.found
-            moving = is_moving(at) or is_moving(report.found)
-            if is_final(report) and not moving:
-                return None
-            cause = report.problem or f"{device_id} has not arrived at {at.hub}"
-            deadline.wait(cause, report.retry_after.ToTimedelta().total_seconds())
-            # Until Berth can verify the report, another call would only spend the hub's quota.
-            if moving or report.finding != lookup.REPORT_FINDING_NOT_VERIFIED:
-                return self.hub_of(device_id, deadline)
+            timeout = min(ATTEMPT_SECONDS, deadline - time.monotonic())
+            try:
+                return self._stub.Follow(request, timeout=timeout, wait_for_ready=True)
+            except grpc.RpcError as error:
+                if error.code() not in TEMPORARY_CODES:
+                    raise
+                wait(1, deadline, f"{error.code().name}: {error.details()}")
 
 
 if __name__ == "__main__":

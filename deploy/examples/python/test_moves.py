@@ -1,4 +1,4 @@
-"""Two gateways keep calling devices while the devices move and Berth's nodes fail. See docs/test-your-service.md."""
+"""Two gateways keep calling devices while the devices move, and nodes and DPS fail. See docs/test-your-service.md."""
 
 import contextlib
 import http.client
@@ -13,15 +13,19 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from front_end import DeviceNotFound, Devices  # Import your gateway here.
+from front_end import DeviceNotFound, DeviceOffline, Devices  # Import your gateway here.
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
+from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 BERTH = os.environ.get("BERTH_BINARY", "berth")
 CASES = int(os.environ.get("CASES", "10"))
 DEVICES = [f"meter-{number:06}" for number in range(4)]
 WAIT_SECONDS = 120
+# A report waits up to four seconds for DPS, so a shorter outage could go unnoticed.
+OUTAGE_SECONDS = 5
+# Berth waits this long for a moving device to connect.
+OFFLINE_SECONDS = 8
 
 
 class Moves(RuleBasedStateMachine):
@@ -39,23 +43,48 @@ class Moves(RuleBasedStateMachine):
         self.stopping = threading.Event()
         self.gateways = [Devices(self.fleet["endpoints"]) for _ in range(2)]
         self.pairs = [(gateway, device) for gateway in self.gateways for device in DEVICES]
+        self.writes = dict.fromkeys(self.pairs, 0)
         self.pool = ThreadPoolExecutor(len(self.pairs))
         self.callers = [self.pool.submit(self.keep_calling, *pair) for pair in self.pairs]
 
-    def call(self, gateway: Devices, device: str) -> None:
-        """Reads the device's twin through the gateway. Every device exists, so DeviceNotFound fails the test."""
+    def call(self, gateway: Devices, device: str, verb: str, path: str = "", body: object = None) -> Any:
+        """Sends a request through the gateway. Every device exists, so DeviceNotFound fails the test."""
 
-        def read_twin(hub: str) -> None:
+        def send(hub: str) -> Any:
             emulator = self.fleet["emulator"]
-            headers = {"Host": hub, "Authorization": emulator["authorization"]}
+            headers = {"Host": hub, "Authorization": emulator["authorization"], "Content-Type": "application/json"}
+            url = f"/twins/{device}{path}?api-version=2021-04-12"
             with contextlib.closing(http.client.HTTPConnection(emulator["http"], timeout=WAIT_SECONDS)) as connection:
-                connection.request("GET", f"/twins/{device}?api-version=2021-04-12", headers=headers)
-                status = connection.getresponse().status
-            if status == 404:
+                connection.request(verb, url, json.dumps(body) if body else None, headers)
+                response = connection.getresponse()
+                text = response.read()
+            error = response.getheader("iothub-errorcode")
+            if error == "DeviceNotOnline":
+                raise DeviceOffline(f"{device} is not connected to {hub}")
+            if error == "DeviceNotFound":
                 raise DeviceNotFound(f"{hub} does not have {device}")
-            assert status == 200
+            assert response.status == 200, text
+            return json.loads(text)
 
-        gateway.with_device(device, read_twin)
+        return gateway.with_device(device, send)
+
+    def check_write(self, gateway: Devices, device: str) -> None:
+        """Each gateway counts its writes in a tag. The twin must still have the last one that succeeded."""
+        tag = f"gateway{self.gateways.index(gateway)}"
+        written = self.writes[gateway, device]
+        stored = self.call(gateway, device, "GET").get("tags", {}).get(tag, 0)
+        assert stored == written, f"{tag} wrote {written} to {device}, but the twin has {stored}"
+        self.call(gateway, device, "PATCH", body={"tags": {tag: written + 1}})
+        self.writes[gateway, device] += 1
+
+    def check_method(self, gateway: Devices, device: str) -> None:
+        """A move disconnects a device for a moment. The gateway must wait for it."""
+        started = time.monotonic()
+        try:
+            self.call(gateway, device, "POST", "/methods", {"methodName": "ping"})
+        except DeviceOffline:
+            if time.monotonic() - started < OFFLINE_SECONDS:
+                raise
 
     def check_epoch(self, gateway: Devices, device: str) -> None:
         """A read must not be older than any read that either gateway finished before it began."""
@@ -72,8 +101,16 @@ class Moves(RuleBasedStateMachine):
             # "Try again later" is an honest answer during a fault. `teardown` does not accept it.
             with contextlib.suppress(TimeoutError):
                 self.check_epoch(gateway, device)
-                self.call(gateway, device)
+                self.check_write(gateway, device)
+                self.check_method(gateway, device)
                 self.check_epoch(gateway, device)
+
+    @invariant()
+    def check_callers(self) -> None:
+        """Raises the error of a caller that has died."""
+        for caller in self.callers:
+            if caller.done():
+                caller.result()
 
     @initialize(devices=st.sets(st.sampled_from(DEVICES), min_size=1), cut_over=st.booleans())
     def first_move(self, devices: set[str], cut_over: bool) -> None:
@@ -99,12 +136,18 @@ class Moves(RuleBasedStateMachine):
         self.berth("migrate", "rollback", self.migration)
         self.can_roll_back = False
 
-    @rule(device=st.sampled_from(DEVICES))
-    def move_unannounced(self, device: str) -> None:
+    @rule(device=st.sampled_from(DEVICES), dps_answers=st.booleans())
+    def move_unannounced(self, device: str, dps_answers: bool) -> None:
+        """Moves a device without Berth. While DPS is down, Berth cannot tell whether the device still exists."""
         self.finish_migration()
         self.wait_until("every device is connected", lambda: self.count_connected() == len(DEVICES))
         target = self.other_hub(device)
+        if not dps_answers:
+            self.berth("emulator", "outage", self.fleet["dps"], "on")
         self.berth("emulator", "place", self.fleet["dps"], device, target)
+        if not dps_answers:
+            time.sleep(OUTAGE_SECONDS)
+            self.berth("emulator", "outage", self.fleet["dps"], "off")
         self.wait_until("a gateway's report corrects the mapping", lambda: self.other_hub(device) != target)
 
     @rule(fault=st.sampled_from([signal.SIGKILL, signal.SIGSTOP]), role=st.sampled_from(["LEADER", "FOLLOWER"]))
@@ -127,16 +170,17 @@ class Moves(RuleBasedStateMachine):
     def teardown(self) -> None:
         try:
             self.finish_migration()
+            self.stopping.set()
+            self.pool.shutdown()
             for pair in self.pairs:
-                self.call(*pair)
+                self.check_write(*pair)
         finally:
             self.stopping.set()
             self.pool.shutdown()
             self.process.terminate()
             self.process.communicate()
-            # A caller's failure is raised here, because the step that it interrupts differs in each replay.
-            for caller in self.callers:
-                caller.result()
+            # A caller's failure comes last, so that it is the error that pytest reports.
+            self.check_callers()
 
     def finish_migration(self) -> None:
         def status() -> Any:
@@ -175,6 +219,7 @@ class Moves(RuleBasedStateMachine):
     def wait_until(self, description: str, condition: Callable[[], Any]) -> Any:
         deadline = time.monotonic() + WAIT_SECONDS
         while not (result := condition()):
+            self.check_callers()
             assert time.monotonic() < deadline, f"timed out waiting until {description}"
             time.sleep(0.5)
         return result
