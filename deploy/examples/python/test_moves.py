@@ -44,6 +44,7 @@ class Moves(RuleBasedStateMachine):
         self.gateways = [Devices(self.fleet["endpoints"]) for _ in range(2)]
         self.pairs = [(gateway, device) for gateway in self.gateways for device in DEVICES]
         self.writes = dict.fromkeys(self.pairs, 0)
+        self.method_hubs: dict[tuple[Devices, str], str] = {}
         self.pool = ThreadPoolExecutor(len(self.pairs))
         self.callers = [self.pool.submit(self.keep_calling, *pair) for pair in self.pairs]
 
@@ -51,6 +52,10 @@ class Moves(RuleBasedStateMachine):
         """Sends a request through the gateway. Every device exists, so DeviceNotFound fails the test."""
 
         def send(hub: str) -> Any:
+            # A real device connects later than an emulated one, so the first method at a new hub fails.
+            if path == "/methods" and self.method_hubs.setdefault((gateway, device), hub) != hub:
+                self.method_hubs[gateway, device] = hub
+                raise DeviceOffline(f"{device} has not connected to {hub} yet")
             emulator = self.fleet["emulator"]
             headers = {"Host": hub, "Authorization": emulator["authorization"], "Content-Type": "application/json"}
             url = f"/twins/{device}{path}?api-version=2021-04-12"
