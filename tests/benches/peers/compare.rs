@@ -87,6 +87,26 @@ async fn mixed(names: &[&'static str], calls: &[Call], &Options { devices, round
     load::report(" µs", "resolve beside resolve_many: 99th percentile", names, &results, 0);
 }
 
+/// Compares a first `Follow` with the `Lookup` of each build.
+pub async fn follow(builds: &[Build], &Options { devices, rounds, .. }: &Options) {
+    let directories = start_all(builds, devices).await;
+    tokio::time::sleep(SETTLE).await;
+    let mut targets = vec![Target { name: "Follow", devices, call: directories[0].follow().await }];
+    let mut cpu_times: Vec<CpuTime> = vec![Box::new(|| directories[0].cpu_time())];
+    for (build, directory) in builds.iter().zip(&directories) {
+        targets.push(Target { name: build.name, devices, call: directory.lookup().await });
+        cpu_times.push(Box::new(|| directory.cpu_time()));
+    }
+    load::compare(
+        "a first Follow and each build's Lookup, 4 x 64 callers",
+        UNARY,
+        rounds,
+        &targets,
+        &cpu_times,
+    )
+    .await;
+}
+
 /// Each round imports the devices into a new cluster.
 pub async fn imports(builds: &[Build], options: &Options) {
     load::interleave("/s", "imported devices", &Build::names(builds), options.rounds, async |build| {

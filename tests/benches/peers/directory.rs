@@ -111,6 +111,21 @@ impl Directory {
         })
     }
 
+    /// Sends `Follow` without a token to the leader.
+    pub async fn follow(&self) -> Call {
+        let leader = self.cluster.endpoints()[self.cluster.leader().await];
+        load::call_on(load::channels(leader).await, async |channel, devices| {
+            let step: v1::FollowResponse =
+                load::unary(channel, "/berth.v1.FollowService/Follow", fleet::encode_ids(1, &devices)).await;
+            match step.next {
+                Some(v1::follow_response::Next::Call(found)) => {
+                    fleet::assert_hub(devices[0], found.hub.as_bytes())
+                }
+                next => panic!("device {}: {next:?}", devices[0]),
+            }
+        })
+    }
+
     /// Gives the devices of a call a new label in one write.
     pub async fn relabel(&self) -> Call {
         let leader = self.cluster.endpoints()[self.cluster.leader().await];

@@ -1,4 +1,4 @@
-//! Compares Berth with etcd, Redis and a bare gRPC service, and measures it at scale.
+//! Compares Berth with etcd, Redis, a bare gRPC service and a cache in each gateway, and measures it at scale.
 //!
 //! ```text
 //! cargo bench -p berth-tests --bench peers                  # the default measurements
@@ -27,6 +27,7 @@ mod fleet;
 mod history;
 mod links;
 mod load;
+mod moves;
 mod python;
 mod redis;
 mod scale;
@@ -39,7 +40,7 @@ use clap::{Parser, ValueEnum};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Compare Berth with etcd, Redis and a bare gRPC service
+/// Compare Berth with etcd, Redis, a bare gRPC service and a cache in each gateway
 #[derive(Parser)]
 struct Options {
     /// Measurements to run; by default, all except `growth` and `huge`
@@ -53,6 +54,9 @@ struct Options {
     /// Include another `berth` binary in the comparisons; it is listed under its file name
     #[arg(long, value_name = "PATH")]
     baseline: Vec<String>,
+    /// Kinds of gateway in `handover`, `evacuation` and `unannounced`
+    #[arg(long, value_delimiter = ',', default_value = "cache,follow,gateway")]
+    sides: Vec<moves::Side>,
     /// `cargo bench` passes this flag.
     #[arg(long, hide = true)]
     bench: bool,
@@ -68,6 +72,8 @@ enum Measurement {
     Single,
     /// Concurrent lookups, against the echo service
     Unary,
+    /// A first `Follow`, against `Lookup`
+    Follow,
     /// Bare `BatchLookup` calls, against Redis MGET
     Batch,
     /// `Client::batch_lookup`, which merges concurrent calls, against Redis MGET
@@ -100,6 +106,12 @@ enum Measurement {
     History,
     /// Lookup latency beside 12 scans of each kind, against an idle node
     Scans,
+    /// Calls to ten devices in a handover, against a cache
+    Handover,
+    /// The same in an evacuation from a lost hub
+    Evacuation,
+    /// Calls to 1,000 devices that moved without Berth, against a cache
+    Unannounced,
     /// Import, restart and catch-up with 10 times the devices
     Large,
     /// One node with 10 times the devices: import and start, against the baseline
@@ -151,6 +163,9 @@ async fn main() {
         compare::memory(&builds, fleet::guid, &options).await;
     }
     compare::run(&builds, &options).await;
+    if options.includes(Measurement::Follow) {
+        compare::follow(&builds, &options).await;
+    }
     if options.includes(Measurement::Bulk) {
         disruption::bulk(&builds, &options).await;
     }
@@ -181,6 +196,7 @@ async fn main() {
     if options.includes(Measurement::Scans) {
         scans::run(&binary, &options).await;
     }
+    moves::run(&binary, &options).await;
     if options.includes(Measurement::Large) {
         scale::large(&binary, options.devices).await;
     }

@@ -1,0 +1,188 @@
+//! Calls moving devices through four gateways, which use a cache, `Follow` or `berth gateway`.
+//!
+//! Each run has its own emulator and cluster. Berth carries out the announced moves on every side.
+
+mod cache;
+mod dev;
+mod gateway;
+mod service;
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use berth_lab::bench::round::median;
+use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
+use tokio::time::sleep;
+
+use self::dev::{Counts, Dev, SOURCE, TARGET};
+pub use self::gateway::Side;
+use self::gateway::{DEADLINE, Gateway, Outcome};
+use crate::{Measurement, Options};
+
+const GATEWAYS: usize = 4;
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+/// An operation must succeed if its device connects this long before the deadline.
+const MARGIN: Duration = Duration::from_secs(10);
+
+/// Each measurement with its title, its number of devices, and the number of runs that overlap.
+const MOVES: [(Measurement, &str, usize, usize); 3] = [
+    (Measurement::Handover, "handover", 10, 1),
+    (Measurement::Evacuation, "evacuation", 10, 3),
+    (Measurement::Unannounced, "unannounced moves", 1_000, 6),
+];
+
+type Figures = Vec<(&'static str, f64)>;
+
+pub async fn run(binary: &str, options: &Options) {
+    for (measurement, title, devices, overlap) in MOVES.into_iter().filter(|row| options.includes(row.0)) {
+        let sides = (0..options.rounds).flat_map(|_| options.sides.iter().copied());
+        let runs = stream::iter(sides).map(async |side| {
+            let run = tokio::spawn(measure(binary.to_owned(), measurement, devices, side));
+            (side, run.await.unwrap())
+        });
+        let results: Vec<_> = runs.buffer_unordered(overlap).collect().await;
+        for (row, (name, _)) in results[0].1.iter().enumerate() {
+            println!("{title}: {name}");
+            for side in &options.sides {
+                let runs = results.iter().filter(|run| run.0 == *side);
+                let mut values = Vec::from_iter(runs.map(|(_, figures)| figures[row].1));
+                values.sort_by(f64::total_cmp);
+                println!("  {:<10} {:>10.2} of {values:.2?}", format!("{side:?}"), median(&values));
+            }
+        }
+    }
+}
+
+async fn measure(binary: String, measurement: Measurement, devices: usize, side: Side) -> Figures {
+    // The caches never call the cluster, and one node takes less CPU time.
+    let nodes = if side == Side::Cache { 1 } else { 3 };
+    let dev = Dev::start(&binary, nodes, devices).await;
+    // A new leader's budgets start empty, and fill in this time.
+    sleep(5 * SECOND).await;
+    let gateways = join_all((0..GATEWAYS).map(|_| Gateway::start(side, &dev))).await;
+    let before = dev.counts().await;
+    let (outcomes, mut figures) = match measurement {
+        Measurement::Handover => handover(&dev, &gateways).await,
+        Measurement::Evacuation => evacuation(&dev, &gateways).await,
+        _ => unannounced(&dev, &gateways).await,
+    };
+    let counts = dev.counts().await.since(&before);
+    let failures = Counts::from_iter(outcomes.iter().flatten().filter_map(|outcome| outcome.failure.clone()));
+    eprintln!("{side:?}: calls to Azure {counts:?}, failures {failures:?}");
+    let operations = outcomes.iter().flatten().count() as f64;
+    let is_read = |call: &str| {
+        call.starts_with("dps.") && [".get", ".query", ".attestation"].iter().any(|verb| call.contains(verb))
+    };
+    figures.extend([
+        ("operations", operations),
+        ("failed operations", failures.sum(|_| true)),
+        ("hub calls for each operation", counts.sum(|call| call.starts_with("hub.")) / operations),
+        ("DPS reads", counts.sum(is_read)),
+        ("DPS reads of registrations", counts.sum(|call| call.starts_with("dps.registration.get"))),
+        ("DPS reads by the caches", gateways.iter().map(|gateway| f64::from(gateway.dps_reads())).sum()),
+        ("throttled DPS reads", counts.sum(|call| is_read(call) && call.ends_with("429"))),
+    ]);
+    figures
+}
+
+/// The operations of each pair of a gateway and a device.
+type Outcomes = Vec<Vec<Outcome>>;
+
+async fn handover(dev: &Dev, gateways: &[Arc<Gateway>]) -> (Outcomes, Figures) {
+    let operator = async {
+        sleep(SECOND).await;
+        dev.run(&format!("migrate run --from {SOURCE} --to {TARGET} --nudge reprovision")).await;
+    };
+    let (outcomes, ()) = tokio::join!(call_every_second(dev, gateways, 10), operator);
+    let figures = delays(&outcomes, &dev.arrivals().await);
+    (outcomes, figures)
+}
+
+async fn evacuation(dev: &Dev, gateways: &[Arc<Gateway>]) -> (Outcomes, Figures) {
+    let operator = async {
+        sleep(SECOND).await;
+        dev.run(&format!("emulator outage {SOURCE} on")).await;
+        sleep(2 * SECOND).await;
+        dev.run(&format!("hub update {SOURCE} --state offline")).await;
+        let evacuate = format!("evacuate {SOURCE} --to {TARGET} --source-lost --reason outage");
+        tokio::join!(dev.wait_for_switch(), dev.run(&evacuate)).0
+    };
+    let (outcomes, switched) = tokio::join!(call_every_second(dev, gateways, 20), operator);
+    let arrivals = dev.arrivals().await;
+    let must_succeed = Vec::from_iter(outcomes.iter().flatten().filter(|outcome| {
+        outcome.started >= switched && arrivals[outcome.device] + MARGIN <= outcome.started + DEADLINE
+    }));
+    let failed = must_succeed.iter().filter(|outcome| outcome.failure.is_some());
+    let mut figures = delays(&outcomes, &arrivals);
+    figures.push(("operations after the switch", must_succeed.len() as f64));
+    figures.push(("failed operations after the switch", failed.count() as f64));
+    (outcomes, figures)
+}
+
+/// Each gateway calls each device once a minute, until it succeeds. Later operations would not read DPS.
+async fn unannounced(dev: &Dev, gateways: &[Arc<Gateway>]) -> (Outcomes, Figures) {
+    dev.move_all_without_berth().await;
+    let started = SystemTime::now();
+    let outcomes = for_each_pair(dev, gateways, MINUTE, async |gateway, device| {
+        let mut ticks = tokio::time::interval(MINUTE);
+        let mut outcomes = Vec::<Outcome>::new();
+        while outcomes.last().is_none_or(|outcome| outcome.failure.is_some()) {
+            assert!(outcomes.len() < 15, "device {device} stays unreachable: {outcomes:?}");
+            ticks.tick().await;
+            outcomes.push(gateway.operate(device).await);
+        }
+        outcomes
+    })
+    .await;
+    let figures = delays(&outcomes, &vec![started; dev.devices]);
+    (outcomes, figures)
+}
+
+/// An operation starts on time, even if the previous one still waits.
+async fn call_every_second(dev: &Dev, gateways: &[Arc<Gateway>], seconds: u32) -> Outcomes {
+    for_each_pair(dev, gateways, SECOND, move |gateway, device| async move {
+        let gateway = &gateway;
+        let operations = (0..seconds).map(|second| async move {
+            sleep(second * SECOND).await;
+            gateway.operate(device).await
+        });
+        join_all(operations).await
+    })
+    .await
+}
+
+/// Starts each caller at a random time within `period`.
+async fn for_each_pair<F: Future<Output = Vec<Outcome>> + Send + 'static>(
+    dev: &Dev,
+    gateways: &[Arc<Gateway>],
+    period: Duration,
+    caller: impl Fn(Arc<Gateway>, usize) -> F,
+) -> Outcomes {
+    let mut callers = tokio::task::JoinSet::new();
+    for gateway in gateways {
+        for device in 0..dev.devices {
+            let calls = caller(Arc::clone(gateway), device);
+            callers.spawn(async move {
+                sleep(period.mul_f64(rand::random())).await;
+                calls.await
+            });
+        }
+    }
+    callers.join_all().await
+}
+
+/// A gateway that never reaches a device has an infinite delay.
+fn delays(outcomes: &Outcomes, arrivals: &[SystemTime]) -> Figures {
+    let delays = Vec::from_iter(outcomes.iter().map(|pair| {
+        let successes = pair.iter().filter(|outcome| outcome.failure.is_none());
+        let delays =
+            successes.filter_map(|outcome| outcome.ended.duration_since(arrivals[outcome.device]).ok());
+        delays.min().map_or(f64::INFINITY, |delay| delay.as_secs_f64())
+    }));
+    vec![
+        ("median seconds to the first success", median(&delays)),
+        ("most seconds to the first success", delays.into_iter().fold(0.0, f64::max)),
+    ]
+}

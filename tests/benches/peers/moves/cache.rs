@@ -1,0 +1,100 @@
+//! The peer: one gateway's cache of hubs, which DPS corrects. It starts full, and nothing expires.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep_until};
+
+use super::SECOND;
+use super::dev::{DPS, Dev, SOURCE, device_id};
+use super::gateway::{HubFailure, Operation};
+use super::service::Service;
+
+pub struct Cache {
+    azure: Service,
+    /// An entry is locked while one operation asks DPS. The others wait for its answer, and spare the hub.
+    entries: Vec<Mutex<Entry>>,
+    /// Reads take turns, so that one 429 delays them all.
+    back_off: Mutex<BackOff>,
+    pub reads: AtomicU32,
+}
+
+struct Entry {
+    hub: String,
+    read_at: Instant,
+}
+
+struct BackOff {
+    until: Instant,
+    next: Duration,
+}
+
+impl Cache {
+    pub fn new(dev: &Dev) -> Self {
+        let entry = |_| Mutex::new(Entry { hub: SOURCE.to_owned(), read_at: Instant::now() - SECOND });
+        Self {
+            azure: dev.azure(),
+            entries: (0..dev.devices).map(entry).collect(),
+            back_off: Mutex::new(BackOff { until: Instant::now(), next: SECOND }),
+            reads: 0.into(),
+        }
+    }
+
+    pub async fn run(self: &Arc<Self>, operation: &Operation) -> Result<(), String> {
+        loop {
+            let hub = self.entries[operation.device].lock().await.hub.clone();
+            let sent = Instant::now();
+            match operation.send(&self.azure, &hub).await {
+                Ok(()) => return Ok(()),
+                Err(HubFailure::NotFound | HubFailure::Status(503)) => {
+                    // The read outlives the operation's deadline, so that no answer is wasted.
+                    let refresh = tokio::spawn(Arc::clone(self).refresh(operation.device, sent));
+                    if refresh.await.unwrap() != hub {
+                        continue;
+                    }
+                }
+                Err(HubFailure::Offline | HubFailure::Status(429)) => {}
+                Err(failure) => return Err(format!("{failure:?}")),
+            }
+            sleep_until(sent + SECOND).await;
+        }
+    }
+
+    /// Returns the device's hub from a read after `since`. Asks once a second until DPS names one.
+    async fn refresh(self: Arc<Self>, device: usize, since: Instant) -> String {
+        let mut entry = self.entries[device].lock().await;
+        if entry.read_at > since {
+            return entry.hub.clone();
+        }
+        loop {
+            sleep_until(entry.read_at + SECOND).await;
+            let hub = self.read(device).await;
+            entry.read_at = Instant::now();
+            if let Some(hub) = hub {
+                entry.hub.clone_from(&hub);
+                return hub;
+            }
+        }
+    }
+
+    async fn read(&self, device: usize) -> Option<String> {
+        let path = format!("registrations/{}?api-version=2021-10-01", device_id(device));
+        let mut back_off = self.back_off.lock().await;
+        loop {
+            sleep_until(back_off.until).await;
+            self.reads.fetch_add(1, Ordering::Relaxed);
+            let (status, record) = self.azure.send("GET", DPS, &path, "").await;
+            if status != 429 {
+                back_off.next = SECOND;
+                return record["assignedHub"]
+                    .as_str()
+                    .filter(|_| record["status"] == "assigned")
+                    .map(str::to_owned);
+            }
+            back_off.until = Instant::now() + back_off.next.mul_f64(rand::random_range(1.0..2.0));
+            back_off.next = (2 * back_off.next).min(8 * SECOND);
+        }
+    }
+}

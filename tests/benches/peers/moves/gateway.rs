@@ -1,0 +1,147 @@
+//! The three kinds of gateway, and the operations that they carry out.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, SystemTime};
+
+use berth_client::Client;
+use berth_proto::v1::follow_response::Next;
+use berth_proto::v1::{FollowRequest, HubObservation};
+use tokio::time::{sleep, timeout};
+
+use super::SECOND;
+use super::cache::Cache;
+use super::dev::{Dev, device_id};
+use super::service::Service;
+use crate::server::Server;
+
+/// The default of `berth gateway`.
+pub const DEADLINE: Duration = Duration::from_secs(30);
+
+/// The method, path suffix and body of a twin read, a twin write and a direct method.
+const REQUESTS: [(&str, &str, &str); 3] = [
+    ("GET", "", ""),
+    ("PATCH", "", r#"{"tags":{"seen":true}}"#),
+    ("POST", "/methods", r#"{"methodName":"ping"}"#),
+];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub enum Side {
+    Cache,
+    Follow,
+    Gateway,
+}
+
+pub enum Gateway {
+    Cache(Arc<Cache>),
+    Follow { client: Client, azure: Service },
+    Berth { service: Service, _process: Server },
+}
+
+pub struct Operation {
+    pub device: usize,
+    /// An index into [`REQUESTS`].
+    request: usize,
+}
+
+#[derive(Debug)]
+pub struct Outcome {
+    pub device: usize,
+    pub started: SystemTime,
+    pub ended: SystemTime,
+    pub failure: Option<String>,
+}
+
+#[derive(Debug)]
+pub enum HubFailure {
+    NotFound,
+    Offline,
+    Status(u16),
+}
+
+impl Operation {
+    pub async fn send(&self, service: &Service, host: &str) -> Result<(), HubFailure> {
+        let (method, suffix, body) = REQUESTS[self.request];
+        let path = format!("twins/{}{suffix}?api-version=2021-04-12", device_id(self.device));
+        let (status, body) = service.send(method, host, &path, body).await;
+        // The error of a method is a JSON document inside a string.
+        let nested = body["Message"].as_str().and_then(|text| text.parse::<serde_json::Value>().ok());
+        match status {
+            200 => Ok(()),
+            404 if nested.is_some_and(|error| error["errorCode"] == 404_103) => Err(HubFailure::Offline),
+            404 => Err(HubFailure::NotFound),
+            _ => Err(HubFailure::Status(status)),
+        }
+    }
+}
+
+impl Gateway {
+    /// Returns a gateway that has reached one device.
+    pub async fn start(side: Side, dev: &Dev) -> Arc<Self> {
+        let gateway = match side {
+            Side::Cache => Self::Cache(Arc::new(Cache::new(dev))),
+            Side::Follow => Self::Follow { client: dev.client(), azure: dev.azure() },
+            Side::Gateway => {
+                let (process, service) = dev.start_gateway().await;
+                Self::Berth { service, _process: process }
+            }
+        };
+        assert_eq!(gateway.operate(0).await.failure, None, "{side:?}");
+        Arc::new(gateway)
+    }
+
+    /// Carries out a random operation.
+    pub async fn operate(&self, device: usize) -> Outcome {
+        let operation = Operation { device, request: rand::random_range(0..REQUESTS.len()) };
+        let started = SystemTime::now();
+        let attempts = async {
+            match self {
+                Self::Cache(cache) => cache.run(&operation).await,
+                Self::Follow { client, azure } => follow(client, azure, &operation).await,
+                Self::Berth { service, .. } => {
+                    operation.send(service, "localhost").await.map_err(|failure| format!("{failure:?}"))
+                }
+            }
+        };
+        let result =
+            timeout(DEADLINE, Box::pin(attempts)).await.unwrap_or_else(|_| Err("deadline".to_owned()));
+        let failure = result.err().map(|failure| format!("{} {failure}", REQUESTS[operation.request].0));
+        Outcome { device, started, ended: SystemTime::now(), failure }
+    }
+
+    pub fn dps_reads(&self) -> u32 {
+        match self {
+            Self::Cache(cache) => cache.reads.load(Ordering::Relaxed),
+            _ => 0,
+        }
+    }
+}
+
+/// The loop of the gRPC guide. Like the cache, it tries again a second after a hub's 429 or 503.
+async fn follow(client: &Client, azure: &Service, operation: &Operation) -> Result<(), String> {
+    let mut first = FollowRequest::default();
+    first.device_id = device_id(operation.device);
+    let mut request = first.clone();
+    loop {
+        let Ok(step) = client.follow(request.clone()).await else {
+            sleep(SECOND).await;
+            continue;
+        };
+        request = first.clone();
+        request.token = step.token;
+        match step.next {
+            Some(Next::Call(found)) => match operation.send(azure, &found.hub).await {
+                Ok(()) => return Ok(()),
+                Err(HubFailure::NotFound) => request.set_observation(HubObservation::NotFound),
+                Err(HubFailure::Offline) => request.set_observation(HubObservation::Offline),
+                Err(HubFailure::Status(429 | 503)) => {
+                    request = first.clone();
+                    sleep(SECOND).await;
+                }
+                Err(failure) => return Err(format!("{failure:?}")),
+            },
+            Some(Next::WaitMs(wait)) => sleep(Duration::from_millis(wait.into())).await,
+            stop => return Err(format!("{stop:?}")),
+        }
+    }
+}

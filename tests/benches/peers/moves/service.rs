@@ -1,0 +1,41 @@
+//! An HTTP client for the emulator and `berth gateway`. It never retries.
+
+use http_body_util::BodyExt;
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioExecutor;
+use serde_json::Value;
+
+#[derive(Clone)]
+pub struct Service {
+    client: Client<HttpConnector, String>,
+    address: String,
+    authorization: String,
+}
+
+impl Service {
+    pub fn new(address: &str, authorization: &str) -> Self {
+        let mut connector = HttpConnector::new();
+        connector.set_nodelay(true);
+        // The servers close idle connections, which must not race with a request.
+        let client =
+            Client::builder(TokioExecutor::new()).pool_idle_timeout(3 * super::SECOND).build(connector);
+        Self { client, address: address.to_owned(), authorization: authorization.to_owned() }
+    }
+
+    /// Returns the status and the body. The status is 0 if no response arrives.
+    pub async fn send(&self, method: &str, host: &str, path: &str, body: &str) -> (u16, Value) {
+        let request = http::Request::builder()
+            .method(method)
+            .uri(format!("http://{}/{path}", self.address))
+            .header("host", host)
+            .header("authorization", &self.authorization)
+            .header("content-type", "application/json");
+        let Ok(response) = self.client.request(request.body(body.to_owned()).unwrap()).await else {
+            return (0, Value::Null);
+        };
+        let status = response.status().as_u16();
+        let body = response.collect().await.unwrap().to_bytes();
+        (status, serde_json::from_slice(&body).unwrap_or_default())
+    }
+}
