@@ -275,10 +275,11 @@ impl HubCall<'_> {
             }
             _ => self.send_checked(&at.device_id, &at.hub).await,
         };
-        if matches!(
-            result.as_ref().map_err(|failure| failure.seen()),
-            Err(HubFailureKind::NotFound | HubFailureKind::Offline)
-        ) {
+        let failure = result.as_ref().err().map(HubError::seen);
+        if failure == Some(HubFailureKind::NotFound) {
+            self.admit_wait(&at)?;
+        }
+        if matches!(failure, Some(HubFailureKind::NotFound | HubFailureKind::Offline)) {
             self.was_missing.store(true, Ordering::Relaxed);
         }
         let mut response = result?;
@@ -289,6 +290,17 @@ impl HubCall<'_> {
             }
         }
         Ok(response)
+    }
+
+    /// Ends a call that would wait for its device, if too many do. Any other first miss is reported, and may repair the mapping.
+    fn admit_wait(self, at: &Resolved) -> Result<(), GatewayError> {
+        let is_expected = at.moving.as_ref().is_some_and(|moving| moving.to == at.hub);
+        let may_wait = is_expected || self.was_missing.load(Ordering::Relaxed);
+        if may_wait && !self.permit.lock().as_mut().is_none_or(HubPermit::start_waiting) {
+            self.proxy.metrics.record_shed("one_hub");
+            return Err(moving_error(&at.hub).with_retry_after(ENROLLING_RETRY_AFTER));
+        }
+        Ok(())
     }
 
     /// Serves a device without a mapping at the hub that has it. Reads use the same hub as queries.

@@ -69,15 +69,34 @@ struct HubClient {
 /// Per-hub permits, split by class like the global ones.
 #[derive(Debug)]
 struct HubLimiter {
-    methods: Arc<Semaphore>,
-    reads: Arc<Semaphore>,
-    writes: Arc<Semaphore>,
+    methods: Slots,
+    reads: Slots,
+    writes: Slots,
+}
+
+#[derive(Debug)]
+struct Slots {
+    calls: Arc<Semaphore>,
+    /// Half of the calls may wait for their devices. Sleeping devices would otherwise lock out the others.
+    waits: Arc<Semaphore>,
 }
 
 #[derive(Debug)]
 pub(crate) struct HubPermit {
     hub: String,
     _permit: OwnedSemaphorePermit,
+    waits: Arc<Semaphore>,
+    wait: Option<OwnedSemaphorePermit>,
+}
+
+impl HubPermit {
+    /// Returns false if too many calls already wait for devices at this hub.
+    pub(crate) fn start_waiting(&mut self) -> bool {
+        if self.wait.is_none() {
+            self.wait = Arc::clone(&self.waits).try_acquire_owned().ok();
+        }
+        self.wait.is_some()
+    }
 }
 
 /// A failed call to a hub.
@@ -151,14 +170,18 @@ impl HubClients {
         let service =
             |client: &Client| hub::Service::new(client.clone(), entry.host.clone(), Arc::clone(&credential));
         let (methods, others) = (service(&self.for_methods), service(&self.for_others));
-        let semaphore = |total: usize| {
+        let slots = |total: usize| {
             let reserved = if table.has_several_hubs() { total / RESERVE_DIVISOR } else { 0 };
-            Arc::new(Semaphore::new(total - reserved))
+            let calls = total - reserved;
+            Slots {
+                calls: Arc::new(Semaphore::new(calls)),
+                waits: Arc::new(Semaphore::new(calls.div_ceil(2))),
+            }
         };
         let permits = HubLimiter {
-            methods: semaphore(self.limits.methods),
-            reads: semaphore(self.limits.calls),
-            writes: semaphore(self.limits.calls),
+            methods: slots(self.limits.methods),
+            reads: slots(self.limits.calls),
+            writes: slots(self.limits.calls),
         };
         let amqp = HubConnection::new(others.clone());
         let client = Arc::new(HubClient { entry, credential, methods, others, amqp, permits });
@@ -206,9 +229,14 @@ impl HubClients {
             operation if operation.is_read() => &permits.reads,
             _ => &permits.writes,
         };
-        let permit = Arc::clone(permits).try_acquire_owned();
+        let permit = Arc::clone(&permits.calls).try_acquire_owned();
         let permit = permit.map_err(|_| HubError::Overloaded(hub.to_owned()))?;
-        *current = Some(HubPermit { hub: hub.to_owned(), _permit: permit });
+        *current = Some(HubPermit {
+            hub: hub.to_owned(),
+            _permit: permit,
+            waits: Arc::clone(&permits.waits),
+            wait: None,
+        });
         Ok(())
     }
 

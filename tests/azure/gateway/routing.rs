@@ -276,3 +276,24 @@ async fn rejected_hub_credential_returns_500() {
     assert!(status == 500 && body.contains("refuses the gateway's credential"), "{status} {body}");
     test.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn calls_that_wait_for_devices_leave_room_for_others() {
+    let limits = LimitSettings { calls: Some(2), ..LimitSettings::default() };
+    let test = GatewayTest::with_settings(|settings| settings.limits = limits).await;
+    test.bed.seed_and_assign("a-", HUBS[0], 1).await;
+    test.bed.seed_and_assign("b-", HUBS[1], 1).await;
+    evacuate(&test, "a-000000").await;
+    let write = async |id| {
+        send(&test.app, Method::PATCH, &["twins", id], timeout_header(30_000), r#"{"tags":{"a":1}}"#).await.0
+    };
+    let (status, waiting) =
+        futures_util::future::select(Box::pin(write("a-000000")), Box::pin(write("a-000000")))
+            .await
+            .factor_first();
+    assert_eq!(status, 503);
+    assert_eq!(write("b-000000").await, 200);
+    test.bed.run(place("a-000000", HUBS[1])).await;
+    assert_eq!(waiting.await, 200);
+    test.stop().await;
+}
