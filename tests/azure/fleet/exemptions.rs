@@ -37,7 +37,7 @@ enum Exemption {
     ResetsTwin,
     /// The group names one hub for all its devices. Berth does not report such a group.
     PointedGroup,
-    /// The directory has no hub for a device without an identity, or the hook places it anew because that hub is closed.
+    /// The directory has no hub for a device without an identity, or its hub is closed and the hook chooses another.
     FreeChoice,
     /// The case restarts no device while the migrations end, or its policy forbids moves.
     Immobile,

@@ -39,7 +39,8 @@ impl Origin {
     pub fn from_peer(headers: &HeaderMap, peer: &Account) -> Option<Self> {
         let Self { address, caller, trace } = Self::read(headers)?;
         let is_node = peer.certificate().is_some_and(|certificate| certificate.is_node);
-        Some(Self { address, caller: caller.filter(|_| is_node), trace })
+        let caller = if is_node { caller } else { None };
+        Some(Self { address, caller, trace })
     }
 
     pub(super) fn read(headers: &HeaderMap) -> Option<Self> {
