@@ -26,23 +26,25 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// An operation must succeed if its device connects this long before the deadline.
 const MARGIN: Duration = Duration::from_secs(10);
 
-/// Each measurement with its title, its number of devices, and the number of runs that overlap.
-const MOVES: [(Measurement, &str, usize, usize); 3] = [
-    (Measurement::Handover, "handover", 10, 1),
-    (Measurement::Evacuation, "evacuation", 10, 3),
-    (Measurement::Unannounced, "unannounced moves", 1_000, 6),
+/// Runs mostly wait, so this many overlap on two cores.
+const OVERLAP: usize = 3;
+/// Each measurement with its title and its number of devices.
+const MOVES: [(Measurement, &str, usize); 3] = [
+    (Measurement::Handover, "handover", 10),
+    (Measurement::Evacuation, "evacuation", 10),
+    (Measurement::Unannounced, "unannounced moves", 1_000),
 ];
 
 type Figures = Vec<(&'static str, f64)>;
 
 pub async fn run(binary: &str, options: &Options) {
-    for (measurement, title, devices, overlap) in MOVES.into_iter().filter(|row| options.includes(row.0)) {
+    for (measurement, title, devices) in MOVES.into_iter().filter(|row| options.includes(row.0)) {
         let sides = (0..options.rounds).flat_map(|_| options.sides.iter().copied());
         let runs = stream::iter(sides).map(async |side| {
             let run = tokio::spawn(measure(binary.to_owned(), measurement, devices, side));
             (side, run.await.unwrap())
         });
-        let results: Vec<_> = runs.buffer_unordered(overlap).collect().await;
+        let results: Vec<_> = runs.buffer_unordered(OVERLAP).collect().await;
         for (row, (name, _)) in results[0].1.iter().enumerate() {
             println!("{title}: {name}");
             for side in &options.sides {
