@@ -230,6 +230,8 @@ impl Bed {
         };
         let options = RestoreOptions { node, new_cluster: None, known_epoch: 0, now_ms: self.now.0 };
         self.image.as_mut().unwrap().detach(&options).unwrap();
+        // A restored cluster has the feature level of this build.
+        self.model.feature_level = self.snapshot().cluster().unwrap().feature_level;
         let revision = self.snapshot().revision();
         for id in self.model.devices.clone().into_keys() {
             let mapping =
