@@ -93,7 +93,10 @@ impl ShadowModel {
                     assert_eq!(visible(new), visible(old), "{device} changed unexpectedly");
                     assert_eq!(new.revision, old.revision);
                     if is_restored_by_immediate_rollback(before, old, new) {
-                        assert_eq!(new.evidence.source, EvidenceSource::Operator);
+                        // A retired member keeps its evidence, or it would no longer be retired.
+                        let source =
+                            if old.is_retired() { EvidenceSource::Dps } else { EvidenceSource::Operator };
+                        assert_eq!(new.evidence.source, source);
                     } else if new.evidence != old.evidence {
                         // The end of a cut-over confirms the members that DPS has shown.
                         assert_eq!((old.evidence.source, new.member), (EvidenceSource::Operator, None));
