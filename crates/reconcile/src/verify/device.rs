@@ -132,12 +132,7 @@ impl Verifier {
             self.term.cache.forget_absence(device);
         }
         let (finding, ttl_ms) = match verdict {
-            Verdict::Write(assign) => {
-                let is_missing = assign.status == Some(Status::Unassigned)
-                    && matches!(registration, ObservedRegistration::Assigned { .. });
-                let repaired = self.repair(query, *assign).await?;
-                return Ok(if is_missing { Verification { proof, ..repaired } } else { repaired });
-            }
+            Verdict::Write(assign) => return self.repair(query, *assign).await,
             Verdict::Moved(event) => {
                 let migration = query.mapping.member.ok_or_else(QueryError::superseded)?.migration;
                 // The evidence comes from DPS, even after a report. Any later registration must outrank it.
