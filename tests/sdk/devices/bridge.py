@@ -69,6 +69,8 @@ class Session:
             elif kind == PUBLISH:
                 # The SDK always publishes with QoS 1.
                 topic, rest = split_text(body)
+                if topic.startswith("$dps/registrations/PUT/"):
+                    self.bridge.registrations.add(topic)
                 self.send(PUBACK, rest[:2])
                 self.respond(topic, rest[2:])
             elif kind == PINGREQ:
@@ -160,6 +162,8 @@ class Bridge:
         self.tls.load_cert_chain(certificate, key)
         self.listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self.listener.getsockname()[1]
+        # The topic of each registration request. The SDK resends an unacknowledged one under the same topic.
+        self.registrations: set[str] = set()
         # The device's responses to direct methods.
         self.method_statuses: list[int] = []
         # The next connection to this service closes instead of sending the packet with this number.

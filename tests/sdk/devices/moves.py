@@ -50,7 +50,7 @@ class Scenario:
         self.bridge = Bridge("bridge.pem", "bridge.key")
         self.log = Path("device.log")
         self.hubs: list[str] = []
-        self.registrations = count_calls("device.register 202")
+        self.registrations = 0
         keys = {"primaryKey": KEY, "secondaryKey": KEY}
         attestation = {"type": "symmetricKey", "symmetricKey": keys}
         enrollment = {"registrationId": DEVICE, "attestation": attestation, "iotHubs": [A]}
@@ -71,17 +71,23 @@ class Scenario:
         self.device.kill()
         self.device.wait()
 
-    def expect(self, *hubs: str, registrations: int = 1) -> None:
-        """Waits for the next connections. Checks the number of registrations, and that lookups follow."""
-        self.hubs += hubs
-        self.registrations += registrations
+    def expect(self, hub: str, registrations: int = 1) -> None:
+        """Waits for the next connection, and checks the number of registration requests."""
+        self.await_connection(hub)
+        self.count_registrations(registrations)
+
+    def await_connection(self, hub: str) -> None:
+        self.hubs.append(hub)
 
         def connections() -> list[str]:
             return re.findall(r"^connected to (\S+)\n", self.log.read_text(), re.MULTILINE)
 
-        wait_until(f"the device connects to {hubs[-1]}", lambda: len(connections()) >= len(self.hubs))
+        wait_until(f"the device connects to {hub}", lambda: len(connections()) >= len(self.hubs))
         assert connections() == self.hubs, connections()
-        assert count_calls("device.register 202") == self.registrations
+
+    def count_registrations(self, added: int) -> None:
+        self.registrations += added
+        assert len(self.bridge.registrations) == self.registrations, (self.bridge.registrations, self.registrations)
 
     def complete(self, migration: str, hub: str) -> None:
         # This saves the wait for the leader's next poll.
@@ -92,7 +98,7 @@ class Scenario:
         assert berth(f"lookup {DEVICE}")["hub"] == hub
 
     def first_registration_is_retried(self) -> None:
-        self.expect(A)
+        self.expect(A, registrations=2)
         assert count_calls("device.register 401") == 1
         berth(f"device assign {DEVICE} --hub {A} --scope {SCOPE}")
 
@@ -132,9 +138,14 @@ class Scenario:
             state = json.loads(Path("state.json").read_text())
             Path("state.json").write_text(json.dumps({"nudge": state["nudge"]}))
             self.bridge.drop_before = ("dps", packet)
+            logged = len(self.log.read_text())
             self.device = self.start()
-            # Before the last packet, DPS has carried out the registration.
-            self.expect(C, registrations=2 if packet == 3 else 1)
+            self.await_connection(C)
+            # The SDK reconnects to DPS by itself. That races with its call, which therefore fails only sometimes.
+            failures = self.log.read_text()[logged:].count("registration failed")
+            assert failures <= 1, failures
+            has_sent_request = packet >= 2
+            self.count_registrations(1 + failures if has_sent_request else 1)
             assert self.bridge.drop_before is None
 
     def refused_device_registers(self) -> None:
