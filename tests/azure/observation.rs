@@ -14,6 +14,8 @@ mod reachability;
 mod retired;
 mod retired_members;
 mod scopes;
+mod split_groups;
+mod stories;
 
 use std::time::Duration;
 

@@ -66,9 +66,9 @@ fn hub_returns_as_documented() {
     let set_up = load_fleet();
     let page = read_page("standby.md");
     let section = page.split("## When the hub returns").nth(1).unwrap().split("\n## ").next().unwrap();
-    let [save, roll_back, hand_over, check] = <[String; 4]>::try_from(blocks(section)).unwrap();
+    let [save, roll_back, hand_over, restore, check] = <[String; 5]>::try_from(blocks(section)).unwrap();
     let ways = [roll_back, hand_over].map(|way| {
-        let steps = format!("{save}{way}{check}")
+        let steps = format!("{save}{way}{restore}{check}")
             .replace("HUB_NAME", "prod-1")
             .replace("HUB", "prod-1.azure-devices.net");
         let script = format!("{set_up}{OUTAGE}{}{AT_HOME}", steps.replace("METHOD", "reprovision"));
@@ -128,7 +128,7 @@ az() {
 }
 paste_advice() {
     cat "$1"
-    eval "$(tr -s '\n ' ' ' <"$1" | grep -o 'az iot dps enrollment-group [^`]*' | head -n 1)"
+    eval "$(grep '^az iot dps enrollment-group ' "$1" | tail -n 1)"
 }
 "#;
 const GROUP_RETURNS: &str = r#"

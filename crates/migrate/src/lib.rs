@@ -23,12 +23,14 @@
 //! | `members`, `stage` | Read and commit members, and add them to a migration |
 //! | `status` | Why members wait, which quota limits them, and whether a rollback is idle |
 //! | `canaries` | Checks that a sample of each wave connects to its target |
+//! | `census` | Counts the devices of each enrollment group at each hub |
 //! | `pointing` | Tells the operator how to point enrollment groups, and how to restore them |
 //! | `member` | Performs the reads that the state machine requests |
 //! | `nudge` | Asks a device to register again. A disconnect leaves a marker in the identity, so any leader can release it. |
 //! | `lookout` | Finds the members and stragglers that have moved without an instruction |
 //! | `left_behind` | Counts the devices that an evacuation has omitted |
 //! | `stragglers` | Check the devices that have left a migration, or are not at their mapped hub |
+//! | `split_groups` | Finds the groups that will undo a move or a balance |
 //! | `survey` | Finds the risks of a planned move |
 //! | `moves` | Builds the parts above for one term |
 //! | `arm`, `traffic` | Switch Traffic Manager endpoints |
@@ -65,6 +67,7 @@
 
 mod arm;
 mod canaries;
+mod census;
 mod driver;
 mod left_behind;
 mod lookout;
@@ -74,6 +77,7 @@ mod migrator;
 mod moves;
 mod nudge;
 mod pointing;
+mod split_groups;
 mod stage;
 mod status;
 mod stragglers;
@@ -84,4 +88,5 @@ mod worker;
 pub use arm::ArmClient;
 pub use members::chunk_members;
 pub use migrator::{Migrator, MoveProblems};
+pub use pointing::name_groups;
 pub use stage::{Stager, StagingError, StagingOrder};

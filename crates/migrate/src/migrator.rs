@@ -21,12 +21,12 @@ use crate::driver::Driver;
 use crate::left_behind::left_behind;
 use crate::member::hubs::awaited_hubs;
 use crate::moves::Moves;
-use crate::pointing;
 use crate::status::idle_rollback::ROLLBACK_IDLE_AFTER;
 use crate::stragglers::{StragglerChecks, devices_elsewhere};
 use crate::survey::survey_move;
 use crate::traffic::TrafficSwitcher;
 use crate::worker::move_members;
+use crate::{pointing, split_groups};
 
 pub struct Migrator {
     reconciler: Reconciler,
@@ -67,7 +67,7 @@ impl Migrator {
         arm: Option<ArmClient>,
         traffic_margin: Duration,
         audit: AuditLog,
-    ) -> [BoxFuture<'static, ()>; 7] {
+    ) -> [BoxFuture<'static, ()>; 8] {
         let arm = arm.map(Arc::new);
         [
             self.task(move |moves| Driver::new(&moves, traffic_margin).run()),
@@ -79,6 +79,7 @@ impl Migrator {
             self.task(|moves| StragglerChecks::new(&moves.leader, Arc::clone(&moves.lookout)).run()),
             self.task(async |moves| moves.lookout.run().await),
             self.task(async |moves| moves.canaries.run().await),
+            self.task(async |moves| split_groups::watch(&moves.leader.term, &moves.groups).await),
         ]
     }
 
@@ -112,7 +113,7 @@ impl Migrator {
     pub async fn findings(&self, snapshot: &Snapshot, migration: &Migration) -> Vec<Risk> {
         let Some(moves) = self.moves() else { return Vec::new() };
         let mut findings = left_behind(&moves.leader.term, snapshot, migration).await;
-        findings.extend(pointing::reminder(migration));
+        findings.extend(pointing::reminder(snapshot.topology(), migration));
         if migration.is_completing_retired() {
             let text = format!(
                 "the migration ends when its retired devices are redirected; if DPS stays unavailable, `berth migrate complete {}` gives them up",
@@ -130,12 +131,28 @@ impl Migrator {
         findings
     }
 
+    /// Returns a warning for each enrollment group that has devices on hubs that it excludes.
+    pub async fn group_warnings(&self) -> Vec<Risk> {
+        let Some(moves) = self.moves() else { return Vec::new() };
+        let warnings = split_groups::warnings(&moves.leader.term, &moves.groups).await;
+        warnings.into_iter().map(|(_, warning)| warning).collect()
+    }
+
+    /// Names the groups that keep a balance from its goal. A follower knows none.
+    pub fn split_groups(&self, request: peer::FindSplitGroups) -> BoxFuture<'_, Vec<String>> {
+        Box::pin(async move {
+            let Some(moves) = self.moves() else { return Vec::new() };
+            split_groups::of_balance(&moves.leader.term, &moves.groups, &request).await
+        })
+    }
+
     /// Returns the finding that holds a migration.
-    pub fn blocker(&self, snapshot: &Snapshot, migration: &Migration) -> Option<Risk> {
+    pub async fn blocker(&self, snapshot: &Snapshot, migration: &Migration) -> Option<Risk> {
         let moves = self.moves()?;
         moves
             .groups
             .blocker(snapshot.topology(), migration)
+            .await
             .or_else(|| moves.canaries.blocker(snapshot, migration))
     }
 

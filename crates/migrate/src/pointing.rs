@@ -1,16 +1,17 @@
 //! Tells the operator how to point an enrollment group at a hub, and how to restore its setting afterwards.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_core::migration::{GroupMemo, Memo, Migration, Phase, Population};
 use berth_core::risk::{Risk, RiskKind};
-use berth_core::{DeviceId, HubName, HubNo, MigrationNo, Scope, ScopeNo};
+use berth_core::{DeviceId, Hub, HubName, HubNo, MigrationNo, Scope, ScopeNo, Topology, counted};
 use berth_io::az;
 use berth_reconcile::{Allocation, GroupRow, Term};
 use berth_store::machine::Snapshot;
 use parking_lot::Mutex;
 
+use crate::census::Census;
 use crate::members::remember;
 
 /// Maximum groups whose advice waits for a migration.
@@ -33,6 +34,21 @@ impl<'a> Pointer<'a> {
     pub fn command(&self, hub: &HubName) -> String {
         let preferred = hub.with_endpoint(self.group.policy.hubs.first().unwrap_or(hub).endpoint());
         self.set_hubs(&[self.link(&preferred)], "static")
+    }
+
+    /// Says how many devices the command for `hub` redirects, besides the members of `migration`.
+    pub fn side_effect(&self, census: &Census, hub: HubNo, migration: MigrationNo) -> String {
+        let name = &self.group.name;
+        if census.is_empty() {
+            return format!("the leader is still counting the other devices of `{name}`");
+        }
+        let mut others = census.iter().filter(|(class, ..)| {
+            let is_member = class.moved_by.is_some_and(|(no, _)| no == migration);
+            class.may_be_in(self.term, self.scope.no, name) && !is_member && class.hub != hub
+        });
+        let count: u64 = others.clone().map(|(_, count, _)| count).sum();
+        let bound = if others.any(|(class, ..)| class.group.is_none()) { "up to " } else { "" };
+        format!("pointing `{name}` redirects {bound}{} outside this move", counted(count, "device"))
     }
 
     /// Returns the command that restores the present setting. `az` cannot clear a field, so it spells out DPS's defaults.
@@ -162,20 +178,58 @@ fn migration_of(snapshot: &Snapshot, device: &DeviceId, memo: &GroupMemo) -> Opt
     Some(selecting?.head.no)
 }
 
-/// Reminds the operator to restore the groups of a migration that was undone.
-pub fn reminder(migration: &Migration) -> Option<Risk> {
-    let groups = Vec::from_iter(migration.groups().filter(|group| !group.undo_command.is_empty()));
-    if groups.is_empty()
-        || !matches!(migration.head.phase, Phase::Cancelling | Phase::Cancelled | Phase::RolledBack)
-    {
+/// Reminds the operator to restore the groups of a migration that was undone, or of an evacuation whose hub is open again.
+pub fn reminder(topology: &Topology, migration: &Migration) -> Option<Risk> {
+    let mut groups = Vec::from_iter(migration.groups().filter(|group| !group.undo_command.is_empty()));
+    let advice = match migration.head.phase {
+        Phase::Cancelling | Phase::Cancelled | Phase::RolledBack => "restore the earlier setting",
+        Phase::Completed if migration.spec.is_evacuation() => {
+            groups.retain(|group| !names_closed_hub(topology, group));
+            "restore the earlier setting once you have moved the members back"
+        }
+        _ => return None,
+    };
+    if groups.is_empty() {
         return None;
     }
     let text = format!(
-        "if you have pointed {}, restore the earlier setting, or other devices move when they register",
+        "if you have pointed {}, {advice}, or other devices move when they register",
         name_groups(groups.iter().map(|group| &group.name))
     );
     let undo_commands = groups.iter().map(|group| group.undo_command.clone()).collect();
     Some(Risk { undo_commands, ..Risk::new(RiskKind::OfGroup, text) })
+}
+
+/// Returns the newest migration whose reminder restores a setting that allows `hubs`, and no closed hub.
+pub fn restoring_migration(
+    snapshot: &Snapshot,
+    scope: ScopeNo,
+    group: &str,
+    hubs: &BTreeSet<HubName>,
+) -> Option<MigrationNo> {
+    let topology = snapshot.topology();
+    let restores = |memo: &GroupMemo| {
+        memo.scope == scope
+            && memo.name == group
+            && !names_closed_hub(topology, memo)
+            && hubs.iter().all(|name| earlier_hubs(topology, memo).any(|hub| hub.name == *name))
+    };
+    let migrations = snapshot
+        .migrations()
+        .iter()
+        .filter(|migration| migration.groups().any(restores) && reminder(topology, migration).is_some());
+    migrations.map(|migration| migration.head.no).max()
+}
+
+/// A deleted source counts as closed.
+fn names_closed_hub(topology: &Topology, memo: &GroupMemo) -> bool {
+    topology.hub(memo.source).is_none()
+        || earlier_hubs(topology, memo).any(|hub| !topology.accepts_new_devices(hub))
+}
+
+/// A memo has these hubs only in its command.
+fn earlier_hubs<'t>(topology: &'t Topology, memo: &GroupMemo) -> impl Iterator<Item = &'t Hub> {
+    memo.undo_command.split(' ').filter_map(|word| topology.resolve_hub(&HubName::parse(word).ok()?))
 }
 
 pub fn name_groups<'n>(names: impl IntoIterator<Item = &'n String>) -> String {

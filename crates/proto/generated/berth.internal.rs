@@ -1825,6 +1825,26 @@ pub struct SurveyMove {
     #[prost(bool, tag = "8")]
     pub is_urgent: bool,
 }
+/// Finds the enrollment groups that a balance needs on several hubs, although they have no webhook.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FindSplitGroups {
+    /// A uniform sample of the devices that the balance moves; at most 50.
+    #[prost(message, repeated, tag = "1")]
+    pub sample: ::prost::alloc::vec::Vec<SampledMember>,
+    /// Number of devices from which the sample is taken.
+    #[prost(uint64, tag = "2")]
+    pub population: u64,
+    /// The goal is an empty hub or stamp, so other devices may follow the members.
+    #[prost(bool, tag = "3")]
+    pub empties: bool,
+}
+/// The result of `FindSplitGroups`.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SplitGroups {
+    /// Names of the groups.
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
 /// The pace of a migration, as the leader sees it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MigrationActivity {

@@ -1,11 +1,12 @@
-//! The enrollment group of each registration that a sweep or a move has listed. A registration does not name its group.
+//! The enrollment groups that a sweep or a move has listed, and their registrations. A registration does not name its group.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use berth_core::{RegistrationId, ScopeNo};
 use parking_lot::Mutex;
 
-use crate::azure::listing::{Listing, RegistrationRow, id_hash};
+use crate::azure::listing::{GroupRow, Listing, RegistrationRow, id_hash};
 
 /// About 35 MiB. DPS allows 1,000,000 registrations.
 const REGISTRATIONS_MAX: usize = 1_500_000;
@@ -16,6 +17,8 @@ pub struct GroupIndex {
     groups: Mutex<HashMap<u64, u64>>,
     /// The groups that were listed to their end.
     complete: Mutex<BTreeSet<u64>>,
+    settings: Mutex<BTreeMap<ScopeNo, Vec<GroupRow>>>,
+    version: AtomicU64,
 }
 
 impl GroupIndex {
@@ -31,6 +34,28 @@ impl GroupIndex {
         if page.next.is_none() {
             complete.insert(key(scope, group));
         }
+        self.version.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Forgets a registration that has an individual enrollment, which overrides its group.
+    pub(crate) fn remove(&self, scope: ScopeNo, id: &RegistrationId) {
+        if self.groups.lock().remove(&key(scope, id.as_str())).is_some() {
+            self.version.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns a number that changes with the registrations.
+    pub fn version(&self) -> u64 {
+        self.version.load(Ordering::Relaxed)
+    }
+
+    pub fn set_settings(&self, scope: ScopeNo, groups: &[GroupRow]) {
+        self.settings.lock().insert(scope, groups.to_vec());
+    }
+
+    /// Returns the groups of a scope as they were last read, or `None` before the first read.
+    pub fn settings(&self, scope: ScopeNo) -> Option<Vec<GroupRow>> {
+        self.settings.lock().get(&scope).cloned()
     }
 
     /// Returns the [`id_hash`] of the group's name.

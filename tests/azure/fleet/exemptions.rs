@@ -35,8 +35,8 @@ enum Exemption {
     WarnedOfTwin,
     /// The reset policy drops the twin at every registration, with or without Berth.
     ResetsTwin,
-    /// The group names one hub for all its devices. Berth does not report such a group.
-    PointedGroup,
+    /// `berth status` warns that the device's group excludes hubs of its devices.
+    ListedGroup,
     /// The directory has no hub for a device without an identity, or its hub is closed and the hook chooses another.
     FreeChoice,
     /// The case restarts no device while the migrations end, or its policy forbids moves.
@@ -57,7 +57,7 @@ fn exemptions(invariant: Invariant) -> &'static [Exemption] {
         Invariant::RevocationsShow => &[E::Ambiguous, E::AwaitsAdoption],
         Invariant::TwinsSurvive => &[E::WarnedOfTwin, E::ResetsTwin],
         Invariant::MigrationsEnd => &[E::Immobile, E::Misfiled, E::AtThirdHub],
-        Invariant::RestartsAreAnnounced => &[E::Listed, E::PointedGroup, E::FreeChoice],
+        Invariant::RestartsAreAnnounced => &[E::Listed, E::ListedGroup, E::FreeChoice],
         Invariant::LostHubIsLeft => &[E::Immobile, E::Held, E::Misfiled],
         Invariant::ReportsRetireNothing
         | Invariant::ResolutionsWork
@@ -104,7 +104,7 @@ impl Fleet {
             Exemption::Held => self.stored_status(device).await == MappingStatus::Disabled,
             Exemption::WarnedOfTwin => device.may_lose_twin,
             Exemption::ResetsTwin => self.has(Trait::Resets),
-            Exemption::PointedGroup => device.is_in_group && self.group_hub.is_some(),
+            Exemption::ListedGroup => device.is_in_group && self.is_group_listed().await,
             Exemption::FreeChoice => {
                 let hub = mapping.and_then(|mapping| topology.hub(mapping.hub?));
                 let is_free = hub.is_none_or(|hub| device.is_in_group && !topology.accepts_new_devices(hub));
@@ -120,6 +120,11 @@ impl Fleet {
 
     async fn is_listed(&self, device: Device) -> bool {
         self.drifts().await.iter().any(|drift| drift.device_id == device.id && !drift.second_identity)
+    }
+
+    async fn is_group_listed(&self) -> bool {
+        let observed = self.bed.client.observations(v1::GetObservationsRequest::default()).await.unwrap();
+        observed.findings.iter().any(|finding| finding.kind == "OF_GROUP")
     }
 
     pub async fn is_misfiled(&self, device: Device) -> bool {

@@ -24,7 +24,36 @@ async fn plan_counts_the_other_devices_and_ends_with_the_command() {
         plan.contains("and 18 devices outside this move") && plan.contains(&format!("--iot-hubs {A} ")),
         "{plan}"
     );
+    assert_eq!(plan.matches("enrollment-group update").count(), 2, "{plan}");
     assert_ends_with_command(&plan, B);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn blocked_move_counts_the_other_devices_beside_each_command() {
+    let bed = TestBed::with_group(20).await;
+    bed.berth(&format!("migrate create unit-000000 unit-000001 --to {B} --automatic")).await;
+    for line in ["migrate status 1", "migrate members 1 --json"] {
+        bed.within(2, async || bed.try_berth(line).await.1.contains("redirects 18 devices outside")).await;
+    }
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn plan_points_no_group_for_the_record_of_another_device() {
+    let bed = TestBed::with_group(2).await;
+    bed.assign("old-", A, 1).await;
+    bed.run(Command::Seed {
+        dps: DPS.to_owned(),
+        hub: A.to_owned(),
+        prefix: "new-".to_owned(),
+        registration_prefix: Some("old-".to_owned()),
+        first: 0,
+        count: 1,
+    })
+    .await;
+    let plan = bed.berth(&format!("migrate plan old-000000 --to {B}")).await;
+    assert!(!plan.contains("meters") && plan.contains("neither an enrollment nor a registration"), "{plan}");
     bed.stop().await;
 }
 

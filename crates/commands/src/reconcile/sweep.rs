@@ -6,16 +6,17 @@ use berth_client::{Client, v1};
 use berth_core::{counted, pluralize};
 use berth_json::format;
 use berth_json::reconcile::Sweep;
+use berth_json::risk::Risk;
 use clap::Args;
 use serde::Serialize;
 use serde_json::json;
 
 use crate::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_REFUSED, Failure};
 use crate::options::GlobalArgs;
-use crate::present;
 use crate::progress::Progress;
 use crate::screen::Screen;
 use crate::table::{Column, cell};
+use crate::{observations, present};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often `--watch` starts its sweep again after a leader change.
@@ -101,7 +102,13 @@ pub(super) async fn run(common: &GlobalArgs, args: SweepArgs, screen: &mut Scree
     } else if args.watch {
         sweep = watch_and_restart(&client, sweep, &request, screen).await?;
     }
-    screen.print_result(&summary_lines(&sweep).join("\n"), &Sweep::new(&sweep))?;
+    let mut lines = summary_lines(&sweep);
+    if sweep.state() != v1::SweepState::Running {
+        let findings = observations::read(&client, "").await.findings;
+        lines.extend(findings.iter().map(|finding| format!("Warning: {}", finding.text)));
+        screen.attach("findings", json!(format::each(&findings, Risk::new)));
+    }
+    screen.print_result(&lines.join("\n"), &Sweep::new(&sweep))?;
     Ok(match sweep.state() {
         v1::SweepState::Incomplete | v1::SweepState::Interrupted if args.watch => EXIT_REFUSED,
         v1::SweepState::Cancelled if args.watch && !args.cancel => EXIT_REFUSED,

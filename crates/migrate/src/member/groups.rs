@@ -21,6 +21,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 use self::listings::ScopeGroups;
+use crate::census::SharedCensus;
 use crate::members::remember;
 use crate::pointing::{Pointer, name_groups};
 use crate::status::reasons::Reasons;
@@ -31,6 +32,8 @@ const REFRESH_INTERVAL_MAX: Duration = Duration::from_mins(2);
 /// Maximum time for which one check of a member lists devices. The next check continues.
 const LISTING_TIME_MAX: Duration = Duration::from_secs(2);
 
+/// Maximum pages of devices that one call of [`Groups::learn`] reads.
+const LEARNED_PAGES_MAX: usize = 20;
 const LINKS_TIME_MAX: Duration = Duration::from_secs(4);
 
 /// The limits of a search for a device's group.
@@ -47,8 +50,7 @@ pub struct Groups {
     ids: RegistrationIds,
     reasons: Arc<Reasons>,
     doctor: Arc<Doctor>,
-    /// The last rows of each scope, for callers that must not wait.
-    rows: parking_lot::Mutex<BTreeMap<ScopeNo, Vec<GroupRow>>>,
+    pub census: Arc<SharedCensus>,
     /// A read of a scope's groups holds their lock, so concurrent checks share that read.
     scopes: parking_lot::Mutex<BTreeMap<ScopeNo, Arc<Mutex<ScopeGroups>>>>,
 }
@@ -56,11 +58,11 @@ pub struct Groups {
 impl Groups {
     pub fn new(term: Arc<Term>, ids: RegistrationIds, reasons: Arc<Reasons>, doctor: Arc<Doctor>) -> Self {
         Self {
+            census: SharedCensus::new(Arc::clone(&term)),
             term,
             ids,
             reasons,
             doctor,
-            rows: parking_lot::Mutex::default(),
             scopes: parking_lot::Mutex::default(),
         }
     }
@@ -96,6 +98,18 @@ impl Groups {
         };
         if groups.iter().any(|group| needs_pointing(topology, group, hub)) {
             self.ensure_links(&query.scope).await;
+        }
+        if let [group] = &groups[..]
+            && needs_pointing(topology, group, hub)
+            && let Some(member) = query.mapping.member
+        {
+            let census = self.census.current().await;
+            let pointer = Pointer::new(&self.term, &query.scope, group);
+            let mut advice = vec![format!("run `{}`", pointer.command(&hub.name))];
+            advice.push(pointer.side_effect(&census, hub.no, member.migration));
+            advice.extend(pointer.cautions());
+            let reason = GROUP_ELSEWHERE.because(&advice.join("; "));
+            return Ok(CheckObservation::Group(GroupLever::Blocked(reason, only_hub(topology, group))));
         }
         Ok(CheckObservation::Group(match agreed(&groups, lever) {
             Some(lever) => lever,
@@ -139,7 +153,7 @@ impl Groups {
     ) -> Vec<GroupRow> {
         let groups = Arc::clone(self.scopes.lock().entry(scope.no).or_default());
         self.refresh_groups(scope, &mut *groups.lock().await, search.read_since).await;
-        let mut rows = self.rows.lock().get(&scope.no).cloned().unwrap_or_default();
+        let mut rows = self.term.group_index.settings(scope.no).unwrap_or_default();
         rows.retain(&needs_pointing);
         if rows.is_empty() {
             return rows;
@@ -153,6 +167,20 @@ impl Groups {
             self.doctor.learn_links(&self.term, scope, search.deadline)
         );
         rows
+    }
+
+    /// Reads a scope's groups, and continues to list the wanted ones that no sweep has listed.
+    pub(crate) async fn learn(&self, scope: &Scope, is_wanted: impl Fn(&GroupRow) -> bool) {
+        let groups = Arc::clone(self.scopes.lock().entry(scope.no).or_default());
+        let now = self.term.clock.monotonic();
+        self.refresh_groups(scope, &mut *groups.lock().await, now).await;
+        let is_due =
+            |row: &GroupRow| is_wanted(row) && !self.term.group_index.is_complete(scope.no, &row.name);
+        for _ in 0..LEARNED_PAGES_MAX {
+            if self.list_page(scope, &mut *groups.lock().await, is_due).await != Ok(true) {
+                return;
+            }
+        }
     }
 
     /// Returns false if all wanted groups are listed.
@@ -199,10 +227,11 @@ impl Groups {
     }
 
     /// Names the groups that a running migration waits for. It makes no Azure call.
-    pub fn blocker(&self, topology: &Topology, migration: &Migration) -> Option<Risk> {
+    pub async fn blocker(&self, topology: &Topology, migration: &Migration) -> Option<Risk> {
         let direction = MoveDirection::from_migration(migration)?;
         let pending = migration.pending_hubs();
-        let rows = self.rows.lock();
+        let mut census = None;
+        let mut effects = Vec::new();
         let mut names = Vec::new();
         let mut commands = Vec::new();
         let mut cautions = BTreeSet::new();
@@ -210,13 +239,16 @@ impl Groups {
             let destination =
                 topology.hub(if direction.is_rollback() { memo.source } else { memo.target })?;
             let scope = topology.scope(memo.scope)?;
-            let Some(group) =
-                rows.get(&memo.scope).and_then(|rows| rows.iter().find(|row| row.name == memo.name))
-            else {
+            let rows = self.term.group_index.settings(memo.scope).unwrap_or_default();
+            let Some(group) = rows.iter().find(|row| row.name == memo.name) else {
                 continue;
             };
             if pending.contains(&destination.no) && needs_pointing(topology, group, destination) {
                 let pointer = Pointer::new(&self.term, scope, group);
+                if census.is_none() {
+                    census = Some(self.census.recent().await);
+                }
+                effects.push(pointer.side_effect(census.as_ref()?, destination.no, migration.head.no));
                 names.push(&memo.name);
                 commands.push(pointer.command(&destination.name));
                 cautions.extend(pointer.cautions());
@@ -227,6 +259,7 @@ impl Groups {
         }
         let mut sentences =
             vec![format!("members cannot move until you point {} at their destination", name_groups(names))];
+        sentences.extend(effects);
         sentences.extend(cautions);
         Some(Risk { commands, ..Risk::new(RiskKind::OfGroup, sentences.join("; ")) })
     }
@@ -244,10 +277,8 @@ impl Groups {
         } else if policy.keeps_hub {
             GroupLever::Blocked(KEEPS_HUB, None)
         } else if needs_pointing(topology, group, destination) {
-            let pointer = Pointer::new(&self.term, scope, group);
-            let advice =
-                [vec![format!("run `{}`", pointer.command(&destination.name))], pointer.cautions()].concat();
-            GroupLever::Blocked(GROUP_ELSEWHERE.because(&advice.join("; ")), only_hub(topology, group))
+            // The name keeps two such groups from agreeing, because each needs its own command.
+            GroupLever::Blocked(GROUP_ELSEWHERE.because(&group.name), only_hub(topology, group))
         } else if !policy.uses_webhook || self.term.has_hook(scope.no) {
             GroupLever::Directed
         } else {
@@ -276,10 +307,12 @@ impl Groups {
     async fn refresh_groups(&self, scope: &Scope, groups: &mut ScopeGroups, read_since: Duration) {
         if groups.read_at.is_none_or(|read_at| read_at < read_since) {
             let rows = self.term.azure.list_groups(scope, Priority::Spare).all_rows().await;
+            if let Ok(rows) = &rows {
+                self.term.group_index.set_settings(scope.no, rows);
+            }
             let version = groups.version;
             groups.set_rows(rows, self.term.clock.monotonic());
             if groups.version != version {
-                self.rows.lock().insert(scope.no, groups.rows.clone());
                 self.reasons.forget_group_advice(scope.no);
             }
         }
@@ -294,8 +327,12 @@ pub(crate) fn agreed<K: PartialEq>(groups: &[GroupRow], key: impl Fn(&GroupRow) 
 
 /// Returns true if a change of the group's hubs is all that its devices need to reach `destination`.
 pub(crate) fn needs_pointing(topology: &Topology, group: &GroupRow, destination: &Hub) -> bool {
-    let is_pointed = only_hub(topology, group) == Some(destination.no);
-    !is_pointed && !group.is_disabled && !group.policy.keeps_hub && !group.policy.uses_webhook
+    only_hub(topology, group) != Some(destination.no) && follows_hub_list(group)
+}
+
+/// Returns true if the group's list of hubs decides where its devices go when they register again.
+pub(crate) fn follows_hub_list(group: &GroupRow) -> bool {
+    !group.is_disabled && !group.policy.keeps_hub && !group.policy.uses_webhook
 }
 
 /// Returns the group's hub, if it names exactly one.

@@ -1,69 +1,18 @@
-//! Counts the directory's devices by enrollment group and hub.
+//! Finds the members of a planned move in a census.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
-
-use berth_core::{DeviceId, Hub, HubNo, Mapping, MigrationNo, ScopeNo, Status};
-use berth_reconcile::{Term, fold_devices};
+use berth_core::Hub;
 
 use super::MoveSurvey;
-
-/// Devices that a change of a group treats alike.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Class {
-    pub(super) scope: Option<ScopeNo>,
-    /// The hash of the group's name, if a listing has shown it.
-    pub(super) group: Option<u64>,
-    pub(super) hub: HubNo,
-    /// The devices are known to be in the move.
-    pub(super) is_member: bool,
-    /// A move of the whole hub would take the devices.
-    is_free: bool,
-}
-
-/// The size of each class, with one of its devices.
-pub(super) type Census = Vec<(Class, u64, DeviceId)>;
-
-struct Counter {
-    term: Arc<Term>,
-    migration: MigrationNo,
-    sample: BTreeSet<String>,
-    classes: BTreeMap<Class, (u64, DeviceId)>,
-}
-
-impl Counter {
-    fn add(&mut self, id: &str, mapping: &Mapping) {
-        let Ok(device) = DeviceId::parse(id) else { return };
-        let Some(hub) = mapping.hub else { return };
-
-        let registration = mapping.scope.zip(mapping.registration.resolve(&device));
-        let class = Class {
-            scope: mapping.scope,
-            group: registration.and_then(|(scope, id)| self.term.group_index.group_of(scope, &id)),
-            hub,
-            is_member: mapping.member.is_some_and(|member| member.migration == self.migration)
-                || self.sample.contains(id),
-            is_free: mapping.member.is_none() && mapping.status == Status::Assigned,
-        };
-        self.classes.entry(class).or_insert((0, device)).0 += 1;
-    }
-}
+use crate::census::{Census, Class, count_devices};
 
 impl MoveSurvey<'_> {
     /// A plan knows its members if they are staged, sampled, or all devices of a hub.
     pub(super) async fn take_census(&self) -> Census {
-        let counter = Counter {
-            term: Arc::clone(self.term),
-            migration: MigrationNo(self.request.migration),
-            sample: self.request.sample.iter().map(|member| member.device_id.clone()).collect(),
-            classes: BTreeMap::new(),
-        };
-        let classes = fold_devices(&self.snapshot, counter, Counter::add)
-            .await
-            .map(|counter| counter.classes)
-            .unwrap_or_default();
-        let mut census =
-            Vec::from_iter(classes.into_iter().map(|(class, (count, example))| (class, count, example)));
+        let sample = self.request.sample.iter().map(|member| member.device_id.clone()).collect();
+        let mut census = count_devices(self.term, &self.snapshot, sample).await;
+        for (class, ..) in &mut census {
+            class.is_member |= class.moved_by.is_some_and(|(no, _)| no.0 == self.request.migration);
+        }
         for origin in self.hubs(self.request.pairs.iter().map(|pair| &pair.from)) {
             let moved: u64 = self
                 .request

@@ -66,14 +66,16 @@ impl MoveSurvey<'_> {
             return Ok(facts);
         }
 
-        let facts = match self.term.azure.registration_record(scope, id, Priority::Spare).await? {
+        let record = self.term.azure.registration_record(scope, id, Priority::Spare).await?;
+        let is_foreign = record.as_ref().is_some_and(|record| matches!(&record.state, ObservedRegistration::Assigned { device, .. } if *device != member.device));
+        let facts = match record.filter(|_| !is_foreign) {
             Some(record) => self.locate(member, &record.state, record.recorded_hub()),
             None => self.locate(member, &ObservedRegistration::Unassigned, None),
         };
         // An evacuation deletes the records that name a lost hub.
         let may_be_deleted = member.mapping.origin == Origin::Migrated
             || member.mapping.member.is_some_and(|member| member.is_instructed);
-        if facts.record == Record::Absent && !may_be_deleted && !member.hop.has_hook {
+        if is_foreign || (facts.record == Record::Absent && !may_be_deleted && !member.hop.has_hook) {
             return Ok(DpsFacts {
                 enrollment: Enrollment { is_unknown: true, ..Enrollment::default() },
                 ..facts

@@ -10,8 +10,9 @@ use berth_reconcile::{GroupRow, id_hash};
 use futures_util::future::join_all;
 use tokio::time::timeout_at;
 
-use super::census::{Census, is_emptied};
+use super::census::is_emptied;
 use super::{Member, MoveSurvey};
+use crate::census::Census;
 use crate::member::groups::needs_pointing;
 use crate::pointing::{Pointer, name_groups};
 
@@ -49,6 +50,7 @@ impl MoveSurvey<'_> {
         let mut risk = Risk::new(RiskKind::OfGroup, "");
         let mut names = Vec::new();
         let mut others = BTreeSet::new();
+        let mut shares = Vec::new();
         let mut cautions = BTreeSet::new();
         for (scope, group) in groups {
             let mut routes = self.routes_of(scope, group, members, &census);
@@ -69,12 +71,14 @@ impl MoveSurvey<'_> {
                     undo_command: pointer.undo_command(),
                 };
                 risk.undo_commands.push(self.keep_undo_command(memo, example));
-                let is_listed = self.term.group_index.is_complete(scope.no, &group.name);
-                others.extend(census.iter().filter(|(class, ..)| {
-                    let may_belong = class.scope == Some(scope.no)
-                        && class.group.map_or(!is_listed, |hash| hash == id_hash(&group.name));
-                    may_belong && !class.is_member && class.hub != destination.no
-                }));
+                let redirected = census.iter().filter(|(class, ..)| {
+                    class.may_be_in(self.term, scope.no, &group.name)
+                        && !class.is_member
+                        && class.hub != destination.no
+                });
+                let count: u64 = redirected.clone().map(|(_, count, _)| count).sum();
+                shares.push(format!("{count} of `{}`", group.name));
+                others.extend(redirected);
             }
         }
         let mut sentences = Vec::new();
@@ -99,10 +103,10 @@ impl MoveSurvey<'_> {
                 "you must point {} at the destination, or use the allocation hook; pointing redirects the whole group, including disabled devices and {qualifier}{} outside this move",
                 name_groups(names), counted(count.saturating_sub(hidden), "device")
             ));
-        }
-        // The command line of an earlier release shows only the text.
-        if let [command] = &risk.commands[..] {
-            sentences.push(format!("to point it, run `{command}`"));
+            if shares.len() > 1 {
+                let bound = if qualifier.is_empty() { "" } else { "at most " };
+                sentences.push(format!("those are {bound}{}", shares.join(", ")));
+            }
         }
         sentences.extend(cautions);
         (!sentences.is_empty()).then(|| Risk { text: sentences.join("; "), ..risk })

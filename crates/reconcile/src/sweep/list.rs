@@ -98,6 +98,7 @@ impl SweepRun {
             for row in page.rows {
                 let mapping = snapshot.device(&row.device).map_err(damaged)?;
                 progress.hashes.push(hash(self.seed, target, &row.registration.to_lowercase()));
+                self.term.group_index.remove(scope.no, &row.registration);
                 let stored = mapping.as_ref().and_then(|mapping| mapping.registration.resolve(&row.device));
                 if let Some(stored) = stored.filter(|stored| !stored.same_as(row.registration.as_str())) {
                     // The device is enrolled, although the directory stores another ID for it.
@@ -144,6 +145,7 @@ impl SweepRun {
         while let Some(page) = self.next_page(SweepTarget::Scope(scope.no), &mut pages).await? {
             groups.extend(page.rows);
         }
+        self.term.group_index.set_settings(scope.no, &groups);
         Ok(groups)
     }
 

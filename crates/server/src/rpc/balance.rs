@@ -11,6 +11,7 @@ use berth_core::plan::{CostChange, PLAN_ENROLLMENTS_MAX, PLAN_PAIRS_MAX};
 use berth_core::risk::{RiskKind, Switch};
 use berth_core::{HubName, LabelSetNo, Labels, Mapping, StampName};
 use berth_edge::scan_pool;
+use berth_migrate::name_groups;
 use berth_proto::convert::{Consistency, duration_message, split_risks};
 use berth_proto::error::ApiError;
 use berth_proto::v1::migration_place::Place;
@@ -41,7 +42,7 @@ impl Api {
         request.switches_first = switch.is_first;
         let topology = Arc::clone(&fresh.snapshot.meta().topology);
         drop(fresh);
-        let inspection = self.inspect(request).await;
+        let ((), inspection) = tokio::join!(biased; self.check_groups(&mut planned, spec.goal, request.clone()), self.inspect(request));
         planned.estimate(&topology, &self.reconciler.quotas.0, inspection.mix());
         let mut plan = plan_message(&planned);
         if switch.is_first {
@@ -55,6 +56,27 @@ impl Api {
         let overwritten = plan.risks.iter().filter(|risk| risk.is(RiskKind::TwinOverwritten));
         plan.notes.extend(overwritten.map(|risk| risk.text.clone()));
         Ok(v1::PlanBalanceResponse { header, plan: Some(plan) })
+    }
+
+    /// Withdraws the plan's goal if it needs the allocation hook. That is a note, because a problem changes the exit code.
+    async fn check_groups(&self, plan: &mut BalancePlan, goal: Goal, survey: peer::SurveyMove) {
+        if !self.directory.newest().topology().has_dps() {
+            return;
+        }
+        let request = peer::FindSplitGroups {
+            sample: survey.sample,
+            population: survey.population,
+            empties: goal != Goal::Even,
+        };
+        let names = if self.reconciler.raft.leading_term().is_some() {
+            self.migrator.split_groups(request).await
+        } else {
+            return plan.notes.push("the leader has not checked the enrollment groups".to_owned());
+        };
+        if !names.is_empty() {
+            plan.meets_goal = false;
+            plan.notes.push(format!("the goal needs the allocation hook for {}; a pointed group sends all its devices to one hub when they next register", name_groups(&names)));
+        }
     }
 
     async fn run_planner(&self, snapshot: &Snapshot, spec: BalanceSpec) -> Result<BalancePlan, ApiError> {

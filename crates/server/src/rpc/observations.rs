@@ -37,7 +37,7 @@ impl ObservationService for Api {
         let leader = self.leader()?;
         let mut response = v1::GetObservationsResponse::default();
         let findings = if name.is_empty() {
-            other_scopes(&leader.term, &fresh.snapshot)
+            [self.migrator.group_warnings().await, other_scopes(&leader.term, &fresh.snapshot)].concat()
         } else {
             let no = parse_migration_name(&name)?;
             let migration = fresh.snapshot.migrations().get(no).ok_or_else(|| unknown_migration(no))?;
@@ -47,7 +47,7 @@ impl ObservationService for Api {
             response.retired = retired.total;
             response.retired_pending = retired.pending;
             response.retired_skipped = retired.skipped;
-            response.blocker = self.migrator.blocker(&fresh.snapshot, migration).map(risk_message);
+            response.blocker = self.migrator.blocker(&fresh.snapshot, migration).await.map(risk_message);
             self.migrator.findings(&fresh.snapshot, migration).await
         };
         let swept = leader.term.swept.lock();
@@ -65,7 +65,7 @@ impl ObservationService for Api {
     ) -> Result<Response<v1::ExplainDeviceResponse>, Status> {
         let device = parse_device_id(&request.into_inner().device_id)?;
         let fresh = self.leader_read().await?;
-        let diagnosis = self.device_facts(&fresh.snapshot, &device)?.diagnose();
+        let diagnosis = self.device_facts(&fresh.snapshot, &device).await?.diagnose();
         let mut response = v1::ExplainDeviceResponse::default();
         response.header = Some(self.header(&fresh));
         diagnosis.kind.clone_into(&mut response.kind);
@@ -97,10 +97,11 @@ impl ObservationService for Api {
 }
 
 impl Api {
-    fn device_facts(&self, snapshot: &Snapshot, device: &DeviceId) -> Result<Facts, ApiError> {
+    async fn device_facts(&self, snapshot: &Snapshot, device: &DeviceId) -> Result<Facts, ApiError> {
         let leader = self.leader()?;
         let mapping =
             find_mapping(snapshot, device)?.ok_or_else(|| names::unknown(ObjectKind::Device, device))?;
+        let blocker = self.member_blocker(snapshot, device, &mapping).await;
         let hub = mapping.hub.and_then(|no| snapshot.topology().hub(no));
         let switched = if snapshot.migrations().is_unreachable(&mapping) { mapping.member } else { None };
         let mut drifts = leader.term.drifts.of_device(device).into_iter();
@@ -117,11 +118,16 @@ impl Api {
             registration_failure: leader.term.cache.registration_failure(device),
             sighting: leader.sightings.get(device, mapping.epoch),
             switched_by: switched.map(|member| member.migration),
-            blocker: self.member_blocker(snapshot, device, &mapping),
+            blocker,
         })
     }
 
-    fn member_blocker(&self, snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> Option<String> {
+    async fn member_blocker(
+        &self,
+        snapshot: &Snapshot,
+        device: &DeviceId,
+        mapping: &Mapping,
+    ) -> Option<String> {
         let member = mapping.member?;
         let reason = self.migrator.blocked_reasons(&[(device.clone(), mapping.epoch)]).pop().flatten();
         if let Some(reason) = reason.filter(|reason| !Hindrance::is_transient(reason.kind)) {
@@ -131,7 +137,7 @@ impl Api {
             return None;
         }
         // In a large move, the leader finds a blocked group long before it has checked each member.
-        let blocker = self.migrator.blocker(snapshot, snapshot.migrations().get(member.migration)?)?;
+        let blocker = self.migrator.blocker(snapshot, snapshot.migrations().get(member.migration)?).await?;
         match &blocker.commands[..] {
             [command] => Some(format!("{}; run `{command}`", blocker.text)),
             _ => Some(format!("{}; see `berth migrate status {}`", blocker.text, member.migration)),

@@ -39,6 +39,16 @@ struct Query {
     page_token: usize,
 }
 
+/// Shows the leader's findings about the fleet.
+async fn warnings(visit: &Visit) -> Markup {
+    if visit.is_cut_off() {
+        return html! {};
+    }
+    let observed = queries::observations(&visit.rpc, &v1::Migration::default()).await;
+    let texts = Vec::from_iter(observed.findings.into_iter().map(|finding| finding.text));
+    widgets::messages(Tone::Warning, "Found in Azure", &texts)
+}
+
 pub(super) async fn overview(visit: &Visit) -> Result<View, Problem> {
     let (query, status) = (visit.query::<Query>()?, &visit.overview.status);
     let places = read::capacity(
@@ -59,6 +69,7 @@ pub(super) async fn overview(visit: &Visit) -> Result<View, Problem> {
         true => timeline::unchanged(),
         false => Box::pin(recent::card(visit, revision, &places)).await,
     };
+    let warnings = warnings(visit).await;
     let (tone, health) = cluster::health(status);
     let reachable = status.nodes.iter().filter(|node| !node.unreachable).count();
     let size = format!(
@@ -72,6 +83,7 @@ pub(super) async fn overview(visit: &Visit) -> Result<View, Problem> {
         (heading(None, "Fleet", html! {}, actions))
         (widgets::staleness(visit, places.header.as_ref()))
         (widgets::conditions(&status.conditions, HIGHLIGHTS_MAX))
+        (warnings)
         dl.stats {
             (stat("Devices", count(status.devices), size))
             (stat("Migrations", count(status.migrations.len() as u64), html! { a href="migrations" { "in progress" } }))

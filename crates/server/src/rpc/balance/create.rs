@@ -19,7 +19,7 @@ use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_store::machine::Snapshot;
 
-use super::{classifier, parse_spec, plan_message};
+use super::{classifier, parse_spec, plan_message, survey_request};
 use crate::rpc::Api;
 use crate::rpc::common::{WriteContext, unexpected_outcome};
 use crate::rpc::walk::visit_devices;
@@ -44,9 +44,12 @@ impl Api {
         let _guard = self.balance_lock.lock().await;
         let snapshot = self.directory.barrier().await?.snapshot;
         let spec = parse_spec(&snapshot, &request.spec.clone().unwrap_or_default())?;
-        let planned = self.run_planner(&snapshot, spec.clone()).await?;
+        let mut planned = self.run_planner(&snapshot, spec.clone()).await?;
+        let survey = survey_request(&snapshot, &spec, &planned).await?;
+        let has_room = planned.meets_goal;
         let interrupted: Vec<_> = snapshot.migrations().open().filter_map(interrupted).collect();
         drop(snapshot);
+        self.check_groups(&mut planned, spec.goal, survey).await;
         let mut plan = plan_message(&planned);
         for no in interrupted {
             let result = if self.end_staging(&write, no).await? > 0 { "staged" } else { "cancelled" };
@@ -57,7 +60,7 @@ impl Api {
             plan.notes.extend(self.cordon_emptied(&write, spec.goal).await?);
         }
         // The source accepted new devices until it was cordoned.
-        if !matches!(spec.goal, Goal::Even) && plan.meets_goal && plan.problems.is_empty() {
+        if !matches!(spec.goal, Goal::Even) && has_room && plan.problems.is_empty() {
             let rest = self.run_planner(&self.directory.barrier().await?.snapshot, spec).await?;
             if !rest.moves.is_empty() || !rest.meets_goal {
                 plan.problems.push("devices arrived during staging; run this again".to_owned());
