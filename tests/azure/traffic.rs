@@ -21,6 +21,9 @@ use crate::test_bed::{HUBS, TestBed};
 
 const DEVICES: usize = 8;
 const ROUTE: &str = "app.example";
+const GET: &str = "arm.endpoint.get";
+/// Disables the only enabled endpoint first, and misspells the other.
+const TYPO: &str = "--traffic sub/stamps/fleet/external/blue=off --traffic sub/stamps/fleet/external/gren=on";
 const PATCH: &str = "arm.endpoint.patch";
 
 struct TrafficTest {
@@ -209,13 +212,14 @@ async fn cut_over_flips_then_updates_endpoints_then_waits_for_dns() {
     use v1::TrafficStage::Done;
     let mut test = TrafficTest::start().await;
     test.start_cut_over(blue_to_green()).await;
+    let at_start = test.calls();
     // Only the first wave has flipped. Watch for longer than the leader's polling interval.
     for _ in 0..75 {
-        assert_eq!(test.calls(), 0, "ARM was called before the last flip");
+        assert_eq!(test.calls(), at_start, "ARM was called before the last flip");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     test.release().await;
-    while test.calls() == 0 {
+    while test.calls() == at_start {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     assert_eq!(
@@ -259,12 +263,13 @@ async fn handover_updates_endpoints_on_completion() {
     use v1::TrafficStage::LeftAlone;
     let mut test = TrafficTest::start().await;
     test.start_migration(v1::MigrationMode::Handover, blue_to_green()).await;
+    let at_start = test.calls();
     test.release().await;
-    assert_eq!((test.hubs_and_route().await, test.calls()), (at_source(), 0));
+    assert_eq!((test.hubs_and_route().await, test.calls()), (at_source(), at_start));
     // ARM rejects the first update, when the migration can no longer be rolled back.
     test.fail_next(PATCH, 403, 1).await;
     test.base.complete(DEVICES as u64).await.unwrap();
-    while test.calls() == 0 {
+    while test.calls() == at_start {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     assert_eq!(test.hubs_and_route().await.1, "t", "the route must change before ARM is called");
@@ -350,7 +355,6 @@ async fn arm_rejection_pauses_without_reverting_mappings() {
     assert!(paused.traffic[0].trouble.contains("403"), "{:?}", paused.traffic[0]);
     let reason = &paused.history.last().unwrap().reason;
     assert!(reason.starts_with("Traffic Manager: ") && reason.contains("403"), "{reason}");
-    assert!(test.base.complete(u64::MAX).await.is_err());
     assert_eq!(test.endpoint_state("green").await, (Some(5), Some(EndpointStatus::Disabled)));
 
     test.resume().await;
@@ -408,5 +412,54 @@ async fn new_leader_resumes_interrupted_endpoint_update() {
     test.base.roll_back(false).await;
     test.base.wait_for_phase(v1::MigrationPhase::RolledBack).await;
     assert_eq!(test.endpoint_state("green").await, (Some(5), Some(EndpointStatus::Disabled)));
+    test.base.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unknown_endpoint_stops_every_command_before_any_change() {
+    let test = TrafficTest::start().await;
+    for command in [
+        "migrate plan --from s --cut-over",
+        "migrate create --from s",
+        "migrate run --from s --cut-over",
+        "evacuate s --reason fire --dry-run",
+        "evacuate s --reason fire",
+    ] {
+        let (code, output) = test.base.bed.try_berth(&format!("{command} --to t {TYPO}")).await;
+        assert!(code != 0 && output.contains("`gren`"), "{command}: {output}");
+    }
+    assert_eq!(test.base.bed.berth("migrate list --json").await.trim(), "[]");
+    test.base.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hanging_resource_manager_stops_no_evacuation() {
+    let mut test = TrafficTest::start().await;
+    test.base.bed.run(Command::Latency { operation: GET.to_owned(), ms: 60_000 }).await;
+    let output =
+        test.base.bed.berth(&format!("evacuate s --to t --reason fire --route {ROUTE} {TYPO}")).await;
+    assert!(output.contains("could not read endpoint `gren`"), "{output}");
+    test.base.wait_for_phase(v1::MigrationPhase::Moving).await;
+    assert_eq!(test.hubs_and_route().await, at_target());
+    test.base.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn typo_that_the_plan_missed_changes_no_endpoint_and_can_be_abandoned() {
+    let mut test = TrafficTest::start().await;
+    // The plan and the creation each read two endpoints.
+    test.fail_next(GET, 503, 4).await;
+    test.base.bed.berth(&format!("evacuate s --to t --reason fire {TYPO}")).await;
+    test.base.wait_for_phase(v1::MigrationPhase::Paused).await;
+    test.base.wait_for_settled(DEVICES as u32).await;
+    let status = test.base.bed.berth("migrate status 1").await;
+    for text in ["PAUSED", "`gren` of profile `fleet` does not exist", "or: berth migrate complete 1"] {
+        assert!(status.contains(text), "{status}");
+    }
+    let output = test.base.bed.berth("migrate complete 1").await;
+    assert!(output.contains("make them yourself: sub/stamps/fleet/external/blue=off"), "{output}");
+    test.base.wait_for_phase(v1::MigrationPhase::Completed).await;
+    assert!(test.base.bed.berth("migrate status 1").await.contains("were abandoned"));
+    assert_eq!(test.base.calls(PATCH), 0);
     test.base.stop().await;
 }

@@ -31,6 +31,57 @@ fn plan_counts_edge_and_child_devices() {
 }
 
 #[test]
+fn plan_names_routes_left_on_an_emptied_stamp() {
+    let bed = bed_with_devices(2);
+    bed.json(&split_args("hub create h4.example --stamp test-1"));
+    for (selection, is_left) in [
+        ("--from test-1 --to prod-1", true),
+        ("d0 d1 --to h2.example", true),
+        ("d0 --to prod-1", false),
+        ("--from h1.example --to h4.example", false),
+        ("--from test-1 --to prod-1 --route app.example", false),
+    ] {
+        let risks = bed.json(&split_args(&format!("migrate plan {selection}")))["risks"].to_string();
+        assert_eq!(risks.contains("ROUTES_LEFT"), is_left, "{selection}: {risks}");
+        assert_eq!(risks.contains("`app.example` on `test-1`"), is_left, "{selection}: {risks}");
+    }
+}
+
+/// Cuts the source over with its route. Returns the topology file from before.
+fn close_and_cut_over(bed: &TestBed, source: &str) -> String {
+    let file = bed.file("old.toml", &bed.berth(&["export", "--topology"]).out);
+    let line =
+        format!("migrate run --from {source} --to prod-1 --cut-over --cordon-source --route app.example");
+    assert!(bed.berth(&split_args(&line)).out.contains("SETTLING"));
+    file
+}
+
+#[test]
+fn apply_warns_if_it_reverses_a_migration() {
+    for source in ["test-1", "h1.example"] {
+        let bed = bed_with_devices(1);
+        let file = close_and_cut_over(&bed, source);
+        bed.json(&split_args("migrate complete 1"));
+        let opens = format!("`{source}`, which migration 1 closed");
+        for flag in ["--dry-run", "--json"] {
+            let output = bed.berth(&["apply", "-f", &file, flag]);
+            output.assert_exit(0, &[&opens, "returns route `app.example` to stamp `test-1`"]);
+        }
+        assert_eq!(bed.berth(&["apply", "-f", &file]).err, "");
+    }
+}
+
+#[test]
+fn apply_opens_the_source_of_a_rollback_quietly() {
+    let bed = bed_with_devices(1);
+    let file = close_and_cut_over(&bed, "test-1");
+    bed.json(&split_args("migrate rollback 1"));
+    let output = bed.berth(&["apply", "-f", &file]);
+    assert!(output.out.contains("CORDONED -> ACTIVE"), "{}", output.out);
+    assert_eq!(output.err, "");
+}
+
+#[test]
 fn evacuate_mentions_manual_failover() {
     let bed = bed_with_devices(1);
     let line = "evacuate h1.example --to h2.example --reason drill --yes";
@@ -134,7 +185,8 @@ fn state_change_prints_the_command_that_dps_needs() {
             "  az iot dps linked-hub update --dps-name my-dps --linked-hub h2.example --apply-allocation-policy {allocates}"
         );
         assert!(output.err.contains("this lists its names: az iot dps show"), "{line}");
-        assert_eq!(Vec::from_iter(output.err.lines().skip(2)), [expected], "{line}");
+        assert!(output.err.contains("use the portal"), "{line}");
+assert_eq!(Vec::from_iter(output.err.lines().skip(1).filter(|line| !line.starts_with("  #"))), [expected], "{line}");
     }
     for line in ["hub cordon h3.example", "hub update h2.example --units 2"] {
         assert_eq!(bed.berth(&split_args(line)).err, "", "{line}");

@@ -46,6 +46,26 @@ fn getting_started_prints_documented_output() {
 }
 
 #[test]
+fn app_follows_its_devices_to_production() {
+    let dev = Dev::start(&[]);
+    let page = read_page("migrations.md");
+    let section = page.split("## From test to production").nth(1).unwrap().split("\n## ").next().unwrap();
+    let set_up =
+        format!("export BERTH_ENDPOINTS={} ARM={}", dev.field("/endpoints/0"), dev.field("/emulator/http"));
+    check_page(&format!("```sh\n{set_up}\n```{section}{ENDPOINTS_IN_AZURE}"));
+}
+
+const ENDPOINTS_IN_AZURE: &str = r#"```sh
+curl -fsS -H 'Host: management.azure.com' -H 'Authorization: Bearer dev' \
+    "http://$ARM/subscriptions/dev/resourceGroups/apps/providers/Microsoft.Network/trafficManagerProfiles/portal?api-version=2022-04-01" |
+    jq -r '.properties.endpoints[] | .name + " " + .properties.endpointStatus'
+```
+```text
+stamp-1 Disabled
+stamp-2 Enabled
+```"#;
+
+#[test]
 fn fleet_page_prints_documented_output() {
     check_page(&read_page("fleet.md"));
 }

@@ -103,6 +103,8 @@ struct Simulation {
     intents: BTreeMap<(u8, bool), u32>,
     crashes: u32,
     has_external_change: bool,
+    /// The operator has completed the migration after a failure.
+    has_abandoned: bool,
 }
 
 impl Simulation {
@@ -122,6 +124,7 @@ impl Simulation {
             intents: BTreeMap::new(),
             crashes: 0,
             has_external_change: false,
+            has_abandoned: false,
         };
         for command in [Command::Topology(small_world()), initial_devices()] {
             sim.propose(command).unwrap();
@@ -175,6 +178,10 @@ impl Simulation {
             {
                 assert!(before.traffic().all(|(.., state)| state.stage == TrafficStage::Done));
                 assert!(ttl_elapsed(TrafficStage::Done), "the DNS TTL has not elapsed");
+            }
+            MigrationAction::Complete { .. } if before.head.phase == Phase::Paused => {
+                assert!(before.traffic().any(|(.., state)| !state.error.is_empty()), "no step has failed");
+                self.has_abandoned = true;
             }
             MigrationAction::Finish if before.head.phase == Phase::RollingBack => {
                 use TrafficStage::{LeftAlone, Returned, Waiting};
@@ -354,8 +361,9 @@ proptest! {
         let migration = sim.migration();
         match migration.head.phase {
             Phase::Completed => {
-                for ((at, step, _), current) in migration.traffic().zip(&sim.endpoints) {
-                    prop_assert!(step.change.is_satisfied_by(current), "step {at} is {current}");
+                for ((at, step, state), current) in migration.traffic().zip(&sim.endpoints) {
+                    let is_abandoned = sim.has_abandoned && state.stage == TrafficStage::LeftAlone;
+                    prop_assert!(is_abandoned || step.change.is_satisfied_by(current), "step {at} is {current}");
                 }
             }
             _ => {
@@ -463,6 +471,49 @@ fn handover_switches_endpoints_on_completion() {
     sim.handle(Event::Elapse(u64::from(TTL_SECONDS)));
     sim.act(MigrationAction::Finish).unwrap();
     assert_eq!(sim.endpoints[2], sim.initial[2]);
+}
+
+fn failed_cut_over() -> Simulation {
+    let mut sim = Simulation::start(steps());
+    sim.act(MigrationAction::Release(WaveNo(1))).unwrap();
+    sim.handle(Event::Fail);
+    sim
+}
+
+#[test]
+fn abandoning_a_step_of_a_cut_over_checks_stragglers() {
+    let mut sim = failed_cut_over();
+    let refused = sim.act(MigrationAction::Complete { stragglers_max: 1 });
+    assert!(matches!(refused, Err(Rejection::Stragglers { stragglers: 2, .. })), "{refused:?}");
+    sim.act(MigrationAction::Complete { stragglers_max: 2 }).unwrap();
+    sim.run_to_end();
+    assert_eq!(sim.migration().head.phase, Phase::Completed);
+    assert!(sim.migration().traffic().all(|(.., state)| state.stage == TrafficStage::LeftAlone));
+    assert_eq!(sim.endpoints, sim.initial);
+}
+
+#[test]
+fn cut_over_abandons_no_step_below_level_9() {
+    let mut sim = failed_cut_over();
+    sim.checked.model.feature_level = 8;
+    let refused = sim.act(MigrationAction::Complete { stragglers_max: 2 });
+    assert!(matches!(refused, Err(Rejection::WrongPhase { .. })), "{refused:?}");
+}
+
+#[test]
+fn only_the_first_write_checks_the_later_endpoints() {
+    let mut steps = steps();
+    // The first endpoint already has this weight.
+    steps[0].change.weight = Some(5);
+    steps.push(traffic_step("last", Some(1), None));
+    let mut sim = Simulation::start(steps.clone());
+    sim.act(MigrationAction::Release(WaveNo(1))).unwrap();
+    (0..3).for_each(|_| sim.run_step(false));
+    assert!(sim.writes.is_empty());
+    assert_eq!(sim.migration().traffic_to_check(), steps[2..]);
+    (0..2).for_each(|_| sim.run_step(false));
+    assert_eq!(sim.writes.len(), 1);
+    assert_eq!(sim.migration().traffic_to_check(), []);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! `berth apply`: applies a topology file in one revision, or in parts if it is too large.
 
 mod parts;
+mod reversals;
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -74,6 +75,7 @@ pub async fn run(common: &GlobalArgs, args: ApplyArgs, screen: &mut Screen) -> R
         Box::pin(parts::apply(&client, request, &desired)).await?
     };
     present::print_warnings(&response.warnings, screen);
+    reversals::warn(&client, &response.changes, screen).await;
     if screen.format != Format::Table {
         screen.print_object(&json!({
             "dry_run": args.dry_run,

@@ -116,7 +116,7 @@ mod tests {
         );
         assert_eq!(desired.stamps[0].state, None);
         let stamp = &desired.stamps[1];
-        assert_eq!(stamp.state(), v1::AcceptState::Active);
+        assert_eq!(stamp.state, None, "the example must not open an evacuated stamp");
         assert_eq!(stamp.cost.as_ref().unwrap().fixed_micros_per_month, 1_200_500_000);
         assert_eq!(stamp.cost.as_ref().unwrap().device_micros_per_month, 20_000);
         assert_eq!(desired.stamps[0].app_endpoint, None);

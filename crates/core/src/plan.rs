@@ -516,7 +516,7 @@ impl Planner {
             Some(PlannedMove { source: name(source)?, target: name(target)?, devices })
         });
         let pairs = pairs.take(PLAN_PAIRS_MAX).collect();
-        let advice = self.advice(topology, &seats, &traffic);
+        let advice = self.advice(view, &seats, &traffic);
         let prompt = if self.spec.ramp.nudge.is_some() || self.spec.is_source_lost {
             Prompt::Given
         } else {

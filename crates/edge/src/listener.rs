@@ -50,6 +50,7 @@ pub use accept::{BoundPort, ListenError, find_overlap, listen};
 pub use access::{AccessControl, Probe, WebRefusal};
 pub use body_timeout::{DecodePermit, StreamActivity};
 pub use budget::{Account, Budget, Charge, WaitsFor};
+pub use deadline::requested_timeout;
 pub use forward::{PeerRoute, ProxyTarget, REJECTION_KEY, Upstream, is_peer_rejection};
 pub use limit::{Allowance, ClassLimits, ConcurrencyLimit, ConcurrencyPermit, Limits, LookupLimit};
 pub use method::{CallClass, Method};

@@ -5,7 +5,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use v1::MigrationPhase as Phase;
 
-use crate::migration::{is_cut_over, number, wave_members};
+use crate::migration::{format_traffic_step, is_cut_over, number, wave_members};
 
 /// How many members have switched in lookups, and how many have really moved.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, JsonSchema)]
@@ -103,7 +103,33 @@ pub fn describe_retired(migration: &v1::Migration, observed: &v1::GetObservation
     (!parts.is_empty()).then(|| parts.join(", "))
 }
 
-/// Returns notes about members whose move Azure has not confirmed.
+/// Names the Traffic Manager changes that a failure holds, or that an operator has abandoned.
+pub fn traffic_caveat(migration: &v1::Migration) -> Option<String> {
+    let open = migration.traffic.iter().filter(|traffic| traffic.stage() != v1::TrafficStage::Done);
+    let failed = open.clone().find(|traffic| !traffic.trouble.is_empty())?;
+    let changes = Vec::from_iter(open.flat_map(|traffic| &traffic.step).map(format_traffic_step)).join(", ");
+    let retry = match migration.phase() {
+        Phase::Completing | Phase::Completed if failed.stage() == v1::TrafficStage::LeftAlone => {
+            return Some(format!(
+                "these Traffic Manager changes were abandoned, so make them yourself: {changes}"
+            ));
+        }
+        Phase::Completing => "wait a minute",
+        Phase::Paused => "resume the migration",
+        _ => return None,
+    };
+    let mut text =
+        format!("a failure holds these Traffic Manager changes: {changes}; fix its cause and {retry}");
+    if migration.next_steps.contains(&v1::MigrationVerb::Complete.into()) {
+        text.push_str(&format!(
+            ", or abandon them with `berth migrate complete {}`",
+            number(&migration.name)
+        ));
+    }
+    Some(text)
+}
+
+/// Returns notes about the members and endpoints whose move Azure has not confirmed.
 pub fn caveats(migration: &v1::Migration) -> Vec<String> {
     let (progress, outcomes) = (Progress::of(migration), migration.outcomes.unwrap_or_default());
     let list =
@@ -137,5 +163,6 @@ pub fn caveats(migration: &v1::Migration) -> Vec<String> {
         && migration.waves.iter().any(|wave| wave.released);
     let unconfirmed_return = "this rollback switches lookups and restores enrollments, but Azure does not confirm that \
                               the devices returned; once it has ended, `berth reconcile sweep` finds those that did not";
-    counted.chain(is_unconfirmed_return.then(|| unconfirmed_return.to_owned())).collect()
+    let unconfirmed_return = is_unconfirmed_return.then(|| unconfirmed_return.to_owned());
+    counted.chain(unconfirmed_return).chain(traffic_caveat(migration)).collect()
 }

@@ -12,7 +12,7 @@ use berth_azure::{
 };
 use berth_consensus::fence::{FenceError, WritePermit};
 use berth_consensus::raft::Clock;
-use berth_core::migration::{EndpointKind, EndpointSetting, TrafficStep};
+use berth_core::migration::{EndpointKind, EndpointSetting, TRAFFIC_STEPS_MAX, TrafficStep};
 use berth_core::token_bucket::{RefillRate, TokenBucket};
 use berth_reconcile::{AuthorityError, AzureConfig, ReconcileMetrics, classify_error, millis};
 use parking_lot::Mutex;
@@ -21,8 +21,12 @@ use parking_lot::Mutex;
 /// throttling).
 const CALLS_PER_MINUTE: u64 = 120;
 const CALLS_BURST: u64 = 10;
+/// One command can read eight endpoints three times: in a dry run, in its plan and at the creation.
+const PLAN_EXTRA_BURST: u64 = 40;
 /// Maximum calls per attempt: a read, a write, and another read if the write's outcome is unknown.
 const CALLS_PER_ATTEMPT: u64 = 3;
+// The first write also reads the endpoints of all later steps.
+const _: () = assert!(CALLS_PER_ATTEMPT + (TRAFFIC_STEPS_MAX as u64 - 1) <= CALLS_BURST);
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// Back-off after throttling without `Retry-After`.
 const THROTTLED_DEFAULT: Duration = Duration::from_secs(10);
@@ -72,14 +76,41 @@ impl ArmClient {
         Ok(Some(Self { client, host, credential, clock, metrics, bucket: Mutex::default() }))
     }
 
+    /// Returns a client with a budget of its own, so that plans cannot delay a switch.
+    #[must_use]
+    pub fn for_plans(&self) -> Self {
+        let mut budget = ArmBudget { extra_burst: PLAN_EXTRA_BURST, ..ArmBudget::default() };
+        budget.tokens = TokenBucket::full(budget.rate(), self.now_ms());
+        Self {
+            client: self.client.clone(),
+            host: self.host.clone(),
+            credential: Arc::clone(&self.credential),
+            clock: Arc::clone(&self.clock),
+            metrics: Arc::clone(&self.metrics),
+            bucket: Mutex::new(budget),
+        }
+    }
+
+    /// Returns whether the endpoint exists, or the reason why that is unknown.
+    pub async fn exists(&self, step: &TrafficStep, within: Duration) -> Result<bool, String> {
+        match tokio::time::timeout(within, self.endpoint(step)).await {
+            Ok(Ok(_)) => Ok(true),
+            Ok(Err(ArmError::Missing(_))) => Ok(false),
+            Ok(Err(ArmError::RateLimited(_))) => Err("too many calls to Resource Manager".to_owned()),
+            Ok(Err(ArmError::OutcomeUnknown(cause) | ArmError::Failed(cause))) => Err(cause.to_string()),
+            Err(_) => Err("Resource Manager did not respond in time".to_owned()),
+        }
+    }
+
     /// Empties the budget for a new term, because the previous leader's calls may still be in flight.
     pub(super) fn start_term(&self) {
         *self.bucket.lock() = ArmBudget { tokens: TokenBucket::empty(self.now_ms()), ..ArmBudget::default() };
     }
 
     /// Checks that the budget covers a whole attempt. Otherwise repeated first reads would starve the write.
-    pub(super) fn check_budget(&self) -> Result<(), ArmError> {
-        self.bucket.lock().has(CALLS_PER_ATTEMPT, self.now_ms()).map_err(ArmError::RateLimited)
+    pub(super) fn check_budget(&self, other_reads: usize) -> Result<(), ArmError> {
+        let calls = CALLS_PER_ATTEMPT + other_reads as u64;
+        self.bucket.lock().has(calls, self.now_ms()).map_err(ArmError::RateLimited)
     }
 
     pub(super) async fn endpoint(&self, step: &TrafficStep) -> Result<EndpointSetting, ArmError> {
@@ -203,10 +234,15 @@ fn endpoint_setting(properties: &EndpointProperties) -> EndpointSetting {
 #[derive(Debug, Default)]
 struct ArmBudget {
     tokens: TokenBucket,
+    extra_burst: u64,
     throttled_until_ms: u64,
 }
 
 impl ArmBudget {
+    fn rate(&self) -> RefillRate {
+        RefillRate::new(CALLS_PER_MINUTE, 0, CALLS_BURST + self.extra_burst)
+    }
+
     /// Charges one call, or returns the time to wait.
     fn take(&mut self, now_ms: u64) -> Result<(), Duration> {
         self.has(1, now_ms)?;
@@ -216,7 +252,7 @@ impl ArmBudget {
 
     /// Checks that `calls` are available, or returns the time to wait.
     fn has(&mut self, calls: u64, now_ms: u64) -> Result<(), Duration> {
-        let rate = RefillRate::new(CALLS_PER_MINUTE, 0, CALLS_BURST);
+        let rate = self.rate();
         self.tokens.refill(rate, now_ms);
         let throttled_ms = self.throttled_until_ms.saturating_sub(now_ms);
         let refill_ms = self.tokens.wait(rate, calls).map_or(0, millis);

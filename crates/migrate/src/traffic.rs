@@ -2,7 +2,7 @@
 //!
 //! The leader records an endpoint's previous setting in the directory before it writes. Endpoints have no
 //! etag, so each write follows a read that matched the recorded setting. An endpoint that already has the new
-//! setting counts as done.
+//! setting counts as done. The first write waits until all endpoints have been read.
 //!
 //! A lasting failure pauses a cut-over with ARM's error, and undoes no flip. A handover switches endpoints
 //! while it completes, and waits in that phase.
@@ -21,6 +21,7 @@ use berth_edge::audit::{AuditLog, AuditResult, describe_switch};
 use berth_proto::convert::migration_name;
 use berth_reconcile::{AuthorityError, Term, millis};
 use berth_store::machine::Snapshot;
+use futures_util::future::try_join_all;
 
 use crate::arm::{ArmClient, ArmError};
 use crate::members::{ACTOR, propose};
@@ -100,7 +101,10 @@ impl TrafficSwitcher {
             let problem = "no credential is configured; set `arm_credential` in [azure]".to_owned();
             return self.fail(switch, &state, problem).await;
         };
-        if let Err(error) = arm.check_budget() {
+        let others =
+            self.term.directory.newest().migrations().get(switch.no).map(Migration::traffic_to_check);
+        let others = others.unwrap_or_default();
+        if let Err(error) = arm.check_budget(others.len()) {
             return self.handle_error(switch, &state, error).await;
         }
         let actual = match arm.endpoint(&step).await {
@@ -118,7 +122,10 @@ impl TrafficSwitcher {
             },
             TrafficAction::Record(TrafficEvent::Failed(problem)) => self.fail(switch, &state, problem).await,
             TrafficAction::Record(event) => self.record(switch, event).await.is_ok(),
-            TrafficAction::Write(setting) => self.write(switch, (step, state), actual, setting).await,
+            TrafficAction::Write(setting) => match check_endpoints(arm, &others).await {
+                Ok(()) => self.write(switch, (step, state), actual, setting).await,
+                Err(error) => self.handle_error(switch, &state, error).await,
+            },
         }
     }
 
@@ -278,6 +285,19 @@ impl TrafficSwitcher {
     fn now_ms(&self) -> u64 {
         millis(self.term.clock.monotonic())
     }
+}
+
+/// Fails unless all endpoints can be read. The error is recorded at another step, so it names a missing endpoint.
+async fn check_endpoints(arm: &ArmClient, steps: &[TrafficStep]) -> Result<(), ArmError> {
+    let reads = steps.iter().map(|step| async move {
+        match arm.endpoint(step).await {
+            Err(ArmError::Missing(_)) => {
+                Err(ArmError::Missing(format!("{step} does not exist, so no endpoint was changed")))
+            }
+            result => result,
+        }
+    });
+    try_join_all(reads).await.map(drop)
 }
 
 fn due_switches(migration: &Migration) -> Vec<EndpointSwitch> {

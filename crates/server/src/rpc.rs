@@ -42,7 +42,7 @@ use std::sync::Arc;
 use berth_consensus::directory::Directory;
 use berth_consensus::raft::peer_service::ForwardHandler;
 use berth_core::{DeviceId, Epoch, MigrationNo};
-use berth_migrate::Migrator;
+use berth_migrate::{ArmClient, Migrator};
 use berth_proto::error::ApiError;
 use berth_proto::{internal as peer, v1};
 use berth_reconcile::hook::Allocator;
@@ -60,8 +60,8 @@ pub struct Api {
     reconciler: Reconciler,
     migrator: Arc<Migrator>,
     doctor: Arc<Doctor>,
-    /// Traffic Manager steps require a Resource Manager credential.
-    has_arm_credential: bool,
+    /// `None` without a Resource Manager credential.
+    arm: Option<Arc<ArmClient>>,
     allowed_credentials: Arc<berth_reconcile::AllowedCredentials>,
     resolved_drift: LocalReplies<v1::ResolveDriftResponse>,
     started_sweeps: LocalReplies<v1::StartSweepResponse>,
@@ -76,6 +76,7 @@ impl Api {
         reconciler: Reconciler,
         migrator: Arc<Migrator>,
         doctor: Arc<Doctor>,
+        arm: Option<ArmClient>,
         azure: &berth_reconcile::AzureConfig,
         history_bytes_max: u64,
     ) -> Self {
@@ -84,7 +85,7 @@ impl Api {
             reconciler,
             migrator,
             doctor,
-            has_arm_credential: azure.arm_credential.is_some(),
+            arm: arm.map(Arc::new),
             allowed_credentials: Arc::new(azure.allowed_credentials.clone()),
             resolved_drift: LocalReplies::default(),
             started_sweeps: LocalReplies::default(),

@@ -4,7 +4,7 @@ use berth_client::{Client, v1};
 use berth_core::counted;
 use berth_json::migration::{MigrationChange, done, number, wave_members};
 use berth_json::names;
-use berth_json::progress::caveats;
+use berth_json::progress::{caveats, traffic_caveat};
 use berth_json::risk::Risk;
 use berth_ops::action::{self, Action, Context};
 use berth_ops::review::Review;
@@ -95,6 +95,12 @@ pub(super) async fn run(
     }
     match action {
         Action::Cancel | Action::RollBack(_) => next::warn_of_cordon(outcome.migration.as_ref(), screen),
+        // Otherwise the result shows the caveat.
+        Action::Complete { .. } if dry_run => {
+            if let Some(caveat) = traffic_caveat(&read(client, name).await?) {
+                screen.print_diagnostic(&format!("warning: {caveat}"));
+            }
+        }
         Action::Release { wave: Some(wave) } if dry_run && screen.format == Format::Table => {
             let migration = read(client, name).await?;
             let devices = migration.waves.get(wave as usize).map_or(0, |entry| wave_members(entry).0);

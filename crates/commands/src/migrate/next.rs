@@ -2,7 +2,7 @@
 
 use berth_client::{ApiError, Client, Error, v1};
 use berth_core::{Rejection, counted};
-use berth_json::migration::number;
+use berth_json::migration::{is_cut_over, number};
 use berth_json::next_steps::{Step, pending_members, suggested, uncordon_command};
 use berth_ops::action::Action;
 use v1::{MigrationPhase as Phase, MigrationVerb as Verb};
@@ -35,11 +35,15 @@ fn completion_hint(migration: &v1::Migration, pending: u64) -> Option<(u64, Stri
     })
 }
 
-/// Describes the pending members for `migrate status`.
+/// Describes the pending members for `migrate status`. Until one has arrived, giving up the others is bad advice.
 pub(super) fn straggler_hint(migration: &v1::Migration) -> Option<String> {
+    let members = migration.members.unwrap_or_default();
+    // An arrived member of a cut-over has switched only in lookups.
+    let has_arrivals = members.settled > 0 || (members.arrived > 0 && !is_cut_over(migration));
     let state = match migration.phase() {
         Phase::RollingBack => "not returned yet",
-        _ => "not confirmed at the target by Azure yet",
+        _ if has_arrivals => "not confirmed at the target by Azure yet",
+        _ => return None,
     };
     completion_hint(migration, pending_members(migration))
         .map(|(members, hint)| format!("{} {state}; {hint}", counted(members, "member")))
@@ -181,6 +185,19 @@ mod tests {
         migration.phase = Phase::RollingBack.into();
         assert_eq!(steps(&migration)[0], "berth migrate watch 17 --rollback");
         assert!(!steps(&migration).iter().any(|step| step.contains("complete")));
+    }
+
+    #[test]
+    fn completion_is_advised_only_after_an_arrival() {
+        let mut migration = migration_in(Phase::Settling, &[Verb::Complete]);
+        migration.members = Some(v1::MemberCounts { instructed: 138, ..Default::default() });
+        assert_eq!(straggler_hint(&migration), None);
+        migration.spec =
+            Some(v1::MigrationSpec { mode: v1::MigrationMode::CutOver.into(), ..Default::default() });
+        migration.members = Some(v1::MemberCounts { arrived: 138, ..Default::default() });
+        assert_eq!(straggler_hint(&migration), None);
+        migration.members = Some(v1::MemberCounts { arrived: 137, settled: 1, ..Default::default() });
+        assert!(straggler_hint(&migration).unwrap().contains("--stragglers 137"));
     }
 
     #[test]

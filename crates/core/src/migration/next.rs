@@ -63,6 +63,8 @@ pub fn next_step_ignoring_abort(migration: &Migration, now: Timestamp) -> NextSt
         }
         // The next wave is released when enough members have settled.
         Phase::Moving if is_automatic && migration.spec.mode == Mode::CutOver => NextStep::Settle,
+        // Otherwise `complete` would count the members without DPS as stragglers.
+        Phase::Paused if migration.is_paused_by_traffic() && !head.is_frozen => NextStep::Settle,
         Phase::Settling => {
             let tally = migration.tally();
             match tally.total() == tally.settled() {

@@ -322,8 +322,33 @@ impl Migration {
     /// Returns true if a failed step blocks a completing handover. A second `complete` abandons the pending
     /// steps.
     pub fn is_blocked_by_traffic(&self) -> bool {
-        let is_stuck = |state: TrafficState| state.stage.is_pending() && !state.error.is_empty();
-        self.head.phase == Phase::Completing && self.traffic().any(|(.., state)| is_stuck(state))
+        self.head.phase == Phase::Completing && self.has_failed_step()
+    }
+
+    /// Returns true if a failed step has paused a cut-over. From feature level 9, `complete` abandons the pending
+    /// steps. Only an operator completes a paused migration.
+    pub fn is_paused_by_traffic(&self) -> bool {
+        self.head.phase == Phase::Paused && self.has_failed_step()
+    }
+
+    fn has_failed_step(&self) -> bool {
+        self.traffic().any(|(.., state)| state.stage.is_pending() && !state.error.is_empty())
+    }
+
+    /// Returns the steps whose endpoints must be read before the next write.
+    ///
+    /// Only the first write has any. After it, stopping early could leave a profile without an enabled endpoint.
+    pub fn traffic_to_check(&self) -> Vec<TrafficStep> {
+        let was_needless = |step: &TrafficStep, state: &TrafficState| {
+            state.stage == TrafficStage::Done
+                && state.before.is_some_and(|before| step.change.is_satisfied_by(&before.setting))
+        };
+        let mut steps = self.traffic().skip_while(|(_, step, state)| was_needless(step, state));
+        let is_first = steps.next().is_some_and(|(.., state)| state.stage == TrafficStage::Intended);
+        if !is_first || self.head.phase == Phase::RollingBack {
+            return Vec::new();
+        }
+        steps.map(|(_, step, _)| step.clone()).collect()
     }
 
     /// Returns each step with its index and state.

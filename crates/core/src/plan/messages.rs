@@ -1,19 +1,19 @@
 //! Builds the obstacles of a plan, and its advice on options and capacity.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::estimate::time_ms;
 use super::{LimitKind, LimitOwner, PlannedLimit, PlannedSeats, PlannedTraffic, Planner};
 use crate::limits::{HUB_DEVICES_MAX, QUEUED_MESSAGES_MAX, QuotaConfig};
 use crate::migration::{Conflict, HUB_PAIRS_MAX, Mode, Population, capacity_error};
 use crate::risk::{Risk, RiskKind, Severity};
-use crate::{HubNo, ObjectKind, Rejection, Topology};
+use crate::{HubNo, ObjectKind, Rejection, StampNo, Topology, View};
 
 /// The command line of an earlier release recognizes a blocked start by this ending.
 const ACCEPT_NO_LEVER: &str = "you must accept members with no lever";
 
-/// Maximum uncordoned sources listed in a warning.
-const SOURCES_NAMED_MAX: usize = 5;
+/// Maximum sources or routes listed in a warning.
+const NAMES_MAX: usize = 5;
 
 impl Planner {
     /// Returns the reasons why staging would fail.
@@ -40,7 +40,7 @@ impl Planner {
 
     pub(super) fn advice(
         &self,
-        topology: &Topology,
+        view: &impl View,
         seats: &[PlannedSeats],
         traffic: &[PlannedTraffic],
     ) -> Vec<Risk> {
@@ -80,7 +80,10 @@ impl Planner {
             ];
             advice.extend(texts.map(|text| Risk::new(RiskKind::Assumption, text)));
         }
-        advice.extend(self.uncordoned_warning(topology).map(|text| Risk::new(RiskKind::SourceOpen, text)));
+        advice.extend(
+            self.uncordoned_warning(view.topology()).map(|text| Risk::new(RiskKind::SourceOpen, text)),
+        );
+        advice.extend(self.routes_warning(view).map(|text| Risk::new(RiskKind::RoutesLeft, text)));
         if traffic.iter().any(|planned| planned.ttl_seconds.is_none()) {
             let text = "the DNS TTL of a Traffic Manager profile is not known before its first migration; the \
                  migration waits for the TTL, but the estimate does not include it";
@@ -156,20 +159,60 @@ impl Planner {
         let sources: BTreeSet<HubNo> = self.moves.keys().map(|(_, source, _)| *source).collect();
         let open =
             sources.iter().filter_map(|no| topology.hub(*no)).filter(|hub| topology.accepts_new_devices(hub));
-        let mut names: Vec<String> = open.map(|hub| format!("`{}`", hub.name)).collect();
-        let more = names.len().saturating_sub(SOURCES_NAMED_MAX);
-        names.truncate(SOURCES_NAMED_MAX);
-        if more > 0 {
-            names.push(format!("{more} more"));
-        }
+        let names: Vec<String> = open.map(|hub| format!("`{}`", hub.name)).collect();
         (!names.is_empty()).then(|| {
             format!(
                 "{} still accepts new devices, and those added after staging will not move; cordon the \
                  source first, or with the migration",
-                names.join(", ")
+                abridge(names)
             )
         })
     }
+
+    /// Warns about routes to a stamp that loses all its devices, unless a migration is going to switch them.
+    fn routes_warning(&self, view: &impl View) -> Option<String> {
+        let topology = view.topology();
+        let first_target = self.moves.keys().next()?.2;
+        let target = topology.stamp(topology.hub(first_target)?.stamp)?;
+        let mut leaving = BTreeMap::<StampNo, u64>::new();
+        for ((_, source, _), counts) in &self.moves {
+            *leaving.entry(topology.hub(*source)?.stamp).or_default() += counts.devices;
+        }
+        leaving.retain(|stamp, devices| *stamp != target.no && *devices == view.stamp_seats(*stamp).devices);
+        let mut switched = BTreeSet::from_iter(&self.spec.routes);
+        for other in view.migrations().open() {
+            let is_pending = !other.head.phase.is_undone() && other.head.switched_routes.is_empty();
+            // An evacuation takes the other migration's members, and its users cannot wait.
+            if is_pending && !self.spec.is_evacuation() {
+                switched.extend(&other.spec.routes);
+            }
+        }
+        let mut names = Vec::new();
+        for route in topology.routes() {
+            if leaving.contains_key(&route.stamp) && !switched.contains(&route.key) {
+                names.push(format!("`{}` on `{}`", route.key, topology.stamp(route.stamp)?.name));
+            }
+        }
+        (!names.is_empty()).then(|| {
+            format!(
+                "the move leaves {} on a stamp without devices: {}; add `--route KEY` to the move, or run \
+                 `berth route update KEY --stamp {}` after it",
+                counted(names.len() as u64, "route"),
+                abridge(names),
+                target.name
+            )
+        })
+    }
+}
+
+/// Lists the first names, and counts the others.
+fn abridge(mut names: Vec<String>) -> String {
+    let more = names.len().saturating_sub(NAMES_MAX);
+    names.truncate(NAMES_MAX);
+    if more > 0 {
+        names.push(format!("{more} more"));
+    }
+    names.join(", ")
 }
 
 /// Explains the option `--source-lost`, and its alternative.

@@ -65,7 +65,7 @@ impl Deadline {
 }
 
 /// Parses the client's `grpc-timeout` header.
-pub(super) fn requested_timeout(headers: &HeaderMap) -> Result<Option<Duration>, Box<Status>> {
+pub fn requested_timeout(headers: &HeaderMap) -> Result<Option<Duration>, Box<Status>> {
     let Some(value) = headers.get(TIMEOUT_HEADER) else { return Ok(None) };
     match parse(value.as_bytes()) {
         Some(timeout) => Ok(Some(timeout)),

@@ -1,4 +1,5 @@
-//! The emulated fleet of `berth dev`: one DPS instance, two hubs and connected devices on the first.
+//! The emulated fleet of `berth dev`: one DPS instance, two hubs, connected devices on the first, and a Traffic
+//! Manager profile.
 
 use std::path::Path;
 use std::time::Duration;
@@ -19,7 +20,7 @@ pub(super) const HUBS: [&str; 2] = ["prod-1.azure-devices.net", "prod-2.azure-de
 pub(super) const DPS: &str = "example-dps.azure-devices-provisioning.net";
 pub(super) const SCOPE: &str = "0ne00112233";
 pub(super) const GROUP: &str = "meters";
-/// The bearer token that the hubs and DPS accept. It is a public test value.
+/// The bearer token that the hubs, DPS and Resource Manager accept. It is a public test value.
 pub(super) const TOKEN: &str = "dev";
 const PREFIX: &str = "meter-";
 /// A moving device is on neither hub for this long.
@@ -60,6 +61,16 @@ pub(super) async fn start(
         retry_after_s = 1
         hubs = [{{ host = '{first}' }}, {{ host = '{second}' }}]
         policies = [{{ name = 'provisioningserviceowner', primary_key = '{KEY}' }}]
+
+        [[profiles]]
+        subscription = 'dev'
+        resource_group = 'apps'
+        name = 'portal'
+        ttl = 1
+        endpoints = [
+            {{ name = 'stamp-1', target = 'stamp-1.example.net' }},
+            {{ name = 'stamp-2', target = 'stamp-2.example.net', enabled = false }},
+        ]
 
         [[fleets]]
         id_scope = '{SCOPE}'

@@ -12,6 +12,7 @@ use berth_commands::failure::Failure;
 use berth_commands::screen::Screen;
 
 use super::addresses::NodeAddresses;
+use super::fleet::TOKEN;
 use super::os_error;
 use crate::testbed::gateway::write_file;
 use crate::testbed::poll::Poller;
@@ -41,10 +42,13 @@ impl Nodes {
         let peers = Vec::from_iter(nodes.iter().map(|node| format!("{}={}", node.name, node.peer)));
         let settings = azure.settings();
         let authority_file = settings.authority_file.unwrap_or_default().display().to_string();
+        let arm_credential = format!("token-file:{}", write_file(dir, "arm-token", TOKEN)?.display());
         let config = toml::toml! {
             bootstrap = (peers.join(","))
             [azure]
             authority_file = authority_file
+            arm_credential = arm_credential
+            traffic_margin_seconds = 1
             all_at = (settings.all_at.unwrap_or_default())
             hub_credentials = (settings.hub_credentials.unwrap_or_default())
         };

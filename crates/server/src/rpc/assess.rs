@@ -125,7 +125,7 @@ impl Api {
         if request.pairs.is_empty() {
             return Vec::new();
         }
-        if !self.has_arm_credential {
+        if self.arm.is_none() {
             let kind = CheckKind::NotConfigured.as_str().to_owned();
             let fix = "set it to an identity with the Reader role".to_owned();
             return vec![v1::Check { kind, fix, ..target_not_checked("azure.arm_credential is not set") }];
@@ -143,7 +143,7 @@ impl Api {
     fn target_risk(&self, check: &v1::Check) -> Option<Risk> {
         let severity = match check.status() {
             // The credential is optional, so only a plan mentions that it is missing.
-            _ if !self.has_arm_credential => Severity::Note,
+            _ if self.arm.is_none() => Severity::Note,
             v1::CheckStatus::Problem => Severity::Problem,
             _ => Severity::Warning,
         };

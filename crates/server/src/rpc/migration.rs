@@ -11,6 +11,7 @@ mod preflight;
 mod risks;
 mod rollback_plan;
 mod stage;
+mod traffic;
 mod watch;
 
 use berth_consensus::directory::data_loss;
@@ -76,13 +77,14 @@ impl MigrationService for Api {
         &self,
         request: Request<v1::CreateMigrationRequest>,
     ) -> Result<Response<v1::CreateMigrationResponse>, Status> {
+        let within = traffic::time_limit(request.metadata());
         let actor = request_actor(&request);
         let request = request.into_inner();
         let mut write =
             WriteContext::parse(actor.clone(), &request.request_id, &request.reason, request.validate_only)?;
         let mut spec = migration_spec_from(&request.display_name, request.spec)?;
         audit::note_object("migrations", audit::describe_spec(&spec));
-        self.unless_repeat(&write, self.check_traffic(&spec, "spec.traffic"))?;
+        self.unless_repeat(&write, self.check_traffic(&spec, "spec.traffic", within).await.map(drop))?;
         let plan = match request.plan_token.as_str() {
             "" => None,
             token => {
@@ -111,12 +113,13 @@ impl MigrationService for Api {
         &self,
         request: Request<v1::EvacuateRequest>,
     ) -> Result<Response<v1::EvacuateResponse>, Status> {
+        let within = traffic::time_limit(request.metadata());
         let actor = request_actor(&request);
         let request = request.into_inner();
         let write = WriteContext::parse(actor, &request.request_id, &request.reason, request.validate_only)?;
         let spec = evacuation_from(&request)?;
         audit::note_object("migrations", audit::describe_spec(&spec));
-        self.unless_repeat(&write, self.check_traffic(&spec, "traffic"))?;
+        self.unless_repeat(&write, self.check_traffic(&spec, "traffic", within).await.map(drop))?;
         if !self.is_repeat(&write)? {
             self.unless_repeat(&write, self.check_capacity(&spec).await)?;
         }
@@ -366,17 +369,6 @@ impl Api {
     /// Ignores a failed check if the request has been applied. Its own first attempt may have caused the failure.
     fn unless_repeat(&self, write: &WriteContext, checked: Result<(), ApiError>) -> Result<(), ApiError> {
         if checked.is_err() && self.is_repeat(write)? { Ok(()) } else { checked }
-    }
-
-    /// Rejects Traffic Manager steps if no credential is configured. Assumes that all nodes have the same
-    /// configuration.
-    fn check_traffic(&self, spec: &MigrationSpec, field: &str) -> Result<(), ApiError> {
-        if spec.traffic.is_empty() || self.has_arm_credential {
-            return Ok(());
-        }
-        let problem = "needs a credential for Azure Resource Manager: set `arm_credential` in [azure] on every node, as \
-                       file:PATH or env:NAME";
-        Err(ApiError::invalid(field, problem))
     }
 
     /// Rejects a migration whose target lacks capacity, before anything is written.

@@ -11,7 +11,7 @@ use berth_consensus::raft::{
 };
 use berth_edge::audit::AuditLog;
 use berth_edge::listener::{self, AccessControl, BoundPort, Listener};
-use berth_migrate::Migrator;
+use berth_migrate::{ArmClient, Migrator};
 use berth_reconcile::hook::Hook;
 use berth_reconcile::{Doctor, NodeContext, Quotas, Reconciler};
 use berth_store::log::LogStore;
@@ -93,6 +93,7 @@ struct Workers {
     backups: BackupSource,
     reconciler: Reconciler,
     migrator: Arc<Migrator>,
+    plan_arm: Option<ArmClient>,
     doctor: Arc<Doctor>,
     corruption: watch::Sender<Option<String>>,
 }
@@ -304,6 +305,7 @@ impl Starter {
         let doctor =
             Arc::new(Doctor::new(reconciler.clone(), &config.azure, self.loaded.hub_credentials.clone())?);
         let migrator = Migrator::new(reconciler.clone(), Arc::clone(&doctor));
+        let plan_arm = self.loaded.arm.as_ref().map(ArmClient::for_plans);
         monitor.migrator.get_or_init(|| Arc::clone(&migrator));
 
         let corruption = watch::Sender::new(None);
@@ -331,7 +333,7 @@ impl Starter {
         for task in reconciler.tasks(config.azure.sweep_every).into_iter().chain(moving) {
             tasks.spawn(task);
         }
-        Ok(Workers { monitor, backups, reconciler, migrator, doctor, corruption })
+        Ok(Workers { monitor, backups, reconciler, migrator, plan_arm, doctor, corruption })
     }
 
     /// Builds the API, and accepts clients.
@@ -345,13 +347,14 @@ impl Starter {
         let Self { config, loaded, metrics, audit, access, hook, health, stop, mut listeners, tasks, .. } =
             self;
         let Replica { raft, machine, directory, leader_link, .. } = replica;
-        let Workers { monitor, backups, reconciler, migrator, doctor, corruption } = workers;
+        let Workers { monitor, backups, reconciler, migrator, plan_arm, doctor, corruption } = workers;
 
         let api = Arc::new(Api::new(
             directory.clone(),
             reconciler.clone(),
             Arc::clone(&migrator),
             doctor,
+            plan_arm,
             &config.azure,
             config.history_bytes,
         ));

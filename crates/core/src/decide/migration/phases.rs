@@ -231,7 +231,9 @@ impl<'v, V: View> StepContext<'v, V> {
             return self.accept(draft, Vec::new());
         }
         let tally = self.migration.tally();
+        let abandons_traffic = self.migration.is_paused_by_traffic() && self.view.feature_level() >= 9;
         let stragglers = match self.phase() {
+            Phase::Paused if abandons_traffic => tally.total().saturating_sub(tally.settled()),
             Phase::Settling => tally.total().saturating_sub(tally.settled()),
             Phase::Moving if self.migration.is_all_released() => {
                 tally.total().saturating_sub(tally.settled())
@@ -243,6 +245,11 @@ impl<'v, V: View> StepContext<'v, V> {
                     && self.migration.is_all_released() =>
             {
                 tally.total().saturating_sub(tally.settled())
+            }
+            Phase::Paused if self.migration.is_paused_by_traffic() => {
+                let advice = "abandoning a Traffic Manager step needs feature level 9; upgrade all nodes and wait \
+                              ten minutes, or fix the endpoint";
+                return Err(self.wrong_phase("completed", advice));
             }
             Phase::RollingBack => tally.not_returned(),
             _ => {
@@ -266,8 +273,10 @@ impl<'v, V: View> StepContext<'v, V> {
         let mut draft = self.draft();
         if self.phase() != Phase::RollingBack {
             self.enter(&mut draft, Phase::Completing);
-            // A pause stops the writes of enrollments, perhaps because the target is being vacated.
-            if self.phase() == Phase::Paused && self.migration.awaits_retired() {
+            if abandons_traffic {
+                self.abandon_pending_steps(&mut draft);
+            } else if self.phase() == Phase::Paused && self.migration.awaits_retired() {
+                // A handover's pause stops the writes of enrollments, perhaps because the target is being vacated.
                 self.stop_waiting(&mut draft);
             }
             if self.migration.spec.mode == Mode::Handover {

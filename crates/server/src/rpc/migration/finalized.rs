@@ -12,7 +12,7 @@ use berth_edge::scan_pool;
 use berth_proto::convert::migration_message;
 use berth_proto::error::ApiError;
 use berth_proto::v1;
-use berth_reconcile::has_dps;
+use berth_reconcile::{feature_level, has_dps};
 use berth_store::machine::{RowDamage, Snapshot};
 use parking_lot::Mutex;
 
@@ -37,6 +37,10 @@ impl Api {
         migration: &Migration,
     ) -> Result<v1::Migration, ApiError> {
         let (head, mut message) = (&migration.head, migration_message(snapshot.topology(), migration));
+        if migration.is_paused_by_traffic() && feature_level(snapshot) >= 9 {
+            use v1::MigrationVerb::{Complete, Resume, RollBack};
+            message.next_steps = vec![Resume.into(), Complete.into(), RollBack.into()];
+        }
         if migration.spec.mode != Mode::CutOver || !matches!(head.phase, Phase::Completing | Phase::Completed)
         {
             return Ok(message);

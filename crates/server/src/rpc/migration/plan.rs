@@ -91,7 +91,7 @@ impl Api {
         let obstacles = obstacles(&snapshot, &spec, &plan)?;
         drop(fresh);
         let mut message = self.assess_plan(snapshot, &spec, None, &mut plan, start.enrollments_max).await;
-        message.obstacles = obstacles.into_iter().map(Into::into).collect();
+        message.obstacles.extend(obstacles.into_iter().map(Into::into));
         let token = PlanToken {
             revision,
             inputs_hash,

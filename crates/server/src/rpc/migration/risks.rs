@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use berth_core::migration::{Conflict, MigrationSpec};
 use berth_core::plan::Plan;
-use berth_core::risk::{Affected, RiskKind, open_migrations};
+use berth_core::risk::{Affected, Risk, RiskKind, open_migrations};
 use berth_core::{DeviceId, MigrationNo, PlaceState};
 use berth_proto::convert::{
     CONFLICT_RISKS, duration_message, pair_message, plan_message, risk_message, split_risks,
@@ -13,6 +13,7 @@ use berth_proto::convert::{
 use berth_proto::{internal as peer, v1};
 use berth_store::machine::Snapshot;
 
+use super::traffic::TIME_LIMIT;
 use crate::rpc::Api;
 
 /// The kinds that `PlannedUnreachable.notes` repeats, in its order. `warnings` repeats the others.
@@ -21,7 +22,7 @@ const UNREACHABLE_NOTES: [RiskKind; 3] = [RiskKind::Unreachable, RiskKind::Sourc
 impl Api {
     /// Surveys the move in Azure, and returns the plan with its risks. Also updates the estimates in `plan`.
     ///
-    /// `migration` is set if the migration already exists.
+    /// `migration` is set if the migration already exists. Otherwise the caller adds the directory's obstacles.
     pub(super) async fn assess_plan(
         &self,
         snapshot: Snapshot,
@@ -32,18 +33,28 @@ impl Api {
     ) -> v1::MigrationPlan {
         let topology = &Arc::clone(&snapshot.meta().topology);
         let request = survey_request(&snapshot, spec, migration, plan, sample_size);
-        let mut overlaps = Vec::new();
+        let mut risks = Vec::new();
         if migration.is_none() {
-            overlaps.extend(open_migrations(topology, snapshot.migrations(), spec));
+            risks.extend(open_migrations(topology, snapshot.migrations(), spec));
         }
         // The snapshot must not stay pinned while Azure responds.
         drop(snapshot);
-        let inspection = self.inspect(request).await;
+        let (inspection, endpoints) =
+            tokio::join!(self.inspect(request), self.check_traffic(spec, "spec.traffic", TIME_LIMIT));
+        let mut obstacles = Vec::new();
+        match endpoints {
+            Ok(warnings) => risks.extend(warnings),
+            Err(error) if migration.is_none() => obstacles.push(error.into()),
+            Err(error) => risks.push(Risk::new(RiskKind::Other, error.to_string())),
+        }
         plan.estimate(topology, &self.reconciler.quotas.0, inspection.mix());
         let switch = plan.switch(spec);
-        let assessment = self.assess(inspection, switch, [plan.advice.clone(), overlaps].concat());
+        let assessment = self.assess(inspection, switch, [plan.advice.clone(), risks].concat());
 
         let mut message = plan_message(plan);
+        if migration.is_none() {
+            message.obstacles = obstacles;
+        }
         let mut findings = assessment.findings;
         add_sampled_conflicts(&mut message, plan, &findings);
         add_directory_risks(&mut findings, plan, &assessment.enrollments.clone().unwrap_or_default());
