@@ -3,6 +3,7 @@
 //! Nothing is stored. Each result compares the groups' last known settings with a census, so it ends when either changes.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use berth_core::migration::{Migration, Phase};
@@ -21,7 +22,7 @@ use crate::pointing::restoring_migration;
 const ROUND_INTERVAL: Duration = Duration::from_mins(1);
 /// Each round reads the groups for this long after a migration, because operators restore them then.
 const WATCHED_FOR_MS: u64 = 3_600_000;
-/// Later, one in this many rounds reads the groups of a scope that has a warning.
+/// For as long after a client has seen a warning, one in this many rounds reads the groups of its scope.
 const WARNED_ROUNDS: u64 = 5;
 /// Time for the reads of a balance. It must be shorter than a follower's timeout for forwarded calls.
 const READ_TIME_MAX: Duration = Duration::from_secs(2);
@@ -29,6 +30,11 @@ const WARNINGS_MAX: usize = 1_000;
 
 /// Returns a warning for each group that has devices on hubs that it excludes. It makes no Azure call.
 pub async fn warnings(term: &Term, groups: &Groups) -> Vec<(ScopeNo, Risk)> {
+    groups.asked_ms.store(term.clock.now_ms(), Ordering::Relaxed);
+    find_warnings(term, groups).await
+}
+
+async fn find_warnings(term: &Term, groups: &Groups) -> Vec<(ScopeNo, Risk)> {
     let snapshot = term.directory.newest();
     let mut suspects = known_groups(term, &snapshot);
     suspects.retain(|(_, group)| excludes_used_hub(&snapshot, group));
@@ -83,7 +89,8 @@ fn warning(snapshot: &Snapshot, census: &Census, scope: &Scope, group: &GroupRow
 pub async fn watch(term: &Term, groups: &Groups) {
     for round in 0_u64.. {
         term.clock.idle(ROUND_INTERVAL).await;
-        let warnings = warnings(term, groups).await;
+        let warnings = find_warnings(term, groups).await;
+        let is_seen = term.clock.now_ms() < groups.asked_ms.load(Ordering::Relaxed) + WATCHED_FOR_MS;
         let snapshot = term.directory.newest();
         let has_just_ended = |migration: &&Migration| {
             migration.head.phase.is_terminal() && migration.is_recent(term.clock.now_ms(), WATCHED_FOR_MS)
@@ -93,7 +100,8 @@ pub async fn watch(term: &Term, groups: &Groups) {
             let has_moved = scope.linked_hubs.iter().any(|hub| {
                 ended.iter().any(|migration| migration.spec.is_at_target(snapshot.topology(), *hub))
             });
-            let is_warned = round % WARNED_ROUNDS == 0 && warnings.iter().any(|(no, _)| *no == scope.no);
+            let is_warned =
+                is_seen && round % WARNED_ROUNDS == 0 && warnings.iter().any(|(no, _)| *no == scope.no);
             let may_have_groups =
                 term.group_index.settings(scope.no).is_none_or(|rows| rows.iter().any(follows_hub_list));
             scope.has_dps() && may_have_groups && (has_moved || is_warned)

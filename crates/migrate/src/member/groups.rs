@@ -7,6 +7,7 @@ mod listings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use berth_core::member_check::{
@@ -51,6 +52,8 @@ pub struct Groups {
     reasons: Arc<Reasons>,
     doctor: Arc<Doctor>,
     pub census: Arc<SharedCensus>,
+    /// Unix time at which a client last asked for the warnings about groups.
+    pub asked_ms: AtomicU64,
     /// A read of a scope's groups holds their lock, so concurrent checks share that read.
     scopes: parking_lot::Mutex<BTreeMap<ScopeNo, Arc<Mutex<ScopeGroups>>>>,
 }
@@ -59,6 +62,7 @@ impl Groups {
     pub fn new(term: Arc<Term>, ids: RegistrationIds, reasons: Arc<Reasons>, doctor: Arc<Doctor>) -> Self {
         Self {
             census: SharedCensus::new(Arc::clone(&term)),
+            asked_ms: AtomicU64::new(0),
             term,
             ids,
             reasons,
