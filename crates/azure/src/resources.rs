@@ -58,7 +58,7 @@ pub struct DpsProperties {
     pub allocation_policy: Option<String>,
 }
 
-/// A hub link. Its connection string is deliberately not read.
+/// A hub link. Its connection string is deliberately not stored.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct LinkedHub {
@@ -66,13 +66,22 @@ pub struct LinkedHub {
     pub name: String,
     /// DPS assigns no device to the hub if this is `Some(false)`.
     pub apply_allocation_policy: Option<bool>,
+    /// Only newer API versions have this field.
     authentication_type: Option<String>,
+    #[serde(default, rename = "connectionString", deserialize_with = "is_filled")]
+    has_connection_string: bool,
+}
+
+fn is_filled<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
+    Ok(Option::<String>::deserialize(deserializer)?.is_some_and(|text| !text.is_empty()))
 }
 
 impl LinkedHub {
     /// Returns true if DPS calls the hub with a shared access policy, and not with a managed identity.
     pub fn uses_key(&self) -> bool {
-        self.authentication_type.as_ref().is_none_or(|kind| kind.eq_ignore_ascii_case("KeyBased"))
+        self.authentication_type
+            .as_ref()
+            .map_or(self.has_connection_string, |kind| kind.eq_ignore_ascii_case("KeyBased"))
     }
 }
 

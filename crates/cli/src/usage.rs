@@ -77,7 +77,7 @@ fn hint(parent: &str, typed: &str) -> Option<&'static str> {
             "`berth history ID` shows a device's changes; `berth migrate status` shows a migration's history"
         }
         ("berth" | "hub" | "stamp", "move" | "mv") => {
-            "`berth device move ID --to HUB` moves one device; `berth migrate` moves many"
+            "`berth migrate run ID --to HUB` moves a device; `--from HUB` instead of the ID moves all devices of a hub"
         }
         ("berth" | "device", "add" | "create" | "put" | "set" | "update" | "assign") => {
             "`berth device assign ID --hub HUB` creates or updates a device"

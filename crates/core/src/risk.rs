@@ -72,6 +72,9 @@ kinds! {
     TargetCheck = "TARGET_CHECK", Warning;
     OtherScope = "OTHER_SCOPE", Warning;
     NotConnected = "NOT_CONNECTED", Warning;
+    RoutesLeft = "ROUTES_LEFT", Warning;
+    Unmapped = "UNMAPPED", Warning;
+    ChildrenLeft = "CHILDREN_LEFT", Warning;
     NotChecked =  "NOT_CHECKED", Warning;
     Other = "OTHER", Warning;
     StartBlocked = "START_BLOCKED", Advice;

@@ -107,8 +107,8 @@ impl Canaries {
         let no = migration.head.no;
         let verb = if migration.is_all_released() { "complete" } else { "release" };
         let text = format!(
-            "`{example}` has registered but not connected ({connected} of {} connected); check that firmware and firewalls \
-             allow the target; if the devices work, `berth migrate {verb} {no}` overrides this",
+            "`{example}` has registered but not connected ({connected} of {} connected); Azure can show a connection five minutes \
+             late; after that, check that firmware and firewalls allow the target; if the devices work, `berth migrate {verb} {no}` overrides this",
             counted(arrived.into(), "sampled device")
         );
         Some(Risk {

@@ -184,7 +184,7 @@ async fn scope_of_the_source_must_link_the_target() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn link_with_an_identity_needs_no_key() {
     let (azure, cluster) = start(1, &[]).await;
-    let link = json!({ "name": hub("new"), "authenticationType": "SystemAssigned" });
+    let link = json!({ "name": hub("new"), "connectionString": "" });
     azure.set_properties(&dps(1), json!({ "iotHubs": [link, { "name": hub("old") }] })).await;
     for name in ["old", "new"] {
         azure.set_properties(&hub(name), json!({ "disableLocalAuth": true })).await;

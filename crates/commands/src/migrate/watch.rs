@@ -136,7 +136,7 @@ pub(super) async fn run(
         });
     }
     if too_few_connected(observed.canaries_connected, observed.canaries_arrived) {
-        screen.print_diagnostic("warning: most sampled devices have registered, but not connected; check them before you complete the migration");
+        screen.print_diagnostic("warning: most sampled devices have registered, but not connected; Azure can show a connection five minutes late, so check them again before you complete the migration");
     }
     let is_done = migration.phase() == v1::MigrationPhase::Completed
         || awaits_auto_completion(&migration)

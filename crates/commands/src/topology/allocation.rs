@@ -30,6 +30,9 @@ pub(super) async fn advise(
         "warning: DPS is unchanged and may still assign devices there, unless they use the allocation hook. To stop that:"
     });
     commands.iter().for_each(|command| screen.print_note(&format!("  {command}")));
+    screen.print_note(
+        "  # If DPS has keys turned off, or links a hub by identity, use the portal: `az` can reset both.",
+    );
 }
 
 async fn commands(

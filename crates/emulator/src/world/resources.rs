@@ -35,7 +35,9 @@ impl Resource {
             Self::new("IotHubs", &hub.host, json, &hub.resource)
         });
         let instances = config.dps.iter().map(|dps| {
-            let hubs: Value = dps.hubs.iter().map(|link| json!({ "name": link.host })).collect();
+            // Azure masks the key of a link.
+            let masked = |host| format!("HostName={host};SharedAccessKeyName=iothubowner;SharedAccessKey=****");
+            let hubs: Value = dps.hubs.iter().map(|link| json!({ "name": link.host, "connectionString": masked(&link.host) })).collect();
             let policy = format!("{:?}", dps.allocation);
 let properties = json!({ "idScope": dps.id_scope, "allocationPolicy": policy, "serviceOperationsHostName": dps.host, "iotHubs": hubs });
             Self::new("provisioningServices", &dps.host, json!({ "properties": properties }), &dps.resource)

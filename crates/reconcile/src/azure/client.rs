@@ -270,7 +270,7 @@ impl Authority for AzureAuthority {
             match self.hub(hub).await?.invoke(&azure_id, &call).await {
                 Ok(response) if response.status < 400 => Ok(()),
                 Ok(response) => Err(AuthorityError::Undelivered(format!(
-                    "the device responded with status {}",
+                    "the device answered the method `{method}` with status {}; check that its firmware has this method",
                     response.status
                 ))),
                 Err(error)
