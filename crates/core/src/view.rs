@@ -30,7 +30,8 @@ pub const REPLIES_MAX: u64 = 262_144;
 /// - Level 8: [`crate::MigrationAction::RecordUnreadable`], [`crate::MigrationAction::Remember`],
 ///   changes of a device's scope, [`crate::Learn::overrides`],
 ///   [retired](Mapping::is_retired) devices, and DPS evidence for the confirmed members of a cut-over.
-/// - Level 9: a retired device is [a member](crate::migration::Member::is_retired) of a migration.
+/// - Level 9: a retired device is [a member](crate::migration::Member::is_retired) of a migration. An operator's `complete`
+///   abandons a cut-over's failed Traffic Manager step.
 pub const FEATURE_LEVEL: u32 = 9;
 
 /// Maximum time by which a request ID may be ahead of the leader's clock. Evicting an ID from the far future

@@ -84,7 +84,10 @@ impl MigrationService for Api {
             WriteContext::parse(actor.clone(), &request.request_id, &request.reason, request.validate_only)?;
         let mut spec = migration_spec_from(&request.display_name, request.spec)?;
         audit::note_object("migrations", audit::describe_spec(&spec));
-        self.unless_repeat(&write, self.check_traffic(&spec, "spec.traffic", within).await.map(drop))?;
+        // The operator can still create an endpoint before a manual start.
+        if spec.is_automatic || self.arm.is_none() {
+            self.unless_repeat(&write, self.check_traffic(&spec, "spec.traffic", within).await.map(drop))?;
+        }
         let plan = match request.plan_token.as_str() {
             "" => None,
             token => {

@@ -218,10 +218,15 @@ fn describe(
             options = (pending > 0).then(|| {
                 widgets::field("stragglers", "Members that may be left behind", &allowed.to_string(), &hint)
             });
-            let effect = format!(
+            let mut effect = format!(
                 "The migration ends with {}. It cannot be rolled back afterwards.",
                 counted(pending, "straggler")
             );
+            if berth_json::progress::traffic_caveat(migration).is_some() {
+                effect.push_str(
+                    " Berth abandons the remaining Traffic Manager changes, so make them yourself.",
+                );
+            }
             (Some(Action::Complete { stragglers_max: allowed }), effect)
         }
         Verb::Forget => (

@@ -31,7 +31,12 @@ impl Staging<'_> {
             .iter()
             .any(|conflict| matches!(conflict.class(), Unknown | InMigration | AtTarget | NoHub))
         {
-            let obstacle = plan.obstacles.into_iter().next().map(ApiError::from);
+            // A missing Traffic Manager endpoint does not stop the staging.
+            let obstacle = plan
+                .obstacles
+                .into_iter()
+                .map(ApiError::from)
+                .find(|error| matches!(error, ApiError::Rejected(_)));
             return obstacle.map_or(Ok(()), |error| Err(Failure::refused(error.to_string())));
         }
         // A plan has only a few samples per conflict. Read every device to report all rejected lines.
