@@ -3,6 +3,7 @@
 //! All tests use S1 quotas and pages of 100 rows. `BERTH_DEVICES=20000` runs them at full size, and `--nocapture` shows their figures.
 
 mod absence;
+mod advice;
 mod canaries;
 mod costs;
 mod counts;
@@ -16,6 +17,8 @@ mod retired_members;
 mod scopes;
 mod split_groups;
 mod stories;
+mod unmoved;
+mod without_dps;
 
 use std::time::Duration;
 

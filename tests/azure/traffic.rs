@@ -420,7 +420,7 @@ async fn unknown_endpoint_stops_every_command_before_any_change() {
     let test = TrafficTest::start().await;
     for command in [
         "migrate plan --from s --cut-over",
-        "migrate create --from s",
+        "migrate create --from s --automatic",
         "migrate run --from s --cut-over",
         "evacuate s --reason fire --dry-run",
         "evacuate s --reason fire",
@@ -461,5 +461,13 @@ async fn typo_that_the_plan_missed_changes_no_endpoint_and_can_be_abandoned() {
     test.base.wait_for_phase(v1::MigrationPhase::Completed).await;
     assert!(test.base.bed.berth("migrate status 1").await.contains("were abandoned"));
     assert_eq!(test.base.calls(PATCH), 0);
+    test.base.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn manual_migration_can_precede_its_endpoint() {
+    let test = TrafficTest::start().await;
+    let output = test.base.bed.berth(&format!("migrate create --from s --to t {TYPO}")).await;
+    assert!(output.contains("create the endpoint"), "{output}");
     test.base.stop().await;
 }

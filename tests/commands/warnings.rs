@@ -186,7 +186,11 @@ fn state_change_prints_the_command_that_dps_needs() {
         );
         assert!(output.err.contains("this lists its names: az iot dps show"), "{line}");
         assert!(output.err.contains("use the portal"), "{line}");
-assert_eq!(Vec::from_iter(output.err.lines().skip(1).filter(|line| !line.starts_with("  #"))), [expected], "{line}");
+        assert_eq!(
+            Vec::from_iter(output.err.lines().skip(1).filter(|line| !line.starts_with("  #"))),
+            [expected],
+            "{line}"
+        );
     }
     for line in ["hub cordon h3.example", "hub update h2.example --units 2"] {
         assert_eq!(bed.berth(&split_args(line)).err, "", "{line}");

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal;
 
 use berth_client::v1;
+use berth_core::reachability::Diagnosis;
 use berth_json::reconcile::{AzureBudget, Drift, Reconciled};
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -219,6 +220,7 @@ async fn drift(common: &GlobalArgs, args: DriftArgs, screen: &mut Screen) -> Res
             };
             screen.print_list(&DRIFT_COLUMNS, &rows)?;
             print_advice(&rows, screen)?;
+            explain_other_ids(&client, &rows, screen).await;
             notes.iter().try_for_each(|note| screen.print_text(note))?;
             if screen.format == Format::Table && !rows.is_empty() {
                 screen.flush()?;
@@ -236,6 +238,22 @@ async fn drift(common: &GlobalArgs, args: DriftArgs, screen: &mut Screen) -> Res
                 ));
             }
             return Ok(EXIT_DONE);
+        }
+    }
+}
+
+/// Explains the first duplicates whose registrations name other devices. A record of the list has no field for that ID.
+async fn explain_other_ids(client: &berth_client::Client, rows: &[Drift], screen: &mut Screen) {
+    let duplicates = rows.iter().filter(|drift| {
+        drift.class.number() == v1::DriftClass::Duplicate as i32
+            && !drift.second_identity
+            && drift.ours.status.is_some()
+    });
+    for Drift { device_id, .. } in duplicates.take(CLASS_ROWS_MAX) {
+        if let Some(diagnosis) = observations::explain(client, device_id).await
+            && diagnosis.kind == Diagnosis::OTHER_ID
+        {
+            screen.print_diagnostic(&format!("{device_id}: {}; {}", diagnosis.summary, diagnosis.next_step));
         }
     }
 }

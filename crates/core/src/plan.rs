@@ -170,10 +170,17 @@ pub struct Plan {
     pub advice: Vec<Risk>,
     /// Reasons why staging would fail now.
     pub obstacles: Vec<Rejection>,
+    /// See [`Planner::listed`].
+    listed: BTreeSet<u64>,
     workload: Workload,
 }
 
 impl Plan {
+    /// Returns true if the plan's list of devices has this one.
+    pub fn lists(&self, device: &DeviceId) -> bool {
+        self.listed.contains(&stable_hash(device, LISTED_SALT))
+    }
+
     /// Sets the limits, the durations and the advice that quotes them, for members with this mix of enrollments.
     pub fn estimate(&mut self, topology: &Topology, quotas: &QuotaConfig, mix: EnrollmentMix) {
         self.workload.mix = mix;
@@ -537,6 +544,7 @@ impl Planner {
             members: self.members,
             digest: self.digest,
             conflicts: self.conflicts,
+            listed: self.listed,
             retired: self.retired,
             enrollment_sample: if self.retired == self.members {
                 self.retired_sample

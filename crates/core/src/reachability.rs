@@ -2,7 +2,7 @@
 
 use crate::hop::Health;
 use crate::reconcile::{Drift, DriftClass};
-use crate::{HubName, MigrationNo, Status};
+use crate::{DeviceId, HubName, MigrationNo, Status};
 
 /// The state of a device at its mapped hub.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -26,6 +26,8 @@ pub struct Facts {
     pub health: Health,
     /// The difference between the mapping and the DPS record.
     pub drift: Option<Drift>,
+    /// The other device that the DPS record names.
+    pub rival: Option<DeviceId>,
     pub registration_failure: Option<String>,
     /// The last sighting, with its age in seconds.
     pub sighting: Option<(Sighting, u64)>,
@@ -44,6 +46,7 @@ pub struct Diagnosis {
 
 impl Diagnosis {
     pub const CONNECTED: &str = "CONNECTED";
+    pub const OTHER_ID: &str = "OTHER_ID";
     pub const NOT_CHECKED: &str = "NOT_CHECKED";
 
     fn new(kind: &'static str, summary: String, next_step: impl Into<String>) -> Self {
@@ -65,6 +68,18 @@ impl Facts {
             return disabled(hub, None);
         }
         let is_connected = sighting == Some(&Sighting::Connected);
+        if let Some(rival) = &self.rival
+            && !is_connected
+        {
+            let summary = format!(
+                "its registration in DPS belongs to the device ID `{rival}`, and IDs are case-sensitive"
+            );
+            let next_step = format!(
+                "keep the enrollment; if both IDs mean one device, run `berth device remove {}` and then `berth reconcile sweep`",
+                self.operand
+            );
+            return Diagnosis::new(Diagnosis::OTHER_ID, summary, next_step);
+        }
         let other_hub = self
             .drift
             .as_ref()
@@ -83,7 +98,7 @@ impl Facts {
             };
             return Diagnosis::new(
                 "OTHER_HUB",
-                format!("lookups name {hub}, but DPS has the device on {other}"),
+                format!("lookups name {hub}, but Azure has the device on {other}"),
                 next_step,
             );
         }
@@ -147,7 +162,9 @@ impl Facts {
             Some(DriftClass::Disabled) => "enable its enrollment, because DPS refuses to register it",
             Some(DriftClass::Orphan) => "enroll it, because DPS does not know it",
             _ if *sighting == Sighting::Missing => "make the device register again",
-            _ => "check its power and network, and that its firewall and firmware allow this host name",
+            _ => {
+                "check its power and network, and that its firewall and firmware allow this host name; Azure can show a connection five minutes late"
+            }
         };
         match sighting {
             Sighting::Connected => Diagnosis::new(

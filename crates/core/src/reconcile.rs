@@ -13,16 +13,18 @@ mod enrollment;
 mod judge;
 mod registry;
 mod scopes;
+mod without_dps;
 
 use std::collections::BTreeMap;
 
-pub use adopt::adopt;
+pub use adopt::{adopt, adopt_orphan};
 pub use enrollment::{
     EnrollmentVerdict, event_after_restore, judge_enrollment, judge_member_enrollment, judge_removed_member,
     judge_retired_in_group,
 };
 pub use judge::judge;
 pub use scopes::{OtherScope, judge_other_scope};
+pub use without_dps::{Presence, expected_move, locate};
 
 use crate::migration::MoveKind;
 use crate::{

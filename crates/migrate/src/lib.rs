@@ -28,6 +28,7 @@
 //! | `member` | Performs the reads that the state machine requests |
 //! | `nudge` | Asks a device to register again. A disconnect leaves a marker in the identity, so any leader can release it. |
 //! | `lookout` | Finds the members and stragglers that have moved without an instruction |
+//! | `without_dps` | Follows the members that the operator moves without DPS |
 //! | `left_behind` | Counts the devices that an evacuation has omitted |
 //! | `stragglers` | Check the devices that have left a migration, or are not at their mapped hub |
 //! | `split_groups` | Finds the groups that will undo a move or a balance |
@@ -37,7 +38,7 @@
 //! | `driver`, `worker` | Advance each migration through its phases, and move its members |
 //! | `migrator` | The entry point |
 //!
-//! Six schedules watch a device. None of them polls a retired member.
+//! Seven schedules watch a device. None of them polls a retired member.
 //!
 //! | Schedule | Devices | Interval | Budget | After a failed read |
 //! |---|---|---|---|---|
@@ -46,6 +47,7 @@
 //! | Turns (`worker/mover`) | The same | An eighth of the time since the last change, up to 70 min | The polls' share of DPS | The member stays due |
 //! | `lookout` | Members of groups, and stragglers | 10 s, doubling to 45 min; 2 min while a group allows the target | Pages of DPS or hub queries, whichever is faster | It repeats a page, and leaves a query's devices to their turns |
 //! | `stragglers` | Former members, absent members, and devices at another hub | 30 s, doubling to an hour; up to a day if `lookout` sees arrivals | The polls' share of DPS | The device waits for its next turn |
+//! | `without_dps` | Members of a handover that have no DPS | 5 s, doubling to 1 min | The destination's queries, and twin reads at both hubs | The next pass repeats it |
 //! | `canaries` | Sampled members that have arrived | An eighth of the time since the arrival, from 1 s to 10 min | The target's twin reads | The hold stays; only three refusals drop the canary |
 //!
 //! All progress is in the directory. The tasks hold only caches, cursors and timers, so a new leader just starts over.
@@ -83,6 +85,7 @@ mod status;
 mod stragglers;
 mod survey;
 mod traffic;
+mod without_dps;
 mod worker;
 
 pub use arm::ArmClient;

@@ -25,6 +25,7 @@ use crate::status::idle_rollback::ROLLBACK_IDLE_AFTER;
 use crate::stragglers::{StragglerChecks, devices_elsewhere};
 use crate::survey::survey_move;
 use crate::traffic::TrafficSwitcher;
+use crate::without_dps::follow_members;
 use crate::worker::move_members;
 use crate::{pointing, split_groups};
 
@@ -67,11 +68,12 @@ impl Migrator {
         arm: Option<ArmClient>,
         traffic_margin: Duration,
         audit: AuditLog,
-    ) -> [BoxFuture<'static, ()>; 8] {
+    ) -> [BoxFuture<'static, ()>; 9] {
         let arm = arm.map(Arc::new);
         [
             self.task(move |moves| Driver::new(&moves, traffic_margin).run()),
             self.task(move_members),
+            self.task(|moves| follow_members(Arc::clone(&moves.leader))),
             self.task(move |moves| {
                 TrafficSwitcher::new(Arc::clone(&moves.leader.term), arm.clone(), audit.clone()).run()
             }),

@@ -178,7 +178,12 @@ impl StragglerChecks {
     ) -> QueryResult<bool> {
         let scope =
             dps_address(&self.term.directory.newest(), device, mapping).map(|(scope, _)| scope.clone());
-        let Ok(scope) = scope else { return Ok(true) };
+        let Ok(scope) = scope else {
+            if need == Need::Arrival {
+                self.verifier.verify_without_dps(VerifyTrigger::Sweep, device, mapping).await?;
+            }
+            return Ok(true);
+        };
         if !schedule.is_enrollment_checked {
             let verification =
                 self.verifier.check_enrolled_hub(device, mapping.epoch, Priority::SparePair).await?;

@@ -7,6 +7,7 @@ mod dps;
 mod group_advice;
 
 pub mod twins;
+mod unmoved;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -132,14 +133,20 @@ impl MoveSurvey<'_> {
         let left_behind = drifted_to(self.term, &self.snapshot, &self.hubs(&request.evacuated));
         // A complete sample shows whether any member is in a group.
         let is_partial = !request.sample.is_empty() && request.population > FULL_SAMPLE_MAX;
-        let (_, with_modules, unmapped, groups, members) = tokio::join!(
-                    biased;
-                    join_all(probed.iter().map(|hub| self.probe(hub))),
-                    self.find_modules(),
-                    self.count_unmapped(&destinations),
-                    OptionFuture::from(is_partial.then(|| self.read_groups(&destinations))),
-        join_all(sample.map(|member| self.read_member(member))),
-                );
+        let read_origins = async {
+            let with_modules = self.find_modules().await;
+            let children = self.find_children(&origins, &with_modules).await;
+            (with_modules, children)
+        };
+        let (_, (with_modules, children), unknown, unmapped, groups, members) = tokio::join!(
+                            biased;
+                            join_all(probed.iter().map(|hub| self.probe(hub))),
+                            read_origins,
+        self.count_unknown(&origins),
+        self.count_unmapped(&destinations),
+                            OptionFuture::from(is_partial.then(|| self.read_groups(&destinations))),
+                join_all(sample.map(|member| self.read_member(member))),
+                        );
         if let Some(hub) = destinations.iter().chain(&origins).nth(PROBES_MAX) {
             self.note_gap(
                 format!("the health of {} and further hubs", hub.name),
@@ -162,13 +169,19 @@ impl MoveSurvey<'_> {
             groups => groups.unwrap_or_default(),
         };
         let advice = self.advise_on_groups(&groups, &members).await;
-        let risks = self.list_risks(&members, &enrollments, left_behind, unmapped, advice);
+        let unsampled = [
+            (RiskKind::LeftBehind, left_behind),
+            (RiskKind::TwinOverwritten, unmapped),
+            (RiskKind::Unmapped, unknown),
+        ];
+        let risks = self.list_risks(&members, &enrollments, unsampled, advice);
         let named = |is_wanted: fn(Health) -> bool| {
             origins.iter().filter(|hub| is_wanted(self.health(hub))).map(|hub| hub.name.to_string()).collect()
         };
         peer::MoveSurveyed {
             risks: risks.into_iter().map(risk_message).collect(),
             enrollments: (!members.is_empty()).then_some(enrollments),
+            children: children.into_iter().collect(),
             origins_down: named(Health::is_down),
             origins_up: named(Health::is_up),
             in_groups: members.iter().filter(|member| member.hop.enrollment.is_group).count() as u32,
@@ -243,16 +256,12 @@ impl MoveSurvey<'_> {
         &self,
         members: &[Member<'_>],
         enrollments: &v1::PlannedEnrollments,
-        left_behind: Affected,
-        unmapped: Affected,
+        unsampled: [(RiskKind, Affected); 3],
         group_advice: Option<Risk>,
     ) -> Vec<Risk> {
         let mut affected = self.tally(members, enrollments.read);
-        if left_behind.devices > 0 {
-            affected.entry(RiskKind::LeftBehind).or_insert(left_behind);
-        }
-        if unmapped.devices > 0 {
-            affected.entry(RiskKind::TwinOverwritten).or_insert(unmapped);
+        for (kind, devices) in unsampled.into_iter().filter(|(_, found)| found.devices > 0) {
+            affected.entry(kind).or_insert(devices);
         }
         if let Some(down) = affected.get_mut(&RiskKind::DestinationDown) {
             let hubs = down.destinations.iter().filter_map(|name| self.hub(name.as_str()));

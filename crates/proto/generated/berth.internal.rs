@@ -1626,7 +1626,7 @@ pub struct FetchSnapshotRequest {}
 pub struct ForwardRequest {
     #[prost(
         oneof = "forward_request::Call",
-        tags = "1, 2, 3, 5, 6, 7, 12, 13, 14, 20, 30"
+        tags = "1, 2, 3, 5, 6, 7, 12, 13, 14, 15, 20, 30"
     )]
     pub call: ::core::option::Option<forward_request::Call>,
 }
@@ -1661,6 +1661,9 @@ pub mod forward_request {
         /// Reads the hubs and some members of a planned move.
         #[prost(message, tag = "14")]
         SurveyMove(super::SurveyMove),
+        /// Finds the enrollment groups that keep a balance from its goal.
+        #[prost(message, tag = "15")]
+        FindSplitGroups(super::FindSplitGroups),
         /// Asks what the migration with this number waits for.
         #[prost(uint32, tag = "20")]
         ReadActivity(u32),
@@ -1748,7 +1751,10 @@ pub struct ForwardResponse {
     /// Set if the leader currently cannot verify any report for the scope.
     #[prost(message, optional, tag = "6")]
     pub no_leave: ::core::option::Option<NoLeave>,
-    #[prost(oneof = "forward_response::Answer", tags = "1, 2, 5, 7, 8, 12, 13, 14, 21")]
+    #[prost(
+        oneof = "forward_response::Answer",
+        tags = "1, 2, 5, 7, 8, 12, 13, 14, 15, 21"
+    )]
     pub answer: ::core::option::Option<forward_response::Answer>,
 }
 /// Nested message and enum types in `ForwardResponse`.
@@ -1779,6 +1785,9 @@ pub mod forward_response {
         /// The risks of a planned move.
         #[prost(message, tag = "14")]
         MoveSurveyed(super::MoveSurveyed),
+        /// The groups that keep a balance from its goal.
+        #[prost(message, tag = "15")]
+        SplitGroups(super::SplitGroups),
         /// Reads the quota that a migration waits for.
         #[prost(message, tag = "21")]
         Activity(super::MigrationActivity),
@@ -1824,6 +1833,9 @@ pub struct SurveyMove {
     /// Shortens the time limit.
     #[prost(bool, tag = "8")]
     pub is_urgent: bool,
+    /// Also looks for the children of gateways, and for the unmapped identities of an origin that the move empties.
+    #[prost(bool, tag = "9")]
+    pub finds_unmoved: bool,
 }
 /// Finds the enrollment groups that a balance needs on several hubs, although they have no webhook.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -1889,6 +1901,12 @@ pub struct MoveSurveyed {
     /// Number of sampled members whose individual enrollment has no keys to read.
     #[prost(uint32, tag = "6")]
     pub without_keys: u32,
+    /// Some children of IoT Edge gateways at the origins, each with its gateway. The caller knows which of them move.
+    #[prost(btree_map = "string, string", tag = "7")]
+    pub children: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
 }
 /// Learns missing registration IDs. Only nodes of earlier releases set its fields, and get an empty sample.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -10204,6 +10204,7 @@ pub mod migration_service_client {
         ///
         /// A cut-over fails with TRAFFIC_PENDING until its Traffic Manager changes have taken effect. A handover updates
         /// Traffic Manager after this call. If that update fails, a second call skips the remaining endpoints.
+        /// From feature level 9, this call also skips those of a cut-over that a failed update has paused.
         ///
         /// During a rollback, this call sets how many members may be left as stragglers. Endpoints that could not be restored
         /// are skipped and listed.
@@ -10477,6 +10478,7 @@ pub mod migration_service_server {
         ///
         /// A cut-over fails with TRAFFIC_PENDING until its Traffic Manager changes have taken effect. A handover updates
         /// Traffic Manager after this call. If that update fails, a second call skips the remaining endpoints.
+        /// From feature level 9, this call also skips those of a cut-over that a failed update has paused.
         ///
         /// During a rollback, this call sets how many members may be left as stragglers. Endpoints that could not be restored
         /// are skipped and listed.
@@ -13284,8 +13286,8 @@ pub struct ExplainDeviceResponse {
     /// Header with the revision of the read.
     #[prost(message, optional, tag = "1")]
     pub header: ::core::option::Option<ResponseHeader>,
-    /// `CONNECTED`, `NOT_CHECKED`, `DISCONNECTED`, `HUB_DOWN`, `SWITCHED`, `OTHER_HUB`, `DISABLED`, `RETIRED`, `NO_IDENTITY` or
-    /// `NOT_REGISTERED`. Later releases may add kinds.
+    /// `CONNECTED`, `NOT_CHECKED`, `DISCONNECTED`, `HUB_DOWN`, `SWITCHED`, `OTHER_HUB`, `DISABLED`, `RETIRED`, `NO_IDENTITY`,
+    /// `NOT_REGISTERED` or `OTHER_ID`. Later releases may add kinds.
     #[prost(string, tag = "2")]
     pub kind: ::prost::alloc::string::String,
     /// One sentence about the device. The wording may change.

@@ -48,6 +48,8 @@ const THROTTLED_MIN: Duration = Duration::from_secs(1);
 const THROTTLED_MAX: Duration = Duration::from_secs(3_600);
 /// Maximum operations per charge, and the minimum capacity of a bucket.
 const OPERATIONS_MAX: u64 = 2;
+/// A plan sends up to this many queries to an origin, and cannot wait for a small hub's budget.
+const PLAN_QUERIES_MAX: u64 = 3;
 
 /// Identifies a token bucket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -170,6 +172,7 @@ impl BudgetKey {
         let burst_ms = match self {
             Self::Reports(_) | Self::HubReports(_) => burst_ms * REPORTS_ONE_IN,
             Self::EarlyReads(_) => burst_ms * EARLY_READS_ONE_IN,
+            Self::HubQueries(_) => return RefillRate::new(per_minute, burst_ms, PLAN_QUERIES_MAX),
             _ => burst_ms,
         };
         RefillRate::new(per_minute, burst_ms, OPERATIONS_MAX)

@@ -21,7 +21,8 @@ pub fn has_dps(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> boo
 
 /// Returns the reason why DPS cannot be queried about a device, if any.
 pub fn missing_dps_reason(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> Option<Hindrance> {
-    dps_address(snapshot, device, mapping).err().map(|reason| Hindrance::new("NO_DPS", reason))
+    let reason = dps_address(snapshot, device, mapping).err()?;
+    Some(Hindrance::new("NO_DPS", reason).because("give the device its destination's host name yourself"))
 }
 
 /// Returns the scope and the stored registration ID under which DPS knows a device.
@@ -102,7 +103,7 @@ pub async fn fold_devices<T: Send + 'static>(
 }
 
 /// Counts the mappings of each hub that should have an identity there.
-pub(crate) async fn count_mappings(snapshot: &Snapshot) -> Option<BTreeMap<HubNo, i64>> {
+pub async fn count_mappings(snapshot: &Snapshot) -> Option<BTreeMap<HubNo, i64>> {
     let count = |counts: &mut BTreeMap<HubNo, i64>, _: &str, mapping: &Mapping| {
         if let Some(hub) = mapping.hub
             && matches!(mapping.status, Status::Assigned | Status::Disabled)

@@ -47,6 +47,12 @@ impl Drifts {
         }
     }
 
+    pub(crate) fn set_rival(&self, device: &DeviceId, rival: &DeviceId) {
+        if let Some(entry) = self.list.lock().get_mut(&(device.clone(), DriftAspect::Main)) {
+            entry.rival = Some(rival.clone());
+        }
+    }
+
     /// Marks an entry as checked. Returns false if the list lacks it, and has room for it.
     pub(crate) fn renew(&self, device: &DeviceId, aspect: DriftAspect) -> bool {
         let mut list = self.current(Some(device));

@@ -88,8 +88,8 @@ pub use budget::{BudgetKey, GRANT_TTL, Quotas, Rate, ReportRank, millis};
 pub use cache::DeviceCache;
 pub use config::{AzureConfig, LiveHubCredentials};
 pub use directory::{
-    directory_side, dps_address, feature_level, fold_devices, has_destination, has_dps, is_in_transit,
-    missing_dps_reason, served_scope,
+    count_mappings, directory_side, dps_address, feature_level, fold_devices, has_destination, has_dps,
+    is_in_transit, missing_dps_reason, served_scope,
 };
 pub use doctor::Doctor;
 pub use drift::list::{DRIFTS_MAX, DriftAspect, DriftEntry, DriftKey, is_second_identity};

@@ -59,7 +59,7 @@ pub enum Proof {
     Absent,
     /// The hub has the identity, but DPS names no hub. The device may use an identity at another hub.
     Registry,
-    /// The hub has the identity, and DPS names that hub or the device has no DPS.
+    /// The hub has the identity, and DPS names that hub. Without DPS, the hubs show that the device uses it.
     Full,
 }
 

@@ -6,12 +6,12 @@ mod identities;
 mod operator;
 pub mod priority;
 pub mod read_through;
-pub mod registry;
 pub mod scopes;
 pub mod secondary;
 mod singleflight;
 #[cfg(test)]
 mod tests;
+mod without_dps;
 
 use std::sync::Arc;
 

@@ -161,6 +161,10 @@ impl Api {
             Some(peer::forward_request::Call::SurveyMove(request)) => {
                 peer::forward_response::Answer::MoveSurveyed(self.migrator.survey(request).await)
             }
+            Some(peer::forward_request::Call::FindSplitGroups(request)) => {
+                let names = self.migrator.split_groups(request).await;
+                peer::forward_response::Answer::SplitGroups(peer::SplitGroups { names })
+            }
             Some(peer::forward_request::Call::ReadHindrances(request)) => {
                 peer::forward_response::Answer::HindrancesRead(self.read_block_reasons(&request)?)
             }

@@ -59,6 +59,8 @@ def reconcile(device: str, hub: str, is_created: bool, attempt: int) -> bool:
         return not is_created or attempt >= EARLY_ATTEMPTS
     if result["finding"] in ("NOT_VERIFIED", "STALE") or result["negative"] == "ENROLLING":
         return False
+    if result["mapping"] is None and result["problem"] and attempt >= EARLY_ATTEMPTS:
+        logging.warning("Berth has not added %r: %s", device, result["problem"])
     mapping = result["mapping"] or {}
     is_at_hub = mapping.get("status") in ("ASSIGNED", "DISABLED") and str(mapping["hub"]).startswith(f"{hub}.")
     return is_at_hub == is_created or attempt >= EARLY_ATTEMPTS

@@ -11,7 +11,12 @@ impl Drift {
         is_representable && self.theirs.status.is_some()
     }
 
-    /// Returns true if DPS has assigned the device to another hub than lookups return.
+    /// Returns true if a hub has an identity that neither DPS nor the directory knows.
+    pub fn is_unknown_identity(&self) -> bool {
+        self.class == DriftClass::Orphan && self.ours.status.is_none() && self.theirs.hub.is_some()
+    }
+
+    /// Returns true if Azure has the device on another hub than lookups return.
     pub fn is_elsewhere(&self) -> bool {
         self.is_enforceable() && self.theirs.status == Some(Status::Assigned)
     }
@@ -55,4 +60,21 @@ pub fn adopt(device: &DeviceId, mapping: &Mapping, drift: &Drift) -> Option<Assi
         precondition: Precondition::Epoch(mapping.epoch),
         evidence: EvidenceSource::Dps,
     })
+}
+
+/// Builds the command that adds an unknown identity as a device without DPS.
+pub fn adopt_orphan(device: &DeviceId, drift: &Drift) -> Assign {
+    Assign {
+        device: device.clone(),
+        origin: Origin::Adopted,
+        hub: drift.theirs.hub.clone(),
+        status: drift.theirs.status,
+        labels: None,
+        merge_labels: false,
+        provenance: None,
+        scope: None,
+        registration: None,
+        precondition: Precondition::Absent,
+        evidence: EvidenceSource::Import,
+    }
 }

@@ -96,8 +96,8 @@ impl Affected {
                  arrives; use a handover, or --follow in a rollback"
             ),
             RiskKind::IotEdge => format!(
-                "{}: module identities, module twins and automatic deployments do not move; create the deployments on \
-                 the target hub first",
+                "{}: module identities, module twins and automatic deployments do not move; first save the module twins, \
+                 and create the deployments on the target hub",
                 counted(self.devices, "IoT Edge device")
             ),
             RiskKind::IotEdgeChild => format!(
@@ -105,7 +105,14 @@ impl Affected {
                  again on the target hub",
                 counted(self.devices, "child device")
             ),
-            RiskKind::Modules => format!(
+            RiskKind::ChildrenLeft => "an IoT Edge gateway moves without its children, which then lose their connection; \
+                 copy their identities to the target with `az iot hub state migrate`, and add them to the move".to_owned(),
+RiskKind::Unmapped => format!(
+"the move omits {} that the directory does not have on {origins}; before you give up that hub, \
+                 run `berth reconcile sweep --watch` and `berth reconcile drift`",
+if self.devices == 1 { "1 identity".to_owned() } else { format!("{} identities", self.devices) }
+),
+RiskKind::Modules => format!(
                 "module identities and module twins do not move; save them first, and create them again at {destinations}"
             ),
             RiskKind::LeftBehind => format!(

@@ -2,7 +2,7 @@
 //!
 //! Device keys pass through memory, because a write replaces the whole identity. They are never logged or stored.
 
-mod edge;
+pub mod edge;
 mod registry;
 mod release;
 mod trial;

@@ -22,16 +22,17 @@ const QUERY_TTL: Duration = Duration::from_secs(60);
 pub struct PlanQueries(Mutex<BTreeMap<(HubNo, PlanQuery), CachedQuery>>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum PlanQuery {
+pub(super) enum PlanQuery {
+    Children,
     Modules,
     SampledModules,
     Count,
 }
 
 #[derive(Debug, Clone)]
-struct CachedQuery {
+pub(super) struct CachedQuery {
     text: String,
-    rows: Vec<Value>,
+    pub(super) rows: Vec<Value>,
     has_more: bool,
     /// Monotonic time.
     expires: Duration,
@@ -82,7 +83,7 @@ impl MoveSurvey<'_> {
         self.in_time(self.term.azure.identity(hub, device, Priority::Immediate)).await.ok()
     }
 
-    /// Returns the sampled devices that have modules.
+    /// Returns devices of the origins that have modules, including all such sampled members.
     pub(super) async fn find_modules(&self) -> BTreeSet<String> {
         let origins = self.hubs(self.request.sample.iter().map(|member| &member.from));
         let rows = join_all(origins.into_iter().map(|hub| self.read_modules(hub))).await;
@@ -102,7 +103,8 @@ impl MoveSurvey<'_> {
         // An ID can contain a single quote, but no double quote.
         let ids = BTreeSet::from_iter(members.map(|member| format!("\"{}\"", member.device_id)));
         let text = format!("{all} WHERE deviceId IN [{}]", Vec::from_iter(ids).join(", "));
-        self.query(hub, PlanQuery::SampledModules, text, devices_at(hub)).await.unwrap_or(page).rows
+        let sampled = self.query(hub, PlanQuery::SampledModules, text, devices_at(hub)).await;
+        [page.rows, sampled.map(|page| page.rows).unwrap_or_default()].concat()
     }
 
     /// Counts the identities at the destinations that have no mapping there. Members outside the sample may own them.
@@ -119,7 +121,8 @@ impl MoveSurvey<'_> {
             .map(|hub| self.query(hub, PlanQuery::Count, text.to_owned(), overwritten_at(hub)));
         for (hub, page) in destinations.iter().zip(join_all(queries).await) {
             let identities = page.and_then(|page| page.rows.first()?["total"].as_u64()).unwrap_or(0);
-            let unmapped = identities.saturating_sub(self.expected_identities(hub));
+            let expected = self.snapshot.hub_seats(hub.no).devices + self.count_in_transit(hub);
+            let unmapped = identities.saturating_sub(expected);
             if unmapped > 0 {
                 affected.devices = affected.devices.saturating_add(unmapped).min(self.request.population);
                 affected.destinations.insert(hub.name.clone());
@@ -128,19 +131,25 @@ impl MoveSurvey<'_> {
         affected
     }
 
-    /// Counts the devices that are mapped to the hub, and the unconfirmed members that may be there too.
-    fn expected_identities(&self, hub: &Hub) -> u64 {
+    /// Counts the unconfirmed members that may be at the hub, but are not mapped to it.
+    pub(super) fn count_in_transit(&self, hub: &Hub) -> u64 {
         let waves = self.snapshot.migrations().open().flat_map(|migration| &migration.waves);
         let in_transit = waves.flat_map(|wave| &wave.pairs).map(|((source, target), counts)| match hub.no {
             no if no == *source => counts.active.at_target() - counts.active.settled(),
             no if no == *target => counts.active.unconfirmed_at_source(),
             _ => 0,
         });
-        self.snapshot.hub_seats(hub.no).devices + in_transit.sum::<u64>()
+        in_transit.sum()
     }
 
     /// Returns the first page. If the query fails, notes that `facts` were not checked.
-    async fn query(&self, hub: &Hub, kind: PlanQuery, text: String, facts: String) -> Option<CachedQuery> {
+    pub(super) async fn query(
+        &self,
+        hub: &Hub,
+        kind: PlanQuery,
+        text: String,
+        facts: String,
+    ) -> Option<CachedQuery> {
         // The twin reads report a missing credential.
         self.term.azure.check_credential(hub).await.ok()?;
         let now = self.term.clock.monotonic();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use berth_azure::hub::{Configuration, ConnectionState, Identity, Service, Twin};
 use berth_azure::{AzureError, IfMatch, id};
 use berth_core::limits::HUB_PERCENT;
-use berth_core::reconcile::ObservedIdentity;
+use berth_core::reconcile::{ObservedIdentity, Presence};
 use berth_core::{DeviceId, Hub};
 use serde_json::Value;
 
@@ -101,6 +101,47 @@ impl Azure {
         self.twin_gate(hub).call(GET_TWIN, priority, || self.at_hub(hub, read)).await
     }
 
+    /// Reads a device's status and connection. A hub may hide the twin of a disabled device, so the registry confirms an absence.
+    pub(crate) async fn presence(
+        &self,
+        hub: &Hub,
+        device: &DeviceId,
+        priority: Priority,
+    ) -> QueryResult<Presence> {
+        match self.twin(hub, device, priority).await {
+            Ok(Some(twin)) => Ok(presence_in(&twin)),
+            Err(error) if !error.cause.is_closed_hub() => Err(error),
+            _ => self.registry_presence(hub, device, priority).await,
+        }
+    }
+
+    /// Like [`Self::presence`], but spends the registry's small budget only at a hub that refuses twin reads.
+    pub(crate) async fn twin_presence(
+        &self,
+        hub: &Hub,
+        device: &DeviceId,
+        priority: Priority,
+    ) -> QueryResult<Presence> {
+        match self.twin(hub, device, priority).await {
+            Err(error) if error.cause.is_closed_hub() => self.registry_presence(hub, device, priority).await,
+            twin => Ok(twin?.as_ref().map_or(Presence::Missing, presence_in)),
+        }
+    }
+
+    async fn registry_presence(
+        &self,
+        hub: &Hub,
+        device: &DeviceId,
+        priority: Priority,
+    ) -> QueryResult<Presence> {
+        Ok(match self.identity(hub, device, priority).await? {
+            ObservedIdentity::Enabled | ObservedIdentity::Marked => Presence::Enabled,
+            ObservedIdentity::Disabled => Presence::Disabled,
+            ObservedIdentity::Missing => Presence::Missing,
+            ObservedIdentity::Unknown => Presence::Unread,
+        })
+    }
+
     /// Returns false also if the twin cannot be read.
     pub(crate) async fn is_connected(&self, hub: &Hub, device: &DeviceId) -> bool {
         let twin = self.twin(hub, device, Priority::Urgent).await;
@@ -155,6 +196,20 @@ impl Azure {
         let pages =
             self.query(hub, "SELECT COUNT() AS total FROM devices", priority, |row| row["total"].as_i64());
         pages.page_at(None).await.ok()?.rows.pop()
+    }
+
+    /// Counts a hub's identities by its statistics, which spares its few queries.
+    pub async fn total_identities(&self, hub: &Hub, priority: Priority) -> QueryResult<Option<u64>> {
+        let operation = "get statistics";
+        let read = |service: Service| async move {
+            service
+                .read(operation, &["statistics", "devices"], "statistics")
+                .await
+                .map_err(classify_hub_error)
+        };
+        let statistics: Value =
+            self.registry_gate(hub).call(operation, priority, || self.at_hub(hub, read)).await?;
+        Ok(statistics["totalDeviceCount"].as_u64())
     }
 
     /// Returns true if a query can be charged now.
@@ -280,6 +335,14 @@ pub enum NudgeCall<'a> {
     Method(&'a str),
     /// The name and value of a desired property.
     Property(&'a str, &'a str),
+}
+
+fn presence_in(twin: &Twin) -> Presence {
+    match twin.connection_state {
+        _ if !twin.is_enabled() => Presence::Disabled,
+        Some(ConnectionState::Connected) => Presence::Connected,
+        _ => Presence::Enabled,
+    }
 }
 
 fn azure_id(device: &DeviceId) -> QueryResult<id::DeviceId> {

@@ -45,6 +45,8 @@ pub struct DriftEntry {
     pub scope: Option<ScopeNo>,
     /// The ID in that scope, if an adoption must store it.
     pub registration: Option<RegistrationId>,
+    /// The other device that the registration names.
+    pub rival: Option<DeviceId>,
     /// Unix time at which this class of drift was first found.
     pub since_ms: u64,
     /// Unix time at which it was last confirmed.
@@ -92,6 +94,7 @@ impl DriftList {
             mapped,
             scope,
             registration: None,
+            rival: None,
             since_ms,
             checked_ms: now_ms,
         };

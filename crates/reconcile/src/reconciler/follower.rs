@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use berth_core::{DeviceId, Mapping, ScopeNo};
+use berth_core::{Mapping, ScopeNo};
 use berth_proto::convert::duration_message;
 use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
@@ -12,9 +12,8 @@ use berth_store::machine::Snapshot;
 use super::Reconciler;
 use crate::budget::ReportRank;
 use crate::directory::served_scope;
-use crate::outcome::{FailureCause, Finding, QueryError, Verification, overloaded_error};
+use crate::outcome::{FailureCause, Finding, Verification, overloaded_error};
 use crate::verify::priority::report_rank;
-use crate::verify::registry::other_hub;
 
 impl Reconciler {
     /// Forwards a call to the leader. Fails with [`ApiError::NoQuorum`] if no leader can be reached.
@@ -32,21 +31,11 @@ impl Reconciler {
         })
     }
 
-    /// Answers a report on a follower if the device has no DPS or the scope's budget is exhausted.
+    /// Answers a report on a follower if the scope's budget is exhausted.
     ///
     /// `snapshot` must have passed a read barrier, so that this node knows the current leader.
-    pub fn answer_on_follower(
-        &self,
-        snapshot: &Snapshot,
-        device: &DeviceId,
-        mapping: &Mapping,
-    ) -> Option<Verification> {
-        let scope = match served_scope(snapshot, mapping) {
-            Ok(scope) => scope.no,
-            // The leader can query the hubs instead.
-            Err(_) if other_hub(snapshot, device, mapping).is_some() => return None,
-            Err(problem) => return Some(QueryError::permanent(problem).into()),
-        };
+    pub fn answer_on_follower(&self, snapshot: &Snapshot, mapping: &Mapping) -> Option<Verification> {
+        let scope = served_scope(snapshot, mapping).ok()?.no;
         let leadership = self.raft.leadership()?;
         let key = (scope, report_rank(snapshot, mapping));
         let verification = self.exhausted_scopes.lock().answer(leadership, key, Instant::now())?;

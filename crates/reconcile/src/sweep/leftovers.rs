@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::compare::Suspect;
 use super::run::{Occasion, SweepRun};
-use crate::directory::is_in_transit;
+use crate::directory::{has_dps, is_in_transit};
 use crate::drift::list::DriftAspect;
 use crate::outcome::Finding;
 
@@ -43,6 +43,9 @@ impl SweepRun {
         let Some((hash, aspect)) = self.fingerprint(suspect, mapping) else { return false };
         let Some(drift) = self.term.swept.lock().leftover(hash) else { return false };
         let Some(class) = drift else { return true };
+        if !self.connections_fit(snapshot, suspect, mapping, class).await {
+            return false;
+        }
         // A failed registration may have changed the entry since.
         let recorded = self.term.drifts.recorded(suspect.device(), aspect);
         let is_listed = recorded.is_some_and(|entry| entry.drift.class == class)
@@ -53,11 +56,36 @@ impl SweepRun {
         is_listed
     }
 
+    /// Returns false if the connections of a device without DPS no longer give `class`. No row shows them.
+    async fn connections_fit(
+        &self,
+        snapshot: &Snapshot,
+        suspect: &Suspect,
+        mapping: Option<&Mapping>,
+        class: DriftClass,
+    ) -> bool {
+        let (Suspect::Identity(other, row), Some(mapping)) = (suspect, mapping) else { return true };
+        if has_dps(snapshot, &row.device, mapping) || row.identity.status() == Some(Status::Disabled) {
+            return true;
+        }
+        let topology = snapshot.topology();
+        let Some((own, other)) = mapping.hub.and_then(|no| topology.hub(no)).zip(topology.hub(*other)) else {
+            return false;
+        };
+        let azure = &self.term.azure;
+        !azure.is_connected(other, &row.device).await
+            && azure.is_connected(own, &row.device).await == (class == DriftClass::Duplicate)
+    }
+
     /// Remembers a finding that lasts until the suspect's row or mapping changes.
     pub(super) fn remember(&self, suspect: &Suspect, mapping: Option<&Mapping>, finding: &Finding) {
+        let snapshot = self.term.directory.newest();
+        // `is_known` reads the connections of such a device, so it notices the end of a pending state.
+        let is_watched =
+            |mapping: &Mapping| mapping.is_retired() || !has_dps(&snapshot, suspect.device(), mapping);
         let class = match finding {
             Finding::Drift(drift)
-                if drift.class != DriftClass::Pending || mapping.is_some_and(Mapping::is_retired) =>
+                if drift.class != DriftClass::Pending || mapping.is_some_and(is_watched) =>
             {
                 Some(drift.class)
             }

@@ -21,7 +21,7 @@ use crate::budget::millis;
 use crate::directory::{directory_side, feature_level, is_awaited_at, is_in_transit, move_kind};
 use crate::drift::list::{DriftAspect, is_second_identity};
 use crate::ids::DeviceQuery;
-use crate::outcome::{Finding, Proof, QueryError, QueryResult, Verification};
+use crate::outcome::{FailureCause, Finding, Proof, QueryError, QueryResult, Verification};
 
 /// Maximum wait of a report or read-through. The query continues, and its result serves the next caller.
 pub const VERIFY_WAIT_MAX: Duration = Duration::from_secs(4);
@@ -77,11 +77,8 @@ impl Verifier {
         let scan = scan.unwrap_or_else(|_| Err(QueryError::timed_out()));
         let query = match scan.and_then(|_| self.ids.device_query(purpose, device, epoch)) {
             Ok(query) => query,
-            Err(error) if purpose == VerifyTrigger::Report => {
-                if let Some(verification) = self.verify_at_both_hubs(device, epoch, deadline).await {
-                    return verification;
-                }
-                return self.verify_without_scope(device, epoch, deadline).await.unwrap_or(error.into());
+            Err(error) if purpose == VerifyTrigger::Report && error.cause == FailureCause::Permanent => {
+                return self.verify_report_without_dps(device, epoch, deadline).await.unwrap_or(error.into());
             }
             Err(error) => return error.into(),
         };
@@ -149,7 +146,13 @@ impl Verifier {
             ),
             Verdict::Negative { kind, ttl_ms, drift } => (Finding::Negative { kind, drift }, ttl_ms),
         };
-        Ok(Verification { proof, ..self.record_finding(query, epoch, finding, ttl_ms) })
+        let verification = self.record_finding(query, epoch, finding, ttl_ms);
+        if let ObservedRegistration::Assigned { device: named, .. } = &registration
+            && named != device
+        {
+            self.term.drifts.set_rival(device, named);
+        }
+        Ok(Verification { proof, ..verification })
     }
 
     /// Handles a device that its mapped hub lacks. Returns `None` if the verdict of its own scope stands.

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::Verifier;
 use super::device::VERIFY_WAIT_MAX;
-use super::priority::priority_of;
+
 use super::secondary::stray_class;
 use crate::azure::gate::Priority;
 use crate::budget::ReportRank;
@@ -20,7 +20,7 @@ use crate::outcome::{Finding, QueryError, QueryResult, Verification};
 const PRIORITY: Priority = Priority::Report(ReportRank::First);
 
 impl Verifier {
-    /// Verifies a device without using the cache. A device without DPS is compared with its hub only.
+    /// Verifies a device without using the cache. A device without DPS is compared with the hubs.
     pub async fn verify_now(&self, purpose: VerifyTrigger, device: &DeviceId, epoch: Epoch) -> Verification {
         self.term.cache.forget_finding(device);
         let has_id = match self.ids.ensure_registration(device).await {
@@ -29,8 +29,7 @@ impl Verifier {
         };
         match self.term.directory.newest().device(device) {
             Ok(Some(mapping)) if mapping.epoch == epoch && !has_id => {
-                let priority = priority_of(purpose, &self.term.directory.newest(), Some(&mapping));
-                self.verify_by_hub(device, &mapping, priority).await.unwrap_or_else(Verification::from)
+                self.verify_without_dps(purpose, device, &mapping).await.unwrap_or_else(Verification::from)
             }
             _ => self.verify_for(purpose, device, epoch, VERIFY_WAIT_MAX).await,
         }
@@ -122,7 +121,7 @@ impl Verifier {
         })
     }
 
-    /// Searches every scope that has a DPS host for an unmapped device, without using the cache.
+    /// Searches every scope that has a DPS host for an unmapped device, and then the hubs. It does not use the cache.
     ///
     /// Stops when the device is adopted. Otherwise returns the most informative result.
     async fn search_all_scopes(&self, device: &DeviceId) -> Verification {
@@ -138,6 +137,11 @@ impl Verifier {
             if best.as_ref().is_none_or(|best| rank(&best.finding) < rank(&verification.finding)) {
                 best = Some(verification);
             }
+        }
+        if best.as_ref().is_none_or(|best| rank(&best.finding) == 0)
+            && let Ok(Some(orphan)) = self.search_for_orphan(device).await
+        {
+            return Verification::new(Finding::Drift(orphan), 0);
         }
         best.unwrap_or_else(|| QueryError::permanent("no scope has a DPS host").into())
     }

@@ -1,11 +1,11 @@
-//! Checks that a normal verification omits: an identity on a foreign hub, an enrollment that is disabled or names
-//! another hub, and devices without DPS. They update the drift list.
+//! Checks that a normal verification omits: an identity on a foreign hub, and an enrollment that is disabled or names
+//! another hub. They update the drift list.
 
 use berth_core::reconcile::{
-    DRIFT_TTL_MS, Drift, DriftClass, DriftSide, EnrollmentVerdict, NEGATIVE_TTL_MS, NoHubReason,
-    ObservedRegistration, Verdict, VerifyTrigger, judge_enrollment,
+    Drift, DriftClass, DriftSide, EnrollmentVerdict, NoHubReason, ObservedRegistration, Verdict,
+    VerifyTrigger, judge_enrollment,
 };
-use berth_core::{DeviceId, Epoch, Hub, Mapping, Status};
+use berth_core::{DeviceId, Epoch, Hub, Mapping};
 
 use super::Verifier;
 use crate::azure::gate::Priority;
@@ -105,50 +105,6 @@ impl Verifier {
         }
         let verification = self.term.drifts.update(device, DriftAspect::EnrolledHub, drift, Some(scope.no));
         Ok((verdict != EnrollmentVerdict::VerifyRegistration).then_some(verification))
-    }
-
-    /// Compares a device without DPS with its hub. An application that enables or disables such a device must update
-    /// the directory itself.
-    pub(super) async fn verify_by_hub(
-        &self,
-        device: &DeviceId,
-        mapping: &Mapping,
-        priority: Priority,
-    ) -> QueryResult<Verification> {
-        let snapshot = self.term.directory.newest();
-        let Some(hub) = mapping.hub.and_then(|no| snapshot.topology().hub(no)) else {
-            return Err(QueryError::permanent("the device is in no scope with a DPS host, and on no hub"));
-        };
-        let status = self.term.azure.identity(hub, device, priority).await?.status();
-        if status.is_none()
-            && let Some(found) = self.search_for_missing(device, mapping, priority).await?
-        {
-            return Ok(found);
-        }
-        if status == Some(mapping.status) {
-            self.term.drifts.clear(device, DriftAspect::Main);
-            let finding = match mapping.status {
-                Status::Disabled => Finding::negative(NoHubReason::Disabled),
-                _ => Finding::Confirmed,
-            };
-            return Ok(Verification { proof: Proof::Full, ..Verification::new(finding, 0) });
-        }
-        let class = if status.is_some() { DriftClass::Disabled } else { DriftClass::Missing };
-        let drift = Drift {
-            class,
-            ours: directory_side(&snapshot, mapping),
-            theirs: DriftSide { hub: None, status },
-        };
-        self.term.drifts.record(device, DriftAspect::Main, &drift, mapping.scope);
-        Ok(match status {
-            None => Verification::new(
-                Finding::Negative { kind: NoHubReason::Missing, drift: Some(drift) },
-                NEGATIVE_TTL_MS,
-            ),
-            Some(_) => {
-                Verification { proof: Proof::Full, ..Verification::new(Finding::Drift(drift), DRIFT_TTL_MS) }
-            }
-        })
     }
 }
 

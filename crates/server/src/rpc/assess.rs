@@ -22,7 +22,7 @@ const UNEXPECTED: &str = "unexpected response from the leader";
 
 /// The facts about a move that were read from Azure.
 pub(super) struct Inspection {
-    survey: peer::MoveSurveyed,
+    pub(super) survey: peer::MoveSurveyed,
     target_checks: Vec<v1::Check>,
     is_origin_lost: bool,
 }

@@ -14,6 +14,8 @@ use berth_edge::scan_pool;
 use berth_migrate::name_groups;
 use berth_proto::convert::{Consistency, duration_message, split_risks};
 use berth_proto::error::ApiError;
+use berth_proto::internal::forward_request::Call;
+use berth_proto::internal::forward_response::Answer;
 use berth_proto::v1::migration_place::Place;
 use berth_proto::{internal as peer, v1};
 use berth_reconcile::has_dps;
@@ -71,7 +73,12 @@ impl Api {
         let names = if self.reconciler.raft.leading_term().is_some() {
             self.migrator.split_groups(request).await
         } else {
-            return plan.notes.push("the leader has not checked the enrollment groups".to_owned());
+            let call = Some(Call::FindSplitGroups(request));
+            match self.reconciler.forward(peer::ForwardRequest { call }).await.map(|response| response.answer)
+            {
+                Ok(Some(Answer::SplitGroups(groups))) => groups.names,
+                _ => return plan.notes.push("the leader has not checked the enrollment groups".to_owned()),
+            }
         };
         if !names.is_empty() {
             plan.meets_goal = false;

@@ -114,6 +114,7 @@ impl Api {
             is_retired: mapping.is_retired(),
             hub: hub.map(|hub| hub.name.clone()),
             health: hub.map(|hub| leader.health.of(snapshot.topology(), hub.no)).unwrap_or_default(),
+            rival: drift.as_ref().and_then(|(_, entry)| entry.rival.clone()),
             drift: drift.map(|(_, entry)| entry.drift),
             registration_failure: leader.term.cache.registration_failure(device),
             sighting: leader.sightings.get(device, mapping.epoch),

@@ -8,6 +8,7 @@ use berth_consensus::raft::Role;
 use berth_core::reconcile::{Drift, DriftClass, DriftSide, NoHubReason};
 use berth_core::{DeviceId, Hub, HubName, HubNo, ObjectKind, Scope, ScopeName, ScopeNo, Topology};
 use berth_edge::audit;
+use berth_io::shell;
 use berth_proto::convert::{
     Consistency, absence_message, drift_from, drift_message, duration_message, mapping_message,
     status_message,
@@ -192,13 +193,30 @@ impl Api {
             .filter(|(_, entry)| finding == ReportFinding::Confirmed || drift.as_ref() == Some(&entry.drift))
         {
             Some((aspect, entry)) => (ReportFinding::Drift, Some(entry.drift.clone()), *aspect),
-            None => (finding, drift, DriftAspect::Main),
+            None => {
+                let listed = drifts.iter().find(|(_, entry)| drift.as_ref() == Some(&entry.drift));
+                (finding, drift, listed.map_or(DriftAspect::Main, |(aspect, _)| *aspect))
+            }
         };
         response.finding = finding as i32;
         let (own, others): (Vec<_>, Vec<_>) = drifts.into_iter().partition(|(aspect, _)| *aspect == main);
         if let Some((DriftAspect::OtherScope, entry)) = own.first() {
             response.problem =
                 describe_scopes(topology, mapping.as_ref().and_then(|mapping| mapping.scope), entry.scope);
+        }
+        if let Some((DriftAspect::Main, DriftEntry { registration: Some(id), scope, .. })) = own.first()
+            && let Some((_, holder, _)) = snapshot.registered(id, *scope).unwrap_or_default().first()
+        {
+            response.problem = format!(
+                "the mapping of `{holder}` has its registration ID; see `berth reconcile device {}`",
+                shell::operand(holder.as_str())
+            );
+        }
+        if drift.as_ref().is_some_and(Drift::is_unknown_identity) {
+            response.problem = format!(
+                "only a hub knows the device; if it does not use DPS, add it with `berth reconcile resolve --adopt {}`",
+                shell::operand(device.as_str())
+            );
         }
         response.drift = drift.map(|drift| match own.first() {
             Some((aspect, entry)) => drift_record(topology, &device, *aspect, entry),
@@ -385,6 +403,9 @@ pub(super) fn drift_record(
     if entry.registration.is_some() && entry.drift.class != DriftClass::HubNotLinked {
         record.resolutions = vec![DriftResolution::Adopt as i32, DriftResolution::Dismiss as i32];
     }
+    if !entry.scope.and_then(|no| topology.scope(no)).is_some_and(Scope::has_dps) {
+        record.resolutions.retain(|how| *how != DriftResolution::Enforce as i32);
+    }
     v1::DriftRecord {
         since: Some(timestamp(entry.since_ms)),
         scope: scope.unwrap_or_default(),
@@ -399,7 +420,7 @@ fn base_record(device: &DeviceId, has_mapping: bool, drift: &Drift) -> v1::Drift
         status: side.status.map(|status| status_message(status) as i32),
     };
     let mut resolutions = vec![DriftResolution::Dismiss as i32];
-    if has_mapping && drift.is_adoptable() {
+    if (has_mapping && drift.is_adoptable()) || drift.is_unknown_identity() {
         resolutions.insert(0, DriftResolution::Adopt as i32);
     }
     if has_mapping && drift.is_enforceable() {

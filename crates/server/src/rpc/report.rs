@@ -111,7 +111,7 @@ impl Api {
             let verification = self.reconciler.verify(&report.device, report.epoch).await;
             return self.verified_report_response(&report.device, report.epoch, verification).await;
         }
-        match self.reconciler.answer_on_follower(&fresh.snapshot, &report.device, mapping) {
+        match self.reconciler.answer_on_follower(&fresh.snapshot, mapping) {
             Some(verification) => Ok(self.report_response(fresh, &report.device, mapping, verification)),
             None => {
                 let priority = report_rank(&fresh.snapshot, mapping);

@@ -2,17 +2,19 @@
 
 use berth_consensus::directory::FreshSnapshot;
 use berth_consensus::raft::Role;
-use berth_core::reconcile::{Drift, DriftClass, adopt};
+use berth_core::reconcile::{Drift, DriftClass, adopt, adopt_orphan};
 use berth_core::{Command, DeviceId, Outcome, RegistrationId, Scope};
 use berth_edge::audit;
 use berth_proto::convert::{Consistency, parse_enum, status_message, warning_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1::{self, DriftEnd, DriftResolution};
-use berth_reconcile::{DriftAspect, Enforcement, Finding, feature_level};
+use berth_reconcile::{DriftAspect, Enforcement, Finding, Proof, feature_level, has_dps};
 
 use super::common::{WriteContext, unexpected_outcome};
 use super::names::find_mapping;
 use super::{Api, parse_device_id};
+
+const NOT_LOCATED: &str = "the hubs do not show which identity it uses; try again while it is connected, or name its hub with `berth device assign`";
 
 impl Api {
     pub(super) async fn apply_resolution(
@@ -82,6 +84,9 @@ impl Api {
         {
             return self.adopt_registration(write, device, scope, id).await;
         }
+        if entry.drift.is_unknown_identity() {
+            return self.adopt_identity(write, device).await;
+        }
         let Some(mapping) = find_mapping(&fresh.snapshot, device)? else {
             let problem = "the device is not in the directory; add its hub and link it to the scope first";
             return Err(unresolved(device, problem));
@@ -100,6 +105,13 @@ impl Api {
                 Finding::Drift(drift) | Finding::Negative { drift: Some(drift), .. } => drift,
                 Finding::NotVerified { problem, cause } => {
                     return Err(cause.into_api_error(device, problem, result.retry_after));
+                }
+                Finding::Confirmed
+                    if result.proof == Proof::Registry
+                        && !has_dps(&fresh.snapshot, device, &mapping)
+                        && entry.drift.is_elsewhere() =>
+                {
+                    return Err(unresolved(device, NOT_LOCATED));
                 }
                 Finding::Confirmed
                 | Finding::Changed
@@ -135,6 +147,20 @@ impl Api {
             leader.verifier.record_adoption(device, aspect, epoch);
         }
         Ok(v1::ResolveDriftResponse { azure_prevails: aspect == DriftAspect::DisabledEnrollment, ..response })
+    }
+
+    /// Adds a device that only a hub knows.
+    async fn adopt_identity(
+        &self,
+        write: &WriteContext,
+        device: &DeviceId,
+    ) -> Result<v1::ResolveDriftResponse, ApiError> {
+        let result = self.leader()?.verifier.search_for_orphan(device).await;
+        let orphan =
+            result.map_err(|error| error.cause.into_api_error(device, error.problem, error.retry_after))?;
+        let orphan = orphan.ok_or_else(|| unresolved(device, NOT_LOCATED))?;
+        let (header, outcome) = self.execute(write, Command::Assign(adopt_orphan(device, &orphan))).await?;
+        Ok(adoption_response(header, &outcome)?.0)
     }
 
     /// Gives a device the registration ID that another mapping holds.

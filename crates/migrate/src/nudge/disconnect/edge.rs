@@ -4,7 +4,7 @@
 //! relationships. A device is safe to move only if deployments at its destination will rebuild it.
 
 use berth_core::member_check::Hindrance;
-use berth_core::{Hub, hindrances};
+use berth_core::{DeviceId, Hub, hindrances};
 use berth_io::az;
 use berth_reconcile::{Priority, QueryResult};
 
@@ -43,11 +43,7 @@ impl Disconnects {
             return Ok(None);
         }
         if let Some(scope) = scope {
-            // An ID can contain a single quote, but no double quote.
-            let listed = format!("array_contains(parentScopes, \"{scope}\")");
-            // A child that a bulk call has created can have the scope only in `deviceScope`.
-            let unlisted = format!("deviceScope = \"{scope}\" AND deviceId != \"{}\"", identities.device);
-            let condition = format!("{listed} OR ({unlisted})");
+            let condition = children_of(identities.device, scope);
             // The search for markers needs the rest of this budget.
             let children = self.query_devices(old, &condition, Priority::Spare).page_at(None).await?;
             if !children.rows.is_empty() || children.malformed > 0 || children.next.is_some() {
@@ -80,4 +76,13 @@ impl Disconnects {
         self.hub(hub.no).deployments = Some((now_ms, ids.clone()));
         Ok(ids)
     }
+}
+
+/// Returns the condition of a query for the children of a gateway.
+pub fn children_of(gateway: &DeviceId, scope: &str) -> String {
+    // An ID can contain a single quote, but no double quote.
+    let listed = format!("array_contains(parentScopes, \"{scope}\")");
+    // A child that a bulk call has created can have the scope only in `deviceScope`.
+    let unlisted = format!("deviceScope = \"{scope}\" AND deviceId != \"{gateway}\"");
+    format!("{listed} OR ({unlisted})")
 }

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_core::migration::{Conflict, MigrationSpec};
+use berth_core::migration::{Conflict, MigrationSpec, Population};
 use berth_core::plan::Plan;
-use berth_core::risk::{Affected, Risk, RiskKind, open_migrations};
+use berth_core::risk::{Affected, Risk, RiskKind, Severity, open_migrations};
 use berth_core::{DeviceId, MigrationNo, PlaceState};
 use berth_proto::convert::{
     CONFLICT_RISKS, duration_message, pair_message, plan_message, risk_message, split_risks,
@@ -44,9 +44,15 @@ impl Api {
         let mut obstacles = Vec::new();
         match endpoints {
             Ok(warnings) => risks.extend(warnings),
-            Err(error) if migration.is_none() => obstacles.push(error.into()),
-            Err(error) => risks.push(Risk::new(RiskKind::Other, error.to_string())),
+            Err(error) => {
+                // The creation and the start of a manual migration show only risks.
+                if !spec.is_automatic {
+                    risks.push(Risk::new(RiskKind::Other, error.to_string()));
+                }
+                obstacles.push(error.into());
+            }
         }
+        risks.extend(children_left(&self.directory.newest(), spec, migration, plan, &inspection.survey));
         plan.estimate(topology, &self.reconciler.quotas.0, inspection.mix());
         let switch = plan.switch(spec);
         let assessment = self.assess(inspection, switch, [plan.advice.clone(), risks].concat());
@@ -78,6 +84,40 @@ impl Api {
     }
 }
 
+/// Names the children whose gateways are members, and that are no members themselves.
+fn children_left(
+    snapshot: &Snapshot,
+    spec: &MigrationSpec,
+    migration: Option<MigrationNo>,
+    plan: &Plan,
+    survey: &peer::MoveSurveyed,
+) -> Option<Risk> {
+    let is_member = |device: &DeviceId| {
+        let Ok(Some(mapping)) = snapshot.device(device) else { return false };
+        match &spec.population {
+            _ if migration.is_some() => mapping.member.map(|member| member.migration) == migration,
+            Population::Listed => plan.lists(device),
+            Population::Selected(selector) => snapshot
+                .labels(mapping.labels)
+                .is_some_and(|labels| selector.matches(snapshot.topology(), device, &mapping, labels)),
+        }
+    };
+    let mut affected = Affected::default();
+    for (child, gateway) in &survey.children {
+        if let (Ok(child), Ok(gateway)) = (DeviceId::parse(child), DeviceId::parse(gateway))
+            && is_member(&gateway)
+            && !is_member(&child)
+        {
+            affected.devices += 1;
+            affected.examples.push(child);
+        }
+    }
+    // A problem makes commands ask. A released command gains no prompt, but it has always asked about a sampled gateway.
+    let asks = survey.risks.iter().any(|risk| risk.is(RiskKind::IotEdge));
+    let severity = if asks { Severity::Problem } else { Severity::Warning };
+    (affected.devices > 0).then(|| affected.into_risk(RiskKind::ChildrenLeft).with_severity(severity))
+}
+
 fn survey_request(
     snapshot: &Snapshot,
     spec: &MigrationSpec,
@@ -106,6 +146,7 @@ fn survey_request(
         evacuated: evacuated.map(|hub| hub.name.to_string()).collect(),
         migration: migration.map_or(0, |no| no.0),
         is_urgent: spec.is_evacuation(),
+        finds_unmoved: sample_size > 0,
         switches_first: plan.switch(spec).is_first,
     }
 }

@@ -1,0 +1,91 @@
+//! Locates a device that does not use DPS. Only its identities and their connections show where it is.
+
+use std::collections::BTreeMap;
+
+use crate::migration::{Migrations, Mode, MoveKind};
+use crate::{HubNo, Mapping, MemberEvent, Status};
+
+/// The state of a device at one hub.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Presence {
+    Connected,
+    /// The identity is enabled, and the hub shows no connection.
+    Enabled,
+    Disabled,
+    Missing,
+    /// The hub has not answered.
+    Unread,
+}
+
+impl Presence {
+    /// Returns `None` if there may be no identity.
+    pub fn status(self) -> Option<Status> {
+        match self {
+            Self::Connected | Self::Enabled => Some(Status::Assigned),
+            Self::Disabled => Some(Status::Disabled),
+            Self::Missing | Self::Unread => None,
+        }
+    }
+}
+
+/// Returns the only hub that shows the device connected, or else the only hub that admits it.
+///
+/// A connection state can lag by five minutes, so two connections decide nothing.
+pub fn locate(presences: &BTreeMap<HubNo, Presence>) -> Option<HubNo> {
+    let hubs = |wanted| Vec::from_iter(presences.iter().filter(|(_, presence)| **presence == wanted));
+    let mut candidates = hubs(Presence::Connected);
+    if candidates.is_empty() && hubs(Presence::Unread).is_empty() {
+        candidates = hubs(Presence::Enabled);
+    }
+    match candidates[..] {
+        [(hub, _)] => Some(*hub),
+        _ => None,
+    }
+}
+
+/// Returns the one hub to which a mapping follows its device by itself, with the event that records the move.
+///
+/// Two tenants can share an ID, so an operator decides any other change.
+pub fn expected_move(
+    migrations: &Migrations,
+    mapping: &Mapping,
+    feature_level: u32,
+) -> Option<(HubNo, MemberEvent)> {
+    let member = mapping.member?;
+    if mapping.status == Status::Disabled {
+        return None;
+    }
+    let is_handover = migrations.get(member.migration)?.spec.mode == Mode::Handover;
+    let is_at_target = mapping.hub == Some(member.target);
+    match migrations.move_kind(mapping, feature_level)? {
+        MoveKind::Handover | MoveKind::Staged if is_handover && !is_at_target => {
+            Some((member.target, MemberEvent::Arrived))
+        }
+        MoveKind::Return if is_at_target => Some((member.source, MemberEvent::Returned)),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Presence::{Connected, Disabled, Enabled, Missing, Unread};
+    use super::*;
+
+    #[test]
+    fn one_connection_or_one_enabled_identity_decides() {
+        for (presences, expected) in [
+            ([Enabled, Connected, Unread], Some(1)),
+            ([Disabled, Missing, Enabled], Some(2)),
+            ([Connected, Connected, Enabled], None),
+            ([Enabled, Enabled, Missing], None),
+            ([Missing, Enabled, Unread], None),
+            ([Missing, Disabled, Missing], None),
+        ] {
+            assert_eq!(
+                locate(&(0..).map(HubNo).zip(presences).collect()),
+                expected.map(HubNo),
+                "{presences:?}"
+            );
+        }
+    }
+}

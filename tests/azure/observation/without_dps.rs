@@ -1,0 +1,200 @@
+//! Devices that have a fixed host name. The operator copies their identities, and reconfigures them.
+
+use berth_azure::IfMatch;
+use berth_azure::hub::DeviceStatus;
+use berth_emulator::Command;
+use berth_proto::v1::{self, DriftClass, MigrationPhase};
+
+use super::{A, B};
+use crate::test_bed::{TestBed, device, ids};
+
+const PUMP: &str = "pump";
+
+/// Starts with a mapped device that is connected to the first hub, and has a copy on the second.
+async fn with_copy() -> TestBed {
+    let bed = TestBed::realistic("").await;
+    for hub in [A, B] {
+        bed.create_identities(&[PUMP.to_owned()], hub).await;
+    }
+    bed.berth(&format!("device assign {PUMP} --hub {A} --create")).await;
+    bed.connect(PUMP, A).await;
+    bed.pass_minutes(1, 30).await;
+    bed
+}
+
+async fn in_handover() -> TestBed {
+    let bed = with_copy().await;
+    bed.berth(&format!("migrate create {PUMP} --to {B}")).await;
+    bed.berth("migrate start 1 --accept-no-lever").await;
+    bed
+}
+
+async fn disconnect(bed: &TestBed, hub: &str) {
+    bed.run(Command::Disconnect { hub: hub.to_owned(), device: PUMP.to_owned() }).await;
+}
+
+async fn reconfigure(bed: &TestBed, from: &str, to: &str) {
+    disconnect(bed, from).await;
+    bed.connect(PUMP, to).await;
+}
+
+async fn disable(bed: &TestBed, hub: &str) {
+    let mut identity = bed.hubs[hub].identity(&device(PUMP)).await.unwrap();
+    identity.status = Some(DeviceStatus::Disabled);
+    bed.hubs[hub].put_identity(&identity, &IfMatch::Any).await.unwrap();
+}
+
+async fn drift_after_sweep(bed: &TestBed) -> Vec<DriftClass> {
+    bed.finish_sweep().await;
+    let drifts = bed.client.list_drift(v1::ListDriftRequest::default()).await.unwrap().drifts;
+    drifts.iter().map(v1::DriftRecord::class).collect()
+}
+
+async fn await_hub(bed: &TestBed, hub: &str) {
+    bed.within(2, async || bed.mapping(PUMP).await.hub == hub).await;
+}
+
+#[tokio::test]
+async fn member_is_followed_there_and_back() {
+    let bed = in_handover().await;
+    reconfigure(&bed, A, B).await;
+    await_hub(&bed, B).await;
+    bed.berth("migrate rollback 1").await;
+    bed.pass_minutes(2, 20).await;
+    assert_eq!(bed.mapping(PUMP).await.hub, B);
+
+    reconfigure(&bed, B, A).await;
+    await_hub(&bed, A).await;
+    bed.reach(MigrationPhase::RolledBack).await;
+}
+
+#[tokio::test]
+async fn copy_alone_moves_no_member() {
+    let bed = in_handover().await;
+    disconnect(&bed, A).await;
+    bed.pass_minutes(3, 20).await;
+    assert_eq!(drift_after_sweep(&bed).await, []);
+    assert_eq!(bed.mapping(PUMP).await.hub, A);
+}
+
+#[tokio::test]
+async fn member_follows_after_the_old_hub_has_shown_a_stale_connection_for_five_minutes() {
+    let bed = in_handover().await;
+    bed.connect(PUMP, B).await;
+    bed.pass_minutes(5, 20).await;
+    assert_eq!(drift_after_sweep(&bed).await, []);
+    assert_eq!(bed.mapping(PUMP).await.hub, A);
+
+    disconnect(&bed, A).await;
+    await_hub(&bed, B).await;
+}
+
+#[tokio::test]
+async fn sleeping_member_follows_its_only_enabled_identity() {
+    let bed = in_handover().await;
+    disable(&bed, A).await;
+    await_hub(&bed, B).await;
+}
+
+#[tokio::test]
+async fn member_does_not_follow_against_its_direction() {
+    let bed = in_handover().await;
+    reconfigure(&bed, A, B).await;
+    await_hub(&bed, B).await;
+    reconfigure(&bed, B, A).await;
+    assert_eq!(drift_after_sweep(&bed).await, [DriftClass::WrongHub]);
+    assert_eq!(bed.mapping(PUMP).await.hub, B);
+}
+
+#[tokio::test]
+async fn disabled_mapping_does_not_follow_a_copy() {
+    let bed = with_copy().await;
+    disable(&bed, A).await;
+    bed.berth(&format!("device assign {PUMP} --status disabled")).await;
+    bed.berth(&format!("migrate create {PUMP} --to {B} --automatic")).await;
+    bed.connect(PUMP, B).await;
+    bed.pass_minutes(3, 20).await;
+    bed.finish_sweep().await;
+    assert_eq!(bed.mapping(PUMP).await.hub, A);
+}
+
+#[tokio::test]
+async fn waiting_members_cost_few_reads_and_a_late_one_is_found() {
+    let bed = TestBed::realistic("").await;
+    let pumps = Vec::from_iter(ids("pump-", 150));
+    for hub in [A, B] {
+        bed.create_identities(&pumps, hub).await;
+    }
+    let path = bed.dir.path().join("pumps.txt");
+    std::fs::write(&path, pumps.join("\n")).unwrap();
+    bed.berth(&format!("import {} --format ids --hub {A}", path.display())).await;
+    bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
+    bed.pass_minutes(3, 5).await;
+    let before = bed.count_calls("hub.twin");
+    bed.pass_minutes(10, 5).await;
+    let reads = bed.count_calls("hub.twin") - before;
+    assert!(reads < 200, "{reads} twin reads, including the probes");
+
+    bed.connect(&pumps[149], B).await;
+    bed.pass_query_lag();
+    bed.within(2, async || bed.are_at(&pumps[149..], Some(B))).await;
+    assert!(bed.are_at(&pumps[..149], Some(A)));
+}
+
+#[tokio::test]
+async fn duplicate_becomes_drift_that_can_be_adopted() {
+    let bed = with_copy().await;
+    assert_eq!(drift_after_sweep(&bed).await, [DriftClass::Duplicate]);
+    reconfigure(&bed, A, B).await;
+    assert_eq!(drift_after_sweep(&bed).await, [DriftClass::WrongHub]);
+    let result = bed.json(&format!("reconcile device {PUMP}")).await;
+    assert!(result["diagnosis"]["summary"].as_str().unwrap().ends_with(B), "{result}");
+    assert_eq!(result["mapping"]["hub"], A);
+
+    bed.berth(&format!("reconcile resolve {PUMP} --adopt")).await;
+    assert_eq!(bed.mapping(PUMP).await.hub, B);
+}
+
+#[tokio::test]
+async fn identity_is_no_duplicate_while_both_hubs_show_a_connection() {
+    let bed = with_copy().await;
+    bed.finish_sweep().await;
+    bed.connect(PUMP, B).await;
+    assert_eq!(drift_after_sweep(&bed).await, [DriftClass::Pending]);
+}
+
+#[tokio::test]
+async fn identity_is_no_duplicate_while_the_device_sleeps() {
+    let bed = with_copy().await;
+    bed.finish_sweep().await;
+    disconnect(&bed, A).await;
+    assert_eq!(drift_after_sweep(&bed).await, [DriftClass::Pending]);
+}
+
+#[tokio::test]
+async fn copy_on_a_standby_does_not_hide_a_missing_identity() {
+    let bed = with_copy().await;
+    bed.berth(&format!("hub offline {B}")).await;
+    bed.delete_identities(&[PUMP.to_owned()], A).await;
+    assert_eq!(drift_after_sweep(&bed).await, [DriftClass::Missing]);
+}
+
+#[tokio::test]
+async fn event_lists_an_unknown_identity_that_can_be_adopted() {
+    let bed = with_copy().await;
+    bed.create_identities(&["valve".to_owned()], B).await;
+    assert_eq!(bed.hint("valve").await.drift.unwrap().class(), DriftClass::Orphan);
+    bed.berth("reconcile resolve --class orphan --adopt").await;
+    let mapping = bed.mapping("valve").await;
+    assert_eq!([mapping.hub, mapping.scope], [B, ""]);
+}
+
+#[tokio::test]
+async fn unknown_device_with_two_silent_identities_is_not_adopted() {
+    let bed = with_copy().await;
+    bed.berth(&format!("device remove {PUMP}")).await;
+    disconnect(&bed, A).await;
+    bed.finish_sweep().await;
+    let (code, output) = bed.try_berth(&format!("reconcile resolve {PUMP} --adopt")).await;
+    assert!(code != 0 && output.contains("which identity it uses"), "{output}");
+}
