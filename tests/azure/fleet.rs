@@ -17,6 +17,7 @@ mod moves;
 mod refusals;
 mod risks;
 mod steps;
+mod without_dps;
 mod world;
 
 use std::collections::BTreeSet;

@@ -42,6 +42,7 @@ pub enum Kind {
     Unbox,
     EnrollLate,
     ChangeScope,
+    CopyIdentity,
     Call,
     WriteTwin,
     HubFails,
@@ -99,13 +100,15 @@ pub enum Trait {
     Boxed,
     /// The first device has an old registration in the second scope, and an identity at the third hub.
     Tested,
+    /// The first hub has a further device, which does not use DPS.
+    WithoutDps,
 }
 
 impl Trait {
     fn probability(self) -> f64 {
         match self {
             Self::StaysClosed | Self::Sleeps | Self::NoHook | Self::SecondScope | Self::SmallPages => 0.5,
-            Self::Group | Self::CallsEarly => 0.45,
+            Self::Group | Self::CallsEarly | Self::WithoutDps => 0.45,
             Self::NeverMoves => 0.08,
             _ => 0.25,
         }

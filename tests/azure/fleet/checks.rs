@@ -35,6 +35,8 @@ pub enum Invariant {
     MarkersAreReleased,
     /// "Also on HUB" names neither a device's only identity nor the one in use.
     SecondIdentitiesAreSpare,
+    /// The mapping of a device without DPS follows no copy that the device has never used.
+    CopiesMoveNothing,
     /// A twin value is lost only after a warning about twins.
     TwinsSurvive,
     /// The commands that `migrate status` prints end every migration, and leave no working device that keeps restarting.
@@ -101,7 +103,7 @@ impl Fleet {
             return;
         }
         let drifts = self.drifts().await;
-        for device in self.devices {
+        for device in self.all_devices() {
             if !device.is_in_second_scope
                 && self.is_misfiled(device).await
                 && !self.is_exempt(Invariant::OldRecordsTakeNothing, device).await
@@ -157,7 +159,7 @@ impl Fleet {
 
     /// Checks each lookup, and then resolves the device's drift as the list offers.
     pub async fn check_lookups(&mut self, prefers_enforce: bool) {
-        for device in self.devices {
+        for device in self.all_devices() {
             let mut drifts = self.drifts().await;
             drifts.retain(|drift| drift.device_id == device.id && !drift.second_identity);
             if let Some(problem) = self.wrong_lookup(device).await
@@ -227,7 +229,7 @@ impl Fleet {
     pub async fn check_leftovers(&mut self, has_registered: [bool; DEVICES]) {
         let registered =
             self.devices.into_iter().zip(has_registered).filter(|(_, has_registered)| *has_registered);
-        let registered = Vec::from_iter(registered.map(|(device, _)| device));
+        let registered = Vec::from_iter(registered.map(|(device, _)| device).chain(self.pump));
         for device in &registered {
             if let Some(problem) = self.wrong_lookup(*device).await {
                 self.violate(Invariant::ResolutionsWork, format!("after a restart, {problem}"));
@@ -254,7 +256,7 @@ impl Fleet {
             return Some(format!("{drift:?}"));
         }
         let unreachable: u64 = self.migrations().await.iter().map(|migration| migration.unreachable).sum();
-        if unreachable > 0 && registered.len() == DEVICES {
+        if unreachable > 0 && registered.len() == self.all_devices().len() {
             return Some(format!("{unreachable} devices count as unreachable"));
         }
         let snapshot = self.bed.node.directory().newest();

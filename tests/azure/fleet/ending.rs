@@ -117,6 +117,7 @@ impl Fleet {
             if self.open_migrations().await.is_empty() {
                 return;
             }
+            self.send_pump_along().await;
             if !self.has(Trait::Sleeps) {
                 for index in 0..DEVICES {
                     self.register(index).await;
@@ -151,6 +152,15 @@ impl Fleet {
     async fn follow_advice(&mut self, migration: &v1::Migration, tries: &mut BTreeMap<String, usize>) {
         let output = self.berth(&format!("migrate status {}", migration.name)).await.unwrap();
         let mut commands = printed_commands(&output);
+        if !output.contains("--stragglers") {
+            // Before the first arrival, only a refused completion names that option.
+            let (_, refusal) =
+                self.bed.try_berth(&format!("migrate complete {} --dry-run", migration.name)).await;
+            commands.splice(
+                ..0,
+                printed_commands(&refusal).into_iter().filter(|command| command.contains("--stragglers")),
+            );
+        }
         let released = migration.waves.iter().filter(|wave| wave.released).count();
         let key = |command: &str| format!("{command} in {:?} after {released} waves", migration.phase());
 

@@ -64,6 +64,7 @@ fn exemptions(invariant: Invariant) -> &'static [Exemption] {
         | Invariant::MovesKeepRevocations
         | Invariant::MarkersAreReleased
         | Invariant::SecondIdentitiesAreSpare
+        | Invariant::CopiesMoveNothing
         | Invariant::NothingRemains
         | Invariant::NothingFails => &[],
     }

@@ -11,11 +11,12 @@ use berth_emulator::Command;
 use serde_json::json;
 
 use super::case::{DEVICES, HUB_COUNT, Kind, Step, Trait};
+use super::without_dps::PUMP;
 use super::world::{ACTOR, APP_CALL, Device, Fleet, attestation};
 use crate::test_bed::{HUBS, SCOPE, device, fail};
 
 const NUDGES: [&str; 4] = ["", "", "--nudge reprovision", "--disconnect 60s"];
-const COMPLETE: (Verb, &str) = (Verb::Complete, "complete --stragglers 4");
+const COMPLETE: (Verb, &str) = (Verb::Complete, "complete --stragglers 5");
 
 impl Fleet {
     /// Takes the steps in order. A step that fails gets a second turn at the end, when it may have an object.
@@ -81,7 +82,7 @@ impl Fleet {
                 let verbs = [
                     (Verb::Stage, "stage"),
                     (Verb::Seal, "seal"),
-                    (Verb::Start, "start"),
+                    (Verb::Start, if self.pump.is_some() { "start --accept-no-lever" } else { "start" }),
                     (Verb::Release, "release"),
                     (Verb::Resume, "resume"),
                 ];
@@ -132,6 +133,7 @@ impl Fleet {
                 self.register(index).await.then_some(())
             }
             Kind::EnrollLate | Kind::ChangeScope => self.enroll_anew(step).await,
+            Kind::CopyIdentity => self.copy_pump(step).await,
             Kind::Call => {
                 self.log(format!("an app calls {id}"));
                 self.call(self.devices[step.device]).await.then_some(())
@@ -181,8 +183,8 @@ impl Fleet {
     async fn import(&mut self, hub: &str) -> Option<()> {
         let line =
             |(id, is_enabled)| json!({ "id": id, "status": if is_enabled { "enabled" } else { "disabled" } });
-        let lines =
-            Vec::from_iter(self.bed.azure.identities(hub).into_iter().map(|row| line(row).to_string()));
+        let in_scope = self.bed.azure.identities(hub).into_iter().filter(|(id, _)| id != PUMP);
+        let lines = Vec::from_iter(in_scope.map(|row| line(row).to_string()));
         if lines.is_empty() {
             return None;
         }

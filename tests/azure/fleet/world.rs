@@ -16,6 +16,7 @@ use berth_emulator::{Clock as _, Command, Config};
 
 use super::case::{DEVICES, HUB_COUNT, Kind, Trait};
 use super::checks::Invariant;
+use super::without_dps::PUMP;
 use crate::test_bed::{DPS, HOOK_SECRET, HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, TestBed, device};
 use crate::{KEY, OTHER_KEY};
 
@@ -38,6 +39,10 @@ pub struct Fleet {
     pub app: Resolver,
     traits: Vec<Trait>,
     pub devices: [Device; DEVICES],
+    /// The device without DPS.
+    pub pump: Option<Device>,
+    /// The hubs that it has used.
+    pub pump_hubs: BTreeSet<&'static str>,
     pub hubs_down: BTreeSet<&'static str>,
     /// The revision of the operator's last change of devices.
     pub undoable: Option<u64>,
@@ -72,6 +77,9 @@ pub struct Device {
 
 impl Device {
     pub fn scope(self) -> &'static str {
+        if self.id == PUMP {
+            return "";
+        }
         if self.is_in_second_scope { SECOND_SCOPE } else { SCOPE }
     }
 }
@@ -128,6 +136,8 @@ impl Fleet {
             }),
             hubs_down: BTreeSet::new(),
             undoable: None,
+            pump: None,
+            pump_hubs: BTreeSet::new(),
             judged: BTreeSet::new(),
             group_hub: None,
             report: Report::default(),
@@ -150,6 +160,9 @@ impl Fleet {
         }
         if fleet.has(Trait::Group) && fleet.has(Trait::NoHook) {
             fleet.point_group(HUBS[0]).await;
+        }
+        if fleet.has(Trait::WithoutDps) {
+            fleet.add_pump().await;
         }
         fleet.use_hook().await;
         if !fleet.has(Trait::Unloaded) {
@@ -301,7 +314,7 @@ impl Fleet {
 
     /// Connects each device that its hub admits.
     pub async fn connect_all(&self) {
-        for Device { id, hub, .. } in self.devices {
+        for Device { id, hub, .. } in self.all_devices() {
             let Some(hub) = hub else { continue };
             let _ =
                 self.bed.azure.command(Command::Connect { hub: hub.to_owned(), device: id.to_owned() }).await;
@@ -476,6 +489,7 @@ impl Fleet {
             self.bed.rest().await;
         }
         self.connect_all().await;
+        self.check_pump();
     }
 
     pub async fn restart(self) -> Self {
