@@ -28,6 +28,8 @@ pub struct Class {
     /// A move of the whole hub would take the devices.
     pub is_free: bool,
     pub is_retired: bool,
+    /// The devices have no individual enrollment.
+    pub needs_group: bool,
     /// The open migration that has the devices, and their target.
     pub moved_by: Option<(MigrationNo, HubNo)>,
 }
@@ -42,6 +44,9 @@ impl Class {
             is_member: false,
             is_free: mapping.member.is_none() && mapping.status == Status::Assigned,
             is_retired: mapping.is_retired(),
+            needs_group: mapping
+                .scope
+                .is_some_and(|scope| term.group_index.lacks_enrollment(scope, device.as_str())),
             moved_by: mapping.member.map(|member| (member.migration, member.target)),
         })
     }

@@ -44,14 +44,32 @@ async fn find_warnings(term: &Term, groups: &Groups) -> Vec<(ScopeNo, Risk)> {
     let census = groups.census.recent().await;
     let warnings = suspects
         .iter()
-        .filter_map(|(scope, group)| Some((scope.no, warning(&snapshot, &census, scope, group)?)));
+        .filter_map(|(scope, group)| Some((scope.no, warning(term, &snapshot, &census, scope, group)?)));
     warnings.take(WARNINGS_MAX).collect()
 }
 
-fn warning(snapshot: &Snapshot, census: &Census, scope: &Scope, group: &GroupRow) -> Option<Risk> {
+fn warning(
+    term: &Term,
+    snapshot: &Snapshot,
+    census: &Census,
+    scope: &Scope,
+    group: &GroupRow,
+) -> Option<Risk> {
     let topology = snapshot.topology();
     let mut affected = Affected::default();
-    for (class, count, example) in census.iter().filter(|(class, ..)| class.is_in(scope.no, &group.name)) {
+    // DPS has no record of a boxed device. It counts for a scope's only group, unless most devices are enrolled individually.
+    let size: u64 = census
+        .iter()
+        .filter(|(class, ..)| class.is_in(scope.no, &group.name))
+        .map(|(_, count, _)| count)
+        .sum();
+    let is_only_group = term.group_index.settings(scope.no).is_some_and(|groups| groups.len() == 1);
+    let has_unrecorded = is_only_group && size >= term.group_index.count_individuals(scope.no);
+    let belongs = |class: &Class| {
+        class.is_in(scope.no, &group.name)
+            || (has_unrecorded && class.scope == Some(scope.no) && class.needs_group)
+    };
+    for (class, count, example) in census.iter().filter(|(class, ..)| belongs(class)) {
         let Some(hub) = topology.hub(class.hub) else { continue };
         // A retired device is not meant to return to a closed hub.
         let may_leave = class.moved_by.is_some() || (class.is_retired && !topology.accepts_new_devices(hub));
@@ -133,7 +151,7 @@ pub async fn of_balance(term: &Term, groups: &Groups, request: &peer::FindSplitG
             return targets.len() > 1;
         }
         let Some(target) = targets.first() else {
-            return warning(&snapshot, &census, scope, group).is_some();
+            return warning(term, &snapshot, &census, scope, group).is_some();
         };
         let elsewhere = classes.filter(|(class, ..)| class.is_free && class.hub != *target);
         let redirected: u64 = elsewhere.map(|(_, count, _)| count).sum();

@@ -1,7 +1,9 @@
 //! Follows the members of a handover that do not use DPS. The operator gives each of them its new host name.
 //!
-//! One query of the destination covers 100 members, and a connection there makes the leader read both hubs. A query
-//! can lag, and shows neither a sleeping device nor its old identity. The members are therefore also read in turn.
+//! One query covers 100 members, and a connection at the other hub makes the leader read both hubs. A query can lag,
+//! and shows neither a sleeping device nor its old identity. The members are therefore also read in turn.
+//!
+//! A rollback or a completion can overtake a device that was just reconfigured. The queries go on, and list it as drift.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,16 +11,17 @@ use std::time::Duration;
 
 use berth_core::migration::{Migration, Mode, Phase};
 use berth_core::reconcile::{VerifyTrigger, expected_move};
-use berth_core::{Backoff, HubNo, MigrationNo};
-use berth_reconcile::{Finding, Leader, feature_level, has_dps};
+use berth_core::{Backoff, ChunkNo, DeviceId, HubNo, Mapping, MigrationNo};
+use berth_reconcile::{DriftAspect, Finding, Leader, feature_level, has_dps};
 use tokio::task::JoinSet;
 
 use crate::member::signs::{HubAnswer, HubRow, QUERY_DEVICES_MAX, query_rows};
-use crate::members::{MemberRow, member_rows};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval between passes. It doubles while no member moves.
 const PASS_INTERVALS: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(60));
+/// Time after a migration's end during which its target is queried.
+const WATCHED_FOR_MS: u64 = 3_600_000;
 /// A pass gives turns until this many have found no move. Each twin read counts as one of the hub's daily messages.
 const IDLE_TURNS_MAX: usize = 5;
 /// Attempts to get the budget for one query.
@@ -32,42 +35,67 @@ pub async fn follow_members(leader: Arc<Leader>) {
         while let Some(Ok(ended)) = tasks.try_join_next() {
             running.remove(&ended);
         }
-        for migration in leader.term.directory.newest().migrations().open() {
+        for migration in leader.term.directory.newest().migrations().iter() {
             let head = &migration.head;
-            let is_moving =
-                matches!(head.phase, Phase::Moving | Phase::Paused | Phase::Settling | Phase::RollingBack);
-            if is_moving
-                && migration.spec.mode == Mode::Handover
-                && head.without_lever > 0
-                && running.insert((head.no, head.phase))
-            {
-                let follower = Follower {
+            if is_watched(migration, leader.term.clock.now_ms()) && running.insert((head.no, head.phase)) {
+                let watcher = Watcher {
                     leader: Arc::clone(&leader),
                     no: head.no,
                     phase: head.phase,
                     next_turn: (0, 0),
+                    idle_turns: 0,
                 };
-                tasks.spawn(follower.run());
+                tasks.spawn(watcher.run());
             }
         }
         leader.term.clock.idle(POLL_INTERVAL).await;
     }
 }
 
-struct Follower {
+fn is_watched(migration: &Migration, now_ms: u64) -> bool {
+    let head = &migration.head;
+    migration.spec.mode == Mode::Handover
+        && head.without_lever > 0
+        && head.released > 0
+        && migration.is_recent(now_ms, WATCHED_FOR_MS)
+}
+
+struct Watcher {
     leader: Arc<Leader>,
     no: MigrationNo,
     phase: Phase,
-    /// The chunk and the position from which the next pass gives turns.
+    /// The place from which the turns continue.
     next_turn: (u32, usize),
+    /// The turns of this pass that have found no move.
+    idle_turns: usize,
 }
 
-impl Follower {
+struct Watched {
+    /// Its chunk, and its position there.
+    place: (u32, usize),
+    device: DeviceId,
+    mapping: Mapping,
+    /// The hub at which it may appear.
+    other_hub: HubNo,
+    /// Its mapping would follow it there.
+    is_expected: bool,
+}
+
+impl Watcher {
     async fn run(mut self) -> (MigrationNo, Phase) {
         let mut intervals = PASS_INTERVALS;
         while let Some(chunks) = self.count_chunks() {
-            if self.pass(chunks).await {
-                intervals = PASS_INTERVALS;
+            for chunk in 0..chunks {
+                let devices = self.devices_of(chunk).unwrap_or_default();
+                for of_hub in devices.chunk_by(|a, b| a.other_hub == b.other_hub) {
+                    if self.check(of_hub).await {
+                        intervals = PASS_INTERVALS;
+                    }
+                }
+                tokio::task::yield_now().await;
+            }
+            if std::mem::take(&mut self.idle_turns) < IDLE_TURNS_MAX {
+                self.next_turn = (0, 0);
             }
             let clock = &self.leader.term.clock;
             let due = clock.monotonic() + intervals.next_delay();
@@ -78,75 +106,93 @@ impl Follower {
         (self.no, self.phase)
     }
 
-    /// Returns `None` once the migration has left the phase.
+    /// Returns `None` once the task must end.
     fn count_chunks(&self) -> Option<u32> {
         let snapshot = self.leader.term.directory.newest();
-        let Migration { head, .. } = snapshot.migrations().get(self.no)?;
-        (head.phase == self.phase).then_some(head.chunks)
+        let migration = snapshot.migrations().get(self.no)?;
+        let goes_on =
+            migration.head.phase == self.phase && is_watched(migration, self.leader.term.clock.now_ms());
+        goes_on.then_some(migration.head.chunks)
     }
 
-    /// Returns true if a member has moved.
-    async fn pass(&mut self, chunks: u32) -> bool {
-        let mut idle_turns = 0;
-        let mut has_moved = false;
-        for chunk in 0..chunks {
-            tokio::task::yield_now().await;
-            let Some((destination, members)) = self.waiting_members(chunk).await else { continue };
-            let mut signs = Vec::new().into_iter();
-            for (index, member) in members.iter().enumerate() {
-                if signs.len() == 0 {
-                    signs = self.query(destination, &members[index..]).await.into_iter();
-                }
-                let is_connected = signs.next() == Some(HubRow::Connected);
-
-                let has_turn = (chunk, member.position) >= self.next_turn && idle_turns < IDLE_TURNS_MAX;
-                if !is_connected && !has_turn {
-                    continue;
-                }
-                let result = self
-                    .leader
-                    .verifier
-                    .verify_without_dps(VerifyTrigger::Move, &member.device, &member.mapping)
-                    .await;
-                if result.is_ok_and(|verification| verification.finding == Finding::Changed) {
-                    has_moved = true;
-                } else if !is_connected {
-                    idle_turns += 1;
-                    self.next_turn = (chunk, member.position + 1);
-                }
+    /// Returns the devices of a chunk that may change hubs, ordered by their other hub. `worker` logs a damaged chunk.
+    fn devices_of(&self, no: u32) -> Option<Vec<Watched>> {
+        self.count_chunks()?;
+        let term = &self.leader.term;
+        let snapshot = term.directory.newest();
+        let chunk = snapshot.chunk(self.no, ChunkNo(no)).ok()??;
+        let mut devices = Vec::new();
+        for (position, (device, _)) in chunk.members.into_iter().enumerate() {
+            let Ok(Some(mapping)) = snapshot.device(&device) else { continue };
+            if has_dps(&snapshot, &device, &mapping)
+                || mapping.member.is_some_and(|member| member.migration != self.no)
+            {
+                continue;
             }
+            let expected = expected_move(snapshot.migrations(), &mapping, feature_level(&snapshot));
+            let other_hub = match expected {
+                Some((hub, _)) => hub,
+                None if mapping.hub == Some(chunk.source)
+                    && term.drifts.recorded(&device, DriftAspect::Main).is_none() =>
+                {
+                    chunk.target
+                }
+                None => continue,
+            };
+            devices.push(Watched {
+                place: (no, position),
+                device,
+                mapping,
+                other_hub,
+                is_expected: expected.is_some(),
+            });
         }
-        if idle_turns < IDLE_TURNS_MAX {
-            self.next_turn = (0, 0);
+        devices.sort_by_key(|watched| watched.other_hub);
+        Some(devices)
+    }
+
+    /// Reads the devices that show a sign or have a turn. Returns true if one has moved.
+    async fn check(&mut self, devices: &[Watched]) -> bool {
+        let mut has_moved = false;
+        let mut signs = Vec::new().into_iter();
+        for (index, watched) in devices.iter().enumerate() {
+            if signs.len() == 0 {
+                let Some(rows) = self.query(watched.other_hub, &devices[index..]).await else { break };
+                signs = rows.into_iter();
+            }
+            let is_connected = signs.next() == Some(HubRow::Connected);
+            let has_turn =
+                watched.is_expected && watched.place >= self.next_turn && self.idle_turns < IDLE_TURNS_MAX;
+            if !is_connected && !has_turn {
+                continue;
+            }
+            let purpose = if watched.is_expected { VerifyTrigger::Move } else { VerifyTrigger::Sweep };
+            let result =
+                self.leader.verifier.verify_without_dps(purpose, &watched.device, &watched.mapping).await;
+            if result.is_ok_and(|verification| verification.finding == Finding::Changed) {
+                has_moved = true;
+            } else if !is_connected {
+                let (chunk, position) = watched.place;
+                self.next_turn = (chunk, position + 1);
+                self.idle_turns += 1;
+            }
         }
         has_moved
     }
 
-    /// Returns the members of a chunk that have yet to move, with their destination, if Berth can read that hub.
-    async fn waiting_members(&self, chunk: u32) -> Option<(HubNo, Vec<MemberRow>)> {
-        self.count_chunks()?;
-        let snapshot = self.leader.term.directory.newest();
-        let expected =
-            |row: &MemberRow| expected_move(snapshot.migrations(), &row.mapping, feature_level(&snapshot));
-        // The worker of each scope logs a damaged chunk.
-        let mut members = Vec::from_iter(member_rows(&snapshot, self.no, chunk, 0).flatten());
-        members.retain(|row| !has_dps(&snapshot, &row.device, &row.mapping) && expected(row).is_some());
-        let (destination, _) = expected(members.first()?)?;
-        self.leader.term.azure.check_credential(snapshot.topology().hub(destination)?).await.ok()?;
-        Some((destination, members))
-    }
-
-    /// Returns the rows of the first members. After a failure, they show no sign.
-    async fn query(&self, hub: HubNo, members: &[MemberRow]) -> Vec<HubRow> {
+    /// Returns the rows of the first devices, or `None` without a credential. After a failure, the rows show no sign.
+    async fn query(&self, no: HubNo, devices: &[Watched]) -> Option<Vec<HubRow>> {
         let term = &self.leader.term;
-        let devices = Vec::from_iter(members.iter().take(QUERY_DEVICES_MAX).map(|member| &member.device));
+        let hub = term.directory.newest().topology().hub(no)?.clone();
+        term.azure.check_credential(&hub).await.ok()?;
+        let ids = Vec::from_iter(devices.iter().take(QUERY_DEVICES_MAX).map(|watched| &watched.device));
         for _ in 0..QUERY_ATTEMPTS_MAX {
-            match query_rows(term, hub, &devices).await {
-                HubAnswer::Rows(rows) => return rows,
+            match query_rows(term, no, &ids).await {
+                HubAnswer::Rows(rows) => return Some(rows),
                 HubAnswer::NoBudget(wait) => term.clock.sleep(wait).await,
                 HubAnswer::Failed => break,
             }
         }
-        vec![HubRow::Absent; devices.len()]
+        Some(vec![HubRow::Absent; ids.len()])
     }
 }

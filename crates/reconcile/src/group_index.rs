@@ -18,6 +18,8 @@ pub struct GroupIndex {
     /// The groups that were listed to their end.
     complete: Mutex<BTreeSet<u64>>,
     settings: Mutex<BTreeMap<ScopeNo, Vec<GroupRow>>>,
+    /// The sorted [`id_hash`] of each device that had an individual enrollment in the last sweep.
+    individuals: Mutex<BTreeMap<ScopeNo, Vec<u64>>>,
     version: AtomicU64,
 }
 
@@ -42,6 +44,23 @@ impl GroupIndex {
         if self.groups.lock().remove(&key(scope, id.as_str())).is_some() {
             self.version.fetch_add(1, Ordering::Relaxed);
         }
+    }
+
+    pub(crate) fn set_individuals(&self, scope: ScopeNo, mut devices: Vec<u64>) {
+        devices.sort_unstable();
+        self.individuals.lock().insert(scope, devices);
+    }
+
+    pub fn count_individuals(&self, scope: ScopeNo) -> u64 {
+        self.individuals.lock().get(&scope).map_or(0, Vec::len) as u64
+    }
+
+    /// Returns true if the last sweep has shown that only a group can enroll the device.
+    pub fn lacks_enrollment(&self, scope: ScopeNo, device: &str) -> bool {
+        self.individuals
+            .lock()
+            .get(&scope)
+            .is_some_and(|devices| devices.binary_search(&id_hash(device)).is_err())
     }
 
     /// Returns a number that changes with the registrations.

@@ -198,3 +198,16 @@ async fn unknown_device_with_two_silent_identities_is_not_adopted() {
     let (code, output) = bed.try_berth(&format!("reconcile resolve {PUMP} --adopt")).await;
     assert!(code != 0 && output.contains("which identity it uses"), "{output}");
 }
+
+#[tokio::test]
+async fn device_that_a_rollback_has_overtaken_is_listed_until_it_returns() {
+    let bed = in_handover().await;
+    bed.berth("migrate rollback 1").await;
+    bed.reach(MigrationPhase::RolledBack).await;
+    reconfigure(&bed, A, B).await;
+    bed.pass_query_lag();
+    let is_listed = async || bed.berth("reconcile drift").await.contains("WRONG_HUB");
+    bed.within(2, is_listed).await;
+    reconfigure(&bed, B, A).await;
+    bed.within(2, async || !is_listed().await).await;
+}

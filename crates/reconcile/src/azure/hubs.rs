@@ -128,7 +128,7 @@ impl Azure {
         }
     }
 
-    async fn registry_presence(
+    pub(crate) async fn registry_presence(
         &self,
         hub: &Hub,
         device: &DeviceId,

@@ -24,7 +24,9 @@ const HUB_WAIT_MAX: Duration = Duration::from_secs(2);
 type Presences = BTreeMap<HubNo, Presence>;
 
 impl Verifier {
-    /// Verifies a reported device. Returns `None` if it is neither expected nor found at another hub.
+    /// Verifies a reported device. Returns `None` unless it is moving, or a scope has it.
+    ///
+    /// The caller does not learn of other drift, because a gateway searches the hubs itself after an unverified report.
     pub(super) async fn verify_report_without_dps(
         &self,
         device: &DeviceId,
@@ -33,8 +35,11 @@ impl Verifier {
     ) -> Option<Verification> {
         let snapshot = self.term.directory.newest();
         let mapping = snapshot.device(device).ok()?.filter(|mapping| mapping.epoch == epoch)?;
-        let is_moving = snapshot.migrations().is_released(&mapping)
-            && expected_move(snapshot.migrations(), &mapping, feature_level(&snapshot)).is_some();
+        let expected = expected_move(snapshot.migrations(), &mapping, feature_level(&snapshot))
+            .filter(|_| snapshot.migrations().is_released(&mapping));
+        let destination =
+            expected.and_then(|(no, _)| snapshot.topology().hub(no)).map(|hub| hub.name.clone());
+        let is_moving = destination.is_some();
         if !is_moving {
             self.term.azure.check_credential(snapshot.topology().hub(mapping.hub?)?).await.ok()?;
         }
@@ -42,12 +47,16 @@ impl Verifier {
 
         let id = device.clone();
         let run = |verifier: Self| async move {
-            let verification = match verifier.verify_without_dps(VerifyTrigger::Report, &id, &mapping).await {
-                Ok(Verification { finding: Finding::Negative { .. }, .. }) if is_moving => {
-                    QueryError::temporary("the device is moving, and its new hub does not have it yet").into()
-                }
-                result => result.unwrap_or_else(Verification::from),
-            };
+            let result = verifier.verify_without_dps(VerifyTrigger::Report, &id, &mapping).await;
+            let mut verification = result.unwrap_or_else(Verification::from);
+            if let Some(hub) = destination
+                && matches!(verification.finding, Finding::Negative { .. } | Finding::Drift(_))
+            {
+                verification = QueryError::temporary(format!(
+                    "the device is moving to hub `{hub}`, which does not have it yet"
+                ))
+                .into();
+            }
             if is_moving && !matches!(verification.finding, Finding::Changed | Finding::Superseded) {
                 verifier.term.cache.put_finding(&id, epoch, verification.finding.clone(), CONFIRMED_TTL_MS);
             }
@@ -57,7 +66,7 @@ impl Verifier {
         let key = (ScopeNo(0), format!("device {device}"));
         let verification = self.run_shared(key, (device, epoch), deadline, VerifyTrigger::Report, run).await;
         let is_found = match &verification.finding {
-            Finding::Drift(drift) => drift.theirs.hub.is_some(),
+            Finding::Drift(_) => self.term.drifts.recorded(device, DriftAspect::OtherScope).is_some(),
             finding => *finding == Finding::Changed,
         };
         (is_moving || is_found).then_some(verification)
@@ -81,7 +90,14 @@ impl Verifier {
             VerifyTrigger::Move => Priority::Spare,
             _ => priority_of(purpose, &snapshot, Some(mapping)),
         };
-        let at_hub = self.term.azure.presence(hub, device, priority).await;
+        let at_hub = match purpose {
+            // The registry's small budget also limits the searches that reports cause.
+            VerifyTrigger::Report => match self.term.azure.registry_presence(hub, device, priority).await? {
+                Presence::Enabled => return Ok(Verification::new(Finding::Confirmed, CONFIRMED_TTL_MS)),
+                presence => Ok(presence),
+            },
+            _ => self.term.azure.presence(hub, device, priority).await,
+        };
         // A device can leave a hub that is known to be lost.
         let presence = if topology.is_offline(hub) {
             at_hub.clone().unwrap_or(Presence::Unread)
@@ -123,7 +139,7 @@ impl Verifier {
             let drift = Drift { class: DriftClass::WrongHub, ours, theirs };
             self.term.drifts.retain(device, |aspect, _| !matches!(aspect, DriftAspect::StrayIdentity(_)));
             self.term.drifts.record(device, DriftAspect::Main, &drift, mapping.scope);
-            self.term.cache.put_finding(device, mapping.epoch, Finding::Drift(drift.clone()), DRIFT_TTL_MS);
+
             return Ok(Verification::new(Finding::Drift(drift), DRIFT_TTL_MS));
         }
         let verification = judge_at_mapped_hub(mapping, ours, at_hub?, location.is_some());
