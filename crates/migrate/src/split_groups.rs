@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use berth_core::member_check::EnrollmentPolicy;
 use berth_core::migration::{Migration, Phase};
 use berth_core::risk::{Affected, Risk, RiskKind};
 use berth_core::{DeviceId, Hub, HubName, HubNo, Scope, ScopeNo};
@@ -65,9 +66,10 @@ fn warning(
         .sum();
     let is_only_group = term.group_index.settings(scope.no).is_some_and(|groups| groups.len() == 1);
     let has_unrecorded = is_only_group && size >= term.group_index.count_individuals(scope.no);
-    let belongs = |class: &Class| {
-        class.is_in(scope.no, &group.name)
-            || (has_unrecorded && class.scope == Some(scope.no) && class.needs_group)
+    let belongs = |class: &Class| match class.group {
+        // The policy "never" keeps only a device that has a record.
+        Some(_) => class.is_in(scope.no, &group.name) && !group.policy.keeps_hub,
+        None => has_unrecorded && class.scope == Some(scope.no) && class.needs_group,
     };
     for (class, count, example) in census.iter().filter(|(class, ..)| belongs(class)) {
         let Some(hub) = topology.hub(class.hub) else { continue };
@@ -106,7 +108,6 @@ fn warning(
 /// Keeps the warnings current between sweeps. Never returns.
 pub async fn watch(term: &Term, groups: &Groups) {
     for round in 0_u64.. {
-        term.clock.idle(ROUND_INTERVAL).await;
         let warnings = find_warnings(term, groups).await;
         let is_seen = term.clock.now_ms() < groups.asked_ms.load(Ordering::Relaxed) + WATCHED_FOR_MS;
         let snapshot = term.directory.newest();
@@ -124,9 +125,11 @@ pub async fn watch(term: &Term, groups: &Groups) {
                 term.group_index.settings(scope.no).is_none_or(|rows| rows.iter().any(follows_hub_list));
             scope.has_dps() && may_have_groups && (has_moved || is_warned)
         });
-        let reads =
-            join_all(due.map(|scope| groups.learn(scope, |group| excludes_used_hub(&snapshot, group))));
+        let reads = join_all(due.map(|scope| {
+            groups.learn(scope, |group| follows_hub_list(group) && excludes_used_hub(&snapshot, group))
+        }));
         let _ = timeout(ROUND_INTERVAL, reads).await;
+        term.clock.idle(ROUND_INTERVAL).await;
     }
 }
 
@@ -136,6 +139,7 @@ pub async fn of_balance(term: &Term, groups: &Groups, request: &peer::FindSplitG
     let scopes = snapshot.topology().scopes().filter(|scope| scope.has_dps());
     let _ = timeout(READ_TIME_MAX, join_all(scopes.map(|scope| groups.learn(scope, follows_hub_list)))).await;
     let mut known = known_groups(term, &snapshot);
+    known.retain(|(_, group)| follows_hub_list(group));
     if known.is_empty() {
         return Vec::new();
     }
@@ -174,12 +178,12 @@ fn target_of(snapshot: &Snapshot, class: &Class) -> Option<HubNo> {
     (!matches!(phase, Phase::RollingBack | Phase::Cancelling)).then_some(target)
 }
 
-/// Returns the groups whose lists of hubs can move devices.
+/// Returns the enabled groups.
 fn known_groups<'s>(term: &Term, snapshot: &'s Snapshot) -> Vec<(&'s Scope, GroupRow)> {
     let mut known = Vec::new();
     for scope in snapshot.topology().scopes().filter(|scope| scope.has_dps()) {
         let rows = term.group_index.settings(scope.no).unwrap_or_default();
-        known.extend(rows.into_iter().filter(follows_hub_list).map(|group| (scope, group)));
+        known.extend(rows.into_iter().filter(|group| !group.is_disabled).map(|group| (scope, group)));
     }
     known
 }
@@ -189,5 +193,5 @@ fn excludes_used_hub(snapshot: &Snapshot, group: &GroupRow) -> bool {
 }
 
 fn excludes(group: &GroupRow, hub: &Hub) -> bool {
-    group.policy.hub_instead_of(&hub.name).is_some()
+    EnrollmentPolicy { keeps_hub: false, ..group.policy.clone() }.hub_instead_of(&hub.name).is_some()
 }

@@ -56,7 +56,7 @@ fn is_watched(migration: &Migration, now_ms: u64) -> bool {
     let head = &migration.head;
     migration.spec.mode == Mode::Handover
         && head.without_lever > 0
-        && head.released > 0
+        && (head.released > 0 || head.phase == Phase::RollingBack)
         && migration.is_recent(now_ms, WATCHED_FOR_MS)
 }
 

@@ -234,6 +234,16 @@ impl Fleet {
                 None => risks.push(finding.clone()),
             }
         }
+        // The status of a rollback prints the command that points its group back.
+        for migration in self.open_migrations().await {
+            if migration.phase() == Phase::RollingBack && self.group_hub == Some(lost) {
+                self.berth(&format!("migrate status {}", migration.name)).await;
+            }
+        }
+        // `berth status` asks the operator to restore a group that an earlier move has pointed at the hub.
+        if self.group_hub == Some(lost) && self.is_group_listed().await {
+            self.point_group(target).await;
+        }
         let is_named = |id: &str| {
             let mut lists =
                 risks.iter().filter(|risk| risk["kind"] == "LEFT_BEHIND" || risk["kind"] == "REVOKED");

@@ -23,6 +23,8 @@ enum Exemption {
     Misfiled,
     /// The same, and the drift list asks the operator to decide.
     AwaitsAdoption,
+    /// The device has changed to a scope that has since lost its record, so Azure shows nothing of that change.
+    UnrecordedScope,
     /// DPS names no hub and several have an identity, so Berth cannot know which one is in use.
     Ambiguous,
     /// An operator has chosen the hub, so Berth expects the device there.
@@ -57,7 +59,7 @@ fn exemptions(invariant: Invariant) -> &'static [Exemption] {
         Invariant::RevocationsShow => &[E::Ambiguous, E::AwaitsAdoption],
         Invariant::TwinsSurvive => &[E::WarnedOfTwin, E::ResetsTwin],
         Invariant::MigrationsEnd => &[E::Immobile, E::Misfiled, E::AtThirdHub],
-        Invariant::RestartsAreAnnounced => &[E::Listed, E::ListedGroup, E::FreeChoice],
+        Invariant::RestartsAreAnnounced => &[E::Listed, E::ListedGroup, E::FreeChoice, E::UnrecordedScope],
         Invariant::LostHubIsLeft => &[E::Immobile, E::Held, E::Misfiled],
         Invariant::ReportsRetireNothing
         | Invariant::ResolutionsWork
@@ -94,6 +96,7 @@ impl Fleet {
             Exemption::Retired => mapping.is_some_and(|mapping| mapping.is_retired()),
             Exemption::Misfiled => self.is_misfiled(device).await,
             Exemption::AwaitsAdoption => self.is_misfiled(device).await && self.is_listed(device).await,
+            Exemption::UnrecordedScope => self.is_misfiled(device).await && self.assignment(device).is_none(),
             Exemption::Ambiguous => {
                 let is_assigned = self.assignment(device).is_some_and(|record| record.status == "assigned");
                 !is_assigned && self.count_identities(device.id) > 1
@@ -123,7 +126,7 @@ impl Fleet {
         self.drifts().await.iter().any(|drift| drift.device_id == device.id && !drift.second_identity)
     }
 
-    async fn is_group_listed(&self) -> bool {
+    pub async fn is_group_listed(&self) -> bool {
         let observed = self.bed.client.observations(v1::GetObservationsRequest::default()).await.unwrap();
         observed.findings.iter().any(|finding| finding.kind == "OF_GROUP")
     }

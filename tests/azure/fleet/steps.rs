@@ -369,8 +369,14 @@ impl Fleet {
         };
         let is_written = self.app.with_device(id, APP_CALL, patch).await.is_ok();
         // A failed write may have been applied, so the value is then unknown.
-        // The identity that a change of scope leaves behind accepts writes, so no app can notice it.
-        let is_known = is_written && !self.is_misfiled(self.devices[step.device]).await;
+        // A leftover identity accepts writes, so no app can notice that a change of scope or an operator has misled it.
+        let written = self.devices[step.device];
+        let is_misled = written.is_astray
+            && self
+                .stored(written)
+                .await
+                .is_some_and(|mapping| Some(mapping.hub.as_str()) != written.hub && mapping.r#move.is_none());
+        let is_known = is_written && !is_misled && !self.is_misfiled(written).await;
         self.devices[step.device].twin = is_known.then_some(value);
         is_written.then_some(())
     }

@@ -41,12 +41,13 @@ impl Story {
 
     /// Restarts the members of a migration until it has completed.
     async fn finish(&self, no: u32) {
-        let members = self.bed.berth(&format!("migrate members {no} --json")).await;
         for _ in 0..30 {
             self.bed.pass_minutes(1, 10).await;
             if self.bed.json(&format!("migrate status {no}")).await["phase"] == "COMPLETED" {
                 return;
             }
+            // The leader stages the members after the command has returned.
+            let members = self.bed.berth(&format!("migrate members {no} --json")).await;
             for id in ids("unit-", DEVICES).filter(|id| members.contains(id)) {
                 if let Some(hub) = self.register(&id).await {
                     // A connection fails while the registration still names a lost hub.

@@ -41,7 +41,7 @@ pub(super) fn migration_conditions(snapshot: &Snapshot, now: Timestamp) -> impl 
 pub(super) fn leader_conditions(problems: MoveProblems, topology: &Topology) -> Vec<Condition> {
     let elsewhere = problems.devices_elsewhere;
     let unreachable = elsewhere.first().map(|first| {
-        let problem = format!("DPS has {} on another hub than lookups return, such as `{first}`", counted(elsewhere.len() as u64, "unreachable device"));
+        let problem = format!("Azure has {} on another hub than lookups return, such as `{first}`", counted(elsewhere.len() as u64, "unreachable device"));
         let fix = "list them with `berth reconcile drift`, then make them register again or use `berth reconcile resolve`";
         warning(ConditionKind::DevicesUnreachable, "", problem, fix)
     });
