@@ -57,8 +57,27 @@ async fn node_without_its_directory_refuses_writes_and_exports() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn node_without_its_log_refuses_writes_and_exports() {
-    assert_single_node_keeps_its_last_copy(|data| fs::remove_dir_all(data.join("log")).unwrap()).await;
+async fn node_without_its_log_refuses_writes_and_backs_up() {
+    let cluster = start(1, ClusterOptions::production()).await;
+    fs::remove_dir_all(cluster.nodes()[0].data_dir.join("log")).unwrap();
+    await_condition(&cluster, 0).await;
+    let cli = cluster.cli(0);
+    assert!(cli.run("device remove kept --timeout 2s").err.contains("has lost its data files"));
+    let file = cluster.path("backup");
+    cli.ok(&format!("backup --out {}", file.display()));
+    let summary = cli.ok(&format!("backup verify {}", file.display()));
+    assert!(summary.contains("revision 3, 1 device"), "{summary}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_without_its_log_writes_its_last_checkpoint() {
+    let mut cluster = start(1, ClusterOptions::production()).await;
+    let data = cluster.nodes()[0].data_dir.clone();
+    fs::remove_dir_all(data.join("log")).unwrap();
+    await_condition(&cluster, 0).await;
+    assert!(cluster.stop(0).success());
+    let plan = cluster.cli(0).run(&format!("recover --data-dir {}", data.display()));
+    assert!(plan.out.contains("n1: 1 device"), "{plan:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -26,6 +26,7 @@
 //! | `tokens` | Credentials, token issuers and the role file |
 //! | `audit` | Audit lines, rotation and a full disk |
 //! | `output` | Control characters in output, and printed commands in a shell |
+//! | `hung_disks` | Syncs that do not return |
 //! | `limits` | Overload from one client |
 //! | `stalled_watches` | The memory of unread watches |
 //! | `blocking` | Credential files and log pipes that block |
@@ -78,6 +79,7 @@ mod forwarding;
 mod groups;
 mod handover;
 mod hold;
+mod hung_disks;
 mod limits;
 mod lost_files;
 mod lost_source;

@@ -283,7 +283,7 @@ impl Cluster {
         self.exit_status(index).is_none() && self.nodes[index].child.is_some()
     }
 
-    fn pid(&self, index: usize) -> u32 {
+    pub fn pid(&self, index: usize) -> u32 {
         let node = &self.nodes[index];
         node.child.as_ref().unwrap_or_else(|| panic!("{} is not running", node.name)).id()
     }

@@ -143,7 +143,8 @@ impl Monitor {
         let (status, snapshot) = (self.raft.status(), self.directory.newest());
         let disk = self.disk.free_space();
         let space = disk.as_ref().map(|disk| (disk.free_bytes, disk.needed_bytes(snapshot.live_bytes())));
-        let nodes = self.peers.health(&status, space, &self.certificates.add_to(self.access.status()));
+        let security = self.certificates.add_to(self.access.status());
+        let nodes = self.peers.health(&status, space, &security, self.raft.links().is_stalled());
         let places = fleet::fullest_places(&snapshot);
         let limits = limits::usage(
             snapshot.topology(),
@@ -155,6 +156,7 @@ impl Monitor {
         let confirmed = self.raft.fresh_as_of();
         let unconfirmed_for = confirmed.unwrap_or(self.started).elapsed();
         let lacks_space = conditions::lacks_space(&nodes, status.leader);
+        let stalls_writes = conditions::stalls_writes(&nodes, status.leader);
 
         let quorum = conditions::no_quorum(&nodes).filter(|_| !can_commit).or_else(|| {
             let local = nodes.iter().find(|node| node.is_local)?;
@@ -175,7 +177,7 @@ impl Monitor {
         }
         found.extend(replication::too_few_voters(&nodes, self.raft.voters_expected(nodes.len())));
         found.extend(nodes.iter().filter_map(|node| conditions::unreachable(node, has_quorum)));
-        found.extend(nodes.iter().filter_map(|node| conditions::stalled(node, status.leader)));
+        found.extend(nodes.iter().filter_map(|node| conditions::stalled(node, stalls_writes)));
         found.extend(nodes.iter().filter_map(|node| conditions::low_disk(node, lacks_space)));
         found.extend(
             nodes.iter().filter_map(|node| conditions::clock_skew(node, &self.directory.node().name)),
@@ -196,9 +198,7 @@ impl Monitor {
         let (leader_changes, changed_at) = *self.leader_changes.lock();
         Observation {
             serving_reads: has_quorum && self.directory.serving().check().is_ok(),
-            serving_writes: can_commit
-                && !lacks_space
-                && !nodes.iter().any(|node| node.is_stalled && Some(node.id) == status.leader),
+            serving_writes: can_commit && !lacks_space && !stalls_writes,
             has_quorum,
             leader_changes,
             since_leader_change: changed_at.map(|at| at.elapsed()),

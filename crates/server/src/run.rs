@@ -172,15 +172,18 @@ impl Node {
     async fn final_checkpoint(&self) {
         self.machine.lift_checkpoint_rate_limit();
         let mut deferrals = self.machine.checkpoint_deferrals();
-        tokio::select! {
+        let problem = tokio::select! {
             biased;
-            _ = checkpoint_all(&self.machine, || self.raft.checkpoint()) => {}
-            _ = deferrals.wait_for(|is_deferred| *is_deferred) => {
-                tracing::warn!("the disk is too full for the final checkpoint; the next start will replay the log");
-            }
-            () = tokio::time::sleep(FINAL_CHECKPOINT_TIMEOUT + self.extra_stop_time()) => {
-                tracing::warn!("the final checkpoint timed out; the next start will replay the log");
-            }
+            _ = checkpoint_all(&self.machine, || self.raft.checkpoint()) => return,
+            _ = deferrals.wait_for(|is_deferred| *is_deferred) => "the disk is too full for the final checkpoint",
+            () = tokio::time::sleep(FINAL_CHECKPOINT_TIMEOUT + self.extra_stop_time()) => "the final checkpoint timed out",
+        };
+        if self.machine.has_lost_files() {
+            tracing::error!(
+                "this node has lost files and wrote no final checkpoint; replace it, or restore a backup"
+            );
+        } else {
+            tracing::warn!("{problem}; the next start will replay the log");
         }
     }
 }

@@ -12,6 +12,7 @@
 mod offline;
 mod record;
 mod storage;
+mod syncs;
 #[cfg(test)]
 mod tests;
 mod torn;
@@ -79,7 +80,7 @@ pub struct LogStore {
     term: CurrentTerm,
     /// The first write error. All later writes fail because of it.
     first_error: Arc<OnceLock<(io::ErrorKind, String)>>,
-    sync_observer: record::SyncObserver,
+    sync_observer: Arc<syncs::SyncObserver>,
 }
 
 /// The term of the latest vote. It rises before that vote is written, and reading it never waits for the log.
@@ -133,7 +134,13 @@ impl LogStore {
     /// Reports the time from each append to its sync. `observer` runs on the flush thread and must not block.
     /// Only the first call has an effect.
     pub fn observe_syncs(&self, observer: impl Fn(Duration) + Send + Sync + 'static) {
-        self.sync_observer.get_or_init(|| Box::new(observer));
+        self.sync_observer.on_append.get_or_init(|| Box::new(observer));
+    }
+
+    /// Returns the number of the oldest write that awaits its sync. Never waits for the log.
+    #[must_use]
+    pub fn pending_sync(&self) -> Option<u64> {
+        self.sync_observer.oldest_pending()
     }
 
     /// Returns true if the log has no vote and no entry. On a cluster member, this means that the files were
@@ -245,12 +252,17 @@ impl PurgeGate {
         Self(Arc::new(Mutex::new(PurgeLimit::Open)))
     }
 
-    /// Allows purging up to and including `position`. The gate never moves back.
+    /// Allows purging up to and including `position`. An earlier position has no effect.
     pub fn advance(&self, position: LogId) {
         let mut gate = self.0.lock();
         if let PurgeLimit::UpTo(limit) = &mut *gate {
             *limit = (*limit).max(Some(position));
         }
+    }
+
+    /// Allows no purging until the gate is advanced again.
+    pub(crate) fn close(&self) {
+        *self.0.lock() = PurgeLimit::UpTo(None);
     }
 
     /// Limits `requested` to the gate's position. Returns `None` if nothing can be purged.

@@ -18,8 +18,10 @@ pub enum Unfit {
     Forked,
     #[error("it cannot reach a majority of the voters")]
     Isolated,
-    #[error("its threads that serve clients are blocked")]
+    #[error("its disk or its threads that serve clients are blocked")]
     Stalled,
+    #[error("too few voters have a working disk to elect it")]
+    Unelectable,
     #[error("its disk is nearly full")]
     DiskFull,
 }
@@ -41,6 +43,12 @@ pub(super) fn may_lead(node: &HelloResponse) -> Result<(), Unfit> {
     }
 }
 
+impl PeerLinks {
+    pub fn is_stalled(&self) -> bool {
+        self.has_blocked_clients.load(Ordering::Relaxed) || self.has_hung_sync.load(Ordering::Relaxed)
+    }
+}
+
 /// Returns the part of this node's `Hello` response that [`may_lead`] reads.
 pub(super) fn local_facts(links: &PeerLinks) -> HelloResponse {
     let (free_bytes, needed_bytes) = links.disk_space.get();
@@ -48,7 +56,7 @@ pub(super) fn local_facts(links: &PeerLinks) -> HelloResponse {
         stopping: links.is_stopping.load(Ordering::Relaxed),
         forked: links.detector().is_forked(),
         isolated: links.health().is_isolated(),
-        stalled: links.is_stalled.load(Ordering::Relaxed),
+        stalled: links.is_stalled(),
         free_bytes,
         needed_bytes,
         ..HelloResponse::default()

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use berth_edge::audit::AuditLog;
@@ -10,7 +11,7 @@ use berth_store::machine::FeatureLevels;
 use berth_store::payload::{Admit, RaiseLevel};
 use berth_store::raft::{BerthNode, LogId, Payload};
 use futures_util::StreamExt;
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesOrdered;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{ChangeMembers, ServerState};
@@ -18,7 +19,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::fitness::may_lead;
+use super::fitness::{Unfit, may_lead};
 use super::machine::{Clock, MachineView, Raft};
 use super::network::PeerLinks;
 use super::read_index::wait_for_applied;
@@ -31,7 +32,7 @@ mod limits;
 pub use error::MembershipError;
 use error::{change_error, write_error};
 pub use limits::NODES_MAX;
-use limits::{LAG_MAX, TRANSFER_TIMEOUT};
+use limits::{LAG_MAX, SYNC_WAIT, TRANSFER_TIMEOUT};
 
 /// Timeout for a membership change to commit.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -250,6 +251,12 @@ impl MembershipManager {
             if to == *self.raft.node_id() {
                 return self.check_quorum(&members.voters).await;
             }
+            if self.links.has_hung_sync.load(Ordering::Relaxed) && !self.can_others_elect().await {
+                return Err(MembershipError::MayNotLead {
+                    name: heir.name.clone(),
+                    reason: Unfit::Unelectable,
+                });
+            }
             let checks = tokio::join!(
                 self.check_responds(to),
                 self.check_quorum(&members.voters),
@@ -265,6 +272,20 @@ impl MembershipManager {
                 self.raft.wait(Some(TRANSFER_TIMEOUT)).current_leader(to, "leadership is transferred").await;
             record.observe(result.map(drop).map_err(|_| MembershipError::TransferTimeout(to)))
         })
+    }
+
+    /// Returns true if a majority can sync its votes without this node. An election that cannot end would stop lookups.
+    ///
+    /// A voter's disk may hang although it reports no stall yet, so the voter must also have synced this node's log.
+    async fn can_others_elect(&self) -> bool {
+        let last_index = self.status().last_index;
+        tokio::time::sleep(SYNC_WAIT).await;
+        let NodeStatus { id, mut members, .. } = self.status();
+        members.retain(|member| member.voter);
+        let majority = members.len() / 2 + 1;
+        members.retain(|member| member.id != id && member.matched.map(|entry| entry.index) >= last_index);
+        let hellos = members.iter().map(|member| self.links.hello_member(member.id, &member.node.peer_addr));
+        join_all(hellos).await.into_iter().flatten().filter(|hello| !hello.stalled).count() >= majority
     }
 
     /// Asks the node whether it may lead.

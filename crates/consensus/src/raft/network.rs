@@ -72,8 +72,10 @@ pub struct PeerLinks {
     pub security: Mutex<Option<berth_proto::v1::NodeSecurity>>,
     /// The conditions that only the leader knows. The monitor updates them, and `Hello` reports them.
     pub conditions: Mutex<Vec<berth_proto::v1::Condition>>,
-    /// True while the client runtime makes no progress. The watchdog updates it, and `Hello` reports it.
-    pub is_stalled: AtomicBool,
+    /// True while the client runtime makes no progress. The watchdog updates it.
+    pub has_blocked_clients: AtomicBool,
+    /// True while a sync of the log hangs. The watchdog updates it.
+    pub has_hung_sync: AtomicBool,
     /// True once a graceful stop has begun. `Hello` reports it.
     pub(super) is_stopping: AtomicBool,
     pub(super) disk_space: LocalDiskSpace,
@@ -149,7 +151,8 @@ impl PeerLinks {
             reversions: LogReversions::default(),
             security: Mutex::default(),
             conditions: Mutex::default(),
-            is_stalled: AtomicBool::new(false),
+            has_blocked_clients: AtomicBool::new(false),
+            has_hung_sync: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
             disk_space: LocalDiskSpace::default(),
         }

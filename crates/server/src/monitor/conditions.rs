@@ -60,16 +60,18 @@ pub(super) fn unreachable(node: &NodeHealth, has_quorum: bool) -> Option<Conditi
     Some(warning(ConditionKind::NodeUnreachable, name, problem, &fix))
 }
 
-pub(super) fn stalled(node: &NodeHealth, leader: Option<u64>) -> Option<Condition> {
+/// Returns true if the leader is stalled, or if stalls leave no majority.
+pub(super) fn stalls_writes(nodes: &[NodeHealth], leader: Option<u64>) -> bool {
+    let (working, voters) = count_voters(nodes, |node| !node.is_stalled && node.unreachable_for.is_none());
+    nodes.iter().any(|node| node.is_stalled && (Some(node.id) == leader || 2 * working <= voters))
+}
+
+pub(super) fn stalled(node: &NodeHealth, writes_fail: bool) -> Option<Condition> {
     node.is_stalled.then(|| {
         let name = &node.name;
-        let problem =
-            format!("node {name} takes part in Raft, but its threads that serve clients are blocked");
-        let fix = format!("check the mounts and the disk of {name}, then restart it");
-        Condition {
-            critical: Some(node.id) == leader,
-            ..warning(ConditionKind::NodeStalled, name, problem, &fix)
-        }
+        let problem = format!("node {name} runs, but its disk or its threads that serve clients are blocked");
+        let fix = format!("check the mounts and the disk of {name}; restart it if the stall lasts");
+        Condition { critical: writes_fail, ..warning(ConditionKind::NodeStalled, name, problem, &fix) }
     })
 }
 
@@ -102,7 +104,7 @@ fn files_lost(node: &NodeHealth) -> Condition {
         node.name
     );
     let fix = "if a majority is healthy, replace the node; otherwise do not stop it before you have saved the \
-               directory with `berth export` and `berth export --topology`";
+               directory with `berth backup`, or if that fails, with `berth export` and `berth export --topology`";
     Condition { critical: true, ..warning(ConditionKind::FilesLost, &node.name, problem, fix) }
 }
 

@@ -81,6 +81,7 @@ impl Peers {
         status: &NodeStatus,
         local_space: Option<(u64, u64)>,
         local_security: &NodeSecurity,
+        is_local_stalled: bool,
     ) -> Vec<NodeHealth> {
         let contacts = self.0.lock();
         let health = |member: &MemberStatus| {
@@ -98,7 +99,11 @@ impl Peers {
                 } else {
                     current.and_then(|contact| contact.security.clone())
                 },
-                is_stalled: current.is_some_and(|contact| contact.is_stalled),
+                is_stalled: if is_local {
+                    is_local_stalled
+                } else {
+                    current.is_some_and(|contact| contact.is_stalled)
+                },
                 unreachable_for: lost.map(|contact| contact.at.elapsed()),
                 is_isolated: current.is_some_and(|contact| contact.isolated >= FAILURES_MAX),
                 is_forked: current.is_some_and(|contact| contact.is_forked),

@@ -326,6 +326,7 @@ impl Starter {
         };
         background.register_sampler(metrics, &migrator);
         background.spawn(tasks);
+        tasks.spawn(watchdog::watch_syncs(Arc::clone(raft), replica.log.clone()).boxed());
 
         // These tasks run on every node, and work while it is the leader.
         tasks.spawn(history::trim_history(Arc::clone(raft), directory.clone(), config.history_bytes).boxed());

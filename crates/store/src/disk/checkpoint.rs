@@ -193,7 +193,7 @@ impl Checkpointer {
         }
         let dir = self.disk.dir();
         dir.check_files(Vec::new);
-        if dir.has_lost_files() {
+        if dir.has_lost_pages() {
             // Any other error would stop the process, which may have the last copy of the data.
             return Err(DiskError::NoSpace {
                 dir: dir.path().to_path_buf(),

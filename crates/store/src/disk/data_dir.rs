@@ -30,7 +30,8 @@ const BALLAST_STEP_BYTES: usize = 1 << 20;
 pub struct DataDir {
     path: PathBuf,
     pub(super) lock: File,
-    pub(super) has_lost_files: AtomicBool,
+    pub(super) has_lost_log: AtomicBool,
+    pub(super) has_lost_pages: AtomicBool,
     /// Lets tests override the free space.
     #[cfg(test)]
     pub(crate) free_bytes: parking_lot::Mutex<Option<u64>>,
@@ -84,7 +85,8 @@ impl DataDir {
         Ok(Self {
             path,
             lock,
-            has_lost_files: AtomicBool::new(false),
+            has_lost_log: AtomicBool::new(false),
+            has_lost_pages: AtomicBool::new(false),
             #[cfg(test)]
             free_bytes: parking_lot::Mutex::default(),
         })
@@ -121,9 +123,6 @@ impl DataDir {
     }
 
     pub fn free_space(&self) -> Result<FreeSpace, DiskError> {
-        if self.has_lost_files() {
-            return Ok(FreeSpace::WITHOUT_FILES);
-        }
         let stat = rustix::fs::statvfs(&self.path)
             .map_err(|errno| DiskError::io("measure the free space of", &self.path, errno.into()))?;
         #[cfg(test)]

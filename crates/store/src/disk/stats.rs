@@ -50,7 +50,7 @@ pub struct FreeSpace {
 
 impl FreeSpace {
     /// The space of a node that has lost its files. It counts as a full disk that no deletion can help.
-    pub(super) const WITHOUT_FILES: Self = Self { free_bytes: 0, total_bytes: u64::MAX };
+    pub(crate) const WITHOUT_FILES: Self = Self { free_bytes: 0, total_bytes: u64::MAX };
 
     /// The required free space: 5% of the file system or twice `live_bytes`, whichever is larger.
     pub fn needed_bytes(&self, live_bytes: u64) -> u64 {

@@ -7,13 +7,14 @@
 //! tail.
 
 use std::io::{self, Read, Write};
-use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::time::Instant;
 
 use codeq::{Decode, Encode};
 use openraft::storage::IOFlushed;
 use tokio::sync::oneshot;
 
+use super::syncs::SyncObserver;
 use crate::payload::PAYLOAD_BYTES_MAX;
 use crate::raft::codec::{decode_entry, encode_entry};
 use crate::raft::{BerthConfig, EntryPayload, LeaderId, LogId, Vote, log_id};
@@ -52,14 +53,12 @@ pub struct Watermark {
     pub position: Option<LogId>,
 }
 
-pub(super) type SyncObserver = Arc<OnceLock<Box<dyn Fn(Duration) + Send + Sync>>>;
-
 /// Receives the result of a flush.
 pub(super) enum FlushCallback {
     /// Notifies openraft that an append has finished.
-    Append(IOFlushed<BerthConfig>, Instant, SyncObserver),
+    Append(IOFlushed<BerthConfig>, Instant, Arc<SyncObserver>),
     /// Wakes a caller that waits for the sync.
-    Waiter(oneshot::Sender<io::Result<()>>),
+    Waiter(oneshot::Sender<io::Result<()>>, Arc<SyncObserver>),
 }
 
 impl raft_log::Types for RecordTypes {
@@ -87,13 +86,17 @@ impl raft_log::Callback for FlushCallback {
     fn send(self, result: io::Result<()>) {
         match self {
             Self::Append(callback, started, observer) => {
+                observer.count_finish();
                 callback.io_completed(result);
-                if let Some(observe) = observer.get() {
+                if let Some(observe) = observer.on_append.get() {
                     observe(started.elapsed());
                 }
             }
-            // The caller may have stopped waiting.
-            Self::Waiter(waiter) => drop(waiter.send(result)),
+            Self::Waiter(waiter, observer) => {
+                observer.count_finish();
+                // The caller may have stopped waiting.
+                drop(waiter.send(result));
+            }
         }
     }
 }

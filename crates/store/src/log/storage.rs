@@ -70,6 +70,7 @@ impl RaftLogStorage<BerthConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
+        self.sync_observer.count_request();
         let mut log = self.log.write();
         let entries =
             entries.into_iter().map(|entry| (term_and_index(&entry.log_id), StoredPayload(entry.payload)));
@@ -112,8 +113,10 @@ impl LogStore {
         write: impl FnOnce(&mut RaftLog<RecordTypes>) -> io::Result<()>,
     ) -> io::Result<oneshot::Receiver<io::Result<()>>> {
         let (sender, synced) = oneshot::channel();
+        let callback = FlushCallback::Waiter(sender, Arc::clone(&self.sync_observer));
+        self.sync_observer.count_request();
         let mut log = self.log.write();
-        let result = write(&mut log).and_then(|()| log.flush(true, Some(FlushCallback::Waiter(sender))));
+        let result = write(&mut log).and_then(|()| log.flush(true, Some(callback)));
         drop(log);
         self.map_to_first_error(result).map(|()| synced)
     }

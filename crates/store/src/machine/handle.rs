@@ -223,13 +223,17 @@ impl MachineHandle {
         self.shared.disk.stats()
     }
 
+    /// Returns the space for new writes. A node that has lost files has none.
     pub fn free_space(&self) -> Result<FreeSpace, DiskError> {
+        if self.has_lost_files() {
+            return Ok(FreeSpace::WITHOUT_FILES);
+        }
         self.shared.dir.free_space()
     }
 
     /// See [`DataDir::check_files`]. Blocking.
-    pub fn check_files(&self, others: impl Fn() -> Vec<PathBuf>) {
-        self.shared.dir.check_files(others);
+    pub fn check_files(&self, log_files: impl Fn() -> Vec<PathBuf>) {
+        self.shared.dir.check_files(log_files);
     }
 
     pub fn has_lost_files(&self) -> bool {

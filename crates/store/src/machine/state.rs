@@ -418,9 +418,11 @@ impl CheckpointBuilder {
         if self.run_unless_superseded(installs_finished, announce).is_none() {
             return self.newest().await.map(Ok);
         }
-        // Allow purging only up to the fallback, because a power failure can destroy the entire active
-        // directory.
-        if let Some(position) = fallback.and_then(|fallback| fallback.meta.last_log_id) {
+        if self.has_lost_files().await? {
+            // A purge would fail on the missing file, and stop the node.
+            self.log.gate().close();
+        } else if let Some(position) = fallback.and_then(|fallback| fallback.meta.last_log_id) {
+            // Purges end at the fallback, because a power failure can destroy the entire active directory.
             self.log.gate().advance(position);
         }
         let generation = completed.generation;
@@ -433,6 +435,13 @@ impl CheckpointBuilder {
             "completed a checkpoint"
         );
         Ok(Ok(Snapshot { meta, snapshot: SnapshotHandle::Checkpoint { generation } }))
+    }
+
+    async fn has_lost_files(&self) -> io::Result<bool> {
+        let dir = Arc::clone(&self.shared.dir);
+        let log = self.log.clone();
+        tokio::task::spawn_blocking(move || dir.check_files(|| log.files())).await?;
+        Ok(self.shared.dir.has_lost_files())
     }
 
     /// Returns true if an install replaces the captured root. That snapshot is newer and is itself a checkpoint.

@@ -1,0 +1,74 @@
+//! Nodes whose syncs do not return. `strace` delays the calls.
+
+use std::process::{Child, Command};
+
+use berth_tests::process::{Cluster, ClusterOptions, eventually};
+
+use crate::common::binary;
+
+/// Blocks the syncs of a node until it is dropped.
+struct HungDisk(Child);
+
+impl HungDisk {
+    async fn attach(cluster: &Cluster, node: usize) -> Self {
+        let log = cluster.path(&format!("strace-{node}"));
+        let tracer = Command::new("strace")
+            .args(["-f", "-o", "/dev/null", "-e", "trace=fsync,fdatasync"])
+            .args(["-e", "inject=fsync,fdatasync:delay_enter=300s", "-p", &cluster.pid(node).to_string()])
+            .stderr(std::fs::File::create(&log).unwrap())
+            .spawn();
+        let disk = Self(tracer.expect("this test needs strace"));
+        let said =
+            eventually(|| async { std::fs::read_to_string(&log).ok().filter(|text| text.contains('\n')) });
+        let said = said.await.unwrap();
+        assert!(said.contains("attached"), "{said}");
+        disk
+    }
+}
+
+impl Drop for HungDisk {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// Waits until the status of `observer` has this many stalled nodes.
+async fn await_status(cluster: &Cluster, observer: usize, stalled: usize, serves_writes: bool) {
+    let is_shown = eventually(|| async {
+        let status = cluster.status(observer).await?;
+        let found = status.conditions.iter().filter(|condition| condition.kind == "NODE_STALLED").count();
+        (found == stalled && status.serving_writes == serves_writes).then_some(())
+    });
+    assert!(is_shown.await.is_some(), "{:?}\n{}", cluster.status(observer).await, cluster.logs());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_with_a_hung_disk_serves_lookups_until_a_majority_can_replace_it() {
+    let cluster = Cluster::start(binary(), 3, ClusterOptions::production());
+    cluster.wait_all_ready().await;
+    cluster.cli(0).ok("stamp create s");
+    cluster.cli(0).ok("hub create a.example --stamp s");
+    cluster.cli(0).ok("device assign kept --hub a.example");
+    let leader = cluster.leader().await;
+    let healthy = (leader + 1) % 3;
+    let cli = cluster.cli(healthy);
+
+    let leader_disk = HungDisk::attach(&cluster, leader).await;
+    let follower_disk = HungDisk::attach(&cluster, (leader + 2) % 3).await;
+    assert_ne!(cli.run("stamp create blocked --timeout 1s").code, Some(0));
+    for observer in 0..3 {
+        await_status(&cluster, observer, 2, false).await;
+    }
+    let has_stayed =
+        eventually(|| async { cluster.log(leader).contains("keeps the leadership").then_some(()) });
+    assert!(has_stayed.await.is_some(), "{}", cluster.logs());
+    cli.ok("lookup kept");
+
+    drop(follower_disk);
+    await_status(&cluster, healthy, 1, true).await;
+    cli.ok("stamp create written");
+
+    drop(leader_disk);
+    await_status(&cluster, leader, 0, true).await;
+}
