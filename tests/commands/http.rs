@@ -287,6 +287,18 @@ fn bad_input_names_its_field_and_changes_nothing() {
 }
 
 #[test]
+fn filter_with_two_values_of_a_label_is_refused() {
+    let bed = start();
+    let spec = r#"{"spec": {"selector": {"labels": {"a": "1", "a": "2"}}, "target": {"hub": "a.example"}}}"#;
+    for response in
+        [get(&bed, "/v1/devices?label=a:1&label=a:2"), send(&bed, "POST /v1/migrations/plan", &[], spec)]
+    {
+        response.assert_problem(400, "INVALID_ARGUMENT");
+        assert!(response.body.to_string().contains("`a` appears twice"), "{}", response.body);
+    }
+}
+
+#[test]
 fn links_page_through_a_list() {
     let bed = start();
     let (mut query, mut ids) = (Some("?page_size=3&hub=a.example".to_owned()), Vec::new());

@@ -13,6 +13,7 @@ mod history;
 mod http;
 mod hub_names;
 mod input;
+mod losses;
 mod migrate;
 mod operators;
 mod plan;

@@ -65,6 +65,7 @@ impl Cli {
             cli.common.output = Format::Json;
         }
         cli.warnings = input::warnings("berth", &matches);
+        cli.warnings.extend(input::check_repeated_labels("berth", &matches)?);
         cli.short_names = ShortNames::find(&tree, &matches, args);
         if !matches!(
             cli.command,

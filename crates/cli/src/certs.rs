@@ -3,6 +3,7 @@
 //! The certificate directory holds `authority/`, `node/` and one folder for each client.
 
 mod authority;
+mod changes;
 mod files;
 mod issue;
 mod show;
@@ -179,7 +180,9 @@ fn renew(args: &IssueArgs, hosts: Vec<String>, screen: &mut Screen) -> Result<u8
         node.hosts.truncate(1);
         node.hosts.extend(hosts);
     }
+    let before = changes::read(&args.dir, &subjects)?;
     let expires_at = show::format_date(authority.renew(&subjects, args.days)?);
+    changes::warn(&before, &changes::read(&args.dir, &subjects)?, screen);
     let folders = folders(&args.dir, &subjects);
     let lines = [
         format!("Renewed {} until {expires_at}.", folders.join(", ")),
@@ -197,6 +200,7 @@ fn rotate(args: &IssueArgs, screen: &mut Screen) -> Result<u8, Failure> {
         "When every node has loaded its files, run `berth certs rotate {}` again.",
         shell::operand(&args.dir.to_string_lossy())
     );
+    let before = changes::read(&args.dir, &subjects)?;
     let (step, result, next) = match authority.rotate(&subjects, args.days)? {
         RotationStep::TrustNew => (1, "added a new authority", repeat.as_str()),
         RotationStep::Reissue => (2, "issued new keys and certificates", repeat.as_str()),
@@ -204,6 +208,7 @@ fn rotate(args: &IssueArgs, screen: &mut Screen) -> Result<u8, Failure> {
             (3, "removed the old authority", "The old certificates then stop working.")
         }
     };
+    changes::warn(&before, &changes::read(&args.dir, &subjects)?, screen);
     let folders = folders(&args.dir, &subjects);
     let lines = [
         format!("Step {step} of 3: {result} in {}.", folders.join(", ")),

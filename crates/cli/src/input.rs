@@ -3,14 +3,17 @@
 use std::any::TypeId;
 use std::path::Path;
 
-use berth_commands::parse::is_label_list;
+use berth_commands::parse::{distinct_labels, is_label_list};
 use berth_core::secret::redact;
+use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches};
 
 /// Arguments that narrow a selection. The API reads an empty one as "all".
 const SELECTORS: [&str; 6] = ["hub", "stamp", "scope", "from", "source", "empty"];
 /// Commands in which those arguments are values to store or report.
 const SETTERS: [&str; 3] = ["assign", "import", "report"];
+/// Commands in which `--label` sets a label. In all others, it is a filter.
+const LABEL_SETTERS: [&str; 3] = ["berth device assign", "berth stamp create", "berth stamp update"];
 /// Where `chrono` looks for a time zone.
 const ZONE_DIRS: [&str; 4] =
     ["/usr/share/zoneinfo", "/share/zoneinfo", "/etc/zoneinfo", "/usr/share/lib/zoneinfo"];
@@ -25,6 +28,23 @@ pub(crate) fn refuse_empty_selector(command: &str, arg: Arg) -> Arg {
         "" => Err(format!("{name} is empty; specify a name")),
         _ => Ok(text.to_owned()),
     })
+}
+
+/// Refuses a filter with two values for one label. Returns a warning instead if the command sets labels.
+pub(crate) fn check_repeated_labels(
+    command: &str,
+    matches: &ArgMatches,
+) -> Result<Option<String>, clap::Error> {
+    if let Some((name, matches)) = matches.subcommand() {
+        return check_repeated_labels(&format!("{command} {name}"), matches);
+    }
+    let pairs = matches.try_get_many("labels").ok().flatten().into_iter().flatten().cloned();
+    let Err(problem) = distinct_labels(pairs) else { return Ok(None) };
+    if LABEL_SETTERS.contains(&command) {
+        return Ok(Some(format!("--label {problem}, so the last one is used")));
+    }
+    let message = format!("--label {problem}, so run the command once for each\n");
+    Err(clap::Error::raw(ErrorKind::ArgumentConflict, message))
 }
 
 pub(crate) fn warnings(command: &str, matches: &ArgMatches) -> Vec<String> {

@@ -1,5 +1,6 @@
 //! `berth apply`: applies a topology file in one revision, or in parts if it is too large.
 
+mod dropped;
 mod parts;
 mod reversals;
 
@@ -75,6 +76,7 @@ pub async fn run(common: &GlobalArgs, args: ApplyArgs, screen: &mut Screen) -> R
         Box::pin(parts::apply(&client, request, &desired)).await?
     };
     present::print_warnings(&response.warnings, screen);
+    dropped::warn(&response.changes, args.dry_run, screen);
     reversals::warn(&client, &response.changes, screen).await;
     if screen.format != Format::Table {
         screen.print_object(&json!({

@@ -3,7 +3,7 @@
 use std::fs::{self, File, TryLockError};
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 
 use berth_io::fs::{MODE_DEFAULT, MODE_PRIVATE, Replacement, Step, write_options};
@@ -28,8 +28,17 @@ enum Output {
 
 impl AtomicFile {
     /// Follows symbolic links. Writes directly to a target that is not a regular file, such as a pipe.
+    /// A replaced file keeps its mode, and its owner if the caller may set that.
     pub fn create(target: &Path) -> Result<Self, Failure> {
-        Self::with_mode(target, MODE_DEFAULT)
+        let Ok(old) = fs::metadata(target) else { return Self::with_mode(target, MODE_DEFAULT) };
+        let new = Self::with_mode(target, old.mode() & MODE_DEFAULT)?;
+        if let Output::Replacement(replacement) = &new.output {
+            // Some file systems have neither owners nor modes, and only root can give a file away.
+            let _ = fchown(replacement.file(), None, Some(old.gid()));
+            let _ = replacement.file().set_permissions(old.permissions());
+            let _ = fchown(replacement.file(), Some(old.uid()), None);
+        }
+        Ok(new)
     }
 
     /// Like [`Self::create`], but only the owner can read the file.

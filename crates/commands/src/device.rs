@@ -1,5 +1,6 @@
 //! `berth device`: assign, move, get, list and remove devices.
 
+mod labels;
 mod remove;
 mod target;
 
@@ -18,6 +19,7 @@ use crate::present;
 use crate::screen::{Format, Screen};
 use crate::table::{Column, cell};
 
+use labels::LabelChange;
 pub use remove::Selection;
 
 /// Maximum number of devices per page.
@@ -91,6 +93,9 @@ struct AssignArgs {
     /// Label to set (repeatable); replaces all existing labels
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = parse::label)]
     labels: Vec<(String, String)>,
+    /// Add each --label to the existing labels instead of replacing them
+    #[arg(long, requires = "labels", conflicts_with = "no_labels")]
+    keep_labels: bool,
     /// Remove all labels
     #[arg(long, conflicts_with = "labels")]
     no_labels: bool,
@@ -218,8 +223,6 @@ pub(crate) async fn run(common: &GlobalArgs, args: DeviceArgs, screen: &mut Scre
 }
 
 async fn assign(common: &GlobalArgs, args: AssignArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let labels = (!args.labels.is_empty() || args.no_labels)
-        .then(|| v1::LabelSet { labels: args.labels.into_iter().collect() });
     let condition = match (args.if_absent, args.if_epoch) {
         (true, _) => Some(v1::precondition::Condition::Absent(v1::Absent {})),
         (false, epoch) => epoch.map(v1::precondition::Condition::Epoch),
@@ -228,13 +231,18 @@ async fn assign(common: &GlobalArgs, args: AssignArgs, screen: &mut Screen) -> R
         device_id: args.id.clone(),
         hub: args.hub.unwrap_or_default(),
         status: args.status.unwrap_or_default().into(),
-        labels,
+        labels: args.no_labels.then(v1::LabelSet::default),
         scope: args.scope.unwrap_or_default(),
         registration_id: args.registration_id.unwrap_or_default(),
         precondition: condition.map(|condition| v1::Precondition { condition: Some(condition) }),
     };
     let client = common.client()?;
     target::resolve(&client, &mut assignment, screen).await?;
+    let labels =
+        LabelChange::read(&client, &args.id, args.labels.into_iter().collect(), args.keep_labels).await;
+    if let Some(labels) = &labels {
+        assignment.labels = Some(labels.label_set()?);
+    }
     let request = v1::AssignRequest {
         request_id: args.write.request_id,
         reason: args.write.reason,
@@ -250,6 +258,9 @@ async fn assign(common: &GlobalArgs, args: AssignArgs, screen: &mut Screen) -> R
             "warning: `{}` is a new device; use --if-exists to reject unknown IDs, or --create to skip this warning",
             args.id
         ));
+    }
+    if let Some(labels) = &labels {
+        labels.warn(&client, args.write.dry_run, screen).await;
     }
     present::print_warnings(&response.warnings, screen);
     present::print_departure(&args.id, &response.left_migration, args.write.dry_run, screen);

@@ -40,6 +40,7 @@ pub mod present;
 pub mod progress;
 mod prompt;
 mod reconcile;
+pub mod replaced;
 mod report;
 pub mod screen;
 pub mod signals;

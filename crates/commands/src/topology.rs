@@ -24,6 +24,7 @@ use crate::device::WriteArgs;
 use crate::failure::{EXIT_DONE, Failure};
 use crate::options::GlobalArgs;
 use crate::present;
+use crate::replaced::SetKind;
 use crate::screen::{Format, Screen};
 use crate::table::{Cell, Column};
 use calls::{ObjectApi, WriteResponse};
@@ -39,6 +40,8 @@ pub trait TopologyObject: ObjectApi + Debug {
     const UPDATE_HELP: &'static str;
     const DELETE_HELP: &'static str;
     const COLUMNS: &'static [Column<Self::Document>];
+    /// The field that an update replaces as a whole, with its path in the mask.
+    const SET: Option<(&'static str, SetKind)> = None;
 
     /// Flags of `list`.
     type List: Args + Debug + Into<StampFilterArgs>;
@@ -57,6 +60,16 @@ pub trait TopologyObject: ObjectApi + Debug {
     /// Formats the soft and the hard limit, if the object's kind has any.
     fn capacity(_: &Self::Document) -> Option<[Cell; 2]> {
         None
+    }
+
+    /// Returns the members of [`Self::SET`] in the stored object, and those that an update with this one leaves.
+    fn members(&self, _stored: &Self::Document) -> [Vec<String>; 2] {
+        Default::default()
+    }
+
+    /// Adds the stored values that the flags ask to keep.
+    async fn keep_stored(_: &Client, _: &mut UpdateArgs<Self::Fields>) -> Result<(), Failure> {
+        Ok(())
     }
 
     async fn run_extra(client: &Client, command: Self::Extra, screen: &mut Screen) -> Result<(), Failure>;
@@ -111,18 +124,7 @@ pub async fn run<K: TopologyObject>(
             let response = K::create(&client, object, &write).await?;
             print_result::<K>(&name, "created", &write, response, screen)?;
         }
-        ObjectCommand::Update(update) => {
-            let ObjectInput { object, paths, write } = update.fields.into();
-            let name = object.name().to_owned();
-            let state = object.place().filter(|(_, state)| *state != v1::AcceptState::Unspecified);
-            let response =
-                K::update(&client, object, mask::<K>(paths)?, update.expected.if_revision, &write).await?;
-            print_result::<K>(&name, "changed", &write, response, screen)?;
-            if let Some((place, state)) = state {
-                screen.flush()?;
-                allocation::advise(&client, &place, state, screen).await;
-            }
-        }
+        ObjectCommand::Update(args) => update::<K>(&client, args, screen).await?,
         ObjectCommand::Delete(DeleteArgs { name, expected, write }) => {
             let response = K::delete(&client, name.clone(), expected.if_revision, &write).await?;
             print_result::<K>(berth_core::secret::redact(&name), "deleted", &write, response, screen)?;
@@ -130,6 +132,39 @@ pub async fn run<K: TopologyObject>(
         ObjectCommand::Extra(command) => K::run_extra(&client, command, screen).await?,
     }
     Ok(EXIT_DONE)
+}
+
+async fn update<K: TopologyObject>(
+    client: &Client,
+    mut args: UpdateArgs<K::Fields>,
+    screen: &mut Screen,
+) -> Result<(), Failure> {
+    K::keep_stored(client, &mut args).await?;
+    let ObjectInput { object, paths, write } = args.fields.into();
+    let name = object.name().to_owned();
+    let state = object.place().filter(|(_, state)| *state != v1::AcceptState::Unspecified);
+    let replaced = match K::SET.filter(|(path, _)| paths.contains(path)) {
+        Some((_, set)) => {
+            let stored = K::get(client, name.clone(), v1::Consistency::default()).await;
+            Some((set, stored.map(|stored| Some(object.members(&stored?)))))
+        }
+        None => None,
+    };
+    let response = K::update(client, object, mask::<K>(paths)?, args.expected.if_revision, &write).await?;
+    let owner = format!("{} `{name}`", K::NOUN);
+    match replaced {
+        Some((set, Ok(Some([before, after])))) => {
+            set.warn_dropped(&owner, &before, &after, write.dry_run, screen)
+        }
+        Some((set, Err(error))) => set.warn_unread(&owner, &error, screen),
+        _ => {}
+    }
+    print_result::<K>(&name, "changed", &write, response, screen)?;
+    if let Some((place, state)) = state {
+        screen.flush()?;
+        allocation::advise(client, &place, state, screen).await;
+    }
+    Ok(())
 }
 
 async fn all_pages<K: ObjectApi>(

@@ -1,7 +1,9 @@
 //! Parsers for values that flags and HTTP requests write in the same way. An error says what to use instead.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use berth_core::secret::redact;
 use berth_proto::v1;
 use v1::consistency::Level;
 
@@ -20,6 +22,21 @@ pub fn duration(text: &str) -> Result<Duration, String> {
         _ => return Err(invalid()),
     };
     number.checked_mul(unit_ms).map(Duration::from_millis).ok_or_else(invalid)
+}
+
+/// Collects labels. Fails if a key has two values, because a filter with only one of them would select too much.
+pub fn distinct_labels(
+    pairs: impl IntoIterator<Item = (String, String)>,
+) -> Result<BTreeMap<String, String>, String> {
+    let mut labels = BTreeMap::new();
+    for (key, value) in pairs {
+        if let Some(first) = labels.get(&key).filter(|first| **first != value) {
+            let [key, first, second] = [&key, first, &value].map(|text: &String| redact(text));
+            return Err(format!("`{key}` appears twice, as `{first}` and `{second}`; a label has one value"));
+        }
+        labels.insert(key, value);
+    }
+    Ok(labels)
 }
 
 pub fn consistency(text: &str) -> Result<v1::Consistency, String> {

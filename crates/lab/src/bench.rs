@@ -212,7 +212,7 @@ async fn lookup(
             "--compare-json measures single lookups without TLS; use `berth bench lookup` without --tls",
         ));
     }
-    let client = common.client()?;
+    let client = prepare::connect(common, screen).await?;
     prepare::devices(&client, load.devices, screen).await?;
     let channels = raw::connect_with(&common.endpoints, load.connections, &common.credentials()?).await?;
     let consistency = args.consistency.clone();
@@ -314,7 +314,7 @@ async fn alternate_rounds(
 async fn assign(common: &GlobalArgs, args: &AssignBench, screen: &mut Screen) -> Result<u8, Failure> {
     let callers = args.callers.unwrap_or(if args.batch > 1 { 8 } else { 256 });
     validate_load(args.connections, callers, args.devices, args.batch)?;
-    let client = common.client()?;
+    let client = prepare::connect(common, screen).await?;
     prepare::devices(&client, args.devices, screen).await?;
     let leader = write_address(common, &client).await?;
     let connections = args.connections.min(callers);
@@ -370,7 +370,7 @@ async fn checkpoint_index(client: &Client, endpoint: &str) -> Result<u64, Failur
 /// Measures a whole import, reading and parsing included.
 async fn import(common: &GlobalArgs, args: &ImportBench, screen: &mut Screen) -> Result<u8, Failure> {
     validate_load(1, 1, args.devices, 1)?;
-    let client = common.client()?;
+    let client = prepare::connect(common, screen).await?;
     prepare::topology(&client).await?;
     let report = report::import(common, args.devices, screen).await?;
     report.print(screen)?;

@@ -10,7 +10,7 @@ use berth_json::names::Name;
 use berth_json::parse;
 use berth_proto::v1;
 use schemars::JsonSchema;
-use serde::Deserialize;
+use serde::{Deserialize, Deserializer, de};
 use v1::migration_spec::Population;
 
 /// An invalid field. The caller reports it under the name that the user knows.
@@ -66,12 +66,31 @@ pub struct SelectorInput {
     pub hub: Option<String>,
     pub stamp: Option<String>,
     pub scope: Option<String>,
+    #[serde(deserialize_with = "distinct_labels")]
     pub labels: BTreeMap<String, String>,
     pub status: Option<Name<v1::MappingStatus>>,
     /// Selects a deterministic sample, such as `5%`.
     pub percent: Option<String>,
     /// Required if no other field limits the selection.
     pub everything: bool,
+}
+
+/// Refuses a key with two values. serde's own map would keep the last.
+fn distinct_labels<'de, D: Deserializer<'de>>(input: D) -> Result<BTreeMap<String, String>, D::Error> {
+    struct Labels;
+    impl<'de> de::Visitor<'de> for Labels {
+        type Value = BTreeMap<String, String>;
+
+        fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            formatter.write_str("a map")
+        }
+
+        fn visit_map<A: de::MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
+            let pairs: Result<Vec<_>, _> = std::iter::from_fn(|| map.next_entry().transpose()).collect();
+            parse::distinct_labels(pairs?).map_err(de::Error::custom)
+        }
+    }
+    input.deserialize_map(Labels)
 }
 
 /// Percentages are written as `5%`.

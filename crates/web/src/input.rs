@@ -188,19 +188,14 @@ pub(crate) fn labels<'a>(
     field: &str,
     pairs: impl Iterator<Item = &'a str>,
 ) -> Result<BTreeMap<String, String>, Problem> {
-    let mut labels = BTreeMap::new();
+    let mut labels = Vec::new();
     for pair in pairs {
         let Some((key, value)) = pair.split_once(['=', ':']) else {
             return Err(Problem::invalid(field, format_args!("`{pair}` is not a label; use key=value")));
         };
-        if labels.insert(key.to_owned(), value.to_owned()).is_some() {
-            return Err(Problem::invalid(
-                field,
-                format_args!("`{key}` appears twice; a label has one value"),
-            ));
-        }
+        labels.push((key.to_owned(), value.to_owned()));
     }
-    Ok(labels)
+    berth_json::parse::distinct_labels(labels).map_err(|problem| Problem::invalid(field, problem))
 }
 
 /// Splits a form field at commas.

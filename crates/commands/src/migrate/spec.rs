@@ -61,10 +61,10 @@ pub(super) struct SpecArgs {
 #[derive(Debug, Args)]
 struct SelectorArgs {
     /// Select devices on this hub
-    #[arg(long, alias = "from-hub", help_heading = SELECTION)]
+    #[arg(long, alias = "from-hub", hide = true)]
     hub: Option<String>,
     /// Select devices in this stamp
-    #[arg(long, alias = "from-stamp", help_heading = SELECTION)]
+    #[arg(long, alias = "from-stamp", hide = true)]
     stamp: Option<String>,
     /// Select devices on this hub or stamp
     #[arg(long, value_name = "HUB|STAMP", conflicts_with_all = ["hub", "stamp"], help_heading = SELECTION)]
@@ -87,27 +87,28 @@ struct SelectorArgs {
 }
 
 #[derive(Debug, Args)]
-#[group(required = true, multiple = false)]
+#[group(multiple = false)]
 struct TargetArgs {
-    /// Target hub or stamp
-    #[arg(long, value_name = "HUB|STAMP", help_heading = TARGET)]
+    /// Target hub, or a stamp whose hubs with free capacity take the members
+    #[arg(long, value_name = "HUB|STAMP", required_unless_present_any = ["to_hub", "to_stamp"], help_heading = TARGET)]
     to: Option<String>,
     /// Target hub
-    #[arg(long, value_name = "HUB", help_heading = TARGET)]
+    #[arg(long, value_name = "HUB", hide = true)]
     to_hub: Option<String>,
     /// Target stamp; members go to its hubs that have free capacity
-    #[arg(long, value_name = "STAMP", help_heading = TARGET)]
+    #[arg(long, value_name = "STAMP", hide = true)]
     to_stamp: Option<String>,
 }
 
 #[derive(Debug, Args)]
 #[group(multiple = false)]
 struct ModeArgs {
-    /// Switch all mappings of a wave atomically, then update the enrollments
+    /// Switch all mappings of a wave atomically, then update the enrollments. The default is a handover,
+    /// which switches each mapping when its device arrives
     #[arg(long, help_heading = TARGET)]
     cut_over: bool,
     /// Update the enrollments first, and switch each mapping when its device arrives at the target (default)
-    #[arg(long, help_heading = TARGET)]
+    #[arg(long, hide = true)]
     #[allow(dead_code, reason = "handover is the default, so the flag has no effect")]
     handover: bool,
 }
@@ -160,7 +161,7 @@ impl SelectorArgs {
         };
         match (filter != SelectorInput::default(), self.all) {
             (false, false) => Err(Failure::usage(
-                "--percent alone samples all devices; confirm with --all, or add --hub, --stamp, --scope, \
+                "--percent alone samples all devices; confirm with --all, or add --from, --scope, \
                  --label or --status",
             )),
             (true, true) => Err(Failure::usage(

@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 
 use berth_client::{Client, v1};
+use berth_core::HubName;
 use berth_json::topology::Scope;
 use clap::Args;
 
@@ -12,6 +13,7 @@ use crate::device::WriteArgs;
 use crate::failure::Failure;
 use crate::options::ReadArgs;
 use crate::parse;
+use crate::replaced::SetKind;
 use crate::screen::Screen;
 use crate::table::{Column, cell};
 
@@ -77,11 +79,24 @@ impl TopologyObject for v1::Scope {
         Column::new("REPAIR", |scope| cell(&scope.repair)),
         Column::new("READ THROUGH", |scope| cell(&scope.read_through)),
     ];
+    const SET: Option<(&'static str, SetKind)> = Some((
+        "linked_hubs",
+        SetKind { noun: "linked hub", advice: "--linked-hub replaces all links, so repeat it for each hub" },
+    ));
 
     type List = ReadArgs;
     type New = ScopeFields;
     type Fields = ScopeFields;
     type Extra = Infallible;
+
+    fn members(&self, stored: &Scope) -> [Vec<String>; 2] {
+        let given = Vec::from_iter(self.linked_hubs.iter().flat_map(|name| HubName::parse(name)));
+        let mut kept = stored.linked_hubs.clone();
+        kept.retain(|name| {
+            HubName::parse(name).is_ok_and(|hub| given.iter().any(|other| other.same_hub(&hub)))
+        });
+        [stored.linked_hubs.clone(), kept]
+    }
 
     async fn run_extra(_: &Client, command: Infallible, _: &mut Screen) -> Result<(), Failure> {
         match command {}

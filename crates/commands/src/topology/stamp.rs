@@ -5,12 +5,14 @@ use berth_json::topology::Stamp;
 use clap::Args;
 
 use super::TopologyObject;
-use super::flags::{CapacityFields, ObjectInput, mask_paths};
+use super::calls::ObjectApi;
+use super::flags::{CapacityFields, ObjectInput, UpdateArgs, mask_paths};
 use super::state::{self, StateCommand};
 use crate::device::WriteArgs;
 use crate::failure::Failure;
 use crate::options::ReadArgs;
 use crate::parse;
+use crate::replaced::{LABELS, SetKind, label_members, merge_labels};
 use crate::screen::Screen;
 use crate::table::{Cell, Column, cell, limit};
 
@@ -40,6 +42,21 @@ pub struct StampFields {
     per_device_month: Option<u64>,
     #[command(flatten)]
     write: WriteArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct StampUpdate {
+    #[command(flatten)]
+    stamp: StampFields,
+    /// Add each --label to the existing labels instead of replacing them
+    #[arg(long, requires = "labels")]
+    keep_labels: bool,
+}
+
+impl From<StampUpdate> for ObjectInput<v1::Stamp> {
+    fn from(update: StampUpdate) -> Self {
+        update.stamp.into()
+    }
 }
 
 impl From<StampFields> for ObjectInput<v1::Stamp> {
@@ -81,10 +98,11 @@ impl TopologyObject for v1::Stamp {
         Column::new("LABELS", |stamp| cell(&stamp.labels)),
         Column::new("APP ENDPOINT", |stamp| cell(&stamp.app_endpoint)),
     ];
+    const SET: Option<(&'static str, SetKind)> = Some(("labels", LABELS));
 
     type List = ReadArgs;
     type New = StampFields;
-    type Fields = StampFields;
+    type Fields = StampUpdate;
     type Extra = StateCommand;
 
     fn place(&self) -> Option<(v1::set_state_request::Target, v1::AcceptState)> {
@@ -93,6 +111,25 @@ impl TopologyObject for v1::Stamp {
 
     fn capacity(stamp: &Stamp) -> Option<[Cell; 2]> {
         Some([stamp.capacity.soft, stamp.capacity.hard].map(limit))
+    }
+
+    fn members(&self, stored: &Stamp) -> [Vec<String>; 2] {
+        [&stored.labels, &self.labels].map(label_members)
+    }
+
+    async fn keep_stored(client: &Client, args: &mut UpdateArgs<StampUpdate>) -> Result<(), Failure> {
+        let StampFields { name, labels, .. } = &mut args.fields.stamp;
+        if args.fields.keep_labels
+            && let Some(stored) = Self::get(client, name.clone(), v1::Consistency::default()).await?
+        {
+            let merged = merge_labels(&format!("stamp `{name}`"), stored.labels, labels.drain(..).collect())?;
+            labels.extend(merged);
+            // The write must not drop a label that was added after the read.
+            if args.expected.if_revision == 0 {
+                args.expected.if_revision = stored.revision;
+            }
+        }
+        Ok(())
     }
 
     async fn run_extra(client: &Client, command: StateCommand, screen: &mut Screen) -> Result<(), Failure> {

@@ -2,6 +2,7 @@
 
 use berth_client::{Client, v1};
 use berth_commands::failure::Failure;
+use berth_commands::options::GlobalArgs;
 use berth_commands::progress::Progress;
 use berth_commands::screen::Screen;
 
@@ -32,6 +33,23 @@ pub(super) async fn topology(client: &Client) -> Result<(), Failure> {
         v1::ApplyRequest { reason: "bench".to_owned(), desired: Some(desired), ..Default::default() };
     client.apply(request).await?;
     Ok(())
+}
+
+/// Returns a client of the user's cluster. Warns if that seems to be in use.
+pub(super) async fn connect(common: &GlobalArgs, screen: &mut Screen) -> Result<Client, Failure> {
+    let client = common.client()?;
+    let page = match client.list_hubs(v1::ListHubsRequest::default()).await {
+        Err(error) if error.is_access_denied() => return Ok(client),
+        result => result?,
+    };
+    if let Some(other) = page.hubs.iter().find(|found| (0..HUBS).all(|number| found.name != hub(number))) {
+        screen.print_diagnostic(&format!(
+            "warning: this cluster has other hubs, such as {}. Berth can place real devices on the benchmark's \
+             hubs until you run `berth bench clean`; use a test cluster",
+            other.name
+        ));
+    }
+    Ok(client)
 }
 
 /// Creates the topology and any missing devices numbered below `devices`.

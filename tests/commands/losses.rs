@@ -1,0 +1,132 @@
+//! A command names what it drops, and is quiet if it drops nothing.
+
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+
+use serde_json::{Value, json};
+
+use super::{CommandOutput, TestBed};
+
+/// Each command that sets labels, with the one that shows them.
+const SETTERS: [(&str, [&str; 3]); 2] =
+    [("device assign d", ["device", "get", "d"]), ("stamp update prod-1", ["stamp", "get", "prod-1"])];
+
+fn start() -> TestBed {
+    let bed = TestBed::with_topology();
+    assert_quiet(&bed, "device assign d --create --hub h1.example --label a=1 --label b=2");
+    assert_quiet(&bed, "stamp update prod-1 --label a=1 --label b=2");
+    bed
+}
+
+fn run(bed: &TestBed, line: &str) -> CommandOutput {
+    bed.berth(&Vec::from_iter(line.split_whitespace()))
+}
+
+fn assert_quiet(bed: &TestBed, line: &str) {
+    let output = run(bed, line);
+    assert_eq!((output.code, output.err.as_str()), (0, ""), "{line}");
+}
+
+fn assert_names_loss(bed: &TestBed, line: &str, loss: &str) {
+    run(bed, &format!("{line} --dry-run")).assert_exit(0, &[&format!("would lose {loss};")]);
+    run(bed, &format!("{line} --json")).assert_exit(0, &[&format!("lost {loss};")]);
+    assert_quiet(bed, line);
+}
+
+fn labels(bed: &TestBed, get: [&str; 3]) -> Value {
+    bed.json(&get)["labels"].clone()
+}
+
+#[test]
+fn replaced_labels_are_named() {
+    let bed = start();
+    for (set, get) in SETTERS {
+        assert_names_loss(&bed, &format!("{set} --label a=9"), "1 label: `b=2`");
+        assert_eq!(labels(&bed, get), json!({ "a": "9" }));
+    }
+}
+
+#[test]
+fn keep_labels_adds_labels_only_if_all_fit() {
+    let bed = start();
+    let six = (1..=6).map(|number| format!("--label k{number}=v")).collect::<Vec<_>>().join(" ");
+    for (set, get) in SETTERS {
+        assert_quiet(&bed, &format!("{set} --keep-labels --label a=9 --label c=3"));
+        run(&bed, &format!("{set} --keep-labels {six}")).assert_exit(1, &["9 labels"]);
+        assert_eq!(labels(&bed, get), json!({ "a": "9", "b": "2", "c": "3" }));
+    }
+}
+
+#[test]
+fn replaced_links_are_named() {
+    let bed = start();
+    bed.json(&["scope", "create", "0ne1", "--linked-hub", "h1.example", "--linked-hub", "h2.example"]);
+    assert_names_loss(&bed, "scope update 0ne1 --linked-hub H2.example", "1 linked hub: `h1.example`");
+}
+
+#[test]
+fn apply_names_replaced_labels() {
+    let bed = start();
+    bed.json(&["stamp", "update", "prod-1", "--keep-labels", "--label", "a=x\",y=z"]);
+    let file = bed.file("labels.toml", "[[stamps]]\nname = 'prod-1'\nlabels = { a = '1' }\n");
+    assert_names_loss(&bed, &format!("apply -f {file}"), "1 label: `b=2`");
+}
+
+#[test]
+fn filter_with_two_values_of_a_label_is_refused() {
+    let bed = start();
+    for command in [
+        "device remove --yes",
+        "device list",
+        "export",
+        "watch --stop-at-head",
+        "suggest",
+        "balance",
+        "migrate plan --to h2.example",
+        "migrate create --to h2.example",
+        "migrate run --to h2.example --dry-run",
+    ] {
+        run(&bed, &format!("{command} --label a=0 --label a=1")).assert_exit(2, &["`a` appears twice"]);
+    }
+    assert_eq!(run(&bed, "device list -q --label a=1 --label a=1").out, "d\n");
+}
+
+#[test]
+fn setter_with_two_values_of_a_label_warns_and_uses_the_last() {
+    let bed = start();
+    for (set, get) in SETTERS {
+        run(&bed, &format!("{set} --label a=3 --label a=4")).assert_exit(0, &["`a` appears twice"]);
+        assert_eq!(labels(&bed, get), json!({ "a": "4" }));
+    }
+}
+
+#[test]
+fn renewal_names_dropped_hosts_and_changed_lifetimes() {
+    let bed = TestBed::new();
+    let dir = bed.node.dir().join("certs").display().to_string();
+    assert_quiet(&bed, &format!("certs create {dir} --client app --days 1 --host a.example,::1"));
+    assert_quiet(&bed, &format!("certs renew {dir} --days 1 --host A.example,0::1,b.example"));
+    run(&bed, &format!("certs renew {dir} --host b.example --json"))
+        .assert_exit(0, &["lost 2 hosts: `a.example`, `::1`", "`app` changed from 1 day to 365 days"]);
+    assert_quiet(&bed, &format!("certs rotate {dir} --days 2"));
+    run(&bed, &format!("certs rotate {dir} --days 2")).assert_exit(0, &["from 365 days to 2 days"]);
+}
+
+#[test]
+fn export_keeps_the_mode_of_its_file() {
+    let bed = start();
+    let file = bed.file("devices.csv", "");
+    for mode in [0o600, 0o664] {
+        fs::set_permissions(&file, Permissions::from_mode(mode)).unwrap();
+        run(&bed, &format!("export --out {file}")).assert_exit(0, &[]);
+        assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, mode);
+    }
+}
+
+#[test]
+fn benchmark_warns_only_beside_other_hubs() {
+    for (bed, warns) in [(TestBed::new(), false), (start(), true)] {
+        let output = run(&bed, "bench import --devices 10");
+        assert_eq!((output.code, output.err.contains("has other hubs")), (0, warns), "{}", output.err);
+    }
+}
