@@ -1,5 +1,8 @@
 //! Files as Azure's tools, spreadsheets and Windows write them.
 
+mod overwrites;
+mod random_edits;
+
 use berth_server::config::Settings;
 use serde_json::{Value, json};
 

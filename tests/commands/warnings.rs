@@ -122,6 +122,9 @@ fn commands_warn_above_one_million_devices_per_hub() {
             format!("hub `h1.example` would hold {total} devices, above Azure's limit of 1,000,000");
         assert!(result["warnings"].to_string().contains(&expected), "{result}");
     };
+    let file = bed.file("grow.csv", "device_id,scope\nnew,\nd0,\na,\nrejected,0ne9\n");
+    bed.berth(&["import", &file, "--hub", "h1.example", "--dry-run"])
+        .assert_exit(1, &["has 1000001 devices"]);
     assert_eq!(run("migrate create --to-hub h1.example --dry-run a")["warnings"], json!([]));
     warns(run("migrate plan --to-hub h1.example a b"), "1,000,001");
     warns(run("evacuate h2.example --to test-1 --reason drill --dry-run"), "1,000,001");

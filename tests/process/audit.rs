@@ -122,7 +122,7 @@ async fn each_change_export_and_backup_has_one_line() {
         "reason": "ticket-7", "request_id": move_id, "result": "OK", "revision": 5, "details": { "moved": 1 },
     });
     let lines = [
-        json!({ "rpc": "berth.v1.DeviceService/Import", "reason": "first", "devices": imported }),
+        json!({ "rpc": "berth.v1.ImportService/ImportAndCompare", "reason": "first", "devices": imported }),
         moved,
         json!({ "request_id": move_id, "result": "REPEATED", "revision": 5 }),
         json!({ "request_id": sweep_id, "result": "OK", "reason": "check" }),

@@ -1,18 +1,19 @@
 //! Bulk import. The client pipelines numbered chunks, and the server acknowledges each once it is durable. A
 //! broken stream resumes after the last acknowledged chunk.
 
+mod stream;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
 use berth_core::Backoff;
 use berth_proto::v1;
-use berth_proto::v1::device_service_client::DeviceServiceClient;
 use berth_proto::v1::import_request::Message;
+use futures_util::TryStreamExt;
 use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tonic::Streaming;
 
+use self::stream::Ack;
 use crate::call::Client;
 use crate::dispatch::{Callback, Pending};
 use crate::error::{AttemptError, ConnectFailures, Error, RetryClass};
@@ -23,7 +24,6 @@ use crate::trust::TRUST;
 pub const CHUNK_ROWS_MAX: usize = 2_000;
 /// Maximum unacknowledged chunks. The server does not read further ahead.
 pub const CHUNKS_IN_FLIGHT_MAX: usize = 4;
-const CHUNK_BYTES_MAX: usize = 4 << 20;
 
 /// Totals of an import.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -72,8 +72,9 @@ impl Client {
         &self,
         start: v1::ImportStart,
         chunks: mpsc::Receiver<v1::ImportChunk>,
-        on_ack: impl FnMut(&v1::ImportResponse),
+        mut on_ack: impl FnMut(&v1::ImportResponse),
     ) -> Result<ImportTotals, Error> {
+        let on_ack = |(ack, _): &Ack| on_ack(ack);
         Callback::drive(on_ack, |on_ack| self.start_import(ImportState::default(), start, chunks, on_ack))
             .await
     }
@@ -89,9 +90,27 @@ impl Client {
         &self,
         start: v1::ImportStart,
         chunks: mpsc::Receiver<v1::ImportChunk>,
-        on_ack: impl FnMut(&v1::ImportResponse),
+        mut on_ack: impl FnMut(&v1::ImportResponse),
     ) -> Result<ImportTotals, Error> {
         let state = ImportState { maybe_written: CHUNKS_IN_FLIGHT_MAX, ..ImportState::default() };
+        let on_ack = |(ack, _): &Ack| on_ack(ack);
+        Callback::drive(on_ack, |on_ack| self.start_import(state, start, chunks, on_ack)).await
+    }
+
+    /// Runs or resumes an import through `ImportAndCompare`, for the command line.
+    ///
+    /// An older node returns no comparison. With `skip_outdated`, it rejects the outdated rows.
+    #[doc(hidden)]
+    pub async fn import_and_compare(
+        &self,
+        start: v1::ImportStart,
+        skip_outdated: bool,
+        is_resumed: bool,
+        chunks: mpsc::Receiver<v1::ImportChunk>,
+        on_ack: impl FnMut(&Ack),
+    ) -> Result<ImportTotals, Error> {
+        let maybe_written = if is_resumed { CHUNKS_IN_FLIGHT_MAX } else { 0 };
+        let state = ImportState { maybe_written, compares: true, skip_outdated, ..ImportState::default() };
         Callback::drive(on_ack, |on_ack| self.start_import(state, start, chunks, on_ack)).await
     }
 
@@ -101,7 +120,7 @@ impl Client {
         state: ImportState,
         start: v1::ImportStart,
         chunks: mpsc::Receiver<v1::ImportChunk>,
-        on_ack: Callback<v1::ImportResponse>,
+        on_ack: Callback<Ack>,
     ) -> Pending<'_, ImportTotals> {
         Box::pin(self.run_import(state, start, chunks, on_ack))
     }
@@ -111,7 +130,7 @@ impl Client {
         mut state: ImportState,
         mut start: v1::ImportStart,
         mut chunks: mpsc::Receiver<v1::ImportChunk>,
-        on_ack: Callback<v1::ImportResponse>,
+        on_ack: Callback<Ack>,
     ) -> Result<ImportTotals, Error> {
         if start.import_id.is_empty() {
             start.import_id = self.new_request_id();
@@ -224,6 +243,8 @@ struct ImportState {
     input_ended: bool,
     /// Whether a follower forwards the current stream.
     is_forwarded: bool,
+    compares: bool,
+    skip_outdated: bool,
     totals: ImportTotals,
 }
 
@@ -234,7 +255,7 @@ impl ImportState {
         node: &Arc<Node>,
         start: &v1::ImportStart,
         chunks: &mut mpsc::Receiver<v1::ImportChunk>,
-        on_ack: &Callback<v1::ImportResponse>,
+        on_ack: &Callback<Ack>,
         client: &Client,
     ) -> Result<(), StreamInterruption> {
         client.check_cluster_within(node, Some(TRUST), client.deadline()).await.map_err(interruption)?;
@@ -248,14 +269,13 @@ impl ImportState {
                 let _ = sender.try_send(v1::ImportRequest { message: Some(message) });
             }
         }
-        let mut service = DeviceServiceClient::new(node.channel()).max_encoding_message_size(CHUNK_BYTES_MAX);
-        let opening = service.import(client.request_with_actor(ReceiverStream::new(queue)));
+        let opening = self.open(client, node, start, queue);
         let opened = tokio::time::timeout(client.options().attempt_timeout, opening).await;
         let opened =
             opened.unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("the stream did not open")));
         let opened = opened.map_err(interruption)?;
         self.is_forwarded = client.observe_forwarding(node, opened.metadata());
-        let mut responses: Streaming<v1::ImportResponse> = opened.into_inner();
+        let mut responses = opened.into_inner();
         loop {
             let switching =
                 self.is_forwarded && !self.input_ended && client.nodes.has_leader_other_than(node);
@@ -279,19 +299,19 @@ impl ImportState {
                         self.unacked.push_back(chunk);
                     }
                 },
-                response = responses.message() => match response {
+                response = responses.try_next() => match response {
                     // The credential expired during the stream. The next stream presents the renewed one.
                     Err(status) if status.code() == tonic::Code::Unauthenticated => {
                         return Err(interruption(tonic::Status::unavailable(status.message())));
                     }
                     Err(status) => return Err(interruption(status)),
-                    Ok(Some(ack)) => {
+                    Ok(Some((ack, comparison))) => {
                         if let Err(reason) = client.accept_response(ack.header.as_ref(), node) {
                             return Err(interruption(reason.into()));
                         }
                         self.record_ack(&ack)?;
                         let has_refused = ack.refused > 0;
-                        on_ack.call(ack).await;
+                        on_ack.call((ack, comparison)).await;
                         if has_refused && start.on_error() != v1::OnError::Continue {
                             self.totals.stopped = true;
                             return Ok(());

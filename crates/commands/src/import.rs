@@ -52,14 +52,13 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Flags of `berth import`.
 #[derive(Debug, Clone, Args)]
 #[command(after_help = "\
-CSV columns: device_id, hub, status, registration_id, scope, labels (k=v;k=v), label.KEY. Label
-columns replace all labels of a device. Other columns are reported and ignored.
+CSV columns: device_id, hub, status, registration_id, scope, labels (k=v;k=v), label.KEY. Others
+are reported and ignored. Label columns replace all labels, unless --keep-labels is set.
 JSON may come from `berth export` or `az`. Hub devices and ID lists need --hub. DPS enrollments
 and registrations need --scope. Keys in these files are never stored or printed.
 IoT Edge devices get the label iot-edge=true. Devices with a parent get iot-edge-child=true.
-Devices from `berth export` keep their origin and evidence, and can be created on closed or full hubs.
-The result includes the `berth undo` command that reverses the import.
-The exit code is 1 if any line was refused.")]
+Exported devices keep their origin and evidence, and can be created on closed or full hubs.
+The result includes a `berth undo` command. The exit code is 1 if any line was refused.")]
 pub struct ImportArgs {
     /// Input file; - reads stdin
     file: PathBuf,
@@ -73,9 +72,12 @@ pub struct ImportArgs {
     #[arg(long)]
     scope: Option<String>,
     /// Twin tag to import as a label: a path, such as site.ring, or LABEL=PATH (repeatable); replaces all
-    /// existing labels
+    /// existing labels by default
     #[arg(long = "label-tag", value_name = "TAG")]
     label_tags: Vec<String>,
+    /// Add each record's labels, and keep the device's other labels
+    #[arg(long)]
+    keep_labels: bool,
     /// Action on an invalid or rejected record
     #[arg(long, default_value = "stop")]
     on_error: OnError,
@@ -119,6 +121,8 @@ enum IfExists {
     Skip,
     /// Reject the record
     Fail,
+    /// Skip it if it has changed since the export
+    Unchanged,
 }
 
 /// Client-side results of a running import.
@@ -194,6 +198,7 @@ impl ImportArgs {
             hub: Some(hub),
             scope: None,
             label_tags: Vec::new(),
+            keep_labels: false,
             on_error: OnError::Stop,
             if_exists: IfExists::Update,
             dry_run: false,
@@ -325,9 +330,15 @@ async fn run_import(
     let start = start_message(args, &import_id, source.default_hub());
     let position = source.position.clone();
     check_hub(&client, args.hub.as_deref()).await?;
-    let comparison = &Comparison::begin(&client, warnings.clone()).await?;
+    let hubs = read_hubs(&client).await?;
     let status = client.status(v1::StatusRequest {}).await?;
-    source.set_cluster(status.feature_level, &comparison.hubs);
+    let skip_outdated = args.if_exists == IfExists::Unchanged;
+    if (skip_outdated || args.keep_labels) && status.feature_level < 5 {
+        let problem = "--keep-labels and --if-exists unchanged need feature level 5; upgrade all nodes";
+        return Err(Failure::refused(problem));
+    }
+    source.set_cluster(status.feature_level, &hubs);
+    let comparison = &Mutex::new(Comparison::new(&start.default_hub, source.is_from_azure));
     let writes = writes.filter(|_| !args.dry_run);
     for revision in args.written.iter().cloned().flatten().take(WRITTEN_MAX).filter(|revision| *revision > 0)
     {
@@ -336,8 +347,7 @@ async fn run_import(
     let reader = ChunkReader::new(source, args, Arc::clone(&tracker));
     let (sender, parsed) = mpsc::channel(CHUNKS_AHEAD);
     let (completed, chunks) = mpsc::channel(1);
-    let comparing =
-        Box::pin(unless_stopped(stop, comparison.run(&client, &start, parsed, completed), Ok(())));
+    let forwarding = Box::pin(unless_stopped(stop, forward(parsed, completed), ()));
     let (bad_line_sender, mut bad_lines) = mpsc::channel(BAD_LINES_AHEAD);
     let reading = tokio::task::spawn_blocking(move || {
         // The receiver is dropped only when the command ends.
@@ -349,28 +359,24 @@ async fn run_import(
         let (tracker, state, ack_received) =
             (Arc::clone(&tracker), Arc::clone(&state), Arc::clone(&ack_received));
         let client = &client;
-        move |ack: &v1::ImportResponse| {
+        move |(ack, compared): &(v1::ImportResponse, Option<v1::ImportComparison>)| {
             let changed = ack.created + ack.moved + ack.touched;
             if let Some(writes) = writes.filter(|_| changed > 0) {
                 writes.lock().record(client, present::revision(ack.header.as_ref()), changed);
             }
             acks.record();
-            comparison.acknowledge(ack);
+            comparison.lock().acknowledge(ack, compared.as_ref());
             state.lock().acknowledge(ack, &tracker, args.continues_on_error());
             ack_received.notify_one();
         }
     };
-    let importing = Box::pin(async {
-        match &args.import_id {
-            Some(_) => client.resume_import(start.clone(), chunks, on_ack).await,
-            None => client.import(start.clone(), chunks, on_ack).await,
-        }
-    });
+    let is_resumed = args.import_id.is_some();
+    let importing = Box::pin(client.import_and_compare(start, skip_outdated, is_resumed, chunks, on_ack));
     let both = async {
-        let (imported, compared) = tokio::join!(importing, comparing);
+        let (imported, ()) = tokio::join!(importing, forwarding);
         // The reader may be waiting for input.
         let end = unless_stopped(stop, reading, Ok(Ok(ReadOutcome::ReceiverClosed))).await;
-        (imported.and_then(|totals| compared.map(|()| totals)), end)
+        (imported, end)
     };
     let show_progress = |screen: &mut Screen| {
         let (done, unread) = (tracker.acked_lines(), position.lines_left(tracker.lines_read()));
@@ -388,9 +394,15 @@ async fn run_import(
     )
     .await;
     progress.finish();
+    let mut effects = comparison.lock().losses();
     if matches!(result, Ok((Ok(_), _))) {
-        Box::pin(comparison.finish(&client, &start)).await;
+        let after = if args.dry_run { Ok(Vec::new()) } else { read_hubs(&client).await };
+        match after {
+            Ok(after) => effects.extend(comparison.lock().full_hubs(&hubs, &after)),
+            Err(error) => effects.push(format!("cannot check the size of the hubs: {error}")),
+        }
     }
+    effects.into_iter().for_each(|effect| warnings.always(effect));
     warnings.print(&screen.stderr());
     let next_chunk = state.lock().last_chunk.max(args.from_chunk.map_or(0, |next_chunk| next_chunk - 1)) + 1;
     let known = writes.filter(|_| next_chunk > 1 && !args.lacks_earlier_runs());
@@ -467,6 +479,19 @@ async fn run_import(
     })
 }
 
+async fn read_hubs(client: &Client) -> Result<Vec<v1::Usage>, Error> {
+    Ok(Box::pin(berth_ops::read::capacity(client, v1::GetCapacityRequest::default())).await?.hubs)
+}
+
+/// Passes chunks on. Dropping the future ends the import's input, even while the reader is blocked.
+async fn forward(mut input: mpsc::Receiver<v1::ImportChunk>, output: mpsc::Sender<v1::ImportChunk>) {
+    while let Some(chunk) = input.recv().await {
+        if output.send(chunk).await.is_err() {
+            break;
+        }
+    }
+}
+
 /// Fails early if `--hub` does not exist, instead of rejecting every line.
 async fn check_hub(client: &Client, hub: Option<&str>) -> Result<(), Failure> {
     let Some(name) = hub else { return Ok(()) };
@@ -504,7 +529,8 @@ fn start_message(args: &ImportArgs, import_id: &str, default_hub: &str) -> v1::I
     let if_exists = match args.if_exists {
         IfExists::Update => v1::IfExists::Update,
         IfExists::Skip => v1::IfExists::Skip,
-        IfExists::Fail => v1::IfExists::Fail,
+        // With `unchanged`, a row without a revision may only create a device.
+        IfExists::Fail | IfExists::Unchanged => v1::IfExists::Fail,
     };
     v1::ImportStart {
         import_id: import_id.to_owned(),

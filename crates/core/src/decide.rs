@@ -8,6 +8,7 @@ mod migration;
 mod remove;
 mod topology;
 
+pub use assign::{check_precondition, resolve_status};
 pub(crate) use migration::check_target;
 pub use migration::{LEVEL_6_NEEDED, pause_after_restore};
 pub(crate) use topology::fields::{check_credential_ref, check_endpoint, check_host};

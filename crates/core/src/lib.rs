@@ -49,7 +49,7 @@ pub use command::{
     Assign, BATCH_DEVICES_MAX, Command, Learn, MemberEvent, MemberUpdate, MigrationAction, MigrationStep,
     Precondition, Proposal, Provenance, Remove, StageChunk,
 };
-pub use decide::decide;
+pub use decide::{check_precondition, decide, resolve_status};
 pub use delta::{Decision, Delta};
 pub use id::{
     ArmName, DeviceId, DeviceIdRef, HubName, IdError, RegistrationId, RequestId, RouteKey, ScopeName,

@@ -439,7 +439,7 @@ pub mod consistency {
         /// Maximum staleness, 0 to 10 minutes.
         #[prost(message, tag = "3")]
         Bounded(::prost_types::Duration),
-        /// The node responds immediately from its applied state.
+        /// The node responds immediately from its applied state. A listing can share the snapshot of an unfinished one.
         #[prost(message, tag = "4")]
         Local(super::Local),
     }
@@ -804,7 +804,7 @@ pub enum MemberPhase {
     Instructed = 2,
     /// Lookups return the target.
     Arrived = 3,
-    /// Lookups return the target, and Azure has confirmed it.
+    /// Lookups return the target, and Azure has confirmed it. In a cut-over, a member without DPS settles unconfirmed.
     Settled = 4,
 }
 impl MemberPhase {
@@ -1004,7 +1004,7 @@ pub struct DeviceAssignment {
 /// Labels that replace all of a device's labels.
 ///
 /// If every key of a device's set starts with `+`, the labels are added atomically instead. An addition is skipped if the
-/// device is in a migration or would have more than 8 labels.
+/// device would have more than 8 labels.
 ///
 /// In an import, the key `@provenance` is not a label. It restores the origin and evidence of an exported device, as in
 /// `PLACED,OPERATOR,2026-01-31T09:00:00Z`. Such a device can be created on a closed or full hub.
@@ -12427,6 +12427,454 @@ pub mod follow_service_server {
     /// Generated gRPC service name
     pub const SERVICE_NAME: &str = "berth.v1.FollowService";
     impl<T> tonic::server::NamedService for FollowServiceServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
+/// Request for `ImportAndCompare`.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ImportAndCompareRequest {
+    /// The start or a chunk.
+    #[prost(message, optional, tag = "1")]
+    pub request: ::core::option::Option<ImportRequest>,
+    /// Skips each row whose precondition fails, including the one that IF_EXISTS_FAIL implies. Read only with the start.
+    #[prost(bool, tag = "2")]
+    pub skip_outdated: bool,
+}
+/// Response for `ImportAndCompare`.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ImportAndCompareResponse {
+    /// Acknowledgement of the chunk.
+    #[prost(message, optional, tag = "1")]
+    pub response: ::core::option::Option<ImportResponse>,
+    /// Result of the comparison.
+    #[prost(message, optional, tag = "2")]
+    pub comparison: ::core::option::Option<ImportComparison>,
+}
+/// Differences between a chunk and the directory. Rejected rows do not count.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ImportComparison {
+    /// At most one entry of each kind.
+    #[prost(message, repeated, tag = "1")]
+    pub losses: ::prost::alloc::vec::Vec<ImportLoss>,
+    /// Net change of the device count, by host name of the hub. Set only with `validate_only`.
+    #[prost(btree_map = "string, sint64", tag = "2")]
+    pub hub_growth: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        i64,
+    >,
+    /// True if an earlier attempt wrote the chunk, so that nothing could be compared.
+    #[prost(bool, tag = "3")]
+    pub repeated: bool,
+}
+/// The rows of a chunk that have one kind of loss.
+#[non_exhaustive]
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ImportLoss {
+    /// What is lost.
+    #[prost(enumeration = "ImportLossKind", tag = "1")]
+    pub kind: i32,
+    /// Number of devices.
+    #[prost(uint64, tag = "2")]
+    pub devices: u64,
+    /// IDs of the first 10 devices.
+    #[prost(string, repeated, tag = "3")]
+    pub device_ids: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The first 20 label keys or hubs, as the kind describes.
+    #[prost(string, repeated, tag = "4")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+/// What a row overwrites, or fails to do. Later releases can add kinds.
+#[non_exhaustive]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum ImportLossKind {
+    /// Never returned.
+    Unspecified = 0,
+    /// The row changes a mapping that is newer than the row's revision.
+    Outdated = 1,
+    /// The row comes from an export, and creates its device.
+    Recreated = 2,
+    /// The row enables a disabled device.
+    Enabled = 3,
+    /// The row removes the labels in `names`.
+    LabelsRemoved = 4,
+    /// The labels in `names` are not set, because the device would have more than 8.
+    LabelsOmitted = 5,
+    /// `default_hub` takes the device off a hub in `names`.
+    Displaced = 6,
+    /// The row moves a device that has a scope. DPS does not follow.
+    HubInScope = 7,
+    /// The row changes the status of a device that has a scope. Azure's status prevails.
+    StatusInScope = 8,
+    /// The row is skipped, because its device has changed or does not exist.
+    SkippedOutdated = 9,
+    /// The row is skipped, because it would change an existing device and has no revision.
+    SkippedNoRevision = 10,
+}
+impl ImportLossKind {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "IMPORT_LOSS_KIND_UNSPECIFIED",
+            Self::Outdated => "IMPORT_LOSS_KIND_OUTDATED",
+            Self::Recreated => "IMPORT_LOSS_KIND_RECREATED",
+            Self::Enabled => "IMPORT_LOSS_KIND_ENABLED",
+            Self::LabelsRemoved => "IMPORT_LOSS_KIND_LABELS_REMOVED",
+            Self::LabelsOmitted => "IMPORT_LOSS_KIND_LABELS_OMITTED",
+            Self::Displaced => "IMPORT_LOSS_KIND_DISPLACED",
+            Self::HubInScope => "IMPORT_LOSS_KIND_HUB_IN_SCOPE",
+            Self::StatusInScope => "IMPORT_LOSS_KIND_STATUS_IN_SCOPE",
+            Self::SkippedOutdated => "IMPORT_LOSS_KIND_SKIPPED_OUTDATED",
+            Self::SkippedNoRevision => "IMPORT_LOSS_KIND_SKIPPED_NO_REVISION",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "IMPORT_LOSS_KIND_UNSPECIFIED" => Some(Self::Unspecified),
+            "IMPORT_LOSS_KIND_OUTDATED" => Some(Self::Outdated),
+            "IMPORT_LOSS_KIND_RECREATED" => Some(Self::Recreated),
+            "IMPORT_LOSS_KIND_ENABLED" => Some(Self::Enabled),
+            "IMPORT_LOSS_KIND_LABELS_REMOVED" => Some(Self::LabelsRemoved),
+            "IMPORT_LOSS_KIND_LABELS_OMITTED" => Some(Self::LabelsOmitted),
+            "IMPORT_LOSS_KIND_DISPLACED" => Some(Self::Displaced),
+            "IMPORT_LOSS_KIND_HUB_IN_SCOPE" => Some(Self::HubInScope),
+            "IMPORT_LOSS_KIND_STATUS_IN_SCOPE" => Some(Self::StatusInScope),
+            "IMPORT_LOSS_KIND_SKIPPED_OUTDATED" => Some(Self::SkippedOutdated),
+            "IMPORT_LOSS_KIND_SKIPPED_NO_REVISION" => Some(Self::SkippedNoRevision),
+            _ => None,
+        }
+    }
+}
+/// Generated client implementations.
+pub mod import_service_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    /// Complements `DeviceService.Import`.
+    #[derive(Debug, Clone)]
+    pub struct ImportServiceClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl ImportServiceClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> ImportServiceClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> ImportServiceClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            ImportServiceClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// Works like `DeviceService.Import`, and compares each row with its mapping just before the write. A row's
+        /// `precondition.unchanged_since` is its revision in an export. It is a condition only with `skip_outdated`.
+        ///
+        /// An older node answers UNIMPLEMENTED only after the request ends. To detect one, send just a start with `validate_only`.
+        pub async fn import_and_compare(
+            &mut self,
+            request: impl tonic::IntoStreamingRequest<
+                Message = super::ImportAndCompareRequest,
+            >,
+        ) -> std::result::Result<
+            tonic::Response<tonic::codec::Streaming<super::ImportAndCompareResponse>>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/berth.v1.ImportService/ImportAndCompare",
+            );
+            let mut req = request.into_streaming_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("berth.v1.ImportService", "ImportAndCompare"));
+            self.inner.streaming(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod import_service_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+        clippy::double_must_use,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with ImportServiceServer.
+    #[async_trait]
+    pub trait ImportService: std::marker::Send + std::marker::Sync + 'static {
+        /// Server streaming response type for the ImportAndCompare method.
+        type ImportAndCompareStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<
+                    super::ImportAndCompareResponse,
+                    tonic::Status,
+                >,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Works like `DeviceService.Import`, and compares each row with its mapping just before the write. A row's
+        /// `precondition.unchanged_since` is its revision in an export. It is a condition only with `skip_outdated`.
+        ///
+        /// An older node answers UNIMPLEMENTED only after the request ends. To detect one, send just a start with `validate_only`.
+        async fn import_and_compare(
+            &self,
+            request: tonic::Request<tonic::Streaming<super::ImportAndCompareRequest>>,
+        ) -> std::result::Result<
+            tonic::Response<Self::ImportAndCompareStream>,
+            tonic::Status,
+        >;
+    }
+    /// Complements `DeviceService.Import`.
+    #[derive(Debug)]
+    pub struct ImportServiceServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> ImportServiceServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for ImportServiceServer<T>
+    where
+        T: ImportService,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/berth.v1.ImportService/ImportAndCompare" => {
+                    #[allow(non_camel_case_types)]
+                    struct ImportAndCompareSvc<T: ImportService>(pub Arc<T>);
+                    impl<
+                        T: ImportService,
+                    > tonic::server::StreamingService<super::ImportAndCompareRequest>
+                    for ImportAndCompareSvc<T> {
+                        type Response = super::ImportAndCompareResponse;
+                        type ResponseStream = T::ImportAndCompareStream;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::ResponseStream>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<
+                                tonic::Streaming<super::ImportAndCompareRequest>,
+                            >,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as ImportService>::import_and_compare(&inner, request)
+                                    .await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ImportAndCompareSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for ImportServiceServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "berth.v1.ImportService";
+    impl<T> tonic::server::NamedService for ImportServiceServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }

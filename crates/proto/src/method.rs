@@ -190,6 +190,9 @@ methods! {
         // Nearly all requests are lookups. The reconciler bounds the number that wait for Azure.
         Read Lookups Needs(Report) ANY_NODE SINGLE Follow(FollowRequest) -> FollowResponse [no_header];
     }
+    "berth.v1.ImportService" {
+        Write Bulk Needs(Operator) MUTATES BULK ImportAndCompare { client_streams: true, server_streams: true };
+    }
     "berth.v1.LookupService" {
         Lookup Lookups Needs(Lookup) LOOKUP   SINGLE Lookup(LookupRequest) -> LookupResponse;
         Lookup Lookups Needs(Lookup) LOOKUP   SINGLE LookupRoute(LookupRouteRequest) -> LookupRouteResponse;

@@ -19,7 +19,7 @@ use tonic_reflection::server::Builder;
 pub const READ: &str = "berth.read";
 pub const WRITE: &str = "berth.write";
 /// The services that reflection lists.
-const PUBLIC_SERVICES: [&str; 16] = [
+const PUBLIC_SERVICES: [&str; 17] = [
     "berth.v1.LookupService",
     "berth.v1.DeviceService",
     "berth.v1.TopologyService",
@@ -36,6 +36,7 @@ const PUBLIC_SERVICES: [&str; 16] = [
     "berth.v1.FleetService",
     "berth.v1.MoveService",
     "berth.v1.FollowService",
+    "berth.v1.ImportService",
 ];
 /// Maximum length of the service name in a health check.
 const NAME_BYTES_MAX: usize = 256;

@@ -25,7 +25,7 @@ const TABLE: &[(Coverage, &str)] = &[
     (Step(Kind::Limit), "hub update, stamp update, UpdateHub, UpdateStamp"),
     (Step(Kind::Assign), "device assign, device move, Assign"),
     (Step(Kind::Remove), "device remove, Remove"),
-    (Step(Kind::Import), "import, Import"),
+    (Step(Kind::Import), "import, Import, ImportAndCompare"),
     (Step(Kind::Undo), "undo, BatchAssign, BatchRemove"),
     (Step(Kind::Move), "migrate create, CreateMigration"),
     (Step(Kind::Balance), "balance, CreateBalance"),

@@ -26,7 +26,7 @@ fn admitted(service: &str, method: &str) -> &'static str {
         (_, "Get" | "GetCapacity" | "ExplainDevice") => "report viewer operator topology admin",
         _ if reads.iter().any(|verb| method.starts_with(verb)) => "viewer operator topology admin",
         ("DeviceService" | "MigrationService" | "MoveService" | "ReconcileService", _)
-        | (_, "SetState" | "CreateBalance" | "BatchRemove") => "operator admin",
+        | (_, "SetState" | "CreateBalance" | "BatchRemove" | "ImportAndCompare") => "operator admin",
         ("TopologyService", _) => "topology admin",
         ("ClusterService", _) => "admin",
         _ => panic!("state who may call {service}/{method}"),

@@ -11,8 +11,9 @@ use prost::Message;
 /// Folders of the protobuf packages.
 const PACKAGES: [&str; 2] = ["berth/v1", "berth/internal"];
 /// Files whose messages are `#[non_exhaustive]`, so that they can gain fields. Every new message belongs in such a file.
-const EXTENSIBLE_FILES: [&str; 4] = [
+const EXTENSIBLE_FILES: [&str; 5] = [
     "berth/v1/follow_service.proto",
+    "berth/v1/import_service.proto",
     "berth/v1/move_service.proto",
     "berth/v1/observation_service.proto",
     "berth/v1/risk.proto",
@@ -36,6 +37,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .fold(tonic_prost_build::configure(), |builder, message| {
             builder.type_attribute(format!(".berth.v1.{}", message.name()), "#[non_exhaustive]")
         })
+        .type_attribute(".berth.v1.ImportLossKind", "#[non_exhaustive]")
         // Packed IDs and peer payloads borrow from the receive buffer.
         .bytes(".berth")
         // Ordered maps make the encoding deterministic.

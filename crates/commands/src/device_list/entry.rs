@@ -35,6 +35,8 @@ pub(crate) struct Device<'a> {
     pub(crate) mapping_origin: Cow<'a, str>,
     pub(crate) evidence_source: Cow<'a, str>,
     pub(crate) evidence_time: Cow<'a, str>,
+    pub(crate) stamp: Cow<'a, str>,
+    pub(crate) revision: Cow<'a, str>,
     /// Twin tags, not yet parsed.
     pub(crate) tags: Option<&'a RawValue>,
     pub(crate) is_edge: bool,

@@ -16,6 +16,8 @@ pub(super) enum Column {
     RegistrationId,
     Labels,
     Label(String),
+    Stamp,
+    Revision,
     Origin,
     EvidenceSource,
     EvidenceTime,
@@ -96,7 +98,11 @@ impl Header {
         for (name, column) in self.names.iter().zip(&self.columns) {
             match column {
                 Column::Unknown => unknown.push(format!("`{name:.40}`")),
-                Column::Unused | Column::Unnamed | Column::ErrorMessage => {}
+                Column::Unused
+                | Column::Unnamed
+                | Column::ErrorMessage
+                | Column::Stamp
+                | Column::Revision => {}
                 _ => {
                     if let Some(first) = seen.insert(column, name) {
                         let or = if *column == Column::Id { ", or choose one with --id-column" } else { "" };
@@ -173,7 +179,9 @@ fn column(name: &str) -> Column {
         "origin" => Column::Origin,
         "evidencesource" => Column::EvidenceSource,
         "evidencetime" => Column::EvidenceTime,
-        "stamp" | "epoch" | "revision" => Column::Unused,
+        "stamp" => Column::Stamp,
+        "revision" => Column::Revision,
+        "epoch" => Column::Unused,
         "" => Column::Unnamed,
         _ => Column::Unknown,
     }

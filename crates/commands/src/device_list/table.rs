@@ -174,6 +174,8 @@ impl Table {
                 Column::Enabled => enabled = text(),
                 Column::Scope => device.scope = text(),
                 Column::RegistrationId => device.registration_id = text(),
+                Column::Stamp => device.stamp = text(),
+                Column::Revision => device.revision = text(),
                 Column::Origin => device.mapping_origin = text(),
                 Column::EvidenceSource => device.evidence_source = text(),
                 Column::EvidenceTime => device.evidence_time = text(),

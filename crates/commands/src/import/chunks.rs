@@ -208,8 +208,11 @@ impl ChunkBuilder {
                 self.packed_lines.push(number);
                 self.bytes += id.len() + 1;
             }
-            ImportLine::Row(row) => {
+            ImportLine::Row(mut row) => {
+                // The revision does not count, so that every release resumes with the same chunks.
+                let precondition = row.precondition.take();
                 self.bytes += row.encoded_len() + 4;
+                row.precondition = precondition;
                 self.rows.push(*row);
                 self.row_lines.push(number);
             }

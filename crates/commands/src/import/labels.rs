@@ -109,6 +109,24 @@ pub(super) fn tag_labels(
     Ok(labels)
 }
 
+/// Validates the labels of a record. Warns if a key has two values.
+pub(super) fn check_labels(device: &Device<'_>, warnings: &Warnings) -> Result<(), String> {
+    let Some(given) = &device.labels else { return Ok(()) };
+    let kept = Labels::parse(given.iter().map(|(key, value)| (key, value))).map_err(|e| e.to_string())?;
+    if kept.len() == given.len() {
+        return Ok(());
+    }
+    for (key, _) in given.iter().filter(|(key, value)| kept.get(key) != Some(value.as_str())) {
+        warnings.add(&format!("repeated {key}"), || {
+            format!(
+                "device `{}` has several values for the label `{key}`; only the last one is used",
+                device.id
+            )
+        });
+    }
+    Ok(())
+}
+
 fn warn_omitted(warnings: &Warnings, device: &str, label: &str, reason: &str) {
     warnings.add(&format!("label {label}"), || {
         format!("device `{device}` does not get the label `{label}`: {reason}")
@@ -130,10 +148,11 @@ pub(super) fn label_set(
     let roles = [device.is_edge.then_some(EDGE_LABEL), device.has_parent.then_some(CHILD_LABEL)];
     for label in roles.into_iter().flatten() {
         let labels = &mut set.get_or_insert_default().labels;
-        if labels.len() >= LABELS_MAX && !labels.contains_key(label) {
+        let key = format!("{prefix}{label}");
+        if labels.len() >= LABELS_MAX && !labels.contains_key(&key) {
             warn_omitted(warnings, &device.id, label, &format!("it has the maximum of {LABELS_MAX} labels"));
         } else {
-            labels.insert(format!("{prefix}{label}"), "true".to_owned());
+            labels.insert(key, "true".to_owned());
         }
     }
     set

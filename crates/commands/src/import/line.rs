@@ -3,13 +3,12 @@
 use std::collections::HashMap;
 
 use berth_client::v1;
-use berth_core::{DeviceId, HubName, Labels, RegistrationId, ScopeName};
-use berth_json::azure_advice::STATUS_WARNING;
+use berth_core::{DeviceId, HubName, RegistrationId, ScopeName};
 use berth_ops::hub_name::{find_host, is_short};
 use berth_proto::convert::attach_provenance;
 
-use super::labels::{LabelTag, label_set, tag_labels};
-use crate::device_list::{Device, Entry, Origin, Skip, Warnings};
+use super::labels::{LabelTag, check_labels, label_set, tag_labels};
+use crate::device_list::{Device, Entry, Origin, Skip, Warnings, redact};
 
 /// A validated entry.
 #[derive(Debug, PartialEq)]
@@ -26,11 +25,14 @@ pub(super) struct Converter {
     pub(super) tags: Vec<LabelTag>,
     /// No record has one of the tags, so the others must not replace the stored labels.
     pub(super) lacks_tag: bool,
+    pub(super) keeps_labels: bool,
     /// The hub that the cluster gives to rows without one.
     pub(super) default_hub: Option<String>,
     pub(super) feature_level: u32,
     /// The cluster's hubs by their names in Azure.
     pub(super) hosts: HashMap<String, Vec<String>>,
+    /// The stamp of each hub, by host name.
+    pub(super) stamps: HashMap<String, String>,
     pub(super) warnings: Warnings,
 }
 
@@ -39,6 +41,7 @@ impl Converter {
         for hub in hubs {
             let name = hub.name.split('.').next().unwrap_or_default();
             self.hosts.entry(name.to_owned()).or_default().push(hub.name.clone());
+            self.stamps.insert(hub.name.clone(), hub.stamp.clone());
         }
     }
 
@@ -67,30 +70,23 @@ impl Converter {
             text if text.eq_ignore_ascii_case("enabled") => v1::MappingStatus::Assigned,
             text => crate::parse::status(&text[..text.floor_char_boundary(64)])?,
         };
-        let is_exported = device.is_from_azure || !device.mapping_origin.is_empty();
-        if status == v1::MappingStatus::Disabled && !is_exported {
-            self.warnings.add("disabled", || {
-                format!(
-                    "device `{}` is disabled only in the directory; if it has a scope, {STATUS_WARNING}",
-                    device.id
-                )
-            });
-        }
+        self.check_stamp(&device);
+        let precondition = self.precondition(&device);
         // Only a hub knows all tags. Other records without tags leave the labels unchanged.
         let knows_tags = device.tags.is_some() || (device.origin == Origin::Hub && device.is_from_azure);
         let takes_tags = !self.tags.is_empty() && knows_tags;
         if takes_tags {
             device.labels = Some(tag_labels(&device, &self.tags, &self.warnings)?);
         }
-        if let Some(labels) = &device.labels {
-            Labels::parse(labels.iter().map(|(key, value)| (key, value))).map_err(|e| e.to_string())?;
-        }
-        let labels = label_set(&mut device, !(takes_tags && self.lacks_tag), &self.warnings);
+        check_labels(&device, &self.warnings)?;
+        let keeps_labels = self.keeps_labels || (takes_tags && self.lacks_tag);
+        let labels = label_set(&mut device, !keeps_labels, &self.warnings);
         let keeps_provenance = self.keeps_provenance(&device);
         let is_plain = device.hub.is_empty()
             && device.scope.is_empty()
             && device.registration_id.is_empty()
             && labels.is_none()
+            && precondition.is_none()
             && status == v1::MappingStatus::Assigned;
         if is_plain {
             return Ok(ImportLine::Plain(device.id.into_owned()));
@@ -102,7 +98,7 @@ impl Converter {
             labels,
             scope: device.scope.into_owned(),
             registration_id: device.registration_id.into_owned(),
-            precondition: None,
+            precondition,
         };
         if keeps_provenance {
             attach_provenance(
@@ -113,6 +109,37 @@ impl Converter {
             )?;
         }
         Ok(ImportLine::Row(Box::new(row)))
+    }
+
+    /// Returns the record's revision, which the node compares with that of the mapping.
+    fn precondition(&self, Device { id, revision, .. }: &Device<'_>) -> Option<v1::Precondition> {
+        // A data frame writes `12.0` if the column has an empty cell.
+        let number = revision.strip_suffix(".0").unwrap_or(revision).parse().ok();
+        if number.is_none() && !revision.is_empty() {
+            self.warnings.add("revision", || {
+                format!(
+                    "ignored the revision `{:.32}` of device `{id}`: it is not a whole number",
+                    redact(revision)
+                )
+            });
+        }
+        Some(v1::Precondition { condition: Some(v1::precondition::Condition::UnchangedSince(number?)) })
+    }
+
+    fn check_stamp(&self, Device { id, hub, stamp, .. }: &Device<'_>) {
+        if stamp.is_empty() {
+            return;
+        }
+        let hub: &str = if hub.is_empty() { self.default_hub.as_deref().unwrap_or_default() } else { hub };
+        let reason = match self.stamps.get(hub).or_else(|| self.stamps.get(&hub.to_ascii_lowercase())) {
+            Some(actual) if !actual.eq_ignore_ascii_case(stamp) => "its hub is in another stamp",
+            None if hub.is_empty() => "the record has no hub",
+            _ => return,
+        };
+        self.warnings.add(reason, || {
+            let stamp = redact(stamp);
+            format!("ignored the stamp `{stamp:.64}` of device `{id}`: {reason}; only `hub` places a device")
+        });
     }
 
     fn keeps_provenance(&self, device: &Device<'_>) -> bool {

@@ -47,6 +47,8 @@ impl Read for CountingReader {
 /// The validated lines of an import file.
 pub(super) struct ImportSource {
     pub(super) position: FilePosition,
+    /// Azure wrote the first record, so Azure already agrees with the file.
+    pub(super) is_from_azure: bool,
     list: DeviceList,
     converter: Converter,
     /// The line of the first entry, which `open` has read but `next_line` has not returned.
@@ -71,6 +73,7 @@ impl ImportSource {
         let mut list = DeviceList::open(Box::new(file), options, warnings.clone()).map_err(failed)?;
         let peeked = list.advance().map_err(failed)?;
         let (mut default_hub, mut peeked_error) = (args.hub.clone(), None);
+        let mut is_from_azure = false;
         if peeked.is_none() {
             if list.is_blank() && matches!(format, None | Some(FileFormat::Csv)) && tags.is_empty() {
                 return Err(Failure::refused(format!(
@@ -87,6 +90,7 @@ impl ImportSource {
                     "--label-tag needs a hub export or JSON from `az`, but {name} has no twin tags; omit the flag"
                 )));
             }
+            is_from_azure = first.is_from_azure;
             let needs_hub = match first.origin {
                 Origin::Hub => first.hub.is_empty(),
                 Origin::IdList => args.scope.is_none(),
@@ -104,10 +108,12 @@ impl ImportSource {
         }
         Ok(Self {
             position,
+            is_from_azure,
             list,
             converter: Converter {
                 tags,
                 lacks_tag: !has_all_tags,
+                keeps_labels: args.keep_labels,
                 default_hub,
                 warnings: warnings.clone(),
                 ..Converter::default()

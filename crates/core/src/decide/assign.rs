@@ -430,7 +430,8 @@ pub(super) fn check_open(view: &impl View, hub: HubNo) -> Result<(), Rejection> 
     }
 }
 
-pub(super) fn check_precondition(
+/// Checks a precondition against the current mapping of a device.
+pub fn check_precondition(
     device: &DeviceId,
     precondition: Precondition,
     current: Option<&Mapping>,
@@ -453,7 +454,7 @@ pub(super) fn check_precondition(
 }
 
 /// Returns the requested status or the default. A device that gets a hub is assigned, unless it is disabled.
-fn resolve_status(requested: Option<Status>, current: Option<&Mapping>, hub: Option<HubNo>) -> Status {
+pub fn resolve_status(requested: Option<Status>, current: Option<&Mapping>, hub: Option<HubNo>) -> Status {
     let moved = current.is_none_or(|m| m.hub != hub);
     match (requested, current) {
         (Some(status), _) => status,

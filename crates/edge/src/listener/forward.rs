@@ -200,7 +200,7 @@ async fn exchange(
 
     if !method.client_streams {
         let message = copy_message(call).await?;
-        let Some(response) = send(route, uri, headers, deadline, full_body(message)).await? else {
+        let Some(response) = send(route, uri, headers, deadline, full_body(message), false).await? else {
             return Ok(None);
         };
         if method.server_streams || response.body().is_end_stream() {
@@ -217,7 +217,7 @@ async fn exchange(
     // A stream cannot be replayed for the local handler. First check that the leader accepts forwarded calls.
     let probe = Uri::from_static("/grpc.health.v1.Health/Check");
     let empty = full_body(Bytes::from_static(&[0; PREFIX_BYTES]));
-    let Ok(Some(probed)) = send(route, probe, headers.clone(), deadline, empty).await else {
+    let Ok(Some(probed)) = send(route, probe, headers.clone(), deadline, empty, false).await else {
         return Ok(None);
     };
     // Dropping an unread response would reset its stream, and HTTP/2 limits resets.
@@ -228,7 +228,7 @@ async fn exchange(
         activity.record_request();
         frame
     });
-    Ok(Some(match send(route, uri, headers, deadline, Body::new(body)).await? {
+    Ok(Some(match send(route, uri, headers, deadline, Body::new(body), true).await? {
         Some(response) => response.map(|body| relay(body, method, deadline)),
         None => errors::response(ApiError::NotLeader { leader: None }.into()),
     }))
@@ -241,6 +241,7 @@ async fn send(
     mut headers: HeaderMap,
     deadline: Option<Instant>,
     body: Body,
+    is_probed: bool,
 ) -> Result<Option<Response<Body>>, Status> {
     if let Some(deadline) = deadline {
         deadline::set(&mut headers, deadline);
@@ -256,8 +257,8 @@ async fn send(
     };
     let not_run = match header_code(&response) {
         Code::Ok => return Ok(Some(response)),
-        // The node runs a release without forwarding.
-        Code::Unimplemented => true,
+        // The node runs a release without forwarding. If it has passed the probe, it lacks only this method.
+        Code::Unimplemented => !is_probed,
         _ => Status::from_header_map(response.headers()).is_some_and(|status| is_peer_rejection(&status)),
     };
     Ok((!not_run).then(|| response.map(|_| Body::empty())))

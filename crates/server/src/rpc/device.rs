@@ -3,7 +3,6 @@
 use berth_core::{Assign, Command, DeviceId, Epoch, EvidenceSource, Origin, Outcome, Remove};
 use berth_edge::call_log;
 use berth_edge::listener::Allowance;
-use berth_edge::listener::StreamActivity;
 use berth_proto::convert::{
     AssignReader, Consistency, PackedIds, mapping_message, precondition_from, warning_message,
 };
@@ -137,9 +136,7 @@ impl DeviceService for Api {
         &self,
         request: Request<Streaming<ImportRequest>>,
     ) -> Result<Response<Self::ImportStream>, Status> {
-        let actor = request_actor(&request);
-        let movement = request.extensions().get::<StreamActivity>().cloned().unwrap_or_default();
-        Ok(Response::new(self.start_import(actor, request.into_inner(), movement).await?))
+        self.import_without_comparison(request).await.map(Response::new)
     }
 
     async fn export(&self, request: Request<ExportRequest>) -> Result<Response<Self::ExportStream>, Status> {

@@ -4,6 +4,7 @@
 //! chunks always form a prefix of the import.
 
 mod capacity;
+mod compare;
 mod replay;
 
 use std::collections::BTreeMap;
@@ -21,23 +22,24 @@ use berth_proto::convert::{
 };
 use berth_proto::error::ApiError;
 use berth_proto::v1::import_request::Message;
+use berth_proto::v1::import_service_server::ImportService;
 use berth_proto::v1::{
-    DeviceAssignment, IfExists, ImportChunk, ImportRequest, ImportResponse, ImportStart, MappingStatus,
-    OnError, RowError,
+    DeviceAssignment, IfExists, ImportAndCompareRequest, ImportAndCompareResponse, ImportChunk,
+    ImportRequest, ImportResponse, ImportStart, MappingStatus, OnError, RowError,
 };
 use berth_store::machine::Snapshot;
-use futures_util::FutureExt;
-use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
+use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use prost::Message as _;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Status, Streaming};
+use tonic::{Request, Response, Status, Streaming};
 use xxhash_rust::xxh3::xxh3_128;
 
 use self::capacity::OverCapacity;
+use self::compare::Comparison;
 use super::Api;
-use super::common::unexpected_outcome;
+use super::common::{request_actor, unexpected_outcome};
 use super::departures::Departures;
 use super::device::check_batch_size;
 
@@ -56,6 +58,18 @@ const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub type ImportStream = BoxStream<'static, Result<ImportResponse, Status>>;
 
+type Requests = BoxStream<'static, Result<(ImportRequest, Mode), Status>>;
+type Responses = BoxStream<'static, Result<ImportAndCompareResponse, Status>>;
+
+/// Whether an import compares its rows with their mappings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    Plain,
+    Compare,
+    /// It also skips each row whose precondition fails.
+    SkipOutdated,
+}
+
 /// A validated `ImportStart` message.
 #[derive(Debug, Clone)]
 struct ImportOptions {
@@ -65,6 +79,7 @@ struct ImportOptions {
     validate_only: bool,
     continue_on_error: bool,
     if_exists: IfExists,
+    mode: Mode,
     default_hub: Option<HubName>,
     default_scope: Option<ScopeName>,
 }
@@ -80,6 +95,10 @@ struct ParsedChunk {
 struct ParsedRow {
     number: u32,
     assign: Assign,
+    /// The revision that the mapping had in an export.
+    revision: Option<Revision>,
+    /// False if the row takes the default hub.
+    names_hub: bool,
 }
 
 #[derive(Debug)]
@@ -89,20 +108,44 @@ struct RefusedRow {
     error: ApiError,
 }
 
-impl Api {
-    /// Reads the start message and spawns the reader and writer tasks.
-    pub(super) async fn start_import(
+#[tonic::async_trait]
+impl ImportService for Api {
+    type ImportAndCompareStream = Responses;
+
+    async fn import_and_compare(
         &self,
-        actor: String,
-        mut messages: Streaming<ImportRequest>,
-        movement: StreamActivity,
+        request: Request<Streaming<ImportAndCompareRequest>>,
+    ) -> Result<Response<Responses>, Status> {
+        let unpack = |message: ImportAndCompareRequest| {
+            let mode = if message.skip_outdated { Mode::SkipOutdated } else { Mode::Compare };
+            (message.request.unwrap_or_default(), mode)
+        };
+        self.start_import(request.map(|messages| messages.map_ok(unpack).boxed())).await.map(Response::new)
+    }
+}
+
+impl Api {
+    pub(super) async fn import_without_comparison(
+        &self,
+        request: Request<Streaming<ImportRequest>>,
     ) -> Result<ImportStream, Status> {
-        let first = tokio::time::timeout(START_TIMEOUT, messages.message()).await;
+        let request = request.map(|messages| messages.map_ok(|message| (message, Mode::Plain)).boxed());
+        Ok(self.start_import(request).await?.map_ok(|ack| ack.response.unwrap_or_default()).boxed())
+    }
+
+    /// Reads the start message and spawns the reader and writer tasks.
+    async fn start_import(&self, request: Request<Requests>) -> Result<Responses, Status> {
+        let actor = request_actor(&request);
+        let movement = request.extensions().get::<StreamActivity>().cloned().unwrap_or_default();
+        let mut messages = request.into_inner();
+        let first = tokio::time::timeout(START_TIMEOUT, messages.try_next()).await;
         let first = first.map_err(|_| ApiError::DeadlineExceeded {
             waiting_for: "waiting for the first message of the import".to_owned(),
         })?;
-        let options = match first?.and_then(|first| first.message) {
-            Some(Message::Start(start)) => ImportOptions::from_start(actor, &start)?,
+        let options = match first? {
+            Some((ImportRequest { message: Some(Message::Start(start)) }, mode)) => {
+                ImportOptions { mode, ..ImportOptions::from_start(actor, &start)? }
+            }
             _ => {
                 return Err(ApiError::invalid(
                     "start",
@@ -127,16 +170,20 @@ impl Api {
         &self,
         options: ImportOptions,
         mut parsed: mpsc::Receiver<Result<(ParsedChunk, DecodePermit), Status>>,
-        responses: mpsc::Sender<Result<ImportResponse, Status>>,
+        responses: mpsc::Sender<Result<ImportAndCompareResponse, Status>>,
     ) {
         while let Some(chunk) = parsed.recv().await {
+            let mut comparison = Comparison::default();
             let response = match chunk {
-                Ok((chunk, _permit)) => self.write_chunk(&options, chunk).await.map_err(Status::from),
+                Ok((chunk, _permit)) => {
+                    self.write_chunk(&options, chunk, &mut comparison).await.map_err(Status::from)
+                }
                 Err(status) => Err(status),
             };
             let is_last = response.as_ref().map_or(true, |response| {
                 response.refused > 0 && !options.continue_on_error && !options.validate_only
             });
+            let response = response.map(|response| comparison.attach_to(response));
             if responses.send(response).await.is_err() || is_last {
                 return;
             }
@@ -148,6 +195,7 @@ impl Api {
         &self,
         options: &ImportOptions,
         chunk: ParsedChunk,
+        comparison: &mut Comparison,
     ) -> Result<ImportResponse, ApiError> {
         let ParsedChunk { no, mut rows, mut refused } = chunk;
         let (request_id, malformed) = (chunk_request_id(&options.import, no), refused.len());
@@ -165,6 +213,17 @@ impl Api {
             if rows.is_empty() || !refused.is_empty() && !options.continue_on_error {
                 break;
             }
+            let before = self.state_to_compare(options).await?;
+            if let Some(before) = &before {
+                comparison.is_repeated =
+                    !options.validate_only && recorded_outcome(before, request_id)?.is_some();
+                if options.mode == Mode::SkipOutdated && !comparison.is_repeated {
+                    comparison.skip_outdated(before, &mut rows, &mut response)?;
+                }
+            }
+            if rows.is_empty() {
+                break;
+            }
             let (dry_run_snapshot, departures, decision) = self.submit(options, request_id, &rows).await?;
             match decision {
                 Ok(outcome) => {
@@ -173,11 +232,15 @@ impl Api {
                     let written = || self.write_header(revision);
                     response.header =
                         Some(dry_run_snapshot.as_ref().map_or_else(written, |fresh| self.header(fresh)));
+                    if let Some(before) = &before {
+                        comparison.add_accepted(before, &rows, &response, options.validate_only)?;
+                    }
                     rows.clear();
                 }
                 Err(reused @ Rejection::RequestIdReused { .. }) => {
-                    let attempt =
-                        replay::ChunkAttempt { rows, refused, malformed, skipped: response.skipped };
+                    comparison.is_repeated = true;
+                    let skipped = response.skipped + response.unchanged;
+                    let attempt = replay::ChunkAttempt { rows, refused, malformed, skipped };
                     let replayed = self.replay_response(options, no, attempt).await?;
                     return replayed.ok_or_else(|| reused.into());
                 }
@@ -208,6 +271,15 @@ impl Api {
             response.header = Some(self.header(&self.directory.barrier().await?));
         }
         Ok(response)
+    }
+
+    /// No write confirms a dry run or a skipped row, so they need a fresh state.
+    async fn state_to_compare(&self, options: &ImportOptions) -> Result<Option<Snapshot>, ApiError> {
+        Ok(match options.mode {
+            Mode::Plain => None,
+            Mode::Compare => Some(self.state_before(options.validate_only).await?),
+            Mode::SkipOutdated => Some(self.directory.barrier().await?.snapshot),
+        })
     }
 
     /// Proposes the rows as one batch. A dry run also returns the snapshot that it used.
@@ -244,7 +316,7 @@ fn copy_counts(response: &mut ImportResponse, outcome: &Outcome) -> Result<Revis
     response.created = u64::from(*created);
     response.moved = u64::from(*moved);
     response.touched = u64::from(*touched);
-    response.unchanged = u64::from(*unchanged);
+    response.unchanged += u64::from(*unchanged);
     response.warnings = over_soft.iter().map(warning_message).collect();
     Ok(*revision)
 }
@@ -302,6 +374,12 @@ fn remove_rejected(
         match rejections.remove(&index) {
             None => remaining.push(row),
             Some(Rejection::DeviceExists { .. }) if options.if_exists == IfExists::Skip => skipped += 1,
+            // The device changed after the comparison. The next attempt compares the row again.
+            Some(
+                Rejection::DeviceExists { .. }
+                | Rejection::DeviceUnknown { .. }
+                | Rejection::EtagMismatch { .. },
+            ) if options.mode == Mode::SkipOutdated => remaining.push(row),
             Some(rejection) => refused.push(RefusedRow {
                 number: row.number,
                 device: row.assign.device.to_string(),
@@ -337,6 +415,7 @@ impl ImportOptions {
             validate_only: start.validate_only,
             continue_on_error: on_error == Some(OnError::Continue),
             if_exists: if_exists.unwrap_or_default(),
+            mode: Mode::Plain,
             default_hub,
             default_scope,
         })
@@ -379,10 +458,17 @@ impl ImportOptions {
             match (assign, reader.take_error().and(provenance)) {
                 (Some(mut assign), Ok(provenance)) => {
                     assign.provenance = provenance;
+                    let revision = match assign.precondition {
+                        Precondition::UnchangedSince(revision) => Some(revision),
+                        _ => None,
+                    };
+                    if revision.is_some() && self.mode == Mode::Compare {
+                        assign.precondition = Precondition::None;
+                    }
                     if require_absent && assign.precondition == Precondition::None {
                         assign.precondition = Precondition::Absent;
                     }
-                    parsed.rows.push(ParsedRow { number, assign });
+                    parsed.rows.push(ParsedRow { number, assign, revision, names_hub: !row.hub.is_empty() });
                 }
                 (_, error) => {
                     let device = row.device_id.chars().take(128).collect();
@@ -421,7 +507,7 @@ impl ImportOptions {
                     if require_absent {
                         assign.precondition = Precondition::Absent;
                     }
-                    parsed.rows.push(ParsedRow { number, assign });
+                    parsed.rows.push(ParsedRow { number, assign, revision: None, names_hub: false });
                 }
                 (_, error) => {
                     let error =
@@ -435,15 +521,15 @@ impl ImportOptions {
 
 async fn read_chunks(
     options: ImportOptions,
-    mut messages: Streaming<ImportRequest>,
+    mut messages: Requests,
     chunks: mpsc::Sender<Result<(ParsedChunk, DecodePermit), Status>>,
     movement: StreamActivity,
 ) {
     let mut expected_no = None;
     loop {
-        let parsed = match messages.message().await {
+        let parsed = match messages.try_next().await {
             Ok(None) => return,
-            Ok(Some(ImportRequest { message: Some(Message::Chunk(chunk)) })) => {
+            Ok(Some((ImportRequest { message: Some(Message::Chunk(chunk)) }, _))) => {
                 movement.record_request();
                 let next_no = chunk.chunk_no.checked_add(1);
                 let parsed = options

@@ -10,6 +10,7 @@ use berth_proto::v1::doctor_service_server::DoctorService;
 use berth_proto::v1::drift_service_server::DriftService;
 use berth_proto::v1::fleet_service_server::FleetService;
 use berth_proto::v1::follow_service_server::FollowService;
+use berth_proto::v1::import_service_server::ImportService;
 use berth_proto::v1::lookup_service_server::LookupService;
 use berth_proto::v1::migration_service_server::MigrationService;
 use berth_proto::v1::move_service_server::MoveService;
@@ -55,6 +56,9 @@ pub fn services(api: &Arc<Api>, cluster: &Arc<ClusterApi>) -> Services {
             unary: assign, batch_assign, get, list, remove;
             server_streaming: export;
             streaming: import;
+        }),
+        service!(api, ImportService {
+            streaming: import_and_compare;
         }),
         service!(api, DoctorService {
             unary: diagnose;

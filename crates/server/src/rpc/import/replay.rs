@@ -6,7 +6,7 @@ use berth_proto::error::ApiError;
 use berth_proto::v1::{IfExists, ImportResponse};
 
 use super::{
-    ImportOptions, ParsedRow, RefusedRow, chunk_request_id, copy_counts, remove_rejected, row_errors,
+    ImportOptions, Mode, ParsedRow, RefusedRow, chunk_request_id, copy_counts, remove_rejected, row_errors,
 };
 use crate::rpc::Api;
 
@@ -56,13 +56,18 @@ impl Api {
             let mapping = fresh.snapshot.device(&row.assign.device).map_err(|damage| data_loss(&damage))?;
             existed += u64::from(mapping.is_some_and(|mapping| mapping.epoch.0 < revision.0));
         }
+        if let Err(rejection) = decision {
+            remove_rejected(options, &fresh.snapshot, rejection, &mut rows, &mut refused)?;
+        }
+        if options.mode == Mode::SkipOutdated {
+            // Each omitted row was outdated, unless it is rejected for another reason.
+            let rejected = if options.continue_on_error { refused.len() - malformed } else { 0 };
+            existed = omitted.saturating_sub(rejected as u64);
+        }
         let existed = existed.min(omitted);
         let originally_refused = omitted - existed;
         if omitted == 0 || originally_refused > 0 && !options.continue_on_error {
             return Ok(None);
-        }
-        if let Err(rejection) = decision {
-            remove_rejected(options, &fresh.snapshot, rejection, &mut rows, &mut refused)?;
         }
         let mut are_same_rows = (refused.len() - malformed) as u64 == originally_refused;
         for row in refused.iter().skip(malformed) {
