@@ -17,6 +17,7 @@ mod retired_members;
 mod scopes;
 mod split_groups;
 mod stories;
+mod trouble;
 mod unmoved;
 mod without_dps;
 

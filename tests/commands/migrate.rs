@@ -172,7 +172,7 @@ fn cut_over_moves_devices_wave_by_wave() {
         (moved(&bed), &bed.json(&["route", "lookup", "app.example"])["stamp"]),
         (300, &json!("prod-1"))
     );
-    bed.assert_fails(1, &["migrate", "release", "1"], &["all 3 waves are already released"]);
+    bed.assert_fails(1, &["migrate", "release", "1"], &["all waves are already released"]);
 
     let settled = until(&bed, "1", |migration| {
         migration["phase"] == "SETTLING" && migration["members"]["settled"] == 300
@@ -316,7 +316,7 @@ fn staging_is_all_or_nothing_unless_errors_are_skipped() {
         "ids.txt line 4992: ",
         "`nobody`",
         "ids.txt line 4995: ",
-        "2 of 4994 devices",
+        "2 of 4,994 devices",
         "nothing was written",
         "--on-error continue",
     ] {

@@ -44,7 +44,7 @@ fn plan_reports_estimates_and_writes_nothing() {
         "cost         +75 EUR per month",
         "WAVE  DEVICES",
         "RESERVE AT",
-        "Bottleneck: HUB_CONNECTIONS at h2.example",
+        "Bottleneck: the connection quota of h2.example",
         "  300 devices connect to this hub = 300 connections",
         "Note: queued cloud-to-device messages",
         "Warning: `h1.example` still accepts new devices",
@@ -78,7 +78,7 @@ fn plan_conflicts_include_line_numbers() {
     assert_eq!(unknown["samples"], json!([{"device_id": "nobody", "line": 3}]));
     assert_eq!((&repeated["class"], &repeated["samples"][0]["line"]), (&json!("REPEATED"), &json!(5)));
     let next = plan["next_steps"][0].as_str().unwrap();
-    assert!(next.contains("--to-stamp prod-1 --plan "), "{next}");
+    assert!(next.contains("--to stamp:prod-1 --plan "), "{next}");
     assert!(next.ends_with(&format!(" --on-error continue --ids-file {ids}")), "{next}");
     let created = bed.berth(&next.split(' ').skip(1).collect::<Vec<_>>());
     assert!(created.out.contains("2 devices from"), "{}{}", created.out, created.err);
@@ -177,7 +177,7 @@ fn short_help_has_at_most_twelve_own_flags() {
     root.build();
     let find = |name| root.find_subcommand(name).unwrap();
     for command in find("migrate").get_subcommands().chain([find("evacuate"), find("balance")]) {
-        let own = command.get_arguments().filter(|arg| !arg.is_global_set());
+        let own = command.get_arguments().filter(|arg| !arg.is_global_set() && !arg.is_hide_set());
         let own = Vec::from_iter(own.filter_map(|arg| Some(format!("--{}", arg.get_long()?))));
         let count = |help: String| {
             let rows = help.lines().filter_map(|line| line.get(6..)?.split(' ').next());

@@ -19,7 +19,7 @@ const { Cluster, DPS, HUBS, WAIT_MS, eventually, meter } = require('./cluster.js
 
 const MARKUP = '<script>alert(1)</script>"><img src=x onerror=alert(2)>';
 const DATE = /\d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC/;
-const DESKTOP = { width: 1360, height: 860 };
+const DESKTOP = { width: 1280, height: 860 };
 const PHONE = { width: 390, height: 844 };
 const RULES = ['wcag2a', 'wcag2aa', 'wcag21a', 'wcag21aa', 'wcag22aa', 'best-practice'];
 const COLOR_RULES = ['color-contrast', 'link-in-text-block'];
@@ -532,6 +532,7 @@ test('pages explain an unreachable device, a blocked move and a dead hub', async
   const home = `http://${small.address(0)}/console/`;
   const page = await open(t, '', `${home}device?id=${meter(3)}`);
   await sees(page, 'Connection unknown');
+  assert.doesNotMatch(await page.locator('main').innerText(), /berth reconcile device/);
   await click(page, 'Compare with Azure…');
   await click(page, 'Compare');
   await sees(page, 'shows the device as disconnected');
@@ -557,7 +558,10 @@ test('pages explain an unreachable device, a blocked move and a dead hub', async
   await page.goto(home);
   await waitFor(page.locator('tr.down', { hasText: HUBS.test }));
   assert.doesNotMatch(await page.locator('main').innerText(), /Healthy/);
+  await waitFor(page.locator('tr.stamp', { hasText: '1 hub down' }));
   await audit(page, 'dead-hub');
+  await click(page, `Open ${HUBS.test}`);
+  await sees(page, 'Hub in stamp');
 });
 
 test('a name leads to its page, in the search and in a path', async (t) => {

@@ -1,5 +1,6 @@
 //! Client errors, and the classification of failed attempts for retries.
 
+use berth_core::counted;
 use berth_proto::error::ApiError;
 use tonic::{Code, Status};
 
@@ -23,9 +24,8 @@ pub enum Error {
     },
     /// No node responded in time. Nothing was written.
     #[error(
-        "no node answered in {attempts} attempts at {tried} ({last}); check the addresses and that the \
-         nodes are running"
-    )]
+        "no node answered in {} at {tried} ({last}); check the addresses and that the \
+         nodes are running", counted(u64::from(*attempts), "attempt"))]
     Unavailable {
         /// Attempts made.
         attempts: u32,

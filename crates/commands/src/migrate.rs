@@ -18,7 +18,7 @@ mod run;
 mod spec;
 mod stage;
 mod traffic;
-mod waiting;
+pub(crate) mod waiting;
 mod watch;
 
 use berth_ops::action::Action;

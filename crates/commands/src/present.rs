@@ -18,7 +18,8 @@ pub(crate) fn print_warnings(warnings: &[v1::CapacityWarning], screen: &mut Scre
     for v1::CapacityWarning { kind, name, used, limit } in warnings {
         let kind = object(*kind).to_ascii_lowercase();
         screen.print_diagnostic(&format!(
-            "warning: {kind} `{name}` holds {used} devices, above its limit of {limit}"
+            "warning: {kind} `{name}` holds {used}, above its limit of {limit}",
+            used = counted(*used, "device")
         ));
     }
 }

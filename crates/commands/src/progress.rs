@@ -128,7 +128,10 @@ impl ProgressMeter {
 
     /// Formats a line such as "50 of 300 devices staged, 50/s, 6 s left". Omits the unknown parts.
     pub(crate) fn describe(&self) -> String {
-        let (done, label) = (self.done(), self.label);
+        let done = self.done();
+        // A label starts with a plural noun.
+        let is_one = self.total.unwrap_or(0).max(done) == 1;
+        let label = if is_one { self.label.replacen("s ", " ", 1) } else { self.label.to_owned() };
         let mut line = match self.total {
             Some(total) if self.is_estimate => format!("{done} of about {} {label}", total.max(done)),
             Some(total) => format!("{done} of {total} {label}"),

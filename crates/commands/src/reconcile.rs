@@ -7,7 +7,9 @@ use std::collections::BTreeMap;
 use std::io::IsTerminal;
 
 use berth_client::v1;
+use berth_core::counted;
 use berth_core::reachability::Diagnosis;
+use berth_json::names::words;
 use berth_json::reconcile::{AzureBudget, Drift, Reconciled};
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -91,7 +93,7 @@ struct BudgetArgs {
 
 const DEVICE_COLUMNS: [Column<Reconciled>; 7] = [
     Column::new("DEVICE", |result| cell(&result.device_id)),
-    Column::new("FINDING", |result| cell(&result.finding)),
+    Column::new("FINDING", |result| Some(words(result.finding))),
     Column::new("HUB", |result| cell(&result.mapping.as_ref()?.hub)),
     Column::new("STATUS", |result| cell(&result.mapping.as_ref()?.status)),
     Column::new("EPOCH", |result| cell(&result.mapping.as_ref()?.epoch)),
@@ -207,10 +209,8 @@ async fn drift(common: &GlobalArgs, args: DriftArgs, screen: &mut Screen) -> Res
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() || rows.len() as u64 >= limit {
             if page.dropped > 0 {
-                let dropped = page.dropped;
-                screen.print_diagnostic(&format!(
-                    "warning: the drift list overflowed and dropped {dropped} records"
-                ));
+                let dropped = counted(page.dropped, "record");
+                screen.print_diagnostic(&format!("warning: the drift list overflowed and dropped {dropped}"));
             }
             let is_for_person = screen.format == Format::Table && std::io::stdout().is_terminal();
             let notes = if is_for_person && args.class.is_none() && args.limit == 0 {
@@ -237,8 +237,21 @@ async fn drift(common: &GlobalArgs, args: DriftArgs, screen: &mut Screen) -> Res
                     "No drift is recorded{filter}. `berth reconcile sweep` compares all devices with Azure."
                 ));
             }
+            if rows.is_empty() {
+                screen.flush()?;
+                warn_if_unswept(&client, screen).await;
+            }
             return Ok(EXIT_DONE);
         }
+    }
+}
+
+async fn warn_if_unswept(client: &berth_client::Client, screen: &mut Screen) {
+    let observed = observations::read(client, "").await;
+    if observed.header.is_some() && observed.last_sweep.is_none() {
+        screen.print_diagnostic(
+            "warning: this leader has not swept yet, so drift may be missing; run `berth reconcile sweep`",
+        );
     }
 }
 

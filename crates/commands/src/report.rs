@@ -2,6 +2,7 @@
 
 use berth_client::v1;
 use berth_json::lookup::Report;
+use berth_json::names::words;
 use clap::{Args, ValueEnum};
 
 use crate::failure::Failure;
@@ -41,7 +42,7 @@ enum Observation {
 
 const COLUMNS: [Column<Report>; 7] = [
     Column::new("DEVICE", |report| cell(Summary::of(&report.result).device_id)),
-    Column::new("FINDING", |report| cell(&report.finding)),
+    Column::new("FINDING", |report| Some(words(report.finding))),
     Column::new("HUB", |report| cell(Summary::of(&report.result).hub?)),
     Column::new("STATUS", |report| cell(Summary::of(&report.result).status)),
     Column::new("EPOCH", |report| cell(&Summary::of(&report.result).epoch)),

@@ -79,9 +79,11 @@ impl Health {
     pub fn next_step(self) -> &'static str {
         match self {
             Self::OutOfMessages => self.remedy(),
-            Self::Offline => "reopen the hub, or evacuate it as in the guide \"Losing a hub\"",
+            Self::Offline => {
+                "reopen the hub, or evacuate it as in the guide \"Losing a hub\" (docs/standby.md)"
+            }
             _ => {
-                "check the hub's Resource Health in the Azure portal; if it is down, follow the guide \"Losing a hub\""
+                "check the hub's Resource Health in the Azure portal; if it is down, follow the guide \"Losing a hub\" (docs/standby.md)"
             }
         }
     }

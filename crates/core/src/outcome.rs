@@ -187,9 +187,8 @@ pub enum Rejection {
     )]
     Closed { hub: HubName, kind: ObjectKind, name: String, state: PlaceState },
     #[error(
-        "{kind} `{name}` is full: {asked} more requested, {used} devices and {reserved} reserved of \
-         {hard}; raise its capacity, remove retired devices, or choose another hub"
-    )]
+        "{kind} `{name}` is full: {asked} more requested, {} and {reserved} reserved of \
+         {hard}; raise its capacity, remove retired devices, or choose another hub", counted(*used, "device"))]
     Full { kind: ObjectKind, name: String, asked: u64, used: u64, reserved: u64, hard: u64 },
     #[error("device `{device}` cannot be ASSIGNED without a hub; name one")]
     HubRequired { device: String },
@@ -222,8 +221,13 @@ pub enum Rejection {
     #[error("{kind} `{name}`: {problem}")]
     Invalid { kind: ObjectKind, name: String, problem: String },
     #[error(
-        "{kind} `{name}` is in use: {devices} devices, {reserved} reserved seats, {hubs} hubs, {routes} routes, {scopes} scopes, {migrations} open migrations; move, delete or end these first"
-    )]
+        "{kind} `{name}` is in use: {}, {}, {}, {}, {}, {}; move, delete or end these first",
+        counted(*devices, "device"),
+        counted(*reserved, "reserved seat"),
+        counted(*hubs, "hub"),
+        counted(*routes, "route"),
+        counted(*scopes, "scope"),
+        counted(*migrations, "open migration"))]
     InUse {
         kind: ObjectKind,
         name: String,
@@ -272,7 +276,7 @@ pub enum Rejection {
          migration again"
     )]
     OutOfTurn { migration: MigrationNo, what: String, asked: u32, next: u32 },
-    #[error("migration {migration} has {waves} waves, numbered from 0; there is no wave {wave}")]
+    #[error("migration {migration} has {}, numbered from 0; there is no wave {wave}", counted(u64::from(*waves), "wave"))]
     WaveUnknown { migration: MigrationNo, wave: WaveNo, waves: u32 },
     #[error("migration {migration} has no members; stage some first, or cancel it")]
     PopulationEmpty { migration: MigrationNo },
@@ -283,7 +287,7 @@ pub enum Rejection {
     )]
     NoLever { migration: MigrationNo, members: u64 },
     #[error(
-        "migration {migration} has {}, and at most {max} are allowed; wait, \
+        "migration {migration} has {}, and may have at most {max}; wait, \
          or allow more stragglers", counted(*stragglers, "unsettled member")
     )]
     Stragglers { migration: MigrationNo, stragglers: u64, max: u64 },
@@ -291,8 +295,7 @@ pub enum Rejection {
     #[error("migration {migration} cannot be {verb} yet: {pending}; {advice}")]
     TrafficPending { migration: MigrationNo, verb: String, pending: String, advice: String },
     #[error(
-        "migration {migration}: {members} members of chunk {chunk} have not returned; wait for them, or leave them as stragglers"
-    )]
+        "migration {migration}: chunk {chunk} awaits the return of {}; wait, or allow stragglers", counted(*members, "member"))]
     NotReturned { migration: MigrationNo, chunk: ChunkNo, members: u64 },
     /// `kind` is `open` or `kept` (stored).
     #[error("{count} migrations are {kind}, and the maximum is {max}; {advice}")]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use berth_proto::kinds::ConditionKind;
 use berth_proto::v1;
 
 use crate::common::Header;
@@ -118,6 +119,10 @@ documents! {
         id: u64 = migration.id,
         phase: String = migration.phase.clone(),
         members: BTreeMap<String, u64> = migration.members.clone(),
+        /// The obstacle that needs an operator. Only the command line sets it.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schemars(skip)]
+        blocker: Option<Risk> = None,
     }
 
     /// The caller as the serving node identifies it.
@@ -128,4 +133,11 @@ documents! {
         expires: Option<String> = time(caller.expire_time),
         served_by: String = caller.served_by.clone(),
     }
+}
+
+pub fn outage<'s>(status: &'s v1::StatusResponse, hub: &str) -> Option<&'s v1::Condition> {
+    status
+        .conditions
+        .iter()
+        .find(|condition| condition.kind == ConditionKind::HubDown && condition.subject == hub)
 }

@@ -110,7 +110,7 @@ documents! {
 fn move_command(device_id: &str, dry_run: bool, epoch: u64, change: &v1::MappingOnlyMove) -> String {
     let v1::MappingOnlyMove { from, to, from_closed } = change;
     let id = shell::operand(device_id);
-    let create = format!("berth migrate create --to-hub {to} --automatic {id}");
+    let create = format!("berth migrate create --to hub:{to} --automatic {id}");
     match (dry_run, from_closed) {
         (true, _) => create,
         (false, false) => {

@@ -96,6 +96,12 @@ documents! {
         migration: Migration = Migration::new(migration),
         /// Time of the last history entry.
         since: Option<String> = time(migration.history.last().and_then(|change| change.time)),
+        /// The obstacle that needs an operator. Only the command line sets it.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        #[schemars(skip)]
+        blocker: Option<Risk> = None,
+        #[serde(skip)]
+        awaits_operator: bool = next_steps::awaited_command(migration).is_some(),
     }
 
     /// A migration, and what its pending members are waiting for.
@@ -397,6 +403,17 @@ pub fn wave_size(size: &v1::WaveSize) -> String {
         Some(v1::wave_size::Size::BasisPoints(basis_points)) => percent(basis_points),
         Some(v1::wave_size::Size::Rest(_)) | None => "rest".to_owned(),
     }
+}
+
+/// Returns the history entry that began the current phase. A note or a wave's release repeats the phase.
+pub fn phase_start(migration: &v1::Migration) -> Option<&v1::MigrationPhaseChange> {
+    migration.history.iter().rev().take_while(|change| change.phase == migration.phase).last()
+}
+
+/// Returns true in the phases in which members move, and so can be blocked.
+pub fn is_running(migration: &v1::Migration) -> bool {
+    use v1::MigrationPhase::{Moving, RollingBack, Settling};
+    matches!(migration.phase(), Moving | Settling | RollingBack)
 }
 
 /// Returns the number of members in a wave, and the number at the target.

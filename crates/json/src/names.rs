@@ -10,6 +10,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// No enum of the API has a larger number.
 const NUMBER_MAX: i32 = 63;
+/// The member phase `ARRIVED`, in words that also hold during a rollback.
+pub const UNCONFIRMED: &str = "switched, not confirmed";
 
 /// An enum of `berth.v1`.
 pub trait ApiEnum {
@@ -21,10 +23,28 @@ pub trait ApiEnum {
 
 /// Describes a member's phase for people. `ARRIVED` would suggest that the device itself is at its target.
 pub fn describe_member_phase(number: i32, is_returning: bool) -> &'static str {
-    if number == i32::from(v1::MemberPhase::Arrived) && !is_returning {
-        return "switched, not yet registered";
+    match v1::MemberPhase::try_from(number) {
+        Ok(v1::MemberPhase::Arrived) if is_returning => UNCONFIRMED,
+        Ok(v1::MemberPhase::Arrived) => "switched, not yet registered",
+        _ => member_phase(number),
     }
-    member_phase(number)
+}
+
+pub fn describe_straggler(reason: v1::StragglerReason) -> Option<&'static str> {
+    Some(match reason {
+        v1::StragglerReason::Unspecified => return None,
+        v1::StragglerReason::NotTold => "its enrollment was not updated",
+        v1::StragglerReason::NotCome => "it did not register again",
+        v1::StragglerReason::NotAgreed => "Azure did not confirm the target",
+        v1::StragglerReason::NoLever => "Berth cannot control its DPS assignment",
+        v1::StragglerReason::CameOnline => "it first registered during the migration, so it stays assigned",
+    })
+}
+
+/// Converts `ROLLING_BACK` to `rolling back`.
+pub fn words(name: impl fmt::Display) -> String {
+    let words = name.to_string().to_lowercase().replace('_', " ");
+    words.replace("dps", "DPS").replace("iot edge", "IoT Edge").replace("cut over", "cut-over")
 }
 
 /// Implements [`ApiEnum`], and defines a function that returns the name of a number.

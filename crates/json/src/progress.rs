@@ -1,5 +1,6 @@
 //! The progress of a migration. It separates switched lookups from moves that Azure has confirmed.
 
+use berth_core::pluralize;
 use berth_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -156,7 +157,9 @@ pub fn caveats(migration: &v1::Migration) -> Vec<String> {
         ),
     ];
     let counted = counted.into_iter().filter(|(count, _)| *count > 0);
-    let counted = counted.map(|(count, state)| format!("{count} of {} members: {state}", progress.members));
+    let counted = counted.map(|(count, state)| {
+        format!("{count} of {} {}: {state}", progress.members, pluralize("member", progress.members))
+    });
     let is_unconfirmed_return = matches!(migration.phase(), Phase::RollingBack | Phase::RolledBack)
         && (is_cut_over(migration) || migration.returns_at_once)
         && (migration.not_returned.is_none() || migration.without_lever > 0)

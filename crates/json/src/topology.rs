@@ -44,6 +44,10 @@ documents! {
         tier: Option<Name<v1::HubTier>> = Name::optional(*tier),
         units: Option<u32> = nonzero(*units),
         routing: Endpoints = endpoints(name, routing),
+        /// True if the hub has the condition `HUB_DOWN`. Only the command line sets it.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        #[schemars(skip)]
+        down: bool = false,
         revision: u64 = *revision,
     }
 

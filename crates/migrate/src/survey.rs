@@ -344,7 +344,11 @@ impl MoveSurvey<'_> {
         let errors = Vec::from_iter(members.iter().filter_map(|member| member.dps_error.as_ref()));
         if let Some(first) = errors.iter().min_by_key(|error| error.cause == FailureCause::Overloaded) {
             self.note_gap(
-                format!("{} of {} sampled enrollments for lost twins", errors.len(), members.len()),
+                format!(
+                    "{} of {} for lost twins",
+                    errors.len(),
+                    counted(members.len() as u64, "sampled enrollment")
+                ),
                 first,
             );
         }

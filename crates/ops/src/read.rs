@@ -8,6 +8,20 @@ pub async fn migration<C: Caller>(caller: &C, name: &str) -> Result<v1::Migratio
     caller.call(request).await?.migration.ok_or_else(|| C::missing("the migration"))
 }
 
+/// Reads all open migrations. The cluster limits their number.
+pub async fn open_migrations<C: Caller>(caller: &C) -> Result<Vec<v1::Migration>, C::Error> {
+    let mut request = v1::ListMigrationsRequest { open: true, ..Default::default() };
+    let mut all = Vec::new();
+    loop {
+        let page = caller.call(request.clone()).await?;
+        all.extend(page.migrations);
+        if page.next_page_token.is_empty() {
+            return Ok(all);
+        }
+        request.page_token = page.next_page_token;
+    }
+}
+
 /// Reads all pages of the capacity report. The size of the topology bounds their number.
 pub async fn capacity<C: Caller>(
     caller: &C,

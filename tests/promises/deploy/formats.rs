@@ -79,7 +79,9 @@ async fn open_and_compare(format: &str) -> tempfile::TempDir {
     for _ in 0..2 {
         let node = start(dir.path()).await;
         for kind in ["device", "migrate", "hub", "stamp", "scope", "route"] {
-            let old = rows(&fs::read_to_string(fixture.join(format!("{kind}.jsonl"))).unwrap());
+            let old = fs::read_to_string(fixture.join(format!("{kind}.jsonl"))).unwrap();
+            // Earlier releases printed a wrong plural in `caveats`, which are not stored.
+            let old = rows(&old.replace("1 of 1 members:", "1 of 1 member:"));
             let mut new = rows(&berth(&node, &format!("{kind} list")).unwrap());
             for (old, new) in old.as_array().unwrap().iter().zip(new.as_array_mut().unwrap()) {
                 remove_new_remarks(old, new);

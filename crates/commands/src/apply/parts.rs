@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_client::{Client, v1};
 use berth_core::secret::{HIDDEN, redact};
-use berth_core::{HubEndpoint, HubName, TopologyEdit};
+use berth_core::{HubEndpoint, HubName, TopologyEdit, counted};
 use prost::Message;
 use v1::TopologyKind as Kind;
 
@@ -192,8 +192,10 @@ pub(super) async fn apply(
     match write(client, &request, &parts, deletions, &mut result).await {
         Err(failure) if !result.changes.is_empty() => {
             let (cause, count) = (&failure.message, result.changes.len());
-            let message =
-                format!("{cause}; {count} objects were already changed, so apply the file again to finish");
+            let message = format!(
+                "{cause}; this has already changed {}, so apply the file again to finish",
+                counted(count as u64, "object")
+            );
             Err(Failure { message, ..failure })
         }
         outcome => outcome.map(|()| (result, writes)),

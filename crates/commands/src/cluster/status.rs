@@ -4,13 +4,14 @@ use std::io;
 
 use berth_client::{Client, v1};
 use berth_core::pluralize;
-use berth_json::cluster::{ClusterStatus, MigrationSummary, Node, PlaceFill};
+use berth_json::cluster::{ClusterStatus, Condition, MigrationSummary, Node, PlaceFill};
 use berth_json::history::HistoryExtent;
 use berth_ops::read;
 use berth_proto::kinds::ConditionKind;
 
 use super::security;
 use crate::failure::{EXIT_DONE, Failure};
+use crate::migrate::waiting;
 use crate::progress::format_seconds;
 use crate::screen::{Format, Screen};
 use crate::table::{Column, cell};
@@ -40,10 +41,13 @@ const FULLEST_COLUMNS: [Column<PlaceFill>; 6] = [
 
 const MIGRATION_COLUMNS: [Column<MigrationSummary>; 7] = [
     Column::new("MIGRATION", |migration| cell(&migration.id)),
-    Column::new("PHASE", |migration| cell(&migration.phase)),
+    Column::new("PHASE", |migration| {
+        let mark = if migration.blocker.is_some() { " (blocked)" } else { "" };
+        Some(format!("{}{mark}", migration.phase))
+    }),
     Column::new("STAGED", |migration| cell(migration.members.get("staged")?)),
     Column::new("INSTRUCTED", |migration| cell(migration.members.get("instructed")?)),
-    Column::new("ARRIVED", |migration| cell(migration.members.get("arrived")?)),
+    Column::new("UNCONFIRMED", |migration| cell(migration.members.get("arrived")?)),
     Column::new("SETTLED", |migration| cell(migration.members.get("settled")?)),
     Column::new("ENDED", |migration| cell(migration.members.get("ended")?)),
 ];
@@ -51,11 +55,20 @@ const MIGRATION_COLUMNS: [Column<MigrationSummary>; 7] = [
 pub(super) async fn run(client: &Client, screen: &mut Screen) -> Result<u8, Failure> {
     let status = client.status(v1::StatusRequest {}).await?;
     let observed = read::fleet_observations(&client.with_deadline(observations::TIMEOUT), &status).await;
-    let document = ClusterStatus::new(&status, &observed);
+    let mut document = ClusterStatus::new(&status, &observed);
+    // The header shows that a leader answers this caller.
+    if observed.header.is_some() && !status.migrations.is_empty() {
+        let mut blockers = waiting::blockers(client, screen).await;
+        for migration in &mut document.migrations {
+            migration.blocker = blockers.remove(&migration.id.to_string());
+        }
+    }
     if screen.format != Format::Table {
         screen.print_object(&document)?;
         return Ok(EXIT_DONE);
     }
+    print_trouble(&document, screen)?;
+    observations::print_findings(&observed, screen)?;
     print_summary(&status, screen)?;
     if let Some(time) = &document.last_sweep {
         screen.print_text(&format!(
@@ -63,17 +76,37 @@ pub(super) async fn run(client: &Client, screen: &mut Screen) -> Result<u8, Fail
             observed.suggested_changes
         ))?;
     }
-    observations::print_findings(&observed, screen)?;
-    screen.print_section(&NODE_COLUMNS, &document.nodes)?;
-    screen.print_section(&FULLEST_COLUMNS, &document.fullest)?;
     screen.print_section(&MIGRATION_COLUMNS, &document.migrations)?;
+    screen.print_section(&FULLEST_COLUMNS, &document.fullest)?;
+    screen.print_section(&NODE_COLUMNS, &document.nodes)?;
     security::print(&status.nodes, screen)?;
-    for v1::Condition { critical, problem, fix, .. } in &status.conditions {
-        screen.print_text("")?;
-        screen.print_text(&format!("{}: {problem}", if *critical { "CRITICAL" } else { "WARNING" }))?;
-        screen.print_text(&format!("  Fix: {fix}"))?;
-    }
+    screen.print_text("")?;
+    screen.print_text(&format!(
+        "Raft: last log index {}, committed {}, applied {}, checkpoint {}.",
+        status.last_log_index, status.committed_index, status.applied_index, status.checkpoint_index
+    ))?;
     Ok(EXIT_DONE)
+}
+
+fn print_trouble(status: &ClusterStatus, screen: &mut Screen) -> io::Result<()> {
+    let mut print = |problem: String, fix: &str| {
+        screen.print_text(&problem)?;
+        screen.print_text(&format!("  Fix: {fix}"))?;
+        screen.print_text("")
+    };
+    for Condition { kind, critical, problem, fix, .. } in &status.conditions {
+        let severity = if *critical { "CRITICAL" } else { "WARNING" };
+        print(format!("{severity}: {problem} [{kind}]"), fix)?;
+    }
+    for MigrationSummary { id, blocker, .. } in &status.migrations {
+        if let Some(blocker) = blocker {
+            print(
+                format!("WARNING: migration {id} is blocked: {}", blocker.text),
+                &format!("follow the steps in `berth migrate status {id}`"),
+            )?;
+        }
+    }
+    Ok(())
 }
 
 fn print_summary(status: &v1::StatusResponse, screen: &mut Screen) -> io::Result<()> {
@@ -93,16 +126,11 @@ fn print_summary(status: &v1::StatusResponse, screen: &mut Screen) -> io::Result
         noun = pluralize("device", status.devices)
     ))?;
     screen.print_text(&format!(
-        "Reported by node {}, version {}: last log index {}, committed {}, applied {}, checkpoint {}; \
-         reads {}, writes {}.",
+        "Reported by node {}, version {}: reads {}, writes {}.",
         status.node_id,
         status.version,
-        status.last_log_index,
-        status.committed_index,
-        status.applied_index,
-        status.checkpoint_index,
         availability(status.serving_reads),
-        availability(status.serving_writes),
+        availability(status.serving_writes)
     ))?;
     if (1..status.known_feature_level).contains(&status.feature_level) {
         screen.print_text(&format!(

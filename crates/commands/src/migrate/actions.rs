@@ -122,7 +122,7 @@ async fn next_wave(client: &Client, name: &str) -> Result<u32, Failure> {
     if released as usize == migration.waves.len() {
         let phase = names::migration_phase(migration.phase);
         let failure = Failure::refused(format!(
-            "migration {} is {phase}: all {released} waves are already released",
+            "migration {} is {phase}: all waves are already released",
             number(name)
         ));
         return Err(next::advise(&migration, false, failure));

@@ -1,6 +1,7 @@
 //! `berth migrate create`: creates a migration. Listed devices are also staged and sealed.
 
 use berth_client::{Client, v1};
+use berth_core::counted;
 use berth_ops::action::{Outcome, accepts_members};
 use berth_ops::review::Review;
 use berth_ops::start::{NewMove, Request};
@@ -64,8 +65,9 @@ pub(super) async fn run(client: &Client, args: CreateArgs, screen: &mut Screen) 
         && dry_run
     {
         screen.print_note(&format!(
-            "{valid} device IDs in {} are well-formed; use `berth migrate plan` to check that the devices can be moved",
-            ids.source_name()
+            "{valid} in {} {verb} well-formed; use `berth migrate plan` to check that the devices can be moved",
+            ids.source_name(),
+            valid = counted(valid, "device ID"), verb = if valid == 1 { "is" } else { "are" }
         ));
     }
     let planned = creation.new.plan(&ListPlanner::new(client, creation.listed.as_ref())).await;

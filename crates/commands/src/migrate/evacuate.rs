@@ -1,8 +1,9 @@
 //! `berth evacuate`: moves all devices off a hub or stamp.
 
 use berth_client::{ApiError, Client, Error, v1};
-use berth_core::Rejection;
-use berth_json::migration::{Place, done};
+use berth_core::{Rejection, counted};
+use berth_json::migration::{Place, done, number, selector};
+use berth_ops::read;
 use berth_ops::review::Review;
 use berth_ops::spec::TrafficInput;
 use berth_ops::start::{NewMove, Request, StartError};
@@ -129,21 +130,53 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
         Some(migration) => migration.name.clone(),
         None => args.source.clone(),
     };
-    if args.watch {
-        if screen.format == Format::Table {
-            screen.print_note(&format!("Evacuating {} with {name}", args.source));
-            note.iter().for_each(|note| screen.print_note(note));
-        }
-        return watch::run(&client, &name, watch::Goal::End, args.verbose, screen).await;
-    }
-    let code = actions::print_result(&name, done::EVACUATING, false, header, migration, screen)?;
     // The evacuation of an empty source completes immediately.
     let ended = migration.filter(|migration| migration.phase() == v1::MigrationPhase::Completed);
+    let mut watched = name.clone();
+    if let Some(ended) = ended
+        && let Some(earlier) = earlier_move(&client, ended).await
+    {
+        let no = number(&earlier.name);
+        screen.print_diagnostic(&format!(
+            "warning: migration {no} has already emptied {}, and has {}; see `berth migrate status {no}`",
+            args.source,
+            counted(earlier.unreachable, "unreachable device")
+        ));
+        // A manual migration would not end by itself.
+        if earlier.spec.is_some_and(|spec| spec.automatic) {
+            watched = earlier.name;
+        }
+    }
+    if args.watch {
+        if screen.format == Format::Table {
+            screen.print_note(&format!("Evacuating {} with {watched}", args.source));
+            note.iter().for_each(|note| screen.print_note(note));
+        }
+        return watch::run(&client, &watched, watch::Goal::End, args.verbose, screen).await;
+    }
+    let code = actions::print_result(&name, done::EVACUATING, false, header, migration, screen)?;
     if let Some(last) = ended.and_then(|migration| migration.history.last()) {
         screen.print_data(&last.reason)?;
     }
     note.iter().try_for_each(|note| screen.print_text(note))?;
     Ok(code)
+}
+
+/// Returns the open migration from the same hubs that has the most unreachable devices, if any has some.
+async fn earlier_move(client: &Client, evacuation: &v1::Migration) -> Option<v1::Migration> {
+    let leaves = |migration: &v1::Migration, hub: &v1::Usage| {
+        let source = migration.spec.as_ref().and_then(selector);
+        source.is_some_and(|source| source.hub == hub.name || source.stamp == hub.stamp)
+    };
+    let mut hubs = read::capacity(client, v1::GetCapacityRequest::default()).await.ok()?.hubs;
+    hubs.retain(|hub| leaves(evacuation, hub));
+    let mut open = read::open_migrations(client).await.ok()?;
+    open.retain(|other| {
+        other.unreachable > 0
+            && other.phase() != v1::MigrationPhase::RollingBack
+            && hubs.iter().any(|hub| leaves(other, hub))
+    });
+    open.into_iter().max_by_key(|other| other.unreachable)
 }
 
 /// Suggests `--overcommit` if the target is full.

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use berth_client::{STAGE_CHUNK_IDS_MAX, v1};
-use berth_core::DeviceId;
+use berth_core::{DeviceId, counted};
 use berth_io::shell;
 use berth_json::migration::RefusedLine;
 use clap::Args;
@@ -191,7 +191,11 @@ impl IdList {
             screen.print_note(&format!("{}: {}", self.location(line.line), line.problem));
         })?;
         let (total, source) = (invalid + valid, self.source_name());
-        let problem = format!("{invalid} of {total} lines in {source} are not valid device IDs{advice}");
+        let problem = format!(
+            "{invalid} of {} in {source} {}{advice}",
+            counted(total, "line"),
+            if invalid == 1 { "is not a valid device ID" } else { "are not valid device IDs" }
+        );
         if invalid == 0 { Ok(valid) } else { Err(Failure::refused(problem)) }
     }
 

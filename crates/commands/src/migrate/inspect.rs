@@ -1,8 +1,9 @@
 //! `berth migrate status`, `list` and `members`.
 
 use berth_client::{Client, v1};
-use berth_json::format::each;
-use berth_json::migration::{ListedMigration, Member, MigrationStatus};
+use berth_json::format::{each, nonzero};
+use berth_json::migration::{ListedMigration, Member, MigrationStatus, is_running, number};
+use berth_json::names::{UNCONFIRMED, describe_straggler, words};
 use clap::Args;
 
 use super::{NameArgs, render, waiting};
@@ -46,7 +47,8 @@ pub(super) struct ListArgs {
 pub(super) struct MembersArgs {
     #[command(flatten)]
     migration: NameArgs,
-    /// List members in this phase: staged, instructed, arrived or settled (repeatable; adds to --outcome)
+    /// List members in this phase: staged, instructed, arrived (switched, not confirmed) or settled (repeatable;
+    /// adds to --outcome)
     #[arg(long = "phase", value_parser = parse::member_phase)]
     phases: Vec<v1::MemberPhase>,
     /// List members that left with this outcome, such as straggler or changed-elsewhere (repeatable; adds to
@@ -60,17 +62,22 @@ pub(super) struct MembersArgs {
     read: ReadArgs,
 }
 
-const COLUMNS: [Column<ListedMigration>; 10] = [
+const COLUMNS: [Column<ListedMigration>; 11] = [
     Column::new("MIGRATION", |row| cell(&row.migration.name)),
     Column::new("NAME", |row| cell(&row.migration.display_name)),
-    Column::new("PHASE", |row| cell(&row.migration.phase)),
-    Column::new("MODE", |row| cell(&row.migration.spec.as_ref()?.mode)),
+    Column::new("PHASE", |row| {
+        let blocked = if row.blocker.is_some() { " (blocked)" } else { "" };
+        let waiting = if row.awaits_operator { " (waiting for an operator)" } else { "" };
+        Some(format!("{}{blocked}{waiting}", row.migration.phase))
+    }),
+    Column::new("MODE", |row| Some(words(row.migration.spec.as_ref()?.mode))),
     Column::new("TO", |row| cell(&row.migration.spec.as_ref()?.target)),
     Column::new("MEMBERS", |row| cell(&row.migration.population)),
     Column::new("SWITCHED", |row| cell(&row.migration.progress.switched)),
     Column::new("CONFIRMED", |row| cell(&row.migration.progress.confirmed)),
     Column::new("SINCE", |row| cell(&row.since)),
     Column::new("REVISION", |row| cell(&row.migration.revision)),
+    Column::optional("UNREACHABLE", |row| cell(&nonzero(row.migration.unreachable))),
 ];
 
 const MEMBER_COLUMNS: [Column<Member>; 10] = [
@@ -78,9 +85,16 @@ const MEMBER_COLUMNS: [Column<Member>; 10] = [
     Column::new("WAVE", |member| cell(&member.wave)),
     Column::new("FROM", |member| cell(&member.from)),
     Column::new("TO", |member| cell(&member.to)),
-    Column::new("PHASE", |member| cell(&member.phase)),
-    Column::new("OUTCOME", |member| cell(&member.outcome)),
-    Column::new("REASON", |member| cell(&member.reason)),
+    Column::new("PHASE", |member| {
+        let phase = member.phase?;
+        if phase.number() == i32::from(v1::MemberPhase::Arrived) {
+            cell(UNCONFIRMED)
+        } else {
+            Some(words(phase))
+        }
+    }),
+    Column::new("OUTCOME", |member| member.outcome.map(words)),
+    Column::new("REASON", |member| cell(&describe_straggler(member.reason?.number().try_into().ok()?))),
     Column::new("HUB", |member| cell(&member.hub)),
     Column::new("EPOCH", |member| cell(&member.epoch)),
     Column::new("BLOCKED BY", |member| cell(&member.hindrance)),
@@ -124,17 +138,26 @@ pub(super) async fn list(client: &Client, args: ListArgs, screen: &mut Screen) -
     };
     // The cluster stores at most 4,096 migrations, which bounds this list.
     let mut rows = Vec::new();
+    let mut has_running = false;
     loop {
         let remaining = limit - rows.len() as u64;
         request.page_size = u32::try_from(remaining).unwrap_or(PAGE_SIZE).min(PAGE_SIZE);
         let page = client.migrations(request.clone()).await?;
+        has_running |= page.migrations.iter().any(is_running);
         rows.extend(page.migrations.iter().map(ListedMigration::new));
         request.page_token = page.next_page_token;
         if request.page_token.is_empty() || rows.len() as u64 >= limit {
-            screen.print_list(&COLUMNS, &rows)?;
-            return Ok(EXIT_DONE);
+            break;
         }
     }
+    if has_running {
+        let mut blockers = waiting::blockers(client, screen).await;
+        for row in &mut rows {
+            row.blocker = blockers.remove(number(&row.migration.name));
+        }
+    }
+    screen.print_list(&COLUMNS, &rows)?;
+    Ok(EXIT_DONE)
 }
 
 pub(super) async fn members(client: &Client, args: MembersArgs, screen: &mut Screen) -> Result<u8, Failure> {

@@ -154,7 +154,7 @@ pub(super) fn describe_limit(limit: &v1::PlannedLimit) -> String {
         Some(Scope(name) | Hub(name)) => format!(" of {name}"),
         None => String::new(),
     };
-    format!("limited by {}{resource} to {} per minute", present::plan_limit(limit.kind), limit.per_minute)
+    format!("limited by {}{resource} to {} per minute", text::quota(limit.kind), limit.per_minute)
 }
 
 /// Builds the command that carries out a plan. Returns `None` if the plan has obstacles.
@@ -170,15 +170,25 @@ fn command_line(
     }
     let verb = if with_token || lacks_lever(plan) { "create" } else { "run" };
     let mut words = vec![format!("berth migrate {verb}")];
-    words.push(if spec.mode() == Mode::CutOver { "--cut-over" } else { "--handover" }.to_owned());
+    if spec.mode() == Mode::CutOver {
+        words.push("--cut-over".to_owned());
+    }
     let mut flag = |flag: &str, value: &str| {
         if !value.is_empty() {
             words.push(shell::option(flag, value));
         }
     };
     if let Some(Population::Selector(selector)) = &spec.population {
-        flag("--hub", &selector.hub);
-        flag("--stamp", &selector.stamp);
+        match (selector.hub.as_str(), selector.stamp.as_str()) {
+            ("", "") => {}
+            (hub, "") => flag("--from", &format!("hub:{hub}")),
+            ("", stamp) => flag("--from", &format!("stamp:{stamp}")),
+            // Only the hidden flags can name both, and the plan token covers both.
+            (hub, stamp) => {
+                flag("--hub", hub);
+                flag("--stamp", stamp);
+            }
+        }
         flag("--scope", &selector.scope);
         let mut labels: Vec<_> =
             selector.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
@@ -192,8 +202,8 @@ fn command_line(
         }
     }
     match spec.target.as_ref().and_then(|target| target.place.as_ref()) {
-        Some(Place::Hub(name)) => flag("--to-hub", name),
-        Some(Place::Stamp(name)) => flag("--to-stamp", name),
+        Some(Place::Hub(name)) => flag("--to", &format!("hub:{name}")),
+        Some(Place::Stamp(name)) => flag("--to", &format!("stamp:{name}")),
         None => {}
     }
     spec.waves.iter().for_each(|size| flag("--wave", &render::size(size)));
@@ -270,8 +280,8 @@ mod tests {
         plan.plan_token = Some("01ab".to_owned());
         assert_eq!(
             command_line(&spec, None, None, &plan, true).unwrap(),
-            "berth migrate create --cut-over --hub h1.example --label 'ring=2 b' --status assigned --percent 0.5% \
-             --to-stamp prod-1 --wave 5% --plan 01ab --cordon-source"
+            "berth migrate create --cut-over --from hub:h1.example --label 'ring=2 b' --status assigned --percent 0.5% \
+             --to stamp:prod-1 --wave 5% --plan 01ab --cordon-source"
         );
         plan.obstacles.push(String::new());
         assert_eq!(command_line(&spec, None, None, &plan, true), None);

@@ -3,7 +3,8 @@
 use berth_client::v1;
 use berth_core::counted;
 use berth_json::format::nonzero;
-use berth_json::migration::{Migration, PhaseChange, Spec, Wave};
+use berth_json::migration::{Migration, PhaseChange, Spec, Wave, phase_start};
+use berth_json::names::words;
 use berth_json::progress::{Progress, describe_retired};
 use berth_json::waiting::{Waiting, blocker};
 use serde_json::{Value, json};
@@ -29,7 +30,7 @@ const WAVE_COLUMNS: [Column<Wave>; 11] = [
     Column::new("LOOKUPS SWITCHED", |wave| cell(&wave.progress.switched)),
     Column::new("STAGED", |wave| cell(&wave.members.as_ref()?.staged)),
     Column::new("INSTRUCTED", |wave| cell(&wave.members.as_ref()?.instructed)),
-    Column::new("ARRIVED", |wave| cell(&wave.members.as_ref()?.arrived)),
+    Column::new("UNCONFIRMED", |wave| cell(&wave.members.as_ref()?.arrived)),
     Column::new("SETTLED", |wave| cell(&wave.members.as_ref()?.settled)),
     Column::new("FINALIZED", |wave| cell(&wave.let_go)),
     Column::new("FLIPPED", |wave| cell(&wave.flip_time)),
@@ -62,7 +63,7 @@ pub(super) fn print_status(
     screen: &mut Screen,
 ) -> Result<(), Failure> {
     let document = Migration::new(migration);
-    let mut fields = if verbose { summary(&document) } else { brief(&document) };
+    let mut fields = if verbose { summary(&document) } else { brief(&document, phase_start(migration)) };
     let operator = next::awaited_command(migration)
         .map(|command| screen.stderr().with_flags(&format!("an operator to run `{command}`")));
     let blocker = blocker(observed, waiting);
@@ -104,19 +105,24 @@ pub(super) fn print_status(
     next::print_steps(&document.next_steps, screen)
 }
 
-fn brief(migration: &Migration) -> Vec<(&'static str, Cell)> {
+fn brief(migration: &Migration, start: Option<&v1::MigrationPhaseChange>) -> Vec<(&'static str, Cell)> {
     let spec = migration.spec.as_ref();
-    let target = spec.and_then(|spec| Some(format!("{} to {}", spec.mode, spec.target.as_ref()?.name())));
+    let target =
+        spec.and_then(|spec| Some(format!("{} to {}", words(spec.mode), spec.target.as_ref()?.name())));
     let name = [cell(&migration.name), cell(&migration.display_name), target];
     let (waves, released) = (migration.waves.len(), migration.waves.iter().filter(|w| w.released).count());
     let progress =
         [Some(devices(migration)), (waves > 1).then(|| format!("{released} of {waves} waves released"))];
     // An abort rule or an operator has stopped the move.
     let is_stopped = matches!(migration.phase.as_str(), "PAUSED" | "ROLLING_BACK" | "CANCELLED");
+    let start = start.filter(|_| is_stopped);
+    // A restore adds its advice to a migration that is already paused.
+    let note = start.and_then(|start| migration.history.last().filter(|last| last.reason != start.reason));
     vec![
         ("migration", cell(&Vec::from_iter(name.iter().flatten()))),
         ("phase", cell(&migration.phase)),
-        ("reason", migration.history.last().filter(|_| is_stopped).and_then(|change| cell(&change.reason))),
+        ("reason", start.and_then(|change| cell(&change.reason))),
+        ("last note", note.and_then(|change| cell(&change.reason))),
         ("devices", cell(&Vec::from_iter(progress.iter().flatten()))),
     ]
 }
@@ -141,6 +147,9 @@ fn summary(migration: &Migration) -> Vec<(&'static str, Cell)> {
     let stragglers = migration.stragglers.as_ref().map(|count| {
         json!({ "not_instructed": count.not_told, "not_arrived": count.not_come, "not_settled": count.not_agreed })
     });
+    let phases = migration.members.as_ref().map(|count| {
+        json!({ "staged": count.staged, "instructed": count.instructed, "unconfirmed": count.arrived, "settled": count.settled })
+    });
     let Progress { members, switched, .. } = migration.progress;
     vec![
         ("migration", cell(&migration.name)),
@@ -159,7 +168,7 @@ fn summary(migration: &Migration) -> Vec<(&'static str, Cell)> {
         ("devices", Some(devices(migration))),
         ("unreachable", cell(&nonzero(migration.unreachable))),
         ("no lever", cell(&nonzero(migration.without_lever))),
-        ("member phases", counts(json!(migration.members))),
+        ("member phases", phases.and_then(counts)),
         ("outcomes", counts(json!(migration.outcomes))),
         ("stragglers", stragglers.and_then(counts)),
         ("revision", cell(&migration.revision)),
@@ -167,14 +176,15 @@ fn summary(migration: &Migration) -> Vec<(&'static str, Cell)> {
 }
 
 fn mode(spec: &Spec) -> Cell {
-    let words = [
-        Some(spec.mode.as_str()),
-        spec.cordon_source.then_some("cordon_source"),
+    let mode = words(spec.mode);
+    let parts = [
+        Some(mode.as_str()),
+        spec.cordon_source.then_some("cordon source"),
         spec.overcommit.then_some("overcommit"),
         spec.automatic.then_some("automatic"),
-        spec.source_lost.then_some("source_lost"),
+        spec.source_lost.then_some("source lost"),
     ];
-    cell(&Vec::from_iter(words.into_iter().flatten()))
+    cell(&Vec::from_iter(parts.into_iter().flatten()))
 }
 
 /// Formats the fields of an object that are set.
@@ -193,6 +203,24 @@ fn counts(mut object: Value) -> Cell {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reason_of_a_pause_outlasts_later_notes() {
+        use v1::MigrationPhase::{Moving, Paused};
+        let history =
+            [(Paused, "lunch"), (Moving, ""), (Paused, "endpoint refused"), (Paused, "a lost twin")].map(
+                |(phase, reason)| v1::MigrationPhaseChange {
+                    phase: phase.into(),
+                    reason: reason.to_owned(),
+                    ..Default::default()
+                },
+            );
+        let migration = v1::Migration { phase: Paused.into(), history: history.into(), ..Default::default() };
+        let text = crate::screen::tests::printed(crate::screen::Format::Table, |screen| {
+            print_status(&migration, &[], &Default::default(), None, false, screen).unwrap();
+        });
+        assert!(text.contains("reason         endpoint refused"), "{text}");
+    }
 
     #[test]
     fn bar_is_full_only_when_azure_has_confirmed_all_members() {

@@ -165,10 +165,11 @@ impl Staging<'_> {
                 return Err(self.delete_if_new(self.rejected_list(&summary)).await);
             }
             return Err(Failure::refused(format!(
-                "{rejected} of {total} devices in {source} were rejected, so none was staged; fix the \
+                "the check rejected {rejected} of {total} in {source}, so none was staged; fix the \
                  list and run `berth migrate stage {number} --seal {}`, or skip them with --on-error \
                  continue",
-                self.ids.to_arguments()
+                self.ids.to_arguments(),
+                total = counted(total, "device")
             )));
         }
         let summary = self.stream_with_retry(false, screen).await?;
@@ -182,9 +183,10 @@ impl Staging<'_> {
         if !is_complete {
             let rejected = summary.rejected();
             return Err(Failure::refused(format!(
-                "{rejected} devices in {source} changed after validation and were rejected; the others \
+                "the cluster rejected {} in {source} that changed after validation; the others \
                  are staged, but the migration is not sealed. Run `berth migrate seal {number}` to \
-                 continue, or `berth migrate cancel {number}`"
+                 continue, or `berth migrate cancel {number}`",
+                counted(rejected, "device")
             )));
         }
         Ok(if summary.rejected() > 0 { EXIT_REFUSED } else { EXIT_DONE })
@@ -197,10 +199,10 @@ impl Staging<'_> {
 
     fn rejected_list(&self, summary: &StageSummary) -> Failure {
         Failure::refused(format!(
-            "{} of {} devices in {} were rejected, so nothing was written; fix them, or skip them with \
+            "the check rejected {} of {} in {}, so nothing was written; fix the list, or skip them with \
              --on-error continue",
             summary.rejected(),
-            summary.sent + summary.malformed,
+            counted(summary.sent + summary.malformed, "device"),
             self.ids.source_name()
         ))
     }
@@ -275,7 +277,7 @@ impl Staging<'_> {
         }
         let (number, ids) = (render::number(self.name), self.ids.to_arguments());
         let message = format!(
-            "{}; {taken}{more} devices are already staged. Retry with `berth migrate stage {number} \
+            "{}; devices already staged: {taken}{more}. Retry with `berth migrate stage {number} \
              --seal {ids}`, or run `berth migrate cancel {number}`",
             failure.message
         );

@@ -71,8 +71,12 @@ fn parse_switch(word: &str) -> Option<bool> {
 pub(super) fn line(traffic: &v1::MigrationTraffic) -> String {
     let step = traffic.step.clone().unwrap_or_default();
     let desired = change(step.weight, step.enabled, " ").join(", ");
-    let mut line =
-        format!("{}/{}: {desired}: {}", step.profile, step.endpoint, names::traffic_stage(traffic.stage));
+    let mut line = format!(
+        "{}/{}: {desired}: {}",
+        step.profile,
+        step.endpoint,
+        names::words(names::traffic_stage(traffic.stage))
+    );
     if let Some(time) = &traffic.time {
         line.push_str(&format!(" at {time}"));
     }
@@ -133,7 +137,7 @@ mod tests {
         };
         assert_eq!(
             line(&traffic),
-            "fleet/green: weight 500: DONE at 1970-01-01T00:00:00Z, waits for DNS until 1970-01-01T00:01:00Z plus \
+            "fleet/green: weight 500: done at 1970-01-01T00:00:00Z, waits for DNS until 1970-01-01T00:01:00Z plus \
              azure.traffic_margin_seconds, previously \
              weight 5, on"
         );
@@ -142,7 +146,7 @@ mod tests {
         traffic.trouble = "no credential".to_owned();
         assert_eq!(
             line(&traffic),
-            "fleet/green: weight 500: INTENDED, previously weight 5, on; no credential"
+            "fleet/green: weight 500: intended, previously weight 5, on; no credential"
         );
     }
 }

@@ -7,6 +7,7 @@ use berth_core::migration::too_few_connected;
 use berth_core::{counted, pluralize};
 use berth_io::terminal::escape;
 use berth_json::migration::Migration;
+use berth_json::names::words;
 use berth_json::progress::{Progress, Returns};
 use berth_json::risk::Risk;
 use berth_json::waiting::{Waiting, blocker};
@@ -254,7 +255,7 @@ impl WatchView {
         if self.blocker.is_some() {
             return format!(
                 "{}: blocked; {}",
-                present::migration_phase(migration.phase),
+                words(present::migration_phase(migration.phase)),
                 self.meter.describe()
             );
         }
@@ -317,7 +318,7 @@ impl WatchView {
 }
 
 fn line(migration: &v1::Migration, meter: &ProgressMeter) -> String {
-    let mut line = format!("{}: {}", present::migration_phase(migration.phase), meter.describe());
+    let mut line = format!("{}: {}", words(present::migration_phase(migration.phase)), meter.describe());
     let waves: Vec<String> = migration
         .waves
         .iter()
@@ -325,7 +326,7 @@ fn line(migration: &v1::Migration, meter: &ProgressMeter) -> String {
         .filter(|(_, wave)| wave.released)
         .map(|(index, wave)| {
             let Progress { members, switched, .. } = Progress::of_wave(migration, wave);
-            format!("wave {index}: {switched} of {members} lookups switched")
+            format!("wave {index}: {switched} of {members} {} switched", pluralize("lookup", members))
         })
         .collect();
     if !waves.is_empty() && shows_arrivals(migration) {
@@ -394,7 +395,7 @@ impl WaveBars {
             bar.set_length(members);
             bar.set_position(confirmed);
             bar.set_message(match wave.released {
-                true => format!("confirmed by Azure, {switched} lookups switched"),
+                true => format!("confirmed by Azure, {} switched", counted(switched, "lookup")),
                 false => "not released".to_owned(),
             });
         }
@@ -447,7 +448,7 @@ mod tests {
     fn line_shows_phase_counts_rate_and_waves() {
         assert_eq!(
             line_after(&moving(false, false), Some(0)),
-            "MOVING: 40 of 300 members confirmed by Azure, 40/s, 7 s left; wave 0: 40 of 40 lookups switched"
+            "moving: 40 of 300 members confirmed by Azure, 40/s, 7 s left; wave 0: 40 of 40 lookups switched"
         );
     }
 
@@ -459,7 +460,10 @@ mod tests {
             per_minute: 600,
             ..Default::default()
         };
-        assert_eq!(plan::describe_limit(&limit), "limited by SCOPE_SHARE of 0ne1 to 600 per minute");
+        assert_eq!(
+            plan::describe_limit(&limit),
+            "limited by Berth's share of the operations of 0ne1 to 600 per minute"
+        );
         let line = last_line(&[moving(false, true)]);
         assert!(line.contains(" left") && line.ends_with("; the limit"), "{line}");
     }
@@ -504,11 +508,13 @@ mod tests {
         paused.paused_in = v1::MigrationPhase::Moving.into();
         assert_eq!(
             line_after(&paused, None),
-            "PAUSED: 40 of 300 members confirmed by Azure; wave 0: 40 of 40 lookups switched"
+            "paused: 40 of 300 members confirmed by Azure; wave 0: 40 of 40 lookups switched"
         );
         paused.paused_in = v1::MigrationPhase::Staging.into();
         paused.waves.clear();
-        assert_eq!(line_after(&paused, None), "PAUSED: 300 members staged");
+        assert_eq!(line_after(&paused, None), "paused: 300 members staged");
+        paused.population = 1;
+        assert_eq!(line_after(&paused, None), "paused: 1 member staged");
     }
 
     #[test]

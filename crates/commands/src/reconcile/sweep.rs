@@ -122,7 +122,7 @@ fn print_plan(response: &v1::StartSweepResponse, screen: &mut Screen) -> Result<
     let calls = response.calls;
     screen.print_table(&PLAN_COLUMNS, &rows)?;
     screen.print_result(
-        &format!("Estimate: {calls} calls and {seconds} s for the devices in the directory. New devices and mismatches need more."),
+        &format!("Estimate: {calls} and {seconds} s for the devices in the directory. New devices and mismatches need more.", calls = counted(calls, "call")),
         &json!({ "calls": calls, "seconds": seconds, "plan": rows }),
     )?;
     Ok(EXIT_DONE)
@@ -169,7 +169,7 @@ async fn watch(client: &Client, mut sweep: v1::Sweep, screen: &mut Screen) -> Re
     let (number, began) = (sweep.number, sweep.began);
     let mut progress = Progress::new("pages read", None);
     while sweep.state() == v1::SweepState::Running {
-        let phase = present::sweep_phase(sweep.phase);
+        let phase = present::words(present::sweep_phase(sweep.phase));
         let drift: u64 = sweep.found.iter().map(|class| class.count).sum();
         let suffix = format!(
             "; {phase}, {} verified, {} added, {drift} with drift",

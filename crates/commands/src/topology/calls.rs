@@ -6,6 +6,7 @@ use prost_types::FieldMask;
 use serde::Serialize;
 
 use super::flags::StampFilterArgs;
+use super::hub::mark_outages;
 use crate::device::WriteArgs;
 
 const PAGE_SIZE: u32 = 1_000;
@@ -54,12 +55,12 @@ macro_rules! write_request {
 
 /// Implements [`ObjectApi`]. Each entry names the type, its field in messages, its key field, and its RPCs
 /// with their request types. The list RPC also names its filter field, in braces, and its result field.
-/// `with` names another response field that belongs in the document.
+/// `with` names another response field that belongs in the document, and `then` a function that completes a page.
 macro_rules! calls {
     ($(
         $object:ident in $field:ident by $key:ident $(with $extra:ident)?:
         $get:ident($get_request:ident),
-        $list:ident($list_request:ident $({ $filter:ident })?) -> $objects:ident,
+        $list:ident($list_request:ident $({ $filter:ident })?) -> $objects:ident $(then $complete:ident)?,
         $create:ident($create_request:ident),
         $update:ident($update_request:ident),
         $delete:ident($delete_request:ident);
@@ -80,7 +81,9 @@ macro_rules! calls {
                 };
                 let page = client.$list(request).await?;
                 let objects = page.$objects.iter().map(|object| topology::$object::new(object $(, &page.$extra)?));
-                Ok((objects.collect(), page.next_page_token))
+                let objects = objects.collect();
+                $(let objects = $complete(client, objects).await;)?
+                Ok((objects, page.next_page_token))
             }
 
             async fn get(client: &Client, name: String, consistency: v1::Consistency) -> GetResult<Self> {
@@ -117,7 +120,7 @@ macro_rules! calls {
 calls! {
     Stamp in stamp by name: get_stamp(GetStampRequest), list_stamps(ListStampsRequest) -> stamps,
         create_stamp(CreateStampRequest), update_stamp(UpdateStampRequest), delete_stamp(DeleteStampRequest);
-    Hub in hub by name with routing: get_hub(GetHubRequest), list_hubs(ListHubsRequest { stamp }) -> hubs,
+    Hub in hub by name with routing: get_hub(GetHubRequest), list_hubs(ListHubsRequest { stamp }) -> hubs then mark_outages,
         create_hub(CreateHubRequest), update_hub(UpdateHubRequest), delete_hub(DeleteHubRequest);
     Scope in scope by name: get_scope(GetScopeRequest), list_scopes(ListScopesRequest) -> scopes,
         create_scope(CreateScopeRequest), update_scope(UpdateScopeRequest), delete_scope(DeleteScopeRequest);

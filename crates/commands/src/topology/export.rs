@@ -108,7 +108,7 @@ fn stamp_entry(stamp: &Stamp) -> Value {
 }
 
 fn hub_entry(hub: &Hub) -> Value {
-    let Hub { name, stamp, state, capacity, tier, units, routing, revision: _ } = hub;
+    let Hub { name, stamp, state, capacity, tier, units, routing, revision: _, down: _ } = hub;
     without_nulls(json!({
         "name": name,
         "stamp": stamp,

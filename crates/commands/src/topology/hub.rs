@@ -1,6 +1,7 @@
 //! `berth hub`.
 
 use berth_client::{Client, v1};
+use berth_json::cluster::outage;
 use berth_json::topology::Hub;
 use clap::Args;
 
@@ -9,9 +10,9 @@ use super::flags::{CapacityFields, ObjectInput, StampFilterArgs, mask_paths};
 use super::state::{self, StateCommand};
 use crate::device::WriteArgs;
 use crate::failure::Failure;
-use crate::parse;
 use crate::screen::Screen;
 use crate::table::{Cell, Column, cell, hub_limit};
+use crate::{observations, parse};
 
 #[derive(Debug, Args)]
 pub struct HubFields {
@@ -78,7 +79,10 @@ impl TopologyObject for v1::Hub {
     const COLUMNS: &'static [Column<Hub>] = &[
         Column::new("HUB", |hub| cell(&hub.name)),
         Column::new("STAMP", |hub| cell(&hub.stamp)),
-        Column::new("STATE", |hub| cell(&hub.state)),
+        Column::new(
+            "STATE",
+            |hub| if hub.down { Some(format!("{} (down)", hub.state)) } else { cell(&hub.state) },
+        ),
         Column::new("SOFT LIMIT", |hub| cell(&hub.capacity.soft)),
         Column::new("HARD LIMIT", |hub| hub_limit(&hub.capacity)),
         Column::new("TIER", |hub| cell(&hub.tier)),
@@ -102,4 +106,13 @@ impl TopologyObject for v1::Hub {
     async fn run_extra(client: &Client, command: StateCommand, screen: &mut Screen) -> Result<(), Failure> {
         state::set::<Self>(client, command, v1::set_state_request::Target::Hub, screen).await
     }
+}
+
+pub(super) async fn mark_outages(client: &Client, mut hubs: Vec<Hub>) -> Vec<Hub> {
+    let status =
+        client.with_deadline(observations::TIMEOUT).status(v1::StatusRequest {}).await.unwrap_or_default();
+    for hub in &mut hubs {
+        hub.down = outage(&status, &hub.name).is_some();
+    }
+    hubs
 }

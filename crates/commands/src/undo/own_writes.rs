@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use berth_client::{Client, Error, v1};
+use berth_core::counted;
 use berth_io::shell;
 use tokio::task::JoinHandle;
 
@@ -77,9 +78,10 @@ impl OwnWrites {
                 "no recorded change is reversible; a first hub, scope or registration ID stays".to_owned()
             }
             Ok((actors, devices)) if actors.len() > 1 || devices > DEVICES_MAX as u64 => format!(
-                "`{}` changed {devices} devices, but one undo takes one actor and at most {DEVICES_MAX} devices; \
+                "`{}` changed {devices}, but one undo takes one actor and at most {DEVICES_MAX} devices; \
                  undo the range in parts, the newest first",
-                actors.join("` and `")
+                actors.join("` and `"),
+                devices = counted(devices, "device")
             ),
             Ok((actors, _)) => {
                 let (by, except) = (shell::option("--by", &actors[0]), list(gaps.into_iter()));

@@ -174,14 +174,15 @@ impl LimitKey {
     ) -> Vec<String> {
         let devices = devices_by_wave.values().fold(0, |sum: u64, devices| sum.saturating_add(*devices));
         let count = counted(devices, "device");
-        let units = format_count(limit.units);
+        let total = |noun| counted(limit.units, noun);
         let per_minute = format_count(limit.per_minute);
         let verb_ending = if devices == 1 { "s" } else { "" };
         let duration = format_duration(limit.duration_ms);
         let operations = || {
             format!(
-                "{count} need{verb_ending} {} = {units} operations",
-                describe_operations(load, devices_by_wave)
+                "{count} need{verb_ending} {} = {}",
+                describe_operations(load, devices_by_wave),
+                total("operation")
             )
         };
         let raised = |hub: &Hub| match quotas.hub_factor(hub) {
@@ -214,7 +215,7 @@ impl LimitKey {
                     _ => share(no, QuotaConfig::dps_registrations),
                 };
                 vec![
-                    format!("{count} register{verb_ending} again = {units} registrations"),
+                    format!("{count} register{verb_ending} again = {}", total("registration")),
                     format!("{rate}, = {per_minute} a minute: {duration}"),
                 ]
             }
@@ -236,13 +237,17 @@ impl LimitKey {
                     )
                 });
                 vec![
-                    format!("DPS {action} an identity on this hub for {count} = {units} registry operations"),
+                    format!(
+                        "DPS {action} an identity on this hub for {count} = {}",
+                        total("registry operation")
+                    ),
                     format!("{}{per_minute} a minute: {duration}", rate.unwrap_or_default()),
                 ]
             }
             Self::Disconnects(no) => vec![
                 format!(
-                    "{count} to disconnect × {CALLS_PER_DISCONNECT} (read, disable, enable) = {units} registry operations"
+                    "{count} to disconnect × {CALLS_PER_DISCONNECT} (read, disable, enable) = {}",
+                    total("registry operation")
                 ),
                 format!(
                     "{HUB_PERCENT} % of the hub's quota, Berth's share, = {per_minute} a minute: {duration}"
@@ -263,7 +268,7 @@ impl LimitKey {
                     )
                 });
                 vec![
-                    format!("{count} connect{verb_ending} to this hub = {units} connections"),
+                    format!("{count} connect{verb_ending} to this hub = {}", total("connection")),
                     format!("{}{per_minute} a minute: {duration}", rate.unwrap_or_default()),
                 ]
             }

@@ -23,6 +23,7 @@ impl Planner {
         if self.members == 0 {
             obstacles.push(invalid(match self.candidates {
                 0 => "no devices are listed or selected".to_owned(),
+                1 => "its only device cannot be a member".to_owned(),
                 candidates => format!("none of its {} devices can be a member", format_count(candidates)),
             }));
         }
@@ -100,10 +101,11 @@ impl Planner {
             return Vec::new();
         }
         let text = format!(
-            "{} of {} members have no enrollment that Berth can write; you must move them to the \
+            "{} of {} {verb} no enrollment that Berth can write; you must move them to the \
              target yourself",
             format_count(no_lever),
-            format_count(self.members)
+            counted(self.members, "member"),
+            verb = if no_lever == 1 { "has" } else { "have" }
         );
         let sent_elsewhere = no_lever - count(Conflict::NoScope);
         // The operator of a fleet without DPS always moves the devices.
@@ -134,9 +136,9 @@ impl Planner {
         }
         if place.over_soft() {
             let text = format!(
-                "{kind} `{name}` would exceed its soft capacity: {} of {} seats",
+                "{kind} `{name}` would exceed its soft capacity: {} of {}",
                 format_count(seats.taken().saturating_add(*needed)),
-                format_count(capacity.soft.unwrap_or_default())
+                counted(capacity.soft.unwrap_or_default(), "seat")
             );
             advice.push(Risk::new(RiskKind::Capacity, text));
         }
@@ -144,7 +146,7 @@ impl Planner {
             && let Some(free) = place.free().filter(|free| free < needed)
         {
             let text =
-                format!("{kind} `{name}` would be overcommitted by {} seats", format_count(needed - free));
+                format!("{kind} `{name}` would be overcommitted by {}", counted(needed - free, "seat"));
             advice.push(Risk::new(RiskKind::Capacity, text));
         }
         advice

@@ -120,10 +120,9 @@ RiskKind::Modules => format!(
                  them; change their enrollments, and if the hub is lost, delete their registrations"
             ),
             RiskKind::NoPolicy => format!(
-                "{} of {} sampled enrollments have no reprovisioning policy, so devices with SDKs from before \
+                "{} of {} {} no reprovisioning policy, so devices with SDKs from before \
                  September 2018 would stay on their hub; Berth sets \"reprovision and migrate data\" on the enrollments \
-                 that it rewrites; set a policy yourself on those that use a webhook",
-                self.found, self.sample_size
+                 that it rewrites; set a policy yourself on those that use a webhook", self.found, counted(self.sample_size as u64, "sampled enrollment"), if self.found == 1 { "has" } else { "have" }
             ),
             RiskKind::Revoked => "Berth does not redirect a disabled device, because DPS could enable it at the new hub; \
                  if it is revoked, disable its enrollment too"

@@ -10,6 +10,7 @@ use berth_azure::{
 use berth_client::{
     DPS_SCOPES_MAX, DpsAccess, LastKnownFile, LastKnownOptions, ResolverError, ResolverOptions,
 };
+use berth_core::counted;
 use futures_util::future::BoxFuture;
 use serde::Deserialize;
 
@@ -46,9 +47,9 @@ impl FallbackSettings {
         }
         if references.len() != instances.len() && (references.len() != 1 || instances.is_empty()) {
             let problem = format!(
-                "has {} entries for {} DPS instances; give one --dps-credential for all --dps flags, or one for each",
-                references.len(),
-                instances.len()
+                "has {} for {}; give one --dps-credential for all --dps flags, or one for each",
+                counted(references.len() as u64, "value"),
+                counted(instances.len() as u64, "DPS instance")
             );
             return Err(invalid("fallback.dps_credentials", &problem));
         }

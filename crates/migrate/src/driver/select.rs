@@ -131,8 +131,8 @@ impl Driver {
         }
         if exceptions.refused > 0 {
             details.push_str(&format!(
-                "; {} matching devices were skipped because they changed or had already left this migration",
-                exceptions.refused
+                "; skipped {} that changed or had already left this migration",
+                counted(exceptions.refused, "matching device")
             ));
         }
         match population {

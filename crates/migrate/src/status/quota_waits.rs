@@ -69,7 +69,7 @@ impl QuotaWaits {
         let snapshot = self.term.directory.newest();
         let topology = snapshot.topology();
         let (kind, text) = match quota {
-            Quota::Rate(rate) => ("RATE", format!("its own rate of {rate} devices a minute")),
+            Quota::Rate(rate) => ("RATE", format!("its own rate of {rate} a minute")),
             Quota::Registry(no) => {
                 let hub = topology.hub(no)?;
                 let rate = self.term.quotas.0.hub_registry(hub);

@@ -301,14 +301,14 @@ async fn assign(visit: &Visit, query: &Query, change: Change) -> Result<Proposal
             }
             @if let Some(change) = Assigned::new(&query.id, dry_run, &response).mapping_only {
                 (widgets::notice(Tone::Warning, "DPS will not follow", html! {
-                    p { (message(&change.warning)) " To move the device, run " code { (change.command) } " instead." }
+                    p { (message(&change.warning)) " To move the device, run " (widgets::code(&change.command)) " instead." }
                 }))
             }
             @if !response.left_migration.is_empty() {
                 (widgets::messages(Tone::Warning, "In a migration", &[departure_warning("the device", &response.left_migration, dry_run)]))
             }
             @for warning in &response.warnings {
-                (widgets::notice(Tone::Warning, "Over the soft limit", html! { p { (warning.name) " would hold " (count(warning.used)) " of " (count(warning.limit)) " devices." } }))
+                (widgets::notice(Tone::Warning, "Over the soft limit", html! { p { (warning.name) " would hold " (count(warning.used)) " of " (counted(warning.limit, "device")) "." } }))
             }
         };
         Ok(Done { effect, next: Some(back()) })

@@ -104,7 +104,12 @@ pub(super) async fn diagnosis(visit: &Visit, id: &str) -> Markup {
         Diagnosis::NOT_CHECKED => (Tone::Neutral, "Connection unknown"),
         _ => (Tone::Bad, "Unreachable"),
     };
-    widgets::messages(tone, title, &[diagnosis.summary, diagnosis.next_step])
+    let next_step = if diagnosis.kind == Diagnosis::NOT_CHECKED && visit.can_operate() {
+        "choose \"Compare with Azure\" on the device's page, or look in the Azure portal".to_owned()
+    } else {
+        diagnosis.next_step
+    };
+    widgets::messages(tone, title, &[diagnosis.summary, next_step])
 }
 
 fn move_notice(active: &v1::Move) -> Markup {

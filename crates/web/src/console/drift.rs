@@ -6,7 +6,7 @@ use berth_proto::v1;
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use super::text::{count, duration, link, seconds_since, words};
+use super::text::{count, counted, duration, link, seconds_since, words};
 use super::widgets::{self, Tone, action, badge, card, empty, fact, heading, object, row, table};
 use super::{PAGE_SIZE, View, Visit};
 use crate::problem::Problem;
@@ -41,7 +41,7 @@ pub(super) async fn list(visit: &Visit) -> Result<View, Problem> {
     let content = html! {
         (heading(None, "Drift", html! { "Devices on which the directory and Azure disagree." }, actions))
         @if page.dropped > 0 {
-            (widgets::notice(Tone::Warning, "Incomplete", html! { p { "The list overflowed and dropped " (count(page.dropped)) " records." } }))
+            (widgets::notice(Tone::Warning, "Incomplete", html! { p { "The list overflowed and dropped " (counted(page.dropped, "record")) "." } }))
         }
         section.card {
             (widgets::tabs("Drift classes", classes.iter().map(|(label, href, is_current)| (label.as_str(), href.clone(), *is_current))))

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use berth_core::Capacity;
 use berth_core::limits::HUB_DEVICES_MAX;
+use berth_core::{Capacity, pluralize};
+use berth_json::cluster::outage;
 use berth_json::format::amount;
 use berth_json::migration::{Place, selector};
 use berth_json::names;
 use berth_ops::read;
-use berth_proto::kinds::ConditionKind;
 use berth_proto::v1;
 use http::StatusCode;
 use maud::{Markup, html};
@@ -87,7 +87,7 @@ pub(super) async fn overview(visit: &Visit) -> Result<View, Problem> {
         dl.stats {
             (stat("Devices", count(status.devices), size))
             (stat("Migrations", count(status.migrations.len() as u64), html! { a href="migrations" { "in progress" } }))
-            (stat("Drift", visit.overview.drift_total().map_or("–".to_owned(), count), html! { a href="drift" { "differences from Azure" } }))
+            (stat("Drift", visit.overview.drift_total().map_or("–".to_owned(), count), html! { a href="drift" { (pluralize("difference", visit.overview.drift_total().unwrap_or(0))) " from Azure" } }))
             (stat("Cluster", html! { span.(tone.class()) { (health) } }, html! {
                 a href="cluster" { (reachable) " of " (counted(status.nodes.len() as u64, "node")) " reachable" }
             }))
@@ -122,13 +122,13 @@ fn places_table(visit: &Visit, places: &v1::GetCapacityResponse, query: &Query) 
     html! {
         @if places.stamps.is_empty() {
             (empty("No stamps yet", html! {
-                p { "Describe your stamps and hubs with " code { "berth apply -f topology.toml" } "." }
+                p { "Describe your stamps and hubs with " (widgets::code("berth apply -f topology.toml")) "." }
                 p { "Then load the devices with " code { "berth import" } "." }
             }))
         } @else if shown.is_empty() {
             (empty("No stamp or hub matches", html! { p { a href="./" { "Show all" } } }))
         } @else {
-            (table("Capacity", &COLUMNS, shown.into_iter().map(|usage| row(visit, usage)).collect()))
+            (table("Capacity", &COLUMNS, shown.into_iter().map(|usage| row(visit, usage, &places.hubs)).collect()))
             (widgets::next_page(visit, &next))
         }
     }
@@ -137,42 +137,52 @@ fn places_table(visit: &Visit, places: &v1::GetCapacityResponse, query: &Query) 
 /// Lists the first stamps and hubs whose name contains `part`, if there are any.
 pub(super) fn named(visit: &Visit, places: &v1::GetCapacityResponse, part: &str) -> Markup {
     let found = places.stamps.iter().chain(&places.hubs).filter(|place| place.name.contains(part));
-    let rows =
-        Vec::from_iter(found.take(HIGHLIGHTS_MAX).map(|place| Row { class: None, ..row(visit, place) }));
+    let rows = Vec::from_iter(
+        found.take(HIGHLIGHTS_MAX).map(|place| Row { class: None, ..row(visit, place, &places.hubs) }),
+    );
     html! { @if !part.is_empty() && !rows.is_empty() { section.card {
         div.toolbar { h2 { "Matching stamps and hubs" } a href=(link("./", &[("filter", part)])) { "Show all matches" } }
         (table("Capacity", &COLUMNS, rows))
     } } }
 }
 
-fn outage<'v>(visit: &'v Visit, usage: &v1::Usage) -> Option<&'v v1::Condition> {
-    let mut conditions = visit.overview.status.conditions.iter();
-    conditions.find(|condition| {
-        condition.kind == ConditionKind::HubDown
-            && condition.subject == usage.name
-            && usage.kind() == v1::TopologyKind::Hub
-    })
-}
-
-fn state(visit: &Visit, usage: &v1::Usage) -> Markup {
-    let is_down = outage(visit, usage).is_some();
-    html! {
-        @if is_down { (widgets::badge(Tone::Bad, "Down")) " " }
-        @if !is_down || usage.state() != v1::AcceptState::Active { (state_badge(usage.state())) }
+/// Returns the outage of a hub, or those of a stamp's hubs.
+fn outages(visit: &Visit, usage: &v1::Usage, hubs: &[v1::Usage]) -> Vec<v1::Condition> {
+    let of_hub = |hub: &v1::Usage| outage(&visit.overview.status, &hub.name).cloned();
+    match usage.kind() {
+        v1::TopologyKind::Stamp => {
+            hubs.iter().filter(|hub| hub.stamp == usage.name).filter_map(of_hub).collect()
+        }
+        _ => Vec::from_iter(of_hub(usage)),
     }
 }
 
-fn row(visit: &Visit, usage: &v1::Usage) -> Row {
+fn state(usage: &v1::Usage, hubs_down: usize) -> Markup {
+    let label = match usage.kind() {
+        v1::TopologyKind::Stamp => format!("{} down", counted(hubs_down as u64, "hub")),
+        _ => "Down".to_owned(),
+    };
+    html! {
+        @if hubs_down > 0 { (widgets::badge(Tone::Bad, &label)) " " }
+        @if hubs_down == 0 || usage.state() != v1::AcceptState::Active { (state_badge(usage.state())) }
+    }
+}
+
+fn row(visit: &Visit, usage: &v1::Usage, hubs: &[v1::Usage]) -> Row {
+    let hubs_down = outages(visit, usage, hubs).len();
     let kind = kind_name(usage.kind());
     let cells = vec![
         object(kind, &usage.name),
-        state(visit, usage),
+        state(usage, hubs_down),
         usage_bar(usage),
         html! { (count(usage.devices)) },
         html! { @if usage.reserved > 0 { (count(usage.reserved)) } },
         html! { @if let Some(limit) = limit(usage) { (count(limit)) } },
     ];
-    Row { class: Some(if outage(visit, usage).is_some() { "hub down" } else { kind }), cells }
+    Row {
+        class: Some(if hubs_down > 0 && usage.kind() == v1::TopologyKind::Hub { "hub down" } else { kind }),
+        cells,
+    }
 }
 
 fn kind_name(kind: v1::TopologyKind) -> &'static str {
@@ -220,16 +230,7 @@ async fn migrations_of(
     let stamp = if is_stamp { &usage.name } else { &usage.stamp };
     let has_hub =
         |name: &str| if is_stamp { hubs.iter().any(|hub| hub.name == name) } else { usage.name == name };
-    let mut request = v1::ListMigrationsRequest { open: true, page_size: PAGE_SIZE, ..Default::default() };
-    let mut migrations = Vec::new();
-    loop {
-        let page = visit.rpc.call(request.clone()).await?;
-        migrations.extend(page.migrations);
-        request.page_token = page.next_page_token;
-        if request.page_token.is_empty() {
-            break;
-        }
-    }
+    let mut migrations = read::open_migrations(&visit.rpc).await?;
     migrations.retain(|migration| {
         let Some(spec) = &migration.spec else { return false };
         let is_target = match spec.target.as_ref().and_then(Place::from_message) {
@@ -271,8 +272,9 @@ pub(super) async fn place(visit: &Visit, kind: v1::TopologyKind) -> Result<View,
             (action("Evacuate", "danger", &[("do", "evacuate"), ("id", &place)]))
         }
     };
+    let outages = outages(visit, usage, &places.hubs);
     let details = html! {
-        (state(visit, usage))
+        (state(usage, outages.len()))
         @if is_stamp { span { "Stamp" } } @else { span { "Hub in stamp " (object("stamp", &usage.stamp)) } }
     };
     let hub = match !is_stamp && visit.can_view() {
@@ -284,7 +286,7 @@ pub(super) async fn place(visit: &Visit, kind: v1::TopologyKind) -> Result<View,
     let or_unlimited = |limit: Option<u64>| limit.map_or("Unlimited".to_owned(), count);
     let content = html! {
         (heading(Some(("Fleet", "./")), &usage.name, details, actions))
-        @if let Some(outage) = outage(visit, usage) { (widgets::conditions(std::slice::from_ref(outage), 1)) }
+        (widgets::conditions(&outages, HIGHLIGHTS_MAX))
         dl.stats {
             (stat("Devices", count(usage.devices), "mapped here"))
             (stat("Reserved", count(usage.reserved), "by migrations"))

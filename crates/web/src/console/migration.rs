@@ -1,6 +1,6 @@
 //! The page of one migration.
 
-use berth_json::migration::{Place, format_traffic_step, is_cut_over, number, selector};
+use berth_json::migration::{Place, format_traffic_step, is_cut_over, number, phase_start, selector};
 use berth_json::next_steps::{awaited_command, pending_members, unsettled_members};
 use berth_json::progress::{Progress, Returns, caveats, describe_retired};
 use berth_json::risk::{Risk, texts};
@@ -39,15 +39,14 @@ pub(super) fn title(migration: &v1::Migration) -> String {
     }
 }
 
-/// Shows the members that Azure has confirmed, followed by the instructed ones.
-pub(super) fn bar(migration: &v1::Migration, progress: Progress, waves: &[v1::MigrationWave]) -> Markup {
-    let instructed: u64 = waves.iter().map(|wave| wave.members.unwrap_or_default().instructed).sum();
+/// Shows the members that Azure has confirmed.
+pub(super) fn bar(migration: &v1::Migration, progress: Progress) -> Markup {
     let tone = match migration.phase() {
         Phase::Paused | Phase::RollingBack => Tone::Warning,
         _ if Progress::of(migration).is_all_confirmed() => Tone::Good,
         _ => Tone::Busy,
     };
-    widgets::bar(tone, progress.confirmed, instructed, progress.members)
+    widgets::bar(tone, progress.confirmed, 0, progress.members)
 }
 
 pub(super) fn route(migration: &v1::Migration) -> Markup {
@@ -82,8 +81,8 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
         (widgets::commands(blocker.as_slice()))
         (widgets::messages(Tone::Warning, "Warning", &texts(&findings)))
         (widgets::commands(&findings))
-        @if let Some(last) = migration.history.last().filter(|_| migration.phase() == Phase::Paused) {
-            (widgets::notice(Tone::Warning, "Paused", html! { p { "By " (last.actor) @if !last.reason.is_empty() { ": " (last.reason) } } }))
+        @if let Some(pause) = phase_start(&migration).filter(|_| migration.phase() == Phase::Paused) {
+            (widgets::notice(Tone::Warning, "Paused", html! { p { "By " (pause.actor) @if !pause.reason.is_empty() { ": " (pause.reason) } } }))
         }
         (widgets::messages(Tone::Warning, "Not confirmed", &caveats(&migration)))
         dl.stats {
@@ -138,7 +137,7 @@ fn waves(migration: &v1::Migration) -> Markup {
         "#Lookups switched",
         "#Staged",
         "#Instructed",
-        "#Arrived",
+        "#Unconfirmed",
         "#Settled",
     ];
     let rows = migration.waves.iter().enumerate().map(|(index, wave)| {
@@ -148,7 +147,7 @@ fn waves(migration: &v1::Migration) -> Markup {
         // Returns are counted for the whole migration, so a wave's are known only once all are back.
         let (bar, done, place) = match wave.released && migration.not_returned == Some(0) {
             true => (widgets::bar(Tone::Good, 1, 0, 1), progress.members, " returned"),
-            false => (bar(migration, progress, std::slice::from_ref(wave)), progress.confirmed, " moved"),
+            false => (bar(migration, progress), progress.confirmed, " moved"),
         };
         row(&[
             &format!("Wave {index}"),

@@ -2,7 +2,7 @@
 
 use berth_core::migration::too_few_connected;
 use berth_json::format::each;
-use berth_json::migration::number;
+use berth_json::migration::{is_running, number, phase_start};
 use berth_json::names;
 use berth_json::progress::{Progress, Returns};
 use berth_proto::v1;
@@ -73,8 +73,7 @@ pub(super) async fn table_of(visit: &Visit, migrations: &[v1::Migration]) -> Mar
 }
 
 async fn migration_row(visit: &Visit, entry: &v1::Migration) -> Row {
-    let is_running = matches!(entry.phase(), Phase::Moving | Phase::Settling | Phase::RollingBack);
-    let (observed, blocker) = if is_running && !visit.is_cut_off() {
+    let (observed, blocker) = if is_running(entry) && !visit.is_cut_off() {
         queries::observe_migration(&visit.rpc, entry).await
     } else {
         Default::default()
@@ -82,8 +81,7 @@ async fn migration_row(visit: &Visit, entry: &v1::Migration) -> Row {
     let progress = Progress::of(entry);
     let time =
         |change: Option<&v1::MigrationPhaseChange>| widgets::time(change.and_then(|change| change.time));
-    // A note or a wave's release repeats the phase.
-    let phase_start = entry.history.iter().rev().take_while(|change| change.phase == entry.phase).last();
+    let phase_start = phase_start(entry);
     row(&[
         &html! { a href=(migration_link(&entry.name)) { (title(entry)) } small { "Created " (time(entry.history.first())) } },
         &html! {
@@ -99,7 +97,7 @@ async fn migration_row(visit: &Visit, entry: &v1::Migration) -> Row {
                 (count(progress.confirmed)) " registered"
                 small { (observed.canaries_connected) " of " (counted(observed.canaries_arrived.into(), "sampled device")) " connected" }
             } @else {
-                div.meter { (migration::bar(entry, progress, &entry.waves)) (percent(progress.confirmed, progress.members)) "%" }
+                div.meter { (migration::bar(entry, progress)) (percent(progress.confirmed, progress.members)) "%" }
             }
             @if entry.unreachable > 0 { small { (count(entry.unreachable)) " unreachable" } }
         },
@@ -153,14 +151,7 @@ fn member_row(migration: &v1::Migration, member: &v1::MigrationMember) -> Row {
     } else {
         names::member_outcome(member.outcome)
     };
-    let reason = match member.straggler_reason() {
-        v1::StragglerReason::Unspecified => member.hindrance.as_str(),
-        v1::StragglerReason::NotTold => "its enrollment was not updated",
-        v1::StragglerReason::NotCome => "it did not register again",
-        v1::StragglerReason::NotAgreed => "Azure did not confirm the target",
-        v1::StragglerReason::NoLever => "Berth cannot control its DPS assignment",
-        v1::StragglerReason::CameOnline => "it first registered during the migration, so it stays assigned",
-    };
+    let reason = names::describe_straggler(member.straggler_reason()).unwrap_or(&member.hindrance);
     let state = html! { (words(state)) @if !reason.is_empty() { small { (widgets::message(reason)) } } };
     row(&[&object("device", &member.device_id), &member.wave, &state, &member.from, &member.to])
 }

@@ -75,7 +75,7 @@ pub(super) fn utc(time: Timestamp) -> String {
 
 /// Converts `ROLLING_BACK` to `Rolling back`, and keeps `DPS`.
 pub(super) fn words(name: impl Display) -> String {
-    sentence_case(&name.to_string().to_lowercase().replace('_', " ").replace("dps", "DPS"))
+    sentence_case(&berth_json::names::words(name))
 }
 
 /// Capitalizes the first letter.

@@ -161,11 +161,28 @@ pub(super) fn conditions(conditions: &[v1::Condition], limit: usize) -> Markup {
         @let group = Vec::from_iter(conditions.iter().filter(|condition| is_red(condition) == is_critical));
         @if !group.is_empty() {
             (notice(tone, title, html! { ul {
-                @for entry in group.iter().take(limit) { li { (message(&entry.problem)) " " (message(&entry.fix)) } }
+                @for entry in group.iter().take(limit) { li { (message(&entry.problem)) " " (message(&entry.fix)) (subject_link(entry)) } }
                 @if group.len() > limit { li { a href="cluster" { (group.len() - limit) " more" } } }
             } }))
         }
     } }
+}
+
+/// Links to the hub of a condition. A condition about a migration has the link in its fix.
+fn subject_link(condition: &v1::Condition) -> Markup {
+    use ConditionKind::{DevicesDisabled, HubDown, HubEmptied, MigrationHubDown, PlaceFull};
+    let href = if [HubDown, HubEmptied, MigrationHubDown, DevicesDisabled]
+        .iter()
+        .any(|kind| condition.kind == *kind)
+    {
+        link("hub", &[("id", &condition.subject)])
+    } else if condition.kind == PlaceFull {
+        // The subject is a hub or a stamp.
+        link("./", &[("filter", &condition.subject)])
+    } else {
+        return html! {};
+    };
+    html! { " " a href=(href) { "Open " (condition.subject) } }
 }
 
 /// Shows related messages in one notice.
@@ -196,9 +213,17 @@ fn command(text: &str) -> Markup {
             (link("migration", &[("id", id)]), format!("the page of migration {id}"))
         }
         ["berth", "reconcile", "drift"] => ("drift".to_owned(), "the drift page".to_owned()),
-        _ => return html! { code { (text) } },
+        _ => return code(text),
     };
     html! { a href=(href) { (label) } }
+}
+
+/// Renders code that does not wrap inside a flag.
+pub(super) fn code(text: &str) -> Markup {
+    html! { code { @for (index, word) in text.split(' ').enumerate() {
+        @if index > 0 { " " }
+        @if word.starts_with('-') { span.flag { (word) } } @else { (word) }
+    } } }
 }
 
 /// Shows the commands of some findings, each on its own line.
@@ -207,7 +232,7 @@ pub(super) fn commands(findings: &[Risk]) -> Markup {
     let required = Vec::from_iter(findings.iter().flat_map(|risk| &risk.commands));
     html! {
         @for (tone, title, commands) in [(Tone::Neutral, "To restore the setting", undo), (Tone::Bad, "To let the devices move", required)] {
-            @if !commands.is_empty() { (notice(tone, title, html! { ul { @for command in commands { li { code { (command) } } } } })) }
+            @if !commands.is_empty() { (notice(tone, title, html! { ul { @for command in commands { li { (code(command)) } } } })) }
         }
     }
 }
@@ -323,6 +348,14 @@ pub(super) fn parse_place(field: &str, value: &str) -> Result<berth_json::migrat
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn command_keeps_each_flag_whole() {
+        assert_eq!(
+            code("az --dps-name a").into_string(),
+            r#"<code>az <span class="flag">--dps-name</span> a</code>"#
+        );
+    }
 
     #[test]
     fn message_keeps_markup_as_text() {

@@ -42,7 +42,7 @@ const RESERVATION_COLUMNS: [Column<Reservation>; 8] = [
 ];
 
 const LIMIT_COLUMNS: [Column<Limit>; 5] = [
-    Column::new("LIMIT", |limit| cell(&limit.kind)),
+    Column::new("LIMIT", |limit| cell(quota(limit.kind.number()))),
     Column::new("RESOURCE", |limit| cell(resource(limit))),
     Column::new("UNITS", |limit| cell(&limit.units)),
     Column::new("PER MINUTE", |limit| cell(&limit.per_minute)),
@@ -58,7 +58,11 @@ fn print_tables(mode: Mode, plan: &Plan, screen: &mut Screen) -> io::Result<()> 
     screen.print_section(&LIMIT_COLUMNS, &plan.limits)?;
     if let Some(tightest) = plan.limits.first() {
         screen.print_text("")?;
-        screen.print_text(&format!("Bottleneck: {} at {}", tightest.kind, resource(tightest)))?;
+        screen.print_text(&format!(
+            "Bottleneck: {} of {}",
+            quota(tightest.kind.number()),
+            resource(tightest)
+        ))?;
         tightest.arithmetic.iter().try_for_each(|line| screen.print_text(&format!("  {line}")))?;
     }
     screen.print_text("")
@@ -97,10 +101,16 @@ fn brief(mode: Mode, plan: &Plan) -> [(&'static str, Cell); 7] {
         hubs => cell(&hubs),
     };
     let waves = if plan.waves.len() > 1 { format!(" in {} waves", plan.waves.len()) } else { String::new() };
-    let limit = plan.limits.first().map(describe_limit);
+    let limit = plan
+        .limits
+        .first()
+        .map(|limit| format!(", limited by {} of {}", quota(limit.kind.number()), resource(limit)));
     let queued = plan.enrollments.as_ref().filter(|sample| sample.messages > Some(0));
     [
-        ("devices", Some(format!("{}, by {}{waves}", plan.members, names::migration_mode(mode.into())))),
+        (
+            "devices",
+            Some(format!("{}, by {}{waves}", plan.members, names::words(names::migration_mode(mode.into())))),
+        ),
         ("from", hubs(|pair| &pair.from)),
         ("to", hubs(|pair| &pair.to)),
         ("duration", Some(format_millis(plan.takes_ms) + &limit.unwrap_or_default())),
@@ -120,16 +130,15 @@ fn describe_conflict(conflict: &Conflict) -> String {
     format!("the move {verb} {subject}: {}", conflict.problem())
 }
 
-fn describe_limit(limit: &Limit) -> String {
-    let quota = match PlanLimitKind::try_from(limit.kind.number()).unwrap_or_default() {
+pub(super) fn quota(kind: i32) -> &'static str {
+    match PlanLimitKind::try_from(kind).unwrap_or_default() {
         PlanLimitKind::ScopeShare => "Berth's share of the operations",
         PlanLimitKind::ScopeQuota => "the operations",
         PlanLimitKind::ScopeRegistrations => "Berth's share of the registrations",
         PlanLimitKind::HubRegistry => "the registry quota",
         PlanLimitKind::HubConnections => "the connection quota",
         PlanLimitKind::Rate | PlanLimitKind::Unspecified => "the rate",
-    };
-    format!(", limited by {quota} of {}", resource(limit))
+    }
 }
 
 fn print_summary(mode: Mode, plan: &Plan, screen: &mut Screen) -> io::Result<()> {
@@ -139,7 +148,7 @@ fn print_summary(mode: Mode, plan: &Plan, screen: &mut Screen) -> io::Result<()>
     }
     let mut fields = vec![
         ("revision", plan.header.as_ref().and_then(|header| cell(&header.revision))),
-        ("mode", cell(names::migration_mode(mode.into()))),
+        ("mode", Some(names::words(names::migration_mode(mode.into())))),
         ("population", cell(&plan.population)),
         ("members", cell(&plan.members)),
         ("enrollments", plan.enrollments.as_ref().map(describe_enrollments)),
@@ -164,7 +173,8 @@ fn describe_enrollments(sample: &EnrollmentSample) -> String {
 fn describe_messages(sample: &EnrollmentSample) -> Cell {
     let (messages, sampled) = (sample.messages?, sample.hubs_read);
     let about = if u64::from(sampled) < sample.members { "about " } else { "" };
-    Some(format!("{about}{messages} queued messages stay on the source hubs (a sample of {sampled})"))
+    let stay = if messages == 1 { "message stays" } else { "messages stay" };
+    Some(format!("{about}{messages} queued {stay} on the source hubs (a sample of {sampled})"))
 }
 
 fn describe_costs(plan: &Plan) -> Cell {
@@ -177,7 +187,7 @@ fn describe_costs(plan: &Plan) -> Cell {
 fn conflict_columns(plan: &Plan) -> [Column<Conflict>; 4] {
     let is_sampled = plan.enrollments.as_ref().is_some_and(|sample| u64::from(sample.read) < sample.members);
     [
-        Column::new("CONFLICT", |conflict| cell(&conflict.class)),
+        Column::new("CONFLICT", |conflict| Some(names::words(conflict.class))),
         match is_sampled {
             true => Column::new("DEVICES", estimated_devices),
             false => Column::new("DEVICES", |conflict| cell(&conflict.devices)),
