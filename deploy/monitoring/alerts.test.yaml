@@ -258,6 +258,7 @@ tests:
       - { series: 'berth_condition{cluster="disabled", kind="DEVICES_DISABLED"}', values: 1x3 }
       - { series: 'berth_condition{cluster="dead", kind="HUB_DOWN"}', values: 1x3 }
       - { series: 'berth_condition{cluster="emptied", kind="HUB_EMPTIED"}', values: 1x3 }
+      - { series: 'berth_condition{cluster="dps", kind="DPS_DOWN"}', values: 1x3 }
     promql_expr_test:
       - expr: count by (alertname, cluster) (ALERTS{alertstate="firing"})
         eval_time: 2m
@@ -266,6 +267,7 @@ tests:
           - { labels: '{alertname="BerthDevicesDisabled", cluster="disabled"}', value: 1 }
           - { labels: '{alertname="BerthHubDown", cluster="dead"}', value: 1 }
           - { labels: '{alertname="BerthHubEmptied", cluster="emptied"}', value: 1 }
+          - { labels: '{alertname="BerthDpsDown", cluster="dps"}', value: 1 }
 
   - name: classes add up
     interval: 1m

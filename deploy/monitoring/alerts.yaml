@@ -227,6 +227,13 @@ groups:
           summary: "A hub has lost most of its identities."
           description: "Run `berth status` to see the hub."
 
+      - alert: BerthDpsDown
+        expr: max by (cluster) (berth_condition{kind="DPS_DOWN"}) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "A DPS instance keeps failing, or refuses Berth's credential."
+          description: "Run `berth doctor` to see the cause."
+
       - alert: BerthDevicesDisabled
         expr: max by (cluster) (berth_condition{kind="DEVICES_DISABLED"}) > 0
         for: 1m

@@ -8,7 +8,7 @@ use berth_core::hop::Health;
 use berth_core::member_check::Hindrance;
 use berth_core::migration::{Migration, Phase};
 use berth_core::risk::{Risk, RiskKind};
-use berth_core::{DeviceId, Epoch, HubName, HubNo, MigrationNo};
+use berth_core::{DeviceId, Epoch, HubName, HubNo, MigrationNo, ScopeName};
 use berth_edge::audit::AuditLog;
 use berth_proto::{internal as peer, v1};
 use berth_reconcile::{Doctor, Leader, Reconciler};
@@ -49,6 +49,8 @@ pub struct MoveProblems {
     pub outages: Vec<(HubName, Health, u64)>,
     /// The hubs that have lost most of their identities, each with the number of those.
     pub emptied: Vec<(HubName, u64)>,
+    /// The scopes whose DPS instances are down. The flag is true if the cause is the credential.
+    pub failing_scopes: Vec<(ScopeName, bool)>,
 }
 
 impl Migrator {
@@ -174,6 +176,7 @@ impl Migrator {
             awaited_hubs: awaited_hubs(&moves.leader),
             outages: moves.leader.outages.list(),
             emptied: moves.leader.outages.emptied.list(),
+            failing_scopes: moves.leader.outages.failing_scopes(),
         }
     }
 

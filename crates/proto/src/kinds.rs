@@ -29,6 +29,7 @@ berth_io::named_enum!(ConditionKind {
     MigrationUnconfirmed = "MIGRATION_UNCONFIRMED",
     HubDown = "HUB_DOWN",
     HubEmptied = "HUB_EMPTIED",
+    DpsDown = "DPS_DOWN",
     MigrationHubDown = "MIGRATION_HUB_DOWN",
     DevicesUnreachable = "DEVICES_UNREACHABLE",
     DevicesDisabled = "DEVICES_DISABLED",

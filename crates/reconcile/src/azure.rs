@@ -10,6 +10,7 @@ pub mod authority;
 mod back_off;
 pub mod client;
 mod dps;
+mod dps_failures;
 mod enrollment_writer;
 pub mod errors;
 pub mod gate;
@@ -27,6 +28,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use self::authority::Authority;
+use self::dps_failures::DpsFailures;
 use self::markers::Markers;
 use crate::budget::Budgets;
 use crate::node::NodeContext;
@@ -70,6 +72,7 @@ impl AzureAccess {
 /// The calls of one term. They all fail once that term has ended.
 pub struct Azure {
     pub markers: Markers,
+    pub(crate) dps_failures: DpsFailures,
     node: Arc<NodeContext>,
     access: Arc<AzureAccess>,
     term_number: u64,
@@ -79,6 +82,7 @@ impl Azure {
     pub(crate) fn new(access: &Arc<AzureAccess>, term_number: u64) -> Self {
         Self {
             markers: Markers::default(),
+            dps_failures: DpsFailures::default(),
             node: Arc::clone(&access.node),
             access: Arc::clone(access),
             term_number,

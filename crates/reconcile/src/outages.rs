@@ -1,15 +1,17 @@
-//! Watches the hubs that have devices.
+//! Watches the hubs that have devices, and the DPS instances that have failed a call.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::hop::Health;
-use berth_core::{Hub, HubName, HubNo, Topology};
+use berth_core::{Hub, HubName, HubNo, RegistrationId, ScopeName, Topology};
+use futures_util::future::join_all;
 use futures_util::stream::{self, StreamExt};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
+use crate::azure::gate::Priority;
 use crate::directory::count_mappings;
 use crate::emptied::EmptiedHubs;
 use crate::hub_health::HubHealth;
@@ -20,6 +22,8 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(15);
 const HEALTHY_INTERVAL: Duration = Duration::from_mins(1);
 /// An outage needs this many failed probes in a row.
 const FAILURES_MIN: u32 = 2;
+/// The registration that a probe of DPS reads. It need not exist.
+const PROBE_ID: &str = "berth-probe";
 const CONCURRENCY_MAX: usize = 64;
 const SAMPLING_TIME_MAX: Duration = Duration::from_secs(10);
 
@@ -53,6 +57,32 @@ impl Outages {
         outages
     }
 
+    /// Returns each scope whose DPS instance is down, and whether the cause is its credential.
+    pub fn failing_scopes(&self) -> Vec<(ScopeName, bool)> {
+        let mut failing = Vec::new();
+        for scope in self.term.directory.newest().topology().scopes().filter(|scope| scope.has_dps()) {
+            if let Some(calls) = self.term.azure.dps_failures.of(scope.no)
+                && calls.is_down()
+            {
+                failing.push((scope.name.clone(), calls.is_refused));
+            }
+        }
+        failing
+    }
+
+    /// DPS bills each call, so only an instance whose last call has failed gets a probe. The gate records the result.
+    async fn probe_scopes(&self, probes_all: bool) {
+        let Ok(id) = RegistrationId::parse(PROBE_ID) else { return };
+        let azure = &self.term.azure;
+        let snapshot = self.term.directory.newest();
+        let due = Vec::from_iter(snapshot.topology().scopes().filter(|scope| {
+            scope.has_dps()
+                && azure.dps_failures.of(scope.no).is_some_and(|calls| probes_all || !calls.is_down())
+        }));
+        join_all(due.into_iter().map(|scope| azure.registration_record(scope, &id, Priority::Immediate)))
+            .await;
+    }
+
     /// Never returns.
     pub(crate) async fn watch(&self) {
         let mut all_due = self.term.clock.monotonic() + HEALTHY_INTERVAL;
@@ -64,8 +94,11 @@ impl Outages {
                 all_due = now + HEALTHY_INTERVAL;
             }
             // A slow DPS must not delay the next probes. An unfinished check keeps its reads for the next round.
-            let _ =
-                tokio::join!(self.run_round(probes_all), timeout(SAMPLING_TIME_MAX, self.emptied.check()));
+            let _ = tokio::join!(
+                self.run_round(probes_all),
+                self.probe_scopes(probes_all),
+                timeout(SAMPLING_TIME_MAX, self.emptied.check())
+            );
         }
     }
 

@@ -8,7 +8,7 @@ use berth_tests::process::eventually;
 use serde_json::json;
 
 use super::{A, B};
-use crate::test_bed::{TestBed, device, fail, ids};
+use crate::test_bed::{DPS, SCOPE, TestBed, device, fail, ids};
 
 const ID: &str = "unit-000000";
 
@@ -162,4 +162,45 @@ async fn emptied_hub_has_a_condition_while_dps_assigns_its_devices() {
     bed.pass_minutes(1, 5).await;
     await_conditions(&bed, "HUB_EMPTIED", &[]).await;
     bed.stop().await;
+}
+
+#[tokio::test]
+async fn failing_dps_has_a_condition_until_it_returns() {
+    let bed = TestBed::with_individuals(1).await;
+    set_outage(&bed, DPS, true).await;
+    bed.hint(ID).await;
+    bed.pass_minutes(1, 5).await;
+    await_conditions(&bed, "DPS_DOWN", &[SCOPE]).await;
+    set_outage(&bed, DPS, false).await;
+    bed.pass_minutes(2, 5).await;
+    await_conditions(&bed, "DPS_DOWN", &[]).await;
+
+    let calls = bed.count_calls("dps.");
+    bed.pass_minutes(3, 15).await;
+    assert_eq!(bed.count_calls("dps."), calls, "a healthy instance gets no probe");
+}
+
+#[tokio::test]
+async fn refused_dps_key_has_a_condition() {
+    let bed = TestBed::with_individuals(1).await;
+    bed.run(fail("dps", 401, None, 1_000)).await;
+    bed.hint(ID).await;
+    bed.pass_minutes(1, 5).await;
+    await_conditions(&bed, "DPS_DOWN", &[SCOPE]).await;
+    assert!(bed.berth("status").await.contains("refuses Berth's credential"));
+}
+
+#[tokio::test]
+async fn throttling_dps_has_no_condition() {
+    let bed = TestBed::with_individuals(1).await;
+    bed.run(fail("dps", 429, None, 1_000)).await;
+    for _ in 0..4 {
+        bed.hint(ID).await;
+        bed.pass_minutes(1, 15).await;
+    }
+    // This condition shows that the node has collected them again.
+    set_outage(&bed, A, true).await;
+    bed.pass_minutes(2, 5).await;
+    await_conditions(&bed, "HUB_DOWN", &[A]).await;
+    await_conditions(&bed, "DPS_DOWN", &[]).await;
 }

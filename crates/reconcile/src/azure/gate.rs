@@ -153,7 +153,11 @@ impl<'a> Gate<'a> {
         if let Some(wait) = self.with_budgets(|budgets, now_ms| budgets.throttled_for(key, now_ms))? {
             return Err(self.budget_error(BudgetError::Throttled(key, wait)));
         }
-        let error = match call.await {
+        let result = call.await;
+        if let Some(scope) = key.scope() {
+            self.azure.dps_failures.record(scope, result.as_ref().err(), self.azure.node.clock.monotonic());
+        }
+        let error = match result {
             Ok(response) => return Ok(response),
             Err(error) => error,
         };

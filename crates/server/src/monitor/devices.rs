@@ -66,11 +66,20 @@ pub(super) fn leader_conditions(problems: MoveProblems, topology: &Topology) -> 
         warning(ConditionKind::HubDown, hub.as_str(), problem, health.next_step())
     });
     let emptied = problems.emptied.into_iter().take(OUTAGES_MAX).map(|(hub, devices)| {
-let problem = format!("hub {hub} has no identity for about {} that DPS assigns to it", counted(devices, "device"));
-let fix = "restore the identities, let the devices register again, or evacuate the hub; remove scrapped devices with `berth device remove ID`";
-warning(ConditionKind::HubEmptied, hub.as_str(), problem, fix)
-});
-    outages.chain(emptied).chain(unreachable).chain(disabled).chain(down).collect()
+        let problem = format!(
+            "hub {hub} has no identity for about {} that DPS assigns to it",
+            counted(devices, "device")
+        );
+        let fix = "restore the identities, let the devices register again, or evacuate the hub; remove \
+                   scrapped devices with `berth device remove ID`";
+        warning(ConditionKind::HubEmptied, hub.as_str(), problem, fix)
+    });
+    let scopes = problems.failing_scopes.into_iter().take(OUTAGES_MAX).map(|(scope, is_refused)| {
+        let cause = if is_refused { "refuses Berth's credential" } else { "keeps failing" };
+        let problem = format!("the DPS instance of scope {scope} {cause}, so moves and repairs wait");
+        warning(ConditionKind::DpsDown, scope.as_str(), problem, "run `berth doctor` to see the cause")
+    });
+    outages.chain(scopes).chain(emptied).chain(unreachable).chain(disabled).chain(down).collect()
 }
 
 /// Reports the members that are still unconfirmed [`GRACE`] after their wave flipped. Only a cut-over flips waves.
