@@ -367,6 +367,8 @@ test('a migration runs by keyboard', async (t) => {
   await confirm(page, 'Stage', press);
   await confirm(page, 'Start', press);
   await sees(page, '3 of 3 members: switched in lookups, but not confirmed by Azure');
+  // The leader's change of phase would outdate the button for the rollback.
+  await sees(page, 'Settling');
   assert.equal(await page.locator('main .good').count(), 0, 'nothing is green before a device has moved');
   await audit(page, 'cut-over');
   const { spec, members } = await cluster.json('migrate status 2');

@@ -46,7 +46,7 @@ async fn blocked_move_is_marked_and_its_members_have_not_arrived() {
 
 #[tokio::test]
 async fn repeated_evacuation_watches_the_first() {
-    let bed = TestBed::with_individuals(1).await;
+    let bed = TestBed::with_group(1).await;
     bed.run(Command::Outage { service: A.to_owned(), out: true }).await;
     let evacuate = format!("evacuate {A} --to {B} --reason test");
     bed.berth(&evacuate).await;
@@ -56,9 +56,7 @@ async fn repeated_evacuation_watches_the_first() {
         let is_watching =
             || async { std::fs::read_to_string(bed.dir.path().join("terminal")).ok()?.find("Evacuating") };
         eventually(is_watching).await.unwrap();
-        bed.run(Command::Outage { service: A.to_owned(), out: false }).await;
-        bed.pass_minutes(2, 5).await;
-        bed.seed("unit-", B, 1).await;
+        bed.point_at(B).await;
         bed.within(30, async || bed.first_migration().await.unreachable == 0).await;
     };
     let (output, ()) = tokio::join!(bed.berth(&repeat), arrive);
