@@ -50,7 +50,7 @@ pub async fn fleet_observations(
     status: &v1::StatusResponse,
 ) -> v1::GetObservationsResponse {
     let roles = caller.call(v1::WhoAmIRequest {}).await.unwrap_or_default().roles;
-    if !status.serving_writes || !can_view(&roles) {
+    if !status.serving_reads || !status.serving_writes || !can_view(&roles) {
         return v1::GetObservationsResponse::default();
     }
     caller.call(v1::GetObservationsRequest::default()).await.unwrap_or_default()
