@@ -101,7 +101,7 @@ fn records_that_are_not_devices_change_nothing() {
     ]);
     let output = import(&bed, &records, &["--hub", "h1.example"]);
     for kind in ["deletions", "hub configurations", "modules"] {
-        assert!(output.out.contains(&format!("1 lines are {kind}")), "{}{}", output.out, output.err);
+        assert!(output.out.contains(&format!("1 line with {kind}")), "{}{}", output.out, output.err);
     }
     import(&bed, &json!({"id": "a", "status": CANARY}), &["--hub", "h1.example"]).assert_exit(1, &["status"]);
     let empty = bed.file("devices.txt", "");

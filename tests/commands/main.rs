@@ -187,7 +187,7 @@ fn report_returns_the_current_mapping() {
     assert!(unverified["problem"].as_str().unwrap().contains("scope"), "{unverified}");
     let table =
         bed.berth(&["report", "pump-1", "--hub", "h2.example", "--epoch", &epoch, "--observed", "ok"]);
-    assert!(table.out.contains("FINDING") && table.out.contains("NOTHING_TO_CHECK"), "{}", table.out);
+    assert!(table.out.contains("FINDING") && table.out.contains("nothing to check"), "{}", table.out);
     let ahead = ["report", "pump-1", "--hub", "h2.example", "--epoch", "99999", "--observed", "not-found"];
     bed.assert_fails(1, &ahead, &["99999", &epoch]);
     let unknown = ["report", "nobody", "--hub", "h2.example", "--epoch", "1", "--observed", "not-found"];
@@ -204,7 +204,7 @@ fn reconcile_commands_work_without_credentials() {
     assert_eq!((output.code, &result["finding"]), (1, &Value::from("NOT_VERIFIED")), "{result}");
     assert_eq!(result["mapping"]["hub"], "h1.example");
     let table = bed.berth(&["reconcile", "device", "pump-1"]);
-    assert!(table.out.contains("PROBLEM") && table.out.contains("NOT_VERIFIED"), "{}", table.out);
+    assert!(table.out.contains("PROBLEM") && table.out.contains("not verified"), "{}", table.out);
     assert_eq!(bed.json(&["reconcile", "drift", "--class", "wrong-hub"]), serde_json::json!([]));
     bed.assert_fails(3, &["reconcile", "drift", "--scope", "0ne9"], &["0ne9"]);
     bed.assert_fails(3, &["reconcile", "resolve", "pump-1", "--adopt"], &["pump-1", "no drift"]);

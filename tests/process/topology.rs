@@ -131,5 +131,5 @@ async fn topology_beyond_one_request_is_applied_in_parts() {
     topology["hubs"][0]["units"] = json!(2);
     topology["routes"][10_049]["key"] = json!("new");
     assert!(apply(&topology, "").contains("2 objects changed at revision"));
-    assert!(apply(&topology, "--prune").starts_with("- route r10049\n1 objects changed"));
+    assert!(apply(&topology, "--prune").starts_with("- route r10049\n1 object changed"));
 }

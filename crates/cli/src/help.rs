@@ -24,7 +24,7 @@ const EXAMPLES: &str = "\
 berth lookup meter-17
 berth lookup --stdin --output jsonl < devices.txt
 berth lookup meter-17 --at 2h
-berth device assign meter-17 --hub prod-1.azure-devices.net --create --label ring=2
+berth device assign meter-17 --hub prod-1.azure-devices.net --if-absent --label ring=2
 berth device move meter-17 --to prod-2 --reason TICKET-42
 berth device list --stamp prod-1 --label ring=2 --limit 20
 berth device remove --ids-file retired.txt --dry-run

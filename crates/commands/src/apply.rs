@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use berth_client::{Client, v1};
-use berth_core::HubName;
+use berth_core::{HubName, pluralize};
 use berth_json::common::{CapacityWarning, Header};
 use berth_json::format::{amount, each};
 use berth_ops::hub_name::{find_host, is_short};
@@ -92,13 +92,14 @@ pub async fn run(common: &GlobalArgs, args: ApplyArgs, screen: &mut Screen) -> R
     }
     let revision = present::revision(response.header.as_ref());
     let count = response.changes.len();
+    let noun = pluralize("object", count as u64);
     screen.print_text(&match (count, args.dry_run) {
         (0, _) => format!("Nothing to change; the topology matches the file at revision {revision}."),
-        (_, true) => format!("{count} objects would change. Nothing was written."),
+        (_, true) => format!("{count} {noun} would change. Nothing was written."),
         (_, false) if writes > 1 => {
-            format!("{count} objects changed in {writes} steps, up to revision {revision}.")
+            format!("{count} {noun} changed in {writes} steps, up to revision {revision}.")
         }
-        (_, false) => format!("{count} objects changed at revision {revision}."),
+        (_, false) => format!("{count} {noun} changed at revision {revision}."),
     })?;
     Ok(EXIT_DONE)
 }

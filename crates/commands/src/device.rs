@@ -79,7 +79,7 @@ struct AssignArgs {
     #[arg(long, alias = "to", value_name = "HUB|STAMP")]
     hub: Option<String>,
     /// Fail if the device already exists
-    #[arg(long, visible_alias = "create", conflicts_with = "if_epoch")]
+    #[arg(long, alias = "create", conflicts_with = "if_epoch")]
     if_absent: bool,
     /// Fail if the device does not exist
     #[arg(long, conflicts_with = "if_absent")]
@@ -255,7 +255,7 @@ async fn assign(common: &GlobalArgs, args: AssignArgs, screen: &mut Screen) -> R
     };
     if response.created && !args.if_absent && screen.format == Format::Table {
         screen.print_diagnostic(&format!(
-            "warning: `{}` is a new device; use --if-exists to reject unknown IDs, or --create to skip this warning",
+            "warning: `{}` is a new device; use --if-exists to reject unknown IDs, or --if-absent to skip this warning",
             args.id
         ));
     }

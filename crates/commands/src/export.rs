@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use berth_client::{Client, Error, ExportStream, v1};
-use berth_core::pluralize;
+use berth_core::{counted, pluralize};
 use berth_json::device::Mapping;
 use clap::{Args, ValueEnum};
 use serde_json::json;
@@ -114,7 +114,7 @@ async fn export_topology(client: &Client, args: ExportArgs, screen: &mut Screen)
     file.finish_output(screen)?;
     let objects = topology.object_count();
     screen.print_result(
-        &format!("Exported {objects} topology objects to {}.", path.display()),
+        &format!("Exported {} to {}.", counted(objects as u64, "topology object"), path.display()),
         &json!({ "objects": objects, "file": path.display().to_string() }),
     )?;
     Ok(EXIT_DONE)

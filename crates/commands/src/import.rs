@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use berth_client::{ApiError, Client, Error, v1};
-use berth_core::Rejection;
+use berth_core::{Rejection, counted};
 use clap::{Args, ValueEnum};
 use futures_util::future::LocalBoxFuture;
 use parking_lot::Mutex;
@@ -420,8 +420,8 @@ async fn run_import(
     let state = std::mem::take(&mut *state.lock());
     if state.unlisted > 0 {
         screen.print_diagnostic(&format!(
-            "the cluster rejected {} more lines without listing them",
-            state.unlisted
+            "the cluster rejected {}, which it did not list",
+            counted(state.unlisted, "more line")
         ));
     }
     present::print_warnings(&state.warnings, screen);

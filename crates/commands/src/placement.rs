@@ -1,6 +1,7 @@
 //! `berth capacity` and `berth suggest`: capacity usage and placement of new devices.
 
 use berth_client::{Client, v1};
+use berth_core::counted;
 use berth_json::common::Header;
 use berth_json::topology::{CapacityReport, HubUsage, StampUsage};
 use berth_ops::read;
@@ -111,8 +112,10 @@ pub async fn suggest(common: &GlobalArgs, args: SuggestArgs, screen: &mut Screen
             return Err(Failure::refused(missing));
         }
         let devices = args.devices;
-        let problem =
-            format!("no hub has capacity for {devices} devices; raise the limits, uncordon hubs or add hubs");
+        let problem = format!(
+            "no hub has capacity for {}; raise the limits, uncordon hubs or add hubs",
+            counted(devices, "device")
+        );
         return Err(Failure::refused(problem));
     }
     Ok(EXIT_DONE)

@@ -28,6 +28,7 @@ use berth_commands::failure::{EXIT_DONE, EXIT_MISSED, EXIT_REFUSED, Failure};
 use berth_commands::options::GlobalArgs;
 use berth_commands::parse;
 use berth_commands::screen::Screen;
+use berth_core::counted;
 use clap::{Args, Subcommand};
 
 use crate::{CommandFuture, unoptimized_notice};
@@ -382,7 +383,7 @@ fn print_report(report: &BenchReport, rounds: &[Round], screen: &mut Screen) -> 
     report.print(screen)?;
     let errors: u64 = rounds.iter().map(|round| round.errors).sum();
     if let Some(error) = rounds.iter().find_map(|round| round.first_error.as_deref()) {
-        screen.print_diagnostic(&format!("{errors} calls failed; first error: {error}"));
+        screen.print_diagnostic(&format!("{} failed; first error: {error}", counted(errors, "call")));
         return Ok(EXIT_REFUSED);
     }
     Ok(EXIT_DONE)

@@ -201,7 +201,8 @@ impl Selection {
         })?;
         if invalid > 0 {
             return Err(Failure::refused(format!(
-                "{invalid} IDs are invalid, so nothing was removed; correct them"
+                "the list has {}, so nothing was removed; correct the list",
+                counted(invalid, "invalid ID")
             )));
         }
         if valid > DEVICES_MAX as u64 {
@@ -223,8 +224,8 @@ impl Selection {
         .await?;
         if selection.missing > 0 && !ignore_missing {
             let message = format!(
-                "{} IDs are unknown, so nothing was removed; correct them or add --ignore-missing",
-                selection.missing
+                "the list has {}, so nothing was removed; correct the list or add --ignore-missing",
+                counted(selection.missing, "unknown ID")
             );
             return Err(Failure { code: EXIT_NOT_FOUND, message });
         }
@@ -295,7 +296,7 @@ impl Selection {
                     _ => {
                         let cause = Failure::from(error);
                         let message = format!(
-                            "removal stopped after at least {removed} of {} devices; run the command again, with \
+                            "removal stopped after at least {removed} of {}; run the command again, with \
                              --ignore-missing if it lists IDs. Device `{id}`: {}",
                             self.count(),
                             cause.message

@@ -200,7 +200,7 @@ fn explicit_header(
     // Tabs and bars come first, since IDs cannot contain them.
     let Some(separator) = separators.iter().copied().rfind(fits) else {
         return Err(format!(
-            "line {} does not have the {} fields that --columns names",
+            "line {} does not have as many fields as --columns names ({})",
             first.number,
             names.len()
         ));

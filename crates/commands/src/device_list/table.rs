@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::io::{self, Read};
 
+use berth_core::counted;
 use csv::{ByteRecord, ReaderBuilder};
 
 use super::entry::{check_not_rounded, check_single_value, parse_labels};
@@ -147,8 +148,9 @@ impl Table {
             found > expected && self.row.iter().skip(expected).any(|cell| !cell.trim_ascii().is_empty());
         if found < self.fields_min || has_surplus {
             let start = String::from_utf8_lossy(self.row.get(0).unwrap_or_default());
+            let found = counted(found as u64, "field");
             return Err(format!(
-                "the line has {found} fields where the header has {expected}, and starts with `{start:.40}`; \
+                "the line has {found} where the header has {expected}, and starts with `{start:.40}`; \
                  separate fields with {:?} and quote values that contain it",
                 char::from(self.header.separator)
             ));

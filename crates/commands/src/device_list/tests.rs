@@ -137,7 +137,7 @@ fn ambiguity_names_the_flag_that_settles_it() {
 #[test]
 fn errors_name_the_cause() {
     for (text, expected) in [
-        ("device_id,hub\na", "2!the line has 1 fields where the header has 2, and starts with `a`"),
+        ("device_id,hub\na", "2!the line has 1 field where the header has 2, and starts with `a`"),
         ("device_id,hub\n,h.x", "2!device ID `` is empty"),
         ("device_id,stamp\na,s\n\nb,\"s\nc,s\n", "2:a 4!a quote is opened and never closed"),
         ("device_id,\"hub\na,h.x\n", "line 1: a quote"),

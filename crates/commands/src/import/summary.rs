@@ -60,10 +60,10 @@ impl ImportSummary {
             text += &format!("\nSkipped {} before --from-chunk.", counted(self.passed_over, "line"));
         }
         if self.left_out > 0 {
-            text += &format!("\n{} more lines were not imported because the import stopped.", self.left_out);
+            text += &format!("\nThe import stopped before {}.", counted(self.left_out, "more line"));
         }
         for (kind, count) in self.not_devices.iter().filter(|(_, count)| **count > 0) {
-            text += &format!("\nNot imported: {count} lines are {}.", kind.description());
+            text += &format!("\nNot imported: {} with {}.", counted(*count, "line"), kind.description());
         }
         text
     }

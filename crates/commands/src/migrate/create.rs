@@ -20,7 +20,7 @@ use crate::screen::Screen;
 /// Flags of `berth migrate create`.
 #[derive(Debug, Args)]
 #[command(after_help = "\
-List devices by ID or with --ids-file, or use selectors such as --hub and --label. Listed devices are
+List devices by ID or with --ids-file, or use selectors such as --from and --label. Listed devices are
 staged and sealed immediately. Selectors are evaluated at staging, and all of them must match.
 Each --wave takes members that are not in an earlier wave. Any remaining members form a final wave.
 The exit code is 1 if any device was rejected.")]

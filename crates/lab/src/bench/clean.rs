@@ -5,6 +5,7 @@ use berth_commands::device::Selection;
 use berth_commands::failure::{EXIT_DONE, EXIT_NOT_FOUND, EXIT_REFUSED, Failure};
 use berth_commands::options::GlobalArgs;
 use berth_commands::screen::{Format, Screen};
+use berth_core::counted;
 use clap::Args;
 use serde_json::json;
 
@@ -66,7 +67,11 @@ pub(super) async fn run(common: &GlobalArgs, args: &CleanArgs, screen: &mut Scre
             ..Default::default()
         };
         check(client.delete_stamp(request).await.map(drop));
-        screen.print_text(&format!("Removed {devices} benchmark devices and {hubs} hubs."))?;
+        screen.print_text(&format!(
+            "Removed {} and {}.",
+            counted(devices, "benchmark device"),
+            counted(hubs, "hub")
+        ))?;
     }
     if screen.format != Format::Table {
         screen.print_object(&json!({ "devices": devices, "hubs": hubs, "dry_run": args.dry_run }))?;

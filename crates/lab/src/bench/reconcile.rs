@@ -14,6 +14,7 @@ use berth_commands::import::{AckIntervals, ImportArgs, import_file};
 use berth_commands::options::GlobalArgs;
 use berth_commands::present;
 use berth_commands::screen::Screen;
+use berth_core::counted;
 use bytes::Bytes;
 use clap::Args;
 use http::uri::PathAndQuery;
@@ -131,7 +132,8 @@ async fn measure(
         && let Some((Err(failure), _)) = failed.max_by_key(|(_, count)| **count)
     {
         screen.print_diagnostic(&format!(
-            "the results are unreliable because {failures} reports failed; most common: {failure}"
+            "the results are unreliable because {} failed; most common: {failure}",
+            counted(failures, "report")
         ));
         return Ok(EXIT_REFUSED);
     }

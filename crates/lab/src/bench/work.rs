@@ -134,7 +134,9 @@ impl Workload {
             },
             RequestKind::Pool(_) => match v1::BatchLookupResponse::decode(response.clone()) {
                 Ok(response) if response.negatives.is_empty() && !response.hub_numbers.contains(&0) => None,
-                Ok(response) => Some(format!("{} devices of a batch have no hub", response.negatives.len())),
+                Ok(response) => {
+                    Some(format!("a batch has no hub for {} of its devices", response.negatives.len()))
+                }
                 Err(error) => Some(format!("cannot decode a response: {error}")),
             },
             RequestKind::Assign { .. } => response.is_empty().then(|| "a response is empty".to_owned()),

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use berth_core::counted;
 use berth_core::migration::{Migration, Phase};
 use berth_io::shell;
 use berth_proto::error::NEEDED_WITHOUT_FILES;
@@ -135,9 +136,12 @@ pub(super) fn full_places(places: &[PlaceFill]) -> impl Iterator<Item = Conditio
         let capacity = (*capacity)?;
         ((devices + reserved) * 100 > capacity.saturating_mul(FILL_PERCENT_MAX)).then(|| {
             let problem = format!(
-                "{kind} {name} has {devices} devices and {reserved} reservations; its capacity is {capacity}"
+                "{kind} {name} has {} and {}; its capacity is {}",
+                counted(*devices, "device"),
+                counted(*reserved, "reservation"),
+                counted(capacity, "device")
             );
-            let source = shell::option(&format!("--{kind}"), name);
+            let source = shell::option("--from", &format!("{kind}:{name}"));
             let fix = format!(
                 "move devices with `berth migrate create {source} --percent 20 --to TARGET`, or raise its \
                  hard capacity if Azure's limits allow"

@@ -94,7 +94,7 @@ fn overdue_cut_over(migration: &Migration, now: Timestamp) -> Option<Condition> 
     (members > 0 && matches!(phase, Phase::Moving | Phase::Paused | Phase::Settling)).then(|| {
         let problem = format!(
             "migration {no} has switched lookups to a hub at which Azure has not seen {members} of its members, so \
-             they are unreachable and calls to them fail"
+             calls to each unreachable member fail"
         );
         let fix = format!(
             "read the cause in `berth migrate status {no}`, then make the devices register again or roll it back"

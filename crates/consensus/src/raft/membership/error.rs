@@ -55,8 +55,8 @@ pub enum MembershipError {
     LastVoter(u64),
     /// After the change, the cluster could commit nothing, not even another change.
     #[error(
-        "the change would leave {voters} voters and a quorum of {}, but only {ready} respond and are \
-         caught up; start the others and let them catch up, or remove the lost nodes first",
+        "the change would need a quorum of {} among {voters}, but only {ready} can vote \
+         now; start the others and let them catch up, or remove the lost nodes first",
         voters / 2 + 1
     )]
     QuorumLost {
