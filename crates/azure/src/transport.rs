@@ -97,6 +97,10 @@ impl Transport {
     pub fn with_connections(endpoints: Endpoints, per_host_max: usize) -> Result<Arc<Self>, EndpointError> {
         endpoints.check()?;
         let per_host_max = per_host_max.max(1);
+        #[expect(
+            deprecated,
+            reason = "ring has no post-quantum algorithms, but builds with only a C compiler"
+        )]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut tls = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()

@@ -16,6 +16,7 @@ use rustls::{
 use super::CertificateIdentity;
 use super::error::NameMismatch;
 
+#[expect(deprecated, reason = "ring has no post-quantum algorithms, but builds with only a C compiler")]
 pub(super) static PROVIDER: LazyLock<Arc<CryptoProvider>> =
     LazyLock::new(|| Arc::new(crypto::ring::default_provider()));
 

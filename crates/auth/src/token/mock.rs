@@ -149,6 +149,7 @@ impl MockIssuer {
     pub async fn with_tls() -> Self {
         let certified = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
         let key = PrivatePkcs8KeyDer::from(certified.signing_key.serialize_der());
+        #[expect(deprecated, reason = "the product uses ring")]
         let config =
             rustls::ServerConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
                 .with_safe_default_protocol_versions()

@@ -24,10 +24,12 @@ pub(super) async fn connect(name: &str, port: u16) -> io::Result<TcpStream> {
     let target: Uri = format!("https://{name}:{port}").parse().map_err(io::Error::other)?;
     let exempt = variable(["NO_PROXY", "no_proxy"]).unwrap_or_default();
     // The matcher treats an invalid URL like an exempt host, so a placeholder distinguishes them.
-    if exempt == "*" || Matcher::builder().https("proxy").no(exempt).build().intercept(&target).is_none() {
+    if exempt == "*"
+        || Matcher::builder().https("proxy").no(exempt).build_lossy().intercept(&target).is_none()
+    {
         return connect_tcp(name, port).await;
     }
-    let proxy = Matcher::builder().https(url.trim()).build().intercept(&target);
+    let proxy = Matcher::builder().https(url.trim()).build_lossy().intercept(&target);
     let proxy = proxy
         .filter(|proxy| proxy.uri().scheme_str() == Some("http"))
         // With any other `@`, a part of the password could pass for the host.

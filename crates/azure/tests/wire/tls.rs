@@ -26,6 +26,7 @@ pub fn issue_certificates(names: &[&str]) -> TestCertificates {
     let leaf = CertificateParams::new(names).unwrap().signed_by(&key, &authority).unwrap();
     let chain: Vec<CertificateDer<'static>> = vec![leaf.der().clone()];
     let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
+    #[expect(deprecated, reason = "the product uses ring")]
     let config =
         rustls::ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()

@@ -47,6 +47,10 @@ impl Tls {
         let certificate = leaf.signed_by(&key, &issuer)?;
         let chain = vec![certificate.der().clone(), ca_certificate.der().clone()];
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
+        #[expect(
+            deprecated,
+            reason = "ring has no post-quantum algorithms, but builds with only a C compiler"
+        )]
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let mut server = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_safe_default_protocol_versions()?

@@ -330,6 +330,7 @@ async fn https_is_served_for_every_configured_host() {
     let bed = TestBed::new().await;
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(bed.running.ca_pem().as_bytes()).unwrap()).unwrap();
+    #[expect(deprecated, reason = "the product uses ring")]
     let provider = std::sync::Arc::new(rustls::crypto::ring::default_provider());
     let config = rustls::ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
