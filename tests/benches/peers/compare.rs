@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use berth_tests::process::{ClusterOptions, Security, role_file};
+
 use crate::Measurement::{self, Batch, Client, Many, Mixed, Resolver, Single, Unary, Writes};
 use crate::directory::{Directory, start_all};
 use crate::etcd::Etcd;
@@ -85,6 +87,27 @@ async fn mixed(names: &[&'static str], calls: &[Call], &Options { devices, round
     })
     .await;
     load::report(" µs", "resolve beside resolve_many: 99th percentile", names, &results, 0);
+}
+
+/// Compares single lookups with TLS and roles to those without, and to etcd with TLS and client certificates.
+pub async fn tls(binary: &str, &Options { devices, rounds, .. }: &Options) {
+    let options =
+        ClusterOptions { security: Security::Tls, access: Some(role_file()), ..ClusterOptions::production() };
+    let secured = Directory::with_options(binary, 3, options).await;
+    let etcd = Etcd::with_options(devices, &[], Some(secured.cluster.certs().node())).await;
+    secured.import(0..devices).await;
+    let plain = Directory::start(binary, 3, None).await;
+    plain.import(0..devices).await;
+    tokio::time::sleep(SETTLE).await;
+    let targets = [
+        Target { name: "Berth TLS", devices, call: secured.lookup().await },
+        Target { name: "Berth", devices, call: plain.lookup().await },
+        Target { name: "etcd TLS", devices, call: etcd.get().await },
+    ];
+    let cpu_times: [CpuTime; 3] =
+        [Box::new(|| secured.cpu_time()), Box::new(|| plain.cpu_time()), Box::new(|| etcd.cpu_time())];
+    load::compare("lookups with TLS, one caller", ONE_CALLER, rounds, &targets, &cpu_times).await;
+    load::compare("lookups with TLS, 4 x 64 callers", UNARY, rounds, &targets, &cpu_times).await;
 }
 
 /// Compares a first `Follow` with the `Lookup` of each build.

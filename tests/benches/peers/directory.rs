@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use berth_lab::bench::echo::{ECHO_PATH, EchoMethod, EchoMode, EchoProcess};
 use berth_proto::v1;
 use berth_tests::load::Caller;
-use berth_tests::process::{Cluster, ClusterOptions, Memory, Network};
+use berth_tests::process::{Cluster, ClusterOptions, Memory, Network, Security};
 use prost::Message;
 
 use crate::load::{self, Call};
@@ -19,6 +19,7 @@ pub const LOOKUP: &str = "/berth.v1.LookupService/Lookup";
 
 pub struct Directory {
     pub cluster: Cluster,
+    pub has_tls: bool,
 }
 
 impl Directory {
@@ -28,10 +29,11 @@ impl Directory {
     }
 
     pub async fn with_options(binary: &str, nodes: usize, options: ClusterOptions) -> Self {
+        let has_tls = options.security == Security::Tls;
         let cluster = Cluster::start(binary, nodes, options);
         cluster.wait_all_ready().await;
         Caller::new(&cluster.endpoints()).create_hubs(fleet::HUBS as u32).await;
-        Self { cluster }
+        Self { cluster, has_tls }
     }
 
     /// Runs `berth import` on a CSV file and returns its duration.
@@ -49,7 +51,10 @@ impl Directory {
             writeln!(file, "{},{}", id(device), fleet::hub(device)).unwrap();
         }
         file.into_inner().unwrap().sync_all().unwrap();
-        let (cli, started) = (self.cluster.cli(self.cluster.leader().await), Instant::now());
+        let leader = self.cluster.leader().await;
+        let cli =
+            if self.has_tls { self.cluster.cli_as(leader, "operator") } else { self.cluster.cli(leader) };
+        let started = Instant::now();
         let output = tokio::task::block_in_place(|| cli.run_args(&["import", path.to_str().unwrap()]));
         assert_eq!(output.code, Some(0), "{output:?}");
         started.elapsed()
@@ -91,7 +96,9 @@ impl Directory {
 
     /// Sends `Lookup` for one device, or `BatchLookup` for several.
     pub async fn lookup_at(&self, node: usize) -> Call {
-        load::call_on(load::channels(self.cluster.endpoints()[node]).await, async |channel, devices| {
+        let tls = self.has_tls.then(|| self.cluster.certs().client("lookup"));
+        let channels = load::channels_as(self.cluster.endpoints()[node], tls.as_deref()).await;
+        load::call_on(channels, async |channel, devices| {
             if let [device] = devices[..] {
                 match load::unary::<v1::LookupResponse>(channel, LOOKUP, lookup_request(device)).await.result
                 {

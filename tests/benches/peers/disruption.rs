@@ -18,6 +18,8 @@ const BULK: Shape = Shape { callers: 4, devices_per_call: 128 };
 const BULK_TIME: Duration = Duration::from_secs(4);
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 const PROBES_MAX: u32 = 3_000;
+/// etcd then campaigns after 250 to 500 ms of silence, and Berth after 300 to 400 ms.
+const ETCD_TIMERS: [&str; 2] = ["--heartbeat-interval=50", "--election-timeout=250"];
 
 /// Keeps each device on its hub, so that the lookups can check their results.
 pub async fn bulk(builds: &[Build], &Options { devices, rounds, .. }: &Options) {
@@ -45,13 +47,13 @@ pub async fn bulk(builds: &[Build], &Options { devices, rounds, .. }: &Options) 
 
 /// An election does not depend on the number of devices, so small clusters save the time of their restarts.
 pub async fn failover(builds: &[Build], rounds: u32) {
-    let mut etcd = Etcd::start(1_000).await;
+    let mut etcd = Etcd::with_options(1_000, &ETCD_TIMERS, None).await;
     let mut directories = start_all(builds, 1_000).await;
     let names = [Build::names(builds), vec!["etcd"]].concat();
     let results = load::run_rounds(names.len(), rounds, async |system| {
         // A node that has just started delays its vote.
         tokio::time::sleep(Duration::from_secs(3)).await;
-        if let Some(Directory { cluster }) = directories.get_mut(system) {
+        if let Some(Directory { cluster, .. }) = directories.get_mut(system) {
             let leader = cluster.leader().await;
             let time = time_to_lookup(cluster.endpoints(), leader, LOOKUP, || cluster.kill(leader)).await;
             cluster.spawn(leader);

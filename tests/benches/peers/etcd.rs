@@ -1,9 +1,11 @@
 //! A three-node etcd cluster, and the few messages of its API that the benchmark uses.
 
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use berth_client::Channel;
 use berth_lab::bench::raw;
 use berth_tests::process::eventually;
 use http::uri::PathAndQuery;
@@ -24,6 +26,9 @@ pub struct Etcd {
     peers: Vec<SocketAddr>,
     pub servers: Vec<Server>,
     dir: TempDir,
+    flags: &'static [&'static str],
+    /// The certificate of the servers and their client.
+    tls: Option<PathBuf>,
 }
 
 #[derive(Message)]
@@ -75,9 +80,14 @@ struct ResponseHeader {
 impl Etcd {
     /// Starts a cluster, fills it and restarts it.
     pub async fn start(devices: u64) -> Self {
+        Self::with_options(devices, &[], None).await
+    }
+
+    pub async fn with_options(devices: u64, flags: &'static [&'static str], tls: Option<PathBuf>) -> Self {
         let dir = TempDir::with_prefix("berth-etcd-").unwrap();
         let mut clients = free_addresses(2 * NODES);
-        let mut etcd = Self { peers: clients.split_off(NODES), clients, servers: Vec::new(), dir };
+        let mut etcd =
+            Self { peers: clients.split_off(NODES), clients, servers: Vec::new(), dir, flags, tls };
         etcd.spawn();
         load::fill(etcd.put_all().await, devices).await;
         etcd.restart().await;
@@ -86,7 +96,7 @@ impl Etcd {
 
     /// Writes the devices of a call in one transaction.
     pub async fn put_all(&self) -> Call {
-        load::call_on(load::channels(self.leader().await).await, async |channel, mut devices| {
+        load::call_on(self.channels().await, async |channel, mut devices| {
             // etcd refuses a repeated key.
             devices.sort_unstable();
             devices.dedup();
@@ -102,22 +112,38 @@ impl Etcd {
         self.wait_healthy().await;
     }
 
+    async fn channels(&self) -> Vec<Channel> {
+        load::channels_as(self.leader().await, self.tls.as_deref()).await
+    }
+
     fn spawn(&mut self) {
         self.servers = (0..NODES).map(|node| self.spawn_node(node)).collect();
     }
 
     fn spawn_node(&self, n: usize) -> Server {
         let Self { clients, peers, dir, .. } = self;
-        let members: Vec<_> = (0..NODES).map(|n| format!("n{n}=http://{}", peers[n])).collect();
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        let tls_flags = self.tls.iter().map(|folder| folder.display()).flat_map(|folder| {
+            [
+                format!("--cert-file={folder}/tls.crt"),
+                format!("--key-file={folder}/tls.key"),
+                format!("--trusted-ca-file={folder}/ca.crt"),
+                "--client-cert-auth".to_owned(),
+                "--peer-auto-tls".to_owned(),
+            ]
+        });
+        let members: Vec<_> = (0..NODES).map(|n| format!("n{n}={scheme}://{}", peers[n])).collect();
         Server::spawn(
             Command::new("etcd")
                 .arg(format!("--name=n{n}"))
                 .arg(format!("--data-dir={}/n{n}", dir.path().display()))
-                .arg(format!("--listen-client-urls=http://{}", clients[n]))
-                .arg(format!("--advertise-client-urls=http://{}", clients[n]))
-                .arg(format!("--listen-peer-urls=http://{}", peers[n]))
-                .arg(format!("--initial-advertise-peer-urls=http://{}", peers[n]))
+                .arg(format!("--listen-client-urls={scheme}://{}", clients[n]))
+                .arg(format!("--advertise-client-urls={scheme}://{}", clients[n]))
+                .arg(format!("--listen-peer-urls={scheme}://{}", peers[n]))
+                .arg(format!("--initial-advertise-peer-urls={scheme}://{}", peers[n]))
                 .arg(format!("--initial-cluster={}", members.join(",")))
+                .args(self.flags)
+                .args(tls_flags)
                 .stderr(Stdio::null()),
         )
     }
@@ -134,7 +160,9 @@ impl Etcd {
     /// Waits until each node serves a linearizable read, and so has applied all writes.
     async fn wait_healthy(&self) {
         for &node in &self.clients {
-            let range = eventually(|| probe::<RangeResponse>(node, RANGE, range_request(0))).await;
+            let range =
+                eventually(|| probe::<RangeResponse>(node, self.tls.as_deref(), RANGE, range_request(0)))
+                    .await;
             assert_eq!(range.expect("an etcd node did not become healthy").kvs.len(), 1, "etcd lacks a key");
         }
     }
@@ -145,7 +173,7 @@ impl Etcd {
             let node = nodes.next().unwrap();
             async move {
                 let status: StatusResponse =
-                    probe(node, "/etcdserverpb.Maintenance/Status", Vec::new()).await?;
+                    probe(node, self.tls.as_deref(), "/etcdserverpb.Maintenance/Status", Vec::new()).await?;
                 (status.header?.member_id == status.leader).then_some(node)
             }
         });
@@ -157,7 +185,7 @@ impl Etcd {
     }
 
     pub async fn get(&self) -> Call {
-        load::call_on(load::channels(self.leader().await).await, async |channel, devices| {
+        load::call_on(self.channels().await, async |channel, devices| {
             let range: RangeResponse = load::unary(channel, RANGE, range_request(devices[0])).await;
             fleet::assert_hub(devices[0], range.kvs.first().expect("etcd lacks a key").value.as_bytes());
         })
@@ -165,7 +193,7 @@ impl Etcd {
 
     /// Assigns a device to a random hub. Measure reads first, because writes slow them down.
     pub async fn put(&self) -> Call {
-        load::call_on(load::channels(self.leader().await).await, async |channel, devices| {
+        load::call_on(self.channels().await, async |channel, devices| {
             let request = put_request(devices[0], rand::random_range(0..fleet::HUBS));
             load::unary::<()>(channel, "/etcdserverpb.KV/Put", request.encode_to_vec()).await;
         })
@@ -175,11 +203,12 @@ impl Etcd {
 /// Calls a node that may still be starting.
 async fn probe<Response: Message + Default>(
     node: SocketAddr,
+    tls: Option<&Path>,
     path: &'static str,
     request: Vec<u8>,
 ) -> Option<Response> {
     let call = async {
-        let channels = raw::connect(&[node.to_string()], 1).await.ok()?;
+        let channels = raw::connect_with(&[node.to_string()], 1, &load::credentials(tls)).await.ok()?;
         let response =
             raw::call(&channels[0], &PathAndQuery::from_static(path), request.into()).await.ok()?;
         Response::decode(response).ok()

@@ -1,9 +1,10 @@
 //! Runs one load generator on several systems in turn.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use berth_client::Channel;
+use berth_client::{Channel, Credentials};
 use berth_lab::bench::raw;
 use berth_lab::bench::round::median;
 use bytes::Bytes;
@@ -54,7 +55,16 @@ where
 }
 
 pub async fn channels(address: impl ToString) -> Vec<Channel> {
-    raw::connect(&[address.to_string()], CONNECTIONS).await.unwrap()
+    channels_as(address, None).await
+}
+
+/// Connects with the certificate in a TLS folder, or else without TLS.
+pub async fn channels_as(address: impl ToString, tls: Option<&Path>) -> Vec<Channel> {
+    raw::connect_with(&[address.to_string()], CONNECTIONS, &credentials(tls)).await.unwrap()
+}
+
+pub fn credentials(tls: Option<&Path>) -> Credentials {
+    tls.map(|folder| Credentials::default().with_tls(folder, None).unwrap()).unwrap_or_default()
 }
 
 /// Sends an encoded gRPC request and decodes the response. Panics if the call fails.

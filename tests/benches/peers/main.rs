@@ -72,6 +72,8 @@ enum Measurement {
     Single,
     /// Concurrent lookups, against the echo service
     Unary,
+    /// Lookups with TLS and roles, against those without and against etcd with TLS
+    Tls,
     /// A first `Follow`, against `Lookup`
     Follow,
     /// Bare `BatchLookup` calls, against Redis MGET
@@ -92,7 +94,7 @@ enum Measurement {
     Writes,
     /// Lookup latency during a bulk write, against etcd
     Bulk,
-    /// Time from the death of the leader to the next lookup, against etcd
+    /// Time from the death of the leader to the next lookup, against etcd with similar timers
     Failover,
     /// Lookup latency with 100 watch streams, against none
     Watches,
@@ -163,6 +165,9 @@ async fn main() {
         compare::memory(&builds, fleet::guid, &options).await;
     }
     compare::run(&builds, &options).await;
+    if options.includes(Measurement::Tls) {
+        compare::tls(&binary, &options).await;
+    }
     if options.includes(Measurement::Follow) {
         compare::follow(&builds, &options).await;
     }

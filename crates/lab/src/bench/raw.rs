@@ -19,7 +19,7 @@ pub async fn connect<A: AsRef<str>>(endpoints: &[A], connections: usize) -> Resu
 }
 
 /// Opens `connections` connections, spread evenly over the endpoints.
-pub(super) async fn connect_with<A: AsRef<str>>(
+pub async fn connect_with<A: AsRef<str>>(
     endpoints: &[A],
     connections: usize,
     credentials: &Credentials,
