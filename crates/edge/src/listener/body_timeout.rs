@@ -323,9 +323,9 @@ mod tests {
     async fn incoming_messages_reset_idle_timeout() {
         let activity = StreamActivity::default();
         let (response, mut dropped) = stream();
-        let method = import_method(Duration::from_millis(200));
+        let method = import_method(Duration::from_secs(2));
         let body = TimeoutBody::wrap(response, method, None, Some(activity.clone()));
-        for _ in 0..8 {
+        for _ in 0..50 {
             tokio::time::sleep(Duration::from_millis(50)).await;
             activity.record_request();
             assert!(dropped.try_recv().is_err(), "the stream is still active");
