@@ -23,7 +23,13 @@ VALUES = {
 }
 # What the manual's shell variables get from Azure.
 GUID = "00000000-0000-0000-0000-000000000000"
-RESULTS = {"PRINCIPAL": GUID, "IOT_SCOPE": f"/subscriptions/{GUID}/resourceGroups/rg-iot", "ISSUER": "https://issuer"}
+RESULTS = {
+    "PRINCIPAL": GUID,
+    "ME": GUID,
+    "IOT_SCOPE": f"/subscriptions/{GUID}/resourceGroups/rg-iot",
+    "ISSUER": "https://issuer",
+    "LOCATION": "westeurope",
+}
 SERVED = ("az iot dps enrollment", "az iot hub query", "az iot hub device-identity update")
 
 
