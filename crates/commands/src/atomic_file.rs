@@ -26,6 +26,8 @@ enum Output {
     Stdout(File),
 }
 
+const READABLE: u32 = 0o444;
+
 impl AtomicFile {
     /// Follows symbolic links. Writes directly to a target that is not a regular file, such as a pipe.
     /// A replaced file keeps its mode, and its owner if the caller may set that.
@@ -35,7 +37,10 @@ impl AtomicFile {
         if let Output::Replacement(replacement) = &new.output {
             // Some file systems have neither owners nor modes, and only root can give a file away.
             let _ = fchown(replacement.file(), None, Some(old.gid()));
-            let _ = replacement.file().set_permissions(old.permissions());
+            // A umask that hides the file from others prevails.
+            if replacement.file().metadata().is_ok_and(|new| new.mode() & READABLE == old.mode() & READABLE) {
+                let _ = replacement.file().set_permissions(old.permissions());
+            }
             let _ = fchown(replacement.file(), Some(old.uid()), None);
         }
         Ok(new)

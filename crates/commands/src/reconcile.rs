@@ -250,7 +250,7 @@ async fn warn_if_unswept(client: &berth_client::Client, screen: &mut Screen) {
     let observed = observations::read(client, "").await;
     if observed.header.is_some() && observed.last_sweep.is_none() {
         screen.print_diagnostic(
-            "warning: this leader has not swept yet, so drift may be missing; run `berth reconcile sweep`",
+            "warning: this leader has not swept yet, so drift may be missing until `berth reconcile sweep` has run",
         );
     }
 }

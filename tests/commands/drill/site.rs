@@ -58,6 +58,7 @@ pub fn run_all(cases: &[Case]) {
     std::fs::write(dir.join("ca.pem"), certified.cert.pem()).unwrap();
     std::fs::write(dir.join("token"), TOKEN).unwrap();
     let key = PrivateKeyDer::Pkcs8(certified.signing_key.serialize_der().into());
+    #[expect(deprecated, reason = "the product uses ring")]
     let tls =
         ServerConfig::builder().with_no_client_auth().with_single_cert(vec![certified.cert.into()], key);
     let tls = TlsAcceptor::from(Arc::new(tls.unwrap()));

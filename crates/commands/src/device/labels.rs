@@ -55,7 +55,8 @@ impl<'a> LabelChange<'a> {
             }
         } else if !dry_run && !self.is_stored(client).await {
             screen.print_diagnostic(&format!(
-                "warning: the new labels of {owner} may not have fit; check them with `berth device get`"
+                "warning: the new labels of {owner} may not have fit; check them with `berth device get {}`",
+                berth_io::shell::operand(self.id)
             ));
         }
     }

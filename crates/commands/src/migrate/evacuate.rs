@@ -78,6 +78,7 @@ pub struct EvacuateArgs {
 pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
     let disconnect = args.nudge.disconnect();
+    let has_nudge = disconnect.is_some() || args.nudge.nudge.is_some() || args.nudge.nudge_property.is_some();
     let source = resolve_place(&client, &args.source).await?;
     let target = resolve_place(&client, &args.to).await?;
     let request = v1::EvacuateRequest {
@@ -142,6 +143,9 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
             args.source,
             counted(earlier.unreachable, "unreachable device")
         ));
+        if has_nudge {
+            screen.print_diagnostic(&format!("warning: the nudge does not apply to migration {no}; set it with `berth migrate nudge {no} --method METHOD`"));
+        }
         // A manual migration would not end by itself.
         if earlier.spec.is_some_and(|spec| spec.automatic) {
             watched = earlier.name;

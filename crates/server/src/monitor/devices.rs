@@ -77,7 +77,12 @@ pub(super) fn leader_conditions(problems: MoveProblems, topology: &Topology) -> 
     let scopes = problems.failing_scopes.into_iter().take(OUTAGES_MAX).map(|(scope, is_refused)| {
         let cause = if is_refused { "refuses Berth's credential" } else { "keeps failing" };
         let problem = format!("the DPS instance of scope {scope} {cause}, so moves and repairs wait");
-        warning(ConditionKind::DpsDown, scope.as_str(), problem, "run `berth doctor` to see the cause")
+        warning(
+            ConditionKind::DpsDown,
+            scope.as_str(),
+            problem,
+            "check the scope's credential and Azure's health; `berth doctor` tests the scope",
+        )
     });
     outages.chain(scopes).chain(emptied).chain(unreachable).chain(disabled).chain(down).collect()
 }
