@@ -107,7 +107,8 @@ fn iot_central_lists_keep_disabled_devices_and_report_further_pages() {
     assert!(result.contains("one page of several") && !result.contains(CANARY), "{result}");
     assert_eq!(status("k1"), "DISABLED");
     let all = format!("{}\n{}", first.replace("k1", "k2"), page(true, Value::Null));
-    assert_eq!((&import(&all)["warnings"], status("k1")), (&json!([]), json!("ASSIGNED")));
+    let enabled = json!(["the import enables 1 device (`k1`) that the directory had disabled"]);
+    assert_eq!((&import(&all)["warnings"], status("k1")), (&enabled, json!("ASSIGNED")));
     import("IOTC_DEVICEID,IOTC_DEVICENAME\nk3,Kiosk 3\n");
     import("Id,Enabled\nk4,False\n");
     assert_eq!([status("k3"), status("k4")], ["ASSIGNED", "DISABLED"]);

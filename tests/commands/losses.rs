@@ -130,3 +130,15 @@ fn benchmark_warns_only_beside_other_hubs() {
         assert_eq!((output.code, output.err.contains("has other hubs")), (0, warns), "{}", output.err);
     }
 }
+
+#[test]
+fn repeated_request_loses_no_label() {
+    let bed = TestBed::with_topology();
+    let first = format!(
+        "device assign d --if-absent --hub h1.example --label a=1 --request-id {}",
+        uuid::Uuid::now_v7()
+    );
+    assert_quiet(&bed, &first);
+    assert_quiet(&bed, "device assign d --label b=2 --keep-labels");
+    assert_quiet(&bed, &first);
+}

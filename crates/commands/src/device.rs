@@ -259,7 +259,9 @@ async fn assign(common: &GlobalArgs, args: AssignArgs, screen: &mut Screen) -> R
             args.id
         ));
     }
-    if let Some(labels) = &labels {
+    if let Some(labels) = &labels
+        && !response.header.as_ref().is_some_and(|header| labels.is_repeat(header.revision))
+    {
         labels.warn(&client, args.write.dry_run, screen).await;
     }
     present::print_warnings(&response.warnings, screen);

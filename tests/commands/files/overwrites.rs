@@ -191,3 +191,12 @@ fn losses_of_all_chunks_are_summed() {
     let file = bed.file("ids.txt", &String::from_iter((0..2_100).map(|no| format!("d{no}\n"))));
     import(&bed, &file, "--hub h2.example", &["moves 2,100 devices (`d0`, `d1`"]);
 }
+
+#[test]
+fn older_list_of_dps_names_the_devices_that_it_moves() {
+    let bed = bed_with_scope();
+    let records = json!([{"assignedHub": "h2.example", "deviceId": "d0", "registrationId": "d0", "status": "assigned"}]);
+    let file = bed.file("dps.json", &records.to_string());
+    import(&bed, &file, "--scope 0ne1", &["1 device (`d0`), which reverses any move"]);
+    import(&bed, &file, "--scope 0ne1", &[]);
+}

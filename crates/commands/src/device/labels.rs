@@ -9,6 +9,8 @@ use crate::screen::Screen;
 pub(super) struct LabelChange<'a> {
     id: &'a str,
     stored: Result<Labels, Error>,
+    /// The revision of the stored mapping.
+    revision: u64,
     given: Labels,
     keeps_stored: bool,
 }
@@ -24,11 +26,13 @@ impl<'a> LabelChange<'a> {
         if given.is_empty() {
             return None;
         }
-        let stored = match super::read(client, id).await {
+        let mapping = super::read(client, id).await;
+        let revision = mapping.as_ref().map_or(0, |mapping| mapping.revision);
+        let stored = match mapping {
             Err(error) if error.is_not_found() => Ok(Labels::new()),
             result => result.map(|mapping| mapping.labels),
         };
-        Some(Self { id, stored, given, keeps_stored })
+        Some(Self { id, stored, revision, given, keeps_stored })
     }
 
     /// Returns the labels of the request. Fails if the cluster would skip them.
@@ -42,6 +46,11 @@ impl<'a> LabelChange<'a> {
         // The prefix makes the cluster merge the labels, so a concurrent change is kept too.
         let labels = self.given.iter().map(|(key, value)| (format!("+{key}"), value.clone())).collect();
         Ok(v1::LabelSet { labels })
+    }
+
+    /// Returns true if the write at `revision` preceded the read. A repeated request ID changes nothing.
+    pub(super) fn is_repeat(&self, revision: u64) -> bool {
+        revision < self.revision
     }
 
     /// Names the labels that the finished write has dropped.

@@ -90,7 +90,14 @@ impl Comparison {
         let effect = match kind {
             // An export that matches no device fills another cluster, or restores this one.
             Kind::Recreated if !self.has_existing_devices => return None,
-            Kind::HubInScope | Kind::StatusInScope if self.is_from_azure => return None,
+            Kind::StatusInScope if self.is_from_azure => return None,
+            Kind::HubInScope if self.is_from_azure && self.losses.contains_key(&Kind::Displaced) => {
+                return None;
+            }
+            Kind::HubInScope if self.is_from_azure => format!(
+                "changes the hub of {devices}, which reverses any move since Azure wrote the file; \
+                 `berth reconcile sweep` reads the current hubs"
+            ),
             Kind::Outdated => format!(
                 "overwrites newer changes of {devices}; for an export of this cluster, --if-exists unchanged keeps them"
             ),

@@ -75,7 +75,8 @@ pub(super) fn leader_conditions(problems: MoveProblems, topology: &Topology) -> 
         warning(ConditionKind::HubEmptied, hub.as_str(), problem, fix)
     });
     let scopes = problems.failing_scopes.into_iter().take(OUTAGES_MAX).map(|(scope, is_refused)| {
-        let cause = if is_refused { "refuses Berth's credential" } else { "keeps failing" };
+        let cause =
+            if is_refused { "refuses Berth's credential, or the leader lacks it" } else { "keeps failing" };
         let problem = format!("the DPS instance of scope {scope} {cause}, so moves and repairs wait");
         warning(
             ConditionKind::DpsDown,
