@@ -94,11 +94,16 @@ impl EmptiedHubs {
         device: &DeviceId,
         mapping: &Mapping,
     ) -> QueryResult<bool> {
+        let Ok((scope, id)) = dps_address(snapshot, device, mapping) else { return Ok(false) };
+        // The record of a scrapped device outlasts its enrollment.
+        if self.term.group_index.is_in_no_enrollment(scope.no, device.as_str(), &id) {
+            return Ok(false);
+        }
         let now_ms = self.term.clock.now_ms();
         if let Some((is_assigned, _)) = self.records.lock().get(device, mapping.epoch, now_ms) {
             return Ok(is_assigned);
         }
-        let Ok((scope, id)) = dps_address(snapshot, device, mapping) else { return Ok(false) };
+
         let record = self.term.azure.registration_record(scope, &id, Priority::Spare).await?;
         let is_assigned =
             record.and_then(|record| record.state.assigned_hub(snapshot.topology(), device)) == mapping.hub;

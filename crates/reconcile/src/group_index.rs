@@ -63,6 +63,14 @@ impl GroupIndex {
             .is_some_and(|devices| devices.binary_search(&id_hash(device)).is_err())
     }
 
+    /// Returns true if complete listings show neither an individual enrollment nor a group for the registration.
+    pub(crate) fn is_in_no_enrollment(&self, scope: ScopeNo, device: &str, id: &RegistrationId) -> bool {
+        let Some(groups) = self.settings(scope) else { return false };
+        self.lacks_enrollment(scope, device)
+            && self.group_of(scope, id).is_none()
+            && groups.iter().all(|group| self.is_complete(scope, &group.name))
+    }
+
     /// Returns a number that changes with the registrations.
     pub fn version(&self) -> u64 {
         self.version.load(Ordering::Relaxed)

@@ -165,6 +165,19 @@ async fn emptied_hub_has_a_condition_while_dps_assigns_its_devices() {
 }
 
 #[tokio::test]
+async fn devices_without_enrollments_empty_no_hub() {
+    let bed = TestBed::with_individuals(9).await;
+    bed.delete_identities(&Vec::from_iter(ids("unit-", 5)), A).await;
+    bed.finish_sweep().await;
+    bed.pass_minutes(1, 5).await;
+    await_conditions(&bed, "HUB_EMPTIED", &[A]).await;
+    bed.dps.delete_enrollment(&ID.parse().unwrap(), &IfMatch::Any).await.unwrap();
+    bed.finish_sweep().await;
+    bed.pass_minutes(1, 5).await;
+    await_conditions(&bed, "HUB_EMPTIED", &[]).await;
+}
+
+#[tokio::test]
 async fn failing_dps_has_a_condition_until_it_returns() {
     let bed = TestBed::with_individuals(1).await;
     set_outage(&bed, DPS, true).await;

@@ -35,11 +35,10 @@ impl Verifier {
     ) -> Option<Verification> {
         let snapshot = self.term.directory.newest();
         let mapping = snapshot.device(device).ok()?.filter(|mapping| mapping.epoch == epoch)?;
-        let expected = expected_move(snapshot.migrations(), &mapping, feature_level(&snapshot))
-            .filter(|_| snapshot.migrations().is_released(&mapping));
+        let expected = expected_move(snapshot.migrations(), &mapping, feature_level(&snapshot));
         let destination =
             expected.and_then(|(no, _)| snapshot.topology().hub(no)).map(|hub| hub.name.clone());
-        let is_moving = destination.is_some();
+        let is_moving = destination.is_some() && snapshot.migrations().is_released(&mapping);
         if !is_moving {
             self.term.azure.check_credential(snapshot.topology().hub(mapping.hub?)?).await.ok()?;
         }
