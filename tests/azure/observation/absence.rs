@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use berth_azure::IfMatch;
 use berth_emulator::{Clock as _, Command};
 use berth_proto::v1::{self, MappingStatus, MigrationPhase, NegativeKind};
 
@@ -97,4 +98,24 @@ async fn move_retires_a_scrapped_member_without_a_sweep() {
     bed.delete_identities(&[ID.to_owned()], A).await;
     bed.within(15, async || bed.first_migration().await.phase() == MigrationPhase::Completed).await;
     bed.stop().await;
+}
+
+#[tokio::test]
+async fn scrapped_member_blames_no_group() {
+    let bed = TestBed::with_unknown_group(1).await;
+    bed.seed("own-", A, 1).await;
+    bed.finish_sweep().await;
+    let id = "own-000000";
+    bed.berth(&format!("migrate create {id} --to {B} --automatic")).await;
+    bed.await_instructed(1).await;
+    bed.pass_minutes(1, 10).await;
+    bed.delete_identities(&[id.to_owned()], A).await;
+    bed.dps.delete_registration(&id.parse().unwrap(), &IfMatch::Any).await.unwrap();
+    bed.dps.delete_enrollment(&id.parse().unwrap(), &IfMatch::Any).await.unwrap();
+    for _ in 0..20 {
+        bed.pass_minutes(1, 15).await;
+        let status = bed.berth("migrate status 1").await;
+        assert!(!status.contains("--iot-hubs"), "{status}");
+    }
+    assert_eq!(bed.mapping(id).await.status(), MappingStatus::Unassigned);
 }

@@ -12,12 +12,15 @@ use std::time::Duration;
 
 use berth_core::member_check::{
     CheckObservation, ENROLLMENT_DISABLED, GROUP_ELSEWHERE, GroupLever, KEEPS_HUB, MoveDirection,
+    NOT_ENROLLED,
 };
 use berth_core::migration::{GroupMemo, Memo, Migration};
 use berth_core::reconcile::VerifyTrigger;
 use berth_core::risk::{Risk, RiskKind};
-use berth_core::{DeviceId, Epoch, Hub, HubNo, RegistrationId, Scope, ScopeNo, Topology};
-use berth_reconcile::{Doctor, GroupRow, Priority, QueryError, QueryResult, RegistrationIds, Term};
+use berth_core::{DeviceId, Epoch, Hub, HubNo, Origin, RegistrationId, Scope, ScopeNo, Status, Topology};
+use berth_reconcile::{
+    DeviceQuery, Doctor, GroupRow, Priority, QueryError, QueryResult, RegistrationIds, Term,
+};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
@@ -80,6 +83,23 @@ impl Groups {
         Some(groups.version)
     }
 
+    /// Returns true if a live member is in none of the groups, and has no record. Its own enrollment was deleted.
+    async fn has_left_dps(&self, query: &DeviceQuery, groups: &[GroupRow]) -> QueryResult<bool> {
+        let DeviceQuery { scope, registration, mapping, .. } = query;
+        let index = &self.term.group_index;
+        let is_unlisted = index.group_of(scope.no, registration).is_none()
+            && groups.iter().all(|group| index.is_complete(scope.no, &group.name));
+        // An evacuation deletes records, and a device that is still in its box has none.
+        let needs_record = mapping.status == Status::Assigned
+            && mapping.origin != Origin::Migrated
+            && mapping.member.is_some_and(|member| member.is_instructed)
+            && !query.snapshot.migrations().is_unreachable(mapping);
+        if !is_unlisted || !needs_record {
+            return Ok(false);
+        }
+        Ok(self.term.azure.registration_record(scope, registration, Priority::Spare).await?.is_none())
+    }
+
     /// Finds out where the group of a member sends it.
     pub async fn read_member_group(
         &self,
@@ -101,6 +121,9 @@ impl Groups {
             groups => groups?,
         };
         if groups.iter().any(|group| needs_pointing(topology, group, hub)) {
+            if self.has_left_dps(&query, &groups).await? {
+                return Ok(CheckObservation::Group(GroupLever::Blocked(NOT_ENROLLED, None)));
+            }
             self.ensure_links(&query.scope).await;
         }
         if let [group] = &groups[..]
