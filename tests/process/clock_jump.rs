@@ -28,7 +28,7 @@ async fn single_node_reconciles_after_clock_jump() {
     clocks.set(0, "+0");
     for no in 0..2 {
         azure.place_devices(vec![(device(no), HUBS[0].to_owned())]).await;
-        wait_for_output(&cluster, &format!("reconcile device {}", device(no)), "CHANGED").await;
+        wait_for_output(&cluster, &format!("reconcile device {} --json", device(no)), "CHANGED").await;
     }
 }
 

@@ -19,7 +19,7 @@ const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 const WRONG_KEY: &str = "d3Jvbmcta2V5LXdyb25nLWtleS13cm9uZy1rZXk=";
 const TOKEN: &str = "example-access-token";
 /// The only operations that may reach Azure. The deletion names a record that does not exist.
-const READS: [&str; 15] = [
+const READS: [&str; 17] = [
     "arm.dps.list",
     "arm.hub.get",
     "arm.hub.groups",
@@ -34,6 +34,8 @@ const READS: [&str; 15] = [
     "dps.registration.get",
     "hub.configuration.list",
     "hub.identity.get",
+    "hub.query",
+    "hub.statistics.devices",
     "hub.twin.get",
 ];
 

@@ -312,6 +312,7 @@ async fn http(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &str) ->
 }
 
 /// Writes a self-signed certificate for `hook.test` that expires in ten days. Returns a connector that trusts it.
+#[expect(deprecated, reason = "the product uses ring")]
 fn write_expiring_certificate(folder: &Path) -> TlsConnector {
     let key = rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::new(["hook.test".to_owned()]).unwrap();

@@ -310,10 +310,10 @@ async fn second_plan_reads_only_its_own_hubs() {
         let reads_little = eventually(|| async {
             let before = calls();
             let kinds = kinds(&cluster, "new");
-            // Four calls and a probe for each hub, and two pages of DPS instances.
-            (kinds == ["TARGET"] && calls() - before == 12).then_some(())
+            // Four calls and a probe for each hub, two pages of DPS instances, and the source's children and size.
+            (kinds == ["TARGET"] && calls() - before == 14).then_some(())
         });
-        reads_little.await.expect("no plan made exactly 12 calls");
+        reads_little.await.expect("no plan made exactly 14 calls");
     }
 }
 
