@@ -144,9 +144,10 @@ async fn early_sweep_runs_beside_an_open_migration() {
 #[tokio::test]
 async fn unmanaged_identities_delay_no_early_sweep() {
     let bed = TestBed::with_individuals(100).await.scheduled().await;
-    for id in ids("other-", 36) {
+    // Some appear between a listing and the count that follows it.
+    for id in ids("other-", 180) {
         bed.create_identities(&[id], A).await;
-        bed.pass_minutes(5, 30).await;
+        bed.pass_minutes(1, 60).await;
     }
     let moved = Vec::from_iter(ids("unit-", 5));
     bed.place_all(&moved, B).await;

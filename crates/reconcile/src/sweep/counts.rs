@@ -100,10 +100,21 @@ impl CountWatch<'_> {
 
     /// Returns the changes that remain after the sweep.
     async fn sweep(&self, scopes: Vec<Scope>, targets: BTreeSet<SweepTarget>) -> Changes {
+        let term = &self.leader.term;
+        let before = term.swept.lock().baselines.clone();
         let report = run_early_sweep(self.leader, &targets, Occasion::Count).await;
-        let changes = count_changes(&self.leader.term).await;
+        let after = term.swept.lock().baselines.clone();
+        let changes = count_changes(term).await;
         for scope in scopes {
-            if report.adopted + report.repaired > 0 || !has_changed(&self.leader.term, &scope, &changes) {
+            // A hub can change again after its listing. That listing has still explained most of the difference.
+            let confirmed: u64 = scope
+                .linked_hubs
+                .iter()
+                .filter_map(|no| Some(before.get(no)?.abs_diff(*after.get(no)?)))
+                .sum();
+            let remaining: u64 = changes_of(&scope, &changes).map(|change| change.devices).sum();
+            let is_explained = confirmed >= remaining || !has_changed(term, &scope, &changes);
+            if report.adopted + report.repaired > 0 || is_explained {
                 self.waits.lock().remove(&scope.no);
             }
         }
