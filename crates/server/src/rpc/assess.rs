@@ -150,7 +150,7 @@ impl Api {
         Some(Risk::new(RiskKind::TargetCheck, target_warning(check)?).with_severity(severity))
     }
 
-    async fn ask_leader(&self, call: Call) -> Result<Answer, String> {
+    pub(super) async fn ask_leader(&self, call: Call) -> Result<Answer, String> {
         let response = self.reconciler.forward(peer::ForwardRequest { call: Some(call) }).await;
         response.map_err(|error| error.to_string())?.answer.ok_or_else(|| UNEXPECTED.to_owned())
     }

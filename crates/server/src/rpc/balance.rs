@@ -73,10 +73,8 @@ impl Api {
         let names = if self.reconciler.raft.leading_term().is_some() {
             self.migrator.split_groups(request).await
         } else {
-            let call = Some(Call::FindSplitGroups(request));
-            match self.reconciler.forward(peer::ForwardRequest { call }).await.map(|response| response.answer)
-            {
-                Ok(Some(Answer::SplitGroups(groups))) => groups.names,
+            match self.ask_leader(Call::FindSplitGroups(request)).await {
+                Ok(Answer::SplitGroups(groups)) => groups.names,
                 _ => return plan.notes.push("the leader has not checked the enrollment groups".to_owned()),
             }
         };
