@@ -47,6 +47,8 @@ pub const ASSIGNING_TTL_MS: u64 = 2_000;
 /// Berth assumes that a read of DPS shows each change after this time.
 pub const DPS_LAG_MS: u64 = 5_000;
 
+/// A report lists a member as missing once it has been absent for this long. A registration takes seconds.
+const LISTED_ABSENCE_MS: u64 = 60_000;
 /// An instructed member is retired only after it has been absent for this long.
 pub const MEMBER_ABSENCE_MS: u64 = 5 * 60_000;
 

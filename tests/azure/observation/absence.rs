@@ -119,3 +119,25 @@ async fn scrapped_member_blames_no_group() {
     }
     assert_eq!(bed.mapping(id).await.status(), MappingStatus::Unassigned);
 }
+
+/// Reports a member whose identity is gone, until the leader retires it.
+async fn report_until_retired(bed: TestBed, minutes_max: u32) {
+    bed.delete_identities(&[ID.to_owned()], A).await;
+    report(&bed).await;
+    bed.pass_minutes(2, 10).await;
+    assert_eq!(report(&bed).await.0, NegativeKind::Enrolling);
+    bed.within(minutes_max, async || bed.mapping(ID).await.status() == MappingStatus::Unassigned).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn leader_checks_an_instructed_member_that_apps_keep_missing() {
+    report_until_retired(with_instructed_member(0).await, 8).await;
+}
+
+#[tokio::test]
+async fn leader_checks_a_staged_member_that_apps_keep_missing() {
+    let bed = TestBed::with_individuals(1).await;
+    bed.berth(&format!("migrate create {ID} --to {B}")).await;
+    report_until_retired(bed, 2).await;
+}

@@ -2,8 +2,9 @@
 
 use super::registry::{Location, Unread};
 use super::{
-    ASSIGNING_TTL_MS, CLOCK_SKEW_MARGIN_MS, Drift, DriftClass, DriftSide, JudgeInput, MEMBER_ABSENCE_MS,
-    NEGATIVE_TTL_MS, NoHubReason, ObservedIdentity, ObservedRegistration, Verdict, VerifyTrigger,
+    ASSIGNING_TTL_MS, CLOCK_SKEW_MARGIN_MS, Drift, DriftClass, DriftSide, JudgeInput, LISTED_ABSENCE_MS,
+    MEMBER_ABSENCE_MS, NEGATIVE_TTL_MS, NoHubReason, ObservedIdentity, ObservedRegistration, Verdict,
+    VerifyTrigger,
 };
 use crate::migration::{Member, MoveKind};
 use crate::{
@@ -166,6 +167,10 @@ impl KnownDevice<'_> {
             return Ok(None);
         }
         if !self.input.trigger.may_retire() {
+            // Apps wait for an absent member. The leader checks a listed one until it is back or retired.
+            if self.mapping.member.is_some() && self.input.absent_ms >= LISTED_ABSENCE_MS {
+                return Ok(Some(self.judge_identity(identity)));
+            }
             // No later report says that the device is back, so an entry in the drift list would outlast the absence.
             return Ok(Some(Verdict::Negative {
                 kind: NoHubReason::Missing,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use berth_core::migration::{MemberOutcome, Migration};
 use berth_core::reconcile::DriftClass;
-use berth_core::{ChunkNo, DeviceId, HubNo, Mapping, MigrationNo};
+use berth_core::{ChunkNo, DeviceId, HubNo, Mapping, MigrationNo, Status};
 use berth_reconcile::{DRIFTS_MAX, DriftAspect, Term, feature_level, has_dps};
 use berth_store::machine::{RowDamage, Snapshot};
 
@@ -136,17 +136,15 @@ pub fn devices_elsewhere(term: &Term) -> Vec<DeviceId> {
     devices
 }
 
-/// Returns the instructed members that their hubs lack. A later turn retires those that stay absent.
+/// Returns the members that their hubs lack. A later turn retires those that stay absent.
 fn absent_members(term: &Term, snapshot: &Snapshot) -> Vec<DeviceId> {
-    let missing = term.drifts.recorded_devices(|_, drift| drift.class == DriftClass::Missing);
-    let is_instructed = |mapping: Mapping| {
-        mapping.member.is_some_and(|member| member.is_instructed)
-            && !snapshot.migrations().is_unreachable(&mapping)
-    };
-    missing
-        .into_iter()
-        .filter(|device| snapshot.device(device).ok().flatten().is_some_and(is_instructed))
-        .collect()
+    let mut missing = term.drifts.recorded_devices(|_, drift| drift.class == DriftClass::Missing);
+    missing.retain(|device| {
+        let Ok(Some(mapping)) = snapshot.device(device) else { return false };
+        let may_be_retired = mapping.status == Status::Assigned && has_dps(snapshot, device, &mapping);
+        mapping.member.is_some() && may_be_retired && !snapshot.migrations().is_unreachable(&mapping)
+    });
+    Vec::from_iter(missing)
 }
 
 /// Returns true if an open migration, or one of `ended`, counts the device as unreachable.
