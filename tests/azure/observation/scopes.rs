@@ -6,7 +6,7 @@ use berth_emulator::{Clock, Command};
 use berth_proto::v1::{self, ReportFinding};
 
 use super::{A, B, fleet_size};
-use crate::test_bed::{SCOPE, SECOND_DPS, SECOND_SCOPE, TestBed, ids};
+use crate::test_bed::{HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, TestBed, ids};
 
 const ID: &str = "unit-000000";
 
@@ -118,20 +118,36 @@ async fn sweep_gives_an_imported_device_its_scope() {
     }
 }
 
-#[tokio::test]
-async fn report_finds_a_device_that_has_no_scope() {
-    let bed = TestBed::realistic("").await;
-    bed.assign_in("", "unit-", A, 1).await;
-    bed.pass_minutes(1, 60).await;
-    bed.seed("unit-", B, 1).await;
+async fn report_not_found(bed: &TestBed) -> v1::ReportResponse {
     let request = v1::ReportRequest {
         device_id: ID.to_owned(),
         hub: A.to_owned(),
         epoch: bed.mapping(ID).await.epoch,
         observation: v1::HubObservation::NotFound.into(),
     };
-    assert_eq!(bed.client.report(request).await.unwrap().finding(), ReportFinding::Changed);
+    bed.client.report(request).await.unwrap()
+}
+
+#[tokio::test]
+async fn report_finds_a_device_that_has_no_scope() {
+    let bed = TestBed::realistic("").await;
+    bed.assign_in("", "unit-", A, 1).await;
+    bed.pass_minutes(1, 60).await;
+    bed.seed("unit-", B, 1).await;
+    assert_eq!(report_not_found(&bed).await.finding(), ReportFinding::Changed);
     assert_eq!(address(&bed).await, [SCOPE, ID, B]);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn report_shows_the_drift_of_a_staged_member_that_has_no_scope() {
+    let bed = TestBed::realistic("").await;
+    bed.assign_in("", "unit-", A, 1).await;
+    bed.berth(&format!("scope update {SCOPE} --repair enforce")).await;
+    bed.berth(&format!("migrate create {ID} --to {}", HUBS[2])).await;
+    bed.pass_minutes(1, 60).await;
+    bed.seed("unit-", B, 1).await;
+    assert_eq!(report_not_found(&bed).await.other_hub, B);
     bed.stop().await;
 }
 

@@ -48,7 +48,8 @@ impl Verifier {
         let run = |verifier: Self| async move {
             let result = verifier.verify_without_dps(VerifyTrigger::Report, &id, &mapping).await;
             let mut verification = result.unwrap_or_else(Verification::from);
-            if let Some(hub) = destination
+            if is_moving
+                && let Some(hub) = destination
                 && matches!(verification.finding, Finding::Negative { .. } | Finding::Drift(_))
             {
                 verification = QueryError::temporary(format!(
