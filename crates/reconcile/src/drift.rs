@@ -53,10 +53,13 @@ impl Drifts {
         }
     }
 
-    /// Marks an entry as checked. Returns false if the list lacks it, and has room for it.
-    pub(crate) fn renew(&self, device: &DeviceId, aspect: DriftAspect) -> bool {
+    /// Marks an entry as checked. Returns false if it has another class, or if the list lacks it and has room for it.
+    pub(crate) fn renew(&self, device: &DeviceId, aspect: DriftAspect, class: DriftClass) -> bool {
         let mut list = self.current(Some(device));
         let Some(entry) = list.get_mut(&(device.clone(), aspect)) else { return list.is_full() };
+        if entry.drift.class != class {
+            return false;
+        }
         entry.checked_ms = self.node.clock.now_ms();
         true
     }

@@ -47,9 +47,7 @@ impl SweepRun {
             return false;
         }
         // A failed registration may have changed the entry since.
-        let recorded = self.term.drifts.recorded(suspect.device(), aspect);
-        let is_listed = recorded.is_some_and(|entry| entry.drift.class == class)
-            && self.term.drifts.renew(suspect.device(), aspect);
+        let is_listed = self.term.drifts.renew(suspect.device(), aspect, class);
         if is_listed {
             self.update_report(|report| *report.found.entry(class).or_default() += 1);
         }

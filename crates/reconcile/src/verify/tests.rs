@@ -3,11 +3,11 @@
 mod bed;
 
 use bed::TestBed;
-use berth_core::reconcile::VerifyTrigger;
+use berth_core::reconcile::{Drift, DriftClass, DriftSide, VerifyTrigger};
 use berth_core::{Assign, Command, DeviceId, Epoch, EvidenceSource, Origin, Precondition, Remove, Status};
 
 use super::Verifier;
-use crate::drift::list::DriftAspect;
+use crate::drift::list::{DRIFTS_MAX, DriftAspect};
 use crate::ids::DeviceQuery;
 use crate::outcome::{Finding, QueryError, Verification};
 
@@ -86,5 +86,23 @@ async fn migration_poll_ignores_cached_location() {
     );
     // Cached failures also apply to polls.
     assert!(is_cached(VerifyTrigger::Move, Verification::from(QueryError::temporary("closed")).finding));
+    bed.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn entry_that_a_full_list_has_dropped_needs_no_new_verification() {
+    let bed = TestBed::start().await;
+    let verifier = bed.reconciler.leader().unwrap().verifier.clone();
+    let drifts = &verifier.term.drifts;
+    let orphan =
+        Drift { class: DriftClass::Orphan, ours: DriftSide::default(), theirs: DriftSide::default() };
+    let renew = |id: &str, class| drifts.renew(&id.parse().unwrap(), DriftAspect::Main, class);
+    assert!(!renew("dropped", DriftClass::Orphan));
+    for n in 0..DRIFTS_MAX {
+        drifts.record(&format!("d-{n}").parse().unwrap(), DriftAspect::Main, &orphan, None);
+    }
+    assert!(renew("dropped", DriftClass::Orphan));
+    assert!(!renew("d-0", DriftClass::Duplicate));
+    drop(verifier);
     bed.stop().await;
 }
