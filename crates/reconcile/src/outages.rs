@@ -83,8 +83,18 @@ impl Outages {
             .await;
     }
 
-    /// Never returns.
+    /// Never returns. Each check has its own loop, so a slow DPS delays no probe of a hub.
     pub(crate) async fn watch(&self) {
+        tokio::join!(
+            self.repeat(|probes_all| self.run_round(probes_all)),
+            self.repeat(|probes_all| self.probe_scopes(probes_all)),
+            // The check holds a snapshot. If it is cut off, it keeps its reads for the next round.
+            self.repeat(|_| timeout(SAMPLING_TIME_MAX, self.emptied.check())),
+        );
+    }
+
+    /// Runs `check` in each round. Its argument is true once in each [`HEALTHY_INTERVAL`].
+    async fn repeat<F: Future>(&self, check: impl Fn(bool) -> F) {
         let mut all_due = self.term.clock.monotonic() + HEALTHY_INTERVAL;
         loop {
             self.term.clock.idle(ROUND_INTERVAL).await;
@@ -93,12 +103,7 @@ impl Outages {
             if probes_all {
                 all_due = now + HEALTHY_INTERVAL;
             }
-            // A slow DPS must not delay the next probes. An unfinished check keeps its reads for the next round.
-            let _ = tokio::join!(
-                self.run_round(probes_all),
-                self.probe_scopes(probes_all),
-                timeout(SAMPLING_TIME_MAX, self.emptied.check())
-            );
+            check(probes_all).await;
         }
     }
 
