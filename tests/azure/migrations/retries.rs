@@ -92,7 +92,7 @@ async fn failed_enrollment_update_is_shown_and_retried() {
     let mut test = MigrationTest::with_one_device().await;
     test.bed.run(fail("dps.enrollment.bulk", 500, None, 2)).await;
     test.start_handover(spec()).await;
-    test.wait_for_reason("DPS is unavailable").await;
+    test.wait_for_reason("DPS or a hub is unavailable").await;
     test.wait_for_settled(1).await;
     test.stop().await;
 }

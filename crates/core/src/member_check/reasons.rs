@@ -85,7 +85,7 @@ hindrances! {
     pub REFUSED = "Azure refused a call for it, or returned an invalid response";
     pub WRITE_REFUSED = "DPS refuses its enrollment with the new hub";
     pub UNAUTHORIZED = "DPS refuses the credential of its scope, or none is set; fix it (see the leader's log)";
-    pub DEFERRED = "DPS is unavailable or its budget is spent; the leader will retry (see `berth reconcile budget`)";
+    pub DEFERRED = "DPS or a hub is unavailable, or its budget is spent; the leader will retry (see `berth reconcile budget`)";
     pub IDENTITY_UNREAD = "its identity could not be read; the leader will retry";
     pub IDENTITY_REFUSED = "its hub refuses to show its twin and its identity, so it may be revoked; run `berth doctor`, and restore Berth's access to that hub";
     pub ENROLLMENT_DISABLED = "its enrollment is disabled, so DPS refuses to register it; enable the enrollment";
