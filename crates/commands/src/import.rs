@@ -9,10 +9,10 @@ mod compare;
 mod labels;
 mod line;
 mod source;
+mod state;
 mod summary;
 mod tag_scan;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -36,14 +36,13 @@ use crate::undo::{OwnWrites, parse_revisions};
 use chunks::{BadLine, ChunkReader, LineTracker, ReadOutcome};
 use compare::Comparison;
 use source::ImportSource;
+use state::{BAD_LINES_LISTED_MAX, ImportState};
 pub use summary::ImportSummary;
 
 /// Maximum number of parsed chunks waiting to be sent.
 const CHUNKS_AHEAD: usize = 4;
 /// Maximum number of bad lines waiting to be printed. The reader blocks when the queue is full.
 const BAD_LINES_AHEAD: usize = 1_000;
-/// Maximum number of bad lines in the JSON result. All of them are printed on stderr.
-const BAD_LINES_LISTED_MAX: usize = 1_000;
 /// Maximum number of revisions in `--written`. Each stands for a chunk.
 const WRITTEN_MAX: usize = 1_000_000;
 /// After a signal, the import waits this long for the outcome of the chunks that it has sent.
@@ -123,70 +122,6 @@ enum IfExists {
     Fail,
     /// Skip it if it has changed since the export
     Unchanged,
-}
-
-/// Client-side results of a running import.
-#[derive(Debug, Default)]
-struct ImportState {
-    bad: Vec<BadLine>,
-    bad_count: u64,
-    /// Rows that the cluster rejected without identifying them.
-    unlisted: u64,
-    /// The line that stopped the import.
-    stopped_at: Option<BadLine>,
-    revision: u64,
-    last_chunk: u64,
-    /// Lines waiting to be printed on stderr.
-    messages: Vec<String>,
-    warnings: Vec<v1::CapacityWarning>,
-    left_migrations: BTreeMap<String, u64>,
-}
-
-impl ImportState {
-    fn acknowledge(&mut self, ack: &v1::ImportResponse, tracker: &LineTracker, continues_on_error: bool) {
-        let lines = tracker.acknowledge(ack.chunk_no);
-        for (n, row) in ack.errors.iter().enumerate() {
-            let line = lines.get(row.row as usize).copied().unwrap_or(0);
-            let message = row.error.clone().map(|error| describe_rejection(error, &lines));
-            let bad = BadLine {
-                line,
-                problem: message.unwrap_or_else(|| "the cluster rejected the line".to_owned()),
-            };
-            // The reader runs ahead, so this line precedes any bad line that the reader found.
-            if !continues_on_error && n == 0 {
-                self.stopped_at = Some(bad.clone());
-            }
-            self.record_bad_line(bad);
-        }
-        let unlisted = ack.refused.saturating_sub(ack.errors.len() as u64);
-        self.bad_count += unlisted;
-        self.unlisted += unlisted;
-        // A chunk that stopped the import was not written.
-        if ack.refused == 0 || continues_on_error {
-            self.last_chunk = ack.chunk_no;
-        }
-        self.revision = self.revision.max(present::revision(ack.header.as_ref()));
-        self.warnings.clone_from(&ack.warnings);
-        for (migration, devices) in &ack.left_migrations {
-            *self.left_migrations.entry(migration.clone()).or_default() += devices;
-        }
-    }
-
-    /// Records a line that failed local validation. An earlier chunk may have stopped the import already.
-    fn record_invalid(&mut self, line: BadLine) {
-        if self.stopped_at.is_none() {
-            self.stopped_at = Some(line.clone());
-        }
-        self.record_bad_line(line);
-    }
-
-    fn record_bad_line(&mut self, line: BadLine) {
-        self.bad_count += 1;
-        self.messages.push(format!("line {}: {}", line.line, line.problem));
-        if self.bad.len() < BAD_LINES_LISTED_MAX {
-            self.bad.push(line);
-        }
-    }
 }
 
 impl ImportArgs {
@@ -505,22 +440,6 @@ async fn check_hub(client: &Client, hub: Option<&str>) -> Result<(), Failure> {
             ),
         }),
         response => response.map(drop).map_err(Failure::from),
-    }
-}
-
-/// Describes a rejected row in terms of line numbers and flags.
-fn describe_rejection(error: v1::ItemError, lines: &[u64]) -> String {
-    match ApiError::from(error) {
-        ApiError::Rejected(Rejection::DuplicateInBatch { device, first }) => {
-            let first = lines.get(first as usize).copied().unwrap_or(0);
-            format!("device `{device}` is already listed on line {first}; remove the duplicate")
-        }
-        ApiError::Rejected(Rejection::ScopeRequired { device }) => {
-            format!(
-                "device `{device}` has a registration ID but no scope; name its DPS ID scope with --scope"
-            )
-        }
-        other => other.to_string(),
     }
 }
 
