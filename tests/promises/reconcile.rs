@@ -193,7 +193,7 @@ proptest! {
             updated: updated_s_ago.map(seconds_ago),
         };
         let input = JudgeInput {
-absent_ms: 0,
+            absent_ms: 0,
             scope: &scope,
             device: &device,
             mapping: Some(&mapping),
@@ -249,7 +249,7 @@ absent_ms: 0,
         prop_assume!(older && located_hub(&registration, &identities).is_none());
         prop_assume!(!has_lost_confirmed_identity(&mapping, &identities));
         let input = JudgeInput {
-absent_ms: 0,
+            absent_ms: 0,
             scope: &scope, device: &device, mapping: Some(&mapping), move_kind: None, registration: &registration, identities: &identities, trigger,
             now: Timestamp(NOW),
             feature_level: FEATURE_LEVEL,
@@ -299,7 +299,7 @@ absent_ms: 0,
             }
             let before = model.devices[&device].clone();
             let input = JudgeInput {
-absent_ms: 0,
+                absent_ms: 0,
                 scope: &scope, device: &device, mapping: Some(&before), move_kind: None, registration: &registration, identities: &identities, trigger,
                 now: Timestamp(now),
                 feature_level: FEATURE_LEVEL,
@@ -376,7 +376,7 @@ absent_ms: 0,
             now += elapsed_ms;
             let before = model.devices[&device].clone();
             let input = JudgeInput {
-absent_ms: 0,
+                absent_ms: 0,
                 scope: &scope, device: &device, mapping: Some(&before), move_kind: None, registration: &registration, identities: &identities, trigger,
                 now: Timestamp(now),
                 feature_level: FEATURE_LEVEL,
@@ -430,7 +430,7 @@ absent_ms: 0,
         let moving = Mapping { hub: Some(no(0)), member: Some(member), ..base.clone() };
         let non_member = Mapping { member: None, ..moving.clone() };
         let input = |mapping| JudgeInput {
-absent_ms: 0,
+            absent_ms: 0,
             scope: &scope,
             device: &device,
             mapping: Some(mapping),
@@ -487,7 +487,7 @@ absent_ms: 0,
         let (mut model, scope) = setup(RepairRule::Adopt);
         let device: DeviceId = "d".parse().unwrap();
         let input = JudgeInput {
-absent_ms: 0,
+            absent_ms: 0,
             scope: &scope, device: &device, mapping: None, move_kind: None, registration: &registration, identities: &identities, trigger,
             now: Timestamp(NOW),
             feature_level: FEATURE_LEVEL,
@@ -589,7 +589,7 @@ proptest! {
         let (mut model, scope) = setup(rule);
         let device: DeviceId = "d".parse().unwrap();
         let input = JudgeInput {
-absent_ms: 0,
+            absent_ms: 0,
             scope: &scope,
             device: &device,
             mapping: Some(&row),

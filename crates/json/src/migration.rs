@@ -416,6 +416,12 @@ pub fn is_running(migration: &v1::Migration) -> bool {
     matches!(migration.phase(), Moving | Settling | RollingBack)
 }
 
+/// Returns true once a rollback or a cancellation has begun.
+pub fn is_undone(migration: &v1::Migration) -> bool {
+    use v1::MigrationPhase::{Cancelled, Cancelling, RolledBack, RollingBack};
+    matches!(migration.phase(), RollingBack | RolledBack | Cancelling | Cancelled)
+}
+
 /// Returns the number of members in a wave, and the number at the target.
 pub fn wave_members(wave: &v1::MigrationWave) -> (u64, u64) {
     let counts = wave.members.unwrap_or_default();

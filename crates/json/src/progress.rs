@@ -6,7 +6,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use v1::MigrationPhase as Phase;
 
-use crate::migration::{format_traffic_step, is_cut_over, number, wave_members};
+use crate::migration::{format_traffic_step, is_cut_over, is_undone, number, wave_members};
 
 /// How many members have switched in lookups, and how many have really moved.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, JsonSchema)]
@@ -88,13 +88,9 @@ impl std::fmt::Display for Returns {
 
 /// Says how far a migration is with its retired members, if it has any.
 pub fn describe_retired(migration: &v1::Migration, observed: &v1::GetObservationsResponse) -> Option<String> {
-    let is_undone = matches!(
-        migration.phase(),
-        Phase::RollingBack | Phase::RolledBack | Phase::Cancelling | Phase::Cancelled
-    );
     let done = observed.retired.saturating_sub(observed.retired_pending + observed.retired_skipped);
     let states = [
-        (done, if is_undone { "mapped to the source" } else { "redirected" }),
+        (done, if is_undone(migration) { "mapped to the source" } else { "redirected" }),
         (observed.retired_pending, "not redirected yet"),
         (observed.retired_skipped, "without an individual enrollment that Berth can redirect"),
     ];

@@ -138,8 +138,7 @@ impl Migrator {
     /// Returns a warning for each enrollment group that has devices on hubs that it excludes.
     pub async fn group_warnings(&self) -> Vec<Risk> {
         let Some(moves) = self.moves() else { return Vec::new() };
-        let warnings = split_groups::warnings(&moves.leader.term, &moves.groups).await;
-        warnings.into_iter().map(|(_, warning)| warning).collect()
+        split_groups::warnings(&moves.leader.term, &moves.groups).await
     }
 
     /// Names the groups that keep a balance from its goal. A follower knows none.

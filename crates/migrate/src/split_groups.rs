@@ -30,9 +30,9 @@ const READ_TIME_MAX: Duration = Duration::from_secs(2);
 const WARNINGS_MAX: usize = 1_000;
 
 /// Returns a warning for each group that has devices on hubs that it excludes. It makes no Azure call.
-pub async fn warnings(term: &Term, groups: &Groups) -> Vec<(ScopeNo, Risk)> {
+pub async fn warnings(term: &Term, groups: &Groups) -> Vec<Risk> {
     groups.asked_ms.store(term.clock.now_ms(), Ordering::Relaxed);
-    find_warnings(term, groups).await
+    find_warnings(term, groups).await.into_iter().map(|(_, warning)| warning).collect()
 }
 
 async fn find_warnings(term: &Term, groups: &Groups) -> Vec<(ScopeNo, Risk)> {

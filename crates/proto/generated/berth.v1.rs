@@ -12473,7 +12473,7 @@ pub struct ImportComparison {
 #[non_exhaustive]
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ImportLoss {
-    /// What is lost.
+    /// The kind of loss.
     #[prost(enumeration = "ImportLossKind", tag = "1")]
     pub kind: i32,
     /// Number of devices.
@@ -12486,7 +12486,7 @@ pub struct ImportLoss {
     #[prost(string, repeated, tag = "4")]
     pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// What a row overwrites, or fails to do. Later releases can add kinds.
+/// An unintended effect of a row. Later releases can add kinds.
 #[non_exhaustive]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]

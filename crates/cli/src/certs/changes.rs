@@ -29,8 +29,11 @@ pub(super) fn warn(before: &[Certificate], after: &[Certificate], screen: &mut S
         HOSTS.warn_dropped(&owner, &old.names, &new.names, false, screen);
         if lifetime_days(old) != lifetime_days(new) {
             screen.print_diagnostic(&format!(
-"warning: the lifetime of {owner} changed from {} to {}; --days sets it for all certificates, \
-                 up to the authority's expiry", counted(lifetime_days(old), "day"), counted(lifetime_days(new), "day")));
+                "warning: the lifetime of {owner} changed from {} to {}; --days sets it for all \
+                 certificates, up to the authority's expiry",
+                counted(lifetime_days(old), "day"),
+                counted(lifetime_days(new), "day")
+            ));
         }
     }
 }

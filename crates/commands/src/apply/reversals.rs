@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use berth_client::{Client, Error, v1};
-use berth_json::migration::number;
+use berth_json::migration::{is_undone, number};
+use v1::TopologyKind as Kind;
 use v1::migration_spec::Population;
-use v1::{MigrationPhase as Phase, TopologyKind as Kind};
 
 use crate::screen::Screen;
 
@@ -57,10 +57,7 @@ fn reversal(
     change: &v1::TopologyChange,
     field: &v1::FieldChange,
 ) -> Option<String> {
-    if matches!(
-        migration.phase(),
-        Phase::RollingBack | Phase::RolledBack | Phase::Cancelling | Phase::Cancelled
-    ) {
+    if is_undone(migration) {
         return None;
     }
     let no = number(&migration.name);

@@ -115,7 +115,7 @@ fn brief(migration: &Migration, start: Option<&v1::MigrationPhaseChange>) -> Vec
         [Some(devices(migration)), (waves > 1).then(|| format!("{released} of {waves} waves released"))];
     // An abort rule or an operator has stopped the move.
     let is_stopped = matches!(migration.phase.as_str(), "PAUSED" | "ROLLING_BACK" | "CANCELLED");
-    let start = start.filter(|_| is_stopped);
+    let start = if is_stopped { start } else { None };
     // A restore adds its advice to a migration that is already paused.
     let note = start.and_then(|start| migration.history.last().filter(|last| last.reason != start.reason));
     vec![

@@ -107,12 +107,13 @@ impl Affected {
             ),
             RiskKind::ChildrenLeft => "an IoT Edge gateway moves without its children, which then lose their connection; \
                  copy their identities to the target with `az iot hub state migrate`, and add them to the move".to_owned(),
-RiskKind::Unmapped => format!(
-"the move omits {} that the directory does not have on {origins}; before you give up that hub, \
+            RiskKind::Unmapped => format!(
+                "the move omits {} {} that the directory does not have on {origins}; before you give up that hub, \
                  run `berth reconcile sweep --watch` and `berth reconcile drift`",
-if self.devices == 1 { "1 identity".to_owned() } else { format!("{} identities", self.devices) }
-),
-RiskKind::Modules => format!(
+                self.devices,
+                if self.devices == 1 { "identity" } else { "identities" }
+            ),
+            RiskKind::Modules => format!(
                 "module identities and module twins do not move; save them first, and create them again at {destinations}"
             ),
             RiskKind::LeftBehind => format!(
@@ -122,7 +123,10 @@ RiskKind::Modules => format!(
             RiskKind::NoPolicy => format!(
                 "{} of {} {} no reprovisioning policy, so devices with SDKs from before \
                  September 2018 would stay on their hub; Berth sets \"reprovision and migrate data\" on the enrollments \
-                 that it rewrites; set a policy yourself on those that use a webhook", self.found, counted(self.sample_size as u64, "sampled enrollment"), if self.found == 1 { "has" } else { "have" }
+                 that it rewrites; set a policy yourself on those that use a webhook",
+                self.found,
+                counted(self.sample_size as u64, "sampled enrollment"),
+                if self.found == 1 { "has" } else { "have" }
             ),
             RiskKind::Revoked => "Berth does not redirect a disabled device, because DPS could enable it at the new hub; \
                  if it is revoked, disable its enrollment too"

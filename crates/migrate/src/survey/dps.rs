@@ -67,10 +67,10 @@ impl MoveSurvey<'_> {
         }
 
         let record = self.term.azure.registration_record(scope, id, Priority::Spare).await?;
-        let is_foreign = record.as_ref().is_some_and(|record| matches!(&record.state, ObservedRegistration::Assigned { device, .. } if *device != member.device));
-        let facts = match record.filter(|_| !is_foreign) {
-            Some(record) => self.locate(member, &record.state, record.recorded_hub()),
-            None => self.locate(member, &ObservedRegistration::Unassigned, None),
+        let is_foreign = record.as_ref().is_some_and(|record| !record.belongs_to(&member.device));
+        let facts = match record {
+            Some(record) if !is_foreign => self.locate(member, &record.state, record.recorded_hub()),
+            _ => self.locate(member, &ObservedRegistration::Unassigned, None),
         };
         // An evacuation deletes the records that name a lost hub.
         let may_be_deleted = member.mapping.origin == Origin::Migrated

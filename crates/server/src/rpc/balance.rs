@@ -44,7 +44,8 @@ impl Api {
         request.switches_first = switch.is_first;
         let topology = Arc::clone(&fresh.snapshot.meta().topology);
         drop(fresh);
-        let ((), inspection) = tokio::join!(biased; self.check_groups(&mut planned, spec.goal, request.clone()), self.inspect(request));
+        let group_check = self.check_groups(&mut planned, spec.goal, request.clone());
+        let ((), inspection) = tokio::join!(biased; group_check, self.inspect(request));
         planned.estimate(&topology, &self.reconciler.quotas.0, inspection.mix());
         let mut plan = plan_message(&planned);
         if switch.is_first {
@@ -80,7 +81,11 @@ impl Api {
         };
         if !names.is_empty() {
             plan.meets_goal = false;
-            plan.notes.push(format!("the goal needs the allocation hook for {}; a pointed group sends all its devices to one hub when they next register", name_groups(&names)));
+            plan.notes.push(format!(
+                "the goal needs the allocation hook for {}; a pointed group sends all its devices to one hub \
+                 when they next register",
+                name_groups(&names)
+            ));
         }
     }
 

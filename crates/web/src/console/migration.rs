@@ -81,7 +81,7 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
         (widgets::commands(blocker.as_slice()))
         (widgets::messages(Tone::Warning, "Warning", &texts(&findings)))
         (widgets::commands(&findings))
-        @if let Some(pause) = phase_start(&migration).filter(|_| migration.phase() == Phase::Paused) {
+        @if let (Phase::Paused, Some(pause)) = (migration.phase(), phase_start(&migration)) {
             (widgets::notice(Tone::Warning, "Paused", html! { p { "By " (pause.actor) @if !pause.reason.is_empty() { ": " (pause.reason) } } }))
         }
         (widgets::messages(Tone::Warning, "Not confirmed", &caveats(&migration)))

@@ -155,7 +155,7 @@ impl Comparison {
     }
 }
 
-/// What a row asks of an existing device.
+/// The change that a row makes to an existing device.
 struct Change<'a> {
     current: &'a Mapping,
     hub: Option<HubNo>,
