@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{A, B};
-use crate::test_bed::{HUBS, SCOPE, TestBed, fail};
+use crate::test_bed::{HUBS, SCOPE, TestBed, fail, ids};
 
 const WARNING: &str = "the enrollment group `meters` of scope";
 
@@ -154,4 +154,19 @@ async fn balance_empties_a_hub_without_the_hook_only_onto_one_target() {
     bed.pass_minutes(1, 30).await;
     assert_eq!(bed.json(&line).await["meets_goal"], true);
     bed.stop().await;
+}
+
+#[tokio::test]
+async fn move_of_retired_members_warns_until_their_group_is_pointed() {
+    let bed = TestBed::with_group(2).await;
+    bed.run(fail("device", 500, None, 1_000_000)).await;
+    bed.delete_identities(&Vec::from_iter(ids("unit-", 2)), A).await;
+    bed.finish_sweep().await;
+    bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason emptied")).await;
+    bed.reach(MigrationPhase::Settling).await;
+    assert_eq!(bed.warned().await, [2]);
+    assert!(bed.berth("migrate status 1").await.contains(WARNING));
+
+    bed.point_at(B).await;
+    bed.within(6, async || !bed.berth("migrate status 1").await.contains(WARNING)).await;
 }
