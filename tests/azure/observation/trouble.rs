@@ -72,3 +72,15 @@ async fn empty_drift_list_warns_until_the_leader_has_swept() {
     assert_eq!(bed.berth("reconcile drift --json").await, "[]\n");
     bed.stop().await;
 }
+
+#[tokio::test]
+async fn repeated_evacuation_warns_only_of_another_nudge() {
+    let bed = TestBed::with_individuals(1).await;
+    let evacuate =
+        async |nudge| bed.berth(&format!("evacuate {A} --to {B} --reason test --nudge {nudge}")).await;
+    evacuate("first").await;
+    bed.within(2, async || bed.first_migration().await.unreachable == 1).await;
+    assert!(!evacuate("first").await.contains("does not apply"));
+    assert!(evacuate("second").await.contains("does not apply"));
+    bed.stop().await;
+}

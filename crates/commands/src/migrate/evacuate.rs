@@ -78,7 +78,7 @@ pub struct EvacuateArgs {
 pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -> Result<u8, Failure> {
     let client = common.client()?;
     let disconnect = args.nudge.disconnect();
-    let has_nudge = disconnect.is_some() || args.nudge.nudge.is_some() || args.nudge.nudge_property.is_some();
+
     let source = resolve_place(&client, &args.source).await?;
     let target = resolve_place(&client, &args.to).await?;
     let request = v1::EvacuateRequest {
@@ -91,8 +91,8 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
         routes: args.routes,
         traffic: args.traffic.into_iter().map(TrafficInput::into_message).collect(),
         display_name: args.name,
-        nudge_method: args.nudge.nudge.unwrap_or_default(),
-        nudge_property: args.nudge.nudge_property.unwrap_or_default(),
+        nudge_method: args.nudge.nudge.clone().unwrap_or_default(),
+        nudge_property: args.nudge.nudge_property.clone().unwrap_or_default(),
         source_lost: args.source_lost,
     };
     let new = NewMove { request: Request::Evacuate(Box::new(request)), disconnect };
@@ -143,8 +143,11 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
             args.source,
             counted(earlier.unreachable, "unreachable device")
         ));
-        if has_nudge {
-            screen.print_diagnostic(&format!("warning: the nudge does not apply to migration {no}; set it with `berth migrate nudge {no} --method METHOD`"));
+        if args.nudge.is_missing_from(&earlier) {
+            screen.print_diagnostic(&format!(
+                "warning: the nudge does not apply to migration {no}; set it with \
+                 `berth migrate nudge {no} --method METHOD`"
+            ));
         }
         // A manual migration would not end by itself.
         if earlier.spec.is_some_and(|spec| spec.automatic) {

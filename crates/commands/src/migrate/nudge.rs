@@ -2,6 +2,7 @@
 
 use std::num::NonZeroU32;
 
+use berth_client::v1;
 use berth_core::migration::Nudge;
 use berth_ops::action::{Action, NudgeInput};
 use berth_ops::start::Disconnect;
@@ -69,5 +70,13 @@ impl NudgeArgs {
 
     pub(super) fn disconnect(&self) -> Option<Disconnect> {
         self.disconnect.map(Disconnect)
+    }
+
+    /// Returns true if the flags ask for a nudge that the migration does not have.
+    pub(super) fn is_missing_from(&self, migration: &v1::Migration) -> bool {
+        let ramp = migration.spec.as_ref().and_then(|spec| spec.ramp.clone()).unwrap_or_default();
+        self.nudge.as_ref().is_some_and(|method| *method != ramp.nudge_method)
+            || self.nudge_property.as_ref().is_some_and(|name| *name != ramp.nudge_property)
+            || (self.disconnect.is_some() && migration.disconnect_seconds == 0)
     }
 }
