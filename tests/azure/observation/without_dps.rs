@@ -211,3 +211,19 @@ async fn device_that_a_rollback_has_overtaken_is_listed_until_it_returns() {
     reconfigure(&bed, B, A).await;
     bed.within(2, async || !is_listed().await).await;
 }
+
+#[tokio::test]
+async fn revoked_device_does_not_move_to_its_copy() {
+    for bed in [with_copy().await, in_handover().await] {
+        let mut identity = bed.hubs[A].identity(&device(PUMP)).await.unwrap();
+        identity.status = Some(DeviceStatus::Disabled);
+        identity.status_reason = Some("stolen".to_owned());
+        bed.hubs[A].put_identity(&identity, &IfMatch::Any).await.unwrap();
+        bed.pass_minutes(2, 20).await;
+        let epoch = bed.mapping(PUMP).await.epoch;
+        bed.try_berth(&format!("report {PUMP} --hub {A} --epoch {epoch} --observed disabled")).await;
+        let drift = drift_after_sweep(&bed).await;
+        assert!(drift.contains(&DriftClass::Disabled) && !drift.contains(&DriftClass::WrongHub), "{drift:?}");
+        assert_eq!(bed.mapping(PUMP).await.hub, A);
+    }
+}

@@ -12,6 +12,8 @@ pub enum Presence {
     /// The identity is enabled, and the hub shows no connection.
     Enabled,
     Disabled,
+    /// The identity is disabled, with a status reason.
+    Revoked,
     Missing,
     /// The hub has not answered.
     Unread,
@@ -22,7 +24,7 @@ impl Presence {
     pub fn status(self) -> Option<Status> {
         match self {
             Self::Connected | Self::Enabled => Some(Status::Assigned),
-            Self::Disabled => Some(Status::Disabled),
+            Self::Disabled | Self::Revoked => Some(Status::Disabled),
             Self::Missing | Self::Unread => None,
         }
     }

@@ -136,7 +136,11 @@ impl Azure {
     ) -> QueryResult<Presence> {
         Ok(match self.identity(hub, device, priority).await? {
             ObservedIdentity::Enabled | ObservedIdentity::Marked => Presence::Enabled,
-            ObservedIdentity::Disabled => Presence::Disabled,
+            ObservedIdentity::Disabled => {
+                let identity = self.identity_with_keys(hub, device, priority).await?;
+                identity
+                    .map_or(Presence::Missing, |identity| disabled_with(identity.status_reason.as_deref()))
+            }
             ObservedIdentity::Missing => Presence::Missing,
             ObservedIdentity::Unknown => Presence::Unread,
         })
@@ -337,9 +341,13 @@ pub enum NudgeCall<'a> {
     Property(&'a str, &'a str),
 }
 
+fn disabled_with(reason: Option<&str>) -> Presence {
+    if reason.is_none_or(str::is_empty) { Presence::Disabled } else { Presence::Revoked }
+}
+
 fn presence_in(twin: &Twin) -> Presence {
     match twin.connection_state {
-        _ if !twin.is_enabled() => Presence::Disabled,
+        _ if !twin.is_enabled() => disabled_with(twin.status_reason.as_deref()),
         Some(ConnectionState::Connected) => Presence::Connected,
         _ => Presence::Enabled,
     }

@@ -98,11 +98,12 @@ impl Verifier {
             },
             _ => self.term.azure.presence(hub, device, priority).await,
         };
-        // A device can leave a hub that is known to be lost.
-        let presence = if topology.is_offline(hub) {
-            at_hub.clone().unwrap_or(Presence::Unread)
-        } else {
-            at_hub.clone()?
+        let presence = match at_hub.clone() {
+            // A revocation does not show that the device has left. Only a connection elsewhere does.
+            Ok(Presence::Revoked) => Presence::Unread,
+            // A device can leave a hub that is known to be lost.
+            Err(_) if topology.is_offline(hub) => Presence::Unread,
+            presence => presence?,
         };
         let mut presences = Presences::from([(hub.no, presence)]);
 
