@@ -248,6 +248,17 @@ impl TestBed {
             .sum()
     }
 
+    async fn report_not_found(&self, id: &str) -> v1::ReportResponse {
+        let mapping = self.mapping(id).await;
+        let request = v1::ReportRequest {
+            device_id: id.to_owned(),
+            hub: mapping.hub,
+            epoch: mapping.epoch,
+            observation: v1::HubObservation::NotFound.into(),
+        };
+        self.client.report(request).await.unwrap()
+    }
+
     /// Sends a hint, as the consumer of events does.
     async fn hint(&self, id: &str) -> v1::ReconcileDeviceResponse {
         self.clock.advance(Duration::from_millis(1_200));

@@ -6,7 +6,9 @@ use std::time::Duration;
 use berth_azure::id::Etag;
 use berth_consensus::raft::Clock;
 use berth_core::member_check::CachedEnrollment;
-use berth_core::reconcile::{ASSIGNING_TTL_MS, NEGATIVE_TTL_MS, NoHubReason, ObservedRegistration};
+use berth_core::reconcile::{
+    ASSIGNING_TTL_MS, DPS_LAG_MS, NEGATIVE_TTL_MS, NoHubReason, ObservedRegistration,
+};
 use berth_core::{Backoff, DeviceId, Epoch, HubNo, ScopeNo, Timestamp};
 use parking_lot::Mutex;
 
@@ -25,6 +27,8 @@ const ABSENCE_TTLS: Backoff =
     Backoff::new(Duration::from_millis(ASSIGNING_TTL_MS), Duration::from_millis(NEGATIVE_TTL_MS));
 /// This outlasts the time between two daily sweeps.
 const ABSENCE_KEPT_MS: u64 = 48 * 3_600_000;
+/// The time after its last reading for which an absence counts as confirmed.
+const ABSENCE_CONFIRMED_MS: u64 = 10 * 60_000;
 const REPLACED_TTL_MS: u64 = 60_000;
 /// The ages at which a report may repeat a read that said "assigning", for one device and epoch.
 /// DPS takes about a second, but minutes if a webhook fails.
@@ -37,6 +41,7 @@ pub(crate) const NO_EPOCH: Epoch = Epoch(0);
 #[derive(Clone, Copy)]
 struct Absence {
     since_ms: u64,
+    last_read_ms: u64,
     /// The time of the device's registration. A new one shows that the device was back meanwhile.
     registered: Option<Timestamp>,
     ttls: Backoff,
@@ -119,11 +124,39 @@ impl DeviceCache {
         registration: &ObservedRegistration,
     ) -> Duration {
         let now_ms = self.clock.now_ms();
-        let first = Absence { since_ms: now_ms, registered: registration.updated(), ttls: ABSENCE_TTLS };
+        let first = Absence {
+            since_ms: now_ms,
+            last_read_ms: now_ms,
+            registered: registration.updated(),
+            ttls: ABSENCE_TTLS,
+        };
         let mut absence = self.absence(device, epoch, registration).unwrap_or(first);
+        absence.last_read_ms = now_ms;
         let ttl = absence.ttls.next_delay();
         self.absences.lock().put(device.clone(), epoch, absence, ABSENCE_KEPT_MS, now_ms);
         ttl
+    }
+
+    /// Returns true if a recent reading has missed the device again, too long after the first for a lag of DPS.
+    pub(crate) fn is_absence_confirmed(&self, device: &DeviceId, epoch: Epoch) -> bool {
+        let now_ms = self.clock.now_ms();
+        let Some((absence, _)) = self.absences.lock().get(device, epoch, now_ms) else { return false };
+        absence.last_read_ms > absence.since_ms + DPS_LAG_MS
+            && now_ms < absence.last_read_ms + ABSENCE_CONFIRMED_MS
+    }
+
+    /// Ends an absence if the device has begun to register since.
+    pub(crate) fn note_registration(
+        &self,
+        device: &DeviceId,
+        epoch: Epoch,
+        registration: &ObservedRegistration,
+    ) {
+        if *registration == ObservedRegistration::Assigning
+            || self.absence(device, epoch, registration).is_none()
+        {
+            self.forget_absence(device);
+        }
     }
 
     pub(crate) fn forget_absence(&self, device: &DeviceId) {

@@ -4,23 +4,17 @@ use std::time::Duration;
 
 use berth_azure::IfMatch;
 use berth_emulator::{Clock as _, Command};
+use berth_proto::v1::ReportFinding::{Changed, Negative, NotVerified};
 use berth_proto::v1::{self, MappingStatus, MigrationPhase, NegativeKind};
 
 use super::{A, B};
-use crate::test_bed::{DPS, TestBed};
+use crate::test_bed::{DPS, TestBed, ids};
 
 const ID: &str = "unit-000000";
 
 /// Reports that the mapped hub lacks the device. Returns the kind of the answer, and its retry delay in seconds.
 async fn report(bed: &TestBed) -> (NegativeKind, i64) {
-    let mapping = bed.mapping(ID).await;
-    let request = v1::ReportRequest {
-        device_id: ID.to_owned(),
-        hub: mapping.hub,
-        epoch: mapping.epoch,
-        observation: v1::HubObservation::NotFound.into(),
-    };
-    let response = bed.client.report(request).await.unwrap();
+    let response = bed.report_not_found(ID).await;
     let Some(v1::report_response::Result::Negative(negative)) = &response.result else {
         panic!("{response:?}")
     };
@@ -140,4 +134,45 @@ async fn leader_checks_a_staged_member_that_apps_keep_missing() {
     let bed = TestBed::with_individuals(1).await;
     bed.berth(&format!("migrate create {ID} --to {B}")).await;
     report_until_retired(bed, 2).await;
+}
+
+#[tokio::test]
+async fn confirmed_absence_outlasts_ten_minutes_of_an_outage() {
+    let bed = TestBed::with_individuals(1).await;
+    bed.delete_identities(&[ID.to_owned()], A).await;
+    let outage = async |out| {
+        bed.run(Command::Outage { service: DPS.to_owned(), out }).await;
+        bed.pass_minutes(1, 30).await;
+    };
+    report(&bed).await;
+    outage(true).await;
+    assert_eq!(bed.report_not_found(ID).await.finding(), NotVerified, "one reading confirms nothing");
+    outage(false).await;
+    report(&bed).await;
+    outage(true).await;
+    assert_eq!(report(&bed).await.0, NegativeKind::Missing);
+    bed.pass_minutes(10, 60).await;
+    assert_eq!(bed.report_not_found(ID).await.finding(), NotVerified);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn deleted_devices_leave_budget_for_a_moved_one() {
+    let bed = TestBed::with_individuals(61).await;
+    bed.berth(&format!("hub update {A} --tier s3 --units 1")).await;
+    let deleted = Vec::from_iter(ids("unit-", 61).skip(1));
+    bed.delete_identities(&deleted, A).await;
+    bed.set_throttles(false).await;
+    for id in deleted.iter().chain(&deleted) {
+        bed.clock.advance(Duration::from_secs(1));
+        bed.report_not_found(id).await;
+    }
+    bed.place_all(&[ID.to_owned()], B).await;
+    bed.pass_minutes(1, 30).await;
+
+    for id in &deleted {
+        assert_eq!(bed.report_not_found(id).await.finding(), Negative, "{id}");
+    }
+    assert_eq!(bed.report_not_found(ID).await.finding(), Changed);
+    bed.stop().await;
 }

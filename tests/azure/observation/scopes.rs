@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use berth_emulator::{Clock, Command};
-use berth_proto::v1::{self, ReportFinding};
+use berth_proto::v1::ReportFinding;
 
 use super::{A, B, fleet_size};
 use crate::test_bed::{HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, TestBed, ids};
@@ -118,23 +118,13 @@ async fn sweep_gives_an_imported_device_its_scope() {
     }
 }
 
-async fn report_not_found(bed: &TestBed) -> v1::ReportResponse {
-    let request = v1::ReportRequest {
-        device_id: ID.to_owned(),
-        hub: A.to_owned(),
-        epoch: bed.mapping(ID).await.epoch,
-        observation: v1::HubObservation::NotFound.into(),
-    };
-    bed.client.report(request).await.unwrap()
-}
-
 #[tokio::test]
 async fn report_finds_a_device_that_has_no_scope() {
     let bed = TestBed::realistic("").await;
     bed.assign_in("", "unit-", A, 1).await;
     bed.pass_minutes(1, 60).await;
     bed.seed("unit-", B, 1).await;
-    assert_eq!(report_not_found(&bed).await.finding(), ReportFinding::Changed);
+    assert_eq!(bed.report_not_found(ID).await.finding(), ReportFinding::Changed);
     assert_eq!(address(&bed).await, [SCOPE, ID, B]);
     bed.stop().await;
 }
@@ -147,7 +137,7 @@ async fn report_shows_the_drift_of_a_staged_member_that_has_no_scope() {
     bed.berth(&format!("migrate create {ID} --to {}", HUBS[2])).await;
     bed.pass_minutes(1, 60).await;
     bed.seed("unit-", B, 1).await;
-    assert_eq!(report_not_found(&bed).await.other_hub, B);
+    assert_eq!(bed.report_not_found(ID).await.other_hub, B);
     bed.stop().await;
 }
 

@@ -33,8 +33,20 @@ impl Verifier {
     pub fn verify<'a>(&'a self, device: &'a DeviceId, epoch: Epoch) -> BoxFuture<'a, Verification> {
         Box::pin(async move {
             self.term.cache.expire_assigning(device, epoch, || self.may_read_early(device, epoch));
-            self.verify_for(VerifyTrigger::Report, device, epoch, VERIFY_WAIT_MAX).await
+            let verification = self.verify_for(VerifyTrigger::Report, device, epoch, VERIFY_WAIT_MAX).await;
+            if matches!(verification.finding, Finding::NotVerified { .. })
+                && self.seems_deleted(device, epoch)
+            {
+                return Verification { finding: Finding::negative(NoHubReason::Missing), ..verification };
+            }
+            verification
         })
+    }
+
+    /// Returns true if the absence of a device is confirmed, and no migration can explain it.
+    fn seems_deleted(&self, device: &DeviceId, epoch: Epoch) -> bool {
+        self.term.cache.is_absence_confirmed(device, epoch)
+            && matches!(self.term.mapping(device), Ok(Some(mapping)) if mapping.member.is_none())
     }
 
     /// Returns true if the budget has room to read the device before its finding expires.
@@ -83,7 +95,12 @@ impl Verifier {
             Err(error) => return error.into(),
         };
         let key = query.flight_key();
-        let priority = priority_of(purpose, &query.snapshot, Some(&query.mapping));
+        let priority = if purpose == VerifyTrigger::Report && self.seems_deleted(device, epoch) {
+            // Apps can keep calling deleted devices. Those share the budget of retired ones.
+            Priority::ReadThrough
+        } else {
+            priority_of(purpose, &query.snapshot, Some(&query.mapping))
+        };
         if let Err(error) = self.admit(&key, &query.scope, priority) {
             // Another query may have filled the cache or changed the mapping since the reads above.
             let error = self.ids.device_query(purpose, device, epoch).err().unwrap_or(error);
@@ -104,6 +121,7 @@ impl Verifier {
         let verdict = async {
             let id = Some(&query.registration);
             let (_, registration) = self.ids.read_registration(&query.scope, device, id, priority).await?;
+            self.term.cache.note_registration(device, epoch, &registration);
             Ok((self.judge(query, &registration).await?, registration))
         };
         let ((verdict, proof), registration) =
@@ -115,6 +133,7 @@ impl Verifier {
         if (proof == Proof::Absent || stays_retired)
             && let Some(found) = self.explain_absence(query, &registration, &verdict, priority).await?
         {
+            self.term.cache.forget_absence(device);
             return Ok(found);
         }
         let is_current = matches!(self.term.mapping(device), Ok(Some(mapping)) if mapping.epoch == epoch);
