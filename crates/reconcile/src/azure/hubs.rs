@@ -136,11 +136,11 @@ impl Azure {
     ) -> QueryResult<Presence> {
         Ok(match self.identity(hub, device, priority).await? {
             ObservedIdentity::Enabled | ObservedIdentity::Marked => Presence::Enabled,
-            ObservedIdentity::Disabled => {
-                let identity = self.identity_with_keys(hub, device, priority).await?;
-                identity
-                    .map_or(Presence::Missing, |identity| disabled_with(identity.status_reason.as_deref()))
-            }
+            ObservedIdentity::Disabled => match self.identity_with_keys(hub, device, priority).await {
+                Ok(Some(identity)) => disabled_with(identity.status_reason.as_deref()),
+                // The unread reason may mark a revocation.
+                _ => Presence::Revoked,
+            },
             ObservedIdentity::Missing => Presence::Missing,
             ObservedIdentity::Unknown => Presence::Unread,
         })
