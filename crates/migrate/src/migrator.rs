@@ -118,11 +118,7 @@ impl Migrator {
         let Some(moves) = self.moves() else { return Vec::new() };
         let mut findings = left_behind(&moves.leader.term, snapshot, migration).await;
         findings.extend(pointing::reminder(snapshot.topology(), migration));
-        if migration.retired().skipped > 0 {
-            findings.extend(
-                split_groups::warnings(&moves.leader.term, &moves.groups, Some(migration.head.no)).await,
-            );
-        }
+        findings.extend(split_groups::of_retired_members(&moves.leader.term, &moves.groups, migration).await);
         if migration.is_completing_retired() {
             let text = format!(
                 "the migration ends when its retired devices are redirected; if DPS stays unavailable, `berth migrate complete {}` gives them up",
@@ -143,7 +139,7 @@ impl Migrator {
     /// Returns a warning for each enrollment group that has devices on hubs that it excludes.
     pub async fn group_warnings(&self) -> Vec<Risk> {
         let Some(moves) = self.moves() else { return Vec::new() };
-        split_groups::warnings(&moves.leader.term, &moves.groups, None).await
+        split_groups::warnings(&moves.leader.term, &moves.groups).await
     }
 
     /// Names the groups that keep a balance from its goal. A follower knows none.

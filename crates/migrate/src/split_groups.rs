@@ -9,7 +9,7 @@ use std::time::Duration;
 use berth_core::member_check::EnrollmentPolicy;
 use berth_core::migration::{Migration, Phase};
 use berth_core::risk::{Affected, Risk, RiskKind};
-use berth_core::{DeviceId, Hub, HubName, HubNo, MigrationNo, Scope, ScopeNo};
+use berth_core::{DeviceId, Hub, HubName, HubNo, Scope, ScopeNo};
 use berth_proto::internal as peer;
 use berth_reconcile::{GroupRow, Term};
 use berth_store::machine::Snapshot;
@@ -17,8 +17,8 @@ use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use crate::census::{Census, Class};
-use crate::member::groups::{Groups, follows_hub_list};
-use crate::pointing::restoring_migration;
+use crate::member::groups::{Groups, follows_hub_list, needs_pointing};
+use crate::pointing::{Pointer, restoring_migration};
 
 const ROUND_INTERVAL: Duration = Duration::from_mins(1);
 /// Each round reads the groups for this long after a migration, because operators restore them then.
@@ -30,14 +30,12 @@ const READ_TIME_MAX: Duration = Duration::from_secs(2);
 const WARNINGS_MAX: usize = 1_000;
 
 /// Returns a warning for each group that has devices on hubs that it excludes. It makes no Azure call.
-///
-/// With `migration`, it counts only the retired members of that migration.
-pub async fn warnings(term: &Term, groups: &Groups, migration: Option<MigrationNo>) -> Vec<Risk> {
+pub async fn warnings(term: &Term, groups: &Groups) -> Vec<Risk> {
     groups.asked_ms.store(term.clock.now_ms(), Ordering::Relaxed);
-    find_warnings(term, groups, migration).await.into_iter().map(|(_, warning)| warning).collect()
+    find_warnings(term, groups).await.into_iter().map(|(_, warning)| warning).collect()
 }
 
-async fn find_warnings(term: &Term, groups: &Groups, migration: Option<MigrationNo>) -> Vec<(ScopeNo, Risk)> {
+async fn find_warnings(term: &Term, groups: &Groups) -> Vec<(ScopeNo, Risk)> {
     let snapshot = term.directory.newest();
     let mut suspects = known_groups(term, &snapshot);
     suspects.retain(|(_, group)| excludes_used_hub(&snapshot, group));
@@ -45,9 +43,9 @@ async fn find_warnings(term: &Term, groups: &Groups, migration: Option<Migration
         return Vec::new();
     }
     let census = groups.census.recent().await;
-    let warnings = suspects.iter().filter_map(|(scope, group)| {
-        Some((scope.no, warning(term, &snapshot, &census, scope, group, migration)?))
-    });
+    let warnings = suspects
+        .iter()
+        .filter_map(|(scope, group)| Some((scope.no, warning(term, &snapshot, &census, scope, group)?)));
     warnings.take(WARNINGS_MAX).collect()
 }
 
@@ -57,12 +55,10 @@ fn warning(
     census: &Census,
     scope: &Scope,
     group: &GroupRow,
-    migration: Option<MigrationNo>,
 ) -> Option<Risk> {
     let topology = snapshot.topology();
     let mut affected = Affected::default();
     let mut if_scrapped = "";
-    let mut has_members = false;
     // DPS has no record of a boxed device. It counts for a scope's only group, unless most devices are enrolled individually.
     let size: u64 = census
         .iter()
@@ -78,18 +74,10 @@ fn warning(
     };
     for (class, count, example) in census.iter().filter(|(class, ..)| belongs(class)) {
         let Some(hub) = topology.hub(class.hub) else { continue };
-        if migration.is_some() && class.moved_by.map(|(no, _)| no) != migration {
-            continue;
-        }
-        let may_leave = match class.moved_by {
-            // A move does not wait for a retired member, so no blocker names its group.
-            Some(_) => !class.is_retired || target_of(snapshot, class) != Some(hub.no),
-            // A retired device is not meant to return to a closed hub.
-            None => class.is_retired && !topology.accepts_new_devices(hub),
-        };
+        // A retired device is not meant to return to a closed hub.
+        let may_leave = class.moved_by.is_some() || (class.is_retired && !topology.accepts_new_devices(hub));
         if excludes(group, hub) && !may_leave {
             affected.devices += count;
-            has_members |= class.moved_by.is_some();
             affected.examples.push(example.clone());
             affected.origins.insert(hub.name.clone());
             if class.group.is_none() {
@@ -102,9 +90,7 @@ fn warning(
     }
     let is_open =
         |name: &HubName| topology.resolve_hub(name).is_some_and(|hub| topology.accepts_new_devices(hub));
-    let advice = if has_members {
-        "point the group at the target of their migration"
-    } else if let Some(no) = restoring_migration(snapshot, scope.no, &group.name, &affected.origins) {
+    let advice = if let Some(no) = restoring_migration(snapshot, scope.no, &group.name, &affected.origins) {
         &format!("restore the setting that `berth migrate status {no}` prints")
     } else if !group.policy.hubs.iter().all(is_open) {
         "the group names a closed or unknown hub, so give it only open hubs"
@@ -123,10 +109,40 @@ fn warning(
     Some(affected.into_risk(RiskKind::OfGroup))
 }
 
+/// Warns of each group that can send retired members to another hub than their target.
+///
+/// A move does not wait for these devices, so no blocker names their groups.
+pub async fn of_retired_members(term: &Term, groups: &Groups, migration: &Migration) -> Vec<Risk> {
+    if migration.head.phase != Phase::Settling || migration.retired().skipped == 0 {
+        return Vec::new();
+    }
+    let snapshot = term.directory.newest();
+    let no = migration.head.no;
+    let census = groups.census.recent().await;
+    let mut warnings = Vec::new();
+    for (scope, group) in known_groups(term, &snapshot) {
+        let retired = census.iter().find(|(class, ..)| {
+            class.is_retired && class.moved_by == Some((no, class.hub)) && class.is_in(scope.no, &group.name)
+        });
+        if let Some(target) = retired.and_then(|(class, ..)| snapshot.topology().hub(class.hub))
+            && needs_pointing(snapshot.topology(), &group, target)
+        {
+            let text = format!(
+                "retired members can return to another hub until you point the enrollment group `{}` at {}; {}",
+                group.name,
+                target.name,
+                Pointer::new(term, scope, &group).side_effect(&census, target.no, no)
+            );
+            warnings.push(Risk::new(RiskKind::OfGroup, text));
+        }
+    }
+    warnings
+}
+
 /// Keeps the warnings current between sweeps. Never returns.
 pub async fn watch(term: &Term, groups: &Groups) {
     for round in 0_u64.. {
-        let warnings = find_warnings(term, groups, None).await;
+        let warnings = find_warnings(term, groups).await;
         let is_seen = term.clock.now_ms() < groups.asked_ms.load(Ordering::Relaxed) + WATCHED_FOR_MS;
         let snapshot = term.directory.newest();
         let has_just_ended = |migration: &&Migration| {
@@ -173,7 +189,7 @@ pub async fn of_balance(term: &Term, groups: &Groups, request: &peer::FindSplitG
             return targets.len() > 1;
         }
         let Some(target) = targets.first() else {
-            return warning(term, &snapshot, &census, scope, group, None).is_some();
+            return warning(term, &snapshot, &census, scope, group).is_some();
         };
         let elsewhere = classes.filter(|(class, ..)| class.is_free && class.hub != *target);
         let redirected: u64 = elsewhere.map(|(_, count, _)| count).sum();

@@ -159,14 +159,15 @@ async fn balance_empties_a_hub_without_the_hook_only_onto_one_target() {
 #[tokio::test]
 async fn move_of_retired_members_warns_until_their_group_is_pointed() {
     let bed = TestBed::with_group(2).await;
+    bed.patch_group(json!({ "allocationPolicy": "hashed", "iotHubs": [] })).await;
     bed.run(fail("device", 500, None, 1_000_000)).await;
     bed.delete_identities(&Vec::from_iter(ids("unit-", 2)), A).await;
     bed.finish_sweep().await;
     bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason emptied")).await;
     bed.reach(MigrationPhase::Settling).await;
-    assert_eq!(bed.warned().await, [2]);
-    assert!(bed.berth("migrate status 1").await.contains(WARNING));
+    let is_warned = async || bed.berth("migrate status 1").await.contains("retired members can return");
+    assert!(is_warned().await);
 
     bed.point_at(B).await;
-    bed.within(6, async || !bed.berth("migrate status 1").await.contains(WARNING)).await;
+    bed.within(6, async || !is_warned().await).await;
 }
