@@ -5,7 +5,7 @@
 //! lookups without evidence, so their members count from the switch until Azure confirms them.
 
 use super::{Member, MemberOutcome, Migration, Mode, Nudge, Phase};
-use crate::{HubNo, Mapping, Topology};
+use crate::{HubNo, Mapping, Origin, Topology};
 
 /// The options of a rollback.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -53,14 +53,23 @@ impl Migration {
 
     /// Returns true if lookups are to follow this straggler, and have not done so yet.
     pub fn awaits_straggler(&self, outcome: MemberOutcome, mapping: &Mapping) -> bool {
+        if outcome == MemberOutcome::StragglerFound {
+            return mapping.member.is_none() && self.is_found_at_lost_source(mapping);
+        }
         let Some(end) = self.history.values().next_back() else { return false };
-        let is_followed = outcome.is_straggler()
-            && outcome != MemberOutcome::StragglerFound
-            && !self.is_unreachable_outcome(outcome);
+        let is_followed = outcome.is_straggler() && !self.is_unreachable_outcome(outcome);
         // A change of the status or the labels keeps the evidence.
         let has_same_hub =
             mapping.revision <= end.revision || mapping.evidence.at.seconds() < end.at.seconds();
         is_followed && has_same_hub && mapping.member.is_none()
+    }
+
+    /// If a lost source returns, its registry locates the stragglers. They still leave when they next register.
+    fn is_found_at_lost_source(&self, mapping: &Mapping) -> bool {
+        self.spec.is_source_lost
+            && self.head.phase == Phase::Completed
+            && mapping.origin == Origin::Adopted
+            && self.hub_pairs().any(|(source, _)| mapping.hub == Some(source))
     }
 
     /// Counts the former members that count as unreachable.

@@ -104,9 +104,7 @@ fn need_of(
     is_recent: bool,
 ) -> Result<Option<(Option<Mapping>, Need)>, RowDamage> {
     let outcome = snapshot.member_outcome(migration.head.no, device)?;
-    let Some(outcome) =
-        outcome.filter(|outcome| outcome.is_unconfirmed() && *outcome != MemberOutcome::StragglerFound)
-    else {
+    let Some(outcome) = outcome.filter(|outcome| outcome.is_unconfirmed()) else {
         return Ok(None);
     };
     let mapping = snapshot.device(device)?;
@@ -115,7 +113,7 @@ fn need_of(
         _ if migration.is_unreachable_outcome(outcome) && feature_level(snapshot) >= 6 => Need::Confirmation,
         Some(mapping) if !has_dps(snapshot, device, mapping) => return Ok(None),
         Some(mapping) if migration.awaits_straggler(outcome, mapping) => Need::Arrival,
-        _ if is_recent => Need::OneCheck,
+        _ if is_recent && outcome != MemberOutcome::StragglerFound => Need::OneCheck,
         _ => return Ok(None),
     };
     Ok(Some((mapping, need)))
