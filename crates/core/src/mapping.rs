@@ -130,6 +130,11 @@ pub struct Mapping {
 }
 
 impl Mapping {
+    /// Returns true if a migration has chosen the hub, and Azure has not shown the device there since.
+    pub fn is_switched(&self) -> bool {
+        self.origin == Origin::Migrated && !self.evidence.source.is_observer()
+    }
+
     /// Returns true if Azure has shown that the mapped hub has no identity for the device. The device may return.
     pub fn is_retired(&self) -> bool {
         self.status == Status::Unassigned && self.hub.is_some() && self.evidence.source == EvidenceSource::Dps

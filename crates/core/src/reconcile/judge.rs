@@ -315,9 +315,7 @@ impl KnownDevice<'_> {
             _ if current == Status::Disabled => self.change_status(Status::Assigned, evidence),
             (_, ObservedRegistration::NotEnrolled) => self.drift(DriftClass::Orphan, None, None),
             // An evacuation has deleted the registration. The identity may be a standby's copy.
-            (_, ObservedRegistration::Unassigned)
-                if self.mapping.origin == Origin::Migrated && !self.mapping.evidence.source.is_observer() =>
-            {
+            (_, ObservedRegistration::Unassigned) if self.mapping.is_switched() => {
                 self.drift(DriftClass::Pending, None, None)
             }
             _ => Verdict::Confirmed,

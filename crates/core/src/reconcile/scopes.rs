@@ -46,7 +46,9 @@ impl Rival<'_> {
             return Ok(self.write(mapping.status));
         }
         if !self.is_newest() {
-            return Ok(if self.other.is_connected {
+            // A switched device stays connected to its source, whichever scope had sent it there.
+            let is_explained = mapping.is_switched() || mapping.hub == Some(self.hub.no);
+            return Ok(if self.other.is_connected && !is_explained {
                 self.drift(DriftClass::WrongHub, Status::Assigned)
             } else {
                 Verdict::Confirmed

@@ -31,7 +31,11 @@ impl Verifier {
                 && identity.status().is_some()
                 && self.is_assigned_by_other_scope(case.device, mapping, no).await?
             {
-                identity = ObservedIdentity::Missing;
+                let has_stayed =
+                    mapping.is_switched() && self.term.azure.is_connected(hub, case.device).await;
+                if !has_stayed {
+                    identity = ObservedIdentity::Missing;
+                }
             }
             identities.insert(no, identity);
         }
