@@ -146,7 +146,7 @@ pub async fn run(common: &GlobalArgs, args: EvacuateArgs, screen: &mut Screen) -
         if args.nudge.is_missing_from(&earlier) {
             screen.print_diagnostic(&format!(
                 "warning: the nudge does not apply to migration {no}; set it with \
-                 `berth migrate nudge {no} --method METHOD`"
+                 `berth migrate nudge {no} --method METHOD`, or with --property or --disconnect"
             ));
         }
         // A manual migration would not end by itself.
