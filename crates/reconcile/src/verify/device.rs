@@ -96,7 +96,7 @@ impl Verifier {
         };
         let key = query.flight_key();
         let priority = if purpose == VerifyTrigger::Report && self.seems_deleted(device, epoch) {
-            // Apps can keep calling deleted devices. Those share the budget of retired ones.
+            // Repeated calls to deleted devices must leave budget for the devices that have moved.
             Priority::ReadThrough
         } else {
             priority_of(purpose, &query.snapshot, Some(&query.mapping))
