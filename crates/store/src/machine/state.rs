@@ -414,26 +414,30 @@ impl CheckpointBuilder {
         {
             synced.await?;
         }
-        let announce = || self.shared.notify_checkpoint(meta.clone(), completed.generation, work);
+        let has_lost_files = self.has_lost_files().await?;
+        let generation = completed.generation;
+        let announce = || {
+            tracing::info!(
+                generation,
+                index = meta.last_log_id.map_or(0, |id| id.index),
+                pages = completed.pages_written,
+                bytes = completed.bytes_written,
+                rewritten = completed.rewritten,
+                "completed a checkpoint"
+            );
+            // A node that is stopping can exit right after this call.
+            self.shared.notify_checkpoint(meta.clone(), generation, work)
+        };
         if self.run_unless_superseded(installs_finished, announce).is_none() {
             return self.newest().await.map(Ok);
         }
-        if self.has_lost_files().await? {
+        if has_lost_files {
             // A purge would fail on the missing file, and stop the node.
             self.log.gate().close();
         } else if let Some(position) = fallback.and_then(|fallback| fallback.meta.last_log_id) {
             // Purges end at the fallback, because a power failure can destroy the entire active directory.
             self.log.gate().advance(position);
         }
-        let generation = completed.generation;
-        tracing::info!(
-            generation,
-            index = meta.last_log_id.map_or(0, |id| id.index),
-            pages = completed.pages_written,
-            bytes = completed.bytes_written,
-            rewritten = completed.rewritten,
-            "completed a checkpoint"
-        );
         Ok(Ok(Snapshot { meta, snapshot: SnapshotHandle::Checkpoint { generation } }))
     }
 
