@@ -17,6 +17,7 @@ import * as grpc from '@grpc/grpc-js';
 import * as protoLoader from '@grpc/proto-loader';
 import type { FollowRequest } from './generated/berth/v1/FollowRequest';
 import type { FollowResponse__Output } from './generated/berth/v1/FollowResponse';
+import type { LookupResponse__Output } from './generated/berth/v1/LookupResponse';
 import type { LookupResult__Output } from './generated/berth/v1/LookupResult';
 import type { ProtoGrpcType } from './generated/follow_service';
 
@@ -25,7 +26,7 @@ const SERVICE_CONFIG = {
   loadBalancingConfig: [{ round_robin: {} }],
   methodConfig: [
     {
-      name: [{ service: 'berth.v1.FollowService' }],
+      name: [{ service: 'berth.v1.FollowService' }, { service: 'berth.v1.LookupService' }],
       retryPolicy: {
         maxAttempts: 5,
         initialBackoff: '0.05s',
@@ -50,6 +51,17 @@ const DEADLINE_MS = 30_000;
 // A node waits up to four seconds for Azure.
 const ATTEMPT_MS = 6000;
 const TEMPORARY_CODES = [grpc.status.UNAVAILABLE, grpc.status.DEADLINE_EXCEEDED, grpc.status.RESOURCE_EXHAUSTED];
+// These reasons come with UNAVAILABLE, but from a node that has a quorum.
+const DEVICE_REASONS = ['DEVICE_ENROLLING', 'DEVICE_UNVERIFIED'];
+// An election, or a retry at another node, takes less than this.
+const OUTAGE_AFTER_MS = 3000;
+// Failures that are further apart belong to different outages.
+const OUTAGE_GAP_MS = 10_000;
+const OUTAGE_ATTEMPT_MS = 1000;
+const PROBE_EVERY_MS = 2000;
+
+/** A step from a local lookup has only `call`. */
+type Step = Partial<FollowResponse__Output>;
 
 /** An operation throws this for error 404001: the hub does not have the device, and the call did not run. */
 export class DeviceNotFound extends Error {
@@ -68,6 +80,50 @@ export class TryLater extends Error {}
 async function wait(ms: number, deadline: number, cause: string): Promise<void> {
   if (performance.now() + ms >= deadline) throw new TryLater(`${cause}; try again later`);
   await sleep(ms);
+}
+
+/** Makes one attempt of a call. */
+function attempt<T>(
+  timeoutMs: number,
+  send: (metadata: grpc.Metadata, options: grpc.CallOptions, callback: grpc.requestCallback<T>) => void,
+): Promise<T> {
+  const metadata = new grpc.Metadata({ waitForReady: true });
+  const options = { deadline: Date.now() + Math.ceil(timeoutMs) };
+  return new Promise((resolve, reject) => {
+    send(metadata, options, (error, response) => (error ? reject(error) : resolve(response!)));
+  });
+}
+
+/** Returns true if the error may mean that the cluster has no quorum. */
+function isUnanswered(error: grpc.ServiceError): boolean {
+  if (error.code !== grpc.status.UNAVAILABLE && error.code !== grpc.status.DEADLINE_EXCEEDED) return false;
+  const details = error.metadata.get('grpc-status-details-bin').join();
+  return !DEVICE_REASONS.some((reason) => details.includes(reason));
+}
+
+/** Tracks how long every Follow has failed. One failure proves nothing, because its node may be isolated. */
+class Outage {
+  private firstFailure = 0;
+  private lastFailure = -Infinity;
+  private lastProbe = -Infinity;
+
+  record(hasFailed: boolean): void {
+    const now = performance.now();
+    if (now - this.lastFailure > OUTAGE_GAP_MS) this.firstFailure = now;
+    this.lastFailure = hasFailed ? now : -Infinity;
+  }
+
+  isActive(): boolean {
+    const isRecent = performance.now() - this.lastFailure <= OUTAGE_GAP_MS;
+    return isRecent && this.lastFailure - this.firstFailure >= OUTAGE_AFTER_MS;
+  }
+
+  /** Returns true if this caller should test whether the outage has ended. */
+  takeProbe(): boolean {
+    if (performance.now() - this.lastProbe < PROBE_EVERY_MS) return false;
+    this.lastProbe = performance.now();
+    return true;
+  }
 }
 
 /**
@@ -125,18 +181,21 @@ function channelSecurity(): [grpc.ChannelCredentials, grpc.ChannelOptions] {
   return [credentials, { 'grpc.ssl_target_name_override': name, 'grpc.default_authority': name }];
 }
 
-/** Asks Berth before each call to a hub. It caches nothing, because devices move. */
+/** Asks Berth before each call to a hub. It caches nothing, because devices move. Share one in a process. */
 export class Devices {
-  private readonly stub;
+  private readonly stubs;
+  private readonly outage = new Outage();
 
   constructor(endpoints: string[], protoFolder: string) {
     const options = { keepCase: true, longs: String, enums: String, oneofs: true, defaults: true };
     const read = protoLoader.loadSync('berth/v1/follow_service.proto', { ...options, includeDirs: [protoFolder] });
     const { berth } = grpc.loadPackageDefinition(read) as unknown as ProtoGrpcType;
     const [credentials, tlsOptions] = channelSecurity();
-    this.stub = channelTarget(endpoints).then(
-      (target) => new berth.v1.FollowService(target, credentials, { ...CHANNEL_OPTIONS, ...tlsOptions }),
-    );
+    const channelOptions = { ...CHANNEL_OPTIONS, ...tlsOptions };
+    this.stubs = channelTarget(endpoints).then((target) => ({
+      steps: new berth.v1.FollowService(target, credentials, channelOptions),
+      lookups: new berth.v1.LookupService(target, credentials, channelOptions),
+    }));
   }
 
   /** Returns the device's hub and epoch. Rejects with a grpc.ServiceError if it has no hub. */
@@ -148,19 +207,26 @@ export class Devices {
   /**
    * Runs an operation at the device's hub, and follows the device if it moves.
    * DeviceNotFound and DeviceOffline are final. Any other error of the operation passes through.
+   * `allowStale` keeps reads and methods working without a quorum. Never set it for a write.
    */
-  async withDevice<T>(deviceId: string, operation: (hub: string) => Promise<T>, timeoutMs = DEADLINE_MS): Promise<T> {
+  async withDevice<T>(
+    deviceId: string,
+    operation: (hub: string) => Promise<T>,
+    timeoutMs = DEADLINE_MS,
+    { allowStale = false } = {},
+  ): Promise<T> {
     const deadline = performance.now() + timeoutMs;
     let request: FollowRequest = { device_id: deviceId };
     let failure: Error | undefined;
     for (;;) {
-      const step = await this.ask(request, deadline);
+      const step = await this.ask(request, deadline, allowStale);
       request = { device_id: deviceId, token: step.token };
       if (step.call) {
         try {
           return await operation(step.call.hub);
         } catch (error) {
           if (!(error instanceof DeviceNotFound || error instanceof DeviceOffline)) throw error;
+          if (!step.token) throw new TryLater(`${deviceId}: Berth cannot confirm the hub; try again later`);
           failure = error;
           request.observation = error.observation;
         }
@@ -175,25 +241,52 @@ export class Devices {
   }
 
   async close() {
-    (await this.stub).close();
+    for (const stub of Object.values(await this.stubs)) stub.close();
   }
 
   /** Repeats a request until Berth gives an answer or a final error. */
-  private async ask(request: FollowRequest, deadline: number): Promise<FollowResponse__Output> {
-    const stub = await this.stub;
+  private async ask(request: FollowRequest, deadline: number, allowStale = false): Promise<Step> {
     for (;;) {
-      const metadata = new grpc.Metadata({ waitForReady: true });
-      const options = { deadline: Date.now() + Math.ceil(Math.min(ATTEMPT_MS, deadline - performance.now())) };
+      const timeoutMs = Math.min(ATTEMPT_MS, deadline - performance.now());
       try {
-        return await new Promise((resolve, reject) => {
-          stub.Follow(request, metadata, options, (error, step) => (error ? reject(error) : resolve(step!)));
-        });
+        if (allowStale && this.outage.isActive()) {
+          return await this.askInOutage(request, Math.min(OUTAGE_ATTEMPT_MS, timeoutMs / 2));
+        }
+        return await this.follow(request, timeoutMs);
       } catch (error) {
         const { code, message } = error as grpc.ServiceError;
         if (!TEMPORARY_CODES.includes(code)) throw error;
         await wait(1000, deadline, message);
       }
     }
+  }
+
+  private async follow(request: FollowRequest, timeoutMs: number): Promise<Step> {
+    const { steps } = await this.stubs;
+    try {
+      const step = await attempt<Step>(timeoutMs, (...rest) => steps.Follow(request, ...rest));
+      this.outage.record(false);
+      return step;
+    } catch (error) {
+      this.outage.record(isUnanswered(error as grpc.ServiceError));
+      throw error;
+    }
+  }
+
+  /** Returns the hub that one node has stored, unless a probe ends the outage. */
+  private async askInOutage(request: FollowRequest, timeoutMs: number): Promise<Step> {
+    if (this.outage.takeProbe()) {
+      try {
+        return await this.follow(request, timeoutMs);
+      } catch (error) {
+        if (!this.outage.isActive()) throw error;
+      }
+    }
+    const { lookups } = await this.stubs;
+    const local = { device_id: request.device_id, consistency: { local: {} } };
+    const { found } = await attempt<LookupResponse__Output>(timeoutMs, (...rest) => lookups.Lookup(local, ...rest));
+    if (!found) throw new TryLater(`${request.device_id}: Berth has no quorum and knows no hub; try again later`);
+    return { call: found };
   }
 }
 

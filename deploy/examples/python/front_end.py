@@ -9,6 +9,7 @@ BERTH_TOKEN_FILE or BERTH_TOKEN.
 """
 
 import json
+import math
 import os
 import socket
 import sys
@@ -21,13 +22,14 @@ import grpc
 from berth.v1 import follow_service_pb2 as follow
 from berth.v1 import lookup_service_pb2 as lookup
 from berth.v1.follow_service_pb2_grpc import FollowServiceStub
+from berth.v1.lookup_service_pb2_grpc import LookupServiceStub
 
 # Any node serves any call. The retries skip an unavailable node and wait for an election.
 SERVICE_CONFIG = {
     "loadBalancingConfig": [{"round_robin": {}}],
     "methodConfig": [
         {
-            "name": [{"service": "berth.v1.FollowService"}],
+            "name": [{"service": "berth.v1.FollowService"}, {"service": "berth.v1.LookupService"}],
             "retryPolicy": {
                 "maxAttempts": 5,
                 "initialBackoff": "0.05s",
@@ -54,6 +56,14 @@ DEADLINE_SECONDS = 30
 # A node waits up to four seconds for Azure.
 ATTEMPT_SECONDS = 6
 TEMPORARY_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.RESOURCE_EXHAUSTED)
+# These reasons come with UNAVAILABLE, but from a node that has a quorum.
+DEVICE_REASONS = (b"DEVICE_ENROLLING", b"DEVICE_UNVERIFIED")
+# An election, or a retry at another node, takes less than this.
+OUTAGE_AFTER_SECONDS = 3
+# Failures that are further apart belong to different outages.
+OUTAGE_GAP_SECONDS = 10
+OUTAGE_ATTEMPT_SECONDS = 1
+PROBE_EVERY_SECONDS = 2
 
 T = TypeVar("T")
 
@@ -79,6 +89,40 @@ def wait(seconds: float, deadline: float, cause: str) -> None:
     if time.monotonic() + seconds >= deadline:
         raise TryLater(f"{cause}; try again later")
     time.sleep(seconds)
+
+
+def is_unanswered(error: grpc.RpcError) -> bool:
+    """Returns true if the error may mean that the cluster has no quorum."""
+    if error.code() not in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED):
+        return False
+    details = dict(error.trailing_metadata() or ()).get("grpc-status-details-bin", b"")
+    return not any(reason in details for reason in DEVICE_REASONS)
+
+
+class Outage:
+    """Tracks how long every Follow has failed. One failure proves nothing, because its node may be isolated."""
+
+    def __init__(self) -> None:
+        self._first_failure = 0.0
+        self._last_failure = -math.inf
+        self._last_probe = -math.inf
+
+    def record(self, has_failed: bool) -> None:
+        now = time.monotonic()
+        if now - self._last_failure > OUTAGE_GAP_SECONDS:
+            self._first_failure = now
+        self._last_failure = now if has_failed else -math.inf
+
+    def is_active(self) -> bool:
+        is_recent = time.monotonic() - self._last_failure <= OUTAGE_GAP_SECONDS
+        return is_recent and self._last_failure - self._first_failure >= OUTAGE_AFTER_SECONDS
+
+    def take_probe(self) -> bool:
+        """Returns true if this caller should test whether the outage has ended."""
+        if time.monotonic() - self._last_probe < PROBE_EVERY_SECONDS:
+            return False
+        self._last_probe = time.monotonic()
+        return True
 
 
 def channel_target(endpoints):
@@ -138,29 +182,41 @@ def open_channel(target: str, options: list[tuple[str, str | int]]) -> grpc.Chan
 
 
 class Devices:
-    """Asks Berth before each call to a hub. It caches nothing, because devices move."""
+    """Asks Berth before each call to a hub. It caches nothing, because devices move. Share one in a process."""
 
     def __init__(self, endpoints: list[str]) -> None:
-        self._stub = FollowServiceStub(open_channel(channel_target(endpoints), CHANNEL_OPTIONS))
+        channel = open_channel(channel_target(endpoints), CHANNEL_OPTIONS)
+        self._stub = FollowServiceStub(channel)
+        self._lookups = LookupServiceStub(channel)
+        self._outage = Outage()
 
     def hub_of(self, device_id: str) -> lookup.LookupResult:
         """Returns the device's hub and epoch. Raises grpc.RpcError if it has no hub."""
         return self._ask(follow.FollowRequest(device_id=device_id), time.monotonic() + DEADLINE_SECONDS).call
 
-    def with_device(self, device_id: str, operation: Callable[[str], T], timeout: float = DEADLINE_SECONDS) -> T:
+    def with_device(
+        self,
+        device_id: str,
+        operation: Callable[[str], T],
+        timeout: float = DEADLINE_SECONDS,
+        allow_stale: bool = False,
+    ) -> T:
         """Runs `operation(hub)` at the device's hub, and follows the device if it moves.
 
         DeviceNotFound and DeviceOffline are final. Any other error of the operation passes through.
+        `allow_stale` keeps reads and methods working without a quorum. Never set it for a write.
         """
         deadline = time.monotonic() + timeout
         request = follow.FollowRequest(device_id=device_id)
         while True:
-            step = self._ask(request, deadline)
+            step = self._ask(request, deadline, allow_stale)
             request = follow.FollowRequest(device_id=device_id, token=step.token)
             if step.HasField("call"):
                 try:
                     return operation(step.call.hub)
                 except (DeviceNotFound, DeviceOffline) as error:
+                    if not step.token:
+                        raise TryLater(f"{device_id}: Berth cannot confirm the hub; try again later") from error
                     failure = error
                     request.observation = error.observation
             elif step.wait_ms:
@@ -170,16 +226,41 @@ class Devices:
             else:
                 raise failure
 
-    def _ask(self, request: follow.FollowRequest, deadline: float) -> follow.FollowResponse:
+    def _ask(self, request: follow.FollowRequest, deadline: float, allow_stale: bool = False) -> follow.FollowResponse:
         """Repeats a request until Berth gives an answer or a final error."""
         while True:
             timeout = min(ATTEMPT_SECONDS, deadline - time.monotonic())
             try:
-                return self._stub.Follow(request, timeout=timeout, wait_for_ready=True)
+                if allow_stale and self._outage.is_active():
+                    return self._ask_in_outage(request, min(OUTAGE_ATTEMPT_SECONDS, timeout / 2))
+                return self._follow(request, timeout)
             except grpc.RpcError as error:
                 if error.code() not in TEMPORARY_CODES:
                     raise
                 wait(1, deadline, f"{error.code().name}: {error.details()}")
+
+    def _follow(self, request: follow.FollowRequest, timeout: float) -> follow.FollowResponse:
+        try:
+            step = self._stub.Follow(request, timeout=timeout, wait_for_ready=True)
+        except grpc.RpcError as error:
+            self._outage.record(has_failed=is_unanswered(error))
+            raise
+        self._outage.record(has_failed=False)
+        return step
+
+    def _ask_in_outage(self, request: follow.FollowRequest, timeout: float) -> follow.FollowResponse:
+        """Returns the hub that one node has stored, as a step without a token, unless a probe ends the outage."""
+        if self._outage.take_probe():
+            try:
+                return self._follow(request, timeout)
+            except grpc.RpcError:
+                if not self._outage.is_active():
+                    raise
+        local = lookup.LookupRequest(device_id=request.device_id, consistency={"local": {}})
+        response = self._lookups.Lookup(local, timeout=timeout, wait_for_ready=True)
+        if not response.HasField("found"):
+            raise TryLater(f"{request.device_id}: Berth has no quorum and knows no hub; try again later")
+        return follow.FollowResponse(call=response.found)
 
 
 if __name__ == "__main__":
