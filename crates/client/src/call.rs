@@ -174,7 +174,9 @@ impl Client {
         let mut backoff = Backoff::new(options.backoff_first, options.backoff_max);
         let mut attempt_timeout = options.attempt_timeout;
         self.choose_cluster().await.map_err(CallError::Failed)?;
-        let mut node = self.select_node(kind, kind.needs_leader());
+        // Only the first attempt prefers a survivor, because its state may be too old.
+        let survivor = if request.is_weak { self.nodes.survivor() } else { None };
+        let mut node = survivor.unwrap_or_else(|| self.select_node(kind, kind.needs_leader()));
         loop {
             let time_left = remaining();
             if time_left.is_zero() {
@@ -192,7 +194,7 @@ impl Client {
                 }
                 _ => self.attempt(&node, request, time_left).await,
             };
-            let failure = match response.and_then(|response| self.finish(kind, response, &node)) {
+            let failure = match response.and_then(|response| self.finish(kind, request, response, &node)) {
                 Ok(response) => return Ok((response, node)),
                 Err(failure) => failure,
             };
@@ -247,6 +249,7 @@ impl Client {
     fn finish(
         &self,
         kind: CallKind<'_>,
+        request: &Request,
         response: tonic::Response<AnyResponse>,
         node: &Arc<Node>,
     ) -> Result<AnyResponse, AttemptError> {
@@ -255,6 +258,9 @@ impl Client {
             self.accept_response(response.header(), node).map_err(AttemptError::rejected)?;
         }
         node.record_success();
+        if matches!(kind, CallKind::Lookup) && !request.is_weak {
+            node.record_quorum();
+        }
         if kind.needs_leader() && !self.observe_forwarding(node, &metadata) {
             self.nodes.set_leader(node);
         }

@@ -5,6 +5,7 @@ mod merge;
 use std::sync::Arc;
 
 use berth_proto::convert::NO_READ_THROUGH_KEY;
+use berth_proto::method::Kind;
 use berth_proto::v1;
 use berth_proto::v1::lookup_service_client::LookupServiceClient;
 use tokio::sync::mpsc;
@@ -88,7 +89,9 @@ impl Client {
         let ids = request.device_ids.len();
         let is_packed = !request.packed_device_ids.is_empty();
         let is_linearizable = is_linearizable(request.consistency.as_ref());
-        let response = self.start(request).await?;
+        let mut request = Request::new(request);
+        request.is_weak = !is_linearizable;
+        let response = self.dispatch(Kind::Lookup, request).await?;
         let may_read_through = !response.metadata.contains_key(NO_READ_THROUGH_KEY);
         let response: v1::BatchLookupResponse = response.downcast()?;
         let rows = response.hub_numbers.len();

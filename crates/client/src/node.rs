@@ -22,6 +22,8 @@ pub(crate) const NODES_MAX: usize = 32;
 const LOST_HEDGES_MAX: u32 = 3;
 /// Keeps the quorum breaker's cooldown short. Callers are waiting, and an election takes about a second.
 const QUORUM_DOUBLINGS_MAX: u32 = 1;
+/// How long a report of no quorum shows that a node is alive. It exceeds the cooldowns of both breakers.
+const SURVIVOR_TTL: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct Node {
@@ -36,6 +38,8 @@ pub(crate) struct Node {
     /// Opens when the node reports that it has no quorum. A node that is partitioned from its peers still
     /// responds quickly, so `breaker` would not open.
     quorum: Breaker,
+    /// When the node last reported no quorum. Unlike `quorum`, it outlasts the success of a weak lookup.
+    no_quorum_at: Mutex<Option<Instant>>,
     /// Consecutive hedged lookups in which the second node responded first.
     lost_hedges: AtomicU32,
     /// Reported by the cluster instead of configured. Removed when the cluster stops listing it.
@@ -96,6 +100,7 @@ impl Node {
             in_flight: AtomicUsize::new(0),
             breaker: Breaker::default(),
             quorum: Breaker::new(QUORUM_DOUBLINGS_MAX),
+            no_quorum_at: Mutex::default(),
             lost_hedges: AtomicU32::new(0),
             is_discovered,
             cluster: Mutex::default(),
@@ -157,7 +162,10 @@ impl Node {
             *self.cluster.lock() = None;
         }
         match attempt.reason {
-            ApiError::NoQuorum { .. } => self.quorum.record_failure(now),
+            ApiError::NoQuorum { .. } => {
+                self.quorum.record_failure(now);
+                *self.no_quorum_at.lock() = Some(now);
+            }
             // Also avoid a node that is starting or stopping.
             ApiError::NotServing { .. } => self.breaker.record_failure(now),
             _ if attempt.unreachable => self.breaker.record_failure(now),
@@ -172,6 +180,10 @@ impl Node {
         if self.lost_hedges.load(Ordering::Relaxed) > 0 {
             self.lost_hedges.store(0, Ordering::Relaxed);
         }
+    }
+
+    pub(crate) fn record_quorum(&self) {
+        *self.no_quorum_at.lock() = None;
     }
 
     pub(crate) fn set_cluster(&self, cluster: Uuid) {
@@ -275,6 +287,25 @@ impl NodePool {
         let candidate = |i: usize| &known[(cursor.wrapping_add(i)) % known.len()];
         let healthy = (0..known.len()).map(candidate).find(|node| node.admits_call(now));
         Arc::clone(healthy.unwrap_or_else(|| candidate(0)))
+    }
+
+    /// Returns a node that answers but has no quorum, unless a healthy node answers too.
+    ///
+    /// Weak lookups go there during an outage, and leave the probes of dead nodes to other calls.
+    pub(crate) fn survivor(&self) -> Option<Arc<Node>> {
+        let known = self.known.read();
+        let mut survivors = Vec::new();
+        for node in known.iter() {
+            let reported_at = *node.no_quorum_at.lock();
+            match reported_at {
+                Some(at) if at.elapsed() < SURVIVOR_TTL => survivors.push((node, at)),
+                _ if node.has_succeeded() => return None,
+                _ => {}
+            }
+        }
+        // A restarted node also reports no quorum, but it refuses weak lookups.
+        let (node, _) = survivors.into_iter().max_by_key(|(node, at)| (node.breaker.has_succeeded(), *at))?;
+        Some(Arc::clone(node))
     }
 
     pub(crate) fn all_lack_quorum(&self, now: Instant) -> bool {
@@ -447,6 +478,30 @@ mod tests {
             nodes.other_than(&nodes.find("127.0.0.1:2").unwrap()).map(|node| node.address.clone()),
             None
         );
+    }
+
+    fn report_no_quorum(node: &Node) {
+        let attempt = AttemptError::rejected(ApiError::NoQuorum { cause: String::new() });
+        node.record_failure(&attempt, node.begin_call(Duration::ZERO), Duration::ZERO);
+    }
+
+    #[tokio::test]
+    async fn node_is_the_survivor_until_it_has_a_quorum() {
+        let nodes = pool(&["127.0.0.1:1", "127.0.0.1:2"]).unwrap();
+        let alive = &nodes.configured[0];
+        report_no_quorum(alive);
+        alive.record_success();
+        assert_eq!(nodes.survivor().unwrap().address, alive.address);
+        alive.record_quorum();
+        assert!(nodes.survivor().is_none());
+    }
+
+    #[tokio::test]
+    async fn isolated_node_is_no_survivor_beside_a_healthy_one() {
+        let nodes = pool(&["127.0.0.1:1", "127.0.0.1:2"]).unwrap();
+        report_no_quorum(&nodes.configured[0]);
+        nodes.configured[1].record_success();
+        assert!(nodes.survivor().is_none());
     }
 
     fn discover(nodes: &NodePool, address: &str) -> Arc<Node> {

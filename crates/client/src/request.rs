@@ -36,6 +36,8 @@ pub(crate) struct Request {
     pub(crate) may_stall: bool,
     /// False if a second copy of a slow read would cost a node too much.
     pub(crate) may_hedge: bool,
+    /// True for a lookup that a node can answer without a quorum.
+    pub(crate) is_weak: bool,
     /// How recently a node must have named the chosen cluster to get this request. It is `None` if every answer names
     /// its cluster, and the call changes nothing.
     pub(crate) trust: Option<Duration>,
@@ -111,6 +113,7 @@ impl Request {
             if_superseded,
             may_stall: false,
             may_hedge: true,
+            is_weak: false,
             trust,
             last_heard: LastHeard::default(),
             payload,
@@ -134,6 +137,7 @@ impl Request {
             if_superseded: IfSuperseded::Return,
             may_stall: false,
             may_hedge: true,
+            is_weak: false,
             trust: Some(TRUST),
             last_heard: LastHeard::default(),
             payload: Payload::Stream(open),

@@ -162,3 +162,25 @@ async fn abandoned_calls_detect_an_outage() {
     }
     panic!("no call got a fallback");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn weak_lookups_go_straight_to_the_surviving_node() {
+    let mut bed = TestBed::start(3).await;
+    bed.directory.put("d-1", Some("hub-1"));
+    bed.directory.set_quorum(false);
+    for link in &mut bed.links[1..] {
+        link.cut().await;
+    }
+    let client = bed.client(berth_client::Options { attempts_max: 1, ..Default::default() });
+    let request = berth_client::v1::BatchLookupRequest {
+        device_ids: vec!["d-1".to_owned()],
+        consistency: berth_client::local(),
+        ..Default::default()
+    };
+    for _ in 0..10 {
+        for _ in &bed.nodes {
+            client.lookup("d-1", None).await.unwrap_err();
+        }
+        client.batch_lookup(request.clone()).await.unwrap();
+    }
+}
