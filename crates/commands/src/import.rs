@@ -12,6 +12,7 @@ mod source;
 mod state;
 mod summary;
 mod tag_scan;
+mod unscoped;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -38,6 +39,7 @@ use compare::Comparison;
 use source::ImportSource;
 use state::{BAD_LINES_LISTED_MAX, ImportState};
 pub use summary::ImportSummary;
+use unscoped::UnscopedRows;
 
 /// Maximum number of parsed chunks waiting to be sent.
 const CHUNKS_AHEAD: usize = 4;
@@ -274,6 +276,7 @@ async fn run_import(
     }
     source.set_cluster(status.feature_level, &hubs);
     let comparison = &Mutex::new(Comparison::new(&start.default_hub, source.is_from_azure));
+    let unscoped = &Mutex::new(UnscopedRows::new(&client, &start).await);
     let writes = writes.filter(|_| !args.dry_run);
     for revision in args.written.iter().cloned().flatten().take(WRITTEN_MAX).filter(|revision| *revision > 0)
     {
@@ -282,7 +285,7 @@ async fn run_import(
     let reader = ChunkReader::new(source, args, Arc::clone(&tracker));
     let (sender, parsed) = mpsc::channel(CHUNKS_AHEAD);
     let (completed, chunks) = mpsc::channel(1);
-    let forwarding = Box::pin(unless_stopped(stop, forward(parsed, completed), ()));
+    let forwarding = Box::pin(unless_stopped(stop, forward(parsed, completed, unscoped), ()));
     let (bad_line_sender, mut bad_lines) = mpsc::channel(BAD_LINES_AHEAD);
     let reading = tokio::task::spawn_blocking(move || {
         // The receiver is dropped only when the command ends.
@@ -330,7 +333,8 @@ async fn run_import(
     .await;
     progress.finish();
     let mut effects = comparison.lock().losses();
-    if matches!(result, Ok((Ok(_), _))) {
+    if let Ok((Ok(totals), _)) = &result {
+        effects.extend(unscoped.lock().advice(totals.created));
         let after = if args.dry_run { Ok(Vec::new()) } else { read_hubs(&client).await };
         match after {
             Ok(after) => effects.extend(comparison.lock().full_hubs(&hubs, &after)),
@@ -419,8 +423,13 @@ async fn read_hubs(client: &Client) -> Result<Vec<v1::Usage>, Error> {
 }
 
 /// Passes chunks on. Dropping the future ends the import's input, even while the reader is blocked.
-async fn forward(mut input: mpsc::Receiver<v1::ImportChunk>, output: mpsc::Sender<v1::ImportChunk>) {
+async fn forward(
+    mut input: mpsc::Receiver<v1::ImportChunk>,
+    output: mpsc::Sender<v1::ImportChunk>,
+    unscoped: &Mutex<UnscopedRows>,
+) {
     while let Some(chunk) = input.recv().await {
+        unscoped.lock().count(&chunk);
         if output.send(chunk).await.is_err() {
             break;
         }

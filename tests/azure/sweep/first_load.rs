@@ -1,5 +1,7 @@
 //! A sweep adds unknown devices from its pages, and asks DPS whenever the pages leave a doubt.
 
+mod imported;
+
 use std::time::Duration;
 
 use berth_azure::IfMatch;

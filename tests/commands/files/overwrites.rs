@@ -200,3 +200,32 @@ fn older_list_of_dps_names_the_devices_that_it_moves() {
     import(&bed, &file, "--scope 0ne1", &["1 device (`d0`), which reverses any move"]);
     import(&bed, &file, "--scope 0ne1", &[]);
 }
+
+fn bed_with_dps(scopes: &[&str]) -> TestBed {
+    let bed = bed_with_devices(1);
+    for scope in scopes {
+        let topology = format!(
+            "[[scopes]]\nname = '{scope}'\nservice_host = '{scope}.azure-devices-provisioning.net'\n\
+             linked_hubs = ['h2.example']\n"
+        );
+        run(&bed, &format!("apply -f {}", bed.file("scope.toml", &topology)));
+    }
+    bed
+}
+
+#[test]
+fn sweep_is_advised_only_for_new_devices_without_a_scope_on_linked_hubs() {
+    let bed = bed_with_dps(&["0ne1"]);
+    let file = bed.file("new.csv", "device_id,hub,scope\na,h2.example,\nb,h2.example,0ne1\nc,h1.example,\n");
+    let summary = import(&bed, &file, "", &["creates 1 device without a scope"]);
+    assert!(summary["warnings"].to_string().contains("`berth reconcile sweep --scope 0ne1`"), "{summary}");
+    import(&bed, &file, "", &[]);
+}
+
+#[test]
+fn whole_sweep_is_advised_if_two_scopes_share_the_hub() {
+    let bed = bed_with_dps(&["0ne1", "0ne2"]);
+    let file = bed.file("new.txt", "new-1\nnew-2\n");
+    let summary = import(&bed, &file, "--hub h2.example", &["creates 2 devices without a scope"]);
+    assert!(summary["warnings"].to_string().contains("`berth reconcile sweep`"), "{summary}");
+}

@@ -54,6 +54,7 @@ impl SweepRun {
                     // After a restore, no migration may know of this marker.
                     self.term.azure.markers.add(hub.no, &row.device);
                 }
+                self.unscoped.lock().defer(hub.no, &row);
                 let is_deferred = mapping.is_none() && self.unknown.lock().defer(hub.no, &row);
                 if !is_deferred {
                     progress.suspects.extend(compare_identity(hub.no, &row, mapping.as_ref()));
@@ -119,7 +120,11 @@ impl SweepRun {
                     (Some(suspect), Some(state)) if !row.is_disabled => {
                         self.queue(&snapshot, scope, state, suspect, progress)
                     }
-                    (Some(suspect), _) => progress.suspects.push(suspect),
+                    (Some(suspect), _) => {
+                        if !self.defer_scope(snapshot.topology(), scope, &row, mapping.as_ref()) {
+                            progress.suspects.push(suspect);
+                        }
+                    }
                     (None, None) if mapping.is_none() => {
                         let mut unknown = self.unknown.lock();
                         match unknown.take_rival(scope.no, &row.device) {

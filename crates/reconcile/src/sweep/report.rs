@@ -181,6 +181,8 @@ pub struct SweepOptions {
     pub scope: Option<ScopeNo>,
     /// Only this hub.
     pub hub: Option<HubNo>,
+    /// The listings may give imported devices their scope. An unused enrollment misleads them, so only an operator sets this.
+    pub infers_scopes: bool,
     /// Lets a retry find the sweep that the first attempt started.
     pub request_id: Option<RequestId>,
 }

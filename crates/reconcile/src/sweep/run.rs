@@ -56,6 +56,8 @@ pub(super) struct SweepRun {
     verified: Mutex<HashSet<u64>>,
     forecast: Mutex<Forecast>,
     pub(super) unknown: Mutex<UnknownEnrollments>,
+    /// The enrollments of imported devices that wait for their scope.
+    pub(super) unscoped: Mutex<UnknownEnrollments>,
     /// The targets whose listings have ended, and have no known gap.
     pub(super) complete: Mutex<BTreeSet<SweepTarget>>,
 }
@@ -87,6 +89,7 @@ pub(crate) async fn run_sweep(
         verified: Mutex::default(),
         forecast: Mutex::new(Forecast::new(&plan)),
         unknown: Mutex::default(),
+        unscoped: Mutex::default(),
         complete: Mutex::default(),
     };
     // Put the first estimate into the report.
@@ -110,8 +113,8 @@ pub(crate) async fn run_sweep(
         run.store_baselines().await;
     }
     // A sweep that ends early can have millions of enrollments to free.
-    let unknown = run.unknown.into_inner();
-    tokio::task::spawn_blocking(move || drop(unknown));
+    let enrollments = [run.unknown, run.unscoped];
+    tokio::task::spawn_blocking(move || drop(enrollments));
     let now_ms = leader.term.clock.now_ms();
     control.update_report(|report| {
         let state = match result {
@@ -173,7 +176,8 @@ impl SweepRun {
                 self.sweep_group(group).await?;
             }
         }
-        self.add_unknown().await
+        self.add_unknown().await?;
+        self.add_scopes().await
     }
 
     /// Lists a group concurrently. A target that exceeds the memory limit is listed again on its own.

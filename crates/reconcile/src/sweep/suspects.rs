@@ -43,6 +43,16 @@ impl SweepRun {
     }
 
     async fn verify_suspect(&self, suspect: Suspect) -> Result<(), SweepError> {
+        // The listings leave a doubt about this device, and the checks below depend on its scope.
+        let deferred = self.unscoped.lock().scope_suspect(suspect.device());
+        if let Some(deferred) = deferred {
+            Box::pin(self.check_suspect(deferred)).await?;
+            self.unscoped.lock().remove(suspect.device());
+        }
+        self.check_suspect(suspect).await
+    }
+
+    async fn check_suspect(&self, suspect: Suspect) -> Result<(), SweepError> {
         let snapshot = self.term.directory.newest();
         let mapping = snapshot.device(suspect.device()).map_err(damaged)?;
         if self.is_known(&snapshot, &suspect, mapping.as_ref()).await {

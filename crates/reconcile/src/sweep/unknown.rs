@@ -2,17 +2,21 @@
 //!
 //! A page of enrollments does not say where a device has registered. The sweep therefore keeps these enrollments until
 //! it has listed the hubs. It adds a device if the listings leave only one hub, and asks DPS about the others.
+//!
+//! An operator's sweep finds the scopes of imported devices in the same way.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
-use berth_core::{Assign, DeviceId, HubNo, RegistrationId, Scope, ScopeNo, Topology};
+use berth_core::{
+    Assign, DeviceId, EvidenceSource, HubNo, Mapping, RegistrationId, Scope, ScopeNo, Status, Topology,
+};
 use berth_store::machine::Snapshot;
 
 use super::compare::Suspect;
 use super::report::{SweepPhase, SweepTarget};
-use super::run::{SweepError, SweepRun};
+use super::run::{Occasion, SweepError, SweepRun};
 use crate::azure::listing::{EnrollmentRow, IdentityRow};
 use crate::ids::UNKNOWN_IDS_MAX;
 
@@ -32,7 +36,7 @@ struct UnknownEnrollment {
     listed_at: Option<HubNo>,
 }
 
-/// The individual enrollments whose devices are not in the directory.
+/// The individual enrollments whose devices are not in the directory, or have no scope there.
 #[derive(Default)]
 pub(super) struct UnknownEnrollments {
     devices: BTreeMap<DeviceId, UnknownEnrollment>,
@@ -100,6 +104,16 @@ impl UnknownEnrollments {
         self.devices.get(device).filter(|enrollment| enrollment.scope == scope)?.registration.clone()
     }
 
+    /// Returns the suspect that asks DPS whether a mapped device uses its enrollment.
+    pub(super) fn scope_suspect(&self, device: &DeviceId) -> Option<Suspect> {
+        let enrollment = self.devices.get(device)?;
+        Some(Suspect::OtherScope(device.clone(), enrollment.registration.clone()?, enrollment.scope, None))
+    }
+
+    pub(super) fn remove(&mut self, device: &DeviceId) {
+        self.devices.remove(device);
+    }
+
     fn first_batch(&self) -> Vec<(DeviceId, UnknownEnrollment)> {
         let first = self.devices.iter().take(BATCH_DEVICES);
         first.map(|(device, enrollment)| (device.clone(), enrollment.clone())).collect()
@@ -138,6 +152,68 @@ impl SweepRun {
         }
     }
 
+    /// Keeps the enrollment of an imported device until the hubs are listed. Returns false if DPS must decide now.
+    pub(super) fn defer_scope(
+        &self,
+        topology: &Topology,
+        scope: &Scope,
+        row: &EnrollmentRow,
+        mapping: Option<&Mapping>,
+    ) -> bool {
+        let Occasion::Requested(options) = &self.occasion else { return false };
+        if !options.infers_scopes || row.is_disabled || !mapping.is_some_and(may_infer_scope) {
+            return false;
+        }
+        let mut unscoped = self.unscoped.lock();
+        if unscoped.contains(&row.device) {
+            return false;
+        }
+        unscoped.insert(topology, scope, row);
+        // A full list ignores the row.
+        unscoped.contains(&row.device)
+    }
+
+    /// Stores or verifies each deferred scope. Call this after the last listing.
+    pub(super) async fn add_scopes(&self) -> Result<(), SweepError> {
+        loop {
+            let batch = self.unscoped.lock().first_batch();
+            if batch.is_empty() {
+                return Ok(());
+            }
+            let snapshot = self.term.directory.newest();
+            let mut additions = Vec::new();
+            let mut suspects = Vec::new();
+            for (device, enrollment) in &batch {
+                let suspect = self.unscoped.lock().scope_suspect(device);
+                self.unscoped.lock().remove(device);
+                let Some(suspect) = suspect else { continue };
+                match self.infer_scope(&snapshot, device, enrollment) {
+                    Some(assign) => additions.push((assign, suspect)),
+                    None => suspects.push(suspect),
+                }
+            }
+            drop(snapshot);
+            suspects.extend(self.add(additions).await?);
+            self.verify_suspects(suspects).await?;
+            tokio::task::yield_now().await;
+            self.ensure_running()?;
+        }
+    }
+
+    /// Returns the assignment that sets a first scope, if the listings leave only the mapped hub.
+    fn infer_scope(
+        &self,
+        snapshot: &Snapshot,
+        device: &DeviceId,
+        enrollment: &UnknownEnrollment,
+    ) -> Option<Assign> {
+        let mapping = snapshot.device(device).ok()??;
+        if !may_infer_scope(&mapping) || mapping.hub != enrollment.listed_at {
+            return None;
+        }
+        self.infer_mapping(snapshot, device, enrollment)
+    }
+
     /// Returns the assignment that adds a device, if the listings leave no other hub or scope for it.
     fn infer_mapping(
         &self,
@@ -173,4 +249,12 @@ impl SweepRun {
         let cached = self.ids.count_unstored();
         cached >= UNKNOWN_IDS_MAX && (has_overflowed || !self.has_listed_scopes_of(topology, hub))
     }
+}
+
+/// A scope changes how a migration moves a device, so only DPS may give one to a member.
+fn may_infer_scope(mapping: &Mapping) -> bool {
+    mapping.scope.is_none()
+        && mapping.evidence.source == EvidenceSource::Import
+        && mapping.status == Status::Assigned
+        && mapping.member.is_none()
 }

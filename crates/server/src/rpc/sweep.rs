@@ -35,7 +35,7 @@ impl Api {
             "sweep",
             serde_json::json!({ "scope": request.scope, "hub": request.hub }),
         );
-        let order = SweepOptions { scope, hub, request_id: write.request_id() };
+        let order = SweepOptions { scope, hub, infers_scopes: true, request_id: write.request_id() };
         let plan = plan_sweep(&self.reconciler.quotas, &fresh.snapshot, &order);
         let duration_ms = SweepPlan::total_ms(plan.iter());
         let calls = plan.iter().map(|entry| entry.pages).sum();
