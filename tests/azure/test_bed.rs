@@ -3,27 +3,27 @@
 //! By default the emulator enforces Azure's documented quotas. Both share a clock that advances whenever the
 //! node sleeps, so a sweep of several hours takes seconds and still respects the quotas.
 
+mod clock;
+
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::net::TcpListener;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_azure::id::{DeviceId, HostName};
-use berth_azure::{ClientClock, Credential, Endpoints, KeySource, Transport, dps, hub};
+use berth_azure::{Credential, Endpoints, KeySource, Transport, dps, hub};
 use berth_client::v1::SweepState;
 use berth_client::{Client, v1};
-use berth_consensus::raft::Clock;
-use berth_emulator::{
-    Clock as _, Command, Config, Emulator, FailNext, RunningEmulator, SystemRandomness, WallClock,
-};
+use berth_emulator::{Clock as _, Command, Config, Emulator, FailNext, RunningEmulator, SystemRandomness};
 use berth_reconcile::AzureAuthority;
 use berth_server::config::{AzureConfig, AzureSettings, Settings};
 use berth_server::run::Dependencies;
 use berth_tests::node::{NodeBuilder, RunningNode, free_address};
-use futures_util::future::BoxFuture;
+use berth_tests::process::WAIT_TIMEOUT;
 use tempfile::TempDir;
 
+use self::clock::{BedClock, NodeClock};
 use crate::KEY;
 
 pub(super) const SCOPE: &str = "0ne00000001";
@@ -62,76 +62,8 @@ const QUERY_LAG_MS: u64 = 1_400;
 /// Measured in real time.
 pub(super) const SWEEP_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The emulator's clock, adapted for the node. `sleep` advances it instead of waiting.
-#[derive(Clone)]
-struct FastForwardClock(Arc<WallClock>);
-
-impl Clock for FastForwardClock {
-    fn now_ms(&self) -> u64 {
-        self.0.now().micros() / 1_000
-    }
-
-    fn monotonic(&self) -> Duration {
-        Duration::from_micros(self.0.now().micros())
-    }
-
-    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
-        self.0.advance(time);
-        Box::pin(tokio::task::yield_now())
-    }
-}
-
-/// The emulator's clock, adapted for the node. Every wait ends early if the test advances the clock.
-struct SharedClock(Arc<WallClock>);
-
-impl Clock for SharedClock {
-    fn now_ms(&self) -> u64 {
-        self.0.now().micros() / 1_000
-    }
-
-    fn monotonic(&self) -> Duration {
-        Duration::from_micros(self.0.now().micros())
-    }
-
-    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
-        self.0.wait_until(self.0.now().plus(time))
-    }
-
-    fn idle(&self, time: Duration) -> BoxFuture<'_, ()> {
-        self.sleep(time)
-    }
-}
-
-/// Time source for the Azure client. Token expiry uses the emulator's clock, and timeouts use real time.
-struct EmulatorEnvironment {
-    clock: Arc<WallClock>,
-    start: Instant,
-}
-
-impl ClientClock for EmulatorEnvironment {
-    fn elapsed(&self) -> Duration {
-        self.start.elapsed()
-    }
-
-    fn since_epoch(&self) -> Duration {
-        Duration::from_micros(self.clock.now().micros())
-    }
-
-    fn draw(&self) -> f64 {
-        0.5
-    }
-
-    fn pause(&self, length: Duration) -> BoxFuture<'static, ()> {
-        Box::pin(tokio::time::sleep(length))
-    }
-
-    fn until(&self, at: Duration) -> BoxFuture<'static, ()> {
-        Box::pin(tokio::time::sleep(at.saturating_sub(self.elapsed())))
-    }
-}
-
 pub(super) struct TestBed {
-    pub(super) clock: Arc<WallClock>,
+    pub(super) clock: BedClock,
     pub(super) azure: RunningEmulator,
     pub(super) azure_client: berth_azure::Client,
     pub(super) dps: dps::Service,
@@ -191,12 +123,12 @@ fn topology() -> v1::DesiredTopology {
 }
 
 impl TestBed {
-    /// Starts with a [`FastForwardClock`]. `fleet` is TOML that is appended to the emulator's configuration.
+    /// Starts with a clock that skips the node's sleeps. `fleet` is TOML that is appended to the emulator's configuration.
     pub(super) async fn start(fleet: &str) -> Self {
         Self::from_config(emulator_config(fleet), None).await
     }
 
-    /// Starts with a [`SharedClock`] and the node's quotas multiplied by `factor`. Set the emulator's factor
+    /// Starts with a clock that does not, and with the node's quotas multiplied by `factor`. Set the emulator's factor
     /// in `fleet`.
     pub(super) async fn real_time(fleet: &str, factor: u32) -> Self {
         Self::from_config(emulator_config(fleet), Some(factor)).await
@@ -222,8 +154,9 @@ impl TestBed {
 
     async fn from_config(config: Config, factor: Option<u32>) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let clock = Arc::new(WallClock::new());
-        let azure = Emulator::start(config, clock.clone(), Arc::new(SystemRandomness)).await.unwrap();
+        let clock = BedClock::start();
+        let azure =
+            Emulator::start(config, Arc::new(clock.clone()), Arc::new(SystemRandomness)).await.unwrap();
         let address = HostName::new(&azure.http_address().unwrap().to_string()).unwrap();
         let key = |host: &str, policy: &str| {
             let path = dir.path().join(host);
@@ -237,7 +170,7 @@ impl TestBed {
         let silent_address = HostName::new(&silent.local_addr().unwrap().to_string()).unwrap();
         let hub_keys: BTreeMap<_, _> = HUBS.iter().map(|host| (*host, key(host, "iothubowner"))).collect();
 
-        let environment = || Arc::new(EmulatorEnvironment { clock: clock.clone(), start: Instant::now() });
+        let environment = || Arc::new(clock.clone());
         let hosts = HUBS.iter().chain([&DPS, &SECOND_DPS]).map(|host| HostName::new(host).unwrap());
         let config = AzureConfig {
             plain_http: true,
@@ -297,10 +230,7 @@ impl TestBed {
             ..Settings::default()
         };
         let injected = Dependencies {
-            clock: match factor {
-                None => Arc::new(FastForwardClock(clock.clone())),
-                Some(_) => Arc::new(SharedClock(clock.clone())),
-            },
+            clock: Arc::new(NodeClock { clock: clock.clone(), skips_sleeps: factor.is_none() }),
             authority: Some(Arc::new(authority)),
             ..Dependencies::default()
         };
@@ -361,6 +291,15 @@ impl TestBed {
         Self { client: node.client(), node, ..self }
     }
 
+    /// Restarts the node so that it can call only DPS.
+    pub(super) async fn without_hub_credentials(self) -> Self {
+        let mut stopped = self.node.shutdown().await;
+        // The node then builds its own client from its settings, which name no hub.
+        stopped.dependencies.authority = None;
+        let node = stopped.start().await;
+        Self { client: node.client(), node, ..self }
+    }
+
     /// Replaces the node with an empty one that supports only this feature level.
     pub(super) async fn recreate_at_level(self, level: u32) -> Self {
         let mut old = self.node.shutdown().await;
@@ -378,7 +317,10 @@ impl TestBed {
 
     /// Runs a command. Returns its exit code, and what it has printed to both streams.
     pub(super) async fn try_berth(&self, line: &str) -> (u8, String) {
-        let line = format!("berth {line} --endpoints {}", self.node.endpoint());
+        let mut line = format!("berth {line} --endpoints {}", self.node.endpoint());
+        if !line.contains("--timeout") {
+            line += &format!(" --timeout {}s", WAIT_TIMEOUT.as_secs());
+        }
         let words = Vec::from_iter(line.split_whitespace().map(str::to_owned));
         let path = self.dir.path().join("terminal");
         let terminal = File::create(&path).unwrap();
@@ -445,18 +387,30 @@ impl TestBed {
         response.unwrap_or_else(|error| panic!("{id}: {error}")).mapping.unwrap()
     }
 
-    /// Waits until Azure's call count and the log rest.
+    /// Waits until the node has done the work that is due, so that Azure's call count and the log rest.
     pub(super) async fn rest(&self) {
+        let _hold = self.clock.hold();
         let mut quiet = 0;
         let mut previous = None;
         while quiet < QUIET_SAMPLES {
             tokio::time::sleep(Duration::from_millis(3)).await;
+            if quiet == 1 {
+                self.visit_other_threads().await;
+            }
             let status = self.node.raft().status();
             let sample = Some((self.azure.calls(), status.last_index));
             let is_quiet = sample == previous && status.applied.map(|id| id.index) == status.last_index;
             quiet = if is_quiet { quiet + 1 } else { 0 };
             previous = sample;
         }
+    }
+
+    /// Queues behind the node's scans and proposals. On a busy machine, their threads can lag behind the test's.
+    async fn visit_other_threads(&self) {
+        berth_edge::scan_pool::run(|| ()).await.unwrap();
+        let (visit, visited) = tokio::sync::oneshot::channel::<()>();
+        self.node.raft().spawn(Box::pin(async move { drop(visit) }));
+        let _ = visited.await;
     }
 
     /// Lets hub queries catch up with the changes so far.

@@ -127,8 +127,15 @@ impl RunningNode {
         Channel::from_shared(format!("http://{}", self.endpoint())).unwrap().connect_lazy()
     }
 
+    /// Returns a client whose time limits outlast a busy machine.
     pub fn client(&self) -> Client {
-        Client::connect(&[self.endpoint()], Options::default()).unwrap()
+        let options = Options {
+            deadline: WAIT_TIMEOUT,
+            attempt_timeout: WAIT_TIMEOUT,
+            connect_timeout: WAIT_TIMEOUT,
+            ..Options::default()
+        };
+        Client::connect(&[self.endpoint()], options).unwrap()
     }
 
     /// Returns a temporary directory. It holds the default data directory, `data`.

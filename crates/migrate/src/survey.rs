@@ -27,7 +27,7 @@ use berth_store::machine::Snapshot;
 use futures_util::future::{OptionFuture, join_all};
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use self::twins::PlanQueries;
 use crate::left_behind::drifted_to;
@@ -117,7 +117,7 @@ pub async fn survey_move(
         request,
         time_limit,
         started_at: leader.term.clock.monotonic(),
-        deadline: Instant::now() + time_limit,
+        deadline: leader.term.clock.instant() + time_limit,
         gaps: Mutex::default(),
     };
     survey.run().await
@@ -364,7 +364,7 @@ impl MoveSurvey<'_> {
     }
 
     async fn in_time<T>(&self, read: impl Future<Output = QueryResult<T>>) -> QueryResult<T> {
-        timeout_at(self.deadline, read).await.map_err(|_| self.out_of_time())?
+        self.term.clock.timeout_at(self.deadline, read).await.map_err(|_| self.out_of_time())?
     }
 
     fn out_of_time(&self) -> QueryError {
@@ -382,7 +382,7 @@ impl MoveSurvey<'_> {
     }
 
     async fn probe(&self, hub: &Hub) {
-        if timeout_at(self.deadline, self.hub_health.probe(hub)).await.is_err() {
+        if self.term.clock.timeout_at(self.deadline, self.hub_health.probe(hub)).await.is_err() {
             self.silent_hubs.lock().insert(hub.no);
         }
     }

@@ -13,7 +13,6 @@ use berth_core::reconcile::ObservedIdentity;
 use berth_core::{DeviceId, Hub, HubNo, Topology};
 use berth_store::machine::Snapshot;
 use tokio::sync::Mutex;
-use tokio::time::timeout;
 
 use crate::azure::authority::twin_identity;
 use crate::azure::gate::Priority;
@@ -118,7 +117,7 @@ impl HubHealth {
         if !self.term.is_current() {
             return;
         }
-        let probe = match timeout(PROBE_TIMEOUT, self.term.azure.probe(hub)).await {
+        let probe = match self.term.clock.timeout(PROBE_TIMEOUT, self.term.azure.probe(hub)).await {
             Ok(probe) => probe.unwrap_or_default(),
             Err(_) => HubProbe::SILENT,
         };

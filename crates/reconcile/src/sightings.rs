@@ -7,7 +7,6 @@ use berth_azure::hub::ConnectionState;
 use berth_core::reachability::Sighting;
 use berth_core::{DeviceId, Epoch, Hub, Status};
 use parking_lot::Mutex;
-use tokio::time::timeout;
 
 use crate::azure::gate::Priority;
 use crate::epoch_cache::EpochCache;
@@ -43,7 +42,10 @@ impl Sightings {
         if !matches!(mapping.status, Status::Assigned | Status::Disabled) {
             return;
         }
-        let result = timeout(TIMEOUT, self.read(hub, device, mapping.status))
+        let result = self
+            .term
+            .clock
+            .timeout(TIMEOUT, self.read(hub, device, mapping.status))
             .await
             .unwrap_or_else(|_| Err(QueryError::timed_out()));
         let sighting = result.unwrap_or_else(|error| Sighting::Unread(error.problem));

@@ -9,7 +9,8 @@ use berth_store::machine::FIRST_LEVEL;
 use futures_util::future::join_all;
 use openraft::async_runtime::WatchReceiver;
 
-use super::machine::{Clock, Raft};
+use super::clock::Clock;
+use super::machine::Raft;
 use super::membership::{MembershipManager, SILENCE_MAX};
 use super::network::PeerLinks;
 use super::status::NodeStatus;

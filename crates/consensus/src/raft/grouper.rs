@@ -21,7 +21,7 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::{mpsc, oneshot};
 
-use super::machine::Clock;
+use super::clock::Clock;
 use crate::metrics::WorkMetrics;
 
 /// Maximum commands queued or replicating. Further commands are rejected.

@@ -1,8 +1,6 @@
-//! The interfaces through which Raft uses the state machine and the clock.
+//! The interfaces through which Raft uses the state machine.
 
 use std::io;
-use std::sync::OnceLock;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use berth_proto::internal::Branch;
 use berth_store::machine::{FeatureLevels, StateSamples};
@@ -81,38 +79,4 @@ pub trait SnapshotSink: Send {
 
     /// Verifies and syncs what was written.
     fn finish(self: Box<Self>) -> BoxFuture<'static, io::Result<SnapshotHandle>>;
-}
-
-/// A clock that tests and simulations can replace.
-pub trait Clock: Send + Sync + 'static {
-    /// Returns the wall-clock time in Unix milliseconds.
-    fn now_ms(&self) -> u64;
-
-    /// Returns monotonic time since an arbitrary point in this process. Use it for waits that must outlast
-    /// another node's activity, because the wall clock can jump.
-    fn monotonic(&self) -> Duration {
-        static ORIGIN: OnceLock<Instant> = OnceLock::new();
-        ORIGIN.get_or_init(Instant::now).elapsed()
-    }
-
-    /// Sleeps for `duration` on this clock.
-    fn sleep(&self, duration: Duration) -> BoxFuture<'_, ()> {
-        Box::pin(tokio::time::sleep(duration))
-    }
-
-    /// Waits between the rounds of a background task. A clock that skips sleeps must not skip this wait, because
-    /// the task would then spin.
-    fn idle(&self, duration: Duration) -> BoxFuture<'_, ()> {
-        Box::pin(tokio::time::sleep(duration))
-    }
-}
-
-#[derive(Clone, Copy, Debug, Default)]
-pub struct SystemClock;
-
-impl Clock for SystemClock {
-    fn now_ms(&self) -> u64 {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-    }
 }

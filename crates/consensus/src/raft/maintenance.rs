@@ -15,8 +15,9 @@ use openraft::ServerState;
 use openraft::errors::{ClientWriteError, RaftError};
 
 use super::changes::Changes;
+use super::clock::Clock;
 use super::identity::read_uuid;
-use super::machine::{Clock, Raft};
+use super::machine::Raft;
 use super::membership::MembershipManager;
 use super::network::PeerLinks;
 use super::read_index::wait_for_applied;

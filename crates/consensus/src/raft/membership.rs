@@ -19,8 +19,9 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 use uuid::Uuid;
 
+use super::clock::Clock;
 use super::fitness::{Unfit, may_lead};
-use super::machine::{Clock, MachineView, Raft};
+use super::machine::{MachineView, Raft};
 use super::network::PeerLinks;
 use super::read_index::wait_for_applied;
 use super::status::{NodeStatus, current_leader};

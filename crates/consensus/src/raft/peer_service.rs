@@ -28,9 +28,10 @@ use uuid::Uuid;
 
 use self::barrier::BarrierResponder;
 pub use self::handles::RaftHandles;
+use super::clock::Clock;
 use super::fitness::local_facts;
 use super::identity::{PeerCaller, PeerRejection, read_uuid, rejection_status, uuid_bytes};
-use super::machine::{Clock, Raft};
+use super::machine::Raft;
 use super::membership::{JoiningNode, MembershipError};
 use super::network::{PEER_MESSAGE_BYTES_MAX, PeerLinks};
 use super::quorum::current_role;

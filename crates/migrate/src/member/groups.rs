@@ -22,7 +22,7 @@ use berth_reconcile::{
     DeviceQuery, Doctor, GroupRow, Priority, QueryError, QueryResult, RegistrationIds, Term,
 };
 use tokio::sync::Mutex;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use self::listings::ScopeGroups;
 use crate::census::SharedCensus;
@@ -113,7 +113,7 @@ impl Groups {
         let lever = |group: &GroupRow| self.group_lever(topology, &query.scope, group, hub);
         let search = GroupSearch {
             read_since: self.refresh_time(REFRESH_INTERVAL_MAX),
-            deadline: Instant::now() + LISTING_TIME_MAX,
+            deadline: self.term.clock.instant() + LISTING_TIME_MAX,
         };
         let groups = match self.find_groups(&query.scope, &query.registration, search, lever).await {
             // The hook moves a member even if Berth may not list groups.
@@ -141,7 +141,7 @@ impl Groups {
         Ok(CheckObservation::Group(match agreed(&groups, lever) {
             Some(lever) => lever,
             None if self.may_use_hook(query.scope.no, &groups) => GroupLever::Directed,
-            None if Instant::now() < search.deadline => GroupLever::NeedsHook,
+            None if self.term.clock.instant() < search.deadline => GroupLever::NeedsHook,
             None => {
                 return Err(QueryError::temporary("the leader is still listing the devices of the groups"));
             }
@@ -162,7 +162,7 @@ impl Groups {
         let started_at = self.term.clock.monotonic();
         loop {
             let candidates = groups.candidates(self.term.group_index.group_of(scope.no, id), started_at)?;
-            if agreed(&candidates, &key).is_some() || Instant::now() >= search.deadline {
+            if agreed(&candidates, &key).is_some() || self.term.clock.instant() >= search.deadline {
                 return Ok(candidates);
             }
             if !self.list_page(scope, &mut groups, |_| true).await? {
@@ -190,7 +190,7 @@ impl Groups {
         let listing =
             async { while self.list_page(scope, &mut *groups.lock().await, is_wanted).await == Ok(true) {} };
         let _ = tokio::join!(
-            timeout_at(search.deadline, listing),
+            self.term.clock.timeout_at(search.deadline, listing),
             self.doctor.learn_links(&self.term, scope, search.deadline)
         );
         rows
@@ -323,7 +323,7 @@ impl Groups {
         let groups = Arc::clone(self.scopes.lock().entry(scope.no).or_default());
         let mut groups = groups.lock().await;
         if !std::mem::replace(&mut groups.has_links, true) {
-            self.doctor.learn_links(&self.term, scope, Instant::now() + LINKS_TIME_MAX).await;
+            self.doctor.learn_links(&self.term, scope, self.term.clock.instant() + LINKS_TIME_MAX).await;
         }
     }
 

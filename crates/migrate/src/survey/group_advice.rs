@@ -8,7 +8,6 @@ use berth_core::risk::{Affected, Risk, RiskKind};
 use berth_core::{DeviceId, Hub, HubNo, MigrationNo, Scope, counted};
 use berth_reconcile::{GroupRow, id_hash};
 use futures_util::future::join_all;
-use tokio::time::timeout_at;
 
 use super::census::is_emptied;
 use super::{Member, MoveSurvey};
@@ -29,7 +28,10 @@ impl MoveSurvey<'_> {
         let reads = topology.scopes().filter(is_linked).map(async |scope| {
             let is_wanted =
                 |group: &GroupRow| destinations.iter().any(|hub| needs_pointing(topology, group, hub));
-            let rows = timeout_at(self.deadline, self.groups.survey(scope, self.group_search(), is_wanted))
+            let rows = self
+                .term
+                .clock
+                .timeout_at(self.deadline, self.groups.survey(scope, self.group_search(), is_wanted))
                 .await
                 .unwrap_or_default();
             Vec::from_iter(rows.into_iter().map(|row| (scope, row)))

@@ -13,7 +13,7 @@ use futures_util::future::{BoxFuture, OptionFuture};
 use futures_util::{FutureExt, StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, OnceCell};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep_until};
 
 use super::Doctor;
 use super::check::Subject;
@@ -181,9 +181,11 @@ impl Survey {
     }
 
     async fn in_time<T>(&self, read: impl Future<Output = Read<T>>) -> Read<T> {
+        let clock = &self.cache.term.clock;
         // A timeout polls its future once even after the deadline.
-        let read =
-            OptionFuture::from((Instant::now() < self.deadline).then(|| timeout_at(self.deadline, read)));
+        let read = OptionFuture::from(
+            (clock.instant() < self.deadline).then(|| clock.timeout_at(self.deadline, read)),
+        );
         read.await.and_then(Result::ok).ok_or(LATE)?
     }
 }

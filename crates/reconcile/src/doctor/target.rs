@@ -9,7 +9,6 @@ use berth_proto::convert::target_not_checked;
 use berth_proto::internal::CheckTargets;
 use berth_proto::v1::Check;
 use futures_util::future::{BoxFuture, join_all};
-use tokio::time::Instant;
 
 use super::Doctor;
 use super::check::{Subject, merge, names};
@@ -25,7 +24,8 @@ impl Doctor {
         let check = async move {
             let term = self.reconciler.term().ok_or("the leadership changed")?;
             // The check runs beside a plan's sample or an evacuation's probe, and has the same limit.
-            let deadline = Instant::now() + Duration::from_secs(if request.is_evacuation { 2 } else { 4 });
+            let deadline =
+                term.clock.instant() + Duration::from_secs(if request.is_evacuation { 2 } else { 4 });
             let checks = self.survey_targets(&Survey::new(self, &term, deadline)?, &request).await;
             if !term.is_current() {
                 return Err("the leadership changed".to_owned());

@@ -6,7 +6,6 @@ use berth_core::allocation::AllocationRequest;
 use berth_core::reconcile::{Drift, DriftClass, ObservedRegistration};
 use berth_core::{DeviceId, ScopeNo};
 use berth_store::machine::Snapshot;
-use tokio::time::{Instant, timeout_at};
 
 use super::allocate::Allocator;
 use crate::azure::gate::Priority;
@@ -42,7 +41,7 @@ impl Allocator {
         if has_nothing_to_learn {
             return false;
         }
-        let deadline = Instant::now() + CHECK_WAIT_MAX;
+        let deadline = leader.term.clock.instant() + CHECK_WAIT_MAX;
         let is_served = scope.has_dps();
         let own = mapping.filter(|_| !is_new).map(|mapping| (device.clone(), mapping));
         for (affected, mapping) in own.into_iter().chain(other) {
@@ -51,9 +50,11 @@ impl Allocator {
             }
             // The guess may be right. If DPS does not confirm it in time, the call wins and the next sweep checks.
             let Some(guess) = mapping.registration.resolve(&affected).filter(|_| is_served) else { continue };
-            let dps_state =
-                timeout_at(deadline, leader.term.azure.registration(scope, &guess, Priority::Immediate))
-                    .await;
+            let dps_state = leader
+                .term
+                .clock
+                .timeout_at(deadline, leader.term.azure.registration(scope, &guess, Priority::Immediate))
+                .await;
             if matches!(dps_state, Ok(Ok(ObservedRegistration::Assigned { device, .. })) if device == affected)
             {
                 return false;
@@ -63,7 +64,10 @@ impl Allocator {
         let _ = leader.ids.store_ids(scope, vec![(device.clone(), id.clone())]).await;
         if is_new && is_served {
             // At feature level 1, the ID is free only after its holder's real ID is stored.
-            let _ = timeout_at(deadline, leader.ids.find_registration(scope, device, ScanFreshness::Recent))
+            let _ = leader
+                .term
+                .clock
+                .timeout_at(deadline, leader.ids.find_registration(scope, device, ScanFreshness::Recent))
                 .await;
         }
         true

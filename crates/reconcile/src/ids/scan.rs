@@ -6,7 +6,6 @@ use berth_core::{Mapping, Scope};
 use berth_store::machine::Snapshot;
 use futures_util::future::{BoxFuture, join_all};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout_at};
 
 use super::coverage::{EnrolledIds, RunningScan, ScanCoverage};
 use super::pass::EnrollmentPass;
@@ -91,7 +90,7 @@ impl RegistrationIds {
     ) -> QueryResult<()> {
         if let Some((deadline, mut ended)) = self.start_scan(scope, freshness, mapping) {
             let _permit = self.term.waiting.try_acquire().map_err(|_| QueryError::overloaded())?;
-            let _ = timeout_at(deadline, ended.changed()).await;
+            let _ = self.term.clock.timeout_at(deadline, ended.changed()).await;
         }
         let mut scans = self.scans.lock();
         let scan = scans.entry(scope.no).or_default();
@@ -136,7 +135,7 @@ impl RegistrationIds {
             }
             if scan.running.is_none() {
                 let (sender, receiver) = watch::channel(());
-                (scan.running, scan.failed) = (Some((Instant::now() + WAIT_MAX, receiver)), None);
+                (scan.running, scan.failed) = (Some((self.term.clock.instant() + WAIT_MAX, receiver)), None);
                 started = Some(sender);
             }
             scan.running.clone()

@@ -14,7 +14,6 @@ use berth_proto::v1;
 use berth_proto::v1::observation_service_server::ObservationService;
 use berth_reconcile::{DRIFTS_MAX, DriftAspect, Term};
 use berth_store::machine::Snapshot;
-use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::migration::{parse_migration_name, unknown_migration};
@@ -84,7 +83,7 @@ impl ObservationService for Api {
             .and_then(|no| fresh.snapshot.topology().scope(no));
         let scope = scope.ok_or_else(|| ApiError::invalid("scope", "is missing"))?;
         let term = &self.leader()?.term;
-        self.doctor.learn_links(term, scope, Instant::now() + LINKS_TIMEOUT).await;
+        self.doctor.learn_links(term, scope, term.clock.instant() + LINKS_TIMEOUT).await;
         let hubs = Vec::from_iter(request.hubs.iter().filter_map(|hub| HubName::parse(hub).ok()));
         let mut response = v1::GetLinksResponse::default();
         response.header = Some(self.header(&fresh));

@@ -23,9 +23,9 @@ use super::support::{WAIT_TIMEOUT, free_address, until};
 use crate::metrics::WorkMetrics;
 use crate::raft::bootstrap::{FetchError, fetch_checkpoint};
 use crate::raft::identity::{Identity, IdentityStore};
-use crate::raft::machine::{MachineView, SystemClock};
 use crate::raft::network::{PeerClient, PeerLinks, PeerNetwork};
 use crate::raft::node::{ClusterSeed, RaftNode, RaftNodeOptions, RaftStartError};
+use crate::raft::{MachineView, SystemClock};
 use crate::raft::{StartMode, Timing};
 
 /// Slow enough to avoid spurious elections on a busy machine.

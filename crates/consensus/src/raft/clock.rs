@@ -1,0 +1,78 @@
+//! A node's source of time.
+
+use std::sync::OnceLock;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use futures_util::future::BoxFuture;
+use tokio::time::Instant;
+use tokio::time::error::Elapsed;
+
+/// A clock that tests and simulations can replace.
+pub trait Clock: Send + Sync + 'static {
+    /// Returns the wall-clock time in Unix milliseconds.
+    fn now_ms(&self) -> u64;
+
+    /// Returns monotonic time since an arbitrary point in this process. Use it for waits that must outlast
+    /// another node's activity, because the wall clock can jump.
+    fn monotonic(&self) -> Duration {
+        static ORIGIN: OnceLock<Instant> = OnceLock::new();
+        ORIGIN.get_or_init(Instant::now).elapsed()
+    }
+
+    /// Returns the time against which the waits for Azure are limited. It must not jump ahead, because calls in flight
+    /// would then time out. A test's clock falls behind while a busy machine keeps the test from running.
+    fn instant(&self) -> Instant {
+        Instant::now()
+    }
+
+    /// Sleeps for `duration` on this clock.
+    fn sleep(&self, duration: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(tokio::time::sleep(duration))
+    }
+
+    /// Waits between the rounds of a background task. A clock that skips sleeps must not skip this wait, because
+    /// the task would then spin.
+    fn idle(&self, duration: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(tokio::time::sleep(duration))
+    }
+}
+
+impl dyn Clock {
+    /// Like [`tokio::time::timeout`], measured by [`Clock::instant`].
+    pub fn timeout<F: Future>(
+        &self,
+        limit: Duration,
+        future: F,
+    ) -> impl Future<Output = Result<F::Output, Elapsed>> {
+        self.timeout_at(self.instant() + limit, future)
+    }
+
+    /// Like [`tokio::time::timeout_at`], for a deadline from [`Clock::instant`].
+    pub fn timeout_at<F: Future>(
+        &self,
+        deadline: Instant,
+        future: F,
+    ) -> impl Future<Output = Result<F::Output, Elapsed>> {
+        let mut future = Box::pin(future);
+        async move {
+            loop {
+                let result =
+                    tokio::time::timeout(deadline.saturating_duration_since(self.instant()), &mut future)
+                        .await;
+                if result.is_ok() || self.instant() >= deadline {
+                    return result;
+                }
+            }
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SystemClock;
+
+impl Clock for SystemClock {
+    fn now_ms(&self) -> u64 {
+        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    }
+}
