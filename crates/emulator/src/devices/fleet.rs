@@ -161,6 +161,8 @@ impl Fleets {
                 () = timer => {}
                 () = service.stopping.cancelled() => return,
             }
+            // A step does no I/O, so a fleet that keeps retrying would otherwise hold the thread.
+            tokio::task::yield_now().await;
         }
     }
 
