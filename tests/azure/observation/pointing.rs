@@ -43,6 +43,9 @@ async fn blocked_move_counts_the_other_devices_beside_each_command() {
 async fn plan_points_no_group_for_the_record_of_another_device() {
     let bed = TestBed::with_group(2).await;
     bed.assign("old-", A, 1).await;
+    // The leader scans the enrollments once after a scope has grown. A later scan would take the ID from the old device.
+    bed.pass_minutes(1, 60).await;
+    bed.berth(&format!("migrate plan old-000000 --to {B}")).await;
     bed.run(Command::Seed {
         dps: DPS.to_owned(),
         hub: A.to_owned(),
