@@ -106,6 +106,13 @@ impl MockDirectory {
         devices.get(device)?.iter().find(|mapping| mapping.revision > revision).map(|mapping| mapping.since)
     }
 
+    /// Keeps the latest time, because a slow node can finish an earlier read after a later one.
+    fn record_read(&self, device: String, at: Instant) {
+        let mut read_at = self.read_at.lock().unwrap();
+        let latest = read_at.entry(device).or_insert(at);
+        *latest = at.max(*latest);
+    }
+
     pub fn read_at(&self, device: &str) -> Option<Instant> {
         self.read_at.lock().unwrap().get(device).copied()
     }
@@ -277,7 +284,7 @@ impl LookupService for MockNode {
             panic!("a device ID")
         };
         let (revision, age, at) = self.read(request.consistency.as_ref()).await?;
-        self.directory.read_at.lock().unwrap().insert(device.clone(), at);
+        self.directory.record_read(device.clone(), at);
         let is_linearizable =
             matches!(request.consistency.and_then(|c| c.level), None | Some(Level::Linearizable(_)));
         let result = match self.directory.mapping_at(&device, revision) {
@@ -315,7 +322,7 @@ impl LookupService for MockNode {
             v1::BatchLookupResponse { header: self.header(revision, age), ..Default::default() };
         for (index, device) in devices.into_iter().enumerate() {
             let mapping = self.directory.mapping_at(&device, revision);
-            self.directory.read_at.lock().unwrap().insert(device, at);
+            self.directory.record_read(device, at);
             response.epochs.push(mapping.as_ref().map_or(0, |mapping| mapping.epoch));
             response.revisions.push(mapping.as_ref().map_or(0, |mapping| mapping.revision));
             match mapping.and_then(|mapping| mapping.hub) {
