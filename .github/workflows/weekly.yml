@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [soak, break-it]
+        stage: [soak, break-it, flaky]
     uses: ./.github/workflows/ci.yml
     with:
       stages: ${{ matrix.stage }}
