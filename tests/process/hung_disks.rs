@@ -1,7 +1,11 @@
 //! Nodes whose syncs do not return. `strace` delays the calls.
 
 use std::process::{Child, Command};
+use std::time::Duration;
 
+use berth_consensus::raft::identity::read_identity;
+use berth_proto::v1::FollowRequest;
+use berth_proto::v1::follow_service_client::FollowServiceClient;
 use berth_tests::process::{Cluster, ClusterOptions, eventually};
 
 use crate::common::binary;
@@ -11,6 +15,10 @@ struct HungDisk(Child);
 
 impl HungDisk {
     async fn attach(cluster: &Cluster, node: usize) -> Self {
+        // A new node also syncs its identity file. If that hangs, the node is unreachable instead of stalled.
+        let data = cluster.path(&format!("n{}-data", node + 1));
+        let stored = eventually(|| async { read_identity(&data).ok()??.has_participated.then_some(()) });
+        stored.await.expect("the node stores its identity");
         let log = cluster.path(&format!("strace-{node}"));
         let tracer = Command::new("strace")
             .args(["-f", "-o", "/dev/null", "-e", "trace=fsync,fdatasync"])
@@ -71,4 +79,30 @@ async fn leader_with_a_hung_disk_serves_lookups_until_a_majority_can_replace_it(
 
     drop(leader_disk);
     await_status(&cluster, leader, 0, true).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replaced_leader_refuses_lookups_at_once_until_its_disk_returns() {
+    let cluster = Cluster::start(binary(), 3, ClusterOptions::production());
+    cluster.wait_all_ready().await;
+    cluster.cli(0).ok("stamp create s");
+    let leader = cluster.leader().await;
+    let healthy = (leader + 1) % 3;
+    let address = format!("http://{}", cluster.endpoints()[leader]);
+    let client = FollowServiceClient::connect(address).await.unwrap();
+    let answers_promptly = async |code| {
+        let mut client = client.clone();
+        let mut request = FollowRequest::default();
+        request.device_id = "absent".to_owned();
+        let answer = tokio::time::timeout(Duration::from_millis(400), client.follow(request)).await.ok()?;
+        answer.err().filter(|status| status.code() == code)
+    };
+
+    let disk = HungDisk::attach(&cluster, leader).await;
+    cluster.cli(healthy).run("stamp create blocked --timeout 1s");
+    await_status(&cluster, healthy, 1, true).await;
+    assert!(eventually(|| answers_promptly(tonic::Code::Unavailable)).await.is_some(), "{}", cluster.logs());
+
+    drop(disk);
+    assert!(eventually(|| answers_promptly(tonic::Code::NotFound)).await.is_some(), "{}", cluster.logs());
 }

@@ -233,6 +233,10 @@ impl RaftNode {
 
     /// Waits until the local state can serve a linearizable read that starts now.
     pub async fn confirm_read(&self) -> Result<ReadPoint, ReadError> {
+        if self.links.is_stalled() {
+            // Boxing this rare path keeps the future of every other read small.
+            return Box::pin(self.reads.confirm_while_stalled()).await;
+        }
         self.reads.confirm().await
     }
 

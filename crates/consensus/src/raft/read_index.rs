@@ -29,6 +29,10 @@ use crate::metrics::WorkMetrics;
 pub const READ_WAITERS_MAX: usize = 16_384;
 /// Timeout for the local state to reach a log position.
 const APPLY_WAIT_MAX: Duration = Duration::from_secs(2);
+/// Timeout for a read at a stalled node.
+const STALLED_WAIT_MAX: Duration = Duration::from_secs(1);
+/// A stalled node refuses reads at once if its last barrier is older. The readiness check runs one every second.
+const STALLED_AGE_MAX: Duration = Duration::from_secs(3);
 /// While a barrier is in flight, the next one starts after the usual duration divided by this.
 const OVERLAP_SHARE: u32 = 16;
 /// Limits of that delay. Barriers on a local network end before the lower limit.
@@ -142,6 +146,20 @@ impl ReadIndex {
             return Box::pin(self.confirm_lone()).await;
         }
         self.confirm_queued().await
+    }
+
+    /// Like [`Self::confirm`], for a stalled node, whose barriers may never end.
+    ///
+    /// A stall alone refuses no read, because barriers still succeed while all disks hang.
+    pub(super) async fn confirm_while_stalled(&self) -> ReadResult {
+        let refusal = Err(ReadError::NoQuorum("this node is stalled".to_owned()));
+        if self.fresh_as_of().is_some_and(|at| at.elapsed() < STALLED_AGE_MAX) {
+            return tokio::time::timeout(STALLED_WAIT_MAX, self.confirm()).await.unwrap_or(refusal);
+        }
+        // A barrier runs without a reader, and its success ends the refusals. A full queue already has one.
+        let (waiter, _) = oneshot::channel();
+        let _ = self.waiters.try_send(waiter);
+        refusal
     }
 
     async fn confirm_lone(&self) -> ReadResult {
