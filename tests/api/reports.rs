@@ -53,7 +53,8 @@ async fn stale_harmless_or_invalid_reports_query_nothing() {
     }
     let unknown = v1::ReportRequest { observation: 99, ..bed.request("d-1", HUB_2, new) };
     assert_eq!(bed.server.lookups.report(unknown).await.unwrap_err().code(), Code::InvalidArgument);
-    // A device without a scope has no DPS to query.
+    // The mock gives no access to the records of other scopes, so every reading is exempt.
+    bed.authority.set_hub_credentials(false);
     let epoch = bed.server.assign("unscoped", HUB_1).await.epoch;
     let unscoped = bed.report("unscoped", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
     assert_eq!((unscoped.finding(), hub_of(&unscoped)), (ReportFinding::NotVerified, HUB_1));
@@ -173,7 +174,10 @@ async fn missing_identity_is_cached_for_a_minute() {
     let epoch = bed.enroll("d-1", HUB_1).await;
     bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
     bed.authority.set_identity("d-1", Ok(ObservedIdentity::Missing));
-    for round in 1..=2 {
+    let first = bed.report("d-1", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
+    assert_eq!(first.finding(), ReportFinding::NotVerified, "DPS may lag");
+    bed.clock.advance(Duration::from_secs(6));
+    for round in 2..=3 {
         for _ in 0..50 {
             let mut reports = Vec::new();
             for _ in 0..100 {
@@ -283,6 +287,7 @@ async fn device_keeps_its_hub_unless_the_registry_lacks_it() {
             device,
             Ok(Some(if is_assigning { ObservedRegistration::Assigning } else { failed })),
         );
+        bed.authority.set_hub_credentials(identity.is_ok());
         bed.authority.set_identity(device, identity);
         let response = bed.report(device, HUB_1, before.epoch, HubObservation::NotFound).await.unwrap();
         assert_eq!(response.finding(), ReportFinding::Negative, "{response:?}");

@@ -47,7 +47,7 @@ fn device(id: &str) -> DeviceId {
 }
 
 /// Creates a gateway client that authenticates with a shared access policy.
-fn app(bed: &TestBed, gateway: &Gateway, policy: &str, key: &str) -> hub::Service {
+pub(crate) fn app(bed: &TestBed, gateway: &Gateway, policy: &str, key: &str) -> hub::Service {
     let address = HostName::new(&gateway.addresses().calls.to_string()).unwrap();
     app_with_endpoints(bed, Endpoints::public().plain_at(HostName::new(HOST).unwrap(), address), policy, key)
 }
@@ -65,7 +65,7 @@ fn app_with_endpoints(bed: &TestBed, endpoints: Endpoints, policy: &str, key: &s
     hub::Service::new(client.attempts(1), host, credential.unwrap())
 }
 
-fn settings(bed: &TestBed) -> Settings {
+pub(crate) fn settings(bed: &TestBed) -> Settings {
     let dir = bed.dir.path();
     let key = dir.join("app.key");
     std::fs::write(&key, KEY).unwrap();
@@ -144,7 +144,7 @@ impl GatewayTest {
 }
 
 /// Sends a raw request. Returns the status, headers and body of the response.
-async fn send(
+pub(crate) async fn send(
     app: &hub::Service,
     method: Method,
     path: &[&str],

@@ -9,6 +9,7 @@
 #[path = "../../crates/azure/tests/scenarios.rs"]
 mod scenarios;
 
+mod app;
 mod client;
 mod fleet;
 mod gateway;

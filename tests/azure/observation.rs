@@ -4,6 +4,7 @@
 
 mod absence;
 mod advice;
+mod answers;
 mod canaries;
 mod costs;
 mod counts;
@@ -19,11 +20,12 @@ mod split_groups;
 mod stories;
 mod trouble;
 mod unmoved;
+mod waiting;
 mod without_dps;
 
 use std::time::Duration;
 
-use berth_azure::hub::Identity;
+use berth_azure::hub::{DeviceStatus, Identity};
 use berth_azure::id::IdScope;
 use berth_azure::{DeviceKey, IfMatch, SharedKey, dps};
 use berth_core::Status;
@@ -145,6 +147,16 @@ impl TestBed {
         self.set_throttles(false).await;
         for id in devices {
             self.hubs[hub].delete_identity(&device(id), &IfMatch::Any).await.unwrap();
+        }
+        self.set_throttles(true).await;
+    }
+
+    async fn set_identities(&self, devices: &[String], status: DeviceStatus) {
+        self.set_throttles(false).await;
+        for id in devices {
+            let mut identity = self.hubs[A].identity(&device(id)).await.unwrap();
+            identity.status = Some(status.clone());
+            self.hubs[A].put_identity(&identity, &IfMatch::Any).await.unwrap();
         }
         self.set_throttles(true).await;
     }

@@ -159,7 +159,7 @@ async fn retry(agent: &Agent, caller: &str, request: Request<Incoming>) -> Answe
     let started = Instant::now();
     match agent.resolver.next_attempt(attempt, kind, Call { deadline, repeatable, only_reads }).await {
         Ok(next) => Ok(respond_with_attempt(&next, deadline.saturating_sub(started.elapsed()))),
-        Err(RetriesEnded { at, again_after }) => {
+        Err(RetriesEnded { at, again_after, .. }) => {
             call_log::note_hub(&at.hub);
             let advice = match again_after {
                 Some(_) => "its last error may be temporary, so try again later",

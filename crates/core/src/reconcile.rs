@@ -1,6 +1,7 @@
 //! Compares Azure's view of a device with the directory.
 //!
-//! The server queries Azure and passes the responses to [`judge`], which contains all the rules.
+//! The server queries Azure and passes the responses to [`judge`], which decides what to store. [`conclude`] decides
+//! what to tell an app whose device is absent.
 //!
 //! DPS reports a device's old hub until the device registers again. Berth therefore adopts that hub only if
 //! the DPS record is newer, or the mapping came from DPS or an import. Any other mismatch is drift.
@@ -9,6 +10,7 @@
 //! while the device keeps working.
 
 mod adopt;
+mod conclude;
 mod enrollment;
 mod judge;
 mod registry;
@@ -18,6 +20,7 @@ mod without_dps;
 use std::collections::BTreeMap;
 
 pub use adopt::{adopt, adopt_orphan};
+pub use conclude::{Conclusion, DpsReading, Gone, HubReading, Movement, PROOF_KEPT_MS, Readings, conclude};
 pub use enrollment::{
     EnrollmentVerdict, event_after_restore, judge_enrollment, judge_member_enrollment, judge_removed_member,
     judge_retired_in_group,
@@ -39,7 +42,7 @@ pub const CLOCK_SKEW_MARGIN_MS: u64 = 60_000;
 pub const CONFIRMED_TTL_MS: u64 = 5_000;
 /// Cache time of drift, which lasts until the device registers again or an operator acts.
 pub const DRIFT_TTL_MS: u64 = 30_000;
-/// Cache time of a missing, disabled, failed or unregistered device.
+/// Maximum cache time of a missing, disabled, failed or unregistered device.
 pub const NEGATIVE_TTL_MS: u64 = 60_000;
 /// Cache time of an assignment in progress, which takes a few seconds.
 pub const ASSIGNING_TTL_MS: u64 = 2_000;

@@ -20,7 +20,7 @@ use crate::body::Payload;
 use crate::device::{already_exists, is_between_hubs, no_hub_error};
 use crate::error::{ERROR_CODE, GatewayError, HubErrorCode};
 use crate::hubs::HubError;
-use crate::locate::{fan_out, is_unmapped, misplaced_error, moving_error};
+use crate::locate::{fan_out, is_unmapped, moving_error, refuse_write};
 use crate::placement::{CreateOutcome, Placement, parent_of};
 use crate::proxy::{BufferedRequest, Proxy, directory_unavailable, relay_response};
 use crate::route::{Operation, Route};
@@ -245,17 +245,22 @@ impl BulkCall<'_> {
         let device = item.device.as_str();
         let remaining = deadline.saturating_duration_since(Instant::now());
         let call = Call { deadline: remaining, repeatable: true, only_reads: false };
-        let search = self.proxy.strict_resolver.with_device(device, call, |at| async move {
-            self.proxy.probe(&at.hub, device, deadline).await.map(|()| at.hub)
-        });
-        match Box::pin(search).await {
+        let mut drift = None;
+        let search =
+            self.proxy.strict_resolver.with_device_or_drift(device, call, &mut drift, |at| async move {
+                self.proxy.probe(&at.hub, device, deadline).await.map(|()| at.hub)
+            });
+        let result = Box::pin(search).await;
+        match result {
             Ok(hub) => Ok(Destination::at(hub, false)),
             Err(DeviceError::Unresolved(error)) => self.locate_unresolved(item, error, deadline).await,
-            Err(DeviceError::Failed { failure, at, again_after: None })
-                if failure.seen() == HubFailureKind::NotFound =>
+            Err(DeviceError::Failed { failure, at, again_after })
+                if failure.seen() == HubFailureKind::NotFound
+                    && (again_after.is_none() || drift.is_some()) =>
             {
                 Err(match self.proxy.search_hubs(device, deadline).await?.first() {
-                    Some(actual) => misplaced_error(device, &at.hub, actual),
+                    Some(actual) => refuse_write(&at, actual, drift),
+                    None if drift.is_some() => moving_error(&at.hub),
                     None => GatewayError::new(
                         HubErrorCode::DeviceNotFound,
                         format!("no hub has device `{device}`"),

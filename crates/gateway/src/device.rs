@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use berth_azure::id::DeviceId;
 use berth_azure::{Relay, RelayedBody};
-use berth_client::v1::{MemberPhase, NegativeKind, ReconcileDeviceRequest};
+use berth_client::v1::{DriftClass, MemberPhase, NegativeKind, ReconcileDeviceRequest};
 use berth_client::{
     Call, DeviceError, HubFailure as _, HubFailureKind, Moving, NoHub, ResolveError, Resolved, Resolver,
     Source,
@@ -22,7 +22,7 @@ use serde::Deserialize;
 use crate::body::Payload;
 use crate::error::{GatewayError, HubErrorCode};
 use crate::hubs::{HubError, HubPermit};
-use crate::locate::{is_unmapped, misplaced_error, moving_error};
+use crate::locate::{is_unmapped, moving_error, refuse_write};
 use crate::placement::{CreateOutcome, parent_of};
 use crate::proxy::{BufferedRequest, DIRECTORY_RETRY_AFTER, Proxy, directory_unavailable, relay_response};
 use crate::route::{Operation, Route, query_parameter};
@@ -136,9 +136,12 @@ impl Proxy {
         };
         let (repeatable, only_reads) = (operation.is_read(), operation.is_read());
         let call = Call { deadline: remaining, repeatable, only_reads };
+        let mut drift = None;
         let future =
-            self.resolver_for(operation).with_device(device.as_str(), call, |at| hub_call.attempt(at));
-        let response = match Box::pin(future).await {
+            self.resolver_for(operation)
+                .with_device_or_drift(device.as_str(), call, &mut drift, |at| hub_call.attempt(at));
+        let result = Box::pin(future).await;
+        let response = match result {
             Ok(response) => {
                 if was_missing.load(Ordering::Relaxed) {
                     self.metrics.record_followed(operation);
@@ -147,12 +150,12 @@ impl Proxy {
             }
             // The device may still exist. A 404 could make the app forget it or create a duplicate.
             Err(DeviceError::Failed { failure, at, again_after: Some(wait) })
-                if failure.seen() == HubFailureKind::NotFound =>
+                if failure.seen() == HubFailureKind::NotFound && drift.is_none() =>
             {
                 return Err(moving_error(&at.hub).with_retry_after(wait));
             }
             Err(DeviceError::Failed { failure, at, .. }) if failure.seen() == HubFailureKind::NotFound => {
-                return Box::pin(hub_call.forward_misplaced(device.as_str(), &at.hub, failure)).await;
+                return Box::pin(hub_call.forward_misplaced(&at, drift, failure)).await;
             }
             Err(DeviceError::Failed { failure, at, .. }) => return failure.into_response(&at.hub),
             Err(DeviceError::TimedOut { at }) => {
@@ -342,19 +345,16 @@ impl HubCall<'_> {
     /// not be reported as missing.
     async fn forward_misplaced(
         self,
-        device: &str,
-        mapped: &str,
+        at: &Resolved,
+        drift: Option<DriftClass>,
         missing: HubError,
     ) -> Result<Response<Payload>, GatewayError> {
         // The search takes its own permits.
         self.permit.lock().take();
-        let found = self.proxy.search_hubs(device, self.deadline).await?;
-        // A hub also reports a disabled device as missing.
-        let is_at_mapped_hub = found.iter().any(|hub| hub == mapped);
-        match found.first().filter(|_| !is_at_mapped_hub) {
-            None => missing.into_response(mapped),
-            Some(hub) if self.operation.is_read() => self.forward_to(device, hub).await,
-            Some(hub) => Err(misplaced_error(device, mapped, hub)),
+        match self.proxy.find_misplaced(at, drift, self.deadline).await? {
+            None => missing.into_response(&at.hub),
+            Some(hub) if self.operation.is_read() => self.forward_to(&at.device_id, &hub).await,
+            Some(hub) => Err(refuse_write(at, &hub, drift)),
         }
     }
 

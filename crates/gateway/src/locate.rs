@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use berth_azure::Relay;
 use berth_azure::hub::API_VERSION;
 use berth_azure::id::DeviceId;
-use berth_client::v1::{GetRequest, NegativeKind, get_request};
-use berth_client::{HubFailure as _, HubFailureKind, NoHub};
+use berth_client::v1::{DriftClass, GetRequest, NegativeKind, get_request};
+use berth_client::{HubFailure as _, HubFailureKind, NoHub, Resolved};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
@@ -114,6 +114,25 @@ impl Proxy {
         self.hubs_with_device(&hubs, device, deadline).await
     }
 
+    /// Searches for a device that its mapped hub has not found. Returns another hub that has it, or `None` if that
+    /// answer stands. `drift` is set if the cluster doubts the answer.
+    pub(crate) async fn find_misplaced(
+        &self,
+        at: &Resolved,
+        drift: Option<DriftClass>,
+        deadline: Instant,
+    ) -> Result<Option<String>, GatewayError> {
+        let found = self.search_hubs(&at.device_id, deadline).await?;
+        let other = found.iter().find(|hub| **hub != at.hub).cloned();
+        if drift.is_some() {
+            return other
+                .map(Some)
+                .ok_or_else(|| moving_error(&at.hub).with_retry_after(DIRECTORY_RETRY_AFTER));
+        }
+        // A hub also reports a disabled device as missing.
+        Ok(if found.contains(&at.hub) { None } else { other })
+    }
+
     /// Returns the hub that takes writes for a device without a usable mapping. Fails if the write could reach
     /// a stale copy.
     pub(crate) async fn find_unmapped(
@@ -188,6 +207,14 @@ pub(crate) fn misplaced_error(device: &str, mapped: &str, actual: &str) -> Gatew
          or run `berth device assign`"
     );
     GatewayError::new(HubErrorCode::InvalidOperation, message)
+}
+
+/// Refuses a write to a device that a search has found at `actual`. The refusal is temporary while a check fails.
+pub(crate) fn refuse_write(at: &Resolved, actual: &str, drift: Option<DriftClass>) -> GatewayError {
+    if drift == Some(DriftClass::Pending) {
+        return moving_error(&at.hub).with_retry_after(DIRECTORY_RETRY_AFTER);
+    }
+    misplaced_error(&at.device_id, &at.hub, actual)
 }
 
 pub(crate) fn moving_error(hub: &str) -> GatewayError {

@@ -4822,9 +4822,10 @@ pub enum ReportFinding {
     /// Azure reports no usable hub. The result is a negative. It is final, unless its kind is ENROLLING, `drift` is
     /// PENDING, or the device is moving. In those cases, look up the device and call it again after `retry_after`.
     Negative = 6,
-    /// Berth could not query Azure or got no usable response. The mapping is unchanged. See `problem`.
+    /// Berth could not query Azure, or cannot decide from its responses yet. The mapping is unchanged. See `problem`.
     /// After `retry_after`, repeat only the report, which spares the hub's quota. Without `retry_after`, Berth cannot
-    /// verify this device, and the hub's answer stands. If the device is moving, call it again in both cases.
+    /// verify this device, and the hub's answer stands, unless `drift` is set: the device may then be at another hub, so
+    /// fail with a temporary error. If the device is moving, call it again in all cases.
     NotVerified = 7,
 }
 impl ReportFinding {

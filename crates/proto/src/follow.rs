@@ -18,12 +18,14 @@ pub const OFFLINE_WAIT_MAX: Duration = Duration::from_secs(8);
 /// the wait, and limits the load on the target hub to about 15 calls in 30 seconds.
 const DELAY_DIVISOR: u32 = 5;
 /// How long after a mapping change a device may still be registering and connecting.
-const MOVE_GRACE_PERIOD: Duration = Duration::from_secs(60);
+pub const MOVE_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Interval of the reports while DPS assigns a device, which takes about a second.
 const ASSIGNMENT_POLL: Duration = Duration::from_millis(250);
 /// After this time, the hub is called again. The device may be back there while its absence is still cached.
 const ASSIGNMENT_WAIT_MAX: Duration = Duration::from_secs(3);
-/// A report suggests up to a minute for a late device, which would outlast the caller's deadline.
+/// The second call to an offline member at the hub that it is leaving. The third follows at [`OFFLINE_WAIT_MAX`].
+const OFFLINE_RECALL: Duration = Duration::from_secs(2);
+/// Maximum delay between the calls to a device whose mapping has just switched.
 const PENDING_DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// A hub call that has not reached its device.
@@ -44,6 +46,11 @@ impl Failure<'_> {
     fn is_at_target(&self) -> bool {
         self.moving.is_some_and(|moving| moving.to == self.hub)
     }
+
+    fn is_leaving(&self) -> bool {
+        self.moving
+            .is_some_and(|moving| moving.retry_after.is_some() && moving.returning == self.is_at_target())
+    }
 }
 
 /// The step after a report. Pass each delay through [`scale_delay`], and look up the device after it.
@@ -60,6 +67,9 @@ pub enum Decision {
     Inconclusive(&'static str),
 }
 
+const OFFLINE: Decision = Decision::Final("the device is offline");
+const NOT_ARRIVED: Decision = Decision::Inconclusive("the device has not registered at its new hub");
+
 pub fn decide(failure: &Failure<'_>, report: &ReportResponse, now: SystemTime) -> Decision {
     let retry = match &report.result {
         Some(ReportResult::Found(found)) if found.hub != failure.hub => return Decision::CallNow,
@@ -72,9 +82,18 @@ pub fn decide(failure: &Failure<'_>, report: &ReportResponse, now: SystemTime) -
     match (failure.offline_for, retry) {
         (None, Some(retry)) => retry,
         (None, None) => decide_not_found(failure, report),
+        (Some(offline_for), Some(Decision::CallAfter(delay))) if failure.is_leaving() => {
+            await_departure(offline_for, failure.age, delay)
+        }
         (Some(offline_for), Some(retry)) if offline_for < OFFLINE_WAIT_MAX => retry,
-        (Some(_), _) => Decision::Final("the device is offline"),
+        (Some(_), _) => OFFLINE,
     }
+}
+
+/// Returns true if the cluster has seen or expects the device at another hub, and cannot say where to call it.
+/// The report's `drift` is `WRONG_HUB` if no check has failed.
+pub fn is_misplaced(report: &ReportResponse) -> bool {
+    report.finding() == ReportFinding::NotVerified && report.drift() != DriftClass::Unspecified
 }
 
 /// Lengthens the delay in proportion to the time already waited.
@@ -88,6 +107,15 @@ pub fn no_hub_reason(kind: NegativeKind) -> &'static str {
         NegativeKind::Disabled => "the device is disabled",
         _ => "Azure has no usable hub for the device",
     }
+}
+
+/// Waits for an offline member. Most are asleep, so lookups replace all but two further calls to the hub.
+fn await_departure(offline_for: Duration, last_call_age: Duration, delay: Duration) -> Decision {
+    let last_call = offline_for.saturating_sub(last_call_age);
+    let Some(next_call) = [OFFLINE_RECALL, OFFLINE_WAIT_MAX].into_iter().find(|at| last_call < *at) else {
+        return OFFLINE;
+    };
+    if offline_for + delay >= next_call { Decision::CallAfter(delay) } else { Decision::ReportAfter(delay) }
 }
 
 /// Returns a delay if the device may appear at its mapped hub at any moment.
@@ -121,7 +149,10 @@ fn retry_without_hub(failure: &Failure<'_>, kind: NegativeKind, report: &ReportR
         NegativeKind::Enrolling => Some(Decision::CallAfter(DEFAULT_DELAY)),
         // The mapping has already switched and the finding is cached, so only the hub can show the arrival.
         _ if report.drift() == DriftClass::Pending => {
-            Some(Decision::CallAfter(suggested_delay(report).min(PENDING_DELAY_MAX)))
+            // The cluster scales its delay by the age of the mapping.
+            let delay = suggested_delay(report);
+            let is_late = delay >= scale_delay(DEFAULT_DELAY, MOVE_GRACE_PERIOD);
+            Some(if is_late { NOT_ARRIVED } else { Decision::CallAfter(delay.min(PENDING_DELAY_MAX)) })
         }
         // The source hub has removed the identity, and the target does not have it yet.
         NegativeKind::Missing | NegativeKind::Unassigned => {
@@ -141,6 +172,8 @@ fn decide_not_found(failure: &Failure<'_>, report: &ReportResponse) -> Decision 
         }
         // The cluster does not check a stale report against Azure.
         (ReportFinding::Stale, _) => report_again,
+        // The check has stored a scope or a status, and the device is still unexplained.
+        (ReportFinding::Changed, Some(ReportResult::Found(_))) => Decision::ReportAfter(ASSIGNMENT_POLL),
         // `retry_after` is absent if the cluster has no way to verify the device.
         (ReportFinding::NotVerified, _) if report.retry_after.is_some() => report_again,
         _ if !report.other_hub.is_empty() && report.drift() != DriftClass::Duplicate => {
@@ -149,9 +182,14 @@ fn decide_not_found(failure: &Failure<'_>, report: &ReportResponse) -> Decision 
         (_, Some(ReportResult::Negative(negative))) if negative.kind() == NegativeKind::Disabled => {
             Decision::Final(no_hub_reason(negative.kind()))
         }
-        _ if failure.is_at_target() => Decision::Inconclusive("the device has not registered at its new hub"),
+        _ if failure.is_at_target() => NOT_ARRIVED,
+        _ if is_misplaced(report) => Decision::Inconclusive("the device may be at another hub"),
         (_, Some(ReportResult::Negative(negative))) => Decision::Final(no_hub_reason(negative.kind())),
-        _ => Decision::Final("no other hub is known for the device"),
+        (ReportFinding::NotVerified, _) => Decision::Final("no other hub is known for the device"),
+        _ if report.drift() == DriftClass::Duplicate => {
+            Decision::Final("its registration belongs to another device")
+        }
+        _ => Decision::Inconclusive("Azure has not confirmed that the device is gone"),
     }
 }
 

@@ -6,14 +6,13 @@ use std::time::Duration;
 use berth_azure::id::Etag;
 use berth_consensus::raft::Clock;
 use berth_core::member_check::CachedEnrollment;
-use berth_core::reconcile::{
-    ASSIGNING_TTL_MS, DPS_LAG_MS, NEGATIVE_TTL_MS, NoHubReason, ObservedRegistration,
-};
-use berth_core::{Backoff, DeviceId, Epoch, HubNo, ScopeNo, Timestamp};
+use berth_core::reconcile::{ASSIGNING_TTL_MS, NEGATIVE_TTL_MS, NoHubReason, ObservedRegistration};
+use berth_core::{Backoff, DeviceId, Epoch, HubNo, ScopeNo};
 use parking_lot::Mutex;
 
+use crate::budget::millis;
 use crate::epoch_cache::EpochCache;
-use crate::outcome::Finding;
+use crate::outcome::{Finding, Proof, Verification};
 
 const ENROLLMENT_TTL_MS: u64 = 24 * 3_600_000;
 /// This is shorter, because an operator may fix the cause.
@@ -22,13 +21,9 @@ const FAILURE_TTL_MS: u64 = 6 * 3_600_000;
 
 /// The two events of a move and their repeats arrive within this time.
 const FOLLOWED_TTL_MS: u64 = 2 * 60_000;
-/// The cache times of a device's absence from its hub. A device that registers again is back within seconds.
-const ABSENCE_TTLS: Backoff =
+/// The cache times of a negative finding. The device may be about to register, or to be enabled.
+pub(crate) const NEGATIVE_TTLS: Backoff =
     Backoff::new(Duration::from_millis(ASSIGNING_TTL_MS), Duration::from_millis(NEGATIVE_TTL_MS));
-/// This outlasts the time between two daily sweeps.
-const ABSENCE_KEPT_MS: u64 = 48 * 3_600_000;
-/// The time after its last reading for which an absence counts as confirmed.
-const ABSENCE_CONFIRMED_MS: u64 = 10 * 60_000;
 const REPLACED_TTL_MS: u64 = 60_000;
 /// The ages at which a report may repeat a read that said "assigning", for one device and epoch.
 /// DPS takes about a second, but minutes if a webhook fails.
@@ -37,19 +32,9 @@ const REFRESH_AGES_MS: [u64; 6] = [400, 200, 200, 200, 400, 400];
 /// The epoch of an entry that does not depend on a mapping. No mapping has this epoch.
 pub(crate) const NO_EPOCH: Epoch = Epoch(0);
 
-/// The verifications in a row that have missed a device at its mapped hub.
-#[derive(Clone, Copy)]
-struct Absence {
-    since_ms: u64,
-    last_read_ms: u64,
-    /// The time of the device's registration. A new one shows that the device was back meanwhile.
-    registered: Option<Timestamp>,
-    ttls: Backoff,
-}
-
 pub struct DeviceCache {
     clock: Arc<dyn Clock>,
-    findings: Mutex<EpochCache<DeviceId>>,
+    findings: Mutex<EpochCache<DeviceId, Verification>>,
     /// The findings for devices that are not in the directory.
     searches: Mutex<EpochCache<(ScopeNo, DeviceId)>>,
     /// The devices that a hint has just found at a new hub.
@@ -58,7 +43,8 @@ pub struct DeviceCache {
     failures: Mutex<EpochCache<DeviceId, u32>>,
     /// Each device's destination and the state of its enrollment.
     enrollments: Mutex<EpochCache<DeviceId, (HubNo, CachedEnrollment)>>,
-    absences: Mutex<EpochCache<DeviceId, Absence>>,
+    /// The next cache time of each device that is disabled or unknown.
+    negative_ttls: Mutex<EpochCache<(Option<ScopeNo>, DeviceId), Backoff>>,
     /// The number of early reads for each device that DPS was assigning.
     refreshes: Mutex<EpochCache<DeviceId, usize>>,
     /// The etags of the enrollments that this leader has just overwritten.
@@ -74,19 +60,26 @@ impl DeviceCache {
             followed: Mutex::default(),
             failures: Mutex::default(),
             enrollments: Mutex::default(),
-            absences: Mutex::default(),
+            negative_ttls: Mutex::default(),
             refreshes: Mutex::default(),
             replaced: Mutex::default(),
         }
     }
 
-    /// Returns a finding with its remaining lifetime.
-    pub(crate) fn finding(&self, device: &DeviceId, epoch: Epoch) -> Option<(Finding, Duration)> {
-        self.findings.lock().get(device, epoch, self.clock.now_ms())
+    /// Returns a recent verification. Its `retry_after` is its remaining lifetime.
+    pub(crate) fn verification(&self, device: &DeviceId, epoch: Epoch) -> Option<Verification> {
+        let (cached, retry_after) = self.findings.lock().get(device, epoch, self.clock.now_ms())?;
+        Some(Verification { retry_after, proof: Proof::None, ..cached })
+    }
+
+    /// Caches a verification until its `retry_after` has passed.
+    pub(crate) fn put_verification(&self, device: &DeviceId, epoch: Epoch, verification: Verification) {
+        let ttl_ms = millis(verification.retry_after);
+        self.findings.lock().put(device.clone(), epoch, verification, ttl_ms, self.clock.now_ms());
     }
 
     pub(crate) fn put_finding(&self, device: &DeviceId, epoch: Epoch, finding: Finding, ttl_ms: u64) {
-        self.findings.lock().put(device.clone(), epoch, finding, ttl_ms, self.clock.now_ms());
+        self.put_verification(device, epoch, Verification::new(finding, ttl_ms));
     }
 
     pub fn forget_finding(&self, device: &DeviceId) {
@@ -102,11 +95,10 @@ impl DeviceCache {
     ) {
         let now_ms = self.clock.now_ms();
         let mut findings = self.findings.lock();
-        let Some((Finding::Negative { kind: NoHubReason::Enrolling, .. }, remaining)) =
-            findings.get(device, epoch, now_ms)
-        else {
+        let Some((cached, remaining)) = findings.get(device, epoch, now_ms) else { return };
+        if !matches!(cached.finding, Finding::Negative { kind: NoHubReason::Enrolling, .. }) {
             return;
-        };
+        }
         let mut refreshes = self.refreshes.lock();
         let count = refreshes.get(device, epoch, now_ms).map_or(0, |(count, _)| count);
         let Some(age_ms) = REFRESH_AGES_MS.get(count) else { return };
@@ -116,72 +108,20 @@ impl DeviceCache {
         }
     }
 
-    /// Notes that the mapped hub lacks a device. Returns the time for which to cache that finding.
-    pub(crate) fn put_absence(
+    /// Returns the cache time of a negative finding. It doubles for as long as callers keep asking.
+    pub(crate) fn next_negative_ttl_ms(
         &self,
+        scope: Option<ScopeNo>,
         device: &DeviceId,
         epoch: Epoch,
-        registration: &ObservedRegistration,
-    ) -> Duration {
-        let now_ms = self.clock.now_ms();
-        let first = Absence {
-            since_ms: now_ms,
-            last_read_ms: now_ms,
-            registered: registration.updated(),
-            ttls: ABSENCE_TTLS,
-        };
-        let mut absence = self.absence(device, epoch, registration).unwrap_or(first);
-        absence.last_read_ms = now_ms;
-        let ttl = absence.ttls.next_delay();
-        self.absences.lock().put(device.clone(), epoch, absence, ABSENCE_KEPT_MS, now_ms);
-        ttl
-    }
-
-    /// Returns true if a recent reading has missed the device again, too long after the first for a lag of DPS.
-    pub(crate) fn is_absence_confirmed(&self, device: &DeviceId, epoch: Epoch) -> bool {
-        let now_ms = self.clock.now_ms();
-        let Some((absence, _)) = self.absences.lock().get(device, epoch, now_ms) else { return false };
-        absence.last_read_ms > absence.since_ms + DPS_LAG_MS
-            && now_ms < absence.last_read_ms + ABSENCE_CONFIRMED_MS
-    }
-
-    /// Ends an absence if the device has begun to register since.
-    pub(crate) fn note_registration(
-        &self,
-        device: &DeviceId,
-        epoch: Epoch,
-        registration: &ObservedRegistration,
-    ) {
-        if *registration == ObservedRegistration::Assigning
-            || self.absence(device, epoch, registration).is_none()
-        {
-            self.forget_absence(device);
-        }
-    }
-
-    pub(crate) fn forget_absence(&self, device: &DeviceId) {
-        self.absences.lock().remove(device);
-    }
-
-    /// See [`berth_core::reconcile::JudgeInput::absent_ms`].
-    pub(crate) fn absent_ms(
-        &self,
-        device: &DeviceId,
-        epoch: Epoch,
-        registration: &ObservedRegistration,
     ) -> u64 {
-        self.absence(device, epoch, registration)
-            .map_or(0, |absence| self.clock.now_ms().saturating_sub(absence.since_ms))
-    }
-
-    fn absence(
-        &self,
-        device: &DeviceId,
-        epoch: Epoch,
-        registration: &ObservedRegistration,
-    ) -> Option<Absence> {
-        let (absence, _) = self.absences.lock().get(device, epoch, self.clock.now_ms())?;
-        (registration.updated() <= absence.registered).then_some(absence)
+        let now_ms = self.clock.now_ms();
+        let key = (scope, device.clone());
+        let mut negative_ttls = self.negative_ttls.lock();
+        let mut ttls = negative_ttls.get(&key, epoch, now_ms).map_or(NEGATIVE_TTLS, |(ttls, _)| ttls);
+        let ttl_ms = millis(ttls.next_delay());
+        negative_ttls.put(key, epoch, ttls, ttl_ms + NEGATIVE_TTL_MS, now_ms);
+        ttl_ms
     }
 
     pub(crate) fn put_replaced(&self, device: &DeviceId, etag: Etag) {

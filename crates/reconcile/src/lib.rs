@@ -8,6 +8,7 @@
 //! ```text
 //! follower → verify/device → verify/flights (one query for all callers) → ids → azure (the registration)
 //!          → verify/identities ⇄ core's judge → a repaired mapping, or drift
+//!          → verify/absence → core's conclude → what the app is told about an absent device
 //! ```
 //!
 //! Each module depends only on those above it:
@@ -19,7 +20,7 @@
 //! | `budget`, `epoch_cache` | Token buckets and bounded caches, which do no I/O |
 //! | `directory`, `node` | What the directory knows about a device, and the handles that all terms share |
 //! | `azure` | Every call to DPS or a hub, with its budget, retries and errors |
-//! | `cache`, `drift`, `swept`, `group_index`, `term` | What one term has found out |
+//! | `cache`, `absences`, `drift`, `swept`, `group_index`, `term` | What one term has found out |
 //! | `ids` | Finds registration IDs |
 //! | `hub_health` | Probes hubs, and reads an identity before its device moves |
 //! | `emptied`, `outages`, `sightings` | Watch the hubs that have devices, and read whether a device is connected |
@@ -41,6 +42,7 @@
 //! - **The hook** (`hook`) checks the secret before it reads the body. It commits a placement before it responds, so
 //!   repeated calls get the same hub. The scope is in the URL because the body does not identify the DPS instance.
 
+mod absences;
 mod azure;
 mod budget;
 mod cache;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use berth_consensus::fence::FenceError;
 use berth_core::member_check::{CheckFailure, CheckObservation};
-use berth_core::reconcile::{Drift, NoHubReason, VerifyTrigger};
+use berth_core::reconcile::{Conclusion, Drift, NoHubReason, VerifyTrigger};
 use berth_core::{DeviceId, ScopeNo};
 use berth_proto::error::ApiError;
 
@@ -36,9 +36,11 @@ impl Finding {
         Self::Negative { kind, drift: None }
     }
 
-    /// Returns false if a report has found the device absent, and a verification for `purpose` could retire it.
-    pub(crate) fn serves(&self, purpose: VerifyTrigger) -> bool {
-        !purpose.may_retire() || *self != Self::negative(NoHubReason::Missing)
+    pub fn drift(&self) -> Option<&Drift> {
+        match self {
+            Self::Drift(drift) | Self::Negative { drift: Some(drift), .. } => Some(drift),
+            _ => None,
+        }
     }
 }
 
@@ -49,6 +51,8 @@ pub struct Verification {
     pub retry_after: Duration,
     /// A cached finding has no proof.
     pub proof: Proof,
+    /// What to tell the app whose call has found the device absent, with the `problem` for its response.
+    pub conclusion: Option<(Conclusion, String)>,
 }
 
 /// The evidence that a device is at its mapped hub.
@@ -65,11 +69,25 @@ pub enum Proof {
 
 impl Verification {
     pub fn new(finding: Finding, ttl_ms: u64) -> Self {
-        Self { finding, retry_after: Duration::from_millis(ttl_ms), proof: Proof::None }
+        Self { finding, retry_after: Duration::from_millis(ttl_ms), proof: Proof::None, conclusion: None }
     }
 
     pub(crate) fn superseded() -> Self {
         Self::new(Finding::Superseded, 0)
+    }
+
+    /// Returns false if a verification for `purpose` would make more of an absence.
+    pub(crate) fn serves(&self, purpose: VerifyTrigger) -> bool {
+        if purpose == VerifyTrigger::Report {
+            return !self.lacks_conclusion();
+        }
+        !purpose.may_retire() || self.finding != Finding::negative(NoHubReason::Missing)
+    }
+
+    /// Returns true for an absence that an app must not be told.
+    fn lacks_conclusion(&self) -> bool {
+        let Finding::Negative { kind, .. } = self.finding else { return false };
+        self.conclusion.is_none() && !matches!(kind, NoHubReason::Enrolling | NoHubReason::Disabled)
     }
 
     /// Turns `NotVerified` and `Superseded` into errors.
@@ -86,7 +104,12 @@ impl From<QueryError> for Verification {
     fn from(QueryError { cause, problem, retry_after, .. }: QueryError) -> Self {
         match cause {
             FailureCause::Superseded => Self::superseded(),
-            _ => Self { finding: Finding::NotVerified { problem, cause }, retry_after, proof: Proof::None },
+            _ => Self {
+                finding: Finding::NotVerified { problem, cause },
+                retry_after,
+                proof: Proof::None,
+                conclusion: None,
+            },
         }
     }
 }
@@ -127,6 +150,10 @@ pub enum HubRefusal {
 }
 
 impl FailureCause {
+    pub(crate) fn is_budget_spent(&self) -> bool {
+        matches!(self, Self::BudgetSpent { .. })
+    }
+
     /// Returns true if a hub is closed to this kind of call, so that an early retry cannot succeed.
     pub fn is_closed_hub(&self) -> bool {
         matches!(self, Self::NoHubAccess | Self::HubRefused(_))

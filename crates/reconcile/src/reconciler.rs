@@ -138,9 +138,8 @@ impl Reconciler {
     }
 
     /// See [`Verifier::recheck`](crate::Verifier::recheck).
-    pub async fn recheck(&self, device: &DeviceId, epoch: Epoch) -> bool {
-        let Some(leader) = self.leader() else { return true };
-        leader.verifier.recheck(device, epoch).await
+    pub async fn recheck(&self, device: &DeviceId, epoch: Epoch) -> Result<bool, ApiError> {
+        self.leader().ok_or(ApiError::NotLeader { leader: None })?.verifier.recheck(device, epoch).await
     }
 
     /// See [`Verifier::read_through`](crate::Verifier::read_through).

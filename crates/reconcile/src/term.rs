@@ -10,6 +10,7 @@ use std::sync::Arc;
 use berth_core::ScopeNo;
 use parking_lot::Mutex;
 
+use crate::absences::Absences;
 use crate::azure::Azure;
 use crate::azure::listing::Allocation;
 use crate::cache::DeviceCache;
@@ -23,6 +24,7 @@ pub struct Term {
     pub azure: Azure,
     pub drifts: Drifts,
     pub cache: DeviceCache,
+    pub(crate) absences: Absences,
     pub swept: Mutex<Swept>,
     pub group_index: GroupIndex,
     links: Mutex<BTreeMap<ScopeNo, Allocation>>,
@@ -45,6 +47,7 @@ impl Term {
             azure,
             drifts: Drifts::new(Arc::clone(node)),
             cache: DeviceCache::new(Arc::clone(&node.clock)),
+            absences: Absences::new(Arc::clone(&node.clock)),
             node: Arc::clone(node),
             swept: Mutex::default(),
             group_index: GroupIndex::default(),

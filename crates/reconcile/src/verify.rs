@@ -1,11 +1,15 @@
 //! Compares single devices with Azure, and repairs their mappings or lists their drift.
 
+mod absence;
 pub mod device;
 mod flights;
+mod hub_search;
 mod identities;
 mod operator;
 pub mod priority;
 pub mod read_through;
+mod recheck;
+mod scope_search;
 pub mod scopes;
 pub mod secondary;
 mod singleflight;

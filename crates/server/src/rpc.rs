@@ -140,7 +140,7 @@ impl Api {
             }
             Some(peer::forward_request::Call::Verify(verify)) => {
                 let device = parse_device_id(&verify.device_id)?;
-                self.reconciler.recheck(&device, Epoch(verify.epoch)).await;
+                self.reconciler.recheck(&device, Epoch(verify.epoch)).await?;
                 peer::forward_response::Answer::LookAgain(peer::Empty {})
             }
             Some(peer::forward_request::Call::Allocate(request)) => {

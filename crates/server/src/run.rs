@@ -102,6 +102,10 @@ impl Node {
         &self.directory
     }
 
+    pub fn reconciler(&self) -> &Reconciler {
+        &self.reconciler
+    }
+
     pub fn raft(&self) -> &RaftNode {
         &self.raft
     }

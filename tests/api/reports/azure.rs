@@ -141,7 +141,10 @@ async fn reports_are_verified_by_dps_and_the_hub() {
         // The budget of a new leader may be spent for a moment.
         let response = loop {
             let response = server.lookups.report(request.clone()).await.unwrap().into_inner();
-            if !response.problem.contains("budget") {
+            if device == "gone" && response.finding() == ReportFinding::NotVerified {
+                // The proof needs a second reading.
+                tokio::time::sleep(response.retry_after.unwrap().try_into().unwrap()).await;
+            } else if !response.problem.contains("budget") {
                 break response;
             }
         };

@@ -14,7 +14,7 @@ use berth_server::run::Dependencies;
 use berth_tests::node::{NodeBuilder, RunningCluster, RunningNode};
 
 use super::mock_authority::MockAuthority;
-use super::test_bed::{SCOPE, assigned, lookup_client, negative_of, reconcile_client, request, topology};
+use super::test_bed::{SCOPE, assigned, lookup_client, reconcile_client, request, topology};
 use crate::{HUB_1, HUB_2, apply, assignment};
 
 /// Ends an attempt that would otherwise wait forever for a query after an unexpected election.
@@ -82,7 +82,7 @@ impl TestCluster {
                     Err(status) => assert_eq!(status.code(), tonic::Code::Unavailable, "{status:?}"),
                 }
             };
-            assert_eq!(negative_of(&response).kind(), v1::NegativeKind::Missing);
+            assert!(response.problem.contains("the hub lacks the device"), "{response:?}");
             assert_eq!(
                 response.header.unwrap().role(),
                 v1::NodeRole::Leader,

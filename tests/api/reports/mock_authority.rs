@@ -21,6 +21,7 @@ struct MockState {
     identities: HashMap<String, Result<ObservedIdentity, AuthorityError>>,
     /// (hub, device) pairs that are missing regardless of `identities`.
     removed: HashSet<(String, String)>,
+    lacks_hub_credentials: bool,
     enrollment_rows: Vec<EnrollmentRow>,
     group_rows: HashMap<String, Vec<RegistrationRow>>,
     identity_rows: HashMap<String, Vec<IdentityRow>>,
@@ -148,6 +149,10 @@ impl MockAuthority {
         self.state.lock().written
     }
 
+    pub fn set_hub_credentials(&self, are_configured: bool) {
+        self.state.lock().lacks_hub_credentials = !are_configured;
+    }
+
     pub fn enrollment_pages(&self) -> usize {
         self.state.lock().enrollment_pages
     }
@@ -180,6 +185,10 @@ impl MockAuthority {
 }
 
 impl Authority for MockAuthority {
+    fn has_hub_credential(&self, _: &HubName) -> bool {
+        !self.state.lock().lacks_hub_credentials
+    }
+
     fn registration<'a>(
         &'a self,
         scope: &'a Scope,

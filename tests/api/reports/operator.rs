@@ -76,7 +76,7 @@ async fn reconcile_device_bypasses_the_cache() {
     test.bed.authority.set_registration("d-1", Ok(Some(assigned("d-1", HUB_1, None))));
     test.bed.authority.set_identity("d-1", Ok(ObservedIdentity::Missing));
     let reported = test.bed.report("d-1", HUB_1, epoch, HubObservation::NotFound).await.unwrap();
-    assert_eq!(reported.drift(), DriftClass::Missing);
+    assert_eq!(reported.finding(), ReportFinding::NotVerified);
     assert_eq!(test.drifted_devices().await, ["d-1"]);
     // A report would get the cached result.
     test.bed.authority.set_identity("d-1", Ok(ObservedIdentity::Enabled));

@@ -102,7 +102,7 @@ async fn negative_results_are_cached_and_not_adopted() {
     for round in 1..=2 {
         for _ in 0..50 {
             let (kind, remember_for) = no_hub(look_up(&mut bed, "unknown").await);
-            assert_eq!((kind, remember_for), (NegativeKind::Unknown, Duration::from_secs(60)));
+            assert_eq!((kind, remember_for), (NegativeKind::Unknown, Duration::from_secs(1 << round)));
         }
         assert_eq!(
             (bed.authority.registration_queries(), bed.authority.calls()),

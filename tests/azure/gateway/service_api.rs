@@ -113,3 +113,14 @@ async fn device_on_any_hub_is_never_reported_missing() {
     assert_eq!(call(&test.app, "GET /twins/direct", Value::Null).await.0, 503);
     test.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn write_to_a_misplaced_device_is_temporary_while_dps_is_down() {
+    let test = GatewayTest::start().await;
+    test.bed.assign_in("", "misplaced-", HUBS[0], 1).await;
+    create_at(&test, HUBS[1], "misplaced-000000").await;
+    test.bed.run(Command::Outage { service: crate::test_bed::DPS.to_owned(), out: true }).await;
+    assert_eq!(call(&test.app, "GET /twins/misplaced-000000", Value::Null).await.0, 200);
+    assert_eq!(call(&test.app, "PATCH /twins/misplaced-000000", json!({ "tags": {} })).await.0, 503);
+    test.stop().await;
+}

@@ -33,7 +33,9 @@ async fn with_instructed_member(lag_ms: u64) -> TestBed {
 async fn reports_retire_no_device_and_back_off() {
     let bed = TestBed::with_individuals(1).await;
     bed.delete_identities(&[ID.to_owned()], A).await;
-    for seconds in [2, 4, 8, 16, 32, 60, 60] {
+    let first = bed.report_not_found(ID).await;
+    assert_eq!((first.finding(), first.retry_after.unwrap().seconds), (NotVerified, 2), "DPS may lag");
+    for seconds in [4, 8, 16, 32, 60, 60] {
         bed.clock.advance(Duration::from_secs(61));
         assert_eq!(report(&bed).await, (NegativeKind::Missing, seconds));
     }
@@ -144,7 +146,7 @@ async fn confirmed_absence_outlasts_ten_minutes_of_an_outage() {
         bed.run(Command::Outage { service: DPS.to_owned(), out }).await;
         bed.pass_minutes(1, 30).await;
     };
-    report(&bed).await;
+    bed.report_not_found(ID).await;
     outage(true).await;
     assert_eq!(bed.report_not_found(ID).await.finding(), NotVerified, "one reading confirms nothing");
     outage(false).await;

@@ -227,3 +227,16 @@ async fn revoked_device_does_not_move_to_its_copy() {
         assert_eq!(bed.mapping(PUMP).await.hub, A);
     }
 }
+
+#[tokio::test]
+async fn offline_report_finds_a_member_at_its_target() {
+    let bed = in_handover().await;
+    bed.pass_minutes(2, 20).await;
+    // The migration's own search cannot become due.
+    let _hold = bed.clock.hold();
+    reconfigure(&bed, A, B).await;
+    bed.invoke_within(PUMP, 0).await;
+    let arrival =
+        berth_tests::process::eventually(|| async { (bed.mapping(PUMP).await.hub == B).then_some(()) });
+    assert!(arrival.await.is_some());
+}

@@ -6,7 +6,7 @@ mod token;
 use std::time::{Duration, SystemTime};
 
 use berth_core::Backoff;
-use berth_proto::follow::{CALLS_MAX, DEFAULT_DELAY, scale_delay};
+use berth_proto::follow::{CALLS_MAX, DEFAULT_DELAY, is_misplaced, scale_delay};
 use berth_proto::v1;
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
@@ -38,13 +38,15 @@ pub struct Attempt {
     awaited_since: Option<Instant>,
 }
 
-/// The operation must not run again. The fields are those of [`DeviceError::Failed`](crate::DeviceError::Failed).
+/// The operation must not run again. The first two fields are those of [`DeviceError::Failed`](crate::DeviceError::Failed).
 #[derive(Debug)]
 pub struct RetriesEnded {
     /// The mapping of the last attempt.
     pub at: Box<Resolved>,
     /// Set if the failure may be transient.
     pub again_after: Option<Duration>,
+    /// The drift of the last report, if a search of the hubs may find the device.
+    pub misplaced: Option<v1::DriftClass>,
 }
 
 impl Attempt {
@@ -129,12 +131,8 @@ impl Resolver {
         tracing::debug!(device = at.device_id, hub = at.hub, seen = ?kind, runs = attempt.runs, "hub operation failed");
         attempt.offline_since =
             (kind == HubFailureKind::Offline).then(|| attempt.offline_since.unwrap_or(attempt.started));
-        let mut history = RetryHistory {
-            retried_immediately: attempt.retried_immediately,
-            is_repeated_report: false,
-            failure_age: Duration::ZERO,
-            offline_for: attempt.offline_since.map(|since| since.elapsed()).unwrap_or_default(),
-        };
+        let mut history =
+            RetryHistory { retried_immediately: attempt.retried_immediately, ..RetryHistory::default() };
         let may_read_previous =
             call.only_reads && !attempt.has_tried_previous_hub && kind == HubFailureKind::NotFound;
         loop {
@@ -143,6 +141,8 @@ impl Resolver {
                 None => {
                     let outcome = self.report_failure(&attempt.at, kind, deadline).await;
                     history.failure_age = failed_at.elapsed();
+                    history.offline_for =
+                        attempt.offline_since.map(|since| since.elapsed()).unwrap_or_default();
                     (
                         rules::action_after_report(kind, &attempt.at, &outcome, history, SystemTime::now()),
                         outcome,
@@ -188,7 +188,9 @@ impl Resolver {
         let Some(wait) = self.delay(attempt, action, deadline).filter(|wait| {
             attempt.runs < CALLS_MAX && *wait < deadline.saturating_duration_since(Instant::now())
         }) else {
-            return Err(RetriesEnded { at, again_after });
+            let is_expected = at.moving.as_ref().is_some_and(|moving| moving.to == at.hub);
+            let report = outcome.response.filter(|report| is_misplaced(report) && !is_expected);
+            return Err(RetriesEnded { at, again_after, misplaced: report.map(|report| report.drift()) });
         };
         tracing::debug!(device = at.device_id, ?action, ?wait, "retrying a hub operation");
         if wait.is_zero()
@@ -200,8 +202,10 @@ impl Resolver {
         // The hub's error is more useful than a lookup error.
         match self.resolve_again(&at.device_id, deadline).await {
             Ok(next) => Ok(next),
-            Err(error) if rules::is_final(&error) => Err(RetriesEnded { at, again_after: None }),
-            Err(_) => Err(RetriesEnded { at, again_after }),
+            Err(error) if rules::is_final(&error) => {
+                Err(RetriesEnded { at, again_after: None, misplaced: None })
+            }
+            Err(_) => Err(RetriesEnded { at, again_after, misplaced: None }),
         }
     }
 

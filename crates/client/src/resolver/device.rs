@@ -2,6 +2,7 @@
 
 use std::future::Future;
 
+use berth_proto::v1::DriftClass;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::Resolver;
@@ -28,6 +29,23 @@ impl Resolver {
         &self,
         device_id: &str,
         call: Call,
+        operation: F,
+    ) -> Result<T, DeviceError<E>>
+    where
+        F: FnMut(Resolved) -> Fut,
+        Fut: Future<Output = Result<T, E>>,
+        E: HubFailure,
+    {
+        self.with_device_or_drift(device_id, call, &mut None, operation).await
+    }
+
+    /// Like [`Self::with_device`], for `berth gateway`. A failure also sets `drift` to [`RetriesEnded::misplaced`].
+    #[doc(hidden)]
+    pub async fn with_device_or_drift<T, E, F, Fut>(
+        &self,
+        device_id: &str,
+        call: Call,
+        drift: &mut Option<DriftClass>,
         mut operation: F,
     ) -> Result<T, DeviceError<E>>
     where
@@ -51,7 +69,8 @@ impl Resolver {
                 let next =
                     match self.next_attempt(attempt, kind, Call { deadline: remaining(), ..call }).await {
                         Ok(next) => next,
-                        Err(RetriesEnded { at, again_after }) => {
+                        Err(RetriesEnded { at, again_after, misplaced }) => {
+                            *drift = misplaced;
                             return Err(DeviceError::Failed { failure, at, again_after });
                         }
                     };

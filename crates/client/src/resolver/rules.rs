@@ -222,8 +222,13 @@ mod tests {
         let is_conclusive = |source, response: Option<ReportResponse>| {
             retry_hint(NotFound, &mapping(source), action(NotFound, response, 5)).is_none()
         };
-        assert!(is_conclusive(Source::Linearizable, Some(same_hub(1))));
-        assert!(!is_conclusive(Source::LastKnown, Some(same_hub(1))));
+        let unverifiable = ReportResponse { finding: ReportFinding::NotVerified.into(), ..same_hub(1) };
+        let misplaced = ReportResponse { drift: DriftClass::WrongHub.into(), ..unverifiable.clone() };
+        assert!(is_conclusive(Source::Linearizable, Some(unverifiable.clone())));
+        assert!(is_conclusive(Source::Linearizable, Some(disputed(DriftClass::Duplicate))));
+        assert!(!is_conclusive(Source::LastKnown, Some(unverifiable)));
+        assert!(!is_conclusive(Source::Linearizable, Some(misplaced)));
+        assert!(!is_conclusive(Source::Linearizable, Some(same_hub(1))));
         assert!(!is_conclusive(Source::Linearizable, None));
         assert!(!is_conclusive(Source::Linearizable, Some(disputed(DriftClass::WrongHub))));
         for finding in [ReportFinding::Confirmed, ReportFinding::Stale, ReportFinding::NotVerified] {

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use berth_amqp::{Condition, Delivery, Refusal};
 use berth_azure::id::DeviceId;
+use berth_client::v1::DriftClass;
 use berth_client::{Call, DeviceError, HubFailure as _, HubFailureKind, NoHub, ResolveError, Resolved};
 use parking_lot::Mutex;
 
@@ -13,7 +14,7 @@ use super::order::Ticket;
 use super::share::{CreditShares, Destination, SLOT_TIMEOUT, Slot};
 use crate::device::no_hub_error;
 use crate::hubs::outcome_label;
-use crate::locate::{is_unmapped, misplaced_error};
+use crate::locate::{is_unmapped, misplaced_error, refuse_write};
 use crate::proxy::{Proxy, directory_unavailable};
 use crate::route::Operation;
 
@@ -61,10 +62,14 @@ impl<'a> MessageSend<'a> {
         loop {
             let deadline = self.attempt_timeout()? + DEADLINE_MARGIN;
             let call = Call { deadline, repeatable: false, only_reads: false };
+            let mut drift = None;
             // A hub also queues for an identity that a device left behind, so a stale mapping would lose messages.
-            let sent = self.proxy.strict_resolver.with_device(device.as_str(), call, |at| self.attempt(at));
+            let sent =
+                self.proxy
+                    .strict_resolver
+                    .with_device_or_drift(device.as_str(), call, &mut drift, |at| self.attempt(at));
             let Err(error) = sent.await else { return Ok(()) };
-            let delay = Box::pin(self.recheck_delay(&error)).await?;
+            let delay = Box::pin(self.recheck_delay(&error, drift)).await?;
             let is_in_time = |delay: &Duration| Instant::now() + *delay < self.deadline;
             match delay.filter(|delay| rechecks < RECHECKS_MAX && is_in_time(delay)) {
                 Some(delay) => tokio::time::sleep(delay).await,
@@ -75,12 +80,16 @@ impl<'a> MessageSend<'a> {
     }
 
     /// Returns a delay if a hub's "not found" may be out of date. Fails if only another hub has the device.
-    async fn recheck_delay(&self, error: &DeviceError<AttemptError>) -> Result<Option<Duration>, Refusal> {
+    async fn recheck_delay(
+        &self,
+        error: &DeviceError<AttemptError>,
+        drift: Option<DriftClass>,
+    ) -> Result<Option<Duration>, Refusal> {
         let DeviceError::Failed { failure, at, again_after } = error else { return Ok(None) };
         if failure.seen() != HubFailureKind::NotFound {
             return Ok(None);
         }
-        if again_after.is_some() {
+        if again_after.is_some() && drift.is_none() {
             return Ok(*again_after);
         }
         let found = self.proxy.search_hubs(&at.device_id, self.deadline).await.map_err(lookup_refusal)?;
@@ -88,7 +97,7 @@ impl<'a> MessageSend<'a> {
             None => Ok(None),
             // The device arrived after the send, or is disabled.
             Some(_) if found.contains(&at.hub) => Ok(Some(Duration::ZERO)),
-            Some(actual) => Err(lookup_refusal(misplaced_error(&at.device_id, &at.hub, actual))),
+            Some(actual) => Err(lookup_refusal(refuse_write(at, actual, drift))),
         }
     }
 

@@ -126,6 +126,11 @@ pub trait Authority: Send + Sync + 'static {
         unsupported("twins")
     }
 
+    /// Returns true if the configuration names a credential for the hub, whether or not it works.
+    fn has_hub_credential(&self, hub: &HubName) -> bool {
+        true
+    }
+
     /// Returns a client for calls that need whole identities or twins. It makes no call itself.
     fn hub_service<'a>(&'a self, hub: &'a HubName) -> AuthorityFuture<'a, hub::Service> {
         unsupported("hub calls")

@@ -147,6 +147,11 @@ impl Authority for AzureAuthority {
         })
     }
 
+    fn has_hub_credential(&self, hub: &HubName) -> bool {
+        let Ok(host) = id::HostName::new(hub.as_str()) else { return false };
+        self.credentials.hub_entry(&self.hub_credentials.0.read().table, &host).is_ok()
+    }
+
     fn hub_service<'a>(&'a self, hub: &'a HubName) -> AuthorityFuture<'a, hub::Service> {
         Box::pin(self.hub(hub))
     }

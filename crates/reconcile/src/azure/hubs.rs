@@ -58,6 +58,11 @@ pub enum IdentityWrite {
 }
 
 impl Azure {
+    /// Unlike [`Self::check_credential`], this counts a credential that cannot be loaded.
+    pub(crate) fn has_credential(&self, hub: &Hub) -> bool {
+        self.access.authority.has_hub_credential(&hub.name)
+    }
+
     /// Fails if the node has no credential for the hub. Hub credentials are optional, so this does not count as a failed call.
     pub async fn check_credential(&self, hub: &Hub) -> QueryResult<()> {
         let service = self.access.authority.hub_service(&hub.name).await;
@@ -128,13 +133,25 @@ impl Azure {
         }
     }
 
-    pub(crate) async fn registry_presence(
+    async fn registry_presence(
         &self,
         hub: &Hub,
         device: &DeviceId,
         priority: Priority,
     ) -> QueryResult<Presence> {
-        Ok(match self.identity(hub, device, priority).await? {
+        let identity = self.identity(hub, device, priority).await?;
+        Ok(self.presence_of(identity, hub, device, priority).await)
+    }
+
+    /// Reads the status reason if the identity is disabled.
+    pub(crate) async fn presence_of(
+        &self,
+        identity: ObservedIdentity,
+        hub: &Hub,
+        device: &DeviceId,
+        priority: Priority,
+    ) -> Presence {
+        match identity {
             ObservedIdentity::Enabled | ObservedIdentity::Marked => Presence::Enabled,
             ObservedIdentity::Disabled => match self.identity_with_keys(hub, device, priority).await {
                 Ok(Some(identity)) => disabled_with(identity.status_reason.as_deref()),
@@ -143,7 +160,7 @@ impl Azure {
             },
             ObservedIdentity::Missing => Presence::Missing,
             ObservedIdentity::Unknown => Presence::Unread,
-        })
+        }
     }
 
     /// Returns false also if the twin cannot be read.

@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 
 use berth_core::member_check::MoveState;
-use berth_core::reconcile::VerifyTrigger;
+use berth_core::reconcile::{VerifyTrigger, expected_move};
 use berth_core::token_bucket::{RefillRate, TokenBucket};
-use berth_core::{DeviceId, Epoch, Mapping, Scope, ScopeNo};
+use berth_core::{DeviceId, Epoch, Mapping, ScopeNo};
 use berth_edge::audit::side_effect;
 use berth_proto::internal as peer;
 use berth_proto::v1::ReportRequest;
@@ -16,7 +16,7 @@ use berth_store::machine::Snapshot;
 
 use super::Reconciler;
 use crate::azure::gate::Priority;
-use crate::directory::served_scope;
+use crate::directory::{feature_level, served_scope};
 use crate::epoch_cache::EpochCache;
 use crate::leader::Leader;
 use crate::outcome::{Finding, QueryResult};
@@ -33,7 +33,8 @@ const CHECKED_TTL_MS: u64 = 3_600_000;
 /// Chooses the reports to act on. It outlasts terms, so that elections add no bursts.
 pub(super) struct OfflineLimit {
     rate: RefillRate,
-    buckets: BTreeMap<ScopeNo, TokenBucket>,
+    /// The devices without DPS share the key `None`.
+    buckets: BTreeMap<Option<ScopeNo>, TokenBucket>,
     skipped: EpochCache<DeviceId, ()>,
 }
 
@@ -46,7 +47,7 @@ impl OfflineLimit {
         }
     }
 
-    fn admit(&mut self, scope: ScopeNo, device: &DeviceId, epoch: Epoch, now_ms: u64) -> bool {
+    fn admit(&mut self, scope: Option<ScopeNo>, device: &DeviceId, epoch: Epoch, now_ms: u64) -> bool {
         if self.bucket(scope, now_ms).available() == 0 || self.skipped.get(device, epoch, now_ms).is_some() {
             return false;
         }
@@ -55,7 +56,7 @@ impl OfflineLimit {
         true
     }
 
-    fn bucket(&mut self, scope: ScopeNo, now_ms: u64) -> &mut TokenBucket {
+    fn bucket(&mut self, scope: Option<ScopeNo>, now_ms: u64) -> &mut TokenBucket {
         let bucket = self.buckets.entry(scope).or_insert(TokenBucket::full(self.rate, now_ms));
         bucket.refill(self.rate, now_ms);
         bucket
@@ -63,21 +64,29 @@ impl OfflineLimit {
 }
 
 impl Reconciler {
-    /// On the leader, may start one read of the device's registration.
+    /// On the leader, may start one read of the device's registration, or of its two hubs if it moves without DPS.
     pub fn check_offline(&self, snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) {
-        let Some(scope) = scope_to_ask(snapshot, mapping) else { return };
+        if !needs_check(snapshot, mapping) {
+            return;
+        }
         let Some(leader) = self.leader() else { return };
-        let epoch = mapping.epoch;
-        if leader.term.azure.dps_gate(scope).is_nearly_spent()
-            || !self.offline_reads.lock().admit(scope.no, device, epoch, self.clock.now_ms())
-        {
+        let scope = served_scope(snapshot, mapping).ok();
+        if scope.is_some_and(|scope| leader.term.azure.dps_gate(scope).is_nearly_spent()) {
+            return;
+        }
+        let scope = scope.map(|scope| scope.no);
+        if !self.offline_reads.lock().admit(scope, device, mapping.epoch, self.clock.now_ms()) {
             return;
         }
         let reconciler = self.clone();
         let device = device.clone();
+        let mapping = mapping.clone();
         self.spawn(side_effect(async move {
             // The gate logs a failed read, and a later report repeats it.
-            let _ = reconciler.compare_offline(&leader, &device, epoch).await;
+            let _ = match scope {
+                Some(_) => reconciler.compare_offline(&leader, &device, mapping.epoch).await,
+                None => reconciler.check_arrival(&leader, &device, &mapping).await,
+            };
         }));
     }
 
@@ -89,13 +98,23 @@ impl Reconciler {
         mapping: &Mapping,
         report: ReportRequest,
     ) {
-        let Some(scope) = scope_to_ask(snapshot, mapping) else { return };
-        if !self.offline_forwards.lock().admit(scope.no, device, mapping.epoch, self.clock.now_ms()) {
+        let scope = served_scope(snapshot, mapping).ok().map(|scope| scope.no);
+        if !needs_check(snapshot, mapping)
+            || !self.offline_forwards.lock().admit(scope, device, mapping.epoch, self.clock.now_ms())
+        {
             return;
         }
         let reconciler = self.clone();
         let call = peer::ForwardRequest { call: Some(peer::forward_request::Call::Report(report)) };
         self.spawn(side_effect(async move { drop(reconciler.forward(call).await) }));
+    }
+
+    async fn check_arrival(&self, leader: &Leader, device: &DeviceId, mapping: &Mapping) -> QueryResult<()> {
+        let verification = leader.verifier.verify_without_dps(VerifyTrigger::Move, device, mapping).await?;
+        if verification.finding == Finding::Changed {
+            self.offline_reads.lock().bucket(None, self.clock.now_ms()).refund(1);
+        }
+        Ok(())
     }
 
     /// Verifies the device only if DPS names another hub. A cached confirmation would delay a later "not found".
@@ -115,7 +134,7 @@ impl Reconciler {
             leader.term.cache.forget_finding(device);
             let verification = leader.verifier.verify(device, epoch).await;
             let mut reads = self.offline_reads.lock();
-            let bucket = reads.bucket(query.scope.no, self.clock.now_ms());
+            let bucket = reads.bucket(Some(query.scope.no), self.clock.now_ms());
             if verification.finding == Finding::Changed {
                 bucket.refund(1);
                 return Ok(());
@@ -129,12 +148,12 @@ impl Reconciler {
     }
 }
 
-/// Returns `None` for a device without a DPS, and for one that its migration is watching.
-fn scope_to_ask<'a>(snapshot: &'a Snapshot, mapping: &Mapping) -> Option<&'a Scope> {
-    if MoveState::pending(snapshot.migrations(), mapping).is_some() {
-        return None;
+/// A migration polls DPS for its own members. Without DPS, only a member's mapping follows its device.
+fn needs_check(snapshot: &Snapshot, mapping: &Mapping) -> bool {
+    if served_scope(snapshot, mapping).is_err() {
+        return expected_move(snapshot.migrations(), mapping, feature_level(snapshot)).is_some();
     }
-    served_scope(snapshot, mapping).ok()
+    MoveState::pending(snapshot.migrations(), mapping).is_none()
 }
 
 #[cfg(test)]
@@ -146,7 +165,7 @@ mod tests {
         let mut limit = OfflineLimit::new(READS_PER_MINUTE);
         let reads = (0..86_400_000).step_by(250).filter(|now_ms| {
             let device = format!("d-{}", now_ms / 250 % 100_000).parse().unwrap();
-            limit.admit(ScopeNo(1), &device, Epoch(1), *now_ms)
+            limit.admit(Some(ScopeNo(1)), &device, Epoch(1), *now_ms)
         });
         assert_eq!(reads.count(), 1_459);
     }

@@ -6,7 +6,6 @@ use berth_core::{
 };
 use berth_store::machine::Snapshot;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use tokio::time::Instant;
 
 use super::compare::{Suspect, is_expired_placement};
 use super::report::SweepPhase;
@@ -200,7 +199,7 @@ impl SweepRun {
         registration: Option<RegistrationId>,
     ) -> Result<Verification, SweepError> {
         let search = || async {
-            let deadline = Instant::now() + VERIFY_WAIT_MAX;
+            let deadline = self.term.clock.instant() + VERIFY_WAIT_MAX;
             self.verifier
                 .search_scope(VerifyTrigger::Sweep, device, registration.clone(), scope, deadline)
                 .await

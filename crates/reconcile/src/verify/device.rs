@@ -8,25 +8,30 @@ use berth_core::reconcile::{
     NEGATIVE_TTL_MS, NoHubReason, ObservedRegistration, Verdict, VerifyTrigger,
 };
 use berth_core::{
-    Assign, Command, DeviceId, Epoch, EvidenceSource, HubNo, MemberEvent, MemberUpdate, MigrationAction,
-    MigrationNo, MigrationStep, Outcome, Rejection, Scope, Status, Timestamp,
+    Assign, Command, DeviceId, Epoch, EvidenceSource, HubNo, Mapping, MemberEvent, MemberUpdate,
+    MigrationAction, MigrationNo, MigrationStep, Outcome, Rejection, Scope, Status, Timestamp,
 };
 use futures_util::future::BoxFuture;
-use tokio::time::{Instant, timeout_at};
 
 use super::Verifier;
+use super::absence::Check;
+use super::flights::device_flight_key;
 use super::priority::priority_of;
 use crate::azure::gate::{Gate, Priority};
-use crate::budget::millis;
 use crate::directory::{directory_side, feature_level, is_awaited_at, is_in_transit, move_kind};
 use crate::drift::list::{DriftAspect, is_second_identity};
 use crate::ids::DeviceQuery;
-use crate::outcome::{FailureCause, Finding, Proof, QueryError, QueryResult, Verification};
+use crate::outcome::{Finding, Proof, QueryError, QueryResult, Verification};
 
 /// Maximum wait of a report or read-through. The query continues, and its result serves the next caller.
 pub const VERIFY_WAIT_MAX: Duration = Duration::from_secs(4);
-/// Maximum wait of a lookup for a device without a usable hub. It is shorter, because the mapping is a valid fallback.
-const RECHECK_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// The device of one verification.
+enum Subject {
+    InScope(Box<DeviceQuery>),
+    /// The mapping names no registration, although a scope may have one.
+    WithoutDps(Mapping),
+}
 
 impl Verifier {
     /// Verifies a reported device, unless a recent finding is cached.
@@ -35,18 +40,12 @@ impl Verifier {
             self.term.cache.expire_assigning(device, epoch, || self.may_read_early(device, epoch));
             let verification = self.verify_for(VerifyTrigger::Report, device, epoch, VERIFY_WAIT_MAX).await;
             if matches!(verification.finding, Finding::NotVerified { .. })
-                && self.seems_deleted(device, epoch)
+                && let Some(proof) = self.standing_proof(device, epoch)
             {
-                return Verification { finding: Finding::negative(NoHubReason::Missing), ..verification };
+                return Verification { retry_after: verification.retry_after, ..proof };
             }
             verification
         })
-    }
-
-    /// Returns true if the absence of a device is confirmed, and no migration can explain it.
-    fn seems_deleted(&self, device: &DeviceId, epoch: Epoch) -> bool {
-        self.term.cache.is_absence_confirmed(device, epoch)
-            && matches!(self.term.mapping(device), Ok(Some(mapping)) if mapping.member.is_none())
     }
 
     /// Returns true if the budget has room to read the device before its finding expires.
@@ -66,14 +65,6 @@ impl Verifier {
         azure.check_registration_budget(scope, priority).is_ok() && allowance.reserve().is_ok()
     }
 
-    /// Verifies a device without a usable hub, on the read-through budget. Returns true if its mapping may have changed.
-    pub fn recheck<'a>(&'a self, device: &'a DeviceId, epoch: Epoch) -> BoxFuture<'a, bool> {
-        Box::pin(async move {
-            let result = self.verify_for(VerifyTrigger::ReadThrough, device, epoch, RECHECK_WAIT_MAX).await;
-            matches!(result.finding, Finding::Changed | Finding::Superseded)
-        })
-    }
-
     pub async fn verify_for(
         &self,
         purpose: VerifyTrigger,
@@ -81,63 +72,96 @@ impl Verifier {
         epoch: Epoch,
         wait: Duration,
     ) -> Verification {
-        let deadline = Instant::now() + wait;
+        let deadline = self.term.clock.instant() + wait;
         if let Some(cached) = self.cached_finding(purpose, device, epoch) {
             return cached;
         }
-        let scan = timeout_at(deadline, self.ids.ensure_registration(device)).await;
+        let scan = self.term.clock.timeout_at(deadline, self.ids.ensure_registration(device)).await;
         let scan = scan.unwrap_or_else(|_| Err(QueryError::timed_out()));
-        let query = match scan.and_then(|_| self.ids.device_query(purpose, device, epoch)) {
-            Ok(query) => query,
-            Err(error) if purpose == VerifyTrigger::Report && error.cause == FailureCause::Permanent => {
-                return self.verify_report_without_dps(device, epoch, deadline).await.unwrap_or(error.into());
+        let subject = match scan.and_then(|has_dps| self.admit_subject(purpose, device, epoch, has_dps)) {
+            Ok(subject) => subject,
+            // Another query may have changed the mapping or filled the cache since the reads above.
+            Err(_) if !self.is_at_epoch(device, epoch) => return Verification::superseded(),
+            Err(error) => return self.cached_finding(purpose, device, epoch).unwrap_or(error.into()),
+        };
+        let key = match &subject {
+            Subject::InScope(query) => query.flight_key(),
+            Subject::WithoutDps(_) => device_flight_key(device),
+        };
+        let id = device.clone();
+        let run = |verifier: Self| async move {
+            // Another query may have finished since the caller checked the cache.
+            if let Some(cached) = verifier.cached_finding(purpose, &id, epoch) {
+                return Ok(cached);
             }
-            Err(error) => return error.into(),
+            let result = match &subject {
+                Subject::InScope(query) => verifier.run_query(query).await,
+                Subject::WithoutDps(mapping) => verifier.verify_without_dps(purpose, &id, mapping).await,
+            };
+            result.inspect_err(|error| verifier.cache_failure(&id, epoch, error))
         };
-        let key = query.flight_key();
-        let priority = if purpose == VerifyTrigger::Report && self.seems_deleted(device, epoch) {
-            // Repeated calls to deleted devices must leave budget for the devices that have moved.
-            Priority::ReadThrough
-        } else {
-            priority_of(purpose, &query.snapshot, Some(&query.mapping))
-        };
-        if let Err(error) = self.admit(&key, &query.scope, priority) {
-            // Another query may have filled the cache or changed the mapping since the reads above.
-            let error = self.ids.device_query(purpose, device, epoch).err().unwrap_or(error);
-            return self.cached_finding(purpose, device, epoch).unwrap_or(error.into());
-        }
-        let run = |verifier: Self| async move { verifier.run_query(&query, priority).await };
         self.run_shared(key, (device, epoch), deadline, purpose, run).await
     }
 
-    async fn run_query(&self, query: &DeviceQuery, priority: Priority) -> QueryResult<Verification> {
+    /// Fails cheaply if the device's scope has no budget for the check.
+    fn admit_subject(
+        &self,
+        purpose: VerifyTrigger,
+        device: &DeviceId,
+        epoch: Epoch,
+        has_dps: bool,
+    ) -> QueryResult<Subject> {
+        if !has_dps && purpose == VerifyTrigger::Report {
+            let mapping = self.term.mapping(device)?.filter(|mapping| mapping.epoch == epoch);
+            return mapping.map(Subject::WithoutDps).ok_or_else(QueryError::superseded);
+        }
+        let query = self.ids.device_query(purpose, device, epoch)?;
+        self.admit(&query.flight_key(), &query.scope, self.dps_priority(purpose, device, &query.mapping))?;
+        Ok(Subject::InScope(Box::new(query)))
+    }
+
+    pub(super) fn dps_priority(
+        &self,
+        purpose: VerifyTrigger,
+        device: &DeviceId,
+        mapping: &Mapping,
+    ) -> Priority {
+        // Repeated calls to deleted devices must leave budget for the devices that have moved.
+        if purpose == VerifyTrigger::Report && self.standing_proof(device, mapping.epoch).is_some() {
+            return Priority::ReadThrough;
+        }
+        priority_of(purpose, &self.term.directory.newest(), Some(mapping))
+    }
+
+    pub(super) fn is_at_epoch(&self, device: &DeviceId, epoch: Epoch) -> bool {
+        matches!(self.term.mapping(device), Ok(Some(mapping)) if mapping.epoch == epoch)
+    }
+
+    async fn run_query(&self, query: &DeviceQuery) -> QueryResult<Verification> {
         let device = &query.device;
         let epoch = query.mapping.epoch;
-        // Another query may have finished since the caller checked the cache.
-        if let Some(cached) = self.cached_finding(query.purpose, device, epoch) {
-            return Ok(cached);
-        }
-
-        let verdict = async {
-            let id = Some(&query.registration);
-            let (_, registration) = self.ids.read_registration(&query.scope, device, id, priority).await?;
-            self.term.cache.note_registration(device, epoch, &registration);
-            Ok((self.judge(query, &registration).await?, registration))
-        };
-        let ((verdict, proof), registration) =
-            verdict.await.inspect_err(|error| self.cache_failure(device, epoch, error))?;
+        let priority = self.dps_priority(query.purpose, device, &query.mapping);
+        let mut check = Check::new(query.purpose, self.term.clock.now_ms());
+        let registration = self.read_own_scope(query, priority, &mut check).await?;
+        let judged = self.judge_with(query, &registration, &mut check.identities).await;
+        let (verdict, proof) = judged.inspect_err(|error| {
+            if error.cause.is_budget_spent() && may_keep(query, &registration) {
+                self.term.absences.keep_registration(device, epoch, &registration);
+            }
+        })?;
         // After a move, the record of a retired device names its former hub, so the mapped hub has not been read.
         let stays_retired = query.purpose != VerifyTrigger::Move
             && query.mapping.is_retired()
             && matches!(verdict, Verdict::Negative { .. });
-        if (proof == Proof::Absent || stays_retired)
-            && let Some(found) = self.explain_absence(query, &registration, &verdict, priority).await?
+        let is_missed = is_missed(query, &verdict, &check.identities);
+        if (proof == Proof::Absent || stays_retired || (is_missed && query.purpose == VerifyTrigger::Report))
+            && let Some(found) =
+                self.explain_absence(query, &registration, &verdict, priority, &mut check).await?
         {
-            self.term.cache.forget_absence(device);
+            self.term.absences.forget(device);
             return Ok(found);
         }
-        let is_current = matches!(self.term.mapping(device), Ok(Some(mapping)) if mapping.epoch == epoch);
-        if !is_current || !self.term.is_current() {
+        if !self.is_at_epoch(device, epoch) || !self.term.is_current() {
             return Err(QueryError::superseded());
         }
         if proof != Proof::Full && query.purpose != VerifyTrigger::Move {
@@ -145,7 +169,7 @@ impl Verifier {
             self.term.drifts.retain(device, |aspect, drift| !is_second_identity(aspect, drift));
         }
         if matches!(proof, Proof::Registry | Proof::Full) {
-            self.term.cache.forget_absence(device);
+            self.term.absences.forget(device);
         }
         let (finding, ttl_ms) = match verdict {
             Verdict::Write(assign) => return self.repair(query, *assign).await,
@@ -157,21 +181,54 @@ impl Verifier {
             Verdict::QueryIdentity(_) => {
                 return Err(QueryError::temporary("the hub's response is inconclusive"));
             }
+            // The report stands for a hub that is exempt.
+            Verdict::Confirmed if is_missed => (Finding::negative(NoHubReason::Missing), NEGATIVE_TTL_MS),
             Verdict::Confirmed => (Finding::Confirmed, CONFIRMED_TTL_MS),
             Verdict::Drift(drift) => (Finding::Drift(drift), DRIFT_TTL_MS),
-            Verdict::Negative { kind: kind @ NoHubReason::Missing, drift, .. } => (
-                Finding::Negative { kind, drift },
-                millis(self.term.cache.put_absence(device, epoch, &registration)),
-            ),
             Verdict::Negative { kind, ttl_ms, drift } => (Finding::Negative { kind, drift }, ttl_ms),
         };
-        let verification = self.record_finding(query, epoch, finding, ttl_ms);
+        let mut verification = Verification::new(finding, ttl_ms);
+        if is_missed {
+            self.complete_readings(query, &verification.finding, &mut check).await?;
+            verification = self.conclude_absence(device, epoch, check, verification);
+        } else if matches!(verification.finding, Finding::Negative { kind: NoHubReason::Missing, .. }) {
+            self.term.absences.add_miss(device, epoch, registration.updated());
+        }
+        let verification = self.record_finding(query, epoch, verification);
         if let ObservedRegistration::Assigned { device: named, .. } = &registration
             && named != device
         {
             self.term.drifts.set_rival(device, named);
         }
         Ok(Verification { proof, ..verification })
+    }
+
+    /// Reads the device's registration. A check that has been waiting for its hub's registry asks that first, to spare DPS.
+    async fn read_own_scope(
+        &self,
+        query: &DeviceQuery,
+        priority: Priority,
+        check: &mut Check,
+    ) -> QueryResult<ObservedRegistration> {
+        let DeviceQuery { device, mapping, snapshot, .. } = query;
+        let absences = &self.term.absences;
+        if let Some(kept) = absences.kept_registration(device, mapping.epoch)
+            && may_keep(query, &kept)
+            && let Some(hub) = mapping.hub.and_then(|no| snapshot.topology().hub(no))
+        {
+            let identity = self.read_reported_hub(hub, device, mapping).await?;
+            check.identities.insert(hub.no, identity);
+            absences.forget_registration(device);
+            // Only a new reading of DPS can prove an absence.
+            if identity.status().is_some() {
+                return Ok(kept);
+            }
+        }
+        let (_, registration) =
+            self.ids.read_registration(&query.scope, device, Some(&query.registration), priority).await?;
+        absences.note_registration(device, mapping.epoch, &registration);
+        check.add_registration(&registration);
+        Ok(registration)
     }
 
     /// Handles a device that its mapped hub lacks. Returns `None` if the verdict of its own scope stands.
@@ -181,6 +238,7 @@ impl Verifier {
         registration: &ObservedRegistration,
         verdict: &Verdict,
         priority: Priority,
+        check: &mut Check,
     ) -> QueryResult<Option<Verification>> {
         let DeviceQuery { device, mapping, snapshot, .. } = query;
         let has_moved = registration
@@ -189,7 +247,7 @@ impl Verifier {
         if has_moved || *registration == ObservedRegistration::Assigning || is_in_transit(snapshot, mapping) {
             return Ok(None);
         }
-        if let Some(found) = self.search_for_missing(device, mapping, priority).await? {
+        if let Some(found) = self.search_for_missing(device, mapping, priority, check).await? {
             return Ok(Some(found));
         }
         // A device that moves between the read of DPS and that of its hub looks retired.
@@ -208,6 +266,16 @@ impl Verifier {
         &self,
         query: &DeviceQuery,
         registration: &ObservedRegistration,
+    ) -> QueryResult<(Verdict, Proof)> {
+        self.judge_with(query, registration, &mut Identities::new()).await
+    }
+
+    /// Like [`Self::judge`]. It uses the known `identities`, and adds those that it reads.
+    async fn judge_with(
+        &self,
+        query: &DeviceQuery,
+        registration: &ObservedRegistration,
+        identities: &mut Identities,
     ) -> QueryResult<(Verdict, Proof)> {
         let topology = query.snapshot.topology();
         let assigned_hub = registration.assigned_hub(topology, &query.device);
@@ -242,11 +310,15 @@ impl Verifier {
             registration,
             identities: &Identities::new(),
             trigger: query.purpose,
-            absent_ms: self.term.cache.absent_ms(&query.device, query.mapping.epoch, registration),
+            absent_ms: self.term.absences.absent_ms(
+                &query.device,
+                query.mapping.epoch,
+                registration.updated(),
+            ),
             now: Timestamp(self.term.clock.now_ms()),
             feature_level: feature_level(&query.snapshot),
         };
-        self.judge_with_hubs(topology, case).await
+        self.judge_with_hubs(topology, case, identities).await
     }
 
     /// Notes that a member may have taken the marker to `hub`. The searches cover only the hubs of its migration.
@@ -280,12 +352,9 @@ impl Verifier {
                     Some(Status::Disabled) => (Some(NoHubReason::Disabled), NEGATIVE_TTL_MS),
                     Some(Status::Failed) => (Some(NoHubReason::Failed), NEGATIVE_TTL_MS),
                 };
-                self.record_finding(
-                    query,
-                    epoch,
-                    absence.map_or(Finding::Confirmed, Finding::negative),
-                    ttl_ms,
-                );
+                let finding = absence.map_or(Finding::Confirmed, Finding::negative);
+                self.record_finding(query, epoch, Verification::new(finding, ttl_ms));
+                self.term.absences.forget(&query.device);
                 Ok(Verification::new(Finding::Changed, 0))
             }
             Ok(_) | Err(Rejection::EpochMismatch { .. } | Rejection::DeviceUnknown { .. }) => {
@@ -295,7 +364,11 @@ impl Verifier {
                 tracing::debug!(%rejection, "cannot repair a mapping; recording drift");
                 let ours = directory_side(&query.snapshot, &query.mapping);
                 let drift = Drift { class: drift_class(&rejection), ours, theirs };
-                Ok(self.record_finding(query, query.mapping.epoch, Finding::Drift(drift), DRIFT_TTL_MS))
+                Ok(self.record_finding(
+                    query,
+                    query.mapping.epoch,
+                    Verification::new(Finding::Drift(drift), DRIFT_TTL_MS),
+                ))
             }
         }
     }
@@ -320,33 +393,37 @@ impl Verifier {
     }
 
     /// Caches a finding and updates the drift list. Skips both for a migration poll, which has not queried the hub.
-    fn record_finding(
-        &self,
-        query: &DeviceQuery,
-        epoch: Epoch,
-        finding: Finding,
-        ttl_ms: u64,
-    ) -> Verification {
+    fn record_finding(&self, query: &DeviceQuery, epoch: Epoch, verification: Verification) -> Verification {
         let device = &query.device;
-        if query.purpose != VerifyTrigger::Move {
-            if let Finding::Drift(drift) | Finding::Negative { drift: Some(drift), .. } = &finding {
-                self.term.drifts.record(device, DriftAspect::Main, drift, Some(query.scope.no));
-            } else if finding != Finding::negative(NoHubReason::Missing) {
-                self.term.drifts.clear(device, DriftAspect::Main);
-            }
-            self.term.cache.put_finding(device, epoch, finding.clone(), ttl_ms);
+        if query.purpose == VerifyTrigger::Move {
+            return self.term.unless_ended(verification);
         }
-        self.term.unless_ended(Verification::new(finding, ttl_ms))
+        if let Some(drift) = verification.finding.drift() {
+            self.term.drifts.record(device, DriftAspect::Main, drift, Some(query.scope.no));
+        } else if verification.finding != Finding::negative(NoHubReason::Missing) {
+            self.term.drifts.clear(device, DriftAspect::Main);
+        }
+        self.cache_finding(device, epoch, verification)
     }
 
-    pub(super) fn cache_failure(&self, device: &DeviceId, epoch: Epoch, error: &QueryError) {
+    /// Caches a verification. A negative one is kept briefly at first.
+    pub(super) fn cache_finding(
+        &self,
+        device: &DeviceId,
+        epoch: Epoch,
+        mut verification: Verification,
+    ) -> Verification {
+        if matches!(verification.finding, Finding::Negative { .. }) && verification.conclusion.is_none() {
+            let ttl = Duration::from_millis(self.term.cache.next_negative_ttl_ms(None, device, epoch));
+            verification.retry_after = verification.retry_after.min(ttl);
+        }
+        self.term.cache.put_verification(device, epoch, verification.clone());
+        self.term.unless_ended(verification)
+    }
+
+    fn cache_failure(&self, device: &DeviceId, epoch: Epoch, error: &QueryError) {
         if error.is_from_azure {
-            self.term.cache.put_finding(
-                device,
-                epoch,
-                Verification::from(error.clone()).finding,
-                millis(error.retry_after),
-            );
+            self.term.cache.put_verification(device, epoch, error.clone().into());
         }
     }
 
@@ -357,15 +434,39 @@ impl Verifier {
         device: &DeviceId,
         epoch: Epoch,
     ) -> Option<Verification> {
-        let (finding, ttl) = self.term.cache.finding(device, epoch)?;
-        if purpose == VerifyTrigger::Move && !matches!(finding, Finding::NotVerified { .. }) {
+        let cached = self.term.cache.verification(device, epoch)?;
+        if purpose == VerifyTrigger::Move && !matches!(cached.finding, Finding::NotVerified { .. }) {
             return None;
         }
-        if !finding.serves(purpose) {
+        if !cached.serves(purpose) {
             return None;
         }
         self.term.metrics.record_cached_report();
-        Some(Verification::new(finding, millis(ttl)))
+        Some(cached)
+    }
+}
+
+/// Returns true if a report can wait for the registry without reading DPS again. A member can move at any moment.
+fn may_keep(query: &DeviceQuery, registration: &ObservedRegistration) -> bool {
+    let names_mapped_hub =
+        registration.assigned_hub(query.snapshot.topology(), &query.device) == query.mapping.hub;
+    query.purpose == VerifyTrigger::Report
+        && query.mapping.member.is_none()
+        && (names_mapped_hub || registration.is_absent())
+}
+
+/// Returns true if an app waits for this verdict, and it does not say where the device is.
+fn is_missed(query: &DeviceQuery, verdict: &Verdict, identities: &Identities) -> bool {
+    let has_caller = matches!(query.purpose, VerifyTrigger::Report | VerifyTrigger::ReadThrough);
+    let status = query.mapping.hub.and_then(|hub| identities.get(&hub)?.status());
+    if !has_caller || status.is_some() {
+        return false;
+    }
+    match verdict {
+        Verdict::Confirmed => query.purpose == VerifyTrigger::Report,
+        Verdict::Negative { kind, .. } => *kind != NoHubReason::Enrolling,
+        Verdict::Drift(drift) => drift.theirs.hub.is_none(),
+        Verdict::QueryIdentity(_) | Verdict::Write(_) | Verdict::Moved(_) => false,
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use berth_core::reconcile::VerifyTrigger;
 use berth_core::{DeviceId, Epoch, Scope, ScopeNo};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use super::Verifier;
 use super::singleflight::{FlightKind, FlightRole};
@@ -28,6 +28,11 @@ impl DeviceQuery {
     pub(super) fn flight_key(&self) -> FlightKey {
         (self.scope.no, self.registration.to_lowercase())
     }
+}
+
+/// Returns the key for a device without a registration ID. Such IDs have no spaces, so the keys cannot collide.
+pub(super) fn device_flight_key(device: &DeviceId) -> FlightKey {
+    (ScopeNo(0), format!("device {device}"))
 }
 
 impl Verifier {
@@ -77,7 +82,8 @@ impl Verifier {
                 receiver
             }
         };
-        let Ok(result) = timeout_at(deadline, receiver.wait_for(Option::is_some)).await else {
+        let Ok(result) = self.term.clock.timeout_at(deadline, receiver.wait_for(Option::is_some)).await
+        else {
             return QueryError::timed_out().into();
         };
         let Ok(Some(result)) = result.as_deref() else {
@@ -88,7 +94,7 @@ impl Verifier {
             // Only the check of a revocation always queries the hub that DPS names.
             VerifyTrigger::Revocation => result.purpose == VerifyTrigger::Revocation,
             // A migration poll queries no hub.
-            _ => result.purpose != VerifyTrigger::Move && result.verification.finding.serves(purpose),
+            _ => result.purpose != VerifyTrigger::Move && result.verification.serves(purpose),
         };
         let is_sufficient =
             serves_purpose || matches!(result.verification.finding, Finding::Changed | Finding::Superseded);
@@ -122,7 +128,7 @@ impl Verifier {
             Err(QueryError::temporary("the enrollment was being read for a migration"))
         };
         let subject = (&query.device, query.mapping.epoch);
-        let deadline = Instant::now() + wait;
+        let deadline = self.term.clock.instant() + wait;
         let shared = self.run_shared(query.flight_key(), subject, deadline, VerifyTrigger::Move, run).await;
         receiver.try_recv().map_err(|_| shared.into_result().err().unwrap_or_else(QueryError::superseded))
     }

@@ -1,11 +1,13 @@
 //! Reads the hub identities that [`judge`] asks for.
 
 use berth_core::reconcile::{Identities, JudgeInput, ObservedIdentity, Verdict, VerifyTrigger, judge};
-use berth_core::{Hub, Mapping, Topology};
+use berth_core::{DeviceId, Hub, Mapping, Status, Topology};
 
 use super::Verifier;
-use super::priority::priority_of;
+use super::hub_search::unread_hub;
+use super::priority::{priority_of, report_rank};
 use crate::azure::gate::Priority;
+use crate::budget::ReportRank;
 use crate::outcome::{Proof, QueryError, QueryResult};
 
 impl Verifier {
@@ -14,10 +16,10 @@ impl Verifier {
         &self,
         topology: &Topology,
         case: JudgeInput<'_>,
+        identities: &mut Identities,
     ) -> QueryResult<(Verdict, Proof)> {
-        let mut identities = Identities::new();
         loop {
-            let case = JudgeInput { identities: &identities, ..case };
+            let case = JudgeInput { identities, ..case };
             let no = match judge(topology, &case) {
                 Verdict::QueryIdentity(no) => no,
                 verdict => return Ok((verdict, proof(topology, &case))),
@@ -37,6 +39,9 @@ impl Verifier {
                     identity = ObservedIdentity::Missing;
                 }
             }
+            if identity.status().is_some() {
+                self.term.absences.forget_proof(case.device);
+            }
             identities.insert(no, identity);
         }
     }
@@ -55,7 +60,14 @@ impl Verifier {
         } else {
             Priority::Spare
         };
-        let error = match self.term.azure.identity(hub, case.device, priority).await {
+        let is_report = case.trigger == VerifyTrigger::Report;
+        let result = match case.mapping {
+            Some(mapping) if is_report && is_mapped && mapping.status == Status::Assigned => {
+                self.read_reported_hub(hub, case.device, mapping).await
+            }
+            _ => self.term.azure.identity(hub, case.device, priority).await,
+        };
+        let error = match result {
             Ok(identity) => return Ok(identity),
             Err(error) => error,
         };
@@ -71,7 +83,41 @@ impl Verifier {
                 is_assigned && case.mapping.is_some_and(Mapping::is_retired) && error.is_from_azure;
             lacks_access || topology.is_offline(hub) || is_lookup || is_former_hub
         };
-        if can_continue { Ok(ObservedIdentity::Unknown) } else { Err(error) }
+        if can_continue {
+            return Ok(ObservedIdentity::Unknown);
+        }
+        if is_report && !is_mapped && error.is_from_azure {
+            return Err(unread_hub(hub, error));
+        }
+        Err(error)
+    }
+
+    /// Reads the identity at the mapped hub, which an app has reported. It is unknown only if the hub is exempt.
+    pub(super) async fn read_reported_hub(
+        &self,
+        hub: &Hub,
+        device: &DeviceId,
+        mapping: &Mapping,
+    ) -> QueryResult<ObservedIdentity> {
+        if !self.term.azure.has_credential(hub) {
+            return Ok(ObservedIdentity::Unknown);
+        }
+        let snapshot = self.term.directory.newest();
+        let absences = &self.term.absences;
+        // A registry's budget is small, so first readings go before repeated ones.
+        let is_repeat = mapping.member.is_none() && absences.has_registry_miss(device, hub.no);
+        let rank = if is_repeat { ReportRank::Last } else { report_rank(&snapshot, mapping) };
+        match self.term.azure.identity(hub, device, Priority::Report(rank)).await {
+            Ok(ObservedIdentity::Missing) => {
+                absences.put_registry_miss(device, hub.no);
+                Ok(ObservedIdentity::Missing)
+            }
+            Err(error) if is_repeat && error.cause.is_budget_spent() => Ok(ObservedIdentity::Missing),
+            Err(error) if error.is_from_azure && snapshot.topology().is_offline(hub) => {
+                Ok(ObservedIdentity::Unknown)
+            }
+            result => result,
+        }
     }
 }
 

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 use berth_core::reconcile::{CONFIRMED_TTL_MS, NoHubReason, VerifyTrigger};
 use berth_core::{DeviceId, Epoch, Hub, Status};
 use futures_util::future::BoxFuture;
-use tokio::time::Instant;
 
 use super::Verifier;
 use super::device::VERIFY_WAIT_MAX;
@@ -126,7 +125,7 @@ impl Verifier {
     /// Stops when the device is adopted. Otherwise returns the most informative result.
     async fn search_all_scopes(&self, device: &DeviceId) -> Verification {
         let snapshot = self.term.directory.newest();
-        let deadline = Instant::now() + VERIFY_WAIT_MAX;
+        let deadline = self.term.clock.instant() + VERIFY_WAIT_MAX;
         let mut best: Option<Verification> = None;
         for scope in snapshot.topology().scopes().filter(|scope| scope.has_dps()) {
             self.term.cache.forget_search(scope.no, device);

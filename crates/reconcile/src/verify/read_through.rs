@@ -12,7 +12,7 @@ use berth_proto::convert::{absence_message, drift_message};
 use berth_proto::error::ApiError;
 use berth_store::machine::Snapshot;
 use futures_util::future::BoxFuture;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use super::Verifier;
 use super::device::{VERIFY_WAIT_MAX, drift_class};
@@ -54,12 +54,22 @@ impl Verifier {
     /// - [`ApiError::Unverified`], [`ApiError::BudgetSpent`] or [`ApiError::Overloaded`] if a query failed.
     pub fn read_through<'a>(&'a self, device: &'a DeviceId) -> BoxFuture<'a, Result<(), ApiError>> {
         Box::pin(async move {
-            let deadline = Instant::now() + VERIFY_WAIT_MAX;
+            let deadline = self.term.clock.instant() + VERIFY_WAIT_MAX;
             let snapshot = self.term.directory.newest();
             let scopes: Vec<Scope> =
                 snapshot.topology().scopes().filter(|scope| allows_read_through(scope)).cloned().collect();
             let (mut failure, mut not_adopted, mut no_hub) = (None, None, None);
+            let mut unknown_for = Duration::from_millis(NEGATIVE_TTL_MS);
             for scope in scopes {
+                if self.term.clock.instant() >= deadline {
+                    let error = QueryError::timed_out();
+                    failure.get_or_insert(error.cause.into_api_error(
+                        device,
+                        error.problem,
+                        error.retry_after,
+                    ));
+                    break;
+                }
                 let (owned_id, snapshot) = (device.clone(), snapshot.clone());
                 let registration = self.ids.known_registration(scope.no, device, None);
                 let purpose = VerifyTrigger::ReadThrough;
@@ -75,7 +85,9 @@ impl Verifier {
                 let (name, remember_for) = (device.to_string(), verification.retry_after);
                 match verification.finding {
                     Finding::Changed | Finding::Confirmed | Finding::Superseded => return Ok(()),
-                    Finding::Negative { kind: NoHubReason::Unknown, .. } => {}
+                    Finding::Negative { kind: NoHubReason::Unknown, .. } => {
+                        unknown_for = unknown_for.min(remember_for)
+                    }
                     // Another scope may have a hub: a device that moves from test to production is in both.
                     Finding::Negative { kind, .. } => {
                         let kind = absence_message(kind);
@@ -91,15 +103,15 @@ impl Verifier {
                         failure = Some(cause.into_api_error(device, problem, remember_for));
                     }
                 }
-                if Instant::now() >= deadline {
-                    break;
-                }
             }
             if failure.is_none() && not_adopted.is_none() {
                 self.term.drifts.clear(device, DriftAspect::Main);
             }
             // A failure takes precedence, because that scope may have the device.
-            Err(failure.or(not_adopted).or(no_hub).unwrap_or_else(|| unknown_device_error(device)))
+            Err(failure
+                .or(not_adopted)
+                .or(no_hub)
+                .unwrap_or_else(|| unknown_device_error(device, unknown_for)))
         })
     }
 
@@ -183,7 +195,8 @@ impl Verifier {
             now: Timestamp(self.term.clock.now_ms()),
             feature_level: feature_level(&search.snapshot),
         };
-        let (verdict, _) = self.judge_with_hubs(search.snapshot.topology(), case).await?;
+        let (verdict, _) =
+            self.judge_with_hubs(search.snapshot.topology(), case, &mut Identities::new()).await?;
         if !self.term.is_current() {
             return Err(QueryError::superseded());
         }
@@ -227,7 +240,7 @@ impl Verifier {
         if search.purpose == VerifyTrigger::Sweep {
             return (search, latest);
         }
-        let (mut last, deadline) = (*updated, Instant::now() + OTHERS_WAIT_MAX);
+        let (mut last, deadline) = (*updated, self.term.clock.instant() + OTHERS_WAIT_MAX);
         let others = search.snapshot.topology().scopes().filter(|scope| scope.no != search.first);
         let is_hint = search.purpose == VerifyTrigger::Hint;
         let others: Vec<Scope> =
@@ -243,7 +256,7 @@ impl Verifier {
             let Some(id) = cached.or_else(|| search.registration.clone()) else { continue };
             // Most devices are in one scope, so a slow scope must not delay the lookup for long.
             let result = self.term.azure.registration(&scope, &id, search.priority());
-            let response = timeout_at(deadline, result).await;
+            let response = self.term.clock.timeout_at(deadline, result).await;
             if let Ok(Ok(ObservedRegistration::Assigned { hub, device, updated })) = response
                 && device == search.device
                 && updated > last
@@ -267,7 +280,14 @@ impl Verifier {
         self.cache_search(search, Finding::Drift(drift), DRIFT_TTL_MS)
     }
 
-    fn cache_search(&self, search: &DeviceSearch, finding: Finding, ttl_ms: u64) -> Verification {
+    fn cache_search(&self, search: &DeviceSearch, finding: Finding, mut ttl_ms: u64) -> Verification {
+        if matches!(finding, Finding::Negative { .. }) {
+            ttl_ms = ttl_ms.min(self.term.cache.next_negative_ttl_ms(
+                Some(search.first),
+                &search.device,
+                NO_EPOCH,
+            ));
+        }
         for scope in BTreeSet::from([search.first, search.scope.no]) {
             self.term.cache.put_search(scope, &search.device, finding.clone(), ttl_ms);
         }
@@ -284,8 +304,7 @@ fn allows_read_through(scope: &Scope) -> bool {
     scope.read_through && scope.has_dps()
 }
 
-fn unknown_device_error(device: &DeviceId) -> ApiError {
-    let remember_for = Duration::from_millis(NEGATIVE_TTL_MS);
+fn unknown_device_error(device: &DeviceId, remember_for: Duration) -> ApiError {
     ApiError::NoHub {
         device: device.to_string(),
         kind: absence_message(NoHubReason::Unknown),

@@ -1,7 +1,5 @@
 //! Looks for a mapped device in the scopes that its mapping does not name.
 
-use std::time::Duration;
-
 use berth_core::reconcile::{
     DRIFT_TTL_MS, Drift, DriftSide, Identities, JudgeInput, ObservedIdentity, ObservedRegistration,
     OtherScope, Verdict, VerifyTrigger, judge_other_scope,
@@ -9,7 +7,6 @@ use berth_core::reconcile::{
 use berth_core::{
     Command, DeviceId, HubNo, Learn, Mapping, RegistrationId, Rejection, Scope, Timestamp, Topology,
 };
-use tokio::time::{Instant, timeout};
 
 use super::Verifier;
 use super::device::{VERIFY_WAIT_MAX, drift_class};
@@ -17,9 +14,6 @@ use crate::azure::gate::Priority;
 use crate::directory::{directory_side, dps_address, feature_level};
 use crate::drift::list::DriftAspect;
 use crate::outcome::{FailureCause, Finding, QueryError, QueryResult, Verification};
-
-/// A scope that does not respond must not delay a report beyond its deadline.
-const SCOPE_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// A registration that may belong to a device of another scope.
 #[derive(Clone, Copy)]
@@ -38,34 +32,58 @@ impl Verifier {
         candidate: Candidate<'_>,
         priority: Priority,
     ) -> QueryResult<Verification> {
-        let Candidate { scope, id, is_new } = candidate;
-        let snapshot = self.term.directory.newest();
-        let mapping = self
-            .term
-            .mapping(device)?
-            .filter(|mapping| mapping.scope != Some(scope.no))
-            .ok_or_else(QueryError::superseded)?;
-        let Some(mut record) = self.term.azure.registration_record(scope, id, priority).await? else {
-            return Ok(self.record_other_scope(device, candidate, None));
+        let mapping = self.term.mapping(device)?.filter(|mapping| mapping.scope != Some(candidate.scope.no));
+        let mapping = mapping.ok_or_else(QueryError::superseded)?;
+        let record = self.read_record(device, candidate.scope, candidate.id, priority).await?;
+        self.compare_record((device, &mapping), candidate, &record, &Identities::new(), priority).await
+    }
+
+    /// Reads a registration record. That of another device counts as none.
+    pub(super) async fn read_record(
+        &self,
+        device: &DeviceId,
+        scope: &Scope,
+        id: &RegistrationId,
+        priority: Priority,
+    ) -> QueryResult<ObservedRegistration> {
+        let record = self.term.azure.registration_record(scope, id, priority).await?;
+        let Some(record) = record.filter(|record| record.belongs_to(device)) else {
+            return Ok(ObservedRegistration::NotEnrolled);
         };
         // A failed registration leaves the device at the hub of its previous one.
         if let ObservedRegistration::Failed { updated, .. } = record.state
             && let Some(hub) = record.recorded_hub()
-            && record.belongs_to(device)
         {
-            record.state = ObservedRegistration::Assigned { hub, device: device.clone(), updated };
+            return Ok(ObservedRegistration::Assigned { hub, device: device.clone(), updated });
         }
-        let own = match dps_address(&snapshot, device, &mapping) {
+        Ok(record.state)
+    }
+
+    /// Judges the record of a candidate, and applies the verdict. It does not read the known `identities` again.
+    pub(super) async fn compare_record(
+        &self,
+        (device, mapping): (&DeviceId, &Mapping),
+        candidate: Candidate<'_>,
+        record: &ObservedRegistration,
+        identities: &Identities,
+        priority: Priority,
+    ) -> QueryResult<Verification> {
+        let Candidate { scope, id, is_new } = candidate;
+        let snapshot = self.term.directory.newest();
+        if record.is_absent() {
+            return Ok(self.record_other_scope(device, candidate, None));
+        }
+        let own = match dps_address(&snapshot, device, mapping) {
             Ok((own, id)) => self.term.azure.registration(own, &id, priority).await?,
             Err(_) => ObservedRegistration::NotEnrolled,
         };
         let case = JudgeInput {
             scope,
             device,
-            mapping: Some(&mapping),
+            mapping: Some(mapping),
             move_kind: None,
-            registration: &record.state,
-            identities: &Identities::new(),
+            registration: record,
+            identities,
             trigger: VerifyTrigger::Sweep,
             absent_ms: 0,
             now: Timestamp(self.term.clock.now_ms()),
@@ -73,10 +91,8 @@ impl Verifier {
         };
         let mut other = OtherScope { id, own: &own, is_new, is_connected: false };
         if own.is_absent()
-            && let Some(hub) = record
-                .state
-                .assigned_hub(snapshot.topology(), device)
-                .and_then(|no| snapshot.topology().hub(no))
+            && let Some(hub) =
+                record.assigned_hub(snapshot.topology(), device).and_then(|no| snapshot.topology().hub(no))
         {
             other.is_connected = self.term.azure.is_connected(hub, device).await;
         }
@@ -105,7 +121,7 @@ impl Verifier {
             Err(rejection) => {
                 let drift = Drift {
                     class: drift_class(&rejection),
-                    ours: directory_side(&snapshot, &mapping),
+                    ours: directory_side(&snapshot, mapping),
                     theirs,
                 };
                 Ok(self.record_other_scope(device, candidate, Some(drift)))
@@ -120,7 +136,7 @@ impl Verifier {
         other: OtherScope<'_>,
         priority: Priority,
     ) -> QueryResult<Verdict> {
-        let mut identities = Identities::new();
+        let mut identities = case.identities.clone();
         loop {
             let verdict = judge_other_scope(topology, &JudgeInput { identities: &identities, ..case }, other);
             let Verdict::QueryIdentity(no) = verdict else { return Ok(verdict) };
@@ -155,11 +171,11 @@ impl Verifier {
         Verification::new(Finding::Drift(drift), DRIFT_TTL_MS)
     }
 
-    /// Asks the other scopes, or those that link `hub`. Returns `None` if none has a registration that counts.
+    /// Asks the other scopes that link `hub`. Returns `None` if none has a registration that counts.
     pub(super) async fn search_other_scopes(
         &self,
         (device, mapping): (&DeviceId, &Mapping),
-        hub: Option<HubNo>,
+        hub: HubNo,
         priority: Priority,
     ) -> QueryResult<Option<Verification>> {
         let snapshot = self.term.directory.newest();
@@ -183,7 +199,7 @@ impl Verifier {
         hub: HubNo,
     ) -> QueryResult<bool> {
         let snapshot = self.term.directory.newest();
-        for (scope, id) in self.other_addresses(snapshot.topology(), device, mapping, Some(hub)) {
+        for (scope, id) in self.other_addresses(snapshot.topology(), device, mapping, hub) {
             match self.term.azure.registration(scope, &id, Priority::Spare).await {
                 Ok(record) if record.assigned_hub(snapshot.topology(), device) == Some(hub) => {
                     return Ok(true);
@@ -195,54 +211,36 @@ impl Verifier {
         Ok(false)
     }
 
-    /// Returns the other scopes, or those that link `hub`, each with the device's likely registration ID.
+    /// Returns the other scopes that link `hub`, each with the device's likely registration ID.
     fn other_addresses<'t>(
         &self,
         topology: &'t Topology,
         device: &DeviceId,
         mapping: &Mapping,
-        hub: Option<HubNo>,
+        hub: HubNo,
     ) -> Vec<(&'t Scope, RegistrationId)> {
         let mut addresses = Vec::new();
         for scope in topology.scopes() {
-            if !scope.has_dps()
-                || mapping.scope == Some(scope.no)
-                || hub.is_some_and(|no| !scope.linked_hubs.contains(&no))
-            {
+            if !scope.has_dps() || mapping.scope == Some(scope.no) || !scope.linked_hubs.contains(&hub) {
                 continue;
             }
-            // A device usually has the same registration ID in every scope.
-            let cached =
-                self.ids.known_registration(scope.no, device, None).filter(|id| !id.same_as(device.as_str()));
-            if let Some(id) =
-                cached.or_else(|| mapping.registration.resolve(device)).or_else(|| device.as_registration())
-            {
+            if let Some(id) = self.likely_registration(scope, device, mapping) {
                 addresses.push((scope, id));
             }
         }
         addresses
     }
 
-    /// Looks for a device that its mapped hub lacks. A scope that fails counts as one that does not have it.
-    pub(super) async fn search_for_missing(
+    /// A device usually has the same registration ID in every scope.
+    pub(super) fn likely_registration(
         &self,
+        scope: &Scope,
         device: &DeviceId,
         mapping: &Mapping,
-        priority: Priority,
-    ) -> QueryResult<Option<Verification>> {
-        // Background work has waited only for the budgets of the mapped scope and hub.
-        let priority = if priority == Priority::Immediate { Priority::Urgent } else { priority };
-        let found = match timeout(SCOPE_WAIT_MAX, self.search_other_scopes((device, mapping), None, priority))
-            .await
-        {
-            Ok(Err(error)) if !error.is_from_azure => return Err(error),
-            Ok(Ok(Some(found))) => found,
-            _ => return Ok(None),
-        };
-        if matches!(found.finding, Finding::Drift(_)) {
-            self.term.cache.put_finding(device, mapping.epoch, found.finding.clone(), DRIFT_TTL_MS);
-        }
-        Ok(Some(found))
+    ) -> Option<RegistrationId> {
+        let cached =
+            self.ids.known_registration(scope.no, device, None).filter(|id| !id.same_as(device.as_str()));
+        cached.or_else(|| mapping.registration.resolve(device)).or_else(|| device.as_registration())
     }
 
     /// Repeats the check that has listed a device's registration in another scope.
@@ -298,7 +296,7 @@ impl Verifier {
             device,
             Some(id.clone()),
             scope,
-            Instant::now() + VERIFY_WAIT_MAX,
+            self.term.clock.instant() + VERIFY_WAIT_MAX,
         )
         .await
         .into_result()

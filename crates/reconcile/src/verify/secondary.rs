@@ -36,7 +36,7 @@ impl Verifier {
             && class == DriftClass::Duplicate
         {
             // The identity is in use if another scope has registered the device since.
-            match self.search_other_scopes((device, mapping), Some(hub.no), priority).await {
+            match self.search_other_scopes((device, mapping), hub.no, priority).await {
                 Ok(None) => {}
                 Ok(Some(found)) => return Ok(found),
                 Err(error) if error.is_from_azure => class = DriftClass::Pending,

@@ -16,6 +16,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::operation::Operation;
 use super::Api;
+use super::lookup::OnDoubt;
 
 #[tonic::async_trait]
 impl FollowService for Api {
@@ -77,7 +78,7 @@ impl Api {
 
     async fn current_hub(&self, device: &str) -> Result<LookupResult, ApiError> {
         let request = LookupRequest { device: Some(Device::DeviceId(device.to_owned())), consistency: None };
-        match self.look_up(request, |_, _| ()).await?.result {
+        match self.look_up(request, OnDoubt::Fail, |_, _| ()).await?.result {
             Some(lookup_response::Result::Found(found)) => Ok(found),
             _ => Err(ApiError::NoQuorum { cause: "the lookup was not confirmed".to_owned() }),
         }

@@ -32,6 +32,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use tracing::{Instrument as _, Span};
 
 pub(super) use packing::decode_batch;
+pub(super) use read_through::OnDoubt;
 
 use super::Api;
 use super::moves::current_move;
@@ -45,7 +46,7 @@ impl LookupService for Api {
     type LookupStreamStream = Pin<Box<dyn Stream<Item = Result<LookupStreamResponse, Status>> + Send>>;
 
     async fn lookup(&self, request: Request<LookupRequest>) -> Result<Response<LookupResponse>, Status> {
-        let response = self.look_up(request.into_inner(), |_, _| ()).await;
+        let response = self.look_up(request.into_inner(), OnDoubt::Answer, |_, _| ()).await;
         response.map(Response::new).map_err(|error| self.lookup_status(error))
     }
 
@@ -122,9 +123,10 @@ impl Api {
     pub(super) async fn look_up(
         &self,
         request: LookupRequest,
+        on_doubt: OnDoubt,
         on_found: impl FnOnce(&Snapshot, &Mapping),
     ) -> Result<LookupResponse, ApiError> {
-        let response = self.find_hub(request, on_found).await;
+        let response = self.find_hub(request, on_doubt, on_found).await;
         if let Some(outcome) = lookup_outcome(&response) {
             self.directory.work().record_lookups(outcome, 1);
         }
@@ -134,6 +136,7 @@ impl Api {
     async fn find_hub(
         &self,
         request: LookupRequest,
+        on_doubt: OnDoubt,
         on_found: impl FnOnce(&Snapshot, &Mapping),
     ) -> Result<LookupResponse, ApiError> {
         let key = match &request.device {
@@ -154,7 +157,7 @@ impl Api {
         let is_confirmed = consistency == Consistency::Linearizable;
         if is_confirmed && names::negative(entry.mapping.as_ref()).is_some() {
             // Boxing this rare path keeps the future of every other lookup small.
-            (fresh, entry) = Box::pin(self.consult_azure(&key, fresh, entry)).await?;
+            (fresh, entry) = Box::pin(self.consult_azure(&key, fresh, entry, on_doubt)).await?;
         }
         let result = match (names::negative(entry.mapping.as_ref()), entry.mapping.as_ref()) {
             (None, Some(mapping)) => {
@@ -182,7 +185,7 @@ impl Api {
         gate: Option<&LookupLimit>,
     ) -> LookupStreamResponse {
         let lookup = match gate.map(LookupLimit::try_acquire).transpose() {
-            Ok(_permit) => self.look_up(message.lookup.unwrap_or_default(), |_, _| ()).await,
+            Ok(_permit) => self.look_up(message.lookup.unwrap_or_default(), OnDoubt::Answer, |_, _| ()).await,
             Err(full) => Err(full),
         };
         tracing::debug!(target: call_log::TARGET, error = lookup.as_ref().err().map(ApiError::reason), "item");

@@ -6,14 +6,13 @@ use std::time::Duration;
 use berth_core::migration::MemberPhase;
 use berth_core::{HubNo, Mapping, MigrationNo, Timestamp};
 use berth_proto::convert::move_message;
+use berth_proto::follow::scale_delay;
 use berth_proto::v1::{self, BatchLookupResponse, Move};
 use berth_store::machine::Snapshot;
 
 /// Suggested lookup interval for a device that can change hubs at any moment. It balances prompt updates
 /// against the load from a large migration.
 const MOVE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The delay for a late device is the age of its mapping divided by this, so that its callers do not flood the hub.
-const AGE_DIVISOR: u32 = 5;
 
 pub(super) fn current_move(snapshot: &Snapshot, mapping: &Mapping) -> Option<Move> {
     move_message(snapshot.topology(), snapshot.migrations(), mapping, Some(MOVE_POLL_INTERVAL))
@@ -34,8 +33,9 @@ pub(super) fn arrival_delay(
     if !is_pending && !matches!(moving.phase(), v1::MemberPhase::Arrived | v1::MemberPhase::Settled) {
         return None;
     }
+    // The callers of a late device must not flood the hub.
     let age = Duration::from_millis(now.0.saturating_sub(mapping.evidence.at.0));
-    Some(MOVE_POLL_INTERVAL.max(age / AGE_DIVISOR))
+    Some(scale_delay(MOVE_POLL_INTERVAL, age))
 }
 
 /// Deduplicates the moves in a batch response.

@@ -1,14 +1,14 @@
 //! Handles a client's report about a device at a hub. Any node checks the epoch. If the report contradicts
 //! the current mapping, the leader verifies it with Azure.
 
+mod answer;
+
 use std::time::Duration;
 
 use berth_consensus::directory::FreshSnapshot;
 use berth_consensus::raft::Role;
-use berth_core::member_check::MoveState;
-use berth_core::reconcile::{Drift, DriftClass, DriftSide, NoHubReason};
 use berth_core::{DeviceId, Epoch, HubName, Mapping, Rejection};
-use berth_proto::convert::{Consistency, absence_message, drift_message, duration_message, parse_enum};
+use berth_proto::convert::{Consistency, parse_enum};
 use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
 use berth_proto::v1::report_response::Result as ReportResult;
@@ -18,7 +18,6 @@ use berth_store::machine::Snapshot;
 
 use super::Api;
 use super::lookup::{lookup_result, negative_message};
-use super::moves::arrival_delay;
 use super::names::{self, DeviceKey, find_mapping};
 
 /// A validated report.
@@ -179,19 +178,6 @@ impl Api {
         if mapping.epoch != epoch && verification.finding != Finding::Changed {
             verification = Verification::new(Finding::Superseded, 0);
         }
-        if let Finding::Negative { kind: kind @ NoHubReason::Missing, drift } = &mut verification.finding {
-            if may_be_between_hubs(&fresh.snapshot, &mapping) {
-                // DPS can show a registration late. Every client waits for this kind.
-                *kind = NoHubReason::Enrolling;
-                *drift = None;
-            } else {
-                drift.get_or_insert(Drift {
-                    class: DriftClass::Missing,
-                    ours: DriftSide::default(),
-                    theirs: DriftSide::default(),
-                });
-            }
-        }
         Ok(self.report_response(&fresh, device, &mapping, verification))
     }
 
@@ -200,54 +186,13 @@ impl Api {
         fresh: &FreshSnapshot,
         device: &DeviceId,
         mapping: &Mapping,
-        mut verification: Verification,
+        verification: Verification,
     ) -> ReportResponse {
-        let is_pending = matches!(
-            &verification.finding,
-            Finding::Drift(drift) | Finding::Negative { drift: Some(drift), .. } if drift.class == DriftClass::Pending
-        );
-        // A device can arrive long before the cached finding expires.
-        if let Some(delay) = arrival_delay(&fresh.snapshot, mapping, is_pending, self.directory.now()) {
-            verification.retry_after = verification.retry_after.min(delay);
-        }
-        let again_after =
-            (!verification.retry_after.is_zero()).then(|| duration_message(verification.retry_after));
-        let mut response = ReportResponse {
-            header: Some(self.header(fresh)),
-            result: Some(mapping_result(&fresh.snapshot, device, mapping)),
-            retry_after: again_after,
-            ..ReportResponse::default()
-        };
-        let (finding, drift) = match verification.finding {
-            Finding::Confirmed => (ReportFinding::Confirmed, None),
-            Finding::Changed => (ReportFinding::Changed, None),
-            Finding::Superseded => (ReportFinding::Stale, None),
-            Finding::Drift(drift) => (ReportFinding::Drift, Some(drift)),
-            Finding::Negative { kind, drift } => {
-                let negative =
-                    Some((absence_message(kind), verification.retry_after.max(Duration::from_secs(1))));
-                response.result =
-                    Some(ReportResult::Negative(negative_message(negative, Some(mapping), true)));
-                (ReportFinding::Negative, drift)
-            }
-            Finding::NotVerified { problem, .. } => {
-                response.problem = problem;
-                (ReportFinding::NotVerified, None)
-            }
-        };
-        response.finding = finding as i32;
-        if let Some(drift) = drift {
-            response.drift = drift_message(drift.class) as i32;
-            response.other_hub = drift.theirs.hub.map(|hub| hub.to_string()).unwrap_or_default();
-        }
+        let mut response = answer::encode(&fresh.snapshot, mapping, verification, self.directory.now());
+        response.header = Some(self.header(fresh));
+        response.result.get_or_insert_with(|| mapping_result(&fresh.snapshot, device, mapping));
         response
     }
-}
-
-/// Returns true for a member that has yet to settle or to return. A pointed group can move one before its wave.
-fn may_be_between_hubs(snapshot: &Snapshot, mapping: &Mapping) -> bool {
-    let is_unsettled = mapping.member.is_some_and(|member| !member.is_settled);
-    is_unsettled || MoveState::pending(snapshot.migrations(), mapping).is_some()
 }
 
 fn unknown_device(device: &DeviceId) -> ApiError {
@@ -273,6 +218,7 @@ fn mapping_result(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> 
 
 #[cfg(test)]
 mod tests {
+    use berth_core::reconcile::{Drift, DriftClass, DriftSide, NoHubReason};
     use berth_reconcile::FailureCause;
 
     use super::*;
@@ -287,7 +233,7 @@ mod tests {
         let findings = [
             (Finding::Confirmed, ReportFinding::Confirmed),
             (Finding::Drift(drift.clone()), ReportFinding::Drift),
-            (Finding::Negative { kind: NoHubReason::Missing, drift: Some(drift) }, ReportFinding::Negative),
+            (Finding::Negative { kind: NoHubReason::Disabled, drift: Some(drift) }, ReportFinding::Negative),
             (
                 Finding::NotVerified { problem: "no route".to_owned(), cause: FailureCause::Unavailable },
                 ReportFinding::NotVerified,

@@ -10,6 +10,7 @@ use tonic::{Request, Response, Status};
 
 use super::Api;
 use super::common::request_actor;
+use super::lookup::OnDoubt;
 
 #[tonic::async_trait]
 impl RoutingService for Api {
@@ -18,7 +19,7 @@ impl RoutingService for Api {
         request: Request<v1::LookupRequest>,
     ) -> Result<Response<v1::LookupWithRoutingResponse>, Status> {
         let mut endpoints = berth_core::Routing::new();
-        let lookup = self.look_up(request.into_inner(), |snapshot, mapping| {
+        let lookup = self.look_up(request.into_inner(), OnDoubt::Answer, |snapshot, mapping| {
             if let Some(hub) = mapping.hub.and_then(|no| snapshot.topology().hub(no)) {
                 endpoints = berth_core::redact_routing(&hub.routing);
             }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use berth_consensus::directory::FreshSnapshot;
 use berth_consensus::raft::Role;
-use berth_core::{DeviceId, Epoch};
+use berth_core::{DeviceId, Epoch, Mapping};
 use berth_proto::convert::Consistency;
 use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
@@ -15,6 +15,24 @@ use crate::rpc::names::{DeviceEntry, DeviceKey};
 /// Retry delay if the leader changed during a read-through.
 const LEADER_CHANGE_RETRY: Duration = Duration::from_secs(1);
 
+/// What a lookup does if a device without a usable hub may work all the same.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::rpc) enum OnDoubt {
+    /// Answer from the mapping. A gateway then searches the hubs itself.
+    Answer,
+    /// Fail with a temporary error.
+    Fail,
+}
+
+impl OnDoubt {
+    /// Handles the error of a recheck. Returns false if the mapping applies.
+    fn handle(self, error: ApiError, mapping: &Mapping) -> Result<bool, ApiError> {
+        let is_assigning = matches!(error, ApiError::NoHub { .. });
+        let is_in_doubt = matches!(error, ApiError::Unverified { .. }) || mapping.hub.is_none();
+        if is_assigning || (is_in_doubt && self == Self::Fail) { Err(error) } else { Ok(false) }
+    }
+}
+
 impl Api {
     /// Consults Azure, if allowed, after a linearizable lookup found no usable hub. An unknown device
     /// triggers a read-through, and a device with a negative status is verified again. Returns the device's
@@ -24,6 +42,7 @@ impl Api {
         key: &DeviceKey,
         fresh: FreshSnapshot,
         entry: DeviceEntry,
+        on_doubt: OnDoubt,
     ) -> Result<(FreshSnapshot, DeviceEntry), ApiError> {
         let may_have_changed = match (key, &entry.mapping) {
             (DeviceKey::Device(device), None) if berth_reconcile::reads_through(&fresh.snapshot) => {
@@ -34,7 +53,8 @@ impl Api {
             (_, Some(mapping)) => {
                 let is_served = berth_reconcile::served_scope(&fresh.snapshot, mapping).is_ok();
                 if is_served && let Ok(device) = DeviceId::parse(&entry.name) {
-                    self.recheck(&device, mapping.epoch, fresh.role).await
+                    let result = self.recheck(&device, mapping.epoch, fresh.role).await;
+                    result.or_else(|error| on_doubt.handle(error, mapping))?
                 } else {
                     false
                 }
@@ -61,12 +81,7 @@ impl Api {
     /// again.
     async fn read_through(&self, device: &DeviceId, role: Role) -> Result<(), ApiError> {
         if role == Role::Leader {
-            return self.reconciler.read_through(device).await.map_err(|error| match error {
-                ApiError::NotLeader { .. } => {
-                    ApiError::NoQuorum { cause: "the leadership changed".to_owned() }
-                }
-                error => error,
-            });
+            return self.reconciler.read_through(device).await.map_err(without_redirect);
         }
         let search = peer::ReadThrough { device_id: device.to_string() };
         let call = peer::ForwardRequest { call: Some(peer::forward_request::Call::ReadThrough(search)) };
@@ -74,13 +89,21 @@ impl Api {
     }
 
     /// Asks the leader to verify a device that has no usable hub. Returns true if the mapping may have
-    /// changed. If verification fails, the current mapping applies.
-    async fn recheck(&self, device: &DeviceId, epoch: Epoch, role: Role) -> bool {
+    /// changed.
+    async fn recheck(&self, device: &DeviceId, epoch: Epoch, role: Role) -> Result<bool, ApiError> {
         if role == Role::Leader {
-            return self.reconciler.recheck(device, epoch).await;
+            return self.reconciler.recheck(device, epoch).await.map_err(without_redirect);
         }
         let verify = peer::Verify { device_id: device.to_string(), epoch: epoch.0 };
         let call = peer::ForwardRequest { call: Some(peer::forward_request::Call::Verify(verify)) };
-        self.reconciler.forward(call).await.is_ok()
+        self.reconciler.forward(call).await.map(|_| true)
+    }
+}
+
+/// Any node serves a lookup, so its caller need not find the new leader.
+fn without_redirect(error: ApiError) -> ApiError {
+    match error {
+        ApiError::NotLeader { .. } => ApiError::NoQuorum { cause: "the leadership changed".to_owned() },
+        error => error,
     }
 }

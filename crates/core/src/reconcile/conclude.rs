@@ -1,0 +1,138 @@
+//! Decides what an app is told about a device that its hub has not found. Only [`conclude`] can say that it is gone.
+
+use super::DPS_LAG_MS;
+
+/// For this long, a repeated proof stands in for a check that fails.
+pub const PROOF_KEPT_MS: u64 = 10 * 60_000;
+
+/// The result of asking a hub that has not shown the device. The greatest one stands for several hubs.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum HubReading {
+    /// The hub is offline, has no configured credential, or need not be asked.
+    #[default]
+    Exempt,
+    Absent,
+    /// This includes a timeout and a spent budget.
+    Failed,
+}
+
+/// The result of asking a scope that has not located the device. The greatest one stands for several scopes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DpsReading {
+    #[default]
+    Exempt,
+    Absent,
+    /// The record names a hub. It may hide a newer registration for [`DPS_LAG_MS`].
+    Recorded,
+    Failed,
+    Assigning,
+}
+
+/// The part that a migration can have in an absence.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Movement {
+    #[default]
+    None,
+    /// The device is a member that is not due to change hubs.
+    Member,
+    /// The device is a member that can leave its hub at any moment.
+    BetweenHubs,
+    /// Lookups have switched, and the device has yet to follow.
+    Expected,
+}
+
+/// The facts of one check, and of the checks before it. Times are on the leader's clock.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Readings {
+    pub dps: DpsReading,
+    /// If this hub is exempt, the app's report stands for it.
+    pub mapped_hub: HubReading,
+    pub other_hubs: HubReading,
+    pub is_seen_elsewhere: bool,
+    pub movement: Movement,
+    /// The start of this check.
+    pub started_ms: u64,
+    /// The end of the first check that missed the device.
+    pub first_miss_ms: u64,
+    /// The time of the last repeated proof, unless something has contradicted it.
+    pub proven_ms: Option<u64>,
+}
+
+impl Readings {
+    pub fn has_failed(&self) -> bool {
+        self.dps == DpsReading::Failed || self.hubs() == HubReading::Failed
+    }
+
+    /// Returns true if DPS has had the time to show any registration that has caused the first miss.
+    pub fn outlasts_lag(&self) -> bool {
+        self.started_ms > self.first_miss_ms + DPS_LAG_MS
+    }
+
+    fn hubs(&self) -> HubReading {
+        self.mapped_hub.max(self.other_hubs)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Conclusion {
+    /// The device can appear at a hub at any moment.
+    Registering,
+    /// See [`Movement::Expected`].
+    Expected,
+    /// Another hub has the device, and the mapping does not follow. `is_complete` is false if a reading has failed.
+    Elsewhere {
+        is_complete: bool,
+    },
+    /// A required reading has failed.
+    Unread,
+    /// DPS may not show a new registration yet.
+    TooEarly,
+    Gone(Gone),
+}
+
+/// The permission to give an app a final "not found".
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Gone {
+    is_proven: bool,
+}
+
+impl Gone {
+    /// Returns false if every reading was exempt, so that only the app's report shows the absence.
+    pub fn is_proven(self) -> bool {
+        self.is_proven
+    }
+}
+
+pub fn conclude(readings: &Readings, now_ms: u64) -> Conclusion {
+    if readings.dps == DpsReading::Assigning {
+        return Conclusion::Registering;
+    }
+    if readings.movement == Movement::Expected {
+        return Conclusion::Expected;
+    }
+    if readings.is_seen_elsewhere {
+        return Conclusion::Elsewhere { is_complete: !readings.has_failed() };
+    }
+    if readings.has_failed() {
+        let has_proof = readings.proven_ms.is_some_and(|proven_ms| now_ms < proven_ms + PROOF_KEPT_MS);
+        if has_proof && readings.movement == Movement::None {
+            return Conclusion::Gone(Gone { is_proven: true });
+        }
+        return Conclusion::Unread;
+    }
+    if readings.movement == Movement::BetweenHubs {
+        return Conclusion::Registering;
+    }
+    if readings.dps == DpsReading::Recorded && !readings.outlasts_lag() {
+        // Only the app's calls can show a return to an exempt hub, and apps keep calling a device that registers.
+        if readings.mapped_hub == HubReading::Exempt {
+            return Conclusion::Registering;
+        }
+        return Conclusion::TooEarly;
+    }
+    let is_proven = readings.dps != DpsReading::Exempt || readings.hubs() != HubReading::Exempt;
+    Conclusion::Gone(Gone { is_proven })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,213 @@
+//! Collects the readings of a check that has missed its device, and lets [`conclude`] decide what the app is told.
+
+use std::time::Duration;
+
+use berth_core::member_check::MoveState;
+use berth_core::reconcile::{
+    ASSIGNING_TTL_MS, Conclusion, DPS_LAG_MS, DpsReading, DriftClass, HubReading, Identities, Movement,
+    NoHubReason, ObservedIdentity, ObservedRegistration, Presence, Readings, VerifyTrigger, conclude,
+};
+use berth_core::{DeviceId, Epoch, EvidenceSource, HubName, Mapping, Timestamp};
+use berth_proto::follow::MOVE_GRACE_PERIOD;
+
+use super::Verifier;
+use super::hub_search::{Presences, unread_hub};
+use crate::budget::millis;
+use crate::directory::is_awaited_at;
+use crate::ids::DeviceQuery;
+use crate::outcome::{Finding, QueryError, QueryResult, Verification};
+
+/// Maximum cache time of a conclusion that lacks a reading.
+const INCOMPLETE_TTL: Duration = Duration::from_secs(5);
+
+/// The readings of one verification.
+pub(super) struct Check {
+    pub(super) purpose: VerifyTrigger,
+    pub(super) readings: Readings,
+    /// The judges share these.
+    pub(super) identities: Identities,
+    /// The time of the newest registration in a required scope.
+    registered: Option<Timestamp>,
+    /// Describes the first failed reading.
+    failure: Option<String>,
+    other_hub: Option<HubName>,
+}
+
+impl Check {
+    pub(super) fn new(purpose: VerifyTrigger, started_ms: u64) -> Self {
+        Self {
+            purpose,
+            readings: Readings { started_ms, ..Readings::default() },
+            identities: Identities::new(),
+            registered: None,
+            failure: None,
+            other_hub: None,
+        }
+    }
+
+    pub(super) fn add_registration(&mut self, registration: &ObservedRegistration) {
+        let reading = match registration {
+            ObservedRegistration::Assigning => DpsReading::Assigning,
+            ObservedRegistration::Assigned { .. } => DpsReading::Recorded,
+            _ => DpsReading::Absent,
+        };
+        self.readings.dps = self.readings.dps.max(reading);
+        self.registered = self.registered.max(registration.updated());
+    }
+
+    pub(super) fn add_failed_scope(&mut self, error: QueryError) {
+        self.readings.dps = self.readings.dps.max(DpsReading::Failed);
+        self.failure.get_or_insert(error.problem);
+    }
+
+    pub(super) fn add_failed_hub(&mut self, error: QueryError) {
+        self.readings.other_hubs = HubReading::Failed;
+        self.failure.get_or_insert(error.problem);
+    }
+
+    pub(super) fn add_sighting(&mut self, hub: &HubName) {
+        self.readings.is_seen_elsewhere = true;
+        self.other_hub = Some(hub.clone());
+    }
+
+    fn into_problem(self, conclusion: Conclusion) -> String {
+        let problem = match (conclusion, self.other_hub, self.failure) {
+            (_, Some(hub), Some(failure)) => {
+                format!("hub `{hub}` has the device, but a check has failed: {failure}")
+            }
+            (_, Some(hub), None) => format!("hub `{hub}` has the device; see `berth reconcile device`"),
+            (_, None, Some(failure)) => failure,
+            (Conclusion::Expected, ..) => "the device has not arrived at its new hub".to_owned(),
+            (Conclusion::TooEarly, ..) => {
+                "the hub lacks the device, and DPS can show a new registration late".to_owned()
+            }
+            (Conclusion::Gone(gone), ..) if !gone.is_proven() => {
+                "the device is in no scope with a DPS host, and Berth can read no hub".to_owned()
+            }
+            _ => String::new(),
+        };
+        QueryError::temporary(problem).problem
+    }
+}
+
+impl Verifier {
+    /// Adds the readings that the judge of a device with DPS has not needed.
+    pub(super) async fn complete_readings(
+        &self,
+        query: &DeviceQuery,
+        finding: &Finding,
+        check: &mut Check,
+    ) -> QueryResult<()> {
+        let topology = query.snapshot.topology();
+        check.readings.movement = movement(query, finding, &check.readings);
+        if let Some(hub) = query.mapping.hub.and_then(|no| topology.hub(no)) {
+            if check.identities.get(&hub.no) != Some(&ObservedIdentity::Unknown) {
+                check.readings.mapped_hub = HubReading::Absent;
+            } else if !self.is_exempt(topology, hub) {
+                check.readings.mapped_hub = HubReading::Failed;
+                check.failure =
+                    Some(unread_hub(hub, QueryError::temporary("its registry was not read")).problem);
+            }
+        }
+        if check.readings.dps != DpsReading::Absent || check.readings.movement == Movement::Expected {
+            return Ok(());
+        }
+        let mut presences = Presences::new();
+        for hub in topology.hubs() {
+            let is_needless = match check.identities.get(&hub.no) {
+                Some(identity) => *identity == ObservedIdentity::Missing || query.mapping.hub == Some(hub.no),
+                // Apps can poll many unregistered devices, and each twin read costs a hub's daily quota.
+                None => query.purpose != VerifyTrigger::Report,
+            };
+            if is_needless {
+                presences.insert(hub.no, Presence::Missing);
+            }
+        }
+        self.search_hubs(topology, &query.device, &mut presences, check).await?;
+        check.add_sightings(topology, &query.mapping, &presences);
+        Ok(())
+    }
+
+    /// Adds the conclusion to a verification that has missed the device, and chooses its cache time.
+    pub(super) fn conclude_absence(
+        &self,
+        device: &DeviceId,
+        epoch: Epoch,
+        mut check: Check,
+        mut verification: Verification,
+    ) -> Verification {
+        let absences = &self.term.absences;
+        let now_ms = self.term.clock.now_ms();
+        let readings = &mut check.readings;
+        if readings.dps == DpsReading::Assigning {
+            absences.forget(device);
+            verification.finding = Finding::negative(NoHubReason::Enrolling);
+            verification.retry_after = Duration::from_millis(ASSIGNING_TTL_MS);
+        } else if readings.movement != Movement::Expected {
+            (readings.first_miss_ms, verification.retry_after) =
+                absences.add_miss(device, epoch, check.registered);
+        }
+        if readings.is_seen_elsewhere || !readings.outlasts_lag() {
+            absences.forget_proof(device);
+        }
+        readings.proven_ms = absences.proven_ms(device, epoch);
+
+        let conclusion = conclude(readings, now_ms);
+        if matches!(conclusion, Conclusion::Gone(_)) {
+            if readings.outlasts_lag() && !readings.has_failed() {
+                absences.put_proof(device, epoch);
+            }
+        } else if readings.has_failed() {
+            verification.retry_after = verification.retry_after.min(INCOMPLETE_TTL);
+        } else if !readings.outlasts_lag() {
+            let lag_left_ms = (readings.first_miss_ms + DPS_LAG_MS).saturating_sub(now_ms);
+            verification.retry_after = verification.retry_after.min(Duration::from_millis(lag_left_ms + 1));
+        }
+        Verification { conclusion: Some((conclusion, check.into_problem(conclusion))), ..verification }
+    }
+
+    /// Returns the answer that an earlier proof gives if the next check fails.
+    pub(super) fn standing_proof(&self, device: &DeviceId, epoch: Epoch) -> Option<Verification> {
+        let mapping = self.term.mapping(device).ok()??;
+        let readings = Readings {
+            dps: DpsReading::Failed,
+            movement: membership(&mapping),
+            proven_ms: self.term.absences.proven_ms(device, epoch),
+            ..Readings::default()
+        };
+        let conclusion @ Conclusion::Gone(_) = conclude(&readings, self.term.clock.now_ms()) else {
+            return None;
+        };
+        let missing = Verification::new(Finding::negative(NoHubReason::Missing), 0);
+        Some(Verification { conclusion: Some((conclusion, String::new())), ..missing })
+    }
+}
+
+pub(super) fn membership(mapping: &Mapping) -> Movement {
+    if mapping.member.is_some() { Movement::Member } else { Movement::None }
+}
+
+fn movement(query: &DeviceQuery, finding: &Finding, readings: &Readings) -> Movement {
+    let DeviceQuery { device, mapping, snapshot, .. } = query;
+    let topology = snapshot.topology();
+    let Some(hub) = mapping.hub.and_then(|no| topology.hub(no)) else { return Movement::None };
+    // A lookup checks only a device that has no usable hub, so no migration explains its absence.
+    if query.purpose != VerifyTrigger::Report {
+        return membership(mapping);
+    }
+    let is_pending = finding.drift().is_some_and(|drift| drift.class == DriftClass::Pending);
+    let has_just_chosen = mapping.evidence.source == EvidenceSource::Operator
+        && readings.started_ms < mapping.evidence.at.0 + millis(MOVE_GRACE_PERIOD);
+    let is_ahead = is_pending && (has_just_chosen || mapping.is_switched() || topology.is_offline(hub));
+    let is_straggler = mapping.is_switched() && is_awaited_at(snapshot, device, mapping, hub.no);
+    let is_expected = is_ahead || is_straggler || snapshot.migrations().is_unreachable(mapping);
+    if is_expected && readings.dps == DpsReading::Absent {
+        return Movement::Expected;
+    }
+    // A pointed group can move a member before its wave.
+    let is_unsettled = mapping.member.is_some_and(|member| !member.is_settled);
+    if is_unsettled || MoveState::pending(snapshot.migrations(), mapping).is_some() {
+        return Movement::BetweenHubs;
+    }
+    membership(mapping)
+}

@@ -1,0 +1,59 @@
+//! Verifies a known device for which a lookup has found no usable hub.
+
+use std::time::Duration;
+
+use berth_core::reconcile::{Conclusion, DriftClass, NoHubReason, VerifyTrigger};
+use berth_core::{DeviceId, Epoch, Status};
+use berth_proto::error::ApiError;
+use berth_proto::v1::NegativeKind;
+use futures_util::future::BoxFuture;
+
+use super::Verifier;
+use crate::outcome::{FailureCause, Finding, RETRY_DELAY};
+
+/// This is shorter than a report's wait, because the mapping is a valid fallback.
+const RECHECK_WAIT_MAX: Duration = Duration::from_secs(2);
+
+impl Verifier {
+    /// Uses the read-through budget. Returns true if the mapping may have changed.
+    ///
+    /// # Errors
+    /// - [`ApiError::NoHub`] if DPS is assigning the device.
+    /// - [`ApiError::Unverified`] if Azure has the device at a hub, or if the check of a device that never had one fails.
+    pub fn recheck<'a>(
+        &'a self,
+        device: &'a DeviceId,
+        epoch: Epoch,
+    ) -> BoxFuture<'a, Result<bool, ApiError>> {
+        Box::pin(async move {
+            let result = self.verify_for(VerifyTrigger::ReadThrough, device, epoch, RECHECK_WAIT_MAX).await;
+            let Ok(Some(mapping)) = self.term.mapping(device) else { return Ok(true) };
+            let is_new = mapping.hub.is_none();
+            let problem = match (result.finding, result.conclusion) {
+                (Finding::Changed | Finding::Superseded, _) => return Ok(true),
+                // Neither status tells an app that the device is gone.
+                _ if matches!(mapping.status, Status::Disabled | Status::Enrolling) => return Ok(false),
+                (Finding::Negative { kind: NoHubReason::Enrolling, .. }, _) => {
+                    return Err(ApiError::NoHub {
+                        device: device.to_string(),
+                        kind: NegativeKind::Enrolling,
+                        epoch: epoch.0,
+                        remember_for: RETRY_DELAY,
+                    });
+                }
+                (_, Some((Conclusion::Elsewhere { .. }, problem))) => problem,
+                (_, Some((Conclusion::Unread, problem))) if is_new => problem,
+                (Finding::NotVerified { problem, cause }, _)
+                    if is_new && cause != FailureCause::Permanent =>
+                {
+                    problem
+                }
+                (Finding::Drift(drift), None) if drift.class != DriftClass::Duplicate => {
+                    format!("it has the drift {}; see `berth reconcile device`", drift.class.name())
+                }
+                _ => return Ok(false),
+            };
+            Err(ApiError::Unverified { device: device.to_string(), problem, retry_after: RETRY_DELAY })
+        })
+    }
+}

@@ -1,0 +1,104 @@
+//! Asks the other scopes for a device that its mapped hub lacks.
+
+use std::time::Duration;
+
+use berth_core::reconcile::{DRIFT_TTL_MS, ObservedRegistration, VerifyTrigger};
+use berth_core::{DeviceId, Mapping, RegistrationId, Scope};
+
+use super::Verifier;
+use super::absence::Check;
+use super::scopes::Candidate;
+use crate::azure::gate::Priority;
+use crate::directory::served_scope;
+use crate::ids::scan::ScanFreshness;
+use crate::outcome::{FailureCause, Finding, QueryError, QueryResult, Verification};
+
+/// Scopes that do not respond must not delay a report beyond its deadline.
+const SCOPES_WAIT_MAX: Duration = Duration::from_secs(3);
+
+impl Verifier {
+    /// Returns `None` if no scope has a registration that counts. `check` then says what the scopes have shown.
+    pub(super) async fn search_for_missing(
+        &self,
+        device: &DeviceId,
+        mapping: &Mapping,
+        priority: Priority,
+        check: &mut Check,
+    ) -> QueryResult<Option<Verification>> {
+        // Background work has waited only for the budgets of the mapped scope and hub.
+        let priority = if priority == Priority::Immediate { Priority::Urgent } else { priority };
+        let snapshot = self.term.directory.newest();
+        let deadline = self.term.clock.instant() + SCOPES_WAIT_MAX;
+        let mut scopes = Vec::from_iter(snapshot.topology().scopes());
+        scopes.retain(|scope| scope.has_dps() && mapping.scope != Some(scope.no));
+        scopes.sort_by_key(|scope| !self.is_required(scope, mapping));
+        for scope in scopes {
+            let search = self.search_one_scope(scope, device, mapping, priority, check);
+            let error = match self.term.clock.timeout_at(deadline, search).await {
+                Ok(Ok(None)) => continue,
+                Ok(Err(error)) if error.is_from_azure => error,
+                Ok(result) => return result,
+                Err(_) => QueryError::timed_out(),
+            };
+            if self.is_required(scope, mapping) && error.cause != FailureCause::NoDpsAccess {
+                check.add_failed_scope(error);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns true if a proof of absence needs this scope, because the device has none and may belong to it.
+    fn is_required(&self, scope: &Scope, mapping: &Mapping) -> bool {
+        served_scope(&self.term.directory.newest(), mapping).is_err()
+            && mapping.hub.is_some_and(|hub| scope.linked_hubs.contains(&hub))
+    }
+
+    async fn search_one_scope(
+        &self,
+        scope: &Scope,
+        device: &DeviceId,
+        mapping: &Mapping,
+        priority: Priority,
+        check: &mut Check,
+    ) -> QueryResult<Option<Verification>> {
+        let is_required = self.is_required(scope, mapping);
+        let read = async |id: &Option<RegistrationId>| match id {
+            Some(id) => self.read_record(device, scope, id, priority).await,
+            None => Ok(ObservedRegistration::NotEnrolled),
+        };
+        let mut id = self.likely_registration(scope, device, mapping);
+        let mut record = read(&id).await?;
+        // The ID was a guess. Only the scope's enrollments can show another one.
+        if record.is_absent() && is_required && check.purpose == VerifyTrigger::Report {
+            if let Err(error) = self.ids.await_scan(scope, ScanFreshness::ThisTerm, Some(mapping)).await {
+                check.add_failed_scope(error);
+            }
+            let scanned = self.likely_registration(scope, device, mapping);
+            if scanned != id {
+                id = scanned;
+                record = read(&id).await?;
+            }
+        }
+        if is_required || record == ObservedRegistration::Assigning {
+            self.term.absences.note_registration(device, mapping.epoch, &record);
+            check.add_registration(&record);
+        }
+        if let ObservedRegistration::Assigned { hub, .. } = &record
+            && is_required
+            && self.term.directory.newest().topology().resolve_hub(hub).is_none()
+        {
+            check.add_sighting(hub);
+        }
+
+        let Some(id) = &id else { return Ok(None) };
+        // The device's own scope has ignored any identity that this one explains, so only the mapped hub's reading applies.
+        let mut identities = check.identities.clone();
+        identities.retain(|hub, _| mapping.hub == Some(*hub));
+        let candidate = Candidate { scope, id, is_new: false };
+        let found = self.compare_record((device, mapping), candidate, &record, &identities, priority).await?;
+        if matches!(found.finding, Finding::Drift(_)) {
+            self.term.cache.put_finding(device, mapping.epoch, found.finding.clone(), DRIFT_TTL_MS);
+        }
+        Ok((found.finding != Finding::Confirmed).then_some(found))
+    }
+}

@@ -1,0 +1,125 @@
+//! An app that invokes methods through `Follow`, as the gRPC guide does. Its caller decides how time passes.
+
+use std::time::Duration;
+
+use berth_azure::hub::MethodCall;
+use berth_client::{HubFailure as _, HubFailureKind};
+use berth_emulator::Clock as _;
+use berth_proto::v1::follow_response::Next;
+use berth_proto::v1::follow_service_client::FollowServiceClient;
+use berth_proto::v1::{FollowRequest, HubObservation};
+use tonic::Code;
+use tonic::transport::Channel;
+
+use crate::test_bed::{TestBed, device};
+
+/// The end of an operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Told {
+    Success,
+    Temporary,
+    Offline,
+    /// A final answer that the device is missing or disabled.
+    NotFound,
+}
+
+pub struct Operation {
+    client: FollowServiceClient<Channel>,
+    request: FollowRequest,
+    /// The meaning of a final stop.
+    last_failure: Told,
+    /// The sum of the waits that `Follow` has asked for.
+    pub waited: Duration,
+    pub hub_calls: u32,
+    pub end: Option<Told>,
+}
+
+impl Operation {
+    pub fn new(bed: &TestBed, id: &str) -> Self {
+        let mut request = FollowRequest::default();
+        request.device_id = id.to_owned();
+        Self {
+            client: FollowServiceClient::new(bed.node.channel()),
+            request,
+            last_failure: Told::Temporary,
+            waited: Duration::ZERO,
+            hub_calls: 0,
+            end: None,
+        }
+    }
+
+    /// Delays the first request.
+    pub fn after(self, waited: Duration) -> Self {
+        Self { waited, ..self }
+    }
+
+    /// An operation that has not ended has reached its deadline.
+    pub fn told(&self) -> Told {
+        self.end.unwrap_or(Told::Temporary)
+    }
+
+    /// Sends one request, and calls the hub that it names.
+    pub async fn step(&mut self, bed: &TestBed) {
+        let response = match self.client.follow(self.request.clone()).await {
+            Ok(response) => response.into_inner(),
+            Err(status) => {
+                match status.code() {
+                    Code::Unavailable | Code::ResourceExhausted => self.waited += Duration::from_secs(1),
+                    Code::NotFound | Code::FailedPrecondition => self.end = Some(Told::NotFound),
+                    _ => panic!("{status:?}"),
+                }
+                return;
+            }
+        };
+        self.request.token = response.token;
+        self.request.set_observation(HubObservation::Unspecified);
+        match response.next.unwrap() {
+            Next::Call(found) => self.call(bed, &found.hub).await,
+            Next::WaitMs(ms) => self.waited += Duration::from_millis(ms.into()),
+            Next::Stop(stop) if stop.temporary => self.end = Some(Told::Temporary),
+            _ => self.end = Some(self.last_failure),
+        }
+    }
+
+    async fn call(&mut self, bed: &TestBed, hub: &str) {
+        self.hub_calls += 1;
+        let result = bed.hubs[hub]
+            .attempts(1)
+            .invoke(&device(&self.request.device_id), &MethodCall::new("ping"))
+            .await;
+        match result.map_err(|error| error.seen()) {
+            Ok(_) => self.end = Some(Told::Success),
+            Err(HubFailureKind::NotFound) => self.observe(HubObservation::NotFound, Told::NotFound),
+            Err(HubFailureKind::Offline) => self.observe(HubObservation::Offline, Told::Offline),
+            Err(_) => self.end = Some(Told::Temporary),
+        }
+    }
+
+    fn observe(&mut self, observation: HubObservation, meaning: Told) {
+        self.request.set_observation(observation);
+        self.last_failure = meaning;
+    }
+}
+
+impl TestBed {
+    /// Runs operations side by side, until each has ended or would wait for over `seconds`. Waits advance the clock.
+    pub async fn drive(&self, operations: &mut [Operation], seconds: u64) {
+        let mut passed = Duration::ZERO;
+        let is_open = |operation: &&mut Operation| {
+            operation.end.is_none() && operation.waited <= Duration::from_secs(seconds)
+        };
+        while let Some(operation) =
+            operations.iter_mut().filter(is_open).min_by_key(|operation| operation.waited)
+        {
+            self.clock.advance(operation.waited - passed);
+            passed = operation.waited;
+            operation.step(self).await;
+        }
+    }
+
+    pub async fn invoke_within(&self, id: &str, seconds: u64) -> Operation {
+        let mut operation = Operation::new(self, id);
+        self.drive(std::slice::from_mut(&mut operation), seconds).await;
+        operation
+    }
+}
