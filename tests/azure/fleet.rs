@@ -6,6 +6,7 @@
 //! `BERTH_RUNS=N` runs N seeds, starting at `BERTH_SEED`. The first failure is shrunk to one line. Add that line to
 //! `fleet/kept.txt`.
 
+mod answers;
 mod azure;
 mod case;
 mod checks;

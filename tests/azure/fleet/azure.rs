@@ -45,7 +45,8 @@ impl Fleet {
     }
 
     /// Ends all failures. DPS still lags.
-    pub async fn clear_faults(&self) {
+    pub async fn clear_faults(&mut self) {
+        self.may_dps_fail = false;
         self.bed.run(Command::ClearFaults).await;
         self.start_lag().await;
     }

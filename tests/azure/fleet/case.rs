@@ -102,6 +102,16 @@ pub enum Trait {
     Tested,
     /// The first hub has a further device, which does not use DPS.
     WithoutDps,
+    /// The directory starts with an import of `device_id,hub`, and no sweep.
+    Imported,
+    /// That import names the scope.
+    NamesScope,
+    /// Before the steps, the first device moves unannounced, and an app calls it.
+    Wanders,
+    /// Other calls have spent Berth's budgets whenever an app calls a live device.
+    SpendsBudgets,
+    /// The app whose answers are checked uses the gateway instead of `Follow`.
+    UsesGateway,
 }
 
 impl Trait {

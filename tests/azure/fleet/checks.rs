@@ -19,6 +19,10 @@ pub enum Invariant {
     OutcomesAreTrue,
     /// A call of a connected device succeeds, unless Berth has counted or listed that device.
     CallsSucceed,
+    /// A known device that works, or is registering, gets no final "not found".
+    LiveDevicesAreNotDenied,
+    /// A deleted or sleeping device without an identity elsewhere gets its final answer within ten seconds.
+    FinalAnswersArePrompt,
     /// After a sweep, a retired device has no hub, unless an operator has chosen one.
     RetiredDevicesHaveNoHub,
     /// An app's call does not retire a device that is registering.

@@ -106,6 +106,9 @@ impl Fleet {
     async fn call_and_sweep(&mut self) {
         self.pass(120).await;
         self.log("apps call all devices");
+        for device in self.all_devices() {
+            self.check_answer(device).await;
+        }
         futures_util::future::join_all(self.devices.map(|device| self.call(device))).await;
         self.sweep().await;
     }

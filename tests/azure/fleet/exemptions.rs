@@ -1,6 +1,7 @@
 //! Every case in which an invariant does not apply to a device, each with its reason.
 
 use berth_client::v1::{self, MappingStatus};
+use berth_emulator::Clock as _;
 
 use super::case::Trait;
 use super::checks::Invariant;
@@ -15,7 +16,7 @@ enum Exemption {
     /// An open migration counts the device as unreachable.
     CountedMember,
     /// Only a report or a sweep can find the device. It or its mapping has changed without a migration, or the operator
-    /// has forgotten the migration that left it as a straggler.
+    /// has forgotten the migration that left it as a straggler. This ends once its lookup is right.
     Astray,
     /// The mapping is retired. Berth does not poll such a device, so its return needs a lookup, an event or a sweep.
     Retired,
@@ -45,6 +46,18 @@ enum Exemption {
     Immobile,
     /// A migration does not overwrite an enrollment that names neither of its hubs.
     AtThirdHub,
+    /// The device's hub or its mapped hub is marked offline, so a proof does not need it.
+    AtOfflineHub,
+    /// The device had no identity a minute ago, so a proof can still be cached, or DPS can lag behind its return.
+    JustReturned,
+    /// A check can fail, and the device is retired or had no identity ten minutes ago.
+    ReturnedUnchecked,
+    /// The mapping or its identity is disabled. A hub answers "not found" for that too.
+    MappedAsDisabled,
+    /// A hub is down, DPS may fail, or the budgets are spent.
+    Troubled,
+    /// The device is a member, its lookups have switched ahead of it, or its mapping is `ENROLLING`.
+    Awaited,
 }
 
 fn exemptions(invariant: Invariant) -> &'static [Exemption] {
@@ -54,6 +67,10 @@ fn exemptions(invariant: Invariant) -> &'static [Exemption] {
         Invariant::LookupsFollowMoves => &[E::Astray, E::Retired, E::CountedMember, E::CountedStraggler],
         Invariant::OutcomesAreTrue => &[E::Astray, E::CountedStraggler],
         Invariant::CallsSucceed => &[E::Listed, E::CountedMember, E::CountedStraggler],
+        Invariant::LiveDevicesAreNotDenied => {
+            &[E::AtOfflineHub, E::JustReturned, E::ReturnedUnchecked, E::MappedAsDisabled]
+        }
+        Invariant::FinalAnswersArePrompt => &[E::Troubled, E::Awaited, E::AtOfflineHub],
         Invariant::RetiredDevicesHaveNoHub => &[E::Astray, E::Expected, E::Unmapped],
         Invariant::OldRecordsTakeNothing => &[E::Astray],
         Invariant::RevocationsShow => &[E::Ambiguous, E::AwaitsAdoption],
@@ -86,7 +103,28 @@ impl Fleet {
         let snapshot = self.bed.node.directory().newest();
         let topology = snapshot.topology();
         let mapping = snapshot.device(&device.id.parse().unwrap()).unwrap();
+        let mapped_hub = mapping.as_ref().and_then(|mapping| topology.hub(mapping.hub?));
+        let has_returned_within =
+            |seconds| self.bed.clock.now().since(device.returned_at).as_secs() < seconds;
         match exemption {
+            Exemption::AtOfflineHub => {
+                let own_hub = topology.hubs().find(|hub| device.hub == Some(hub.name.as_str()));
+                own_hub.into_iter().chain(mapped_hub).any(|hub| topology.is_offline(hub))
+            }
+            Exemption::JustReturned => has_returned_within(65),
+            Exemption::ReturnedUnchecked => {
+                self.is_troubled()
+                    && (has_returned_within(600) || mapping.is_some_and(|mapping| mapping.is_retired()))
+            }
+            Exemption::MappedAsDisabled => {
+                mapped_hub.is_some_and(|hub| self.identity(device.id, hub.name.as_str()) == Some(false))
+                    || self.stored_status(device).await == MappingStatus::Disabled
+            }
+            Exemption::Troubled => self.is_troubled(),
+            Exemption::Awaited => {
+                mapping.is_some_and(|mapping| mapping.member.is_some() || mapping.is_switched())
+                    || self.stored_status(device).await == MappingStatus::Enrolling
+            }
             Exemption::Listed => self.is_listed(device).await,
             Exemption::CountedStraggler => self.is_counted(device).await,
             Exemption::CountedMember => {
@@ -110,14 +148,38 @@ impl Fleet {
             Exemption::ResetsTwin => self.has(Trait::Resets),
             Exemption::ListedGroup => device.is_in_group && self.is_group_listed().await,
             Exemption::FreeChoice => {
-                let hub = mapping.and_then(|mapping| topology.hub(mapping.hub?));
-                let is_free = hub.is_none_or(|hub| device.is_in_group && !topology.accepts_new_devices(hub));
+                let is_free =
+                    mapped_hub.is_none_or(|hub| device.is_in_group && !topology.accepts_new_devices(hub));
                 is_free && self.presence(device).await == Presence::Missing
             }
             Exemption::Immobile => self.has(Trait::Sleeps) || self.has(Trait::NeverMoves),
             Exemption::AtThirdHub => {
                 let active = self.stored(device).await.and_then(|mapping| mapping.r#move);
                 device.hub.zip(active).is_some_and(|(hub, active)| hub != active.from && hub != active.to)
+            }
+        }
+    }
+
+    /// Berth caches a failure for five seconds.
+    fn is_troubled(&self) -> bool {
+        let has_just_recovered = self.bed.clock.now().since(self.hub_returned_at).as_secs() < 5;
+        !self.hubs_down.is_empty()
+            || has_just_recovered
+            || self.may_dps_fail
+            || self.has(Trait::SpendsBudgets)
+    }
+
+    /// Ends [`Exemption::Astray`] for each device whose mapping is right.
+    pub async fn note_right_lookups(&mut self) {
+        for (index, device) in self.devices.into_iter().enumerate() {
+            if device.is_astray
+                && self.works(device)
+                && let Some(mapping) = self.stored(device).await
+            {
+                let is_right = device.hub == Some(&mapping.hub)
+                    && mapping.status() == MappingStatus::Assigned
+                    && mapping.scope == device.scope();
+                self.devices[index].is_astray = !is_right;
             }
         }
     }

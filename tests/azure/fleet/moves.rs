@@ -42,6 +42,9 @@ impl Fleet {
             return;
         }
         self.log(format!("an app calls {} during its registration", device.id));
+        if self.assignment(device).is_some_and(|record| record.status == "assigning") {
+            self.check_live_answer(device).await;
+        }
         self.call(device).await;
         if self.stored_status(device).await == v1::MappingStatus::Unassigned {
             self.violate(Invariant::ReportsRetireNothing, format!("a call has retired {}", device.id));

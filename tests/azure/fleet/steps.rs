@@ -7,7 +7,7 @@ use berth_azure::dps::{IndividualEnrollment, ProvisioningStatus};
 use berth_azure::hub::{DeviceStatus, TwinChange};
 use berth_azure::id::{HostName, RegistrationId};
 use berth_client::v1::{self, MigrationVerb as Verb};
-use berth_emulator::Command;
+use berth_emulator::{Clock as _, Command};
 use serde_json::json;
 
 use super::case::{DEVICES, HUB_COUNT, Kind, Step, Trait};
@@ -136,6 +136,10 @@ impl Fleet {
             Kind::CopyIdentity => self.copy_pump(step).await,
             Kind::Call => {
                 self.log(format!("an app calls {id}"));
+                for device in self.pump.into_iter().chain([self.devices[step.device]]) {
+                    self.check_answer(device).await;
+                    self.check_sleeper(device).await;
+                }
                 self.call(self.devices[step.device]).await.then_some(())
             }
             Kind::WriteTwin => self.write_twin(step).await,
@@ -146,6 +150,7 @@ impl Fleet {
             }
             Kind::DpsFails => {
                 self.log("DPS fails once");
+                self.may_dps_fail = true;
                 self.bed.run(fail("dps", 500, None, 1)).await;
                 Some(())
             }
@@ -253,6 +258,12 @@ impl Fleet {
             self.check_sweep().await;
         }
         Some(())
+    }
+
+    pub async fn wander(&mut self) {
+        self.edit_enrollment(Step { kind: Kind::EditEnrollment, device: 0, hub: 1, variant: 0 }).await;
+        self.register(0).await;
+        self.check_answer(self.devices[0]).await;
     }
 
     /// Changes an enrollment as another tool would.
@@ -388,6 +399,7 @@ impl Fleet {
             self.hubs_down.insert(hub);
         } else {
             self.hubs_down.remove(hub);
+            self.hub_returned_at = self.bed.clock.now();
         }
         self.connect_all().await;
         Some(())

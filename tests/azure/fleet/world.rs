@@ -12,8 +12,9 @@ use berth_azure::hub::{MOVE_MARKER, MethodCall};
 use berth_azure::id::{EnrollmentGroupId, HostName, IdScope, RegistrationId};
 use berth_azure::{DeviceKey, IfMatch, Secret, SharedKey, Unknown};
 use berth_client::{Call, Resolver, ResolverOptions, Source, v1};
-use berth_emulator::{Clock as _, Command, Config};
+use berth_emulator::{Clock as _, Command, Config, Time};
 
+use super::answers::GatewayApp;
 use super::case::{DEVICES, HUB_COUNT, Kind, Trait};
 use super::checks::Invariant;
 use super::without_dps::PUMP;
@@ -37,6 +38,8 @@ const JUMPS_MAX: u32 = 2_000;
 pub struct Fleet {
     pub bed: TestBed,
     pub app: Resolver,
+    /// It starts at its first call.
+    pub gateway: Option<GatewayApp>,
     traits: Vec<Trait>,
     pub devices: [Device; DEVICES],
     /// The device without DPS.
@@ -44,6 +47,8 @@ pub struct Fleet {
     /// The hubs that it has used.
     pub pump_hubs: BTreeSet<&'static str>,
     pub hubs_down: BTreeSet<&'static str>,
+    pub hub_returned_at: Time,
+    pub may_dps_fail: bool,
     /// The revision of the operator's last change of devices.
     pub undoable: Option<u64>,
     /// The migrations whose outcomes have been checked.
@@ -71,6 +76,8 @@ pub struct Device {
     pub is_boxed: bool,
     /// Its enrollment was deleted, so it cannot register.
     pub is_scrapped: bool,
+    /// The start of its last registration without an identity.
+    pub returned_at: Time,
     pub is_in_group: bool,
     pub is_in_second_scope: bool,
 }
@@ -135,6 +142,9 @@ impl Fleet {
                 ..Device::default()
             }),
             hubs_down: BTreeSet::new(),
+            hub_returned_at: Time::NEVER,
+            may_dps_fail: false,
+            gateway: None,
             undoable: None,
             pump: None,
             pump_hubs: BTreeSet::new(),
@@ -165,7 +175,9 @@ impl Fleet {
             fleet.add_pump().await;
         }
         fleet.use_hook().await;
-        if !fleet.has(Trait::Unloaded) {
+        if fleet.has(Trait::Imported) {
+            fleet.import_table().await;
+        } else if !fleet.has(Trait::Unloaded) {
             fleet.bed.pass_query_lag();
             fleet.bed.client.start_sweep(v1::StartSweepRequest::default()).await.unwrap();
             fleet.finish_sweep().await;
@@ -173,7 +185,22 @@ impl Fleet {
         fleet.pass(120).await;
         fleet.start_lag().await;
         fleet.report.events.clear();
+        if fleet.has(Trait::Wanders) {
+            fleet.wander().await;
+        }
         fleet
+    }
+
+    async fn import_table(&mut self) {
+        let rows = self.devices.iter().filter_map(|device| Some(format!("{},{}\n", device.id, device.hub?)));
+        let path = self.bed.dir.path().join("fleet.csv");
+        std::fs::write(&path, format!("device_id,hub\n{}", String::from_iter(rows))).unwrap();
+        let scope = if self.has(Trait::NamesScope) { format!("--scope {SCOPE}") } else { String::new() };
+        self.bed.berth(&format!("import {} {scope}", path.display())).await;
+        // A move does not ask DPS about a device without a scope.
+        for device in &mut self.devices {
+            device.is_astray = device.hub.is_some() && scope.is_empty();
+        }
     }
 
     async fn import_boxed(&mut self, index: usize, hub: &str) {
@@ -272,6 +299,9 @@ impl Fleet {
         }
         self.check_outcomes().await;
         let mapping = self.stored(before).await;
+        if before.hub.is_none_or(|hub| self.identity(before.id, hub).is_none()) {
+            self.devices[index].returned_at = self.bed.clock.now();
+        }
         let id = RegistrationId::new(before.id).unwrap();
         let key = SharedKey::decode(&Secret::new(KEY.to_owned())).unwrap();
         let key = if before.is_in_group { key.derive(&id) } else { key };
@@ -286,7 +316,7 @@ impl Fleet {
             operation.unwrap_or_else(|error| panic!("{}: {error}, after:\n{}", before.id, self.report));
         let is_accepted = operation.status == dps::RegistrationStatus::Assigning;
         if self.has(Trait::CallsEarly) && mapping.is_some() {
-            self.check_report(before).await;
+            self.check_report(self.devices[index]).await;
         }
         // DPS retries a hook that refuses the device.
         self.pass_while(async |fleet| {
@@ -490,11 +520,12 @@ impl Fleet {
         }
         self.connect_all().await;
         self.check_pump();
+        self.note_right_lookups().await;
     }
 
     pub async fn restart(self) -> Self {
         let bed = self.bed.crash().await;
-        let fleet = Self { app: resolver(&bed), bed, ..self };
+        let fleet = Self { app: resolver(&bed), gateway: None, bed, ..self };
         fleet.use_hook().await;
         fleet
     }

@@ -1,0 +1,148 @@
+//! The invariants on what apps are told, through `Follow` and through the gateway.
+
+use berth_azure::hub;
+use berth_emulator::Command;
+use berth_gateway::{Config, Gateway};
+use http::{HeaderMap, Method};
+
+use super::case::Trait;
+use super::checks::Invariant;
+use super::world::{Device, Fleet};
+use crate::app::{Operation, Told};
+use crate::test_bed::{HUBS, TestBed};
+use crate::{KEY, gateway};
+
+const PROMPT_SECONDS: u64 = 10;
+/// The gateway waits in real time. With this deadline, it answers instead of waiting a second.
+const HASTY_MS: u64 = 900;
+const PATIENT_MS: u64 = 50_000;
+
+pub struct GatewayApp {
+    _gateway: Gateway,
+    client: hub::Service,
+}
+
+impl GatewayApp {
+    async fn start(bed: &TestBed) -> Self {
+        let mut settings = gateway::settings(bed);
+        // The gateway's own signatures would expire when the emulator's clock jumps.
+        let token = format!("token-file:{}", bed.dir.path().join("arm-token").display());
+        settings.azure.hub_credentials = Some(HUBS.map(|hub| (hub.to_owned(), token.clone())).into());
+        let running = Gateway::start(Config::from_settings(settings).unwrap()).await.unwrap();
+        running.ready().await;
+        Self { client: gateway::app(bed, &running, "owner", KEY), _gateway: running }
+    }
+
+    async fn invoke(&self, id: &str, timeout_ms: u64) -> Told {
+        let mut headers = HeaderMap::new();
+        headers.insert("berth-timeout-ms", timeout_ms.into());
+        let path = ["twins", id, "methods"];
+        let (status, headers, _) =
+            gateway::send(&self.client, Method::POST, &path, headers, r#"{"methodName":"ping"}"#).await;
+        match headers.get("iothub-errorcode").map(|name| name.to_str().unwrap()) {
+            Some("DeviceNotFound") => Told::NotFound,
+            Some("DeviceNotOnline") => Told::Offline,
+            _ if status == 200 => Told::Success,
+            _ => Told::Temporary,
+        }
+    }
+}
+
+impl Fleet {
+    /// Calls a device, and checks the answer against its state.
+    pub async fn check_answer(&mut self, device: Device) {
+        if self.stored(device).await.is_none() {
+            return;
+        }
+        if self.works(device) {
+            self.check_live_answer(device).await;
+        } else if self.count_identities(device.id) == 0 {
+            self.check_final_answer(device, Told::NotFound).await;
+        }
+    }
+
+    pub fn works(&self, device: Device) -> bool {
+        device.hub.is_some_and(|hub| self.identity(device.id, hub) == Some(true))
+    }
+
+    /// Calls a known device that works or is registering. The app gives up when it is told to wait.
+    pub async fn check_live_answer(&mut self, device: Device) {
+        let told = if self.has(Trait::UsesGateway) {
+            self.invoke_through_gateway(device, HASTY_MS).await
+        } else {
+            let mut operation = Operation::new(&self.bed, device.id);
+            while operation.end.is_none() && operation.waited.is_zero() {
+                self.spend_budgets();
+                operation.step(&self.bed).await;
+            }
+            operation.told()
+        };
+        self.log(format!("the app of {} is told {told:?}", device.id));
+        if told == Told::NotFound && !self.is_exempt(Invariant::LiveDevicesAreNotDenied, device).await {
+            let mapping = self.stored(device).await;
+            self.violate(
+                Invariant::LiveDevicesAreNotDenied,
+                format!("{} is not gone: {mapping:?}", device.id),
+            );
+        }
+    }
+
+    /// Calls a device while it sleeps, unless it has a second identity.
+    pub async fn check_sleeper(&mut self, device: Device) {
+        let Some(mapping) = self.stored(device).await else { return };
+        if device.hub != Some(&mapping.hub) || !self.works(device) || self.count_identities(device.id) > 1 {
+            return;
+        }
+        let _ = self
+            .bed
+            .azure
+            .command(Command::Disconnect { hub: mapping.hub, device: device.id.to_owned() })
+            .await;
+        self.check_final_answer(device, Told::Offline).await;
+        self.connect_all().await;
+    }
+
+    async fn check_final_answer(&mut self, device: Device, expected: Told) {
+        if self.is_exempt(Invariant::FinalAnswersArePrompt, device).await {
+            return;
+        }
+        let mut told = self.bed.invoke_within(device.id, PROMPT_SECONDS).await.told();
+        // `Follow` has let the time pass that the gateway would spend on the proof.
+        if told == Told::NotFound && self.has(Trait::UsesGateway) {
+            told = self.invoke_through_gateway(device, PATIENT_MS).await;
+        }
+        self.log(format!("the app of {} is told {told:?}", device.id));
+        if told == expected || self.is_exempt(Invariant::FinalAnswersArePrompt, device).await {
+            return;
+        }
+        if told != Told::NotFound || !self.is_exempt(Invariant::LiveDevicesAreNotDenied, device).await {
+            let mapping = self.stored(device).await;
+            self.violate(
+                Invariant::FinalAnswersArePrompt,
+                format!("{} is {expected:?}: {mapping:?}", device.id),
+            );
+        }
+    }
+
+    async fn invoke_through_gateway(&mut self, device: Device, timeout_ms: u64) -> Told {
+        if self.gateway.is_none() {
+            self.gateway = Some(GatewayApp::start(&self.bed).await);
+        }
+        self.spend_budgets();
+        self.gateway.as_ref().unwrap().invoke(device.id, timeout_ms).await
+    }
+
+    /// Empties the budgets of all registries and scopes, as a burst of other calls does.
+    fn spend_budgets(&self) {
+        if !self.has(Trait::SpendsBudgets) {
+            return;
+        }
+        let Some(term) = self.bed.node.reconciler().term() else { return };
+        let snapshot = self.bed.node.directory().newest();
+        let scopes = snapshot.topology().scopes().map(|scope| term.azure.dps_gate(scope));
+        let hubs = snapshot.topology().hubs().map(|hub| term.azure.registry_gate(hub));
+        for gate in scopes.chain(hubs) {
+            while gate.reserve().is_ok() {}
+        }
+    }
+}
