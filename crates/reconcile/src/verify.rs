@@ -9,6 +9,7 @@ mod operator;
 pub mod priority;
 pub mod read_through;
 mod recheck;
+mod reported_hub;
 mod scope_search;
 pub mod scopes;
 pub mod secondary;

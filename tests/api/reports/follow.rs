@@ -139,7 +139,11 @@ async fn damaged_foreign_and_misused_tokens_are_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn thousand_waiting_operations_leave_their_channel_free() {
-    let bed = with_registration(ObservedRegistration::Unassigned).await;
+    // Operations wait only for a device whose hub was chosen in the last minute.
+    let mut bed = TestBed::start().await;
+    bed.enroll(ID, HUB_1).await;
+    bed.authority.set_registration(ID, Ok(Some(ObservedRegistration::Unassigned)));
+    bed.clock.advance(Duration::from_secs(30));
     let channel = bed.server.node.channel();
     let step = async |token: &[u8], seen| send(channel.clone(), ID, token, seen).await.unwrap();
     let waiting =

@@ -8,7 +8,7 @@ use berth_proto::v1::{DriftClass, ReportFinding};
 
 use super::{A, B};
 use crate::app::{Operation, Told};
-use crate::test_bed::{DPS, HUBS, SCOPE, TestBed, ids};
+use crate::test_bed::{DPS, HUBS, SCOPE, TestBed, fail, ids};
 
 const ID: &str = "unit-000000";
 
@@ -109,7 +109,7 @@ async fn report_stands_for_a_hub_without_a_credential() {
 #[tokio::test]
 async fn refused_credential_proves_no_absence() {
     let bed = with_deleted(1).await;
-    bed.fail_identity_reads(401_002).await;
+    bed.run(fail("hub", 401, None, 1_000)).await;
     assert_eq!(bed.invoke_within(ID, 20).await.told(), Told::Temporary);
 }
 
@@ -156,4 +156,24 @@ async fn repeated_calls_to_a_deleted_device_back_off() {
     bed.drive(&mut operations, 30).await;
     assert!(operations.iter().all(|operation| operation.told() == Told::NotFound));
     assert!(bed.count_calls("dps.registration") <= 5, "{:?}", bed.azure.calls());
+}
+
+#[tokio::test]
+async fn devices_without_dps_do_not_wait_for_the_registry() {
+    let bed = with_deleted(12).await;
+    let devices = Vec::from_iter(ids("unit-", 12));
+    bed.create_identities(&devices, B).await;
+    for id in &devices {
+        assert_eq!(bed.invoke_within(id, 0).await.end, Some(Told::Temporary), "{id}");
+    }
+}
+
+#[tokio::test]
+async fn failed_checks_do_not_prolong_a_later_proof() {
+    let bed = with_deleted(1).await;
+    set_outage(&bed, DPS, true).await;
+    assert_eq!(bed.invoke_within(ID, 30).await.told(), Told::Temporary);
+    set_outage(&bed, DPS, false).await;
+    assert_eq!(bed.invoke_within(ID, 10).await.told(), Told::NotFound);
+    assert!(bed.report_not_found(ID).await.retry_after.unwrap().seconds <= 2);
 }

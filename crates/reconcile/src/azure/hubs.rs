@@ -362,7 +362,7 @@ fn disabled_with(reason: Option<&str>) -> Presence {
     if reason.is_none_or(str::is_empty) { Presence::Disabled } else { Presence::Revoked }
 }
 
-fn presence_in(twin: &Twin) -> Presence {
+pub(crate) fn presence_in(twin: &Twin) -> Presence {
     match twin.connection_state {
         _ if !twin.is_enabled() => disabled_with(twin.status_reason.as_deref()),
         Some(ConnectionState::Connected) => Presence::Connected,

@@ -17,7 +17,7 @@ use crate::directory::is_awaited_at;
 use crate::ids::DeviceQuery;
 use crate::outcome::{Finding, QueryError, QueryResult, Verification};
 
-/// Maximum cache time of a conclusion that lacks a reading.
+/// Cache time of a conclusion that lacks a reading. Such a check does not count as a miss.
 const INCOMPLETE_TTL: Duration = Duration::from_secs(5);
 
 /// The readings of one verification.
@@ -57,6 +57,11 @@ impl Check {
 
     pub(super) fn add_failed_scope(&mut self, error: QueryError) {
         self.readings.dps = self.readings.dps.max(DpsReading::Failed);
+        self.failure.get_or_insert(error.problem);
+    }
+
+    pub(super) fn add_failed_mapped_hub(&mut self, error: QueryError) {
+        self.readings.mapped_hub = HubReading::Failed;
         self.failure.get_or_insert(error.problem);
     }
 
@@ -104,9 +109,10 @@ impl Verifier {
             if check.identities.get(&hub.no) != Some(&ObservedIdentity::Unknown) {
                 check.readings.mapped_hub = HubReading::Absent;
             } else if !self.is_exempt(topology, hub) {
-                check.readings.mapped_hub = HubReading::Failed;
-                check.failure =
-                    Some(unread_hub(hub, QueryError::temporary("its registry was not read")).problem);
+                check.add_failed_mapped_hub(unread_hub(
+                    hub,
+                    QueryError::temporary("its registry was not read"),
+                ));
             }
         }
         if check.readings.dps != DpsReading::Absent || check.readings.movement == Movement::Expected {
@@ -143,11 +149,13 @@ impl Verifier {
             absences.forget(device);
             verification.finding = Finding::negative(NoHubReason::Enrolling);
             verification.retry_after = Duration::from_millis(ASSIGNING_TTL_MS);
+        } else if readings.has_failed() {
+            verification.retry_after = INCOMPLETE_TTL;
         } else if readings.movement != Movement::Expected {
             (readings.first_miss_ms, verification.retry_after) =
                 absences.add_miss(device, epoch, check.registered);
         }
-        if readings.is_seen_elsewhere || !readings.outlasts_lag() {
+        if readings.is_seen_elsewhere {
             absences.forget_proof(device);
         }
         readings.proven_ms = absences.proven_ms(device, epoch);
@@ -157,8 +165,6 @@ impl Verifier {
             if readings.outlasts_lag() && !readings.has_failed() {
                 absences.put_proof(device, epoch);
             }
-        } else if readings.has_failed() {
-            verification.retry_after = verification.retry_after.min(INCOMPLETE_TTL);
         } else if !readings.outlasts_lag() {
             let lag_left_ms = (readings.first_miss_ms + DPS_LAG_MS).saturating_sub(now_ms);
             verification.retry_after = verification.retry_after.min(Duration::from_millis(lag_left_ms + 1));

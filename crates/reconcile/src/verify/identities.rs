@@ -1,13 +1,12 @@
 //! Reads the hub identities that [`judge`] asks for.
 
 use berth_core::reconcile::{Identities, JudgeInput, ObservedIdentity, Verdict, VerifyTrigger, judge};
-use berth_core::{DeviceId, Hub, Mapping, Status, Topology};
+use berth_core::{Hub, Mapping, Status, Topology};
 
 use super::Verifier;
 use super::hub_search::unread_hub;
-use super::priority::{priority_of, report_rank};
+use super::priority::priority_of;
 use crate::azure::gate::Priority;
-use crate::budget::ReportRank;
 use crate::outcome::{Proof, QueryError, QueryResult};
 
 impl Verifier {
@@ -90,34 +89,6 @@ impl Verifier {
             return Err(unread_hub(hub, error));
         }
         Err(error)
-    }
-
-    /// Reads the identity at the mapped hub, which an app has reported. It is unknown only if the hub is exempt.
-    pub(super) async fn read_reported_hub(
-        &self,
-        hub: &Hub,
-        device: &DeviceId,
-        mapping: &Mapping,
-    ) -> QueryResult<ObservedIdentity> {
-        if !self.term.azure.has_credential(hub) {
-            return Ok(ObservedIdentity::Unknown);
-        }
-        let snapshot = self.term.directory.newest();
-        let absences = &self.term.absences;
-        // A registry's budget is small, so first readings go before repeated ones.
-        let is_repeat = mapping.member.is_none() && absences.has_registry_miss(device, hub.no);
-        let rank = if is_repeat { ReportRank::Last } else { report_rank(&snapshot, mapping) };
-        match self.term.azure.identity(hub, device, Priority::Report(rank)).await {
-            Ok(ObservedIdentity::Missing) => {
-                absences.put_registry_miss(device, hub.no);
-                Ok(ObservedIdentity::Missing)
-            }
-            Err(error) if is_repeat && error.cause.is_budget_spent() => Ok(ObservedIdentity::Missing),
-            Err(error) if error.is_from_azure && snapshot.topology().is_offline(hub) => {
-                Ok(ObservedIdentity::Unknown)
-            }
-            result => result,
-        }
     }
 }
 

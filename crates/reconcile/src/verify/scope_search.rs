@@ -95,7 +95,12 @@ impl Verifier {
         let mut identities = check.identities.clone();
         identities.retain(|hub, _| mapping.hub == Some(*hub));
         let candidate = Candidate { scope, id, is_new: false };
-        let found = self.compare_record((device, mapping), candidate, &record, &identities, priority).await?;
+        let found = self.compare_record((device, mapping), candidate, &record, &identities, priority).await;
+        let found = found.inspect_err(|error| {
+            if is_required && error.cause.is_budget_spent() {
+                self.term.absences.keep_registration(device, mapping.epoch, &record);
+            }
+        })?;
         if matches!(found.finding, Finding::Drift(_)) {
             self.term.cache.put_finding(device, mapping.epoch, found.finding.clone(), DRIFT_TTL_MS);
         }

@@ -40,15 +40,13 @@ impl Verifier {
         let is_report = purpose == VerifyTrigger::Report;
         let mut check = Check::new(purpose, self.term.clock.now_ms());
         let at_hub = if is_report {
-            // The registry's small budget also limits the searches that reports cause.
-            let identity = self.read_reported_hub(hub, device, mapping).await?;
-            if identity.status() == Some(Status::Assigned) {
+            let presence = self.read_reported_presence(hub, device, mapping, &mut check).await?;
+            if presence.status() == Some(Status::Assigned) {
                 self.term.absences.forget(device);
                 let confirmed = Verification::new(Finding::Confirmed, CONFIRMED_TTL_MS);
                 return Ok(self.cache_finding(device, mapping.epoch, confirmed));
             }
-            check.identities.insert(hub.no, identity);
-            Ok(self.term.azure.presence_of(identity, hub, device, priority).await)
+            Ok(presence)
         } else {
             self.term.azure.presence(hub, device, priority).await
         };
@@ -77,14 +75,16 @@ impl Verifier {
             return Ok(Verification::new(Finding::Confirmed, 0));
         }
         let dps_priority = self.dps_priority(purpose, device, mapping);
-        // A report stands for a hub that is exempt.
+        // After a report, the search goes on even if the mapped hub is unread.
         let is_missing = at_hub.as_ref().is_ok_and(|presence| presence.status().is_none());
         if is_missing
             && let Some(found) = self.search_for_missing(device, mapping, dps_priority, &mut check).await?
         {
             match found.finding.drift().and_then(|drift| drift.theirs.hub.as_ref()) {
                 // No reading supports this drift, so a gateway must search the hubs itself.
-                Some(other) if presence == Presence::Unread => check.add_sighting(other),
+                Some(other) if is_report && check.readings.mapped_hub != HubReading::Absent => {
+                    check.add_sighting(other)
+                }
                 _ => return Ok(found),
             }
         }
@@ -126,9 +126,6 @@ impl Verifier {
         } else if is_missing || other_hub.is_some() {
             let is_expected = mapping.member.is_some() && mapping.is_switched();
             check.readings.movement = if is_expected { Movement::Expected } else { membership(mapping) };
-            if presence == Presence::Missing {
-                check.readings.mapped_hub = HubReading::Absent;
-            }
             check.add_sightings(topology, mapping, &presences);
             self.conclude_absence(device, mapping.epoch, check, verification)
         } else {
