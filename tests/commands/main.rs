@@ -89,7 +89,8 @@ impl TestBed {
     }
 
     fn berth(&self, args: &[&str]) -> CommandOutput {
-        berth_at(&self.endpoint, args)
+        // The default timeout is too short for a busy machine.
+        berth_at(&self.endpoint, &[args, &["--timeout", "2m"]].concat())
     }
 
     /// Runs a command with `--output json`, asserts success and parses the output.

@@ -16,6 +16,7 @@ use berth_server::run::{Dependencies, Node};
 use berth_tests::node::RunningNode;
 use berth_tests::process::eventually;
 use futures_util::future::BoxFuture;
+use tokio::time::Instant;
 use tonic::transport::Channel;
 
 use super::mock_authority::MockAuthority;
@@ -28,12 +29,13 @@ pub const SCOPE: &str = "0ne00000001";
 pub struct ManualClock {
     now: Arc<AtomicU64>,
     start_ms: u64,
+    created: Instant,
 }
 
 impl ManualClock {
     pub fn new() -> Self {
         let start_ms = 1_700_000_000_000;
-        Self { now: Arc::new(AtomicU64::new(start_ms)), start_ms }
+        Self { now: Arc::new(AtomicU64::new(start_ms)), start_ms, created: Instant::now() }
     }
 
     pub fn start_ms(&self) -> u64 {
@@ -56,6 +58,11 @@ impl Clock for ManualClock {
 
     fn monotonic(&self) -> Duration {
         Duration::from_millis(self.now())
+    }
+
+    /// Stands still, so a call waits for as long as a test holds Azure's answer.
+    fn instant(&self) -> Instant {
+        self.created
     }
 
     /// Advances the clock instead of waiting.
