@@ -179,10 +179,12 @@ impl Fleet {
             }
             offers
                 .retain(|offer| drifts.iter().any(|drift| drift.resolutions().any(|other| other == *offer)));
+            let is_exempt = self.is_exempt(Invariant::ResolutionsWork, device).await;
             for offer in offers {
                 let output =
                     self.berth(&format!("reconcile resolve {} {}", device.id, resolution_flag(offer))).await;
                 if offer == DriftResolution::Adopt
+                    && !is_exempt
                     && let Some(problem) = self.wrong_lookup(device).await
                 {
                     self.violate(Invariant::ResolutionsWork, format!("after --adopt, {problem}"));

@@ -58,6 +58,10 @@ enum Exemption {
     Troubled,
     /// The device is a member, its lookups have switched ahead of it, or its mapping is `ENROLLING`.
     Awaited,
+    /// DPS names another hub than the mapping, and the drift list has the device.
+    Disputed,
+    /// The mapping has no scope and the device's last registration has failed, so only an old record names a hub.
+    OnlyOldRecord,
 }
 
 fn exemptions(invariant: Invariant) -> &'static [Exemption] {
@@ -70,7 +74,8 @@ fn exemptions(invariant: Invariant) -> &'static [Exemption] {
         Invariant::LiveDevicesAreNotDenied => {
             &[E::AtOfflineHub, E::JustReturned, E::ReturnedUnchecked, E::MappedAsDisabled]
         }
-        Invariant::FinalAnswersArePrompt => &[E::Troubled, E::Awaited, E::AtOfflineHub],
+        Invariant::FinalAnswersArePrompt => &[E::Troubled, E::Awaited, E::AtOfflineHub, E::Disputed],
+        Invariant::ResolutionsWork => &[E::OnlyOldRecord],
         Invariant::RetiredDevicesHaveNoHub => &[E::Astray, E::Expected, E::Unmapped],
         Invariant::OldRecordsTakeNothing => &[E::Astray],
         Invariant::RevocationsShow => &[E::Ambiguous, E::AwaitsAdoption],
@@ -79,7 +84,6 @@ fn exemptions(invariant: Invariant) -> &'static [Exemption] {
         Invariant::RestartsAreAnnounced => &[E::Listed, E::ListedGroup, E::FreeChoice, E::UnrecordedScope],
         Invariant::LostHubIsLeft => &[E::Immobile, E::Held, E::Misfiled],
         Invariant::ReportsRetireNothing
-        | Invariant::ResolutionsWork
         | Invariant::MovesKeepRevocations
         | Invariant::MarkersAreReleased
         | Invariant::SecondIdentitiesAreSpare
@@ -119,6 +123,17 @@ impl Fleet {
             Exemption::MappedAsDisabled => {
                 mapped_hub.is_some_and(|hub| self.identity(device.id, hub.name.as_str()) == Some(false))
                     || self.stored_status(device).await == MappingStatus::Disabled
+            }
+            Exemption::Disputed => {
+                let recorded = self.assignment(device).and_then(|record| record.hub);
+                let differs =
+                    recorded.zip(mapped_hub).is_some_and(|(recorded, hub)| recorded != hub.name.as_str());
+                differs && self.is_listed(device).await
+            }
+            Exemption::OnlyOldRecord => {
+                mapping.is_some_and(|mapping| mapping.scope.is_none())
+                    && self.has(Trait::Tested)
+                    && self.assignment(device).is_some_and(|record| record.status == "failed")
             }
             Exemption::Troubled => self.is_troubled(),
             Exemption::Awaited => {
@@ -179,7 +194,12 @@ impl Fleet {
                 let is_right = device.hub == Some(&mapping.hub)
                     && mapping.status() == MappingStatus::Assigned
                     && mapping.scope == device.scope();
-                self.devices[index].is_astray = !is_right;
+                if is_right {
+                    self.devices[index].is_astray = false;
+                    let migrations = self.migrations().await;
+                    self.astray_in
+                        .extend(migrations.into_iter().map(|migration| (migration.name, device.id)));
+                }
             }
         }
     }

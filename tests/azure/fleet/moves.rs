@@ -73,6 +73,7 @@ impl Fleet {
                 };
                 if let Some(hub) = device.hub
                     && hub != expected
+                    && !self.astray_in.contains(&(migration.name.clone(), device.id))
                     && !self.is_exempt(Invariant::OutcomesAreTrue, device).await
                 {
                     self.violate(

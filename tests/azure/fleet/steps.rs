@@ -304,8 +304,12 @@ impl Fleet {
         self.devices[step.device] = Device { is_boxed: true, twin: None, ..retired };
         let id = RegistrationId::new(retired.id).unwrap();
         if step.pick(&[false, true])? {
-            self.log("its registration is deleted");
             let _ = self.dps(retired).delete_registration(&id, &IfMatch::Any).await;
+            // A step can have made DPS fail.
+            if self.assignment(retired).is_some() {
+                return Some(());
+            }
+            self.log("its registration is deleted");
             self.devices[step.device].hub = None;
             if step.pick(&[true, false])?
                 && self.dps(retired).delete_enrollment(&id, &IfMatch::Any).await.is_ok()

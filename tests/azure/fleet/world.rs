@@ -53,6 +53,8 @@ pub struct Fleet {
     pub undoable: Option<u64>,
     /// The migrations whose outcomes have been checked.
     pub judged: BTreeSet<String>,
+    /// Each migration with the devices that were astray after its creation.
+    pub astray_in: BTreeSet<(String, &'static str)>,
     /// The hub that a group without the hook names.
     pub group_hub: Option<&'static str>,
     pub report: Report,
@@ -149,6 +151,7 @@ impl Fleet {
             pump: None,
             pump_hubs: BTreeSet::new(),
             judged: BTreeSet::new(),
+            astray_in: BTreeSet::new(),
             group_hub: None,
             report: Report::default(),
         };
