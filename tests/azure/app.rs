@@ -15,7 +15,7 @@ use crate::test_bed::{TestBed, device};
 
 /// The end of an operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Told {
+pub enum Answer {
     Success,
     Temporary,
     Offline,
@@ -27,11 +27,11 @@ pub struct Operation {
     client: FollowServiceClient<Channel>,
     request: FollowRequest,
     /// The meaning of a final stop.
-    last_failure: Told,
+    last_failure: Answer,
     /// The sum of the waits that `Follow` has asked for.
     pub waited: Duration,
     pub hub_calls: u32,
-    pub end: Option<Told>,
+    pub end: Option<Answer>,
 }
 
 impl Operation {
@@ -41,7 +41,7 @@ impl Operation {
         Self {
             client: FollowServiceClient::new(bed.node.channel()),
             request,
-            last_failure: Told::Temporary,
+            last_failure: Answer::Temporary,
             waited: Duration::ZERO,
             hub_calls: 0,
             end: None,
@@ -54,8 +54,8 @@ impl Operation {
     }
 
     /// An operation that has not ended has reached its deadline.
-    pub fn told(&self) -> Told {
-        self.end.unwrap_or(Told::Temporary)
+    pub fn answer(&self) -> Answer {
+        self.end.unwrap_or(Answer::Temporary)
     }
 
     /// Sends one request, and calls the hub that it names.
@@ -65,7 +65,7 @@ impl Operation {
             Err(status) => {
                 match status.code() {
                     Code::Unavailable | Code::ResourceExhausted => self.waited += Duration::from_secs(1),
-                    Code::NotFound | Code::FailedPrecondition => self.end = Some(Told::NotFound),
+                    Code::NotFound | Code::FailedPrecondition => self.end = Some(Answer::NotFound),
                     _ => panic!("{status:?}"),
                 }
                 return;
@@ -76,7 +76,7 @@ impl Operation {
         match response.next.unwrap() {
             Next::Call(found) => self.call(bed, &found.hub).await,
             Next::WaitMs(ms) => self.waited += Duration::from_millis(ms.into()),
-            Next::Stop(stop) if stop.temporary => self.end = Some(Told::Temporary),
+            Next::Stop(stop) if stop.temporary => self.end = Some(Answer::Temporary),
             _ => self.end = Some(self.last_failure),
         }
     }
@@ -88,14 +88,14 @@ impl Operation {
             .invoke(&device(&self.request.device_id), &MethodCall::new("ping"))
             .await;
         match result.map_err(|error| error.seen()) {
-            Ok(_) => self.end = Some(Told::Success),
-            Err(HubFailureKind::NotFound) => self.observe(HubObservation::NotFound, Told::NotFound),
-            Err(HubFailureKind::Offline) => self.observe(HubObservation::Offline, Told::Offline),
-            Err(_) => self.end = Some(Told::Temporary),
+            Ok(_) => self.end = Some(Answer::Success),
+            Err(HubFailureKind::NotFound) => self.observe(HubObservation::NotFound, Answer::NotFound),
+            Err(HubFailureKind::Offline) => self.observe(HubObservation::Offline, Answer::Offline),
+            Err(_) => self.end = Some(Answer::Temporary),
         }
     }
 
-    fn observe(&mut self, observation: HubObservation, meaning: Told) {
+    fn observe(&mut self, observation: HubObservation, meaning: Answer) {
         self.request.set_observation(observation);
         self.last_failure = meaning;
     }

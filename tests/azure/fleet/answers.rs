@@ -8,7 +8,7 @@ use http::{HeaderMap, Method};
 use super::case::Trait;
 use super::checks::Invariant;
 use super::world::{Device, Fleet};
-use crate::app::{Operation, Told};
+use crate::app::{Answer, Operation};
 use crate::test_bed::{HUBS, TestBed};
 use crate::{KEY, gateway};
 
@@ -33,17 +33,17 @@ impl GatewayApp {
         Self { client: gateway::app(bed, &running, "owner", KEY), _gateway: running }
     }
 
-    async fn invoke(&self, id: &str, timeout_ms: u64) -> Told {
+    async fn invoke(&self, id: &str, timeout_ms: u64) -> Answer {
         let mut headers = HeaderMap::new();
         headers.insert("berth-timeout-ms", timeout_ms.into());
         let path = ["twins", id, "methods"];
         let (status, headers, _) =
             gateway::send(&self.client, Method::POST, &path, headers, r#"{"methodName":"ping"}"#).await;
         match headers.get("iothub-errorcode").map(|name| name.to_str().unwrap()) {
-            Some("DeviceNotFound") => Told::NotFound,
-            Some("DeviceNotOnline") => Told::Offline,
-            _ if status == 200 => Told::Success,
-            _ => Told::Temporary,
+            Some("DeviceNotFound") => Answer::NotFound,
+            Some("DeviceNotOnline") => Answer::Offline,
+            _ if status == 200 => Answer::Success,
+            _ => Answer::Temporary,
         }
     }
 }
@@ -57,7 +57,7 @@ impl Fleet {
         if self.works(device) {
             self.check_live_answer(device).await;
         } else if self.count_identities(device.id) == 0 {
-            self.check_final_answer(device, Told::NotFound).await;
+            self.check_final_answer(device, Answer::NotFound).await;
         }
     }
 
@@ -67,7 +67,7 @@ impl Fleet {
 
     /// Calls a known device that works or is registering. The app gives up when it is told to wait.
     pub async fn check_live_answer(&mut self, device: Device) {
-        let told = if self.has(Trait::UsesGateway) {
+        let answer = if self.has(Trait::UsesGateway) {
             self.invoke_through_gateway(device, HASTY_MS).await
         } else {
             let mut operation = Operation::new(&self.bed, device.id);
@@ -75,10 +75,10 @@ impl Fleet {
                 self.spend_budgets();
                 operation.step(&self.bed).await;
             }
-            operation.told()
+            operation.answer()
         };
-        self.log(format!("the app of {} is told {told:?}", device.id));
-        if told == Told::NotFound && !self.is_exempt(Invariant::LiveDevicesAreNotDenied, device).await {
+        self.log(format!("the app of {} gets {answer:?}", device.id));
+        if answer == Answer::NotFound && !self.is_exempt(Invariant::LiveDevicesAreNotDenied, device).await {
             let mapping = self.stored(device).await;
             self.violate(
                 Invariant::LiveDevicesAreNotDenied,
@@ -98,24 +98,24 @@ impl Fleet {
             .azure
             .command(Command::Disconnect { hub: mapping.hub, device: device.id.to_owned() })
             .await;
-        self.check_final_answer(device, Told::Offline).await;
+        self.check_final_answer(device, Answer::Offline).await;
         self.connect_all().await;
     }
 
-    async fn check_final_answer(&mut self, device: Device, expected: Told) {
+    async fn check_final_answer(&mut self, device: Device, expected: Answer) {
         if self.is_exempt(Invariant::FinalAnswersArePrompt, device).await {
             return;
         }
-        let mut told = self.bed.invoke_within(device.id, PROMPT_SECONDS).await.told();
+        let mut answer = self.bed.invoke_within(device.id, PROMPT_SECONDS).await.answer();
         // `Follow` has let the time pass that the gateway would spend on the proof.
-        if told == Told::NotFound && self.has(Trait::UsesGateway) {
-            told = self.invoke_through_gateway(device, PATIENT_MS).await;
+        if answer == Answer::NotFound && self.has(Trait::UsesGateway) {
+            answer = self.invoke_through_gateway(device, PATIENT_MS).await;
         }
-        self.log(format!("the app of {} is told {told:?}", device.id));
-        if told == expected || self.is_exempt(Invariant::FinalAnswersArePrompt, device).await {
+        self.log(format!("the app of {} gets {answer:?}", device.id));
+        if answer == expected || self.is_exempt(Invariant::FinalAnswersArePrompt, device).await {
             return;
         }
-        if told != Told::NotFound || !self.is_exempt(Invariant::LiveDevicesAreNotDenied, device).await {
+        if answer != Answer::NotFound || !self.is_exempt(Invariant::LiveDevicesAreNotDenied, device).await {
             let mapping = self.stored(device).await;
             self.violate(
                 Invariant::FinalAnswersArePrompt,
@@ -124,7 +124,7 @@ impl Fleet {
         }
     }
 
-    async fn invoke_through_gateway(&mut self, device: Device, timeout_ms: u64) -> Told {
+    async fn invoke_through_gateway(&mut self, device: Device, timeout_ms: u64) -> Answer {
         if self.gateway.is_none() {
             self.gateway = Some(GatewayApp::start(&self.bed).await);
         }

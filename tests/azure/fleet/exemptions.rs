@@ -62,6 +62,8 @@ enum Exemption {
     Disputed,
     /// The mapping has no scope and the device's last registration has failed, so only an old record names a hub.
     OnlyOldRecord,
+    /// An import only guesses the scope, and the device's record there was deleted.
+    GuessedScope,
 }
 
 fn exemptions(invariant: Invariant) -> &'static [Exemption] {
@@ -77,7 +79,7 @@ fn exemptions(invariant: Invariant) -> &'static [Exemption] {
         Invariant::FinalAnswersArePrompt => &[E::Troubled, E::Awaited, E::AtOfflineHub, E::Disputed],
         Invariant::ResolutionsWork => &[E::OnlyOldRecord],
         Invariant::RetiredDevicesHaveNoHub => &[E::Astray, E::Expected, E::Unmapped],
-        Invariant::OldRecordsTakeNothing => &[E::Astray],
+        Invariant::OldRecordsTakeNothing => &[E::Astray, E::GuessedScope],
         Invariant::RevocationsShow => &[E::Ambiguous, E::AwaitsAdoption],
         Invariant::TwinsSurvive => &[E::WarnedOfTwin, E::ResetsTwin],
         Invariant::MigrationsEnd => &[E::Immobile, E::Misfiled, E::AtThirdHub],
@@ -135,6 +137,7 @@ impl Fleet {
                     && self.has(Trait::Tested)
                     && self.assignment(device).is_some_and(|record| record.status == "failed")
             }
+            Exemption::GuessedScope => device.was_imported && device.has_lost_record,
             Exemption::Troubled => self.is_troubled(),
             Exemption::Awaited => {
                 mapping.is_some_and(|mapping| mapping.member.is_some() || mapping.is_switched())

@@ -180,6 +180,7 @@ impl Fleet {
         self.undoable = Some(before.0 + 1);
         for device in &mut self.devices {
             device.is_astray |= line.contains(device.id) || line.starts_with("import");
+            device.was_imported |= line.starts_with("import");
         }
         Some(())
     }
@@ -286,6 +287,7 @@ impl Fleet {
         ])?;
         self.log(format!("another tool sets the enrollment of {id} to {}, {status:?}", HUBS[step.hub]));
         self.devices[step.device].must_stay = false;
+        self.devices[step.device].redirected_to = Some(HUBS[step.hub]);
         self.devices[step.device].is_astray = true;
         enrollment.provisioning_status = Some(status);
         enrollment.iot_hubs = Some(vec![HostName::new(HUBS[step.hub]).unwrap()]);
@@ -311,6 +313,7 @@ impl Fleet {
             }
             self.log("its registration is deleted");
             self.devices[step.device].hub = None;
+            self.devices[step.device].has_lost_record = true;
             if step.pick(&[true, false])?
                 && self.dps(retired).delete_enrollment(&id, &IfMatch::Any).await.is_ok()
             {

@@ -80,6 +80,10 @@ pub struct Device {
     pub is_scrapped: bool,
     /// The start of its last registration without an identity.
     pub returned_at: Time,
+    /// The hub at which another tool has enrolled it. A move there is no migration's work.
+    pub redirected_to: Option<&'static str>,
+    pub was_imported: bool,
+    pub has_lost_record: bool,
     pub is_in_group: bool,
     pub is_in_second_scope: bool,
 }
@@ -200,9 +204,10 @@ impl Fleet {
         std::fs::write(&path, format!("device_id,hub\n{}", String::from_iter(rows))).unwrap();
         let scope = if self.has(Trait::NamesScope) { format!("--scope {SCOPE}") } else { String::new() };
         self.bed.berth(&format!("import {} {scope}", path.display())).await;
-        // A move does not ask DPS about a device without a scope.
         for device in &mut self.devices {
-            device.is_astray = device.hub.is_some() && scope.is_empty();
+            device.was_imported = device.hub.is_some();
+            // A move does not ask DPS about a device without a scope.
+            device.is_astray = device.was_imported && scope.is_empty();
         }
     }
 
@@ -336,7 +341,10 @@ impl Fleet {
         self.log(format!("{} registers at {hub}", before.id));
         self.connect_all().await;
         let after = self.devices[index];
-        if before.hub.is_some() && before.hub != after.hub && !self.is_sent_to(mapping, &hub).await {
+        if before.hub.is_some()
+            && before.hub != after.hub
+            && (before.redirected_to == after.hub || !self.is_sent_to(mapping, &hub).await)
+        {
             self.devices[index].is_astray = true;
         }
         if was_revoked && before.must_stay && after.hub != before.hub && !self.is_disabled(after) {

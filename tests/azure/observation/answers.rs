@@ -7,7 +7,7 @@ use berth_emulator::Command;
 use berth_proto::v1::{DriftClass, ReportFinding};
 
 use super::{A, B};
-use crate::app::{Operation, Told};
+use crate::app::{Answer, Operation};
 use crate::test_bed::{DPS, HUBS, SCOPE, TestBed, fail, ids};
 
 const ID: &str = "unit-000000";
@@ -56,7 +56,7 @@ async fn follow_twenty_moves(registration_prefix: &str) {
         operations.push(Operation::new(&bed, &id));
     }
     bed.drive(&mut operations, 30).await;
-    assert_eq!(Vec::from_iter(operations.iter().map(Operation::told)), [Told::Success; 20]);
+    assert_eq!(Vec::from_iter(operations.iter().map(Operation::answer)), [Answer::Success; 20]);
 }
 
 #[tokio::test]
@@ -75,7 +75,7 @@ async fn device_is_followed_although_dps_lags() {
     bed.run(Command::Lie { service: DPS.to_owned(), ms: 4_900 }).await;
     bed.place_all(&[ID.to_owned()], B).await;
     bed.connect(ID, B).await;
-    assert_eq!(bed.invoke_within(ID, 10).await.told(), Told::Success);
+    assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::Success);
 }
 
 #[tokio::test]
@@ -83,7 +83,7 @@ async fn sighting_without_dps_ends_an_operation_as_temporary() {
     let bed = with_imported(1, "unit-").await;
     bed.place_all(&[ID.to_owned()], B).await;
     set_outage(&bed, DPS, true).await;
-    assert_eq!(bed.invoke_within(ID, 0).await.end, Some(Told::Temporary));
+    assert_eq!(bed.invoke_within(ID, 0).await.end, Some(Answer::Temporary));
     // Only this form lets the gateways of earlier releases search the hubs.
     let response = bed.report_not_found(ID).await;
     assert_eq!((response.finding(), response.drift()), (ReportFinding::NotVerified, DriftClass::Pending));
@@ -94,7 +94,7 @@ async fn sighting_without_dps_ends_an_operation_as_temporary() {
 async fn deleted_identity_is_final_within_ten_seconds() {
     let bed = with_imported(1, "unit-").await;
     bed.delete_identities(&[ID.to_owned()], A).await;
-    assert_eq!(bed.invoke_within(ID, 10).await.told(), Told::NotFound);
+    assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::NotFound);
 }
 
 #[tokio::test]
@@ -103,25 +103,25 @@ async fn report_stands_for_a_hub_without_a_credential() {
     bed.seed_and_assign("unit-", A, 1).await;
     bed.pass_minutes(2, 60).await;
     bed.delete_identities(&[ID.to_owned()], A).await;
-    assert_eq!(bed.invoke_within(ID, 10).await.told(), Told::NotFound);
+    assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::NotFound);
 }
 
 #[tokio::test]
 async fn refused_credential_proves_no_absence() {
     let bed = with_deleted(1).await;
     bed.run(fail("hub", 401, None, 1_000)).await;
-    assert_eq!(bed.invoke_within(ID, 20).await.told(), Told::Temporary);
+    assert_eq!(bed.invoke_within(ID, 20).await.answer(), Answer::Temporary);
 }
 
 #[tokio::test]
 async fn failing_hub_prevents_a_proof_until_it_is_marked_offline() {
     let bed = with_deleted(1).await;
     set_outage(&bed, HUBS[2], true).await;
-    assert_eq!(bed.invoke_within(ID, 20).await.told(), Told::Temporary);
+    assert_eq!(bed.invoke_within(ID, 20).await.answer(), Answer::Temporary);
     let problem = bed.report_not_found(ID).await.problem;
     assert!(problem.contains(HUBS[2]) && problem.contains("mark it offline"), "{problem}");
     bed.berth(&format!("hub offline {}", HUBS[2])).await;
-    assert_eq!(bed.invoke_within(ID, 10).await.told(), Told::NotFound);
+    assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::NotFound);
 }
 
 #[tokio::test]
@@ -130,7 +130,7 @@ async fn identity_at_an_unlinked_hub_prevents_a_proof() {
     bed.delete_identities(&[ID.to_owned()], A).await;
     bed.dps.delete_registration(&ID.parse().unwrap(), &IfMatch::Any).await.unwrap();
     bed.create_identities(&[ID.to_owned()], HUBS[2]).await;
-    assert_eq!(bed.invoke_within(ID, 10).await.end, Some(Told::Temporary));
+    assert_eq!(bed.invoke_within(ID, 10).await.end, Some(Answer::Temporary));
 }
 
 #[tokio::test]
@@ -145,7 +145,7 @@ async fn device_that_never_had_a_hub_is_awaited_while_dps_is_down() {
     let (_, lookup) = bed.try_berth(&format!("lookup {ID}")).await;
     assert!(lookup.contains("never registered"), "{lookup}");
     set_outage(&bed, DPS, false).await;
-    assert_eq!(bed.invoke_within(ID, 10).await.told(), Told::Success);
+    assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::Success);
 }
 
 #[tokio::test]
@@ -154,7 +154,7 @@ async fn repeated_calls_to_a_deleted_device_back_off() {
     let mut operations =
         Vec::from_iter((0..30).map(|second| Operation::new(&bed, ID).after(Duration::from_secs(second))));
     bed.drive(&mut operations, 30).await;
-    assert!(operations.iter().all(|operation| operation.told() == Told::NotFound));
+    assert!(operations.iter().all(|operation| operation.answer() == Answer::NotFound));
     assert!(bed.count_calls("dps.registration") <= 5, "{:?}", bed.azure.calls());
 }
 
@@ -164,7 +164,7 @@ async fn devices_without_dps_do_not_wait_for_the_registry() {
     let devices = Vec::from_iter(ids("unit-", 12));
     bed.create_identities(&devices, B).await;
     for id in &devices {
-        assert_eq!(bed.invoke_within(id, 0).await.end, Some(Told::Temporary), "{id}");
+        assert_eq!(bed.invoke_within(id, 0).await.end, Some(Answer::Temporary), "{id}");
     }
 }
 
@@ -172,8 +172,8 @@ async fn devices_without_dps_do_not_wait_for_the_registry() {
 async fn failed_checks_do_not_prolong_a_later_proof() {
     let bed = with_deleted(1).await;
     set_outage(&bed, DPS, true).await;
-    assert_eq!(bed.invoke_within(ID, 30).await.told(), Told::Temporary);
+    assert_eq!(bed.invoke_within(ID, 30).await.answer(), Answer::Temporary);
     set_outage(&bed, DPS, false).await;
-    assert_eq!(bed.invoke_within(ID, 10).await.told(), Told::NotFound);
+    assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::NotFound);
     assert!(bed.report_not_found(ID).await.retry_after.unwrap().seconds <= 2);
 }

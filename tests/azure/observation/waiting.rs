@@ -6,7 +6,7 @@ use berth_azure::hub::DeviceStatus;
 use berth_emulator::{Clock as _, Command};
 
 use super::{A, B};
-use crate::app::{Operation, Told};
+use crate::app::{Answer, Operation};
 use crate::test_bed::{SCOPE, TestBed, ids};
 
 const ID: &str = "unit-000000";
@@ -18,7 +18,7 @@ async fn sleeping_member_is_called_three_times() {
     bed.await_instructed(1).await;
     let _hold = bed.clock.hold();
     let operation = bed.invoke_within(ID, 10).await;
-    assert_eq!((operation.told(), operation.hub_calls), (Told::Offline, 3));
+    assert_eq!((operation.answer(), operation.hub_calls), (Answer::Offline, 3));
 }
 
 #[tokio::test]
@@ -41,7 +41,7 @@ async fn call_late_evacuee(source_verb: &str) {
     // The finding is cached for a minute, and its age must not matter.
     for _ in 0..7 {
         let operation = bed.invoke_within(ID, 30).await;
-        assert_eq!((operation.end, operation.hub_calls), (Some(Told::Temporary), 1));
+        assert_eq!((operation.end, operation.hub_calls), (Some(Answer::Temporary), 1));
         bed.clock.advance(Duration::from_secs(9));
     }
 }
@@ -50,22 +50,22 @@ async fn call_late_evacuee(source_verb: &str) {
 async fn early_call_does_not_block_a_new_device() {
     let bed = TestBed::realistic("").await;
     bed.berth(&format!("scope update {SCOPE} --read-through true")).await;
-    assert_eq!(bed.invoke_within(ID, 10).await.told(), Told::NotFound);
+    assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::NotFound);
     bed.seed("unit-", A, 1).await;
     bed.connect(ID, A).await;
     bed.clock.advance(Duration::from_secs(2));
-    assert_eq!(bed.invoke_within(ID, 10).await.told(), Told::Success);
+    assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::Success);
 }
 
 #[tokio::test]
 async fn early_call_does_not_block_an_enabled_device() {
     let bed = TestBed::with_individuals(1).await;
     bed.set_identities(&[ID.to_owned()], DeviceStatus::Disabled).await;
-    assert_eq!(bed.invoke_within(ID, 10).await.told(), Told::NotFound);
+    assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::NotFound);
     bed.set_identities(&[ID.to_owned()], DeviceStatus::Enabled).await;
     bed.connect(ID, A).await;
     bed.clock.advance(Duration::from_secs(2));
-    assert_eq!(bed.invoke_within(ID, 10).await.told(), Told::Success);
+    assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::Success);
 }
 
 #[tokio::test]
@@ -76,6 +76,6 @@ async fn reports_that_wait_for_a_registry_spare_dps() {
     let before = bed.count_calls("dps.");
     let mut operations = Vec::from_iter(devices.iter().map(|id| Operation::new(&bed, id)));
     bed.drive(&mut operations, 120).await;
-    assert!(operations.iter().all(|operation| operation.told() == Told::NotFound));
+    assert!(operations.iter().all(|operation| operation.answer() == Answer::NotFound));
     assert!(bed.count_calls("dps.") - before <= 3 * 30, "{:?}", bed.azure.calls());
 }
