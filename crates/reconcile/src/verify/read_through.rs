@@ -240,7 +240,8 @@ impl Verifier {
         if search.purpose == VerifyTrigger::Sweep {
             return (search, latest);
         }
-        let (mut last, deadline) = (*updated, self.term.clock.instant() + OTHERS_WAIT_MAX);
+        let mut last = *updated;
+        let deadline = self.term.clock.instant() + OTHERS_WAIT_MAX;
         let others = search.snapshot.topology().scopes().filter(|scope| scope.no != search.first);
         let is_hint = search.purpose == VerifyTrigger::Hint;
         let others: Vec<Scope> =

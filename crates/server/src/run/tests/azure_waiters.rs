@@ -140,14 +140,14 @@ struct PendingCalls {
 
 impl PendingCalls {
     /// Starts another call. Returns its result as an error if it was rejected instead of waiting.
-    fn add(&mut self) -> Result<(), Verification> {
+    fn add(&mut self) -> Result<(), Box<Verification>> {
         let (device, epoch) = self.devices[self.waiting.len() % DEVICES.len()].clone();
         let reconciler = self.reconciler.clone();
         let mut call: BoxFuture<'static, Verification> =
             Box::pin(async move { reconciler.verify(&device, epoch).await });
         match call.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Pending => self.waiting.push(call),
-            Poll::Ready(result) => return Err(result),
+            Poll::Ready(result) => return Err(Box::new(result)),
         }
         Ok(())
     }
