@@ -58,6 +58,8 @@ enum Exemption {
     Troubled,
     /// The device is a member, its lookups have switched ahead of it, or its mapping is `ENROLLING`.
     Awaited,
+    /// An operator has just chosen the hub of a device without a registration.
+    JustAssigned,
     /// DPS names another hub than the mapping, and the drift list has the device.
     Disputed,
     /// The mapping has no scope and the device's last registration has failed, so only an old record names a hub.
@@ -76,7 +78,9 @@ fn exemptions(invariant: Invariant) -> &'static [Exemption] {
         Invariant::LiveDevicesAreNotDenied => {
             &[E::AtOfflineHub, E::JustReturned, E::ReturnedUnchecked, E::MappedAsDisabled]
         }
-        Invariant::FinalAnswersArePrompt => &[E::Troubled, E::Awaited, E::AtOfflineHub, E::Disputed],
+        Invariant::FinalAnswersArePrompt => {
+            &[E::Troubled, E::Awaited, E::JustAssigned, E::AtOfflineHub, E::Disputed]
+        }
         Invariant::ResolutionsWork => &[E::OnlyOldRecord],
         Invariant::RetiredDevicesHaveNoHub => &[E::Astray, E::Expected, E::Unmapped],
         Invariant::OldRecordsTakeNothing => &[E::Astray, E::GuessedScope],
@@ -138,6 +142,12 @@ impl Fleet {
                     && self.assignment(device).is_some_and(|record| record.status == "failed")
             }
             Exemption::GuessedScope => device.was_imported && device.has_lost_record,
+            Exemption::JustAssigned => mapping.is_some_and(|mapping| {
+                let age_ms = (self.bed.clock.now().micros() / 1_000).saturating_sub(mapping.evidence.at.0);
+                mapping.evidence.source == berth_core::EvidenceSource::Operator
+                    && age_ms < 120_000
+                    && self.assignment(device).is_none()
+            }),
             Exemption::Troubled => self.is_troubled(),
             Exemption::Awaited => {
                 mapping.is_some_and(|mapping| mapping.member.is_some() || mapping.is_switched())

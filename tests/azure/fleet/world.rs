@@ -341,10 +341,10 @@ impl Fleet {
         self.log(format!("{} registers at {hub}", before.id));
         self.connect_all().await;
         let after = self.devices[index];
-        if before.hub.is_some()
-            && before.hub != after.hub
-            && (before.redirected_to == after.hub || !self.is_sent_to(mapping, &hub).await)
-        {
+        let was_mapped =
+            mapping.as_ref().is_some_and(|mapping| mapping.status() == v1::MappingStatus::Assigned);
+        let has_moved = before.hub != after.hub && (before.hub.is_some() || was_mapped);
+        if has_moved && (before.redirected_to == after.hub || !self.is_sent_to(mapping, &hub).await) {
             self.devices[index].is_astray = true;
         }
         if was_revoked && before.must_stay && after.hub != before.hub && !self.is_disabled(after) {

@@ -22,6 +22,10 @@ impl SweepRun {
         mapping: Option<&Mapping>,
     ) -> bool {
         if mapping.is_some_and(|mapping| is_in_transit(snapshot, mapping) && fits_transit(suspect, mapping)) {
+            // The member may now use an identity that was listed as a duplicate.
+            if let Suspect::Identity(hub, row) = suspect {
+                self.term.drifts.clear(&row.device, DriftAspect::StrayIdentity(*hub));
+            }
             return true;
         }
         match (suspect, &self.occasion) {
@@ -86,6 +90,13 @@ impl SweepRun {
                 if drift.class != DriftClass::Pending || mapping.is_some_and(is_watched) =>
             {
                 Some(drift.class)
+            }
+            // A switched device has yet to register, and no row of an enrollment shows in which scope it does.
+            Finding::Confirmed
+                if matches!(suspect, Suspect::OtherScope(.., None))
+                    && mapping.is_some_and(Mapping::is_switched) =>
+            {
+                return;
             }
             // A hub's row can lag, so the identity may exist again by the next sweep.
             Finding::Confirmed if !matches!(suspect, Suspect::Identity(..)) => None,
