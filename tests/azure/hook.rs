@@ -146,27 +146,6 @@ async fn devices_register_on_the_hub_that_the_hook_chooses() {
     assert_eq!(test.mapped_hub("Pump-1").as_deref(), Some(HUBS[0]));
     assert_eq!(test.mapped_hub("Valve#2").as_deref(), Some(HUBS[1]));
 
-    // The mapping stays `Enrolling` until Azure confirms it.
-    let channel = test.node.channel();
-    let mut devices = DeviceServiceClient::new(channel.clone());
-    let get = |id: &str| v1::GetRequest {
-        device: Some(v1::get_request::Device::DeviceId(id.to_owned())),
-        ..v1::GetRequest::default()
-    };
-    let placed = devices.get(get("Valve#2")).await.unwrap().into_inner().mapping.unwrap();
-    assert_eq!((placed.status(), placed.origin()), (v1::MappingStatus::Enrolling, v1::Origin::Placed));
-    let report = v1::ReportRequest {
-        device_id: "Valve#2".to_owned(),
-        hub: HUBS[1].to_owned(),
-        epoch: placed.epoch,
-        observation: v1::HubObservation::NotFound as i32,
-    };
-    let mut lookups = v1::lookup_service_client::LookupServiceClient::new(channel);
-    let response = lookups.report(report).await.unwrap().into_inner();
-    assert_eq!(response.finding(), v1::ReportFinding::Changed, "{response:?}");
-    let confirmed = devices.get(get("Valve#2")).await.unwrap().into_inner().mapping.unwrap();
-    assert_eq!((confirmed.status(), confirmed.epoch), (v1::MappingStatus::Assigned, placed.epoch + 1));
-
     // Both hubs are full. DPS retries the hook until there is capacity.
     test.enroll("late-3", None, SECRET).await;
     let waiting = {

@@ -1,5 +1,7 @@
 //! Hub allocation for registering devices.
 
+mod routes;
+
 use berth_core::allocation::{Allocation, AllocationError, AllocationRequest, allocate};
 use berth_core::migration::{MigrationSpec, Mode, Population, Ramp, Target, WaveSize};
 use berth_core::model::Model;
@@ -30,6 +32,8 @@ fn request() -> impl Strategy<Value = AllocationRequest> {
             linked_hubs,
             current_hub,
             stamp_labels: Labels::default(),
+            route: None,
+            device_labels: Labels::default(),
         })
 }
 
@@ -134,6 +138,9 @@ proptest! {
                 prop_assert!(!can_stay || is_about_identity, "locked out of its current hub: {error}");
                 let known = model.topology.scope_named(&request.scope);
                 match &error {
+                    AllocationError::RouteFull { .. } | AllocationError::RouteUnknown(_) | AllocationError::RouteMalformed => {
+                        prop_assert!(request.route.is_some());
+                    }
                     AllocationError::ScopeUnknown(_) => prop_assert!(known.is_none()),
                     AllocationError::NoCapacity { .. } | AllocationError::HubsUnknown { .. } => {
                         prop_assert_eq!(eligible_hubs(&model, &request), Vec::<HubName>::new());
@@ -170,6 +177,8 @@ fn request_for(id: &str, device: Option<&str>) -> AllocationRequest {
         linked_hubs: vec![HUBS[0].parse().unwrap(), HUBS[1].parse().unwrap()],
         current_hub: None,
         stamp_labels: Labels::default(),
+        route: None,
+        device_labels: Labels::default(),
     }
 }
 

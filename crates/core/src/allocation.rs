@@ -3,13 +3,16 @@
 //! A known device keeps its hub or follows its migration. A new device is placed by a command, which the
 //! caller must commit before it responds to DPS.
 
+mod route;
+
+pub use self::route::RequestedRoute;
 use crate::member_check::MoveState;
 use crate::placement::{PlacementRequest, suggest};
 use crate::reconcile::{Drift, DriftClass, DriftSide};
 use crate::{
     Assign, DeviceId, EvidenceSource, HubName, HubNo, Labels, Mapping, MemberEvent, MemberUpdate,
-    MigrationAction, MigrationStep, Origin, Precondition, Registration, RegistrationId, Scope, ScopeName,
-    Status, View,
+    MigrationAction, MigrationStep, Origin, Precondition, Registration, RegistrationId, RouteKey, Scope,
+    ScopeName, Status, View,
 };
 
 /// Maximum linked hubs in a request. This is twice the documented DPS limit of 50, in case Azure raises it.
@@ -28,6 +31,10 @@ pub struct AllocationRequest {
     pub current_hub: Option<HubName>,
     /// Labels that the stamp must have to receive a new device.
     pub stamp_labels: Labels,
+    /// The route whose stamp receives a new device.
+    pub route: Option<RequestedRoute>,
+    /// Labels that a placement adds, unless the device has their keys.
+    pub device_labels: Labels,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -77,6 +84,17 @@ pub enum AllocationError {
          the requested labels; raise a capacity, or uncordon one"
     )]
     NoCapacity { device: DeviceId },
+    #[error(
+        "no linked hub on the stamp of route `{route}` accepts device `{device}`: each is full, cordoned or missing from \
+         the enrollment's hub list, or the stamp lacks the requested labels; correct that, or move the tenant with its route"
+    )]
+    RouteFull { device: DeviceId, route: RouteKey },
+    #[error(
+        "route `{0}` is not known; create it with `berth route create`, or correct it in the webhook's URL"
+    )]
+    RouteUnknown(RouteKey),
+    #[error("`route` is malformed or repeated in the webhook's URL; give one key of `berth route list`")]
+    RouteMalformed,
 }
 
 impl AllocationError {
@@ -86,7 +104,11 @@ impl AllocationError {
             Self::HubsUnknown { device, drift, .. }
             | Self::HubNotLinked { device, drift, .. }
             | Self::Duplicate { device, drift } => Some((device, drift)),
-            Self::ScopeUnknown(_) | Self::NoCapacity { .. } => None,
+            Self::ScopeUnknown(_)
+            | Self::NoCapacity { .. }
+            | Self::RouteFull { .. }
+            | Self::RouteUnknown(_)
+            | Self::RouteMalformed => None,
         }
     }
 }
@@ -264,20 +286,42 @@ impl<V: View> Allocator<'_, V> {
             stamp_labels: request.stamp_labels.clone(),
             scope: Some(self.scope.name.clone()),
         };
-        let candidates = suggest(self.view, &placement).unwrap_or_default();
-        let mut candidates =
-            candidates.into_iter().map(|suggestion| suggestion.hub).filter(|no| linked.contains(no));
-        // Prefer the current hub if it has capacity. A move would lose the messages queued there.
+        let mut candidates = suggest(self.view, &placement).unwrap_or_default();
+        candidates.retain(|candidate| linked.contains(&candidate.hub));
         let current =
             request.current_hub.as_ref().and_then(|name| topology.hub_named(name)).map(|hub| hub.no);
-        let best = candidates.next();
-        let current_if_eligible =
-            current.filter(|no| best == current || candidates.any(|candidate| candidate == *no));
-        let Some(hub) = current_if_eligible.or(best).and_then(|no| topology.hub(no)) else {
+        let chosen = if candidates.iter().any(|candidate| Some(candidate.hub) == current) {
+            // A move would lose the messages queued at the current hub, and could enable a revoked device.
+            current
+        } else if let Some(requested) = &request.route {
+            let route = requested.resolve(topology)?;
+            let hub = route::choose(self.view, route, &self.scope.name, &candidates);
+            Some(hub.ok_or_else(|| AllocationError::RouteFull {
+                device: device.clone(),
+                route: route.key.clone(),
+            })?)
+        } else {
+            candidates.first().map(|best| best.hub)
+        };
+        let Some(hub) = chosen.and_then(|no| topology.hub(no)) else {
             return Err(AllocationError::NoCapacity { device });
         };
-        let assign = Assign { hub: Some(hub.name.clone()), ..self.enrolling(device, mapping) };
+        let labels = self.missing_labels(mapping);
+        let merge_labels = labels.is_some() && mapping.is_some();
+        let assign =
+            Assign { hub: Some(hub.name.clone()), labels, merge_labels, ..self.enrolling(device, mapping) };
         Ok(Allocation::Place { hub: hub.name.clone(), assign: Box::new(assign) })
+    }
+
+    /// Returns the requested labels whose keys the device lacks, if there are any.
+    fn missing_labels(&self, mapping: Option<&Mapping>) -> Option<Labels> {
+        let stored = mapping.and_then(|mapping| self.view.label_set(mapping.labels));
+        let missing = self
+            .request
+            .device_labels
+            .iter()
+            .filter(|(key, _)| stored.is_none_or(|stored| stored.get(key).is_none()));
+        Labels::parse(missing).ok().filter(|labels| !labels.is_empty())
     }
 
     /// Returns the command that records a registration in progress. It keeps the mapped hub.

@@ -1713,6 +1713,15 @@ pub struct Allocate {
         ::prost::alloc::string::String,
         ::prost::alloc::string::String,
     >,
+    /// Route whose stamp receives a new device. Empty if the URL has a malformed one.
+    #[prost(string, optional, tag = "7")]
+    pub route: ::core::option::Option<::prost::alloc::string::String>,
+    /// Labels to add when placing a device.
+    #[prost(btree_map = "string, string", tag = "8")]
+    pub device_labels: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
 }
 /// Result of an allocation.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2077,6 +2086,8 @@ pub enum AllocationRefusal {
     NoRoom = 5,
     /// The directory rejected the command.
     Rejected = 6,
+    /// The route is malformed, or not in the topology.
+    RouteUnknown = 7,
 }
 impl AllocationRefusal {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -2092,6 +2103,7 @@ impl AllocationRefusal {
             Self::Duplicate => "ALLOCATION_REFUSAL_DUPLICATE",
             Self::NoRoom => "ALLOCATION_REFUSAL_NO_ROOM",
             Self::Rejected => "ALLOCATION_REFUSAL_REJECTED",
+            Self::RouteUnknown => "ALLOCATION_REFUSAL_ROUTE_UNKNOWN",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -2104,6 +2116,7 @@ impl AllocationRefusal {
             "ALLOCATION_REFUSAL_DUPLICATE" => Some(Self::Duplicate),
             "ALLOCATION_REFUSAL_NO_ROOM" => Some(Self::NoRoom),
             "ALLOCATION_REFUSAL_REJECTED" => Some(Self::Rejected),
+            "ALLOCATION_REFUSAL_ROUTE_UNKNOWN" => Some(Self::RouteUnknown),
             _ => None,
         }
     }

@@ -13698,7 +13698,7 @@ pub struct GetObservationsResponse {
     /// Number of identities that the hubs have gained or lost since a sweep listed them, without Berth's knowledge.
     #[prost(uint64, tag = "3")]
     pub suggested_changes: u64,
-    /// Findings such as `OTHER_SCOPE` for the fleet, and `LEFT_BEHIND` for an evacuation.
+    /// Findings such as `OTHER_SCOPE` for the fleet, and `LEFT_BEHIND` for a migration.
     #[prost(message, repeated, tag = "4")]
     pub findings: ::prost::alloc::vec::Vec<Risk>,
     /// Number of sampled members that were connected at their source and have arrived. A migration samples 20 of each wave.

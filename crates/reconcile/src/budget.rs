@@ -77,6 +77,8 @@ pub enum BudgetKey {
     Polls(ScopeNo),
     /// The part of a scope's budget that sweeps may use beside an evacuation.
     Sweeps(ScopeNo),
+    /// The part of a scope's budget that confirms the placements of the allocation hook.
+    Placements(ScopeNo),
     /// The part of a scope's budget that clients may be granted.
     Grants(ScopeNo),
     /// Enrollment writes, which also count against `Scope`. This bucket starts empty in every term.
@@ -193,6 +195,7 @@ impl BudgetKey {
             | Self::ReadThrough(_)
             | Self::Polls(_)
             | Self::Sweeps(_)
+            | Self::Placements(_)
             | Self::Grants(_)
             | Self::Registrations(_)
             | Self::Writes(_) => None,

@@ -17,6 +17,8 @@ mod response;
 mod secret;
 #[cfg(test)]
 mod tests;
+mod url;
+mod warnings;
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -99,7 +101,11 @@ impl Hook {
         let (parts, body) = request.into_parts();
         self.check_secret(&parts.uri).await?;
         let body = read_body(body).await?;
-        let call = HookCall::parse(parts.uri.query().unwrap_or_default(), &body)?;
+        let query = parts.uri.query().unwrap_or_default();
+        if let Some(allocator) = self.allocator.get() {
+            warnings::check_url(allocator.reconciler.directory.newest().topology(), query);
+        }
+        let call = HookCall::parse(query, &body)?;
         drop(body);
         let Some(allocator) = self.allocator.get() else {
             return Err(HookError::unavailable("this node is starting"));
@@ -110,7 +116,7 @@ impl Hook {
 
     async fn check_secret(&self, uri: &Uri) -> Result<(), HookError> {
         let Some(secret) = &self.secret else { return Err(HookError::Disabled) };
-        match secret.check(call::code(uri.query().unwrap_or_default())).await {
+        match secret.check(url::code(uri.query().unwrap_or_default())).await {
             SecretCheck::Valid => Ok(()),
             SecretCheck::Invalid => Err(HookError::Unauthorized),
             SecretCheck::Unreadable => {

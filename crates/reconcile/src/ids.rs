@@ -46,6 +46,13 @@ pub struct DeviceQuery {
     pub snapshot: Snapshot,
 }
 
+impl DeviceQuery {
+    /// Returns true if DPS and the mapping name the same hub for this device, or if both name none.
+    pub(crate) fn is_at_mapped_hub(&self, registration: &ObservedRegistration) -> bool {
+        registration.assigned_hub(self.snapshot.topology(), &self.device) == self.mapping.hub
+    }
+}
+
 /// The IDs that the directory does not store, each with the time at which it was read.
 type UnstoredIds = HashMap<(ScopeNo, DeviceId), (RegistrationId, u64)>;
 

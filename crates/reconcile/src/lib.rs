@@ -20,7 +20,7 @@
 //! | `budget`, `epoch_cache` | Token buckets and bounded caches, which do no I/O |
 //! | `directory`, `node` | What the directory knows about a device, and the handles that all terms share |
 //! | `azure` | Every call to DPS or a hub, with its budget, retries and errors |
-//! | `cache`, `absences`, `drift`, `swept`, `group_index`, `term` | What one term has found out |
+//! | `cache`, `absences`, `placements`, `drift`, `swept`, `group_index`, `term` | What one term has found out |
 //! | `ids` | Finds registration IDs |
 //! | `hub_health` | Probes hubs, and reads an identity before its device moves |
 //! | `emptied`, `outages`, `sightings` | Watch the hubs that have devices, and read whether a device is connected |
@@ -40,7 +40,8 @@
 //! - **Sweeps** (`sweep`) keep only hashes of Azure's listings, which bounds memory. If a listing lacks many devices,
 //!   the sweep checks a sample before it trusts that listing.
 //! - **The hook** (`hook`) checks the secret before it reads the body. It commits a placement before it responds, so
-//!   repeated calls get the same hub. The scope is in the URL because the body does not identify the DPS instance.
+//!   repeated calls get the same hub. `verify/placement` confirms it later.
+//!   The scope is in the URL because the body does not identify the DPS instance.
 
 mod absences;
 mod azure;
@@ -63,6 +64,7 @@ mod metrics;
 mod node;
 mod outages;
 mod outcome;
+mod placements;
 mod reconciler;
 mod scope_access;
 mod sightings;
@@ -115,6 +117,7 @@ pub use reconciler::follower::exhausted_scope_hint;
 pub use reconciler::sweeps::StartSweepError;
 pub use scope_access::AllowedCredentials;
 pub use sightings::Sightings;
+pub use sweep::compare::PLACEMENT_TTL_MS;
 pub use sweep::plan::plan_sweep;
 pub use sweep::report::{SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState};
 pub use sweep::stranded::{awaits_search, evacuated_hubs};

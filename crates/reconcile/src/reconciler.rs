@@ -73,15 +73,20 @@ impl Reconciler {
     }
 
     /// Returns the tasks that every node runs. They never end.
-    pub fn tasks(&self, sweep_interval: Option<Duration>) -> [BoxFuture<'static, ()>; 6] {
+    pub fn tasks(&self, sweep_interval: Option<Duration>) -> [BoxFuture<'static, ()>; 7] {
         let reconciler = self.clone();
         // The budgets start to fill as soon as a term begins.
         let start_terms = async move { reconciler.access.watch_terms(|_| drop(reconciler.leader())).await };
         let reconciler = self.clone();
         let watch_hubs =
             async move { reconciler.while_leading(async |leader| leader.outages.watch().await).await };
+        let reconciler = self.clone();
+        let watch_placements = async move {
+            reconciler.while_leading(async |leader| leader.verifier.watch_placements().await).await
+        };
         [
             Box::pin(start_terms),
+            Box::pin(watch_placements),
             Box::pin(watch_hubs),
             Arc::clone(&self.access).share_back_offs(),
             self.clone().watch_hold(),

@@ -18,6 +18,7 @@ use crate::drift::Drifts;
 use crate::group_index::GroupIndex;
 use crate::node::NodeContext;
 use crate::outcome::Verification;
+use crate::placements::Placements;
 use crate::swept::Swept;
 
 pub struct Term {
@@ -25,6 +26,7 @@ pub struct Term {
     pub drifts: Drifts,
     pub cache: DeviceCache,
     pub(crate) absences: Absences,
+    pub(crate) placements: Mutex<Placements>,
     pub swept: Mutex<Swept>,
     pub group_index: GroupIndex,
     links: Mutex<BTreeMap<ScopeNo, Allocation>>,
@@ -49,6 +51,7 @@ impl Term {
             cache: DeviceCache::new(Arc::clone(&node.clock)),
             absences: Absences::new(Arc::clone(&node.clock)),
             node: Arc::clone(node),
+            placements: Mutex::default(),
             swept: Mutex::default(),
             group_index: GroupIndex::default(),
             links: Mutex::default(),

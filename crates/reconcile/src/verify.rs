@@ -6,6 +6,7 @@ mod flights;
 mod hub_search;
 mod identities;
 mod operator;
+mod placement;
 pub mod priority;
 pub mod read_through;
 mod recheck;

@@ -8,7 +8,7 @@ use berth_server::run::Node;
 use berth_tests::node::{NodeBuilder, RunningCluster};
 use tempfile::TempDir;
 
-use super::call::{HookResponse, allocate, body, query, try_post};
+use super::call::{HookResponse, allocate, body, post, query, try_post};
 use super::{hook_settings, topology};
 use crate::{HUB_1, HUB_2, HUB_3};
 
@@ -116,6 +116,31 @@ async fn placements_survive_leader_crash() {
             assert_eq!(allocate_with_retry(node, id).await.hub(), Some(hub.as_str()));
         }
         assert_eq!(node.directory().barrier().await.unwrap().snapshot.device_count(), ids.len() as u64);
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_nodes_pass_on_the_route_and_the_labels() {
+    let (cluster, _secrets) = start().await;
+    for (n, node) in cluster.nodes.iter().enumerate() {
+        let id = format!("pump-{n}");
+        let call = async |parameter: &str| loop {
+            let url = format!("{}&{parameter}", query());
+            let response = post(node.addresses().http, &url, body(&id, &HUBS).to_string().as_bytes()).await;
+            if response.status != 503 {
+                break response;
+            }
+        };
+        for route in ["route=nobody", "route="] {
+            let refused = call(route).await;
+            assert_eq!((refused.status, refused.reason()), (409, "ROUTE_UNKNOWN"));
+        }
+        assert_eq!(call("device_label=tenant:cora").await.status, 200);
+        assert_eq!(call("route=nobody&device_label=ring:1").await.status, 200);
+        let snapshot = node.directory().barrier().await.unwrap().snapshot;
+        let mapping = snapshot.device(&id.parse().unwrap()).unwrap().unwrap();
+        assert_eq!(snapshot.labels(mapping.labels).unwrap().to_string(), "tenant=cora");
     }
     cluster.stop().await;
 }

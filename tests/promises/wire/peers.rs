@@ -185,6 +185,7 @@ goldens! {
             linked_hubs: vec![text("h.example"), text("i.example")],
             current_hub: text("i.example"),
             stamp_labels: [(text("k"), text("v"))].into(),
+            ..Default::default()
         })),
     } => "2a320a01731201721a01642209682e6578616d706c652209692e6578616d706c652a09692e6578616d706c6532060a016b120176";
     forward_read_enrollments: internal::ForwardRequest {

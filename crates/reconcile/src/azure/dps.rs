@@ -154,6 +154,12 @@ impl Azure {
             .with_rate(Some((BudgetKey::Writes(scope.no), self.node.quotas.scope_rate(scope))))
     }
 
+    /// The checks of placements use at most half of the budget.
+    pub(crate) fn placement_gate<'a>(&'a self, scope: &'a Scope) -> Gate<'a> {
+        let share = (BudgetKey::Placements(scope.no), self.node.quotas.scope_rate(scope).div_ceil(2));
+        self.dps_gate(scope).with_rate(Some(share))
+    }
+
     /// Limits the registrations that migrations cause.
     pub fn arrival_gate<'a>(&'a self, scope: &'a Scope) -> Gate<'a> {
         Gate::new(self, scope.name.as_str(), self.node.quotas.registration_bucket(scope))

@@ -4,6 +4,8 @@
 
 use std::time::Duration;
 
+use berth_core::migration::Migration;
+
 use super::Azure;
 use super::authority::AuthorityFuture;
 use super::errors::AuthorityError;
@@ -20,7 +22,7 @@ const SPARE_WAIT_MAX: Duration = Duration::from_secs(15);
 /// Interval at which a wait for budget checks the term.
 const WAIT_STEP: Duration = Duration::from_secs(1);
 
-/// Beside an evacuation, sweeps get one in this many operations.
+/// Beside an evacuation, sweeps and the checks of placements get one in this many operations.
 const SWEEPS_ONE_IN: u64 = 10;
 
 /// How a call competes for its budget.
@@ -44,6 +46,8 @@ pub enum Priority {
     Scan,
     /// The caller has charged the call as a part of this operation, and counts its success.
     PartOf(&'static str),
+    /// The caller has charged the call.
+    Charged,
     /// Azure counts the call against a quota that has no budget here.
     Unbudgeted,
 }
@@ -93,7 +97,7 @@ impl<'a> Gate<'a> {
         let deadline_ms = clock.now_ms().saturating_add(millis(SPARE_WAIT_MAX));
         loop {
             match priority {
-                Priority::PartOf(_) | Priority::Unbudgeted => return Ok(()),
+                Priority::PartOf(_) | Priority::Charged | Priority::Unbudgeted => return Ok(()),
                 Priority::Spare => self.wait_for_spare(count).await?,
                 Priority::SparePair => self.wait_for_spare(count + 1).await?,
                 Priority::Patient => self.wait_for_spare_within(count, Duration::MAX).await?,
@@ -220,7 +224,7 @@ impl<'a> Gate<'a> {
         result.map_err(|error| self.refuse(operation, error))
     }
 
-    /// Charges one operation that a device will perform. It does not appear in the metrics.
+    /// Charges one operation that a device or a later call will perform. It does not appear in the metrics.
     pub fn reserve(&self) -> QueryResult<()> {
         let result = self.with_budgets(|budgets, now_ms| budgets.take(&self.rates, 1, now_ms))?;
         result.map(drop).map_err(|error| self.budget_error(error))
@@ -246,14 +250,17 @@ impl<'a> Gate<'a> {
         matches!(self.time_until_spare(per_minute.div_ceil(60)), Ok(Some(_)))
     }
 
-    /// Returns the part of a DPS budget that sweeps may use beside an evacuation, or `None` for any other budget.
-    pub(crate) fn sweep_share(&self) -> Option<Self> {
+    /// Keeps background work to a small share of a DPS budget that an evacuation may need. Fails if that share is spent.
+    pub(crate) fn yield_to_evacuations(&self) -> QueryResult<()> {
         let (key, per_minute) = self.rates[0];
-        Some(Self::new(
-            self.azure,
-            self.name,
-            (BudgetKey::Sweeps(key.scope()?), per_minute.div_ceil(SWEEPS_ONE_IN)),
-        ))
+        let Some(scope) = key.scope() else { return Ok(()) };
+        let is_urgent =
+            |migration: &Migration| migration.spec.is_evacuation() && !migration.pending_hubs().is_empty();
+        if !self.azure.node.directory.newest().migrations().open().any(is_urgent) || !self.is_nearly_spent() {
+            return Ok(());
+        }
+        Self::new(self.azure, self.name, (BudgetKey::Sweeps(scope), per_minute.div_ceil(SWEEPS_ONE_IN)))
+            .reserve()
     }
 
     /// Waits for spare budget, without charging it. Fails if the wait would exceed 15 seconds.

@@ -6,11 +6,12 @@ use std::fmt;
 use berth_consensus::directory::{Directory, data_loss};
 use berth_consensus::raft::Role;
 use berth_core::allocation::{
-    Allocation, AllocationError, AllocationRequest, LINKED_HUBS_MAX, allocate, allocate_verified,
+    Allocation, AllocationError, AllocationRequest, LINKED_HUBS_MAX, RequestedRoute, allocate,
+    allocate_verified,
 };
 use berth_core::{
-    Command, DeviceId, HubName, LABELS_MAX, Labels, Outcome, Proposal, RegistrationId, Rejection, ScopeName,
-    ScopeNo, View,
+    Assign, Command, DeviceId, HubName, LABELS_MAX, Labels, Outcome, Proposal, RegistrationId, Rejection,
+    ScopeName, ScopeNo, View,
 };
 use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
@@ -19,6 +20,7 @@ use berth_store::machine::ViewQuery;
 use futures_util::future::BoxFuture;
 
 use super::guard::member_destination;
+use super::warnings;
 use crate::reconciler::Reconciler;
 
 /// Maximum attempts per allocation. An attempt is repeated if a concurrent write invalidates its decision.
@@ -69,7 +71,7 @@ impl Allocator {
     /// Returns the device's hub, and assigns one if needed. Works on any node.
     pub async fn allocate(&self, request: &AllocationRequest) -> Result<HubAllocation, AllocateError> {
         if self.directory.role() == Role::Leader {
-            return self.decide(request).await;
+            return self.answer(request).await;
         }
         let call = peer::forward_request::Call::Allocate(to_message(request));
         let response = self.reconciler.forward(peer::ForwardRequest { call: Some(call) }).await?.answer;
@@ -94,7 +96,7 @@ impl Allocator {
         message: &'a peer::Allocate,
     ) -> BoxFuture<'a, Result<peer::Allocated, ApiError>> {
         Box::pin(async move {
-            let (result, placed) = match self.decide(&from_message(message)?).await {
+            let (result, placed) = match self.answer(&from_message(message)?).await {
                 Ok(allocated) => (peer::allocated::Result::Hub(allocated.hub.to_string()), allocated.placed),
                 Err(AllocateError::Refused { reason, problem }) => {
                     let refusal = peer::AllocationRefused { reason: reason as i32, problem };
@@ -104,6 +106,10 @@ impl Allocator {
             };
             Ok(peer::Allocated { result: Some(result), placed })
         })
+    }
+
+    async fn answer(&self, request: &AllocationRequest) -> Result<HubAllocation, AllocateError> {
+        self.decide(request).await.inspect(|_| self.queue_placement(request))
     }
 
     async fn decide(&self, request: &AllocationRequest) -> Result<HubAllocation, AllocateError> {
@@ -176,7 +182,7 @@ impl Allocator {
                 }
             };
             let device = assign.device.clone();
-            match self.propose(request, Command::Assign(*assign)).await? {
+            match self.commit_placement(request, *assign).await? {
                 Ok(_) => {
                     self.clear_allocation_drift(&device);
                     return Ok(HubAllocation { hub, placed: true });
@@ -191,6 +197,23 @@ impl Allocator {
             }
         }
         Err(unavailable("every allocation attempt conflicted with a concurrent write"))
+    }
+
+    /// Places the device even if its labels do not fit.
+    async fn commit_placement(
+        &self,
+        request: &AllocationRequest,
+        assign: Assign,
+    ) -> Result<Result<Outcome, Rejection>, ApiError> {
+        let mut result = self.propose(request, Command::Assign(assign.clone())).await?;
+        if matches!(result, Err(Rejection::LabelSetsFull { .. })) {
+            let unlabelled = Assign { labels: None, merge_labels: false, ..assign.clone() };
+            result = self.propose(request, Command::Assign(unlabelled)).await?;
+        }
+        if result.is_ok() {
+            warnings::check_labels(&self.directory.newest(), &assign);
+        }
+        Ok(result)
     }
 
     async fn propose(
@@ -219,7 +242,12 @@ impl Allocator {
             AllocationError::HubsUnknown { .. } => AllocationRefusal::HubsUnknown,
             AllocationError::HubNotLinked { .. } => AllocationRefusal::HubNotLinked,
             AllocationError::Duplicate { .. } => AllocationRefusal::Duplicate,
-            AllocationError::NoCapacity { .. } => AllocationRefusal::NoRoom,
+            AllocationError::NoCapacity { .. } | AllocationError::RouteFull { .. } => {
+                AllocationRefusal::NoRoom
+            }
+            AllocationError::RouteUnknown(_) | AllocationError::RouteMalformed => {
+                AllocationRefusal::RouteUnknown
+            }
         };
         AllocateError::Refused { reason, problem: refusal.to_string() }
     }
@@ -261,14 +289,17 @@ fn unavailable(cause: &str) -> AllocateError {
 
 fn to_message(request: &AllocationRequest) -> peer::Allocate {
     let text = |id: Option<String>| id.unwrap_or_default();
-    let labels = request.stamp_labels.iter().map(|(key, value)| (key.to_owned(), value.to_owned()));
+    let pairs =
+        |labels: &Labels| labels.iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
     peer::Allocate {
         scope: request.scope.to_string(),
         registration_id: request.registration.to_string(),
         device_id: text(request.device.as_ref().map(DeviceId::to_string)),
         linked_hubs: request.linked_hubs.iter().map(HubName::to_string).collect(),
         current_hub: text(request.current_hub.as_ref().map(HubName::to_string)),
-        stamp_labels: labels.collect(),
+        stamp_labels: pairs(&request.stamp_labels),
+        route: request.route.as_ref().map(|route| text(route.key().map(ToString::to_string))),
+        device_labels: pairs(&request.device_labels),
     }
 }
 
@@ -298,5 +329,7 @@ fn from_message(message: &peer::Allocate) -> Result<AllocationRequest, ApiError>
             .transpose()
             .map_err(|e| invalid("current_hub")(&e))?,
         stamp_labels: Labels::parse(&message.stamp_labels).map_err(|e| invalid("stamp_labels")(&e))?,
+        route: message.route.as_deref().map(RequestedRoute::parse),
+        device_labels: Labels::parse(&message.device_labels).map_err(|e| invalid("device_labels")(&e))?,
     })
 }

@@ -1,12 +1,13 @@
-//! Parses a webhook call from DPS. The scope and optional stamp labels come from the URL, and the rest from
+//! Parses a webhook call from DPS. The scope, the route and the labels come from the URL, and the rest from
 //! the body. Fields that do not affect the allocation are ignored.
 
 use std::fmt;
 
 use berth_core::allocation::{AllocationRequest, LINKED_HUBS_MAX};
-use berth_core::{DeviceId, HubName, LABELS_MAX, Labels, RegistrationId, ScopeName};
-use percent_encoding::percent_decode_str;
+use berth_core::{DeviceId, HubName, RegistrationId};
 use serde::Deserialize;
+
+use super::url::{parse_device_labels, parse_labels, parse_route, parse_scope};
 
 /// Maximum length of an error text, which may quote the request.
 const PROBLEM_BYTES_MAX: usize = 300;
@@ -70,6 +71,7 @@ impl HookCall {
     pub fn parse(query: &str, body: &[u8]) -> Result<Self, MalformedCall> {
         let scope = parse_scope(query)?;
         let stamp_labels = parse_labels(query)?;
+        let (device_labels, _) = parse_device_labels(query);
         let body: CallBody =
             serde_json::from_slice(body).map_err(|error| MalformedCall::new("body", error))?;
         let registration = RegistrationId::parse(&body.device_runtime_context.registration_id)
@@ -89,6 +91,8 @@ impl HookCall {
                 linked_hubs,
                 current_hub,
                 stamp_labels,
+                route: parse_route(query),
+                device_labels,
             },
             offered: body.linked_hubs,
         })
@@ -154,50 +158,4 @@ fn parse_linked_hubs(names: &[String]) -> Result<Vec<HubName>, MalformedCall> {
     }
     let hubs = names.iter().map(|name| HubName::parse(name));
     hubs.collect::<Result<_, _>>().map_err(|error| MalformedCall::new("linkedHubs", error))
-}
-
-fn parse_scope(query: &str) -> Result<ScopeName, MalformedCall> {
-    let mut scopes = query_values(query, "scope");
-    let (Some(text), None) = (scopes.next(), scopes.next()) else {
-        let problem = "the webhook URL must contain the DPS ID scope exactly once, as ?scope=…";
-        return Err(MalformedCall::new("scope", problem));
-    };
-    ScopeName::parse(&text.unwrap_or_default()).map_err(|error| MalformedCall::new("scope", error))
-}
-
-/// Parses the repeatable `label=KEY:VALUE` parameter.
-fn parse_labels(query: &str) -> Result<Labels, MalformedCall> {
-    let malformed = |problem: &dyn fmt::Display| MalformedCall::new("label", problem);
-    let mut pairs = Vec::new();
-    for text in query_values(query, "label") {
-        let Some((key, value)) = text.as_deref().and_then(|text| text.split_once(':')) else {
-            return Err(malformed(&"expected label=KEY:VALUE in the webhook URL"));
-        };
-        if pairs.len() == LABELS_MAX || pairs.iter().any(|(existing, _)| existing == key) {
-            return Err(malformed(&format_args!(
-                "at most {LABELS_MAX} labels with distinct keys are allowed"
-            )));
-        }
-        pairs.push((key.to_owned(), value.to_owned()));
-    }
-    Labels::parse(pairs).map_err(|error| malformed(&error))
-}
-
-/// Returns the secret in the `code` parameter, or `None` if it is missing or repeated.
-pub(super) fn code(query: &str) -> Option<String> {
-    let mut codes = query_values(query, "code");
-    match (codes.next(), codes.next()) {
-        (Some(code), None) => code,
-        _ => None,
-    }
-}
-
-/// Returns the percent-decoded values of a parameter, with `None` for invalid UTF-8.
-///
-/// `+` is not decoded as a space, because keys contain `+` but no spaces.
-fn query_values<'q>(query: &'q str, name: &'static str) -> impl Iterator<Item = Option<String>> + use<'q> {
-    query.split('&').filter_map(move |pair| {
-        let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-        (key == name).then(|| percent_decode_str(value).decode_utf8().ok().map(std::borrow::Cow::into_owned))
-    })
 }

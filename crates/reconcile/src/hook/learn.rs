@@ -1,4 +1,4 @@
-//! Records what the allocation hook finds: drift and registration IDs.
+//! Records what the allocation hook finds: drift, registration IDs and the placements to confirm.
 
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use crate::azure::gate::Priority;
 use crate::drift::list::DriftAspect;
 use crate::ids::holder;
 use crate::ids::scan::ScanFreshness;
+use crate::placements::Arrival;
 
 /// How long a hook call waits for DPS before it replaces a guessed registration ID.
 const CHECK_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -71,6 +72,18 @@ impl Allocator {
                 .await;
         }
         true
+    }
+
+    /// Queues the device of an answered call for its confirmation, if it is still enrolling.
+    pub(super) fn queue_placement(&self, request: &AllocationRequest) {
+        let Some(term) = self.reconciler.term() else { return };
+        let snapshot = term.directory.newest();
+        if let Some(scope) = snapshot.topology().scope_named(&request.scope)
+            && let Some((device, mapping)) = holder(&snapshot, scope.no, &request.registration)
+        {
+            let arrival = Arrival::Call { names_current_hub: request.current_hub.is_some() };
+            term.placements.lock().add(&device, &mapping, arrival, term.clock.monotonic());
+        }
     }
 
     /// Records drift that the allocation hook has found.

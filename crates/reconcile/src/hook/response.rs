@@ -62,6 +62,7 @@ impl HookError {
                 AllocationRefusal::HubNotLinked => "hub_not_linked",
                 AllocationRefusal::Duplicate => "duplicate",
                 AllocationRefusal::NoRoom => "no_room",
+                AllocationRefusal::RouteUnknown => "route_unknown",
                 AllocationRefusal::Rejected | AllocationRefusal::Unspecified => "rejected",
             },
         }
@@ -83,6 +84,7 @@ impl HookError {
                 AllocationRefusal::NoRoom => StatusCode::TOO_MANY_REQUESTS,
                 AllocationRefusal::HubNotLinked
                 | AllocationRefusal::Duplicate
+                | AllocationRefusal::RouteUnknown
                 | AllocationRefusal::Rejected
                 | AllocationRefusal::Unspecified => StatusCode::CONFLICT,
             },

@@ -97,7 +97,7 @@ fn secret_is_percent_decoded_and_must_appear_once() {
         ("code=%ff", None),
         ("", None),
     ] {
-        assert_eq!(call::code(query).as_deref(), expected, "{query}");
+        assert_eq!(url::code(query).as_deref(), expected, "{query}");
     }
 }
 
@@ -179,4 +179,30 @@ fn only_transient_errors_make_dps_retry() {
     // Every registration ID is also a valid device ID.
     let id = RegistrationId::parse("a:b.c_d-").unwrap();
     assert_eq!(berth_core::DeviceId::from(&id).as_str(), id.as_str());
+}
+
+#[test]
+fn malformed_route_and_device_labels_refuse_no_call() {
+    let query =
+        format!("{QUERY}&route=a&route=b&device_label=tenant:cora&device_label=tenant:x&device_label=ring");
+    let request = HookCall::parse(&query, body().to_string().as_bytes()).unwrap().request;
+    assert_eq!(request.route, Some(berth_core::allocation::RequestedRoute::Malformed));
+    assert_eq!(request.device_labels.to_string(), "tenant=cora");
+}
+
+#[test]
+fn warnings_name_each_mistake_without_unknown_values() {
+    for (parameter, expected) in [
+        ("labels=private", "parameter `labels` is ignored"),
+        ("a-private-and-long-key=", "parameter `…` is ignored"),
+        ("label=region:westeurop", "no stamp has the labels `region=westeurop`"),
+        ("label=private", "`label` is malformed"),
+        ("route=cora", "route `cora` is not known"),
+        ("route=private%0A", "`route` is malformed"),
+        ("device_label=private", "`device_label` is skipped"),
+    ] {
+        let mistakes =
+            warnings::find_mistakes(&Default::default(), &format!("{QUERY}&{parameter}")).join("\n");
+        assert!(mistakes.contains(expected) && !mistakes.contains("private"), "{mistakes}");
+    }
 }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use berth_core::migration::Migration;
 use berth_core::{Hub, Mapping, Scope};
 use berth_store::machine::Snapshot;
 
@@ -94,14 +93,8 @@ impl SweepRun {
 
     /// Keeps the sweep to a small share of a DPS budget that an evacuation may need.
     pub(super) async fn yield_to_evacuations(&self, gate: &Gate<'_>, count: u64) -> Result<(), SweepError> {
-        let Some(share) = gate.sweep_share() else { return Ok(()) };
-        let is_urgent =
-            |migration: &Migration| migration.spec.is_evacuation() && !migration.pending_hubs().is_empty();
         for _ in 0..count {
-            while self.term.directory.newest().migrations().open().any(is_urgent)
-                && gate.is_nearly_spent()
-                && let Err(error) = share.reserve()
-            {
+            while let Err(error) = gate.yield_to_evacuations() {
                 self.unless_cancelled(self.term.azure.sleep(error.retry_after)).await?;
             }
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use berth_core::migration::MoveKind;
 use berth_core::reconcile::{
     ASSIGNING_TTL_MS, CONFIRMED_TTL_MS, DRIFT_TTL_MS, Drift, DriftClass, DriftSide, Identities, JudgeInput,
-    NEGATIVE_TTL_MS, NoHubReason, ObservedRegistration, Verdict, VerifyTrigger,
+    NEGATIVE_TTL_MS, NoHubReason, ObservedIdentity, ObservedRegistration, Verdict, VerifyTrigger,
 };
 use berth_core::{
     Assign, Command, DeviceId, Epoch, EvidenceSource, HubNo, Mapping, MemberEvent, MemberUpdate,
@@ -143,6 +143,12 @@ impl Verifier {
         let priority = self.dps_priority(query.purpose, device, &query.mapping);
         let mut check = Check::new(query.purpose, self.term.clock.now_ms());
         let registration = self.read_own_scope(query, priority, &mut check).await?;
+        if query.purpose == VerifyTrigger::ReadThrough
+            && query.is_at_mapped_hub(&registration)
+            && self.term.placements.lock().is_first_registration(device, epoch)
+        {
+            return self.confirm_placement(query, &registration, ObservedIdentity::Unknown).await;
+        }
         let judged = self.judge_with(query, &registration, &mut check.identities).await;
         let (verdict, proof) = judged.inspect_err(|error| {
             if error.cause.is_budget_spent() && may_keep(query, &registration) {
@@ -173,11 +179,7 @@ impl Verifier {
         }
         let (finding, ttl_ms) = match verdict {
             Verdict::Write(assign) => return self.repair(query, *assign).await,
-            Verdict::Moved(event) => {
-                let migration = query.mapping.member.ok_or_else(QueryError::superseded)?.migration;
-                // The evidence comes from DPS, even after a report. Any later registration must outrank it.
-                return self.record_move(migration, (device, epoch), event, EvidenceSource::Dps).await;
-            }
+            Verdict::Moved(event) => return self.record_member_event(query, event).await,
             Verdict::QueryIdentity(_) => {
                 return Err(QueryError::temporary("the hub's response is inconclusive"));
             }
@@ -271,7 +273,7 @@ impl Verifier {
     }
 
     /// Like [`Self::judge`]. It uses the known `identities`, and adds those that it reads.
-    async fn judge_with(
+    pub(super) async fn judge_with(
         &self,
         query: &DeviceQuery,
         registration: &ObservedRegistration,
@@ -373,6 +375,16 @@ impl Verifier {
         }
     }
 
+    pub(super) async fn record_member_event(
+        &self,
+        query: &DeviceQuery,
+        event: MemberEvent,
+    ) -> QueryResult<Verification> {
+        let migration = query.mapping.member.ok_or_else(QueryError::superseded)?.migration;
+        // The evidence comes from DPS, even after a report. Any later registration must outrank it.
+        self.record_move(migration, (&query.device, query.mapping.epoch), event, EvidenceSource::Dps).await
+    }
+
     /// Commits that a member has registered at one of its migration's hubs.
     pub async fn record_move(
         &self,
@@ -448,11 +460,9 @@ impl Verifier {
 
 /// Returns true if a report can wait for the registry without reading DPS again. A member can move at any moment.
 fn may_keep(query: &DeviceQuery, registration: &ObservedRegistration) -> bool {
-    let names_mapped_hub =
-        registration.assigned_hub(query.snapshot.topology(), &query.device) == query.mapping.hub;
     query.purpose == VerifyTrigger::Report
         && query.mapping.member.is_none()
-        && (names_mapped_hub || registration.is_absent())
+        && (query.is_at_mapped_hub(registration) || registration.is_absent())
 }
 
 /// Returns true if an app waits for this verdict, and it does not say where the device is.
