@@ -108,6 +108,8 @@ pub struct Enrollment {
     pub is_unknown: bool,
     /// The group sends the device to its destination, by its list of hubs or through the allocation hook.
     pub is_directed: bool,
+    /// See [`EnrollmentPolicy::hides_from_webhook`].
+    pub hides_destination: bool,
     pub is_disabled: bool,
 }
 
@@ -144,11 +146,18 @@ impl Hop {
         if self.record == Record::Destination {
             return Vec::new();
         }
-        let Enrollment { policy, is_group, is_unknown, is_directed, is_disabled: is_enrollment_disabled } =
-            &self.enrollment;
+        let Enrollment {
+            policy,
+            is_group,
+            is_unknown,
+            is_directed,
+            hides_destination,
+            is_disabled: is_enrollment_disabled,
+        } = &self.enrollment;
         // DPS offers no other hub to a webhook either (DPS, custom allocation).
         let can_move = !policy.keeps_hub;
-        let lacks_hook = can_move && !self.has_hook && !is_enrollment_disabled;
+        let may_register = can_move && !is_enrollment_disabled;
+        let is_offered = may_register && !hides_destination;
         let knows_origin = self.record != Record::Absent && !self.deletes_record;
         let is_disabled = self.is_disabled || self.origin.identity == ObservedIdentity::Disabled;
         let may_have_twin = self.origin.identity != ObservedIdentity::Missing;
@@ -166,8 +175,9 @@ impl Hop {
             (RiskKind::Revoked, is_disabled && !is_enrollment_disabled),
             (RiskKind::EnrollmentDisabled, *is_enrollment_disabled),
             (RiskKind::KeepsHub, !can_move && !is_enrollment_disabled),
-            (RiskKind::OfGroup, can_move && *is_group && !is_directed && !is_enrollment_disabled),
-            (RiskKind::OtherWebhook, lacks_hook && !is_group && policy.uses_webhook),
+            (RiskKind::OfGroup, is_offered && *is_group && !is_directed),
+            (RiskKind::OtherWebhook, is_offered && !self.has_hook && !is_group && policy.uses_webhook),
+            (RiskKind::HubNotOffered, may_register && *hides_destination),
             (RiskKind::NoLever, *is_unknown),
             (RiskKind::NoPolicy, policy.lacks_policy && !is_group),
         ];

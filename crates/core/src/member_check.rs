@@ -40,8 +40,8 @@ use crate::risk::RiskKind;
 use crate::{HubName, MemberEvent, Topology};
 
 pub use reasons::{
-    ENROLLMENT_DISABLED, GROUP_ELSEWHERE, GROUP_WITHOUT_HOOK, Hindrance, KEEPS_HUB, NOT_ENROLLED,
-    NOT_RETURNED, RETIRED, REVOKED, WRITE_REFUSED,
+    ENROLLMENT_DISABLED, GROUP_ELSEWHERE, GROUP_WITHOUT_HOOK, HUB_NOT_OFFERED, Hindrance, KEEPS_HUB,
+    NOT_ENROLLED, NOT_RETURNED, RETIRED, REVOKED, WRITE_REFUSED,
 };
 pub use state::{
     CachedEnrollment, EnrollmentPolicy, GroupLever, KnownHub, KnownHubs, LeaderKnowledge, MoveDirection,
@@ -308,7 +308,8 @@ impl MemberCheck {
         // If the mapping was reset without evidence, only the registration shows the device's hub.
         let is_on_source = !member.is_unreachable
             || matches!(registration, ObservedRegistration::Assigned { hub, .. } if hub.same_hub(source));
-        if policy.keeps_hub && member.is_back_at_source() && is_on_source {
+        let is_unchangeable = policy.keeps_hub || policy.hides_from_webhook(source);
+        if is_unchangeable && member.is_back_at_source() && is_on_source {
             return RequiredChange::Nothing;
         }
         // An evacuation overrides a third hub, which may be the target of the device's previous migration.

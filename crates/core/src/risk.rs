@@ -64,6 +64,7 @@ kinds! {
     KeepsHub = "KEEPS_HUB", Warning;
     OfGroup = "OF_GROUP", Warning;
     OtherWebhook = "OTHER_WEBHOOK", Warning;
+    HubNotOffered = "HUB_NOT_OFFERED", Warning;
     NoLever = "NO_LEVER", Warning;
     Unreachable = "UNREACHABLE", Warning;
     SourceLost = "SOURCE_LOST", Warning;

@@ -1,10 +1,9 @@
 //! Counts the devices that DPS has on an evacuated hub or sends there, and that no migration moves.
 
 use berth_core::migration::{Migration, Nudge, Population, Selector, Target};
-use berth_core::plan::PLAN_SAMPLES_MAX;
 use berth_core::reconcile::DriftClass;
 use berth_core::risk::{Affected, Risk, RiskKind};
-use berth_core::{DeviceId, Hub, HubName, HubNo, Mapping};
+use berth_core::{Hub, HubName, HubNo, Mapping};
 use berth_io::shell;
 use berth_reconcile::{Term, awaits_search, evacuated_hubs, fold_devices};
 use berth_store::machine::Snapshot;
@@ -39,14 +38,18 @@ fn repeat_command(migration: &Migration, hubs: &[&Hub]) -> Option<String> {
     };
     let mut words = vec![format!("berth evacuate {source} --to {target} --reason left-behind")];
     words.extend(spec.is_source_lost.then(|| "--source-lost".to_owned()));
-    words.extend(spec.overcommits.then(|| "--overcommit".to_owned()));
-    match migration.nudge() {
-        Some(Nudge::Method(name)) => words.push(shell::option("--nudge", name)),
-        Some(Nudge::Property(name)) => words.push(shell::option("--nudge-property", name)),
-        Some(Nudge::Disconnect(seconds)) => words.push(format!("--disconnect {seconds}s")),
-        None => {}
-    }
+    words.extend(repeated_flags(migration));
     Some(words.join(" "))
+}
+
+/// Returns the flags that a further move takes over from `migration`.
+pub(crate) fn repeated_flags(migration: &Migration) -> impl Iterator<Item = String> {
+    let nudge = migration.nudge().map(|nudge| match nudge {
+        Nudge::Method(name) => shell::option("--nudge", name),
+        Nudge::Property(name) => shell::option("--nudge-property", name),
+        Nudge::Disconnect(seconds) => format!("--disconnect {seconds}s"),
+    });
+    migration.spec.overcommits.then(|| "--overcommit".to_owned()).into_iter().chain(nudge)
 }
 
 async fn mapped_to(snapshot: &Snapshot, hubs: &[&Hub]) -> Affected {
@@ -57,10 +60,7 @@ async fn mapped_to(snapshot: &Snapshot, hubs: &[&Hub]) -> Affected {
     }
     let count = |(numbers, affected): &mut (Vec<HubNo>, Affected), device: &str, mapping: &Mapping| {
         if mapping.hub.is_some_and(|hub| numbers.contains(&hub)) && mapping.member.is_none() {
-            affected.devices += 1;
-            if affected.examples.len() < PLAN_SAMPLES_MAX {
-                affected.examples.extend(DeviceId::parse(device));
-            }
+            affected.add(device);
         }
     };
     fold_devices(snapshot, (numbers, Affected::default()), count).await.unwrap_or_default().1

@@ -29,7 +29,7 @@
 //! | `nudge` | Asks a device to register again. A disconnect leaves a marker in the identity, so any leader can release it. |
 //! | `lookout` | Finds the members and stragglers that have moved without an instruction |
 //! | `without_dps` | Follows the members that the operator moves without DPS |
-//! | `left_behind` | Counts the devices that an evacuation has omitted |
+//! | `left_behind`, `latecomers` | Count the devices that an evacuation or a tenant's move has omitted |
 //! | `stragglers` | Check the devices that have left a migration, or are not at their mapped hub |
 //! | `split_groups` | Finds the groups that will undo a move or a balance |
 //! | `survey` | Finds the risks of a planned move |
@@ -71,6 +71,7 @@ mod arm;
 mod canaries;
 mod census;
 mod driver;
+mod latecomers;
 mod left_behind;
 mod lookout;
 mod member;

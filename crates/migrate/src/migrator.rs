@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 
 use crate::arm::ArmClient;
 use crate::driver::Driver;
+use crate::latecomers::latecomers;
 use crate::left_behind::left_behind;
 use crate::member::hubs::awaited_hubs;
 use crate::moves::Moves;
@@ -117,6 +118,7 @@ impl Migrator {
     pub async fn findings(&self, snapshot: &Snapshot, migration: &Migration) -> Vec<Risk> {
         let Some(moves) = self.moves() else { return Vec::new() };
         let mut findings = left_behind(&moves.leader.term, snapshot, migration).await;
+        findings.extend(latecomers(snapshot, migration, self.reconciler.clock.now_ms()).await);
         findings.extend(pointing::reminder(snapshot.topology(), migration));
         findings.extend(split_groups::of_retired_members(&moves.leader.term, &moves.groups, migration).await);
         if migration.is_completing_retired() {

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_core::hop::{Health, Hop, Record};
+use berth_core::hop::{Enrollment, Health, Hop, Record};
 use berth_core::plan::PLAN_ENROLLMENTS_MAX;
 use berth_core::risk::{Affected, Risk, RiskKind};
 use berth_core::{DeviceId, Hub, HubName, HubNo, Mapping, MigrationNo, ScopeNo, Status, counted};
@@ -43,13 +43,14 @@ const CONCURRENCY_MAX: usize = 8;
 /// The default budget covers the whole sample of a move of this size, and leaves time for its groups.
 const FULL_SAMPLE_MAX: u64 = 10;
 /// The risks that only an enrollment or a registration shows.
-const FROM_DPS: [RiskKind; 7] = [
+const FROM_DPS: [RiskKind; 8] = [
     RiskKind::NoLever,
     RiskKind::TwinNotCarried,
     RiskKind::EnrollmentDisabled,
     RiskKind::KeepsHub,
     RiskKind::OfGroup,
     RiskKind::OtherWebhook,
+    RiskKind::HubNotOffered,
     RiskKind::NoPolicy,
 ];
 
@@ -139,14 +140,14 @@ impl MoveSurvey<'_> {
             (with_modules, children)
         };
         let (_, (with_modules, children), unknown, unmapped, groups, members) = tokio::join!(
-                            biased;
-                            join_all(probed.iter().map(|hub| self.probe(hub))),
-                            read_origins,
-        self.count_unknown(&origins),
-        self.count_unmapped(&destinations),
-                            OptionFuture::from(is_partial.then(|| self.read_groups(&destinations))),
-                join_all(sample.map(|member| self.read_member(member))),
-                        );
+            biased;
+            join_all(probed.iter().map(|hub| self.probe(hub))),
+            read_origins,
+            self.count_unknown(&origins),
+            self.count_unmapped(&destinations),
+            OptionFuture::from(is_partial.then(|| self.read_groups(&destinations))),
+            join_all(sample.map(|member| self.read_member(member))),
+        );
         if let Some(hub) = destinations.iter().chain(&origins).nth(PROBES_MAX) {
             self.note_gap(
                 format!("the health of {} and further hubs", hub.name),
@@ -216,7 +217,8 @@ impl MoveSurvey<'_> {
         );
         match in_dps {
             Ok(facts) => {
-                member.hop.enrollment = facts.enrollment;
+                let hides_destination = facts.enrollment.policy.hides_from_webhook(&member.destination.name);
+                member.hop.enrollment = Enrollment { hides_destination, ..facts.enrollment };
                 member.hop.record = facts.record;
                 member.lacks_keys = facts.lacks_keys;
                 member.group_to_point = facts.group_to_point;

@@ -2,6 +2,7 @@
 
 use berth_client::{Client, v1};
 use berth_core::counted;
+use berth_core::risk::RiskKind;
 use berth_json::migration::{MigrationChange, done, number, wave_members};
 use berth_json::names;
 use berth_json::progress::{caveats, traffic_caveat};
@@ -92,6 +93,13 @@ pub(super) async fn run(
         let findings = observations::read(client, name).await.findings;
         findings.iter().for_each(|finding| screen.print_diagnostic(&format!("warning: {}", finding.text)));
         screen.close_with(&Vec::from_iter(findings.iter().map(Risk::new)));
+    }
+    if matches!(action, Action::Complete { .. }) {
+        let mut observed = observations::read(client, name).await;
+        observed.findings.retain(|finding| finding.is(RiskKind::LeftBehind));
+        if !observed.findings.is_empty() {
+            observations::print_findings(&observed, screen)?;
+        }
     }
     match action {
         Action::Cancel | Action::RollBack(_) => next::warn_of_cordon(outcome.migration.as_ref(), screen),

@@ -14,6 +14,8 @@ use crate::{Cost, ScopeNo, WaveNo};
 
 /// Maximum hub names in one message.
 const NAMES_MAX: usize = 3;
+/// Maximum route keys in one note.
+const ROUTES_MAX: usize = 16;
 
 /// `unhurried` is the result without the time limit.
 pub(super) fn describe(fleet: &Fleet<'_>, solver: &Solver<'_>, unhurried: &Solver<'_>) -> BalancePlan {
@@ -194,6 +196,7 @@ fn add_notes(fleet: &Fleet<'_>, solver: &Solver<'_>, plan: &mut BalancePlan) {
             "devices move only between stamps with equal labels; `--across={keys}` lifts this"
         ));
     }
+    plan.notes.extend(route_notes(fleet, solver));
     if plan.pending > 0 {
         let devices = counted(plan.pending, "device");
         plan.notes.push(format!(
@@ -219,6 +222,28 @@ fn add_notes(fleet: &Fleet<'_>, solver: &Solver<'_>, plan: &mut BalancePlan) {
     }
 }
 
+/// Names the routes of each stamp that loses devices. Berth does not store which devices belong to a route.
+fn route_notes(fleet: &Fleet<'_>, solver: &Solver<'_>) -> Vec<String> {
+    let pairs =
+        solver.transfers().into_keys().map(|(from, to)| (solver.hubs[from].stamp, solver.hubs[to].stamp));
+    let losing = BTreeMap::from_iter(
+        pairs.filter(|(from, to)| from.no != to.no).map(|(from, _)| (&from.name, from.no)),
+    );
+    let mut notes = Vec::new();
+    for (name, no) in losing {
+        let routes = fleet.topology.routes().filter(|route| route.stamp == no);
+        let keys = Vec::from_iter(routes.map(|route| route.key.as_str()));
+        if !keys.is_empty() {
+            notes.push(format!(
+                "devices leave stamp `{name}`, but its routes stay ({}); to keep a tenant together, move it with \
+                 --label and --route in `berth migrate run`, or give the stamps distinct labels",
+                list(&keys, ROUTES_MAX)
+            ));
+        }
+    }
+    notes
+}
+
 /// Formats a load as a percentage, or as a count if the hub has no capacity.
 fn level(hub: &HubState<'_>, load: i64) -> String {
     let load = load.unsigned_abs();
@@ -232,8 +257,12 @@ pub fn format_fill(devices: u64, capacity: u64) -> Option<String> {
 }
 
 fn names(hubs: &[&HubState<'_>]) -> String {
-    let names: Vec<_> = hubs.iter().take(NAMES_MAX).map(|state| format!("`{}`", state.hub.name)).collect();
-    match hubs.len() - names.len() {
+    list(&Vec::from_iter(hubs.iter().map(|state| state.hub.name.as_str())), NAMES_MAX)
+}
+
+fn list(all: &[&str], max: usize) -> String {
+    let names = Vec::from_iter(all.iter().take(max).map(|name| format!("`{name}`")));
+    match all.len() - names.len() {
         0 => names.join(", "),
         more => format!("{} and {more} more", names.join(", ")),
     }

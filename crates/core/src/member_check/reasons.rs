@@ -70,7 +70,8 @@ macro_rules! hindrances {
 }
 
 hindrances! {
-    pub GROUP_WITHOUT_HOOK = "a group enrolled it, and DPS has not called the allocation hook; configure the group to use Berth's hook";
+    pub GROUP_WITHOUT_HOOK = "a group enrolled it, and DPS has not called the allocation hook since the last leader change; make sure that the group uses Berth's hook";
+    pub HUB_NOT_OFFERED = "the hub list of its enrollment or group lacks its destination, so the webhook cannot send it there; add that hub in DPS, or empty the list";
     pub GROUP_ELSEWHERE = "its enrollment group can send it to another hub than its destination; use the allocation hook, or redirect the whole group";
     pub NOT_ENROLLED = "DPS has neither an enrollment nor a registration for it; enroll it, or let it register through its group";
     pub NOT_LINKED = "its scope is not linked to the hub that it moves to; link the hub";

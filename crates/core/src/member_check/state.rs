@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::reasons::{Hindrance, KEEPS_HUB};
+use super::reasons::{HUB_NOT_OFFERED, Hindrance, KEEPS_HUB};
 use crate::hop::Health;
 use crate::migration::{Migration, Migrations, Mode, Phase};
 use crate::{HubName, HubNo, Mapping, MigrationNo, Status};
@@ -208,6 +208,8 @@ impl EnrollmentPolicy {
         if self.keeps_hub {
             // DPS offers no other hub to a webhook either (DPS, custom allocation).
             RequiredChange::Impossible(KEEPS_HUB)
+        } else if self.hides_from_webhook(hub) {
+            RequiredChange::Impossible(HUB_NOT_OFFERED)
         } else if self.uses_webhook {
             RequiredChange::Webhook
         } else if self.names_only(hub) && self.is_static && !self.lacks_policy {
@@ -215,6 +217,11 @@ impl EnrollmentPolicy {
         } else {
             RequiredChange::Write
         }
+    }
+
+    /// Returns true if the enrollment's webhook cannot choose `hub`. DPS offers it only the listed hubs.
+    pub fn hides_from_webhook(&self, hub: &HubName) -> bool {
+        self.uses_webhook && !self.hubs.is_empty() && !self.hubs.iter().any(|named| named.same_hub(hub))
     }
 
     pub(crate) fn names_only(&self, hub: &HubName) -> bool {

@@ -3,7 +3,7 @@
 use super::{Ramp, TrafficStep};
 use crate::topology::edit::ObjectRef;
 use crate::{
-    DeviceId, Hub, HubName, HubNo, Labels, Mapping, RouteKey, ScopeName, StampName, Status, Topology,
+    DeviceId, Hub, HubName, HubNo, Labels, Mapping, RouteKey, ScopeName, Stamp, StampName, Status, Topology,
 };
 
 pub const MIGRATION_NAME_BYTES_MAX: usize = 128;
@@ -206,6 +206,14 @@ pub enum Target {
 }
 
 impl Target {
+    /// Returns the target stamp, or the stamp of the target hub.
+    pub fn stamp<'t>(&self, topology: &'t Topology) -> Option<&'t Stamp> {
+        match self {
+            Self::Hub(name) => topology.stamp(topology.hub_named(name)?.stamp),
+            Self::Stamp(name) => topology.stamp_named(name),
+        }
+    }
+
     pub fn includes(&self, topology: &Topology, hub: HubNo) -> bool {
         let Some(hub) = topology.hub(hub) else { return false };
         match self {

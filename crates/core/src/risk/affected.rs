@@ -28,6 +28,14 @@ pub struct Affected {
 }
 
 impl Affected {
+    /// Counts one device, and keeps the first ones as examples.
+    pub fn add(&mut self, device: &str) {
+        self.devices += 1;
+        if self.examples.len() < PLAN_SAMPLES_MAX {
+            self.examples.extend(DeviceId::parse(device));
+        }
+    }
+
     /// Scales a count from a sample to the population, rounding to the nearest integer.
     pub fn extrapolate(found: u64, sample_size: usize, population: u64) -> u64 {
         let sample_size = sample_size.max(1) as u128;
@@ -137,14 +145,18 @@ impl Affected {
             RiskKind::KeepsHub => {
                 "the reprovisioning policy keeps devices where they are; change the policy in DPS".to_owned()
             }
-            RiskKind::OfGroup => "a group enrolled devices, and DPS has not called the allocation hook; configure the \
-                 group to use Berth's hook"
+            RiskKind::OfGroup => "a group enrolled devices, and DPS has not called the allocation hook since the last leader \
+                 change; make sure that the group uses Berth's hook"
                 .to_owned(),
-            RiskKind::OtherWebhook => "a webhook chooses the hub, and DPS has not called Berth's hook; make that webhook \
-                 return the destination"
+            RiskKind::OtherWebhook => "a webhook chooses the hub, and DPS has not called Berth's hook since the last leader \
+                 change; if it is another webhook, make it return the destination"
                 .to_owned(),
+            RiskKind::HubNotOffered => format!(
+                "the hub list of an enrollment or group lacks {destinations}, so its webhook cannot send devices there; \
+                 add the destination to that list in DPS, or empty the list"
+            ),
             RiskKind::NoLever => "DPS has neither an enrollment nor a registration, so Berth cannot redirect the device; enroll it, or remove it from the directory".to_owned(),
-// No hop has the other kinds.
+            // No hop has the other kinds.
             _ => kind.name().to_owned(),
         }
     }

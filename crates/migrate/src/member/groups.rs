@@ -11,8 +11,8 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use berth_core::member_check::{
-    CheckObservation, ENROLLMENT_DISABLED, GROUP_ELSEWHERE, GroupLever, KEEPS_HUB, MoveDirection,
-    NOT_ENROLLED,
+    CheckObservation, ENROLLMENT_DISABLED, GROUP_ELSEWHERE, GroupLever, HUB_NOT_OFFERED, KEEPS_HUB,
+    MoveDirection, NOT_ENROLLED,
 };
 use berth_core::migration::{GroupMemo, Memo, Migration};
 use berth_core::reconcile::VerifyTrigger;
@@ -303,6 +303,8 @@ impl Groups {
             GroupLever::Blocked(ENROLLMENT_DISABLED, None)
         } else if policy.keeps_hub {
             GroupLever::Blocked(KEEPS_HUB, None)
+        } else if policy.hides_from_webhook(&destination.name) {
+            GroupLever::Blocked(HUB_NOT_OFFERED, None)
         } else if needs_pointing(topology, group, destination) {
             // The name keeps two such groups from agreeing, because each needs its own command.
             GroupLever::Blocked(GROUP_ELSEWHERE.because(&group.name), only_hub(topology, group))

@@ -11,12 +11,13 @@ use berth_proto::{internal as peer, v1};
 use super::Api;
 
 /// The risks that keep DPS from assigning a device to its destination.
-const STUCK: [RiskKind; 5] = [
+const STUCK: [RiskKind; 6] = [
     RiskKind::NoLever,
     RiskKind::EnrollmentDisabled,
     RiskKind::KeepsHub,
     RiskKind::OfGroup,
     RiskKind::OtherWebhook,
+    RiskKind::HubNotOffered,
 ];
 const UNEXPECTED: &str = "unexpected response from the leader";
 

@@ -3,7 +3,7 @@
 use super::super::DecideResult;
 use super::super::assign::check_open;
 use super::{StepContext, StepDraft};
-use crate::migration::{MigrationSpec, Mode, Phase, Rollback, Target};
+use crate::migration::{MigrationSpec, Mode, Phase, Rollback};
 use crate::{Rejection, Route, RouteKey, StampNo, TopologyChange, View, WaveNo};
 
 impl<'v, V: View> StepContext<'v, V> {
@@ -338,11 +338,7 @@ impl<'v, V: View> StepContext<'v, V> {
 
     fn switch_routes(&self, draft: &mut StepDraft<'v, V>) {
         let topology = self.view.topology();
-        let stamp = match &self.migration.spec.target {
-            Target::Hub(name) => topology.hub_named(name).map(|hub| hub.stamp),
-            Target::Stamp(name) => topology.stamp_named(name).map(|stamp| stamp.no),
-        };
-        let Some(stamp) = stamp else { return };
+        let Some(stamp) = self.migration.spec.target.stamp(topology).map(|stamp| stamp.no) else { return };
         let routes = self.migration.spec.routes.iter().filter_map(|key| topology.route(key));
         for route in routes.filter(|route| route.stamp != stamp) {
             self.set_route(draft, &route.key, stamp);
