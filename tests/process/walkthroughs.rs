@@ -71,6 +71,11 @@ fn fleet_page_prints_documented_output() {
 }
 
 #[test]
+fn placement_page_prints_documented_output() {
+    check_page(&read_page("placement.md"));
+}
+
+#[test]
 fn fleet_page_is_true_for_a_group() {
     let page = read_page("fleet.md");
     let quoted = |start: &str| page.split('`').find(|text| text.starts_with(start)).unwrap();
@@ -224,6 +229,7 @@ fn run(script: &str) -> String {
         "emulated/emulator.toml",
         "emulated/fleet.toml",
         "emulated/gateway.toml",
+        "emulated/tenants.toml",
     ] {
         let text = fs::read_to_string(format!("{ROOT}/deploy/{file}")).unwrap();
         fs::write(dir.join("deploy").join(file), with_free_ports(&text)).unwrap();

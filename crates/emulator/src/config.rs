@@ -309,6 +309,9 @@ pub struct FleetConfig {
     /// creates missing enrollments at startup.
     #[serde(default)]
     pub enrollment_group: Option<String>,
+    /// Gives the enrollments custom allocation, with this webhook.
+    #[serde(default)]
+    pub webhook_url: Option<String>,
     /// The DPS API version that the devices register with. Use `2018-04-01` to simulate old SDKs.
     #[serde(default)]
     pub api_version: Option<String>,

@@ -380,6 +380,11 @@ fn enroll(world: &mut World, dps_index: usize, config: &FleetConfig, now: Time) 
             if config.iot_edge {
                 body.insert("capabilities".to_owned(), json!({ "iotEdge": true }));
             }
+            if let Some(url) = &config.webhook_url {
+                let webhook = json!({ "webhookUrl": url, "apiVersion": API_VERSION_DEFAULT });
+                body.insert("allocationPolicy".to_owned(), json!("custom"));
+                body.insert("customAllocationDefinition".to_owned(), webhook);
+            }
             // A 409 means that the enrollment already exists.
             if let Err(error) = dps.put(kind, id, body, None, env)
                 && error.status != 409
