@@ -19,7 +19,7 @@ const QUERIES: [&str; 2] = ["marker-query", "id-query"];
 type Configure = fn(&mut Config);
 
 /// Settings of the emulator, each with the assumptions that it breaks.
-const BREAKS: [(Configure, &[&str]); 18] = [
+const BREAKS: [(Configure, &[&str]); 19] = [
     (|c| c.switches.update_drops_fields = vec!["capabilities".to_owned()], &["enrollment-fields"]),
     (|c| c.switches.reprovision_changes_hub = false, &["reprovisioning"]),
     (|c| c.switches.state_follows_enrollment = true, &["registration-record"]),
@@ -27,6 +27,7 @@ const BREAKS: [(Configure, &[&str]); 18] = [
     (|c| c.switches.migrate_copies_twin = false, &["twin", "disabled-move", "move-onto-copy"]),
     (|c| (c.dps[0].moving, c.dps[0].overlap_ms) = (MoveMode::Both, 600_000), &["old-identity"]),
     (|c| c.switches.check_etags = false, &["etags"]),
+    (|c| c.switches.check_bulk_etags = false, &["etags"]),
     (
         |c| c.switches.delete_forgets_hub = false,
         &["record-deletion", "initial-twin", "old-twin", "existing-twin"],

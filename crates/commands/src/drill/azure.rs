@@ -1,9 +1,9 @@
 //! The drill's calls to Azure. None names or changes another device or group.
 
 use berth_azure::dps::{
-    self, AllocationPolicy, Attestation, Capabilities, EnrollmentGroup, IndividualEnrollment,
-    InitialProperties, InitialTwin, ProvisioningStatus, RegistrationState, RegistrationStatus,
-    ReprovisionPolicy,
+    self, AllocationPolicy, Attestation, BulkMode, BulkResult, Capabilities, EnrollmentGroup,
+    IndividualEnrollment, InitialProperties, InitialTwin, ProvisioningStatus, RegistrationState,
+    RegistrationStatus, ReprovisionPolicy,
 };
 use berth_azure::hub::{self, DeviceStatus, Identity, MOVE_MARKER, TwinChange};
 use berth_azure::id::{DeviceId, EnrollmentGroupId, HostName, IdError, IdScope, RegistrationId};
@@ -155,6 +155,15 @@ impl Azure {
             Err(AzureError::Refused { .. }) => first,
             second => second,
         }
+    }
+
+    /// Writes the enrollment unchanged, with the bulk call that migrations use. Returns `None` for a group.
+    pub async fn rewrite_in_bulk(&self, if_match: &IfMatch) -> Result<Option<BulkResult>, AzureError> {
+        let (IfMatch::Etag(etag), false) = (if_match, self.uses_group) else { return Ok(None) };
+        let iot_hubs = self.dps.enrollment(&self.id).await?.iot_hubs;
+        let enrollment =
+            IndividualEnrollment { iot_hubs, etag: Some(etag.clone()), ..self.enrollment.clone() };
+        self.dps.bulk_enrollments(&BulkMode::UpdateIfMatchEtag, &[enrollment]).await.map(Some)
     }
 
     pub async fn is_enrolled(&self) -> Result<bool, AzureError> {

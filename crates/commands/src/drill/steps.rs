@@ -331,7 +331,16 @@ impl Drill {
             }
             None => Some("the registration record has no ETag".to_owned()),
         };
-        findings.record(&report::ETAGS, unexpected("the update", update, is_stale)?.or(deletion));
+        let bulk = match self.azure.rewrite_in_bulk(first_etag).await {
+            Ok(None) => None,
+            Ok(Some(result)) => match result.errors.first() {
+                Some(error) if matches!(error.error_code, Some(412 | 412_000..413_000)) => None,
+                Some(error) => Some(format!("the bulk update failed with {error}")),
+                None => Some("DPS accepted the bulk update".to_owned()),
+            },
+            Err(error) => unexpected("the bulk update", Err(error), is_stale)?,
+        };
+        findings.record(&report::ETAGS, unexpected("the update", update, is_stale)?.or(deletion).or(bulk));
         Ok(())
     }
 

@@ -67,6 +67,8 @@ pub struct Switches {
     pub delete_forgets_hub: bool,
     /// Whether the DPS service API refuses a stale etag. Default true.
     pub check_etags: bool,
+    /// Whether a bulk update does so too. Default true.
+    pub check_bulk_etags: bool,
     /// Status for an enrollment that names an unlinked hub. Default 400.
     pub unlinked_hub_status: u16,
     /// Status for an unsupported version of the DPS service API. Default 400.
@@ -123,6 +125,7 @@ impl Default for Switches {
             migrate_copies_twin: true,
             delete_forgets_hub: true,
             check_etags: true,
+            check_bulk_etags: true,
             unlinked_hub_status: 400,
             unsupported_version_status: 400,
             move_copies_status: MoveCopiesStatus::Both,

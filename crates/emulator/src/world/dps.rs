@@ -389,7 +389,8 @@ impl Dps {
             BulkMode::Update => self.put(kind, id, item, etag.as_deref(), env).map(drop),
             BulkMode::UpdateIfMatch => {
                 let etag = etag.ok_or_else(|| DpsApiError::argument("`etag` is missing"))?;
-                self.put(kind, id, item, Some(&etag), env).map(drop)
+                let condition = if env.switches.check_bulk_etags { &etag } else { "*" };
+                self.put(kind, id, item, Some(condition), env).map(drop)
             }
             BulkMode::Delete => self.delete(kind, id, etag.as_deref(), env),
         }
