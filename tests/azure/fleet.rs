@@ -10,6 +10,7 @@ mod answers;
 mod azure;
 mod case;
 mod checks;
+mod copies;
 mod coverage;
 mod ending;
 mod exemptions;

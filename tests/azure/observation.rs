@@ -5,17 +5,22 @@
 mod absence;
 mod advice;
 mod answers;
+mod boxed;
 mod canaries;
+mod copies;
 mod costs;
 mod counts;
 mod evacuations;
+mod imported_scope;
 mod moves;
 mod offline;
 mod placements;
 mod pointing;
+mod progress;
 mod reachability;
 mod retired;
 mod retired_members;
+mod returned_hub;
 mod scopes;
 mod split_groups;
 mod stories;
@@ -48,6 +53,12 @@ fn fleet_size() -> u32 {
 /// Returns devices from all parts of the fleet. `count` is their number in a fleet of 20,000.
 fn some(count: u32) -> Vec<String> {
     ids("unit-", fleet_size()).step_by(20_000 / count as usize).collect()
+}
+
+/// Returns the commands that a text prints in backticks, without the program and its connection flags.
+fn printed_commands(text: &str) -> Vec<&str> {
+    let commands = text.split('`').filter_map(|part| part.strip_prefix("berth "));
+    commands.map(|command| command.split(" --endpoints").next().unwrap()).collect()
 }
 
 impl TestBed {
@@ -161,6 +172,27 @@ impl TestBed {
             self.hubs[A].put_identity(&identity, &IfMatch::Any).await.unwrap();
         }
         self.set_throttles(true).await;
+    }
+
+    async fn delete_record(&self, id: &str) {
+        self.dps.delete_registration(&id.parse().unwrap(), &IfMatch::Any).await.unwrap();
+    }
+
+    /// Deletes the identity, the registration and the enrollment.
+    async fn decommission(&self, id: &str, hub: &str) {
+        self.delete_identities(&[id.to_owned()], hub).await;
+        self.delete_record(id).await;
+        self.dps.delete_enrollment(&id.parse().unwrap(), &IfMatch::Any).await.unwrap();
+    }
+
+    async fn set_outage(&self, service: &str, out: bool) {
+        self.run(Command::Outage { service: service.to_owned(), out }).await;
+    }
+
+    /// Waits until the status of the first migration contains `text`, and returns that status.
+    async fn await_status(&self, text: &str) -> String {
+        self.within(10, async || self.berth("migrate status 1").await.contains(text)).await;
+        self.berth("migrate status 1").await
     }
 
     async fn create_identities(&self, devices: &[String], hub: &str) {

@@ -222,6 +222,19 @@ fn check_rows(before: &Model, after: &Model, proposal: &Proposal, now: Timestamp
             assert_eq!(before.devices, after.devices, "a topology edit touches no device");
             BTreeMap::new()
         }
+        Command::ClearScope(request) => {
+            let mut expected = effective_mappings(before);
+            if let Some(row) = expected.get_mut(&request.device).filter(|row| row.scope.is_some()) {
+                *row = Mapping {
+                    scope: None,
+                    registration: Registration::None,
+                    revision: after.revision,
+                    ..row.clone()
+                };
+            }
+            assert_eq!(expected, effective_mappings(after), "only the scope and the registration ID change");
+            return;
+        }
         Command::Learn(_) => {
             let without_ids = |model| {
                 let mut rows = effective_mappings(model);
@@ -331,7 +344,10 @@ fn check_assigned(before: &Model, after: &Model, assign: &Assign, row: &Mapping,
                     "an observed status change keeps the evidence"
                 );
             } else {
-                assert_eq!((row.origin, row.evidence.source), (assign.origin, assign.evidence));
+                let is_marked =
+                    retires && before.feature_level >= 10 && assign.origin == berth_core::Origin::Migrated;
+                let origin = if is_marked { berth_core::Origin::Adopted } else { assign.origin };
+                assert_eq!((row.origin, row.evidence.source), (origin, assign.evidence));
                 assert_eq!(row.evidence.at, Timestamp::from_seconds(now.seconds()));
             }
         }

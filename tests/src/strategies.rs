@@ -93,6 +93,7 @@ pub fn command() -> impl Strategy<Value = Command> {
         8 => assign().prop_map(Command::Assign),
         4 => vec(assign(), 0..8).prop_map(Command::BatchAssign),
         3 => remove().prop_map(Command::Remove),
+        1 => remove().prop_map(Command::ClearScope),
         1 => vec(remove(), 0..4).prop_map(Command::BatchRemove),
         4 => edit().prop_map(Command::Topology),
     ]

@@ -73,6 +73,8 @@ pub struct Cohort {
 pub enum Mobility {
     Movable,
     Fixed,
+    /// Like `Fixed`. The devices use capacity, although they have no identity.
+    Retired,
     /// A migration is moving the devices to this hub.
     MovingTo(HubNo),
 }
@@ -94,6 +96,7 @@ impl Cohort {
             None if is_selected && (mapping.status == Status::Assigned || goal != Goal::Even) => {
                 Mobility::Movable
             }
+            _ if mapping.is_retired() => Mobility::Retired,
             _ => Mobility::Fixed,
         };
         Some(Self { hub, scope: mapping.scope, mobility })

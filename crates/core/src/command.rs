@@ -38,6 +38,8 @@ pub enum Command {
     Migration(MigrationStep),
     /// Store registration IDs that were read from DPS. Must not be proposed below feature level 2.
     Learn(Learn),
+    /// Removes a device's scope and registration ID, and keeps its epoch. Must not be proposed below feature level 10.
+    ClearScope(Remove),
 }
 
 /// Registration IDs that were read from DPS. Storing them changes no epoch and no migration membership.

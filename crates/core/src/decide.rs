@@ -1,6 +1,7 @@
 //! Validates commands and computes their effects. Every change to the directory goes through [`decide`].
 
 mod assign;
+mod clear_scope;
 mod dedup;
 mod learn;
 mod ledger;
@@ -30,6 +31,7 @@ pub fn decide(view: &impl View, proposal: &Proposal, revision: Revision, now: Ti
         Command::Remove(remove) => remove::one(view, remove, revision),
         Command::BatchRemove(batch) => remove::batch(view, batch, revision),
         Command::Learn(learn) => learn::registrations(view, learn, revision),
+        Command::ClearScope(request) => clear_scope::one(view, request, revision),
         Command::Topology(edit) => topology::edit(view, edit, revision),
         Command::CreateMigration(spec) => migration::create(view, spec, proposal, revision, now),
         Command::Migration(step) => migration::step(view, step, proposal, revision, now),

@@ -140,6 +140,11 @@ impl Mapping {
         self.status == Status::Unassigned && self.hub.is_some() && self.evidence.source == EvidenceSource::Dps
     }
 
+    /// Returns true if a move has chosen the hub of a retired device. An identity there may be a standby's copy.
+    pub fn is_retired_elsewhere(&self) -> bool {
+        self.is_retired() && self.origin == Origin::Migrated
+    }
+
     /// Returns true if the registration ID is missing or may have been derived from the device ID.
     pub fn registration_is_guess(&self) -> bool {
         match self.registration {

@@ -40,8 +40,8 @@ use crate::risk::RiskKind;
 use crate::{HubName, MemberEvent, Topology};
 
 pub use reasons::{
-    ENROLLMENT_DISABLED, GROUP_ELSEWHERE, GROUP_WITHOUT_HOOK, HUB_NOT_OFFERED, Hindrance, KEEPS_HUB,
-    NOT_ENROLLED, NOT_RETURNED, RETIRED, REVOKED, WRITE_REFUSED,
+    DEVICE_OFFLINE, ENROLLMENT_DISABLED, GROUP_ELSEWHERE, GROUP_WITHOUT_HOOK, HUB_NOT_OFFERED, Hindrance,
+    KEEPS_HUB, NOT_ENROLLED, NOT_RETURNED, RETIRED, REVOKED, WRITE_REFUSED,
 };
 pub use state::{
     CachedEnrollment, EnrollmentPolicy, GroupLever, KnownHub, KnownHubs, LeaderKnowledge, MoveDirection,
@@ -237,7 +237,8 @@ impl MemberCheck {
     /// Continues with the identity at the hub that the device leaves.
     fn on_identity(&mut self, topology: &Topology, identity: ObservedIdentity) {
         self.guard.hop.origin.identity = identity;
-        if self.guard.hop.has(RiskKind::TwinNotCarried) && !self.guard.hop.is_held() {
+        let is_spared = self.guard.hop.is_held() || self.guard.has_returned(self.guard.origin);
+        if self.guard.hop.has(RiskKind::TwinNotCarried) && !is_spared {
             self.emit(CheckAction::Remark(TWIN_NOT_CARRIED));
         }
         match self.observed.take() {

@@ -65,7 +65,7 @@ impl Facts {
             return disabled(hub, reason.as_deref());
         }
         if self.status == Status::Disabled {
-            return disabled(hub, None);
+            return self.diagnose_revocation(hub, sighting);
         }
         let is_connected = sighting == Some(&Sighting::Connected);
         if let Some(rival) = &self.rival
@@ -93,6 +93,8 @@ impl Facts {
                 format!("if that hub is right, run `berth reconcile resolve --adopt {}`", self.operand);
             let next_step = if self.drift.as_ref().is_some_and(Drift::is_adoptable) {
                 &next_step
+            } else if self.drift.as_ref().is_some_and(|drift| drift.class == DriftClass::Pending) {
+                "make it register again, or end its migration and check it again"
             } else {
                 "run `berth doctor`, and compare the scope's links with DPS"
             };
@@ -126,12 +128,38 @@ impl Facts {
         self.diagnose_connection(hub)
     }
 
+    /// Only the mapping is known to be disabled.
+    fn diagnose_revocation(&self, hub: &HubName, sighting: Option<&Sighting>) -> Diagnosis {
+        match sighting {
+            // The identity of a switched device is still at its source.
+            Some(Sighting::Missing) if self.switched_by.is_none() => Diagnosis::new(
+                "DISABLED",
+                format!("the device was revoked, and {hub} has no identity for it"),
+                format!("if it is decommissioned, run `berth device remove {}`", self.operand),
+            ),
+            Some(Sighting::Connected | Sighting::Disconnected) => Diagnosis::new(
+                "DISABLED",
+                format!("its mapping is disabled, but {hub} has an enabled identity for it"),
+                format!(
+                    "if it is revoked, disable that identity too; otherwise run \
+                     `berth device assign --hub {hub} --status assigned {}`",
+                    self.operand
+                ),
+            ),
+            _ => disabled(hub, None),
+        }
+    }
+
     fn diagnose_status(&self) -> Diagnosis {
         if self.is_retired {
-            let next_step = format!("let it register again, or run `berth device remove {}`", self.operand);
+            let next_step = format!(
+                "let it register again, or run `berth device remove {0}`; if it uses a copy of its identity, run \
+                 `berth reconcile resolve --adopt {0}`",
+                self.operand
+            );
             return Diagnosis::new(
                 "RETIRED",
-                "the device is retired: its hub has no identity for it".to_owned(),
+                "the device is retired: it has no identity that Berth has seen it use".to_owned(),
                 next_step,
             );
         }

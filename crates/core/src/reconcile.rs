@@ -7,7 +7,7 @@
 //! the DPS record is newer, or the mapping came from DPS or an import. Any other mismatch is drift.
 //!
 //! If DPS names no hub, the hubs' registries show where the device is. A failed registration leaves such a record
-//! while the device keeps working.
+//! while the device keeps working. Without any record, an identity may be an unused copy; see `judge/copies`.
 
 mod adopt;
 mod conclude;
@@ -25,7 +25,7 @@ pub use enrollment::{
     EnrollmentVerdict, event_after_restore, judge_enrollment, judge_member_enrollment, judge_removed_member,
     judge_retired_in_group,
 };
-pub use judge::judge;
+pub use judge::{judge, judge_connection};
 pub use scopes::{OtherScope, judge_other_scope};
 pub use without_dps::{Presence, expected_move, locate};
 

@@ -59,6 +59,7 @@ kinds! {
     Modules = "MODULES", Problem;
     OpenMigration = "OPEN_MIGRATION", Problem;
     LeftBehind = "LEFT_BEHIND", Problem;
+    DpsDown = "DPS_DOWN", Warning;
     Revoked = "REVOKED", Warning;
     EnrollmentDisabled = "ENROLLMENT_DISABLED", Warning;
     KeepsHub = "KEEPS_HUB", Warning;

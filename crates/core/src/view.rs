@@ -32,7 +32,8 @@ pub const REPLIES_MAX: u64 = 262_144;
 ///   [retired](Mapping::is_retired) devices, and DPS evidence for the confirmed members of a cut-over.
 /// - Level 9: a retired device is [a member](crate::migration::Member::is_retired) of a migration. An operator's `complete`
 ///   abandons a cut-over's failed Traffic Manager step.
-pub const FEATURE_LEVEL: u32 = 9;
+/// - Level 10: [`crate::Command::ClearScope`]. The origin of a retired device says whether [a move has chosen its hub](Mapping::is_retired_elsewhere).
+pub const FEATURE_LEVEL: u32 = 10;
 
 /// Maximum time by which a request ID may be ahead of the leader's clock. Evicting an ID from the far future
 /// would make all current IDs look expired.

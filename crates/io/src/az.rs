@@ -8,6 +8,13 @@ use crate::shell::{operands, option};
 const LOGIN: &str = "--auth-type login";
 pub const LIST_HUBS: &str = "az iot hub list --query '[].properties.hostName'";
 
+/// Follows each command that writes a DPS instance. `az` sends the whole resource, without the fields that it does not know.
+pub const DPS_CAUTION: &str =
+    "if DPS has keys turned off, or links a hub by identity, use the portal: `az` can reset both";
+/// Follows [`copy_configurations`].
+pub const COPY_CAUTION: &str =
+    "it copies all configurations, which then also apply to the target's own devices";
+
 /// Formats a flag with the resource name of a host.
 fn named(flag: &str, host: &str) -> String {
     option(flag, host.split('.').next().unwrap_or(host))
@@ -82,7 +89,7 @@ pub fn set_units(hub: &str) -> String {
 }
 
 pub fn upgrade_tier(hub: &str) -> String {
-    format!("az iot hub update {} --sku S1", named("--name", hub))
+    format!("az iot hub update {} --sku SKU", named("--name", hub))
 }
 
 pub fn allow_keys(hub: &str) -> String {
@@ -101,9 +108,9 @@ pub fn show_key(service: &str, host: &str) -> String {
     )
 }
 
-pub fn grant_dps_rights(dps: &str) -> String {
+pub fn create_dps_policy(dps: &str) -> String {
     let rights = "EnrollmentRead EnrollmentWrite RegistrationStatusRead RegistrationStatusWrite";
-    format!("az iot dps policy update {} --policy-name POLICY --rights {rights}", named("--dps-name", dps))
+    format!("az iot dps policy create {} --policy-name POLICY --rights {rights}", named("--dps-name", dps))
 }
 
 pub fn create_hub_policy(hub: &str) -> String {
@@ -145,12 +152,13 @@ mod tests {
             allow_keys(hub),
             show_token("iothubs.azure.net"),
             show_key("hub", hub),
-            grant_dps_rights(dps),
+            create_dps_policy(dps),
             create_hub_policy(hub),
             assign_role("IoT Hub Data Contributor", "hub", hub),
             LIST_HUBS.to_owned(),
         ];
-        assert_eq!(samples.len(), include_str!("az.rs").matches("\npub ").count());
+        let items = include_str!("az.rs").lines().filter(|line| line.starts_with("pub "));
+        assert_eq!(samples.len(), items.filter(|line| !line.contains("_CAUTION")).count());
         println!("\n{}\n{}", samples.join("\n"), show_key("dps", dps));
     }
 }

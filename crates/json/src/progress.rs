@@ -68,6 +68,9 @@ pub struct Returns {
     pub members: u64,
     /// Members that Azure has confirmed at their source, or that never left it.
     pub returned: u64,
+    /// Members for which lookups return the source. Each counts as returned after its last check in DPS.
+    #[serde(skip)]
+    at_source: u64,
 }
 
 impl Returns {
@@ -75,14 +78,23 @@ impl Returns {
     pub fn of(migration: &v1::Migration) -> Option<Self> {
         let (pending, released) =
             (migration.not_returned?, migration.waves.iter().filter(|wave| wave.released));
+        let at_target: u64 = released.clone().map(|wave| wave_members(wave).1).sum();
         let members = released.map(|wave| wave_members(wave).0).sum::<u64>().max(pending);
-        Some(Self { members, returned: members - pending })
+        Some(Self { members, returned: members - pending, at_source: members.saturating_sub(at_target) })
+    }
+
+    /// Continues a line of progress with the lookups, while they are ahead of the last checks.
+    pub fn describe_lookups(&self) -> String {
+        if self.at_source <= self.returned {
+            return String::new();
+        }
+        format!("; {} {} back at the source", self.at_source, pluralize("lookup", self.at_source))
     }
 }
 
 impl std::fmt::Display for Returns {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} of {} returned", self.returned, self.members)
+        write!(f, "{} of {} returned{}", self.returned, self.members, self.describe_lookups())
     }
 }
 

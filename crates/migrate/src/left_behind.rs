@@ -1,22 +1,42 @@
-//! Counts the devices that DPS has on an evacuated hub or sends there, and that no migration moves.
+//! Counts the devices that DPS has on an emptied hub or sends there, and that no migration moves.
 
-use berth_core::migration::{Migration, Nudge, Population, Selector, Target};
+use berth_core::migration::{Migration, Mode, Nudge, Population, Selector, Target};
 use berth_core::reconcile::DriftClass;
 use berth_core::risk::{Affected, Risk, RiskKind};
 use berth_core::{Hub, HubName, HubNo, Mapping};
 use berth_io::shell;
-use berth_reconcile::{Term, awaits_search, evacuated_hubs, fold_devices};
+use berth_reconcile::{Leader, Term, closed_sources, fold_devices, hubs_to_search};
 use berth_store::machine::Snapshot;
 
-/// Returns the findings about an evacuation. Any other migration has none.
-pub async fn left_behind(term: &Term, snapshot: &Snapshot, migration: &Migration) -> Vec<Risk> {
-    let hubs = evacuated_hubs(snapshot.topology(), migration);
-    let mut mapped = mapped_to(snapshot, &hubs).await;
-    mapped.advice = repeat_command(migration, &hubs).map(|command| format!("the source has devices that Berth did not know when the evacuation began; move them with `{command}`"));
-    let groups =
-        [mapped, drifted_to(term, snapshot, &hubs)].into_iter().filter(|affected| affected.devices > 0);
-    let mut findings = Vec::from_iter(groups.map(|affected| affected.into_risk(RiskKind::LeftBehind)));
-    if awaits_search(term, snapshot.topology(), migration) {
+/// Returns the findings about a move that empties a closed hub. Any other migration has none.
+pub async fn left_behind(leader: &Leader, snapshot: &Snapshot, migration: &Migration) -> Vec<Risk> {
+    let term = &leader.term;
+    let hubs = closed_sources(snapshot.topology(), migration);
+    let mut groups = Vec::new();
+    let mut used = hubs.clone();
+    used.retain(|hub| snapshot.hub_seats(hub.no).devices > snapshot.migrations().members_at_source(hub.no));
+    let (mut mapped, has_live) = mapped_to(snapshot, &used).await;
+    // A list that leaves live devices was not meant to empty its source, unless the search has added them.
+    let is_partial = migration.spec.population == Population::Listed && has_live;
+    if !is_partial || term.swept.lock().searched_moves.contains(&migration.head.no) {
+        let has_returned =
+            used.iter().all(|hub| leader.health.has_returned(snapshot.topology(), hub, migration));
+        // Only an evacuation can select a hub that still has members of another move.
+        let has_members = used.iter().any(|hub| snapshot.migrations().members_at_source(hub.no) > 0);
+        let when =
+            if has_members && !migration.spec.is_evacuation() { "once the members have left, " } else { "" };
+        mapped.advice = repeat_command(migration, &used, has_returned).map(|command| {
+            format!("the source has further devices, which may still be in their boxes; {when}move them with `{command}`")
+        });
+        groups.push(mapped);
+    }
+    if migration.spec.is_evacuation() {
+        groups.push(drifted_to(term, snapshot, &hubs));
+    }
+    groups.retain(|affected| affected.devices > 0);
+    let mut findings =
+        Vec::from_iter(groups.into_iter().map(|affected| affected.into_risk(RiskKind::LeftBehind)));
+    if !hubs_to_search(term, snapshot, migration).is_empty() {
         let text = format!(
             "Berth is still listing DPS for devices of the source that it did not know; see `berth migrate status {}`",
             migration.head.no
@@ -26,7 +46,8 @@ pub async fn left_behind(term: &Term, snapshot: &Snapshot, migration: &Migration
     findings
 }
 
-fn repeat_command(migration: &Migration, hubs: &[&Hub]) -> Option<String> {
+/// `has_returned` is true if a lost source works again. A second evacuation as lost would then lose twins.
+fn repeat_command(migration: &Migration, hubs: &[&Hub], has_returned: bool) -> Option<String> {
     let spec = &migration.spec;
     let source = match &spec.population {
         Population::Selected(Selector { hub: None, stamp: Some(stamp), .. }) => format!("stamp:{stamp}"),
@@ -36,8 +57,15 @@ fn repeat_command(migration: &Migration, hubs: &[&Hub]) -> Option<String> {
         Target::Hub(name) => name.to_string(),
         Target::Stamp(name) => format!("stamp:{name}"),
     };
-    let mut words = vec![format!("berth evacuate {source} --to {target} --reason left-behind")];
-    words.extend(spec.is_source_lost.then(|| "--source-lost".to_owned()));
+    let mut words = Vec::new();
+    if spec.is_evacuation() {
+        words.push(format!("berth evacuate {source} --to {target} --reason left-behind"));
+        words.extend((spec.is_source_lost && !has_returned).then(|| "--source-lost".to_owned()));
+    } else {
+        words.push(format!("berth migrate run --from {source} --to {target}"));
+        words.extend((spec.mode == Mode::CutOver).then(|| "--cut-over".to_owned()));
+        words.extend(spec.is_automatic.then(|| "--automatic".to_owned()));
+    }
     words.extend(repeated_flags(migration));
     Some(words.join(" "))
 }
@@ -52,18 +80,21 @@ pub(crate) fn repeated_flags(migration: &Migration) -> impl Iterator<Item = Stri
     migration.spec.overcommits.then(|| "--overcommit".to_owned()).into_iter().chain(nudge)
 }
 
-async fn mapped_to(snapshot: &Snapshot, hubs: &[&Hub]) -> Affected {
-    let numbers =
-        Vec::from_iter(hubs.iter().map(|hub| hub.no).filter(|no| snapshot.hub_seats(*no).devices > 0));
-    if numbers.is_empty() {
-        return Affected::default();
+/// Returns the devices of `hubs` that are in no migration, and whether any of them is not retired.
+async fn mapped_to(snapshot: &Snapshot, hubs: &[&Hub]) -> (Affected, bool) {
+    if hubs.is_empty() {
+        return Default::default();
     }
-    let count = |(numbers, affected): &mut (Vec<HubNo>, Affected), device: &str, mapping: &Mapping| {
+    let count = |(numbers, (affected, has_live)): &mut (Vec<HubNo>, (Affected, bool)),
+                 device: &str,
+                 mapping: &Mapping| {
         if mapping.hub.is_some_and(|hub| numbers.contains(&hub)) && mapping.member.is_none() {
             affected.add(device);
+            *has_live |= !mapping.is_retired();
         }
     };
-    fold_devices(snapshot, (numbers, Affected::default()), count).await.unwrap_or_default().1
+    let numbers = hubs.iter().map(|hub| hub.no).collect();
+    fold_devices(snapshot, (numbers, Default::default()), count).await.unwrap_or_default().1
 }
 
 /// Returns the devices that the drift list has on one of `hubs`, and that an evacuation of them omits.

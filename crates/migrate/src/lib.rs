@@ -29,7 +29,7 @@
 //! | `nudge` | Asks a device to register again. A disconnect leaves a marker in the identity, so any leader can release it. |
 //! | `lookout` | Finds the members and stragglers that have moved without an instruction |
 //! | `without_dps` | Follows the members that the operator moves without DPS |
-//! | `left_behind`, `latecomers` | Count the devices that an evacuation or a tenant's move has omitted |
+//! | `left_behind`, `latecomers` | Count the devices that the move of a hub or a tenant has omitted |
 //! | `stragglers` | Check the devices that have left a migration, or are not at their mapped hub |
 //! | `split_groups` | Finds the groups that will undo a move or a balance |
 //! | `survey` | Finds the risks of a planned move |

@@ -20,13 +20,13 @@ use crate::arm::ArmClient;
 use crate::driver::Driver;
 use crate::latecomers::latecomers;
 use crate::left_behind::left_behind;
-use crate::member::hubs::awaited_hubs;
+use crate::member::hubs::{awaited_hubs, returned_source};
 use crate::moves::Moves;
 use crate::status::idle_rollback::ROLLBACK_IDLE_AFTER;
 use crate::stragglers::{StragglerChecks, devices_elsewhere};
 use crate::survey::survey_move;
 use crate::traffic::TrafficSwitcher;
-use crate::without_dps::follow_members;
+use crate::without_dps::{follow_members, still_at_target};
 use crate::worker::move_members;
 use crate::{pointing, split_groups};
 
@@ -117,7 +117,9 @@ impl Migrator {
     /// Returns what the leader has found out about a migration, beyond its members' reasons.
     pub async fn findings(&self, snapshot: &Snapshot, migration: &Migration) -> Vec<Risk> {
         let Some(moves) = self.moves() else { return Vec::new() };
-        let mut findings = left_behind(&moves.leader.term, snapshot, migration).await;
+        let mut findings = Vec::from_iter(returned_source(&moves.leader, snapshot.topology(), migration));
+        findings.extend(left_behind(&moves.leader, snapshot, migration).await);
+        findings.extend(still_at_target(&moves.leader.term, snapshot, migration));
         findings.extend(latecomers(snapshot, migration, self.reconciler.clock.now_ms()).await);
         findings.extend(pointing::reminder(snapshot.topology(), migration));
         findings.extend(split_groups::of_retired_members(&moves.leader.term, &moves.groups, migration).await);

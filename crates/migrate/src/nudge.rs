@@ -7,7 +7,7 @@ pub mod schedule;
 
 use std::sync::Arc;
 
-use berth_core::member_check::Hindrance;
+use berth_core::member_check::{DEVICE_OFFLINE, Hindrance};
 use berth_core::migration::{Migration, Nudge};
 use berth_core::{DeviceId, Epoch, HubNo, hindrances};
 use berth_reconcile::{EpochCache, FailureCause, HubHealth, NudgeCall, Term};
@@ -25,7 +25,7 @@ const HISTORY_TTL_MS: u64 = 30 * 86_400_000;
 const REGISTERS_WITHIN_MS: u64 = 10_000;
 
 hindrances! {
-    NUDGE_UNDELIVERED = "the last nudge failed: the device is offline or rejected it";
+    NUDGE_UNDELIVERED = "the last nudge failed: the device rejected it, or the hub lacks the device";
     NUDGE_UNANSWERED = "the last nudge failed: the hub or the device did not answer";
     NUDGE_REFUSED = "the last nudge failed: the hub refused it";
     NUDGE_UNAUTHORIZED = "the last nudge failed: the hub credential is missing or lacks ServiceConnect; check azure.hub_credentials";
@@ -181,6 +181,7 @@ impl Nudges {
         // Released log filters name this target.
         tracing::debug!(target: "berth_reconcile::enroll::nudge", %device, hub = %hub.name, error = error.problem, "nudge failed");
         let reason = match error.cause {
+            FailureCause::DeviceOffline => return Some(Err(DEVICE_OFFLINE)),
             FailureCause::Undelivered => NUDGE_UNDELIVERED,
             FailureCause::Unavailable => NUDGE_UNANSWERED,
             FailureCause::NoHubAccess => NUDGE_UNAUTHORIZED,

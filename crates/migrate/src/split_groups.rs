@@ -58,7 +58,7 @@ fn warning(
 ) -> Option<Risk> {
     let topology = snapshot.topology();
     let mut affected = Affected::default();
-    let mut if_scrapped = "";
+    let mut if_unlisted = "";
     // DPS has no record of a boxed device. It counts for a scope's only group, unless most devices are enrolled individually.
     let size: u64 = census
         .iter()
@@ -81,7 +81,7 @@ fn warning(
             affected.examples.push(example.clone());
             affected.origins.insert(hub.name.clone());
             if class.group.is_none() {
-                if_scrapped = "; some have no record in DPS, so remove those that are scrapped with `berth device remove`";
+                if_unlisted = "; the last listing of DPS lacks some, which may be new, so run `berth reconcile sweep` first; then remove any that you have decommissioned with `berth device remove`";
             }
         }
     }
@@ -100,7 +100,7 @@ fn warning(
         "move them with `berth migrate run ID --to HUB`"
     };
     affected.advice = Some(format!(
-        "the enrollment group `{}` of scope {} excludes {}, so its devices there go to {} when they next register; {advice}{if_scrapped}",
+        "the enrollment group `{}` of scope {} excludes {}, so its devices there go to {} when they next register; {advice}{if_unlisted}",
         group.name,
         scope.name,
         Vec::from_iter(affected.origins.iter().map(HubName::as_str)).join(" and "),

@@ -220,6 +220,7 @@ impl TrafficSwitcher {
             AuthorityError::InvalidResponse(_)
             | AuthorityError::NoAccess(_)
             | AuthorityError::HubRefused(..)
+            | AuthorityError::DeviceOffline
             | AuthorityError::Undelivered(_) => {
                 return self.fail(switch, state, cause.to_string()).await;
             }

@@ -1,4 +1,4 @@
-//! Follows the members of a handover that do not use DPS. The operator gives each of them its new host name.
+//! Follows the members of a handover or a rollback that do not use DPS. The operator gives each of them its new host name.
 //!
 //! One query covers 100 members, and a connection at the other hub makes the leader read both hubs. A query can lag,
 //! and shows neither a sleeping device nor its old identity. The members are therefore also read in turn.
@@ -10,9 +10,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::migration::{Migration, Mode, Phase};
-use berth_core::reconcile::{VerifyTrigger, expected_move};
+use berth_core::reconcile::{DriftSide, VerifyTrigger, expected_move};
+use berth_core::risk::{Affected, Risk, RiskKind};
 use berth_core::{Backoff, ChunkNo, DeviceId, HubNo, Mapping, MigrationNo};
-use berth_reconcile::{DriftAspect, Finding, Leader, feature_level, has_dps};
+use berth_reconcile::{DriftAspect, Finding, Leader, Term, feature_level, has_dps};
+use berth_store::machine::Snapshot;
 use tokio::task::JoinSet;
 
 use crate::member::signs::{HubAnswer, HubRow, QUERY_DEVICES_MAX, query_rows};
@@ -27,7 +29,7 @@ const IDLE_TURNS_MAX: usize = 5;
 /// Attempts to get the budget for one query.
 const QUERY_ATTEMPTS_MAX: usize = 4;
 
-/// Runs one task for each phase of each such handover. Never returns.
+/// Runs one task for each phase of each such migration. Never returns.
 pub async fn follow_members(leader: Arc<Leader>) {
     let mut tasks = JoinSet::new();
     let mut running = BTreeSet::new();
@@ -44,6 +46,7 @@ pub async fn follow_members(leader: Arc<Leader>) {
                     phase: head.phase,
                     next_turn: (0, 0),
                     idle_turns: 0,
+                    chunks_with_dps: BTreeSet::new(),
                 };
                 tasks.spawn(watcher.run());
             }
@@ -54,10 +57,37 @@ pub async fn follow_members(leader: Arc<Leader>) {
 
 fn is_watched(migration: &Migration, now_ms: u64) -> bool {
     let head = &migration.head;
-    migration.spec.mode == Mode::Handover
-        && head.without_lever > 0
+    let may_have_members = match migration.spec.mode {
+        Mode::Handover => head.without_lever > 0,
+        // A cut-over does not count such members.
+        Mode::CutOver => head.phase.is_undone(),
+    };
+    may_have_members
         && (head.released > 0 || head.phase == Phase::RollingBack)
         && migration.is_recent(now_ms, WATCHED_FOR_MS)
+}
+
+/// Names the devices without DPS that a rollback has mapped to its source, and that still use its target.
+pub fn still_at_target(term: &Term, snapshot: &Snapshot, migration: &Migration) -> Option<Risk> {
+    if !matches!(migration.head.phase, Phase::RollingBack | Phase::RolledBack) {
+        return None;
+    }
+    let number = |side: &DriftSide| Some(snapshot.topology().hub_named(side.hub.as_ref()?)?.no);
+    let pairs = BTreeSet::from_iter(migration.hub_pairs());
+    let listed = term.drifts.recorded_devices(|_, drift| {
+        drift.is_elsewhere()
+            && number(&drift.ours).zip(number(&drift.theirs)).is_some_and(|pair| pairs.contains(&pair))
+    });
+    let mut affected = Affected::default();
+    for device in listed {
+        if matches!(snapshot.device(&device), Ok(Some(mapping)) if !has_dps(snapshot, &device, &mapping)) {
+            affected.add(device.as_str());
+        }
+    }
+    let advice = "lookups name the source, but devices without DPS are still at the target; give them the source's host \
+        name, and see `berth reconcile drift --class wrong-hub`";
+    affected.advice = Some(advice.to_owned());
+    (affected.devices > 0).then(|| affected.into_risk(RiskKind::LeftBehind))
 }
 
 struct Watcher {
@@ -68,6 +98,8 @@ struct Watcher {
     next_turn: (u32, usize),
     /// The turns of this pass that have found no move.
     idle_turns: usize,
+    /// The chunks whose members all use DPS. Later passes skip them.
+    chunks_with_dps: BTreeSet<u32>,
 }
 
 struct Watched {
@@ -86,6 +118,9 @@ impl Watcher {
         let mut intervals = PASS_INTERVALS;
         while let Some(chunks) = self.count_chunks() {
             for chunk in 0..chunks {
+                if self.chunks_with_dps.contains(&chunk) {
+                    continue;
+                }
                 let devices = self.devices_of(chunk).unwrap_or_default();
                 for of_hub in devices.chunk_by(|a, b| a.other_hub == b.other_hub) {
                     if self.check(of_hub).await {
@@ -116,17 +151,20 @@ impl Watcher {
     }
 
     /// Returns the devices of a chunk that may change hubs, ordered by their other hub. `worker` logs a damaged chunk.
-    fn devices_of(&self, no: u32) -> Option<Vec<Watched>> {
+    fn devices_of(&mut self, no: u32) -> Option<Vec<Watched>> {
         self.count_chunks()?;
         let term = &self.leader.term;
         let snapshot = term.directory.newest();
         let chunk = snapshot.chunk(self.no, ChunkNo(no)).ok()??;
         let mut devices = Vec::new();
+        self.chunks_with_dps.insert(no);
         for (position, (device, _)) in chunk.members.into_iter().enumerate() {
             let Ok(Some(mapping)) = snapshot.device(&device) else { continue };
-            if has_dps(&snapshot, &device, &mapping)
-                || mapping.member.is_some_and(|member| member.migration != self.no)
-            {
+            if has_dps(&snapshot, &device, &mapping) {
+                continue;
+            }
+            self.chunks_with_dps.remove(&no);
+            if mapping.member.is_some_and(|member| member.migration != self.no) {
                 continue;
             }
             let expected = expected_move(snapshot.migrations(), &mapping, feature_level(&snapshot));

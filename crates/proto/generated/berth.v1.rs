@@ -5580,7 +5580,7 @@ pub struct DriftRecord {
     /// Scope of the DPS instance that was queried, or empty.
     #[prost(string, tag = "6")]
     pub scope: ::prost::alloc::string::String,
-    /// Applicable resolutions.
+    /// Applicable resolutions. ADOPT is omitted if only an operator who knows the device can decide, as for an unconnected copy.
     #[prost(enumeration = "DriftResolution", repeated, tag = "7")]
     pub resolutions: ::prost::alloc::vec::Vec<i32>,
     /// True if `theirs` is a second identity, and not the device's registration.

@@ -72,7 +72,7 @@ impl AzureAccess {
 /// The calls of one term. They all fail once that term has ended.
 pub struct Azure {
     pub markers: Markers,
-    pub(crate) dps_failures: DpsFailures,
+    pub dps_failures: DpsFailures,
     node: Arc<NodeContext>,
     access: Arc<AzureAccess>,
     term_number: u64,

@@ -22,7 +22,9 @@ pub fn has_dps(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> boo
 /// Returns the reason why DPS cannot be queried about a device, if any.
 pub fn missing_dps_reason(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> Option<Hindrance> {
     let reason = dps_address(snapshot, device, mapping).err()?;
-    Some(Hindrance::new("NO_DPS", reason).because("give the device its destination's host name yourself"))
+    let advice = "give the device its destination's host name yourself; if it sleeps, uses HTTPS or runs IoT Edge, also \
+        disable its old identity without a reason; Berth sees the move only with hub credentials, so without them use --cut-over";
+    Some(Hindrance::new("NO_DPS", reason).because(advice))
 }
 
 /// Returns the scope and the stored registration ID under which DPS knows a device.

@@ -163,7 +163,9 @@ fn refresh_entry(list: &mut DriftList, snapshot: &Snapshot, key: &DriftKey) -> O
         DriftAspect::OtherScope => entry.scope != mapping.scope,
         // The proof holds for one mapped hub, and only while no migration sends the device to the other identity.
         DriftAspect::StrayIdentity(stray) => {
-            hub == mapping.hub && snapshot.migrations().hub_to_register_at(mapping) != Some(stray)
+            let is_unused =
+                mapping.is_retired() || snapshot.migrations().hub_to_register_at(mapping) != Some(stray);
+            hub == mapping.hub && is_unused
         }
     };
     if holds && (hub, status) != (mapping.hub, mapping.status) {

@@ -21,6 +21,8 @@ use crate::outcome::{FailureCause, QueryError, QueryResult};
 use crate::term::Term;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval while Berth deletes the records that name a hub.
+const LOST_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// Time limit for a probe. A slow hub must not count as down.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -37,6 +39,8 @@ struct ProbedHub {
     failures: u32,
     /// The monotonic time at which the next probe is due.
     due: Duration,
+    /// The monotonic time at which the last completed probe began.
+    began_at: Duration,
     /// A running probe holds this lock.
     probing: Arc<Mutex<()>>,
 }
@@ -61,6 +65,27 @@ impl HubHealth {
     pub fn is_lost(&self, snapshot: &Snapshot, hub: &Hub, migration: Option<&Migration>) -> bool {
         snapshot.migrations().is_declared_lost(snapshot.topology(), hub, migration)
             && self.responds(hub.no) != Some(true)
+    }
+
+    /// See [`berth_core::member_check::KnownHub::has_returned`].
+    pub fn has_returned(&self, topology: &Topology, hub: &Hub, migration: &Migration) -> bool {
+        let was_unreadable =
+            migration.head.unreadable_hubs.as_ref().is_some_and(|hubs| hubs.contains(&hub.no));
+        migration.spec.declares_lost(topology, hub) && was_unreadable && self.is_readable(hub.no)
+    }
+
+    /// Waits until a probe of a lost hub has begun after `since`. Also starts further probes, without waiting for them.
+    pub async fn probe_lost(&self, hub: &Hub, since: Duration) {
+        let began_at = || self.hubs.lock().entry(hub.no).or_default().began_at;
+        // The first wait may join an earlier probe.
+        for _ in 0..2 {
+            if began_at() <= since {
+                self.probe(hub).await;
+            }
+        }
+        if self.term.clock.monotonic() > began_at() + LOST_PROBE_INTERVAL {
+            self.start_probe(hub);
+        }
     }
 
     fn responds(&self, no: HubNo) -> Option<bool> {
@@ -117,6 +142,7 @@ impl HubHealth {
         if !self.term.is_current() {
             return;
         }
+        let began_at = self.term.clock.monotonic();
         let probe = match self.term.clock.timeout(PROBE_TIMEOUT, self.term.azure.probe(hub)).await {
             Ok(probe) => probe.unwrap_or_default(),
             Err(_) => HubProbe::SILENT,
@@ -124,6 +150,7 @@ impl HubHealth {
         let mut hubs = self.hubs.lock();
         let probed = hubs.entry(hub.no).or_default();
         probed.last = probe;
+        probed.began_at = began_at;
         let has_failed = probe.responds == Some(false) || probe.is_out_of_messages;
         probed.failures = if has_failed { probed.failures.saturating_add(1) } else { 0 };
         probed.due = self.term.clock.monotonic() + PROBE_INTERVAL;

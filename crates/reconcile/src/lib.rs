@@ -27,7 +27,7 @@
 //! | `verify` | Compares one device with Azure and repairs its mapping |
 //! | `enrollments` | Points enrollments at hubs |
 //! | `leader` | Builds the parts above for one term |
-//! | `sweep` | Compares all devices: daily, when a hub's count changes, and after an evacuation |
+//! | `sweep` | Compares all devices: daily, when a hub's count changes, and when a move empties a hub |
 //! | `reconciler` | The entry point, a follower's answers, and the background tasks |
 //! | `doctor` | Tests the credentials of all nodes, within the leader's budgets. Checks the targets of a plan. |
 //! | [`hook`] | Tells DPS the hub of a registering device |
@@ -120,7 +120,7 @@ pub use sightings::Sightings;
 pub use sweep::compare::PLACEMENT_TTL_MS;
 pub use sweep::plan::plan_sweep;
 pub use sweep::report::{SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState};
-pub use sweep::stranded::{awaits_search, evacuated_hubs};
+pub use sweep::stranded::{closed_sources, hubs_to_search};
 pub use term::Term;
 pub use verify::Verifier;
 pub use verify::priority::report_rank;

@@ -120,8 +120,9 @@ pub enum FailureCause {
     Unavailable,
     /// Azure rejected the request or returned an invalid response. A retry may fail in the same way.
     InvalidResponse,
-    /// The device is offline or rejected a direct method.
+    /// The device is missing, or rejected a direct method.
     Undelivered,
+    DeviceOffline,
     /// The DPS credential is missing or was rejected.
     NoDpsAccess,
     /// The hub credential, which is optional, is missing or was rejected.
@@ -129,9 +130,15 @@ pub enum FailureCause {
     /// A hub has answered 403. The credential may be fine.
     HubRefused(HubRefusal),
     /// Azure has throttled Berth. `scope` is set if the call was not sent because its DPS is in back-off.
-    Throttled { scope: Option<ScopeNo> },
+    Throttled {
+        scope: Option<ScopeNo>,
+    },
     /// The budget of the scope or hub `service` is spent. `scope` is set if that blocks all calls to a DPS instance.
-    BudgetSpent { service: String, per_minute: u64, scope: Option<ScopeNo> },
+    BudgetSpent {
+        service: String,
+        per_minute: u64,
+        scope: Option<ScopeNo>,
+    },
     /// Too many calls are waiting.
     Overloaded,
     /// The operation is impossible for this device.

@@ -14,7 +14,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use berth_consensus::fence::Fence;
-use berth_core::{DeviceId, Epoch};
+use berth_core::{DeviceId, Epoch, Hub};
 use berth_proto::error::ApiError;
 use berth_proto::internal::BackOffs;
 use futures_util::future::BoxFuture;
@@ -114,6 +114,11 @@ impl Reconciler {
     /// Returns parts that know only the directory, and whose calls to Azure all fail.
     pub fn without_term(&self) -> Arc<Leader> {
         Leader::new(&self.node, Azure::new(&self.access, NO_TERM))
+    }
+
+    /// Returns true if this node's configuration names a credential for the hub.
+    pub fn has_credential(&self, hub: &Hub) -> bool {
+        self.latest.lock().term.azure.has_credential(hub)
     }
 
     /// Runs `task` during each term in which this node is the leader. Never returns.

@@ -14,8 +14,8 @@ pub struct Swept {
     pub ended_ms: Option<u64>,
     /// The changes that the last counts of the hubs suggest.
     pub suggested_changes: u64,
-    /// The evacuations for which a sweep has listed all scopes.
-    pub evacuations: BTreeSet<MigrationNo>,
+    /// The moves for whose emptied hubs a sweep has listed all scopes.
+    pub searched_moves: BTreeSet<MigrationNo>,
     /// Each hub's listed identities, less its assigned and disabled mappings.
     pub(crate) baselines: BTreeMap<HubNo, i64>,
     /// The length of each scope's last listing.

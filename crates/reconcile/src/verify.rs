@@ -1,6 +1,7 @@
 //! Compares single devices with Azure, and repairs their mappings or lists their drift.
 
 mod absence;
+mod copies;
 pub mod device;
 mod flights;
 mod hub_search;

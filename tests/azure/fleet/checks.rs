@@ -39,7 +39,7 @@ pub enum Invariant {
     MarkersAreReleased,
     /// "Also on HUB" names neither a device's only identity nor the one in use.
     SecondIdentitiesAreSpare,
-    /// The mapping of a device without DPS follows no copy that the device has never used.
+    /// Without a record in DPS, a mapping follows no copy that its device does not use.
     CopiesMoveNothing,
     /// A twin value is lost only after a warning about twins.
     TwinsSurvive,

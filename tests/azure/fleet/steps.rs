@@ -133,7 +133,7 @@ impl Fleet {
                 self.register(index).await.then_some(())
             }
             Kind::EnrollLate | Kind::ChangeScope => self.enroll_anew(step).await,
-            Kind::CopyIdentity => self.copy_pump(step).await,
+            Kind::CopyIdentity => self.fill_standby(hub).await.or(self.copy_pump(step).await),
             Kind::Call => {
                 self.log(format!("an app calls {id}"));
                 for device in self.pump.into_iter().chain([self.devices[step.device]]) {
@@ -297,6 +297,8 @@ impl Fleet {
     /// Deletes a device's identity, and sometimes its records in DPS.
     async fn retire(&mut self, mut step: Step) -> Option<()> {
         let retired = self.devices[step.device];
+        // Few cases would have both steps otherwise.
+        self.fill_standby(HUBS[step.hub]).await;
         self.bed.hubs[retired.hub?]
             .attempts(1)
             .delete_identity(&device(retired.id), &IfMatch::Any)

@@ -46,6 +46,8 @@ pub struct Fleet {
     pub pump: Option<Device>,
     /// The hubs that it has used.
     pub pump_hubs: BTreeSet<&'static str>,
+    /// The last mapping of each device that has neither its identity nor a record.
+    pub absent_mappings: [Option<berth_core::Mapping>; DEVICES],
     pub hubs_down: BTreeSet<&'static str>,
     pub hub_returned_at: Time,
     pub may_dps_fail: bool,
@@ -153,6 +155,7 @@ impl Fleet {
             gateway: None,
             undoable: None,
             pump: None,
+            absent_mappings: Default::default(),
             pump_hubs: BTreeSet::new(),
             judged: BTreeSet::new(),
             astray_in: BTreeSet::new(),
@@ -306,6 +309,7 @@ impl Fleet {
             return false;
         }
         self.check_outcomes().await;
+        self.absent_mappings[index] = None;
         let mapping = self.stored(before).await;
         if before.hub.is_none_or(|hub| self.identity(before.id, hub).is_none()) {
             self.devices[index].returned_at = self.bed.clock.now();
@@ -441,6 +445,7 @@ impl Fleet {
     /// Runs a command. Returns its output, or `None` if it was refused.
     pub async fn berth(&mut self, line: &str) -> Option<String> {
         self.note_revocations().await;
+        self.excuse_copies(line);
         let mut forgotten = Vec::new();
         if let Some(name) = line.strip_prefix("migrate forget ") {
             forgotten =
@@ -531,6 +536,7 @@ impl Fleet {
         }
         self.connect_all().await;
         self.check_pump();
+        self.check_copies();
         self.note_right_lookups().await;
     }
 

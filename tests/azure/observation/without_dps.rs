@@ -240,3 +240,37 @@ async fn offline_report_finds_a_member_at_its_target() {
         berth_tests::process::eventually(|| async { (bed.mapping(PUMP).await.hub == B).then_some(()) });
     assert!(arrival.await.is_some());
 }
+
+#[tokio::test]
+async fn adopted_revocation_stays_although_a_copy_is_enabled() {
+    let bed = with_copy().await;
+    disable(&bed, A).await;
+    assert!(drift_after_sweep(&bed).await.contains(&DriftClass::Disabled));
+    bed.berth(&format!("reconcile resolve {PUMP} --adopt")).await;
+    let mapping = bed.mapping(PUMP).await;
+    assert_eq!((mapping.hub.as_str(), mapping.status()), (A, v1::MappingStatus::Disabled));
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn rollback_of_a_cut_over_lists_a_member_at_the_target() {
+    let bed = with_copy().await;
+    bed.berth(&format!("migrate create {PUMP} --to {B} --cut-over --automatic")).await;
+    bed.await_status("switched in lookups only").await;
+    reconfigure(&bed, A, B).await;
+    assert!(bed.berth("migrate rollback 1 --follow").await.contains("1 member without DPS"));
+    bed.reach(MigrationPhase::RolledBack).await;
+    bed.await_status("still at the target").await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn plan_says_that_a_handover_needs_hub_credentials() {
+    let bed = with_copy().await;
+    let plan = format!("migrate plan {PUMP} --to {B}");
+    assert!(!bed.try_berth(&plan).await.1.contains("never finish"));
+    let bed = bed.without_hub_credentials().await;
+    let (_, text) = bed.try_berth(&plan).await;
+    assert!(text.contains("never finish") && !text.contains("--nudge"), "{text}");
+    bed.stop().await;
+}

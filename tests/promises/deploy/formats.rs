@@ -115,6 +115,11 @@ async fn format_9_opens_with_all_its_data() {
     compare_with_history("9").await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn format_10_opens_with_all_its_data() {
+    compare_with_history("10").await;
+}
+
 /// No listing counts retired members.
 #[tokio::test(flavor = "multi_thread")]
 async fn format_9_keeps_its_retired_members() {

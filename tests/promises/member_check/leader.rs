@@ -196,7 +196,7 @@ impl Simulation {
         let known_hub = |no| {
             let name = self.cluster.hub_name(no);
             let health = if self.hubs_down.contains(name) { Health::Unresponsive } else { Health::Up };
-            (no, KnownHub { name: name.parse().unwrap(), health, is_lost: false })
+            (no, KnownHub { name: name.parse().unwrap(), health, is_lost: false, has_returned: false })
         };
         let known = LeaderKnowledge {
             lag_left: Duration::ZERO,

@@ -207,6 +207,8 @@ fn command() -> impl Strategy<Value = Command> {
             Command::Learn(berth_core::Learn { scope: "0ne00000001".parse().unwrap(), devices, overrides })
         }),
         remove,
+        (device(), precondition())
+            .prop_map(|(device, precondition)| Command::ClearScope(Remove { device, precondition })),
         vec(
             (device(), precondition()).prop_map(|(device, precondition)| Remove { device, precondition }),
             0..30

@@ -20,6 +20,7 @@ VALUES = {
     "HUB_NAME": "prod-1",
     "ID": "d-000000",
     "UNITS": "2",
+    "SKU": "S1",
 }
 # What the manual's shell variables get from Azure.
 GUID = "00000000-0000-0000-0000-000000000000"

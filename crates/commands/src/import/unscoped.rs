@@ -83,7 +83,7 @@ impl UnscopedRows {
         Some(format!(
             "the import creates {bound}{devices} without a scope on hubs that are linked to DPS; afterwards, \
              `berth reconcile sweep{flag}` gives each enrolled device its scope; first disable the enrollment of any \
-             device that does not use DPS, because a scope cannot be removed"
+             device that does not use DPS, or it gets that scope too"
         ))
     }
 }

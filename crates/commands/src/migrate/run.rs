@@ -102,6 +102,9 @@ impl Run {
         let problem = match plan.obstacles.first() {
             Some(obstacle) => obstacle,
             None if self.accept_no_lever || spec.automatic || !plan::lacks_lever(plan) => return Ok(()),
+            None if spec.mode() == v1::MigrationMode::Handover => {
+                "Berth cannot update DPS for some devices; check their scope, or add --accept-no-lever; if Berth has no hub credentials, use --cut-over"
+            }
             None => "Berth cannot update DPS for some devices; check their scope, or add --accept-no-lever",
         };
         Err(Failure::refused(format!("no migration was created: {problem}")))

@@ -185,7 +185,7 @@ fn has_stopped(migration: &v1::Migration) -> bool {
 /// Returns the label, count and total (if known) that measure progress in the current phase.
 fn phase_progress(migration: &v1::Migration) -> (&'static str, u64, Option<u64>) {
     use v1::MigrationPhase as Phase;
-    if let Some(Returns { members, returned }) = Returns::of(migration) {
+    if let Some(Returns { members, returned, .. }) = Returns::of(migration) {
         return ("returned", returned, Some(members));
     }
     let outcomes = migration.outcomes.unwrap_or_default();
@@ -319,6 +319,7 @@ impl WatchView {
 
 fn line(migration: &v1::Migration, meter: &ProgressMeter) -> String {
     let mut line = format!("{}: {}", words(present::migration_phase(migration.phase)), meter.describe());
+    line.extend(Returns::of(migration).map(|returns| returns.describe_lookups()));
     let waves: Vec<String> = migration
         .waves
         .iter()

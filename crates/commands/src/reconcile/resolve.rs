@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use berth_client::{ApiError, Client, Error, v1};
 use berth_core::counted;
+use berth_io::shell;
 use berth_json::reconcile::{Resolved, describe_end};
 use clap::{ArgGroup, Args};
 
@@ -83,7 +84,10 @@ pub(super) async fn run(common: &GlobalArgs, args: ResolveArgs, screen: &mut Scr
         screen.print_result(&describe(id, &response), &document)?;
         return Ok(EXIT_DONE);
     }
-    let devices = select(&client, args.class, args.migration).await?;
+    let drifts = list_all(&client).await?;
+    let devices = select(&client, &drifts, args.class, args.migration).await?;
+    let offers = drifts.iter().filter(|drift| drift.resolutions().any(|offer| offer == resolution));
+    let offered = BTreeSet::from_iter(offers.map(|drift| &drift.device_id));
     if devices.is_empty() {
         screen.print_note(
             "No such drift is recorded. `berth reconcile sweep` compares all devices with Azure.",
@@ -98,7 +102,15 @@ pub(super) async fn run(common: &GlobalArgs, args: ResolveArgs, screen: &mut Scr
     }
     let mut resolved = Vec::new();
     for id in &devices {
-        match resolve_within_budget(&client, request(id)).await {
+        // The leader adopts such a device on the operator's word alone.
+        let needs_id = resolution == v1::DriftResolution::Adopt && !offered.contains(id);
+        let request = v1::ResolveDriftRequest { validate_only: dry_run || needs_id, ..request(id) };
+        match resolve_within_budget(&client, request).await {
+            Ok(_) if needs_id => screen.print_diagnostic(&format!(
+                "{id}: skipped, because it may be an unused copy or a group's member; if it is neither, run \
+                 `berth reconcile resolve --adopt {}`",
+                shell::operand(id)
+            )),
             Ok(response) => {
                 present::print_warnings(&response.warnings, screen);
                 screen.print_text(&describe(id, &response))?;
@@ -116,25 +128,27 @@ pub(super) async fn run(common: &GlobalArgs, args: ResolveArgs, screen: &mut Scr
 }
 
 /// The size of the drift list bounds the result.
+async fn list_all(client: &Client) -> Result<Vec<v1::DriftRecord>, Error> {
+    let mut request = v1::ListDriftRequest { page_size: PAGE_SIZE, ..Default::default() };
+    let mut drifts = Vec::new();
+    loop {
+        let page = client.list_drift(request.clone()).await?;
+        drifts.extend(page.drifts);
+        request.page_token = page.next_page_token;
+        if request.page_token.is_empty() {
+            return Ok(drifts);
+        }
+    }
+}
+
 async fn select(
     client: &Client,
+    drifts: &[v1::DriftRecord],
     class: Option<v1::DriftClass>,
     migration: Option<String>,
 ) -> Result<BTreeSet<String>, Error> {
-    let mut request = v1::ListDriftRequest {
-        class: class.unwrap_or_default().into(),
-        page_size: PAGE_SIZE,
-        ..Default::default()
-    };
-    let mut devices = BTreeSet::new();
-    loop {
-        let page = client.list_drift(request.clone()).await?;
-        devices.extend(page.drifts.into_iter().map(|drift| drift.device_id));
-        request.page_token = page.next_page_token;
-        if request.page_token.is_empty() {
-            break;
-        }
-    }
+    let of_class = drifts.iter().filter(|drift| class.is_none_or(|class| drift.class() == class));
+    let mut devices = BTreeSet::from_iter(of_class.map(|drift| drift.device_id.clone()));
     let Some(parent) = migration else { return Ok(devices) };
     let (mut pages, mut members) =
         (client.members(v1::ListMembersRequest { parent, ..Default::default() }), BTreeSet::new());

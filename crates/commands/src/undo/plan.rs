@@ -161,7 +161,7 @@ impl Planner {
             match (obstacle, &step.earlier, &step.current) {
                 (_, earlier, current) if earlier == current => plan.unchanged += 1,
                 (Some(obstacle), ..) => plan.skipped.push(step.skip(obstacle.0, &obstacle.1)),
-                // No write takes a hub, a scope or a registration ID away from a device.
+                // No assignment takes a hub, a scope or a registration ID away from a device.
                 (_, Some(earlier), Some(current)) if earlier.hub.is_empty() && !current.hub.is_empty() => {
                     plan.skipped.push(step.skip(Cause::GainedHub, &current.hub));
                 }

@@ -156,7 +156,7 @@ fn describe(cause: Cause) -> &'static str {
         Cause::MovedByMigration => "that a migration moved",
         Cause::InMigration => "in a migration",
         Cause::GainedHub => "that gained a first hub, which no write can take away",
-        Cause::GainedScope => "that gained a scope, which no write can take away",
+        Cause::GainedScope => "that gained a scope, which an undo cannot take away",
         Cause::GainedRegistrationId => "with no earlier registration ID to restore",
         Cause::HubDeleted => "whose earlier hub is deleted",
         Cause::HubClosed => "whose earlier hub or stamp accepts no new devices",

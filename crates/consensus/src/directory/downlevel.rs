@@ -26,6 +26,17 @@ pub(super) fn adapt(snapshot: &Snapshot, command: &mut Command) -> Result<(), Re
             problem: LEVEL_6_NEEDED.to_owned(),
         });
     }
+    if let Command::ClearScope(request) = command
+        && snapshot.cluster().is_none_or(|cluster| cluster.feature_level < 10)
+    {
+        let problem =
+            "removing a scope needs feature level 10; retry ten minutes after the last node is upgraded";
+        return Err(Rejection::Invalid {
+            kind: ObjectKind::Device,
+            name: request.device.to_string(),
+            problem: problem.to_owned(),
+        });
+    }
     if let Command::CreateMigration(spec) = command
         && spec.is_source_lost
         && snapshot.cluster().is_none_or(|cluster| cluster.feature_level < 5)
@@ -77,7 +88,10 @@ pub(super) fn adapt(snapshot: &Snapshot, command: &mut Command) -> Result<(), Re
             name: learn.scope.to_string(),
             problem: "cannot store learned registration IDs below feature level 2".to_owned(),
         }),
-        Command::Topology(_) | Command::CreateMigration(_) | Command::BatchRemove(_) => Ok(()),
+        Command::Topology(_)
+        | Command::CreateMigration(_)
+        | Command::BatchRemove(_)
+        | Command::ClearScope(_) => Ok(()),
     }
 }
 

@@ -10,7 +10,7 @@ use crate::plan::estimate::costs;
 use crate::plan::messages::{counted, format_duration};
 use crate::plan::workload::{EnrollmentMix, MovesByPair, UpdatesByScope, Workload};
 use crate::secret::redact;
-use crate::{Cost, ScopeNo, WaveNo};
+use crate::{Cost, HubNo, ScopeNo, WaveNo};
 
 /// Maximum hub names in one message.
 const NAMES_MAX: usize = 3;
@@ -145,9 +145,7 @@ fn describe_gap(solver: &Solver<'_>, pool: &[&HubState<'_>]) -> Option<String> {
     let fullest = pool.iter().max_by_key(|hub| hub.fill)?;
     let emptiest = pool.iter().filter(|hub| hub.is_target).min_by_key(|hub| hub.fill)?;
     let cause = match fullest.movable() {
-        0 => {
-            "its other devices are in migrations, not ASSIGNED, IoT Edge devices or excluded by --label; retired devices count as load until you run `berth device remove ID`"
-        }
+        0 => "its other devices are in migrations, not ASSIGNED, IoT Edge devices or excluded by --label",
         _ => "the scopes' linked hubs and the capacities allow no further move",
     };
     (fullest.fill - emptiest.fill > solver.tolerance()).then(|| {
@@ -197,6 +195,7 @@ fn add_notes(fleet: &Fleet<'_>, solver: &Solver<'_>, plan: &mut BalancePlan) {
         ));
     }
     plan.notes.extend(route_notes(fleet, solver));
+    plan.notes.extend(retired_note(fleet, solver));
     if plan.pending > 0 {
         let devices = counted(plan.pending, "device");
         plan.notes.push(format!(
@@ -220,6 +219,26 @@ fn add_notes(fleet: &Fleet<'_>, solver: &Solver<'_>, plan: &mut BalancePlan) {
             counted(unserved, "device")
         ));
     }
+}
+
+/// Counts the retired devices, for whose sake a plan can move live ones.
+fn retired_note(fleet: &Fleet<'_>, solver: &Solver<'_>) -> Option<String> {
+    let mut retired = BTreeMap::<HubNo, u64>::new();
+    for (cohort, devices) in fleet.cohorts.iter().filter(|(cohort, _)| cohort.mobility == Mobility::Retired) {
+        *retired.entry(cohort.hub).or_default() += devices;
+    }
+    let sources = Vec::from_iter(
+        solver.hubs.iter().filter(|state| state.is_source && retired.contains_key(&state.hub.no)),
+    );
+    let devices = sources.iter().filter_map(|state| retired.get(&state.hub.no)).sum();
+    (devices > 0).then(|| {
+        format!(
+            "the load of {} includes {}; list them with `berth device list --status unassigned`, and remove the \
+             decommissioned ones with `berth device remove ID`",
+            names(&sources),
+            counted(devices, "retired device")
+        )
+    })
 }
 
 /// Names the routes of each stamp that loses devices. Berth does not store which devices belong to a route.

@@ -236,7 +236,7 @@ impl<'a> Solver<'a> {
             let (devices, mut destination) = (capped(*devices), hub);
             match cohort.mobility {
                 Mobility::Movable => self.hubs[hub].stock.entry(scope).or_default().movable += devices,
-                Mobility::Fixed => {}
+                Mobility::Fixed | Mobility::Retired => {}
                 Mobility::MovingTo(target) => {
                     destination = hubs.get(&target).copied().unwrap_or(hub);
                     self.charge_budgets(hub, scope, (0, devices));

@@ -7,7 +7,7 @@ use super::ledger::{Ledger, bump, nonzero};
 use crate::migration::{Member, MemberOutcome};
 use crate::{
     Assign, BATCH_DEVICES_MAX, CASE_VARIANTS_MAX, Delta, DeviceId, Epoch, Evidence, EvidenceSource, HubName,
-    HubNo, ItemRejection, LabelSetNo, Labels, Mapping, ObjectKind, Outcome, PlaceState, Precondition,
+    HubNo, ItemRejection, LabelSetNo, Labels, Mapping, ObjectKind, Origin, Outcome, PlaceState, Precondition,
     Registration, RegistrationId, Rejection, Revision, ScopeNo, SoftLimit, Status, Timestamp, View,
 };
 
@@ -189,6 +189,9 @@ impl<'v, V: View> AssignBatch<'v, V> {
             };
             if let Some(current) = &current {
                 self.update_membership(assign, current, &mut mapping);
+                if is_retirement && kind == ChangeKind::Moved && self.view.feature_level() >= 10 {
+                    mark_retirement(&mut mapping);
+                }
             }
             self.write(&assign.device, current.as_ref(), mapping);
         }
@@ -410,6 +413,17 @@ impl<'v, V: View> AssignBatch<'v, V> {
         }
         delta.label_sets.sort_by_key(|(no, _)| *no);
         Ok((delta, over_soft))
+    }
+}
+
+/// Makes the origin `MIGRATED` mean that the device was retired at another hub, also after a rollback.
+fn mark_retirement(mapping: &mut Mapping) {
+    if mapping.origin == Origin::Migrated {
+        mapping.origin = Origin::Adopted;
+    }
+    if let Some(member) = &mut mapping.member {
+        member.source_origin =
+            if mapping.hub == Some(member.source) { mapping.origin } else { Origin::Migrated };
     }
 }
 

@@ -3,7 +3,7 @@
 use super::reasons::{self, Hindrance, REVOKED};
 use super::{KnownHubs, MoveDirection, MoveState, ObservedEnrollment};
 use crate::hop::{Health, Hop, Record};
-use crate::reconcile::ObservedRegistration;
+use crate::reconcile::{ObservedIdentity, ObservedRegistration};
 use crate::risk::RiskKind;
 use crate::{HubNo, Topology};
 
@@ -63,6 +63,11 @@ impl Guard {
         is_lost_source || self.hubs.get(&hub).is_some_and(|known| known.is_lost)
     }
 
+    /// Returns true if a lost hub works again, so that DPS can carry the twin of a device that is assigned to it.
+    pub(super) fn has_returned(&self, hub: HubNo) -> bool {
+        self.hubs.get(&hub).is_some_and(|known| known.has_returned)
+    }
+
     /// Returns true if the device's registration record may name a lost hub.
     pub(super) fn may_be_on_lost_hub(&self) -> bool {
         if self.is_lost(self.origin) {
@@ -82,7 +87,11 @@ impl Guard {
     /// Returns the risk that keeps the device from arriving, if any.
     pub(super) fn hindrance(&self) -> Option<Hindrance> {
         if self.hop.has(RiskKind::Revoked) {
-            Some(REVOKED)
+            Some(if self.hop.origin.identity == ObservedIdentity::Missing {
+                reasons::REVOKED_AND_DELETED
+            } else {
+                REVOKED
+            })
         } else if self.hop.has(RiskKind::DestinationDown) {
             Some(reasons::destination_down(self.hubs.get(&self.member.arrival_hub())?))
         } else if self.hop.has(RiskKind::OriginDown) {

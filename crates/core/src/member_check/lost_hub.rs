@@ -13,9 +13,15 @@ impl MemberCheck {
         state: &ObservedRegistration,
         hub: Option<&HubName>,
     ) {
-        let names_lost_hub =
-            hub.and_then(|name| topology.resolve_hub(name)).is_some_and(|hub| self.guard.is_lost(hub.no));
+        let recorded = hub.and_then(|name| topology.resolve_hub(name)).map(|hub| hub.no);
+        let names_lost_hub = recorded.is_some_and(|hub| self.guard.is_lost(hub));
         match state {
+            ObservedRegistration::Assigned { .. }
+                if names_lost_hub && recorded.is_some_and(|hub| self.guard.has_returned(hub)) =>
+            {
+                self.show(None);
+                self.nudge(false);
+            }
             ObservedRegistration::Unassigned if !self.member.is_back_at_source() => {
                 self.show(None);
                 self.nudge(false);

@@ -30,6 +30,7 @@ impl Hindrance {
     pub fn is_transient(kind: &str) -> bool {
         let transient = [
             DEFERRED,
+            DEVICE_OFFLINE,
             IDENTITY_UNREAD,
             REGISTERING,
             REGISTRATION_FAILED,
@@ -73,12 +74,13 @@ hindrances! {
     pub GROUP_WITHOUT_HOOK = "a group enrolled it, and DPS has not called the allocation hook since the last leader change; make sure that the group uses Berth's hook";
     pub HUB_NOT_OFFERED = "the hub list of its enrollment or group lacks its destination, so the webhook cannot send it there; add that hub in DPS, or empty the list";
     pub GROUP_ELSEWHERE = "its enrollment group can send it to another hub than its destination; use the allocation hook, or redirect the whole group";
-    pub NOT_ENROLLED = "DPS has neither an enrollment nor a registration for it; enroll it, or let it register through its group";
+    pub NOT_ENROLLED = "DPS has neither an enrollment nor a registration for it; enroll it, or let it register through its group; if it is decommissioned, run `berth device remove ID`";
     pub NOT_LINKED = "its scope is not linked to the hub that it moves to; link the hub";
     pub THIRD_HUB = "its enrollment names a third hub; change the enrollment or the mapping";
     pub KEEPS_HUB = "its re-provisioning policy keeps it where it is";
     pub REGISTRATION_FAILED = "its last registration failed; see its registration record in DPS";
     pub NOT_AT_SOURCE = "its source has no identity for it, and DPS names no hub; the device must register again";
+    pub DEVICE_OFFLINE = "the last nudge failed because the device is offline; it moves when it next registers, or answers a later nudge";
     pub REGISTERING = "DPS is still assigning the device to a hub";
     pub CONFIRMING = "Berth waits a few seconds, because DPS can show a registration late";
     pub RETIRED = "it has no identity, so the move takes only its enrollment and its stored hub along";
@@ -95,6 +97,11 @@ hindrances! {
     pub CANNOT_DELETE = "DPS refuses to delete its registration record; give the scope's credential RegistrationStatusWrite";
     pub TWIN_NOT_CARRIED = "DPS does not carry its twin, because its policy resets it or no registration names its hub";
 }
+
+pub(super) const REVOKED_AND_DELETED: Hindrance = Hindrance::new(
+    "REVOKED",
+    "it was revoked, and its identity has since been deleted; if it is decommissioned, run `berth device remove ID`",
+);
 
 /// The kind of a member that has not followed an immediate rollback.
 pub const NOT_RETURNED: &str = "NOT_RETURNED";

@@ -151,6 +151,8 @@ pub struct KnownHub {
     pub health: Health,
     /// Another migration has evacuated the hub as lost, and it is not known to respond.
     pub is_lost: bool,
+    /// This migration evacuates the hub as lost. The hub was unreadable at the start, and is readable now.
+    pub has_returned: bool,
 }
 
 /// The leader's cached knowledge of an enrollment. It is valid for one term, epoch and destination.

@@ -59,6 +59,12 @@ impl Migrations {
         count
     }
 
+    /// Counts the members that are still mapped to their source `hub`.
+    pub fn members_at_source(&self, hub: HubNo) -> u64 {
+        let pairs = self.open().flat_map(|migration| &migration.waves).flat_map(|wave| &wave.pairs);
+        pairs.filter(|((source, _), _)| *source == hub).map(|(_, counts)| counts.all().at_source()).sum()
+    }
+
     /// Returns true if the device is a member that its migration counts as unreachable.
     pub fn is_unreachable(&self, mapping: &Mapping) -> bool {
         let Some((member, hub)) = mapping.member.zip(mapping.hub) else { return false };

@@ -79,23 +79,36 @@ impl MigrationSpec {
     /// The source may be lost, so an evacuation also takes members of other migrations. See
     /// [`super::Migrations::can_take_over`].
     pub fn is_evacuation(&self) -> bool {
-        let Population::Selected(selector) = &self.population else { return false };
-        let Selector { hub, stamp, scope, labels, status, parts, is_everything: _ } = selector;
-        let is_unfiltered = scope.is_none() && labels.is_empty() && status.is_none() && parts.is_none();
         let is_single_flip =
             self.mode == Mode::CutOver && self.is_automatic && self.waves == [WaveSize::Rest];
-        is_single_flip && self.cordons_source && is_unfiltered && (hub.is_some() || stamp.is_some())
+        is_single_flip && self.cordons_source && self.whole_source().is_some()
+    }
+
+    /// Returns the selector if it names a hub or a stamp, and has no other filter.
+    fn whole_source(&self) -> Option<&Selector> {
+        let Population::Selected(selector) = &self.population else { return None };
+        let Selector { hub, stamp, scope, labels, status, parts, is_everything: _ } = selector;
+        let is_unfiltered = scope.is_none() && labels.is_empty() && status.is_none() && parts.is_none();
+        (is_unfiltered && (hub.is_some() || stamp.is_some())).then_some(selector)
+    }
+
+    /// Returns true if the selector takes all devices of `hub` or its stamp.
+    pub fn selects_all_of(&self, topology: &Topology, hub: &Hub) -> bool {
+        let Some(selector) = self.whole_source() else { return false };
+        match &selector.hub {
+            Some(name) => *name == hub.name,
+            None => selector.stamp.as_ref() == topology.stamp(hub.stamp).map(|stamp| &stamp.name),
+        }
     }
 
     /// Returns true if this is an evacuation of `hub` or its stamp.
     pub fn evacuates(&self, topology: &Topology, hub: &Hub) -> bool {
-        let Population::Selected(selector) = &self.population else { return false };
-        let stamp = topology.stamp(hub.stamp).map(|stamp| &stamp.name);
-        let is_selected = match &selector.hub {
-            Some(name) => *name == hub.name,
-            None => selector.stamp.is_some() && selector.stamp.as_ref() == stamp,
-        };
-        is_selected && self.is_evacuation()
+        self.is_evacuation() && self.selects_all_of(topology, hub)
+    }
+
+    /// Returns true if this is an evacuation with `hub` as a lost source.
+    pub fn declares_lost(&self, topology: &Topology, hub: &Hub) -> bool {
+        self.is_source_lost && self.evacuates(topology, hub)
     }
 
     pub fn refers_to(&self, object: &ObjectRef) -> bool {

@@ -64,7 +64,12 @@ impl Planner {
             );
             advice.push(Risk::new(RiskKind::Assumption, text));
         }
-        if members > 0 && self.spec.ramp.nudge.is_none() && !self.spec.is_evacuation() {
+        // A nudge moves no device without DPS.
+        if members > 0
+            && !self.scopes.is_empty()
+            && self.spec.ramp.nudge.is_none()
+            && !self.spec.is_evacuation()
+        {
             let text = "connected devices stay on their old hub until they register again, and the estimate \
                  covers only the updates of their enrollments; to prompt them, add a nudge, such as \
                  `--nudge METHOD` or `--disconnect 60s`";

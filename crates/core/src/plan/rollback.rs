@@ -45,6 +45,15 @@ impl RollbackEstimate {
             );
             advice.push(Risk::new(RiskKind::NoNudge, text));
         }
+        let without_dps = if is_cut_over { tally.settled_uninstructed() } else { 0 };
+        if without_dps > 0 {
+            let text = format!(
+                "lookups return at once for {} without DPS; any that uses the target is unreachable until you give it \
+                 the source's host name",
+                counted(without_dps, "member")
+            );
+            advice.push(Risk { devices: without_dps, ..Risk::new(RiskKind::Unreachable, text) });
+        }
         let retired = migration.retired_tally().not_returned();
         if retired > 0 {
             let text = format!("the rollback also redirects {}", counted(retired, "retired device"));

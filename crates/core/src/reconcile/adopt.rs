@@ -16,6 +16,12 @@ impl Drift {
         self.class == DriftClass::Orphan && self.ours.status.is_none() && self.theirs.hub.is_some()
     }
 
+    /// Returns true if only an import may have given the device its scope, because DPS does not know it.
+    pub fn doubts_scope(&self, mapping: &Mapping) -> bool {
+        let is_imported = mapping.origin == Origin::Imported && mapping.status == Status::Assigned;
+        self.class == DriftClass::Orphan && is_imported && mapping.scope.is_some() && mapping.member.is_none()
+    }
+
     /// Returns true if Azure has the device on another hub than lookups return.
     pub fn is_elsewhere(&self) -> bool {
         self.is_enforceable() && self.theirs.status == Some(Status::Assigned)

@@ -1,5 +1,8 @@
 //! The rules that turn Azure's responses into a [`Verdict`].
 
+mod copies;
+
+pub use self::copies::judge_connection;
 use super::registry::{Location, Unread};
 use super::{
     ASSIGNING_TTL_MS, CLOCK_SKEW_MARGIN_MS, Drift, DriftClass, DriftSide, JudgeInput, LISTED_ABSENCE_MS,
@@ -100,17 +103,24 @@ impl KnownDevice<'_> {
 
     /// Handles a device for which DPS names no hub. The registry of the mapped hub decides, and then the other registries.
     fn judge_by_registry(&self) -> Judgement {
-        let identity = match self.mapping.hub {
+        let mut identity = match self.mapping.hub {
             Some(hub) => self.input.identity(hub)?,
             None => ObservedIdentity::Missing,
         };
-        if identity.status().is_some() {
-            return Ok(self.judge_identity(identity));
+        match identity.status() {
+            Some(_) if self.may_have_retired_copy() => identity = ObservedIdentity::Missing,
+            Some(_) if self.may_have_revoked_copy() => {
+                return Ok(self.judge_identity(ObservedIdentity::Disabled));
+            }
+            Some(_) => return Ok(self.judge_identity(identity)),
+            None => {}
         }
         let may_work = if identity == ObservedIdentity::Unknown {
             !self.mapping.status.awaits_registration()
         } else {
             match self.input.locate(self.topology)? {
+                // The caller looks for a connection at the hubs that have a copy.
+                _ if !self.follows_identity() => false,
                 Location::At(hub) => return self.judge_only_hub(hub),
                 Location::Ambiguous => true,
                 Location::NotFound => false,
@@ -185,6 +195,7 @@ impl KnownDevice<'_> {
         }
         // A member can reach its other hub before DPS shows that.
         if let Some((member, hub)) = self.mapping.member.zip(self.mapping.hub)
+            && self.follows_identity()
             && self.input.identity(member.reserved_at(hub))?.status().is_some()
         {
             return Ok(None);

@@ -65,7 +65,13 @@ impl Rival<'_> {
         if identity == ObservedIdentity::Missing {
             return Ok(Verdict::Confirmed);
         }
-        if can_store && self.has_left_mapped_hub()? && self.input.may_be_at(self.topology, self.hub)? {
+        // The record of a switched device keeps naming its source, which may be lost.
+        let is_unproven = mapping.is_switched() && identity == ObservedIdentity::Unknown;
+        if can_store
+            && !is_unproven
+            && self.has_left_mapped_hub()?
+            && self.input.may_be_at(self.topology, self.hub)?
+        {
             return Ok(self.write(identity.status().unwrap_or(Status::Assigned)));
         }
         let class = if is_linked { DriftClass::WrongHub } else { DriftClass::HubNotLinked };

@@ -83,7 +83,8 @@ impl Affected {
             RiskKind::DestinationDown => self.describe_down_destinations(),
             RiskKind::OriginDown => format!(
                 "the source is offline or does not respond ({origins}); if it is lost, evacuate it with --source-lost, \
-                 because DPS may not move a device while its registration names that hub"
+                 because DPS may not move a device while its registration names that hub; if it works again, that flag \
+                 would lose twins"
             ),
             RiskKind::TwinNotCarried => format!(
                 "DPS will not carry twins from {origins}, because the reprovisioning policy resets them or no \
@@ -114,7 +115,8 @@ impl Affected {
                 counted(self.devices, "child device")
             ),
             RiskKind::ChildrenLeft => "an IoT Edge gateway moves without its children, which then lose their connection; \
-                 copy their identities to the target with `az iot hub state migrate`, and add them to the move".to_owned(),
+                 copy their identities to the target, and add them to the move; `az iot hub state migrate --origin-hub OLD \
+                 --destination-hub NEW --aspects devices --auth-type login` copies every identity of the hub, with its keys".to_owned(),
             RiskKind::Unmapped => format!(
                 "the move omits {} {} that the directory does not have on {origins}; before you give up that hub, \
                  run `berth reconcile sweep --watch` and `berth reconcile drift`",
@@ -137,7 +139,7 @@ impl Affected {
                 if self.found == 1 { "has" } else { "have" }
             ),
             RiskKind::Revoked => "Berth does not redirect a disabled device, because DPS could enable it at the new hub; \
-                 if it is revoked, disable its enrollment too"
+                 if it is revoked, disable its enrollment too; if it is decommissioned, run `berth device remove ID`"
                 .to_owned(),
             RiskKind::EnrollmentDisabled => {
                 "DPS refuses to register a device whose enrollment is disabled; enable the enrollment to move it".to_owned()
@@ -155,7 +157,7 @@ impl Affected {
                 "the hub list of an enrollment or group lacks {destinations}, so its webhook cannot send devices there; \
                  add the destination to that list in DPS, or empty the list"
             ),
-            RiskKind::NoLever => "DPS has neither an enrollment nor a registration, so Berth cannot redirect the device; enroll it, or remove it from the directory".to_owned(),
+            RiskKind::NoLever => "DPS has neither an enrollment nor a registration, so Berth cannot redirect the device; enroll it, or remove it from the directory; if it was imported and does not use DPS, first drop its scope with `berth reconcile device ID` and `berth reconcile resolve --adopt ID`".to_owned(),
             // No hop has the other kinds.
             _ => kind.name().to_owned(),
         }

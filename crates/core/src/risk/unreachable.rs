@@ -27,6 +27,7 @@ pub struct Outlook {
     pub awaits_command: bool,
     pub is_destination_down: bool,
     pub is_origin_down: bool,
+    pub is_dps_down: bool,
     /// The devices have lost their hub, so they register again without a nudge.
     pub are_disconnected: bool,
 }
@@ -71,6 +72,9 @@ impl Switch {
             return unbounded(
                 "until you move them to the target yourself, because Berth cannot redirect them through DPS",
             );
+        }
+        if outlook.is_dps_down {
+            return unbounded("until DPS is back");
         }
         if outlook.is_destination_down {
             return unbounded("until the destination is back");

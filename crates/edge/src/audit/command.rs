@@ -117,6 +117,9 @@ fn describe_command(command: &Command) -> Subject<'_> {
             Subject::new("device.remove", "devices".to_owned(), json!({ "count": batch.len() }))
                 .with_devices(batch.iter().map(|remove| (Destination::default(), &remove.device)))
         }
+        Command::ClearScope(request) => {
+            Subject::new("device.clear_scope", format!("devices/{}", request.device), json!({}))
+        }
         Command::Learn(learn) => Subject::new(
             "device.learn",
             format!("scopes/{}", learn.scope),

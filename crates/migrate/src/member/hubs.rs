@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use berth_core::hop::Health;
 use berth_core::member_check::{KnownHub, KnownHubs, MoveDirection};
-use berth_core::migration::{Migration, UNREADABLE_HUBS_MAX};
-use berth_core::{Command, Hub, HubName, MigrationAction, MigrationNo, MigrationStep};
+use berth_core::migration::{Migration, Phase, UNREADABLE_HUBS_MAX};
+use berth_core::risk::{Risk, RiskKind};
+use berth_core::{Command, Hub, HubName, MigrationAction, MigrationNo, MigrationStep, PlaceState, Topology};
+use berth_io::shell;
 use berth_reconcile::{Leader, feature_level};
 use futures_util::{StreamExt, stream};
 
@@ -26,33 +28,70 @@ pub async fn probe_hubs(leader: &Leader, no: MigrationNo) -> KnownHubs {
         numbers.extend(lost.map(|hub| hub.no));
     }
     let hubs = Vec::from_iter(numbers.into_iter().filter_map(|no| topology.hub(no)));
-    stream::iter(&hubs).for_each_concurrent(PROBES_MAX, |hub| leader.health.probe_if_due(hub)).await;
-    record_unreadable_hubs(leader, migration, &hubs).await;
+    let is_starting = migration.head.unreadable_hubs.is_none() && feature_level(&snapshot) >= 8;
+    let probes =
+        hubs.iter().map(|hub| probe(leader, hub, is_starting && migration.spec.declares_lost(topology, hub)));
+    stream::iter(Vec::from_iter(probes)).buffer_unordered(PROBES_MAX).count().await;
+    if is_starting {
+        record_unreadable_hubs(leader, migration, &hubs).await;
+    }
     let mut known = BTreeMap::new();
     for hub in hubs {
         let health = leader.health.of(topology, hub.no);
         let is_lost = leader.health.is_lost(&snapshot, hub, Some(migration));
-        known.insert(hub.no, KnownHub { name: hub.name.clone(), health, is_lost });
+        let has_returned = leader.health.has_returned(topology, hub, migration);
+        known.insert(hub.no, KnownHub { name: hub.name.clone(), health, is_lost, has_returned });
     }
     Arc::new(known)
+}
+
+async fn probe(leader: &Leader, hub: &Hub, is_just_lost: bool) {
+    // A probe from before the outage would make the evacuation look like a rehearsal.
+    if is_just_lost && leader.health.is_readable(hub.no) {
+        leader.health.probe(hub).await;
+    } else {
+        leader.health.probe_if_due(hub).await;
+    }
 }
 
 /// Records the hubs that are unreadable when a move starts. Members wait only for a hub that closes later.
 async fn record_unreadable_hubs(leader: &Leader, migration: &Migration, probed: &[&Hub]) {
     let head = &migration.head;
-    if head.unreadable_hubs.is_some() || feature_level(&leader.term.directory.newest()) < 8 {
-        return;
-    }
     let unreadable =
         Vec::from_iter(probed.iter().map(|hub| hub.no).filter(|no| !leader.health.is_readable(*no)));
-    // Without a record, every hub counts as unreadable.
-    if unreadable.len() == probed.len() || unreadable.len() > UNREADABLE_HUBS_MAX {
+    // Without a record, every hub counts as unreadable. But only a record can show that a lost source has returned.
+    let is_implied = unreadable.len() == probed.len() && !migration.spec.is_source_lost;
+    if probed.is_empty() || is_implied || unreadable.len() > UNREADABLE_HUBS_MAX {
         return;
     }
     let action = MigrationAction::RecordUnreadable(unreadable);
     let step = MigrationStep { migration: head.no, expected: Some(head.revision), action };
     // The worker's next round repeats a proposal that fails.
     let _ = leader.term.propose("", Command::Migration(step)).await;
+}
+
+/// Offers the rollback if the lost source of an evacuation works again, and members have yet to leave it.
+pub fn returned_source(leader: &Leader, topology: &Topology, migration: &Migration) -> Option<Risk> {
+    if !matches!(migration.head.phase, Phase::Moving | Phase::Paused | Phase::Settling) {
+        return None;
+    }
+    let mut pending = migration.pending_hubs().into_iter().filter_map(|no| topology.hub(no));
+    let hub = pending.find(|hub| leader.health.has_returned(topology, hub, migration))?;
+    let mut steps = Vec::new();
+    let stamp = topology.stamp(hub.stamp)?;
+    if stamp.state != PlaceState::Active {
+        steps.push(format!("`berth stamp uncordon {}`", shell::operand(stamp.name.as_str())));
+    }
+    let closed = topology.hubs().filter(|hub| hub.state != PlaceState::Active);
+    let returned = closed.filter(|hub| leader.health.has_returned(topology, hub, migration));
+    steps.extend(returned.map(|hub| format!("`berth hub uncordon {}`", hub.name)));
+    steps.push(format!("`berth migrate rollback {} --follow`", migration.head.no));
+    let text = format!(
+        "the source {} responds again, so devices may be connected there while lookups name the target; to go back, run {}",
+        hub.name,
+        steps.join(", then ")
+    );
+    Some(Risk::new(RiskKind::SourceLost, text))
 }
 
 /// Returns the hubs that are down, each with a migration that waits for it.
@@ -69,7 +108,7 @@ pub fn awaited_hubs(leader: &Leader) -> BTreeMap<HubName, (Health, MigrationNo)>
         }
         for hub in migration.pending_hubs().into_iter().filter_map(|no| topology.hub(no)) {
             let is_destination = migration.routes().any(|(_, destination, _)| destination == hub.no);
-            let is_own_loss = migration.spec.is_source_lost && migration.spec.evacuates(topology, hub);
+            let is_own_loss = migration.spec.declares_lost(topology, hub);
             let is_lost = is_own_loss || leader.health.is_lost(&snapshot, hub, Some(migration));
             let health = leader.health.of(topology, hub.no);
             let is_awaited =

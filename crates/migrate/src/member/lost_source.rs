@@ -45,10 +45,33 @@ impl MemberSteps {
         destination: HubNo,
         record: &RegistrationRecord,
     ) -> QueryResult<CheckObservation> {
-        let scope = self.ids.device_query(VerifyTrigger::Move, device, epoch)?.scope;
+        let query = self.ids.device_query(VerifyTrigger::Move, device, epoch)?;
+        if self.is_spared(&query, record).await {
+            return Ok(CheckObservation::Changed);
+        }
         let is_wanted = || has_destination(&self.term.directory.newest(), device, epoch, destination);
-        let is_deleted = self.term.azure.delete_registration(&scope, record, is_wanted).await?;
+        let is_deleted = self.term.azure.delete_registration(&query.scope, record, is_wanted).await?;
         self.term.cache.forget_finding(device);
         Ok(if is_deleted { CheckObservation::Done } else { CheckObservation::Changed })
+    }
+
+    /// Returns true if the record assigns a live member to a hub that has returned. A deletion would lose the twin.
+    async fn is_spared(&self, query: &DeviceQuery, record: &RegistrationRecord) -> bool {
+        let topology = query.snapshot.topology();
+        let hub = record.state.assigned_hub(topology, &query.device).and_then(|no| topology.hub(no));
+        let live = query.mapping.member.filter(|member| !member.is_retired);
+        let migration = live.and_then(|member| query.snapshot.migrations().get(member.migration));
+        let Some((hub, migration)) = hub.zip(migration) else { return false };
+        if !self.health.is_readable(hub.no) {
+            // The hub may have returned together with DPS.
+            let answered = self.term.azure.dps_failures.answered(query.scope.no);
+            self.health
+                .probe_lost(hub, answered.map_or(self.term.clock.monotonic(), |calls| calls.first_at))
+                .await;
+        }
+        if migration.spec.declares_lost(topology, hub) {
+            return self.health.has_returned(topology, hub, migration);
+        }
+        !self.health.is_lost(&query.snapshot, hub, Some(migration))
     }
 }

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use berth_core::hop::{Enrollment, Record};
 use berth_core::member_check::{GROUP_ELSEWHERE, GroupLever};
 use berth_core::reconcile::ObservedRegistration;
+use berth_core::risk::{Risk, RiskKind};
 use berth_core::{Hub, HubName, Origin, RegistrationId, Scope};
 use berth_reconcile::{GroupRow, Priority, QueryError, QueryResult, dps_address};
 use tokio::sync::Semaphore;
@@ -50,6 +51,38 @@ impl MoveSurvey<'_> {
             reads.failures.fetch_add(1, Ordering::Relaxed);
         }
         result
+    }
+
+    /// Warns of each scope whose DPS has failed all reads of the sample.
+    pub(super) fn dps_outages(&self, members: &[Member<'_>]) -> Vec<Risk> {
+        let mut risks = Vec::new();
+        for scope in self.snapshot.topology().scopes().filter(|scope| scope.has_dps()) {
+            let mut sampled =
+                members.iter().filter(|member| member.mapping.scope == Some(scope.no)).peekable();
+            if sampled.peek().is_some()
+                && sampled.all(|member| member.dps_error.is_some())
+                && self.is_silent(scope)
+            {
+                let text = format!(
+                    "the DPS instance of scope {} does not respond, so none of its devices moves until it returns",
+                    scope.name
+                );
+                risks.push(Risk::new(RiskKind::DpsDown, text));
+            }
+        }
+        risks
+    }
+
+    fn is_silent(&self, scope: &Scope) -> bool {
+        let azure = &self.term.azure;
+        if let Some(failed) = azure.dps_failures.of(scope.no) {
+            return !failed.is_refused;
+        }
+        // A call that hangs has not failed yet when the survey ends.
+        let has_answered =
+            azure.dps_failures.answered(scope.no).is_some_and(|calls| calls.last_at >= self.started_at);
+        let has_timed_out = self.term.clock.instant() >= self.deadline;
+        has_timed_out && !has_answered && azure.dps_gate(scope).time_until_spare(1) == Ok(None)
     }
 
     async fn read_records(

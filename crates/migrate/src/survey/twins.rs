@@ -114,21 +114,23 @@ impl MoveSurvey<'_> {
         if sampled == 0 || sampled >= self.request.population || self.request.is_origin_lost {
             return affected;
         }
-        let text = "SELECT COUNT() AS total FROM devices";
-        let queries = destinations
-            .iter()
-            .take(PROBES_MAX)
-            .map(|hub| self.query(hub, PlanQuery::Count, text.to_owned(), overwritten_at(hub)));
-        for (hub, page) in destinations.iter().zip(join_all(queries).await) {
-            let identities = page.and_then(|page| page.rows.first()?["total"].as_u64()).unwrap_or(0);
+        let queries =
+            destinations.iter().take(PROBES_MAX).map(|hub| self.count_identities(hub, overwritten_at(hub)));
+        for (hub, identities) in destinations.iter().zip(join_all(queries).await) {
             let expected = self.snapshot.hub_seats(hub.no).devices + self.count_in_transit(hub);
-            let unmapped = identities.saturating_sub(expected);
+            let unmapped = identities.unwrap_or(0).saturating_sub(expected);
             if unmapped > 0 {
                 affected.devices = affected.devices.saturating_add(unmapped).min(self.request.population);
                 affected.destinations.insert(hub.name.clone());
             }
         }
         affected
+    }
+
+    /// A hub's statistics would also count devices that were deleted days ago.
+    pub(super) async fn count_identities(&self, hub: &Hub, facts: String) -> Option<u64> {
+        let text = "SELECT COUNT() AS total FROM devices".to_owned();
+        self.query(hub, PlanQuery::Count, text, facts).await?.rows.first()?["total"].as_u64()
     }
 
     /// Counts the unconfirmed members that may be at the hub, but are not mapped to it.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use berth_core::risk::Affected;
 use berth_core::{DeviceId, Hub};
-use berth_reconcile::{Priority, count_mappings, is_second_identity};
+use berth_reconcile::{count_mappings, is_second_identity};
 use futures_util::future::join_all;
 use serde_json::Value;
 
@@ -91,11 +91,7 @@ impl MoveSurvey<'_> {
         if self.request.is_origin_lost {
             return None;
         }
-        self.term.azure.check_credential(hub).await.ok()?;
-        let total = self.in_time(self.term.azure.total_identities(hub, Priority::Urgent)).await;
-        total
-            .inspect_err(|error| self.note_gap(format!("{} for unknown identities", hub.name), error))
-            .ok()?
+        self.count_identities(hub, format!("{} for unknown identities", hub.name)).await
     }
 
     fn is_emptied(&self, hub: &Hub) -> bool {

@@ -3,7 +3,7 @@
 //! ```text
 //! byte       format = 1
 //! byte       kind: 1 assign, 2 batch assign, 3 remove, 4 topology, 5 new migration, 6 migration step,
-//!            7 learned registration IDs (feature level 2)
+//!            7 learned registration IDs (feature level 2), 10 clear a scope (feature level 10)
 //! byte       bit 0 set: a request ID follows
 //! 16 bytes   request ID
 //! 1 + n      actor
@@ -44,6 +44,7 @@ const KIND_MIGRATION: u8 = 6;
 const KIND_LEARN: u8 = 7;
 const KIND_BATCH_REMOVE: u8 = 8;
 const KIND_LEARN_OVERRIDING: u8 = 9;
+const KIND_CLEAR_SCOPE: u8 = 10;
 
 const HAS_HUB: u8 = 1;
 const HAS_STATUS: u8 = 1 << 1;
@@ -77,6 +78,7 @@ pub fn encode_proposal(proposal: &Proposal) -> Result<Bytes, CodecError> {
         Command::Migration(_) => KIND_MIGRATION,
         Command::Learn(learn) if learn.overrides => KIND_LEARN_OVERRIDING,
         Command::Learn(_) => KIND_LEARN,
+        Command::ClearScope(_) => KIND_CLEAR_SCOPE,
     });
     out.push(u8::from(proposal.request_id.is_some()));
     if let Some(id) = &proposal.request_id {
@@ -90,7 +92,7 @@ pub fn encode_proposal(proposal: &Proposal) -> Result<Bytes, CodecError> {
     match &proposal.command {
         Command::Assign(assign) => put_assigns(&mut out, std::slice::from_ref(assign))?,
         Command::BatchAssign(assigns) => put_assigns(&mut out, assigns)?,
-        Command::Remove(remove) => put_remove(&mut out, remove)?,
+        Command::Remove(remove) | Command::ClearScope(remove) => put_remove(&mut out, remove)?,
         Command::BatchRemove(batch) => {
             check_count(batch.len())?;
             put_varint(&mut out, batch.len() as u64);
@@ -143,6 +145,7 @@ pub fn decode_proposal(bytes: &[u8]) -> Result<Proposal, CodecError> {
             Command::CreateMigration(Box::new(spec))
         }
         KIND_MIGRATION => Command::Migration(take_step(&mut reader)?),
+        KIND_CLEAR_SCOPE => Command::ClearScope(take_remove(&mut reader)?),
         KIND_LEARN => Command::Learn(take_learn(&mut reader)?),
         KIND_LEARN_OVERRIDING => Command::Learn(Learn { overrides: true, ..take_learn(&mut reader)? }),
         _ => return Err(CodecError::Unknown { type_name: TYPE_NAME, found: u64::from(kind) }),

@@ -190,6 +190,11 @@ impl Authority for AzureAuthority {
         Box::pin(async move {
             let azure_id = registration_id(&record.registration)?;
             let attestation = self.dps(scope).await?.attestation(&azure_id).await.map_err(classify_error)?;
+            let primary = attestation.symmetric_key.as_ref().and_then(|keys| keys.primary.as_ref());
+            if primary.is_none_or(|key| key.expose().is_empty()) {
+                let problem = "DPS returned the enrollment without its primary key, so a write could replace the keys; change its hub in the Azure portal";
+                return Err(AuthorityError::InvalidResponse(problem.to_owned()));
+            }
             if let Some(body) = &mut record.body {
                 body.attestation.merge_keys(attestation);
             }
@@ -278,9 +283,8 @@ impl Authority for AzureAuthority {
                     "the device answered the method `{method}` with status {}; check that its firmware has this method",
                     response.status
                 ))),
-                Err(error)
-                    if error.is_device_not_found() || matches!(error, AzureError::NotOnline { .. }) =>
-                {
+                Err(AzureError::NotOnline { .. }) => Err(AuthorityError::DeviceOffline),
+                Err(error) if error.is_device_not_found() => {
                     Err(AuthorityError::Undelivered(error.to_string()))
                 }
                 Err(error) => Err(classify_hub_error(error)),

@@ -1,4 +1,4 @@
-//! Remembers the DPS instances whose last calls have all failed.
+//! Remembers the DPS instances whose last calls have all failed, and since when the others have answered.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,14 @@ const FAILURES_MIN: u32 = 3;
 const DURATION_MIN: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
-pub struct DpsFailures(Mutex<BTreeMap<ScopeNo, FailedCalls>>);
+pub struct DpsFailures(Mutex<BTreeMap<ScopeNo, Result<AnsweredCalls, FailedCalls>>>);
+
+/// The monotonic times of the calls since the last failure, or since the start of the term.
+#[derive(Debug, Clone, Copy)]
+pub struct AnsweredCalls {
+    pub first_at: Duration,
+    pub last_at: Duration,
+}
 
 #[derive(Debug, Clone, Copy)]
 pub struct FailedCalls {
@@ -34,22 +41,31 @@ impl FailedCalls {
 impl DpsFailures {
     pub(super) fn record(&self, scope: ScopeNo, error: Option<&AuthorityError>, now: Duration) {
         let mut scopes = self.0.lock();
+        let earlier = scopes.get(&scope).copied();
         let is_refused = match error {
             Some(AuthorityError::NoAccess(_)) => true,
             Some(AuthorityError::Unavailable(_)) => false,
             Some(AuthorityError::Throttled { .. } | AuthorityError::Fenced(_)) => return,
             // Any other answer shows that the instance works.
             _ => {
-                scopes.remove(&scope);
+                let first_at = earlier.and_then(Result::ok).map_or(now, |calls| calls.first_at);
+                scopes.insert(scope, Ok(AnsweredCalls { first_at, last_at: now }));
                 return;
             }
         };
-        let calls =
-            scopes.entry(scope).or_insert(FailedCalls { is_refused, count: 0, first_at: now, last_at: now });
-        *calls = FailedCalls { is_refused, count: calls.count.saturating_add(1), last_at: now, ..*calls };
+        let first = FailedCalls { is_refused, count: 0, first_at: now, last_at: now };
+        let calls = earlier.and_then(Result::err).unwrap_or(first);
+        scopes.insert(
+            scope,
+            Err(FailedCalls { is_refused, count: calls.count.saturating_add(1), last_at: now, ..calls }),
+        );
     }
 
     pub fn of(&self, scope: ScopeNo) -> Option<FailedCalls> {
-        self.0.lock().get(&scope).copied()
+        self.0.lock().get(&scope)?.err()
+    }
+
+    pub fn answered(&self, scope: ScopeNo) -> Option<AnsweredCalls> {
+        self.0.lock().get(&scope)?.ok()
     }
 }

@@ -16,9 +16,11 @@ pub enum AuthorityError {
     /// Azure rejected the request, or its response is malformed.
     #[error("unexpected response from Azure: {0}")]
     InvalidResponse(String),
-    /// The hub accepted a direct method, but the device is offline or rejected it.
+    /// The hub accepted a direct method, but the device is missing or rejected it.
     #[error("{0}")]
     Undelivered(String),
+    #[error("the device is offline")]
+    DeviceOffline,
     /// The credential is missing or was rejected.
     #[error("no access to Azure: {0}")]
     NoAccess(String),
@@ -35,7 +37,7 @@ impl AuthorityError {
         match self {
             Self::Throttled { .. } => "throttled",
             Self::Unavailable(_) => "away",
-            Self::InvalidResponse(_) | Self::Undelivered(_) => "nonsense",
+            Self::InvalidResponse(_) | Self::Undelivered(_) | Self::DeviceOffline => "nonsense",
             Self::NoAccess(_) | Self::HubRefused(..) => "no_access",
             Self::Fenced(_) => "fenced",
         }

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use berth_core::migration::Migration;
+use berth_core::migration::{Migration, MigrationSpec};
 
 use super::Azure;
 use super::authority::AuthorityFuture;
@@ -177,6 +177,7 @@ impl<'a> Gate<'a> {
             AuthorityError::Unavailable(_) => (FailureCause::Unavailable, FAILURE_DELAY),
             AuthorityError::InvalidResponse(_) => (FailureCause::InvalidResponse, FAILURE_DELAY),
             AuthorityError::Undelivered(_) => (FailureCause::Undelivered, FAILURE_DELAY),
+            AuthorityError::DeviceOffline => (FailureCause::DeviceOffline, FAILURE_DELAY),
             AuthorityError::HubRefused(refusal, _) => (FailureCause::HubRefused(*refusal), FAILURE_DELAY),
             AuthorityError::NoAccess(_) if key.scope().is_some() => {
                 (FailureCause::NoDpsAccess, FAILURE_DELAY)
@@ -250,12 +251,12 @@ impl<'a> Gate<'a> {
         matches!(self.time_until_spare(per_minute.div_ceil(60)), Ok(Some(_)))
     }
 
-    /// Keeps background work to a small share of a DPS budget that an evacuation may need. Fails if that share is spent.
-    pub(crate) fn yield_to_evacuations(&self) -> QueryResult<()> {
+    /// Keeps background work to a small share of a DPS budget that these moves may need. Fails if that share is spent.
+    pub(crate) fn yield_to(&self, moves: impl Fn(&MigrationSpec) -> bool) -> QueryResult<()> {
         let (key, per_minute) = self.rates[0];
         let Some(scope) = key.scope() else { return Ok(()) };
         let is_urgent =
-            |migration: &Migration| migration.spec.is_evacuation() && !migration.pending_hubs().is_empty();
+            |migration: &Migration| moves(&migration.spec) && !migration.pending_hubs().is_empty();
         if !self.azure.node.directory.newest().migrations().open().any(is_urgent) || !self.is_nearly_spent() {
             return Ok(());
         }

@@ -219,20 +219,6 @@ impl Azure {
         pages.page_at(None).await.ok()?.rows.pop()
     }
 
-    /// Counts a hub's identities by its statistics, which spares its few queries.
-    pub async fn total_identities(&self, hub: &Hub, priority: Priority) -> QueryResult<Option<u64>> {
-        let operation = "get statistics";
-        let read = |service: Service| async move {
-            service
-                .read(operation, &["statistics", "devices"], "statistics")
-                .await
-                .map_err(classify_hub_error)
-        };
-        let statistics: Value =
-            self.registry_gate(hub).call(operation, priority, || self.at_hub(hub, read)).await?;
-        Ok(statistics["totalDeviceCount"].as_u64())
-    }
-
     /// Returns true if a query can be charged now.
     pub fn may_query(&self, hub: &Hub) -> bool {
         self.query_gate(hub).check(QUERY, 1).is_ok()

@@ -122,7 +122,7 @@ impl Access<'_> {
             _ if hub_refusal(error) == Some(HubRefusal::NotInTier) => self.subject.warning(
                 "BASIC_TIER",
                 "the hub's tier has no twins or direct methods, so nudges fail",
-                &format!("`{}`", az::upgrade_tier(self.host)),
+                &format!("`{}`, with S1 for B1, S2 for B2 or S3 for B3", az::upgrade_tier(self.host)),
             ),
             _ if hub_refusal(error) == Some(HubRefusal::OutOfMessages) => self.subject.out_of_messages(),
             (AzureError::Throttled { .. } | AzureError::Forbidden { .. }, _) => problem(
@@ -193,7 +193,10 @@ impl Access<'_> {
 
     fn rights_fix(&self) -> String {
         let command = match (self.service, self.uses_key()) {
-            (ServiceKind::Dps, true) => az::grant_dps_rights(self.host),
+            (ServiceKind::Dps, true) => {
+                let command = az::create_dps_policy(self.host);
+                return format!("run `{command}` ({}), then {}", az::DPS_CAUTION, self.credential_fix());
+            }
             (ServiceKind::Hub, true) => {
                 return format!("run `{}`, then {}", az::create_hub_policy(self.host), self.credential_fix());
             }

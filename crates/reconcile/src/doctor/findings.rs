@@ -152,8 +152,9 @@ impl HubFacts {
         let add_routes = &format!("compare its routes with `{}`", az::show_routes("SOURCE"));
         let add_group = &format!("`{}`", az::create_consumer_group("TARGET"));
         let copy = &format!(
-            "delete any differing one at TARGET, then copy with `{}`",
-            az::copy_configurations("SOURCE", "TARGET")
+            "delete any differing one at TARGET, then copy with `{}`; {}",
+            az::copy_configurations("SOURCE", "TARGET"),
+            az::COPY_CAUTION
         );
         let review = "check that devices and apps do not need this, or change the hub's settings";
 

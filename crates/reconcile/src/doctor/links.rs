@@ -84,7 +84,11 @@ impl<'a> ScopeLinks<'a> {
             self.subject.problem(
                 "LINK_MISSING_IN_DPS",
                 &message,
-                &format!("`{}`", az::create_link(host.as_str(), hub.as_str())),
+                &format!(
+                    "`{}`, after which DPS can assign devices there; {}",
+                    az::create_link(host.as_str(), hub.as_str()),
+                    az::DPS_CAUTION
+                ),
             )
         }));
         checks.extend(self.unallocated(instance));
@@ -108,7 +112,7 @@ impl<'a> ScopeLinks<'a> {
             return None;
         }
         let message = format!("{} refuses the key of DPS's link: disableLocalAuth is true", hub.name);
-        let fix = format!("`{}`", az::allow_keys(&hub.name));
+        let fix = format!("`{}`, which enables all of the hub's access policies", az::allow_keys(&hub.name));
         Some(self.subject.problem("LINK_REFUSED", &message, &fix))
     }
 
@@ -144,7 +148,11 @@ impl<'a> ScopeLinks<'a> {
             let host = link.name.as_str();
             let hub = self.topology.resolve_hub(&HubName::parse(host).ok()?).filter(|hub| selects(hub))?;
             let message = format!("DPS assigns no device to {}: applyAllocationPolicy is false", hub.name);
-            let fix = format!("`{}`", az::set_allocation(&self.scope.service_host, host, true));
+            let fix = format!(
+                "`{}`; {}",
+                az::set_allocation(&self.scope.service_host, host, true),
+                az::DPS_CAUTION
+            );
             Some(self.subject.warning("LINK_NOT_ALLOCATED", &message, &fix))
         });
         checks.collect()

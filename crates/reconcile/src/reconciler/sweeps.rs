@@ -15,7 +15,7 @@ use crate::sweep::names::hash;
 use crate::sweep::plan::plan_sweep;
 use crate::sweep::report::{SweepOptions, SweepReport, SweepSlot, SweepState, SweepTarget};
 use crate::sweep::run::{Occasion, run_sweep};
-use crate::sweep::stranded::watch_evacuations;
+use crate::sweep::stranded::watch_emptied_hubs;
 
 /// Minimum delay before a new leader's first sweep. The previous leader may have just run one.
 const FIRST_SWEEP_DELAY: Duration = Duration::from_secs(600);
@@ -85,7 +85,7 @@ impl Reconciler {
                 tokio::join!(
                     self.run_term_sweeps(Arc::clone(&leader), interval),
                     early,
-                    watch_evacuations(&leader)
+                    watch_emptied_hubs(&leader)
                 );
             };
             self.while_leading(run).await;

@@ -185,7 +185,7 @@ impl SweepRun {
                     _ => &enrolled,
                 };
                 let mapping = snapshot.device(device).map_err(damaged)?;
-                let evacuated = self.evacuated_hub(row.recorded_hub.as_ref());
+                let evacuated = self.emptied_hub(row.recorded_hub.as_ref());
                 if let (None, Some(hub)) = (&mapping, evacuated) {
                     progress.additions.push(self.strand(
                         scope,

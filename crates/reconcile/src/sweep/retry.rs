@@ -5,7 +5,7 @@ use std::time::Duration;
 use berth_core::{Hub, Mapping, Scope};
 use berth_store::machine::Snapshot;
 
-use super::run::{SweepError, SweepRun};
+use super::run::{Occasion, SweepError, SweepRun};
 use crate::azure::gate::{DPS_OPERATIONS, Gate};
 use crate::outcome::{FailureCause, QueryResult, RETRY_DELAY};
 
@@ -93,8 +93,10 @@ impl SweepRun {
 
     /// Keeps the sweep to a small share of a DPS budget that an evacuation may need.
     pub(super) async fn yield_to_evacuations(&self, gate: &Gate<'_>, count: u64) -> Result<(), SweepError> {
+        // A move's search must not slow that move.
+        let is_search = matches!(self.occasion, Occasion::Emptying { .. });
         for _ in 0..count {
-            while let Err(error) = gate.yield_to_evacuations() {
+            while let Err(error) = gate.yield_to(|spec| is_search || spec.is_evacuation()) {
                 self.unless_cancelled(self.term.azure.sleep(error.retry_after)).await?;
             }
         }

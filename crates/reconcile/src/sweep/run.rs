@@ -35,8 +35,8 @@ pub(crate) enum Occasion {
     Requested(SweepOptions),
     /// A hub's count of devices has changed.
     Count,
-    /// These hubs are being evacuated.
-    Evacuation(Vec<HubName>),
+    /// Moves are emptying these hubs.
+    Emptying { hubs: Vec<HubName>, is_evacuation: bool },
 }
 
 pub(super) struct SweepRun {

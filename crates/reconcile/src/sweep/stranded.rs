@@ -1,12 +1,12 @@
-//! Finds the devices of an evacuated hub that the directory did not know.
+//! Finds the devices that the directory did not know when a move emptied their hub, such as those in boxes.
 //!
-//! The sweep lists only DPS, because the hub may be lost. It maps these devices to that hub, so a second evacuation moves them.
+//! The sweep lists only DPS, because the hub may be lost. It maps these devices to that hub, so a second move takes them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use berth_core::member_check::EnrollmentPolicy;
-use berth_core::migration::{Member, Migration, Phase};
+use berth_core::migration::{Member, Migration, Phase, Population};
 use berth_core::reconcile::{Drift, DriftClass, DriftSide};
 use berth_core::{
     Assign, Backoff, DeviceId, EvidenceSource, Hub, HubName, Mapping, Origin, Precondition, RegistrationId,
@@ -20,36 +20,47 @@ use super::report::{SweepState, SweepTarget};
 use super::run::{Occasion, SweepError, SweepRun, damaged, run_early_sweep};
 use crate::azure::gate::Priority;
 use crate::azure::listing::EnrollmentRow;
-use crate::directory::directory_side;
+use crate::directory::{directory_side, feature_level};
 use crate::drift::list::DriftAspect;
 use crate::leader::Leader;
 use crate::term::Term;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Each leader searches again until this long after an evacuation has ended.
+/// Each leader searches again until this long after a move has ended.
 const SEARCHED_FOR_MS: u64 = 86_400_000;
 const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_secs(30), Duration::from_hours(6));
 
-/// Returns the hubs that a migration has evacuated, and that are still closed.
-pub fn evacuated_hubs<'t>(topology: &'t Topology, migration: &Migration) -> Vec<&'t Hub> {
-    let has_switched = matches!(
+/// Returns the closed hubs that a migration has begun to empty. A list of devices may empty any of its sources.
+pub fn closed_sources<'t>(topology: &'t Topology, migration: &Migration) -> Vec<&'t Hub> {
+    let has_started = matches!(
         migration.head.phase,
         Phase::Moving | Phase::Settling | Phase::Completing | Phase::Completed
     );
-    if !migration.spec.is_evacuation() || !(has_switched || migration.was_empty()) {
+    if !has_started && !migration.was_empty() {
         return Vec::new();
     }
-    topology
-        .hubs()
-        .filter(|hub| migration.spec.evacuates(topology, hub) && !topology.accepts_new_devices(hub))
-        .collect()
+    let is_source = |hub: &Hub| match migration.spec.population {
+        Population::Selected(_) => migration.spec.selects_all_of(topology, hub),
+        Population::Listed => migration.hub_pairs().any(|(source, _)| source == hub.no),
+    };
+    topology.hubs().filter(|hub| !topology.accepts_new_devices(hub) && is_source(hub)).collect()
 }
 
-/// Returns true if this leader has yet to search DPS for the unknown devices of an evacuation.
-pub fn awaits_search(term: &Term, topology: &Topology, migration: &Migration) -> bool {
-    migration.is_recent(term.clock.now_ms(), SEARCHED_FOR_MS)
-        && !scopes_of(topology, &evacuated_hubs(topology, migration)).is_empty()
-        && !term.swept.lock().evacuations.contains(&migration.head.no)
+/// Returns the hubs of a migration for whose unknown devices this leader has yet to search DPS.
+pub fn hubs_to_search<'s>(term: &Term, snapshot: &'s Snapshot, migration: &Migration) -> Vec<&'s Hub> {
+    if !migration.is_recent(term.clock.now_ms(), SEARCHED_FOR_MS)
+        || term.swept.lock().searched_moves.contains(&migration.head.no)
+    {
+        return Vec::new();
+    }
+    let mut hubs = closed_sources(snapshot.topology(), migration);
+    hubs.retain(|hub| !scopes_of(snapshot.topology(), &[hub]).is_empty());
+    if migration.spec.population == Population::Listed {
+        hubs.retain(|hub| {
+            snapshot.hub_seats(hub.no).devices <= snapshot.migrations().members_at_source(hub.no)
+        });
+    }
+    hubs
 }
 
 fn scopes_of(topology: &Topology, hubs: &[&Hub]) -> BTreeSet<SweepTarget> {
@@ -58,8 +69,13 @@ fn scopes_of(topology: &Topology, hubs: &[&Hub]) -> BTreeSet<SweepTarget> {
     topology.scopes().filter(is_linked).map(|scope| SweepTarget::Scope(scope.no)).collect()
 }
 
-/// Sweeps the scopes of each evacuation. Never returns.
-pub(crate) async fn watch_evacuations(leader: &Leader) {
+/// Sweeps the scopes of each move that empties a hub. Never returns.
+pub(crate) async fn watch_emptied_hubs(leader: &Leader) {
+    // An evacuation does not wait for the search of another move.
+    tokio::join!(Box::pin(search_after_moves(leader, true)), Box::pin(search_after_moves(leader, false)));
+}
+
+async fn search_after_moves(leader: &Leader, is_evacuation: bool) {
     let term = &leader.term;
     let mut failed = BTreeSet::new();
     let mut delays = RETRY_DELAYS;
@@ -68,19 +84,23 @@ pub(crate) async fn watch_evacuations(leader: &Leader) {
         term.clock.idle(POLL_INTERVAL).await;
         let snapshot = term.directory.newest();
         let topology = snapshot.topology();
-        let due = Vec::from_iter(
-            snapshot.migrations().iter().filter(|migration| awaits_search(term, topology, migration)),
-        );
+        let mut due = Vec::from_iter(snapshot.migrations().iter());
+        due.retain(|migration| {
+            migration.spec.is_evacuation() == is_evacuation
+                && !hubs_to_search(term, &snapshot, migration).is_empty()
+        });
         let numbers = BTreeSet::from_iter(due.iter().map(|migration| migration.head.no));
         if due.is_empty() || (numbers == failed && term.clock.monotonic() < retry_at) {
             continue;
         }
-        let hubs = Vec::from_iter(due.iter().flat_map(|migration| evacuated_hubs(topology, migration)));
+        let hubs =
+            Vec::from_iter(due.iter().flat_map(|migration| hubs_to_search(term, &snapshot, migration)));
         let scopes = scopes_of(topology, &hubs);
-        let occasion = Occasion::Evacuation(hubs.iter().map(|hub| hub.name.clone()).collect());
+        let occasion =
+            Occasion::Emptying { hubs: hubs.iter().map(|hub| hub.name.clone()).collect(), is_evacuation };
         drop(snapshot);
         if run_early_sweep(leader, &scopes, occasion).await.state == SweepState::Completed {
-            term.swept.lock().evacuations.extend(numbers);
+            term.swept.lock().searched_moves.extend(numbers);
             delays.reset();
         } else {
             failed = numbers;
@@ -90,39 +110,42 @@ pub(crate) async fn watch_evacuations(leader: &Leader) {
 }
 
 impl SweepRun {
-    /// Returns the topology's name for the hub if this sweep serves its evacuation.
-    pub(super) fn evacuated_hub(&self, name: Option<&HubName>) -> Option<&HubName> {
-        let Occasion::Evacuation(hubs) = &self.occasion else { return None };
+    /// Returns the topology's name for the hub if this sweep serves the move that empties it.
+    pub(super) fn emptied_hub(&self, name: Option<&HubName>) -> Option<&HubName> {
+        let Occasion::Emptying { hubs, .. } = &self.occasion else { return None };
         hubs.iter().find(|hub| name.is_some_and(|name| name.same_hub(hub)))
     }
 
-    /// Returns the evacuated hub if the enrollment allows no other.
+    /// Returns the emptied hub if the enrollment allows no other.
     fn enrolled_hub(&self, policy: &EnrollmentPolicy) -> Option<&HubName> {
-        if policy.hubs.iter().any(|hub| self.evacuated_hub(Some(hub)).is_none()) {
+        if policy.hubs.iter().any(|hub| self.emptied_hub(Some(hub)).is_none()) {
             return None;
         }
-        self.evacuated_hub(policy.hubs.first())
+        self.emptied_hub(policy.hubs.first())
     }
 
-    /// Returns true if a device may depend on an evacuated hub that no migration takes it from. `may_be_there` describes its record.
+    /// Returns true if a device may depend on an emptied hub that no migration takes it from. `may_be_there` describes its record.
     pub(super) fn may_be_stranded(
         &self,
         policy: &EnrollmentPolicy,
         mapping: Option<&Mapping>,
         may_be_there: bool,
     ) -> bool {
+        let Occasion::Emptying { is_evacuation, .. } = self.occasion else { return false };
+        // The listing of a working hub shows its other devices, so they cost no DPS read.
+        if !is_evacuation {
+            return mapping.is_none() && self.enrolled_hub(policy).is_some();
+        }
         let is_evacuated = |no| {
-            self.evacuated_hub(self.term.directory.newest().topology().hub(no).map(|hub| &hub.name)).is_some()
+            self.emptied_hub(self.term.directory.newest().topology().hub(no).map(|hub| &hub.name)).is_some()
         };
         let is_covered =
             |member: Member| member.is_settled || is_evacuated(member.source) || is_evacuated(member.target);
         let is_free = |mapping: &Mapping| !mapping.member.is_some_and(is_covered);
-        matches!(self.occasion, Occasion::Evacuation(_))
-            && mapping.is_none_or(is_free)
-            && (may_be_there || self.enrolled_hub(policy).is_some())
+        mapping.is_none_or(is_free) && (may_be_there || self.enrolled_hub(policy).is_some())
     }
 
-    /// Adds an unknown device if its registration or its enrollment names only an evacuated hub. Lists a mapped one.
+    /// Adds an unknown device if its registration or its enrollment names only an emptied hub. Lists a mapped one.
     pub(super) async fn verify_stranded(
         &self,
         snapshot: &Snapshot,
@@ -136,7 +159,7 @@ impl SweepRun {
             .await?
             .map_err(|error| SweepError::Skipped(error.problem))?;
         let recorded = record.and_then(|record| record.recorded_hub());
-        let registered = self.evacuated_hub(recorded.as_ref());
+        let registered = self.emptied_hub(recorded.as_ref());
         let enrolled = self.enrolled_hub(&row.policy);
         let is_mapped = self.term.directory.newest().device(&row.device).map_err(damaged)?.is_some();
         let (hub, status) = match (registered, enrolled) {
@@ -160,7 +183,7 @@ impl SweepRun {
         Ok(())
     }
 
-    /// Lists a device that is mapped to another hub, if DPS has it on an evacuated hub or sends it there.
+    /// Lists a device that is mapped to another hub, if DPS has it on an emptied hub or sends it there.
     fn list_stranded(
         &self,
         scope: &Scope,
@@ -186,7 +209,7 @@ impl SweepRun {
         Ok(())
     }
 
-    /// Returns the mapping of an unknown device at an evacuated hub.
+    /// Returns the mapping of an unknown device at an emptied hub.
     pub(super) fn strand(
         &self,
         scope: &Scope,
@@ -205,11 +228,12 @@ impl SweepRun {
             registration: Some(id.clone()),
             precondition: Precondition::Absent,
             origin: Origin::Adopted,
-            evidence: EvidenceSource::Import,
+            evidence: EvidenceSource::Dps,
         };
-        (
-            self.as_import(&self.term.directory.newest(), assign),
-            Suspect::Unmapped(device.clone(), id.clone(), scope.no),
-        )
+        let snapshot = self.term.directory.newest();
+        // With the evidence of DPS, a boxed device counts as retired, so no move waits for it.
+        let is_boxed = status == Status::Unassigned && feature_level(&snapshot) >= 9;
+        let assign = if is_boxed { assign } else { self.as_import(&snapshot, assign) };
+        (assign, Suspect::Unmapped(device.clone(), id.clone(), scope.no))
     }
 }

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use berth_core::migration::MoveKind;
 use berth_core::reconcile::{
-    ASSIGNING_TTL_MS, CONFIRMED_TTL_MS, DRIFT_TTL_MS, Drift, DriftClass, DriftSide, Identities, JudgeInput,
+    ASSIGNING_TTL_MS, CONFIRMED_TTL_MS, DRIFT_TTL_MS, Drift, DriftClass, DriftSide, Identities,
     NEGATIVE_TTL_MS, NoHubReason, ObservedIdentity, ObservedRegistration, Verdict, VerifyTrigger,
 };
 use berth_core::{
-    Assign, Command, DeviceId, Epoch, EvidenceSource, HubNo, Mapping, MemberEvent, MemberUpdate,
-    MigrationAction, MigrationNo, MigrationStep, Outcome, Rejection, Scope, Status, Timestamp,
+    Assign, Command, DeviceId, Epoch, EvidenceSource, Mapping, MemberEvent, MemberUpdate, MigrationAction,
+    MigrationNo, MigrationStep, Outcome, Rejection, Status,
 };
 use futures_util::future::BoxFuture;
 
@@ -18,7 +17,7 @@ use super::absence::Check;
 use super::flights::device_flight_key;
 use super::priority::priority_of;
 use crate::azure::gate::{Gate, Priority};
-use crate::directory::{directory_side, feature_level, is_awaited_at, is_in_transit, move_kind};
+use crate::directory::{directory_side, is_in_transit};
 use crate::drift::list::{DriftAspect, is_second_identity};
 use crate::ids::DeviceQuery;
 use crate::outcome::{Finding, Proof, QueryError, QueryResult, Verification};
@@ -261,76 +260,6 @@ impl Verifier {
             }
         }
         Ok(None)
-    }
-
-    /// Judges a registration, and queries the hubs that the verdict depends on.
-    pub async fn judge(
-        &self,
-        query: &DeviceQuery,
-        registration: &ObservedRegistration,
-    ) -> QueryResult<(Verdict, Proof)> {
-        self.judge_with(query, registration, &mut Identities::new()).await
-    }
-
-    /// Like [`Self::judge`]. It uses the known `identities`, and adds those that it reads.
-    pub(super) async fn judge_with(
-        &self,
-        query: &DeviceQuery,
-        registration: &ObservedRegistration,
-        identities: &mut Identities,
-    ) -> QueryResult<(Verdict, Proof)> {
-        let topology = query.snapshot.topology();
-        let assigned_hub = registration.assigned_hub(topology, &query.device);
-        if let Some(hub) = assigned_hub {
-            self.follow_marker(query, hub);
-        }
-        // Any read that shows the device at its mapped hub ends a drift that says otherwise, even if the hub then fails.
-        if assigned_hub.is_some() && assigned_hub == query.mapping.hub {
-            self.term.drifts.retain(&query.device, |aspect, drift| {
-                let is_refuted = drift.is_elsewhere() || drift.class == DriftClass::Pending;
-                let is_about_its_hub = aspect == DriftAspect::Main
-                    || (matches!(aspect, DriftAspect::StrayIdentity(_)) && !query.mapping.is_retired());
-                !is_about_its_hub || !is_refuted
-            });
-        }
-        // A restored directory is too old to enforce.
-        let hold = query.snapshot.meta().azure_hold;
-        let adopting =
-            hold.map(|_| Scope { repair: berth_core::RepairRule::Adopt, ..Scope::clone(&query.scope) });
-        let other_hub = assigned_hub.filter(|hub| query.mapping.hub != Some(*hub));
-        let is_late =
-            other_hub.is_some_and(|hub| is_awaited_at(&query.snapshot, &query.device, &query.mapping, hub));
-        let case = JudgeInput {
-            scope: adopting.as_ref().unwrap_or(&query.scope),
-            device: &query.device,
-            mapping: Some(&query.mapping),
-            move_kind: if is_late {
-                Some(MoveKind::Late)
-            } else {
-                move_kind(&query.snapshot, &query.mapping)
-            },
-            registration,
-            identities: &Identities::new(),
-            trigger: query.purpose,
-            absent_ms: self.term.absences.absent_ms(
-                &query.device,
-                query.mapping.epoch,
-                registration.updated(),
-            ),
-            now: Timestamp(self.term.clock.now_ms()),
-            feature_level: feature_level(&query.snapshot),
-        };
-        self.judge_with_hubs(topology, case, identities).await
-    }
-
-    /// Notes that a member may have taken the marker to `hub`. The searches cover only the hubs of its migration.
-    fn follow_marker(&self, query: &DeviceQuery, hub: HubNo) {
-        let Some(member) = query.mapping.member else { return };
-        let Some(migration) = query.snapshot.migrations().get(member.migration) else { return };
-        let is_third_hub = hub != member.source && hub != member.target;
-        if is_third_hub && migration.may_have_disabled(Timestamp(self.term.clock.now_ms())) {
-            self.term.azure.markers.add(hub, &query.device);
-        }
     }
 
     /// Changes a mapping to match Azure. Records drift if the directory rejects the change.

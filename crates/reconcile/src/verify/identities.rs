@@ -1,15 +1,103 @@
-//! Reads the hub identities that [`judge`] asks for.
+//! Runs [`judge`], and reads the hub identities that it asks for.
 
-use berth_core::reconcile::{Identities, JudgeInput, ObservedIdentity, Verdict, VerifyTrigger, judge};
-use berth_core::{Hub, Mapping, Status, Topology};
+use berth_core::migration::MoveKind;
+use berth_core::reconcile::{
+    DriftClass, Identities, JudgeInput, ObservedIdentity, ObservedRegistration, Verdict, VerifyTrigger, judge,
+};
+use berth_core::{Hub, HubNo, Mapping, Scope, Status, Timestamp, Topology};
 
 use super::Verifier;
 use super::hub_search::unread_hub;
 use super::priority::priority_of;
 use crate::azure::gate::Priority;
+use crate::directory::{feature_level, is_awaited_at, move_kind};
+use crate::drift::list::DriftAspect;
+use crate::ids::DeviceQuery;
 use crate::outcome::{Proof, QueryError, QueryResult};
 
 impl Verifier {
+    /// Judges a registration, and queries the hubs that the verdict depends on.
+    pub async fn judge(
+        &self,
+        query: &DeviceQuery,
+        registration: &ObservedRegistration,
+    ) -> QueryResult<(Verdict, Proof)> {
+        self.judge_with(query, registration, &mut Identities::new()).await
+    }
+
+    /// Like [`Self::judge`]. It uses the known `identities`, and adds those that it reads.
+    pub(super) async fn judge_with(
+        &self,
+        query: &DeviceQuery,
+        registration: &ObservedRegistration,
+        identities: &mut Identities,
+    ) -> QueryResult<(Verdict, Proof)> {
+        let topology = query.snapshot.topology();
+        let assigned_hub = registration.assigned_hub(topology, &query.device);
+        if let Some(hub) = assigned_hub {
+            self.follow_marker(query, hub);
+        }
+        // Any read that shows the device at its mapped hub ends a drift that says otherwise, even if the hub then fails.
+        if assigned_hub.is_some() && assigned_hub == query.mapping.hub {
+            self.term.drifts.retain(&query.device, |aspect, drift| {
+                let is_refuted = drift.is_elsewhere() || drift.class == DriftClass::Pending;
+                let is_about_its_hub = aspect == DriftAspect::Main
+                    || (matches!(aspect, DriftAspect::StrayIdentity(_)) && !query.mapping.is_retired());
+                !is_about_its_hub || !is_refuted
+            });
+        }
+        // A restored directory is too old to enforce.
+        let hold = query.snapshot.meta().azure_hold;
+        let adopting =
+            hold.map(|_| Scope { repair: berth_core::RepairRule::Adopt, ..Scope::clone(&query.scope) });
+        let other_hub = assigned_hub.filter(|hub| query.mapping.hub != Some(*hub));
+        let is_late =
+            other_hub.is_some_and(|hub| is_awaited_at(&query.snapshot, &query.device, &query.mapping, hub));
+        let case = JudgeInput {
+            scope: adopting.as_ref().unwrap_or(&query.scope),
+            device: &query.device,
+            mapping: Some(&query.mapping),
+            move_kind: if is_late {
+                Some(MoveKind::Late)
+            } else {
+                move_kind(&query.snapshot, &query.mapping)
+            },
+            registration,
+            identities: &Identities::new(),
+            trigger: query.purpose,
+            absent_ms: self.term.absences.absent_ms(
+                &query.device,
+                query.mapping.epoch,
+                registration.updated(),
+            ),
+            now: Timestamp(self.term.clock.now_ms()),
+            feature_level: feature_level(&query.snapshot),
+        };
+        let (verdict, proof) = self.judge_with_hubs(topology, case, identities).await?;
+        if let Some(verdict) =
+            self.judge_by_connection(query, JudgeInput { identities, ..case }, &verdict).await?
+        {
+            // An identity at the mapped hub proves nothing about a device that is connected elsewhere.
+            return Ok((verdict, if proof == Proof::Absent { proof } else { Proof::None }));
+        }
+        if proof == Proof::Registry && registration.is_absent() && query.mapping.is_retired_elsewhere() {
+            // An unused copy does not delay the answer that the device is gone.
+            identities.extend(query.mapping.hub.map(|hub| (hub, ObservedIdentity::Missing)));
+            return Ok((verdict, Proof::Absent));
+        }
+        Ok((verdict, proof))
+    }
+
+    /// Notes that a member may have taken the marker to `hub`. The searches cover only the hubs of its migration.
+    fn follow_marker(&self, query: &DeviceQuery, hub: HubNo) {
+        let Some(member) = query.mapping.member else { return };
+        let Some(migration) = query.snapshot.migrations().get(member.migration) else { return };
+        let is_third_hub = hub != member.source && hub != member.target;
+        if is_third_hub && migration.may_have_disabled(Timestamp(self.term.clock.now_ms())) {
+            self.term.azure.markers.add(hub, &query.device);
+        }
+    }
+
     /// Returns a verdict other than [`Verdict::QueryIdentity`]. It reads each hub at most once.
     pub(super) async fn judge_with_hubs(
         &self,

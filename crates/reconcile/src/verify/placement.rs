@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use berth_core::migration::MigrationSpec;
 use berth_core::reconcile::{Identities, ObservedIdentity, ObservedRegistration, Verdict, VerifyTrigger};
 use berth_core::{DeviceId, EvidenceSource, Hub, Mapping, Status};
 
@@ -89,7 +90,7 @@ impl Verifier {
         gates.extend(registry.map(|hub| azure.registry_gate(hub)));
         let is_spare = gates.iter().all(|gate| gate.time_until_spare(1) == Ok(None));
         is_spare
-            && azure.dps_gate(&query.scope).yield_to_evacuations().is_ok()
+            && azure.dps_gate(&query.scope).yield_to(MigrationSpec::is_evacuation).is_ok()
             && gates.iter().all(|gate| gate.reserve().is_ok())
     }
 

@@ -27,7 +27,11 @@ impl Verifier {
     ) -> QueryResult<Verification> {
         let aspect = DriftAspect::StrayIdentity(hub.no);
         let mut class = match class {
-            Some(class) if mapping.is_none_or(|mapping| mapping.hub != Some(hub.no)) => class,
+            Some(class)
+                if mapping.is_none_or(|mapping| mapping.hub != Some(hub.no) || mapping.is_retired()) =>
+            {
+                class
+            }
             _ => return Ok(self.term.drifts.update(device, aspect, None, None)),
         };
         let status = self.term.azure.identity(hub, device, priority).await?.status();

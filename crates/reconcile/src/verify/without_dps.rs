@@ -50,16 +50,19 @@ impl Verifier {
         } else {
             self.term.azure.presence(hub, device, priority).await
         };
+        let expected = expected_move(snapshot.migrations(), mapping, feature_level(&snapshot));
         let presence = match at_hub.clone() {
             // A revocation does not show that the device has left. Only a connection elsewhere does.
             Ok(Presence::Revoked) => Presence::Unread,
+            // Only in a handover does an operator disable an identity to signal a move.
+            Ok(Presence::Disabled) if expected.is_none() => Presence::Unread,
             // A device can leave a hub that is known to be lost.
             Err(_) if topology.is_offline(hub) => Presence::Unread,
             presence => presence?,
         };
         let mut presences = Presences::from([(hub.no, presence)]);
 
-        if let Some((no, event)) = expected_move(snapshot.migrations(), mapping, feature_level(&snapshot))
+        if let Some((no, event)) = expected
             && let Some(destination) = topology.hub(no).filter(|hub| !topology.is_offline(hub))
             && let Some(member) = mapping.member
             && (!is_report || self.term.azure.has_credential(destination))

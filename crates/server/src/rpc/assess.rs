@@ -75,6 +75,7 @@ impl Api {
             awaits_command: findings.iter().any(|risk| !risk.commands.is_empty()),
             is_destination_down: findings.iter().any(|risk| risk.is(RiskKind::DestinationDown)),
             is_origin_down: findings.iter().any(|risk| risk.is(RiskKind::OriginDown)),
+            is_dps_down: findings.iter().any(|risk| risk.is(RiskKind::DpsDown)),
             are_disconnected: is_origin_lost && survey.origins_up.is_empty(),
         });
         if is_origin_lost && !survey.origins_up.is_empty() {

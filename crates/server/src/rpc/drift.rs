@@ -17,18 +17,17 @@ impl DriftService for Api {
         let device = Some(request.get_ref().device_id.as_str()).filter(|id| !id.is_empty());
         let device = device.map(parse_device_id).transpose()?;
         let fresh = self.leader_read().await?;
-        let counts = self.leader()?.term.drifts.counts();
+        let leader = self.leader()?;
+        let counts = leader.term.drifts.counts();
         let counts = counts.into_iter().filter(|(_, count)| *count > 0);
         let counts = counts
             .map(|(class, count)| v1::DriftCount { class: drift_message(class).into(), count: count as u64 });
         let mut drifts = Vec::new();
         if let Some(device) = &device {
-            let entries = self.leader()?.term.drifts.of_device(device);
-            drifts.extend(
-                entries
-                    .iter()
-                    .map(|(aspect, entry)| drift_record(fresh.snapshot.topology(), device, *aspect, entry)),
-            );
+            let entries = leader.term.drifts.of_device(device);
+            drifts.extend(entries.iter().map(|(aspect, entry)| {
+                drift_record(&leader.term, fresh.snapshot.topology(), device, *aspect, entry)
+            }));
         }
         let header = Some(self.header(&fresh));
         Ok(Response::new(v1::GetDriftSummaryResponse { header, counts: counts.collect(), drifts }))

@@ -18,7 +18,7 @@ use berth_proto::v1::azure_budget::Place;
 use berth_proto::v1::reconcile_service_server::ReconcileService;
 use berth_proto::v1::{self, DriftResolution, ReportFinding};
 use berth_reconcile::{
-    BudgetStatus, DriftAspect, DriftEntry, DriftKey, FailureCause, Finding, GRANT_TTL, Leader,
+    BudgetStatus, DriftAspect, DriftEntry, DriftKey, FailureCause, Finding, GRANT_TTL, Leader, Term,
     is_second_identity,
 };
 use berth_store::machine::Snapshot;
@@ -185,7 +185,8 @@ impl Api {
             }
         };
         // Prefer the recorded drift, which includes the time that it was first seen.
-        let drifts = self.leader()?.term.drifts.of_device(&device);
+        let leader = self.leader()?;
+        let drifts = leader.term.drifts.of_device(&device);
         let enrolled = drifts
             .iter()
             .rfind(|(aspect, _)| matches!(aspect, DriftAspect::EnrolledHub | DriftAspect::OtherScope));
@@ -219,11 +220,13 @@ impl Api {
             );
         }
         response.drift = drift.map(|drift| match own.first() {
-            Some((aspect, entry)) => drift_record(topology, &device, *aspect, entry),
+            Some((aspect, entry)) => drift_record(&leader.term, topology, &device, *aspect, entry),
             None => base_record(&device, mapping.is_some(), &drift),
         });
-        response.others =
-            others.iter().map(|(aspect, entry)| drift_record(topology, &device, *aspect, entry)).collect();
+        response.others = others
+            .iter()
+            .map(|(aspect, entry)| drift_record(&leader.term, topology, &device, *aspect, entry))
+            .collect();
         response.mapping = mapping.map(|mapping| {
             mapping_message(
                 topology,
@@ -254,7 +257,8 @@ impl Api {
             class.is_none_or(|class| class == entry.drift.class)
                 && scope.is_none_or(|scope| Some(scope) == entry.scope)
         };
-        let page = self.leader()?.term.drifts.page(after.as_ref(), count as usize, matches);
+        let leader = self.leader()?;
+        let page = leader.term.drifts.page(after.as_ref(), count as usize, matches);
 
         let last = page.drifts.last().filter(|_| page.has_more);
         let topology = fresh.snapshot.topology();
@@ -264,7 +268,7 @@ impl Api {
             drifts: page
                 .drifts
                 .iter()
-                .map(|((device, aspect), entry)| drift_record(topology, device, *aspect, entry))
+                .map(|((device, aspect), entry)| drift_record(&leader.term, topology, device, *aspect, entry))
                 .collect(),
             dropped: page.dropped,
         })
@@ -392,6 +396,7 @@ pub(super) fn optional_scope(snapshot: &Snapshot, name: &str) -> Result<Option<S
 }
 
 pub(super) fn drift_record(
+    term: &Term,
     topology: &Topology,
     device: &DeviceId,
     aspect: DriftAspect,
@@ -402,6 +407,13 @@ pub(super) fn drift_record(
     let mut record = base_record(device, has_mapping, &entry.drift);
     if entry.registration.is_some() && entry.drift.class != DriftClass::HubNotLinked {
         record.resolutions = vec![DriftResolution::Adopt as i32, DriftResolution::Dismiss as i32];
+    }
+    // A group's member without a record looks the same as a device without DPS.
+    if let Ok(Some(mapping)) = term.mapping(device)
+        && entry.drift.doubts_scope(&mapping)
+        && mapping.scope.and_then(|no| term.group_index.settings(no)).is_some_and(|groups| groups.is_empty())
+    {
+        record.resolutions.insert(0, DriftResolution::Adopt as i32);
     }
     if !entry.scope.and_then(|no| topology.scope(no)).is_some_and(Scope::has_dps) {
         record.resolutions.retain(|how| *how != DriftResolution::Enforce as i32);

@@ -1,5 +1,7 @@
 //! Resolves a device's drift at an operator's request.
 
+mod unproven;
+
 use berth_consensus::directory::FreshSnapshot;
 use berth_consensus::raft::Role;
 use berth_core::reconcile::{Drift, DriftClass, adopt, adopt_orphan};
@@ -8,7 +10,7 @@ use berth_edge::audit;
 use berth_proto::convert::{Consistency, parse_enum, status_message, warning_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1::{self, DriftEnd, DriftResolution};
-use berth_reconcile::{DriftAspect, Enforcement, Finding, Proof, feature_level, has_dps};
+use berth_reconcile::{DriftAspect, Enforcement, Finding, Proof, QueryError, feature_level, has_dps};
 
 use super::common::{WriteContext, unexpected_outcome};
 use super::names::find_mapping;
@@ -67,6 +69,9 @@ impl Api {
             return Ok(adoption_response(self.write_header(outcome.revision()), &outcome)?.0);
         }
         let mut drifts = self.leader()?.term.drifts.of_device(device);
+        if let Some(response) = self.adopt_unproven(fresh, write, device, &drifts).await? {
+            return Ok(response);
+        }
         // If the device has several drift records, prefer the newest registration, and then an adoptable one.
         drifts
             .sort_by_key(|(aspect, entry)| (*aspect != DriftAspect::OtherScope, !entry.drift.is_adoptable()));
@@ -139,7 +144,17 @@ impl Api {
             assign.registration = Some(id);
             assign.status = entry.drift.theirs.status;
         }
-        let (header, outcome) = self.execute(write, Command::Assign(assign)).await?;
+        self.commit_adoption(write, device, aspect, Command::Assign(assign)).await
+    }
+
+    async fn commit_adoption(
+        &self,
+        write: &WriteContext,
+        device: &DeviceId,
+        aspect: DriftAspect,
+        command: Command,
+    ) -> Result<v1::ResolveDriftResponse, ApiError> {
+        let (header, outcome) = self.execute(write, command).await?;
         let (response, epoch) = adoption_response(header, &outcome)?;
         if !write.validate_only()
             && let Some(leader) = self.reconciler.leader()
@@ -156,8 +171,7 @@ impl Api {
         device: &DeviceId,
     ) -> Result<v1::ResolveDriftResponse, ApiError> {
         let result = self.leader()?.verifier.search_for_orphan(device).await;
-        let orphan =
-            result.map_err(|error| error.cause.into_api_error(device, error.problem, error.retry_after))?;
+        let orphan = result.map_err(|error| unverified(device, error))?;
         let orphan = orphan.ok_or_else(|| unresolved(device, NOT_LOCATED))?;
         let (header, outcome) = self.execute(write, Command::Assign(adopt_orphan(device, &orphan))).await?;
         Ok(adoption_response(header, &outcome)?.0)
@@ -174,8 +188,7 @@ impl Api {
         if !write.validate_only() {
             self.release_registration(device, scope, id).await?;
             let result = self.leader()?.verifier.adopt_registration(device, scope, id).await;
-            let verification = result
-                .map_err(|error| error.cause.into_api_error(device, error.problem, error.retry_after))?;
+            let verification = result.map_err(|error| unverified(device, error))?;
             if verification.finding != Finding::Changed {
                 return Err(unresolved(device, "Azure has changed; review the drift and try again"));
             }
@@ -190,7 +203,7 @@ impl Api {
         id: &RegistrationId,
     ) -> Result<(), ApiError> {
         let result = self.leader()?.verifier.release_registration(device, scope, id).await;
-        result.map_err(|error| error.cause.into_api_error(device, error.problem, error.retry_after))
+        result.map_err(|error| unverified(device, error))
     }
 
     /// Updates the DPS enrollment to match the directory.
@@ -276,6 +289,10 @@ fn adoption_response(
         azure_prevails: false,
     };
     Ok((response, *epoch))
+}
+
+fn unverified(device: &DeviceId, error: QueryError) -> ApiError {
+    error.cause.into_api_error(device, error.problem, error.retry_after)
 }
 
 fn unresolved(device: &DeviceId, problem: impl Into<String>) -> ApiError {

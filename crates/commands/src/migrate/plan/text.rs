@@ -69,7 +69,11 @@ fn print_tables(mode: Mode, plan: &Plan, screen: &mut Screen) -> io::Result<()> 
 }
 
 pub(super) fn print(mode: Mode, plan: &Plan, verbose: bool, screen: &mut Screen) -> io::Result<()> {
-    let (mut notes, findings) = plan.notes_and_warnings();
+    let (mut notes, mut findings) = plan.notes_and_warnings();
+    if !verbose {
+        // The conflicts name the same members, each with its cause.
+        findings.retain(|finding| !finding.is(RiskKind::NoLever) || !finding.examples.is_empty());
+    }
     let mut warnings = texts(findings);
     if verbose {
         print_tables(mode, plan, screen)?;

@@ -59,8 +59,11 @@ impl Disconnects {
             return Ok(Some(SET_BY_HAND));
         }
         let deployments = self.deployments(new).await?;
-        let fix =
-            format!("copy them with `{}`", az::copy_configurations(old.name.as_str(), new.name.as_str()));
+        let fix = format!(
+            "copy them with `{}`; {}",
+            az::copy_configurations(old.name.as_str(), new.name.as_str()),
+            az::COPY_CAUTION
+        );
         Ok(applied.iter().any(|id| !deployments.contains(id)).then(|| NO_DEPLOYMENT.because(&fix)))
     }
 

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_core::migration::{Conflict, MigrationSpec, Population};
+use berth_core::migration::{Conflict, MigrationSpec, Mode, Population};
 use berth_core::plan::Plan;
 use berth_core::risk::{Affected, Risk, RiskKind, Severity, open_migrations};
-use berth_core::{DeviceId, MigrationNo, PlaceState};
+use berth_core::{DeviceId, MigrationNo, PlaceState, Topology};
 use berth_proto::convert::{
     CONFLICT_RISKS, duration_message, pair_message, plan_message, risk_message, split_risks,
 };
@@ -53,6 +53,7 @@ impl Api {
             }
         }
         risks.extend(children_left(&self.directory.newest(), spec, migration, plan, &inspection.survey));
+        risks.extend(self.blind_handover(topology, spec, plan));
         plan.estimate(topology, &self.reconciler.quotas.0, inspection.mix());
         let switch = plan.switch(spec);
         let assessment = self.assess(inspection, switch, [plan.advice.clone(), risks].concat());
@@ -81,6 +82,28 @@ impl Api {
         message.enrollments = assessment.enrollments;
         message.target_checks = assessment.target_checks;
         message
+    }
+
+    /// Warns if a handover has members without DPS, and Berth cannot read a hub to see them arrive.
+    fn blind_handover(&self, topology: &Topology, spec: &MigrationSpec, plan: &Plan) -> Option<Risk> {
+        let lacks_dps = [Conflict::NoScope, Conflict::ScopeNotServed]
+            .iter()
+            .any(|conflict| plan.conflicts.contains_key(conflict));
+        if spec.mode != Mode::Handover || !lacks_dps {
+            return None;
+        }
+        let mut hubs = plan
+            .pairs
+            .iter()
+            .flat_map(|pair| [&pair.target, &pair.source])
+            .filter_map(|name| topology.hub_named(name));
+        let unreadable = hubs.find(|hub| !self.reconciler.has_credential(hub))?;
+        let text = format!(
+            "this handover will never finish, because Berth has no credential for {} and cannot see a device without \
+             DPS arrive; set azure.hub_credentials, or use --cut-over",
+            unreadable.name
+        );
+        Some(Risk::new(RiskKind::NotChecked, text))
     }
 }
 

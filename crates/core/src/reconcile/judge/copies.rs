@@ -1,0 +1,55 @@
+//! Tells a device from an unused copy of its identity, if DPS has no record of it.
+//!
+//! A standby has a copy of every identity, and a lost hub returns with leftovers.
+
+use super::KnownDevice;
+use crate::reconcile::{DriftClass, JudgeInput, Verdict};
+use crate::{Hub, MemberEvent, Origin, Status, Topology};
+
+/// Judges the only hub that shows a device connected. Returns `None` if the verdict of [`super::judge`] stands.
+pub fn judge_connection(topology: &Topology, input: &JudgeInput<'_>, hub: &Hub) -> Option<Verdict> {
+    KnownDevice { topology, input, mapping: input.mapping? }.judge_connection(hub)
+}
+
+impl KnownDevice<'_> {
+    /// Returns true if an identity at another hub than the mapped one can locate the device.
+    pub(super) fn follows_identity(&self) -> bool {
+        let mapping = self.mapping;
+        if !self.input.registration.is_absent() || mapping.hub.is_none() {
+            return true;
+        }
+        let has_arrived = mapping.member.is_some_and(|member| member.is_settled);
+        // Azure has never shown the device at the hub of such a mapping.
+        let is_guess = (mapping.is_switched() && !has_arrived) || mapping.origin == Origin::Imported;
+        is_guess && !mapping.is_retired() && mapping.status != Status::Disabled
+    }
+
+    /// Returns true if the identity at the mapped hub may be a copy from before the device was retired.
+    pub(super) fn may_have_retired_copy(&self) -> bool {
+        self.input.registration.is_absent() && self.mapping.is_retired_elsewhere()
+    }
+
+    /// Returns true if the identity at the mapped hub may be a copy from before the device was revoked.
+    pub(super) fn may_have_revoked_copy(&self) -> bool {
+        self.mapping.status == Status::Disabled && self.mapping.is_switched()
+    }
+
+    fn judge_connection(&self, hub: &Hub) -> Option<Verdict> {
+        let mapping = self.mapping;
+        if mapping.hub == Some(hub.no) {
+            return mapping
+                .is_retired()
+                .then(|| self.change_status(Status::Assigned, self.input.trigger.evidence()));
+        }
+        let Some(member) = mapping.member else {
+            return Some(self.drift(DriftClass::WrongHub, Some(&hub.name), Some(Status::Assigned)));
+        };
+        Some(match self.arrival_event(hub.no) {
+            Some(event @ (MemberEvent::Arrived | MemberEvent::Returned)) if member.is_instructed => {
+                Verdict::Moved(event)
+            }
+            // An adoption would end the membership, so this drift has no status.
+            _ => self.drift(DriftClass::Pending, Some(&hub.name), None),
+        })
+    }
+}

@@ -1,0 +1,100 @@
+//! Reads the connections of a device that has no record in DPS, to tell it from the copies of its identity.
+
+use berth_core::reconcile::{
+    Drift, DriftClass, DriftSide, JudgeInput, ObservedIdentity, ObservedRegistration, Presence, Verdict,
+    VerifyTrigger, judge_connection, locate,
+};
+use berth_core::{DeviceId, Epoch, HubNo, Status};
+
+use super::Verifier;
+use super::absence::Check;
+use super::hub_search::Presences;
+use crate::azure::gate::Priority;
+use crate::directory::directory_side;
+use crate::ids::DeviceQuery;
+use crate::outcome::{QueryError, QueryResult};
+
+impl Verifier {
+    /// Returns the verdict that a sole connection gives instead of `verdict`, if there is one.
+    pub(super) async fn judge_by_connection(
+        &self,
+        query: &DeviceQuery,
+        case: JudgeInput<'_>,
+        verdict: &Verdict,
+    ) -> QueryResult<Option<Verdict>> {
+        if !needs_connections(query, &case, verdict) {
+            return Ok(None);
+        }
+        let topology = query.snapshot.topology();
+        let has_copy =
+            |hub: &HubNo| case.identities.get(hub).is_some_and(|identity| identity.status().is_some());
+        let presences = self
+            .read_presences(query, |hub| match case.identities.get(&hub) {
+                Some(_) => has_copy(&hub),
+                None => query.purpose != VerifyTrigger::ReadThrough,
+            })
+            .await?;
+        // The device must not be retired while it may be using a copy.
+        if presences.iter().any(|(hub, presence)| *presence == Presence::Unread && has_copy(hub)) {
+            return Err(QueryError::temporary(
+                "a hub has the identity, but has not shown whether it is connected",
+            ));
+        }
+        let connected =
+            Vec::from_iter(presences.iter().filter(|(_, presence)| **presence == Presence::Connected));
+        let [(hub, _)] = connected[..] else { return Ok(None) };
+        Ok(topology.hub(*hub).and_then(|hub| judge_connection(topology, &case, hub)))
+    }
+
+    /// Finds the only enabled identity of a retired device, for an operator who knows that the device uses it.
+    pub async fn find_copy(&self, device: &DeviceId, epoch: Epoch) -> QueryResult<Option<Drift>> {
+        let query = self.ids.device_query(VerifyTrigger::Hint, device, epoch)?;
+        let registration =
+            self.term.azure.registration(&query.scope, &query.registration, Priority::Urgent).await?;
+        if !is_unrecorded(&registration) {
+            return Ok(None);
+        }
+        let presences = self.read_presences(&query, |_| true).await?;
+        let hub = locate(&presences).and_then(|no| query.snapshot.topology().hub(no));
+        Ok(hub.map(|hub| Drift {
+            class: DriftClass::Pending,
+            ours: directory_side(&query.snapshot, &query.mapping),
+            theirs: DriftSide { hub: Some(hub.name.clone()), status: Some(Status::Assigned) },
+        }))
+    }
+
+    /// Reads the wanted ones among the mapped hub and the linked hubs.
+    async fn read_presences(
+        &self,
+        query: &DeviceQuery,
+        is_wanted: impl Fn(HubNo) -> bool,
+    ) -> QueryResult<Presences> {
+        let topology = query.snapshot.topology();
+        let is_linked = |hub| query.scope.linked_hubs.contains(&hub) || query.mapping.hub == Some(hub);
+        let skipped = topology.hubs().filter(|hub| !is_linked(hub.no) || !is_wanted(hub.no));
+        let mut presences = Presences::from_iter(skipped.map(|hub| (hub.no, Presence::Missing)));
+        let mut check = Check::new(query.purpose, self.term.clock.now_ms());
+        self.search_hubs(topology, &query.device, &mut presences, &mut check).await?;
+        Ok(presences)
+    }
+}
+
+/// Returns true if DPS has no record of the device, and has not barred it.
+fn is_unrecorded(registration: &ObservedRegistration) -> bool {
+    matches!(registration, ObservedRegistration::Unassigned | ObservedRegistration::NotEnrolled)
+}
+
+fn needs_connections(query: &DeviceQuery, case: &JudgeInput<'_>, verdict: &Verdict) -> bool {
+    let mapping = &query.mapping;
+    let Some(identity) = mapping.hub.and_then(|hub| case.identities.get(&hub)) else { return false };
+    let is_revoked = mapping.status == Status::Disabled || *identity == ObservedIdentity::Disabled;
+    let is_located = match verdict {
+        Verdict::Write(assign) => assign.status != Some(Status::Unassigned),
+        Verdict::Moved(_) => true,
+        Verdict::Drift(drift) => drift.theirs.hub.is_some(),
+        _ => false,
+    };
+    // A cut-over already counts its member as being elsewhere.
+    let is_counted = query.snapshot.migrations().is_unreachable(mapping);
+    is_unrecorded(case.registration) && !is_revoked && !is_located && !is_counted
+}

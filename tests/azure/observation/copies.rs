@@ -1,0 +1,141 @@
+//! If DPS has no record of a device, an unused copy of its identity is not the device.
+
+use v1::MappingStatus::{self, Assigned, Disabled, Unassigned};
+
+use super::*;
+
+const UNIT: &str = "unit-000000";
+
+fn unit() -> [String; 1] {
+    [UNIT.to_owned()]
+}
+
+/// Starts with a device on the first hub, and its copy on the second.
+async fn with_copy() -> TestBed {
+    let bed = TestBed::with_individuals(1).await;
+    bed.create_identities(&unit(), B).await;
+    bed
+}
+
+async fn evacuate(bed: &TestBed) {
+    bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason outage")).await;
+    bed.pass_minutes(2, 5).await;
+}
+
+async fn assert_swept(bed: &TestBed, hub: &str, status: MappingStatus) {
+    bed.finish_sweep().await;
+    let mapping = bed.mapping(UNIT).await;
+    assert_eq!((mapping.hub.as_str(), mapping.status()), (hub, status));
+}
+
+async fn retired_at_standby() -> TestBed {
+    let bed = with_copy().await;
+    bed.decommission(UNIT, A).await;
+    assert_swept(&bed, A, Unassigned).await;
+    evacuate(&bed).await;
+    assert_swept(&bed, B, Unassigned).await;
+    bed
+}
+
+#[tokio::test]
+async fn call_does_not_move_a_deleted_device_to_its_leftover() {
+    let bed = with_copy().await;
+    bed.decommission(UNIT, A).await;
+    bed.report_not_found(UNIT).await;
+    assert_eq!(bed.mapping(UNIT).await.hub, A);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn standby_revives_no_retired_device() {
+    let bed = retired_at_standby().await;
+    bed.pass_minutes(16, 60).await;
+    bed.reach(v1::MigrationPhase::Completed).await;
+    assert_eq!(bed.report_not_found(UNIT).await.finding(), v1::ReportFinding::Negative);
+    assert_swept(&bed, B, Unassigned).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn connection_at_the_standby_revives_a_retired_device() {
+    let bed = retired_at_standby().await;
+    bed.connect(UNIT, B).await;
+    assert_swept(&bed, B, Assigned).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn restored_hub_revives_a_device_that_had_moved_there() {
+    let bed = TestBed::with_individuals(1).await;
+    bed.berth(&format!("migrate create {UNIT} --to {B} --automatic")).await;
+    bed.place_all(&unit(), B).await;
+    bed.reach(v1::MigrationPhase::Completed).await;
+    bed.decommission(UNIT, B).await;
+    assert_swept(&bed, B, Unassigned).await;
+    bed.create_identities(&unit(), B).await;
+    assert_swept(&bed, B, Assigned).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn rollback_revives_no_device_that_was_retired_at_the_target() {
+    let bed = with_copy().await;
+    evacuate(&bed).await;
+    let keys = bed.dps.attestation(&UNIT.parse().unwrap()).await.unwrap().symmetric_key.unwrap();
+    let key = DeviceKey::Held(SharedKey::decode(&keys.primary.unwrap()).unwrap());
+    bed.register_with(UNIT, key).await;
+    bed.await_status("1 of 1 confirmed").await;
+    bed.decommission(UNIT, B).await;
+    bed.hint(UNIT).await;
+    bed.within(10, async || bed.mapping(UNIT).await.status() == Unassigned).await;
+    bed.berth("migrate rollback 1").await;
+    bed.reach(v1::MigrationPhase::RolledBack).await;
+    assert_eq!(bed.azure.identities(A).len(), 1);
+    assert_swept(&bed, A, Unassigned).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn copy_is_adopted_only_by_id() {
+    let bed = with_copy().await;
+    bed.decommission(UNIT, A).await;
+    assert_swept(&bed, A, Unassigned).await;
+    let (code, output) = bed.try_berth("reconcile resolve --class pending --adopt").await;
+    assert_eq!((code, bed.mapping(UNIT).await.status()), (1, Unassigned), "{output}");
+    bed.berth(printed_commands(&output)[0]).await;
+    assert_swept(&bed, B, Assigned).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn straggler_that_is_connected_to_its_returned_hub_can_be_adopted() {
+    let bed = with_copy().await;
+    evacuate(&bed).await;
+    bed.connect(UNIT, A).await;
+    bed.hint(UNIT).await;
+    assert_eq!(
+        bed.try_berth(&format!("reconcile resolve {UNIT} --adopt")).await.0,
+        1,
+        "its migration is open"
+    );
+    bed.berth("migrate complete 1 --stragglers 1").await;
+    bed.reach(v1::MigrationPhase::Completed).await;
+    assert_swept(&bed, B, Assigned).await;
+    bed.berth("reconcile resolve --class wrong-hub --adopt").await;
+    assert_swept(&bed, A, Assigned).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn connected_copy_ends_no_revocation() {
+    let bed = with_copy().await;
+    bed.set_identities(&unit(), DeviceStatus::Disabled).await;
+    assert_swept(&bed, A, Disabled).await;
+    bed.decommission(UNIT, A).await;
+    bed.connect(UNIT, B).await;
+    assert_swept(&bed, A, Disabled).await;
+    bed.try_berth(&format!("reconcile resolve {UNIT} --adopt")).await;
+    evacuate(&bed).await;
+    assert_swept(&bed, B, Disabled).await;
+    bed.stop().await;
+}

@@ -1,0 +1,61 @@
+//! An operator can take the scope from a device without DPS that an import has given one.
+
+use super::*;
+
+const TILL: &str = "till-000000";
+const ADOPT_ALL: &str = "reconcile resolve --class orphan --adopt";
+
+async fn import_till(bed: &TestBed) {
+    bed.create_identities(&[TILL.to_owned()], A).await;
+    let path = bed.dir.path().join("ids.txt");
+    std::fs::write(&path, TILL).unwrap();
+    bed.berth(&format!("import {} --hub {A} --scope {SCOPE}", path.display())).await;
+    bed.finish_sweep().await;
+    assert_eq!(bed.mapping(TILL).await.scope, SCOPE);
+}
+
+#[tokio::test]
+async fn adoption_removes_the_scope_and_undo_restores_it() {
+    let bed = TestBed::with_individuals(2).await;
+    import_till(&bed).await;
+    bed.berth(&format!("{ADOPT_ALL} --actor anna")).await;
+    bed.finish_sweep().await;
+    assert!(bed.berth("reconcile drift").await.contains("No drift"));
+    let mapping = bed.mapping(TILL).await;
+    assert_eq!((mapping.scope.as_str(), mapping.hub.as_str()), ("", A));
+    bed.berth(&format!("undo --from {} --by anna --yes", mapping.revision)).await;
+    assert_eq!(bed.mapping(TILL).await.scope, SCOPE);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn scope_with_a_group_needs_the_device_id() {
+    let bed = TestBed::with_group(2).await;
+    import_till(&bed).await;
+    let (_, output) = bed.try_berth(ADOPT_ALL).await;
+    assert_eq!(bed.mapping(TILL).await.scope, SCOPE);
+    bed.berth(printed_commands(&output)[0]).await;
+    assert_eq!(bed.mapping(TILL).await.scope, "");
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn device_that_has_since_been_enrolled_keeps_its_scope() {
+    let bed = TestBed::with_individuals(2).await;
+    import_till(&bed).await;
+    let enrollment =
+        dps::IndividualEnrollment::new(TILL.parse().unwrap(), dps::Attestation::symmetric_made_by_dps());
+    bed.dps.put_enrollment(&enrollment, &IfMatch::Absent).await.unwrap();
+    assert_eq!(bed.try_berth(ADOPT_ALL).await.0, 1);
+    assert_eq!(bed.mapping(TILL).await.scope, SCOPE);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn removal_needs_feature_level_10() {
+    let bed = TestBed::realistic("").await.recreate_at_level(9).await;
+    import_till(&bed).await;
+    assert!(bed.try_berth(ADOPT_ALL).await.1.contains("feature level 10"));
+    assert_eq!(bed.mapping(TILL).await.scope, SCOPE);
+    bed.stop().await;
+}
