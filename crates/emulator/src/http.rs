@@ -17,6 +17,7 @@ mod request;
 mod response;
 mod tls;
 mod token;
+mod tunnel;
 mod webhook;
 
 #[cfg(test)]
@@ -29,7 +30,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, mpsc};
 
-pub(crate) use listen::serve;
+pub(crate) use listen::{Port, serve};
 pub(crate) use request::ApiRequest;
 pub(crate) use response::{ApiResponse, RequestTrace};
 pub(crate) use tls::Tls;

@@ -20,7 +20,7 @@ use crate::config::{Config, ConfigError};
 use crate::control::{Command, CommandError};
 use crate::devices::{Behaviours, Fleets};
 use crate::hosts::certificate_names;
-use crate::http::{ARM_HOSTS, EmulatorService, GLOBAL_DEVICE_HOST, ServiceParts, Tls, TlsError, serve};
+use crate::http::{ARM_HOSTS, EmulatorService, GLOBAL_DEVICE_HOST, Port, ServiceParts, Tls, TlsError, serve};
 use crate::world::{LoadError, MessageRecord, World};
 
 #[derive(Debug, Error)]
@@ -115,10 +115,10 @@ impl Emulator {
         tasks.spawn(Arc::clone(&service).run_scheduler());
         let acceptor = TlsAcceptor::from(tls.server);
         for listener in [https].into_iter().chain(second_tls) {
-            tasks.spawn(serve(listener, Some(acceptor.clone()), Arc::clone(&service)));
+            tasks.spawn(serve(listener, Port::Tls, acceptor.clone(), Arc::clone(&service)));
         }
         if let Some(listener) = plain {
-            tasks.spawn(serve(listener, None, Arc::clone(&service)));
+            tasks.spawn(serve(listener, Port::Plain, acceptor, Arc::clone(&service)));
         }
         if let Some(receiver) = receiver {
             tasks.spawn(Fleets::new(Arc::clone(&service), &config.fleets).run(receiver));

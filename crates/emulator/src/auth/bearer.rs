@@ -22,6 +22,8 @@ const ISSUED_MAX: usize = 1_024;
 pub struct EntraConfig {
     /// Expected value of `IDENTITY_HEADER`. Without it, managed identity requests are rejected.
     pub identity_header: Option<Secret>,
+    /// The `IDENTITY_HEADER` of an identity that has only reader roles.
+    pub reader_header: Option<Secret>,
     /// Expected content of `AZURE_FEDERATED_TOKEN_FILE`. Without it, workload identity requests are rejected.
     pub federated_token: Option<Secret>,
     /// Client IDs of the user-assigned and workload identities.
@@ -32,7 +34,13 @@ pub struct EntraConfig {
 
 impl Default for EntraConfig {
     fn default() -> Self {
-        Self { identity_header: None, federated_token: None, client_ids: Vec::new(), token_lifetime_s: 3_600 }
+        Self {
+            identity_header: None,
+            reader_header: None,
+            federated_token: None,
+            client_ids: Vec::new(),
+            token_lifetime_s: 3_600,
+        }
     }
 }
 

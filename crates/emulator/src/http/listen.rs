@@ -38,8 +38,20 @@ const DRAIN_MAX: Duration = Duration::from_secs(2);
 /// Pause after a failed accept, which usually means too many open files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Port {
+    Tls,
+    /// Only a tunnel uses TLS.
+    Plain,
+}
+
 /// Serves until the service stops.
-pub(crate) async fn serve(listener: TcpListener, tls: Option<TlsAcceptor>, service: Arc<EmulatorService>) {
+pub(crate) async fn serve(
+    listener: TcpListener,
+    port: Port,
+    tls: TlsAcceptor,
+    service: Arc<EmulatorService>,
+) {
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let mut connections = tokio::task::JoinSet::new();
     loop {
@@ -57,7 +69,7 @@ pub(crate) async fn serve(listener: TcpListener, tls: Option<TlsAcceptor>, servi
             Ok((stream, _)) => {
                 let (tls, service) = (tls.clone(), Arc::clone(&service));
                 connections.spawn(async move {
-                    serve_connection(stream, tls, service).await;
+                    serve_connection(stream, port, tls, service).await;
                     drop(slot);
                 });
             }
@@ -72,14 +84,37 @@ pub(crate) async fn serve(listener: TcpListener, tls: Option<TlsAcceptor>, servi
     let _timed_out = tokio::time::timeout(DRAIN_MAX, drained).await;
 }
 
-async fn serve_connection(stream: TcpStream, tls: Option<TlsAcceptor>, service: Arc<EmulatorService>) {
+async fn serve_connection(stream: TcpStream, port: Port, tls: TlsAcceptor, service: Arc<EmulatorService>) {
     // The socket also works without this option.
     let _ignored = stream.set_nodelay(true);
-    let Some(tls) = tls else { return serve_stream(Box::new(stream), None, service).await };
+    if port == Port::Tls {
+        return serve_tls(Box::new(stream), None, tls, service).await;
+    }
+    let mut first = [0];
+    tokio::select! {
+        _ = stream.peek(&mut first) => {}
+        () = service.stopping.cancelled() => return,
+    }
+    // `CONNECT` is the only standard HTTP method that starts with `C`.
+    if first != *b"C" {
+        return serve_stream(Box::new(stream), None, service).await;
+    }
+    let tunnel = tokio::time::timeout(HANDSHAKE_MAX, super::tunnel::accept(stream, &service)).await;
+    if let Ok(Some((stream, host))) = tunnel {
+        serve_tls(Box::new(stream), Some(host), tls, service).await;
+    }
+}
+
+async fn serve_tls(
+    stream: Box<dyn Io>,
+    tunnel_host: Option<String>,
+    tls: TlsAcceptor,
+    service: Arc<EmulatorService>,
+) {
     match tokio::time::timeout(HANDSHAKE_MAX, tls.accept(stream)).await {
         Ok(Ok(stream)) => {
             let server_name = stream.get_ref().1.server_name().map(str::to_ascii_lowercase);
-            serve_stream(Box::new(stream), server_name, service).await;
+            serve_stream(Box::new(stream), server_name.or(tunnel_host), service).await;
         }
         Ok(Err(error)) => tracing::debug!(%error, "a TLS handshake failed"),
         Err(_) => tracing::debug!("a TLS handshake took too long"),

@@ -23,10 +23,12 @@ pub(super) fn handle(service: &EmulatorService, request: &ApiRequest) -> Option<
 
 fn managed(service: &EmulatorService, request: &ApiRequest) -> ApiResponse {
     let header = request.header("x-identity-header").unwrap_or_default();
-    if !service.bearers.entra.identity_header.as_ref().is_some_and(|expected| expected.is(header)) {
+    let entra = &service.bearers.entra;
+    let read_only = entra.reader_header.as_ref().is_some_and(|expected| expected.is(header));
+    if !read_only && !entra.identity_header.as_ref().is_some_and(|expected| expected.is(header)) {
         return ApiResponse::json(401, &json!({ "error": "invalid_request" }));
     }
-    issue(service, request.parameter("client_id"), request.parameter("resource"))
+    issue(service, request.parameter("client_id"), request.parameter("resource"), read_only)
 }
 
 fn workload(service: &EmulatorService, request: &ApiRequest) -> ApiResponse {
@@ -39,10 +41,15 @@ fn workload(service: &EmulatorService, request: &ApiRequest) -> ApiResponse {
     if !service.bearers.entra.federated_token.as_ref().is_some_and(|expected| expected.is(assertion.trim())) {
         return ApiResponse::json(401, &json!({ "error": "invalid_client", "error_codes": [700_213] }));
     }
-    issue(service, Some(&field("client_id")), field("scope").strip_suffix("/.default"))
+    issue(service, Some(&field("client_id")), field("scope").strip_suffix("/.default"), false)
 }
 
-fn issue(service: &EmulatorService, client_id: Option<&str>, audience: Option<&str>) -> ApiResponse {
+fn issue(
+    service: &EmulatorService,
+    client_id: Option<&str>,
+    audience: Option<&str>,
+    read_only: bool,
+) -> ApiResponse {
     let entra = &service.bearers.entra;
     if client_id.is_some_and(|id| !entra.client_ids.iter().any(|known| known.eq_ignore_ascii_case(id))) {
         return ApiResponse::json(400, &json!({ "error": "unauthorized_client" }));
@@ -56,7 +63,7 @@ fn issue(service: &EmulatorService, client_id: Option<&str>, audience: Option<&s
     let expires_at = service.clock.now().unix_seconds() + u64::from(entra.token_lifetime_s);
     service.bearers.add(BearerConfig {
         token: Secret::new(token.clone()),
-        read_only: false,
+        read_only,
         audience: Some(audience.to_owned()),
         expires_at: Some(expires_at),
     });

@@ -13,7 +13,7 @@ pub(super) struct Addresses {
     pub(super) gateway_amqp: SocketAddr,
     pub(super) gateway_http: SocketAddr,
     pub(super) agent: SocketAddr,
-    _reservations: Vec<TcpSocket>,
+    reservations: Vec<TcpSocket>,
 }
 
 #[derive(Clone)]
@@ -49,7 +49,7 @@ impl Addresses {
                 http: take(port + 2, "a node")?,
             });
         }
-        Ok(Self {
+        let mut addresses = Self {
             nodes,
             emulator_https: take(8443, "the emulator")?,
             emulator_http: take(8080, "the emulator")?,
@@ -57,8 +57,11 @@ impl Addresses {
             gateway_amqp: take(5671, "the gateway")?,
             gateway_http: take(7444, "the gateway")?,
             agent: take(7450, "the agent")?,
-            _reservations: reservations,
-        })
+            reservations,
+        };
+        // macOS refuses a second bind, so a reservation would lock its own service out.
+        addresses.reservations.retain(|socket| socket.local_addr().and_then(reserve).is_ok());
+        Ok(addresses)
     }
 
     pub(super) fn endpoints(&self) -> Vec<String> {

@@ -6,6 +6,7 @@ use std::path::Path;
 use berth_azure::{Secret, SharedKey};
 use berth_commands::failure::Failure;
 use berth_commands::screen::{Format, Screen};
+use berth_io::shell;
 use serde_json::{Value, json};
 
 use super::DevArgs;
@@ -42,11 +43,32 @@ fn console(addresses: &Addresses) -> String {
     format!("http://{}/console/", addresses.nodes[0].client)
 }
 
+/// The variables with which Azure's SDKs reach the emulated hubs. Programs disagree on the case of the proxy's names.
+fn sdk_environment(dir: &Path, addresses: &Addresses) -> [(&'static str, String); 7] {
+    let proxy = format!("http://{}", addresses.emulator_http);
+    let loopback = "localhost,127.0.0.1,::1";
+    let authority = authority_file(dir).display().to_string();
+    let connections =
+        HUBS.map(|hub| format!("HostName={hub};SharedAccessKeyName=iothubowner;SharedAccessKey={KEY}"));
+    [
+        ("HTTPS_PROXY", proxy.clone()),
+        ("https_proxy", proxy),
+        ("NO_PROXY", loopback.to_owned()),
+        ("no_proxy", loopback.to_owned()),
+        ("SSL_CERT_FILE", authority.clone()),
+        ("REQUESTS_CA_BUNDLE", authority),
+        ("IOTHUB_CONNECTION_STRINGS", connections.join(" ")),
+    ]
+}
+
 fn text(dir: &Path, args: &DevArgs, addresses: &Addresses, signature: &str) -> String {
     let Addresses { agent, gateway, gateway_amqp, emulator_http, emulator_https, .. } = addresses;
     let [source, target] = HUBS;
     let endpoints = addresses.endpoints().join(",");
     let console = console(addresses);
+    let variables =
+        sdk_environment(dir, addresses).map(|(name, value)| format!("{name}={}", shell::operand(&value)));
+    let variables = Vec::from_iter(variables.chunks(2).map(|line| line.join(" "))).join(" \\\n    ");
     let dir = dir.display();
     let first = device_id(0);
     let last = device_id(args.devices - 1);
@@ -83,6 +105,11 @@ An app reaches an emulated hub by its Host header, or any hub through the gatewa
   curl -H 'Host: {source}' -H 'Authorization: Bearer {TOKEN}' 'http://{emulator_http}/{twin}'
   curl -H 'Authorization: {signature}' 'http://{gateway}/{twin}'
 
+An app with Azure's SDK needs these settings. Do not export them, because they block other HTTPS hosts:
+
+  env {variables} \\
+    YOUR_APP
+
 Try these commands in another terminal:
 
   {commands}
@@ -114,6 +141,7 @@ fn document(dir: &Path, args: &DevArgs, addresses: &Addresses, nodes: &Nodes, si
             "ca_file": authority_file(dir).to_string_lossy(),
             "authorization": format!("Bearer {TOKEN}"),
         },
+        "sdk_environment": Value::from_iter(sdk_environment(dir, addresses)),
         "hubs": HUBS,
         "dps": DPS,
         "scope": SCOPE,
