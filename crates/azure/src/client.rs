@@ -6,6 +6,7 @@ mod amqp;
 mod budget;
 mod id_check;
 mod pages;
+mod parse;
 mod relay;
 mod request;
 mod retry;

@@ -202,14 +202,13 @@ async fn fetch_page<T: DeserializeOwned>(
     let RawRows(rows) = reply.json(expected)?;
     let (mut items, mut odd) = (Vec::with_capacity(rows.len()), Vec::new());
     for (at, row) in rows.into_iter().enumerate() {
-        match serde_json::from_str(row.get()) {
+        match super::parse::parse(row.get().as_bytes()) {
             Ok(item) => items.push(item),
-            Err(error) => {
-                let problem = crate::error::redact(&error.to_string(), 160);
-                tracing::warn!(operation = reply.place.operation, host = %reply.place.host, at, %problem, "malformed row");
-                odd.push(MalformedRow { at, problem });
-            }
+            Err(problem) => odd.push(MalformedRow { at, problem }),
         }
+    }
+    if let Some(MalformedRow { at, problem }) = odd.first() {
+        tracing::warn!(operation = reply.place.operation, host = %reply.place.host, rows = odd.len(), at, %problem, "malformed row");
     }
     // An empty token marks the last page. Sending it back would restart the query.
     let token = reply.response.headers.get(&CONTINUATION).filter(|token| !token.is_empty());

@@ -205,18 +205,7 @@ impl ServiceReply {
             let content_type = crate::error::redact(content_type, 64);
             return Err(self.invalid_response(expected, format!("the content type is `{content_type}`")));
         }
-        serde_json::from_slice(&self.response.body).map_err(|error| {
-            // A serde error can quote a value from the body, so redact it.
-            let cause = match error.classify() {
-                serde_json::error::Category::Eof => "unexpected end of input".to_owned(),
-                serde_json::error::Category::Syntax => "invalid JSON".to_owned(),
-                _ => crate::error::redact(&error.to_string(), 160),
-            };
-            self.invalid_response(
-                expected,
-                format!("parsing failed at line {} column {}: {cause}", error.line(), error.column()),
-            )
-        })
+        super::parse::parse(&self.response.body).map_err(|problem| self.invalid_response(expected, problem))
     }
 
     /// Parses the body and validates it with `check`.

@@ -128,7 +128,7 @@ async fn malformed_row_does_not_stop_query() {
     assert_eq!((pages.len(), pages[0].items.len(), pages[1].items.len()), (2, 1, 1));
     let indexes: Vec<usize> = pages[0].odd.iter().map(|malformed| malformed.at).collect();
     assert_eq!(indexes, [0, 2]);
-    assert!(pages[0].odd[0].problem.contains("registration ID"), "{:?}", pages[0].odd);
+    assert!(pages[0].odd[0].problem.contains("`registrationId`"), "{:?}", pages[0].odd);
     assert!(pages[1].odd.is_empty());
 }
 

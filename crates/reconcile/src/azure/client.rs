@@ -1,6 +1,6 @@
 //! Implements [`Authority`] with Azure's REST APIs.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use berth_azure::dps::{
     self, AllocationPolicy, EnrollmentGroup, IndividualEnrollment, InitialTwin, ProvisioningStatus,
     RegistrationState, RegistrationStatus, ReprovisionPolicy,
 };
-use berth_azure::hub::{self, MethodCall, TwinChange};
+use berth_azure::hub::{self, DeviceStatus, MethodCall, TwinChange};
 use berth_azure::{
     AzureError, Client, ClientClock, Continuation, CredentialLoader, CredentialRef, EndpointError, HubEntry,
     IfMatch, Missing, Page, Query, System, Transport, id,
@@ -324,12 +324,12 @@ impl Authority for AzureAuthority {
                 let device =
                     enrollment.device_id.as_ref().map_or(registration.as_str(), id::DeviceId::as_str);
                 let state = enrollment.registration_state.as_ref();
-                Some(EnrollmentRow {
-                    registration: RegistrationId::parse(registration.as_str()).ok()?,
-                    device: DeviceId::parse(device).ok()?,
+                Ok(EnrollmentRow {
+                    registration: RegistrationId::parse(registration.as_str()).or(Err("registrationId"))?,
+                    device: DeviceId::parse(device).or(Err("deviceId"))?,
                     policy: enrollment_policy(enrollment),
                     is_disabled: enrollment.provisioning_status == Some(ProvisioningStatus::Disabled),
-                    state: state.map(|state| parse_registration(registration, state)).transpose().ok()?,
+                    state: state.map(|state| listed_registration(registration, state)).transpose()?,
                 })
             })
             .await
@@ -345,7 +345,7 @@ impl Authority for AzureAuthority {
         Box::pin(async move {
             let pages = self.dps(scope).await?.groups(query?);
             first_page(pages, classify_error, |group| {
-                Some(GroupRow {
+                Ok(GroupRow {
                     name: group.enrollment_group_id.to_string(),
                     is_disabled: group.provisioning_status == Some(ProvisioningStatus::Disabled),
                     has_initial_twin: group.initial_twin.as_ref().is_some_and(has_values),
@@ -378,12 +378,12 @@ impl Authority for AzureAuthority {
         Box::pin(async move {
             let pages = self.dps(scope).await?.registrations(&group?, query?);
             first_page(pages, classify_error, |state| {
-                let registration = state.registration_id.as_ref()?;
+                let registration = state.registration_id.as_ref().ok_or("registrationId")?;
                 let device = state.device_id.as_ref().map_or(registration.as_str(), id::DeviceId::as_str);
-                Some(RegistrationRow {
-                    registration: RegistrationId::parse(registration.as_str()).ok()?,
-                    device: DeviceId::parse(device).ok()?,
-                    state: parse_registration(registration, state).ok()?,
+                Ok(RegistrationRow {
+                    registration: RegistrationId::parse(registration.as_str()).or(Err("registrationId"))?,
+                    device: DeviceId::parse(device).or(Err("deviceId"))?,
+                    state: listed_registration(registration, state)?,
                     recorded_hub: recorded_hub(state),
                 })
             })
@@ -401,14 +401,14 @@ impl Authority for AzureAuthority {
             let pages = self.hub(hub).await?.rows(query?);
             first_page(pages, classify_hub_error, |row: &Value| {
                 let reason = row.get("statusReason").and_then(Value::as_str);
-                let identity = match row.get("status")?.as_str()? {
+                let identity = match DeviceStatus::from(row["status"].as_str().ok_or("status")?) {
                     _ if reason == Some(hub::MOVE_MARKER) => ObservedIdentity::Marked,
-                    "enabled" => ObservedIdentity::Enabled,
-                    "disabled" => ObservedIdentity::Disabled,
-                    _ => return None,
+                    DeviceStatus::Enabled => ObservedIdentity::Enabled,
+                    DeviceStatus::Disabled => ObservedIdentity::Disabled,
+                    DeviceStatus::Other(_) => return Err("status"),
                 };
-                let device = DeviceId::parse(row.get("deviceId")?.as_str()?).ok()?;
-                Some(IdentityRow { device, identity })
+                let device = row["deviceId"].as_str().and_then(|id| DeviceId::parse(id).ok());
+                Ok(IdentityRow { device: device.ok_or("deviceId")?, identity })
             })
             .await
         })
@@ -472,11 +472,11 @@ pub(super) fn page_query(text: &str, cursor: Option<&Cursor>) -> Result<Query, A
     Ok(query.from(next))
 }
 
-/// Reads only the first page, because each page costs a request.
+/// Reads only the first page, because each page costs a request. If `read` rejects a row, it names the field.
 pub(super) async fn first_page<T, R>(
     pages: impl Stream<Item = Result<Page<T>, AzureError>>,
     classify: fn(AzureError) -> AuthorityError,
-    read: impl Fn(&T) -> Option<R>,
+    read: impl Fn(&T) -> Result<R, &'static str>,
 ) -> Result<Listing<R>, AuthorityError> {
     let first = std::pin::pin!(pages).next().await;
     let page = match first {
@@ -484,13 +484,38 @@ pub(super) async fn first_page<T, R>(
         Some(Err(error)) => return Err(classify(error)),
         None => return Err(AuthorityError::InvalidResponse("the listing returned no page".to_owned())),
     };
-    let rows: Vec<R> = page.items.iter().filter_map(read).collect();
+    let mut rows = Vec::new();
+    let mut invalid_fields = BTreeSet::new();
+    for item in &page.items {
+        match read(item) {
+            Ok(row) => rows.push(row),
+            Err(field) => _ = invalid_fields.insert(field),
+        }
+    }
+    for field in invalid_fields {
+        tracing::warn!(field, "a listed row has a missing or unexpected value");
+    }
     let malformed = page.odd.len() + page.items.len() - rows.len();
     Ok(Listing { rows, malformed, next: page.next.map(|next| Cursor(next.as_str().to_owned())) })
 }
 
 fn registration_id(id: &RegistrationId) -> Result<id::RegistrationId, AuthorityError> {
     id::RegistrationId::new(id.as_str()).map_err(|error| AuthorityError::InvalidResponse(error.to_string()))
+}
+
+/// Like [`parse_registration`], but the error is the name of the field.
+fn listed_registration(
+    azure_id: &id::RegistrationId,
+    state: &RegistrationState,
+) -> Result<ObservedRegistration, &'static str> {
+    parse_registration(azure_id, state).map_err(|_| match state {
+        RegistrationState { status: RegistrationStatus::Other(_), .. } => "registrationState.status",
+        RegistrationState { registration_id: Some(id), .. } if id != azure_id => {
+            "registrationState.registrationId"
+        }
+        RegistrationState { device_id: None, .. } => "registrationState.deviceId",
+        _ => "registrationState.assignedHub",
+    })
 }
 
 /// Converts a registration state, and rejects an incomplete one.

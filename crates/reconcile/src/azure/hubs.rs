@@ -207,7 +207,10 @@ impl Azure {
         Pages::new(self.query_gate(hub), QUERY, priority, move |cursor| {
             let query = page_query(&text, cursor);
             self.at_hub(hub, move |service| async move {
-                first_page(service.rows(query?), classify_hub_error, parse).await
+                first_page(service.rows(query?), classify_hub_error, |row| {
+                    parse(row).ok_or("a selected column")
+                })
+                .await
             })
         })
     }
