@@ -125,7 +125,10 @@ fn commands_warn_above_one_million_devices_per_hub() {
     let file = bed.file("grow.csv", "device_id,scope\nnew,\nd0,\na,\nrejected,0ne9\n");
     bed.berth(&["import", &file, "--hub", "h1.example", "--dry-run"])
         .assert_exit(1, &["has 1000001 devices"]);
-    assert_eq!(run("migrate create --to-hub h1.example --dry-run a")["warnings"], json!([]));
+    assert_eq!(
+        run("migrate create --to-hub h1.example --dry-run a")["warnings"].to_string().find("would hold"),
+        None
+    );
     warns(run("migrate plan --to-hub h1.example a b"), "1,000,001");
     warns(run("evacuate h2.example --to test-1 --reason drill --dry-run"), "1,000,001");
     let output = bed.berth(&split_args("migrate create --to-stamp test-1 --hub h2.example --dry-run"));
@@ -198,4 +201,56 @@ fn state_change_prints_the_command_that_dps_needs() {
     for line in ["hub cordon h3.example", "hub update h2.example --units 2"] {
         assert_eq!(bed.berth(&split_args(line)).err, "", "{line}");
     }
+}
+
+fn import_warnings(bed: &TestBed, rows: &str, flags: &[&str]) -> (u8, String) {
+    let output = bed.berth(&[&["import", &bed.file("rows.txt", rows), "--json"], flags].concat());
+    (output.code, serde_json::from_str::<Value>(&output.out).unwrap()["warnings"].to_string())
+}
+
+#[test]
+fn import_names_only_new_devices_without_a_hub() {
+    let bed = TestBed::with_topology();
+    bed.json(&split_args("device assign old --hub h1.example"));
+    for flags in [&["--dry-run"][..], &[]] {
+        let (code, warnings) = import_warnings(&bed, "device_id,hub\nold,\nq3,\nq4,h1.example\n", flags);
+        assert!(code == 0 && warnings.contains("creates 1 device (`q3`) without a hub"), "{warnings}");
+    }
+    assert_eq!(import_warnings(&bed, "device_id,label.ring\nold,1\n", &[]), (0, "[]".to_owned()));
+}
+
+#[test]
+fn import_warns_of_a_file_that_fits_only_in_chunks() {
+    let rows = String::from_iter((0..2_500).map(|number| format!("d{number}\n")));
+    for (kind, name) in [("hub", "h1.example"), ("stamp", "prod-1")] {
+        let bed = TestBed::with_topology();
+        let dry_run = ["--hub", "h1.example", "--dry-run"];
+        bed.json(&[kind, "update", name, "--hard", "2500"]);
+        assert_eq!(import_warnings(&bed, &rows, &dry_run), (0, "[]".to_owned()));
+        bed.json(&[kind, "update", name, "--hard", "2499"]);
+        let expected = format!("2,500 devices to {kind} `{name}`, which had room for 2,499");
+        for (flags, exit_code) in [(&dry_run[..], 0), (&dry_run[..2], 1)] {
+            let (code, warnings) = import_warnings(&bed, &rows, flags);
+            assert!(code == exit_code && warnings.contains(&expected), "{code} {warnings}");
+        }
+    }
+}
+
+#[test]
+fn tags_of_a_query_set_labels_and_move_nothing() {
+    let bed = TestBed::with_topology();
+    bed.json(&split_args("device assign d --hub h2.example"));
+    let rows = r#"[{"deviceId": "d", "tags": {"ring": "1"}}]"#;
+    assert_eq!(import_warnings(&bed, rows, &["--label-tag", "ring", "--keep-labels"]), (0, "[]".to_owned()));
+    let device = bed.json(&split_args("device get d"));
+    assert_eq!((&device["hub"], &device["labels"]), (&json!("h2.example"), &json!({ "ring": "1" })));
+}
+
+#[test]
+fn list_of_enrollments_advises_a_sweep() {
+    let bed = TestBed::with_topology();
+    bed.json(&split_args("scope create 0ne1"));
+    let rows = r#"[{"registrationId": "sn-1", "deviceId": "pump-1", "provisioningStatus": "enabled"}]"#;
+    let (_, warnings) = import_warnings(&bed, rows, &["--scope", "0ne1"]);
+    assert!(warnings.contains("`berth reconcile sweep` instead"), "{warnings}");
 }

@@ -85,7 +85,7 @@ pub struct ImportArgs {
     /// Action on an existing device
     #[arg(long, default_value = "update")]
     if_exists: IfExists,
-    /// Validate without writing; capacity is checked separately for each 2,000 records
+    /// Validate without writing
     #[arg(long)]
     dry_run: bool,
     /// Reason to record with the change
@@ -267,14 +267,14 @@ async fn run_import(
     let start = start_message(args, &import_id, source.default_hub());
     let position = source.position.clone();
     check_hub(&client, args.hub.as_deref()).await?;
-    let hubs = read_hubs(&client).await?;
+    let capacity = read_capacity(&client).await?;
     let status = client.status(v1::StatusRequest {}).await?;
     let skip_outdated = args.if_exists == IfExists::Unchanged;
     if (skip_outdated || args.keep_labels) && status.feature_level < 5 {
         let problem = "--keep-labels and --if-exists unchanged need feature level 5; upgrade all nodes";
         return Err(Failure::refused(problem));
     }
-    source.set_cluster(status.feature_level, &hubs);
+    source.set_cluster(status.feature_level, &capacity.hubs);
     let comparison = &Mutex::new(Comparison::new(&start.default_hub, source.is_from_azure));
     let unscoped = &Mutex::new(UnscopedRows::new(&client, &start).await);
     let writes = writes.filter(|_| !args.dry_run);
@@ -335,9 +335,10 @@ async fn run_import(
     let mut effects = comparison.lock().losses();
     if let Ok((Ok(totals), _)) = &result {
         effects.extend(unscoped.lock().advice(totals.created));
-        let after = if args.dry_run { Ok(Vec::new()) } else { read_hubs(&client).await };
+        effects.extend(comparison.lock().missing_seats(&capacity));
+        let after = if args.dry_run { Ok(Default::default()) } else { read_capacity(&client).await };
         match after {
-            Ok(after) => effects.extend(comparison.lock().full_hubs(&hubs, &after)),
+            Ok(after) => effects.extend(comparison.lock().full_hubs(&capacity.hubs, &after.hubs)),
             Err(error) => effects.push(format!("cannot check the size of the hubs: {error}")),
         }
     }
@@ -418,8 +419,8 @@ async fn run_import(
     })
 }
 
-async fn read_hubs(client: &Client) -> Result<Vec<v1::Usage>, Error> {
-    Ok(Box::pin(berth_ops::read::capacity(client, v1::GetCapacityRequest::default())).await?.hubs)
+async fn read_capacity(client: &Client) -> Result<v1::GetCapacityResponse, Error> {
+    Box::pin(berth_ops::read::capacity(client, v1::GetCapacityRequest::default())).await
 }
 
 /// Passes chunks on. Dropping the future ends the import's input, even while the reader is blocked.

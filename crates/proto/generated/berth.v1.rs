@@ -12219,6 +12219,7 @@ pub mod follow_service_client {
         ///
         /// Fails like a linearizable `Lookup` or a `Report`. After UNAVAILABLE, RESOURCE_EXHAUSTED or DEADLINE_EXCEEDED, wait
         /// for a second and repeat the request. A damaged token, or one of another device or cluster, is an INVALID_ARGUMENT.
+        /// Also repeat it after an INTERNAL without `ErrorInfo`, which is how .NET reports a missed keepalive ping.
         pub async fn follow(
             &mut self,
             request: impl tonic::IntoRequest<super::FollowRequest>,
@@ -12264,6 +12265,7 @@ pub mod follow_service_server {
         ///
         /// Fails like a linearizable `Lookup` or a `Report`. After UNAVAILABLE, RESOURCE_EXHAUSTED or DEADLINE_EXCEEDED, wait
         /// for a second and repeat the request. A damaged token, or one of another device or cluster, is an INVALID_ARGUMENT.
+        /// Also repeat it after an INTERNAL without `ErrorInfo`, which is how .NET reports a missed keepalive ping.
         async fn follow(
             &self,
             request: tonic::Request<super::FollowRequest>,
@@ -12514,6 +12516,8 @@ pub enum ImportLossKind {
     SkippedOutdated = 9,
     /// The row is skipped, because it would change an existing device and has no revision.
     SkippedNoRevision = 10,
+    /// The row creates a device without a hub.
+    WithoutHub = 11,
 }
 impl ImportLossKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -12533,6 +12537,7 @@ impl ImportLossKind {
             Self::StatusInScope => "IMPORT_LOSS_KIND_STATUS_IN_SCOPE",
             Self::SkippedOutdated => "IMPORT_LOSS_KIND_SKIPPED_OUTDATED",
             Self::SkippedNoRevision => "IMPORT_LOSS_KIND_SKIPPED_NO_REVISION",
+            Self::WithoutHub => "IMPORT_LOSS_KIND_WITHOUT_HUB",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -12549,6 +12554,7 @@ impl ImportLossKind {
             "IMPORT_LOSS_KIND_STATUS_IN_SCOPE" => Some(Self::StatusInScope),
             "IMPORT_LOSS_KIND_SKIPPED_OUTDATED" => Some(Self::SkippedOutdated),
             "IMPORT_LOSS_KIND_SKIPPED_NO_REVISION" => Some(Self::SkippedNoRevision),
+            "IMPORT_LOSS_KIND_WITHOUT_HUB" => Some(Self::WithoutHub),
             _ => None,
         }
     }

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use berth_client::ApiError;
 use berth_client::v1::{self, ImportLossKind as Kind};
 use berth_core::limits::HUB_DEVICES_MAX;
-use berth_core::{LABELS_MAX, counted, pluralize};
+use berth_core::{LABELS_MAX, Rejection, counted, pluralize};
 use berth_json::azure_advice::STATUS_WARNING;
 
 const DEVICES_LISTED_MAX: usize = 10;
@@ -27,7 +28,10 @@ pub(super) struct Comparison {
     losses: BTreeMap<Kind, Loss>,
     /// Net change of each hub's device count in a dry run.
     growth: BTreeMap<String, i64>,
+    /// The rows that each full hub or stamp has rejected.
+    overflow: BTreeMap<String, u64>,
     has_existing_devices: bool,
+    has_moves: bool,
     has_old_node: bool,
     /// Records that an earlier attempt applied or skipped. A chunk of only new devices does not count.
     repeated: u64,
@@ -41,6 +45,12 @@ impl Comparison {
     pub(super) fn acknowledge(&mut self, ack: &v1::ImportResponse, compared: Option<&v1::ImportComparison>) {
         let existing = ack.moved + ack.touched + ack.unchanged + ack.skipped;
         self.has_existing_devices |= existing > 0;
+        self.has_moves |= ack.moved > 0;
+        for error in ack.errors.iter().filter_map(|row| row.error.clone()) {
+            if let ApiError::Rejected(Rejection::Full { name, .. }) = error.into() {
+                *self.overflow.entry(name).or_default() += 1;
+            }
+        }
         let Some(compared) = compared else {
             self.has_old_node = true;
             *self.growth.entry(self.default_hub.clone()).or_default() += ack.created.cast_signed();
@@ -105,6 +115,10 @@ impl Comparison {
                 "creates {devices} from an export, which can reverse a removal or add an altered ID; \
                  --if-exists unchanged skips such records"
             ),
+            Kind::WithoutHub => format!(
+                "creates {devices} without a hub, so lookups find none; run `berth reconcile sweep` if DPS has \
+                 assigned one, or import only those devices again, with a `hub` column or --hub"
+            ),
             Kind::Enabled => format!("enables {devices} that the directory had disabled"),
             Kind::LabelsRemoved => {
                 format!("removes the {} from {devices}; --keep-labels keeps other labels", names("label"))
@@ -115,7 +129,8 @@ impl Comparison {
             ),
             Kind::Displaced => format!(
                 "moves {devices} from {} to `{}`; if two hubs list a device, `berth reconcile sweep` reports the \
-                 duplicate, and --if-exists skip prevents the move",
+                 duplicate, and --if-exists skip prevents the move; to set only labels, import the output of \
+                 `SELECT deviceId, tags FROM devices` without --hub",
                 names("hub"),
                 self.default_hub
             ),
@@ -134,6 +149,37 @@ impl Comparison {
             _ => format!("has a further effect on {devices}; a newer `berth` can describe it"),
         };
         Some(format!("the import {effect}"))
+    }
+
+    /// Describes each hub and stamp that has no room for the whole file. In a dry run, the node checks only single chunks.
+    pub(super) fn missing_seats(&self, before: &v1::GetCapacityResponse) -> Vec<String> {
+        let mut growth = BTreeMap::<&str, i64>::new();
+        // The devices of an export may exceed the limits.
+        if self.has_moves || !self.losses.contains_key(&Kind::Recreated) {
+            for hub in &before.hubs {
+                let devices = self.growth.get(&hub.name).copied().unwrap_or(0);
+                *growth.entry(&hub.name).or_default() += devices;
+                *growth.entry(&hub.stamp).or_default() += devices;
+            }
+        }
+        let describe = |kind: &str, usage: &v1::Usage| {
+            let name = usage.name.as_str();
+            let room = usage.headroom?;
+            let accepted = growth.get(name).map_or(0, |devices| u64::try_from(*devices).unwrap_or(0));
+            let needed = match self.overflow.get(name) {
+                Some(rejected) => accepted.max(room) + rejected,
+                None => accepted,
+            };
+            (needed > room).then(|| {
+                format!(
+                    "the file does not fit as a whole: it adds at least {} to {kind} `{name}`, which had room for {}; \
+                     raise the hard limit, or use more hubs",
+                    counted(needed, "device"), counted(room, "device")
+                )
+            })
+        };
+        let hubs = before.hubs.iter().filter_map(|hub| describe("hub", hub));
+        hubs.chain(before.stamps.iter().filter_map(|stamp| describe("stamp", stamp))).collect()
     }
 
     /// Describes each hub that grows beyond Azure's limit. A dry run has no sizes `after` the import.

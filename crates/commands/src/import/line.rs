@@ -174,7 +174,10 @@ impl Converter {
             )),
             (Origin::Dps, None) => {
                 self.warnings.add("unassigned", || {
-                    format!("DPS has assigned no hub to device `{id}`, so the import sets none")
+                    format!(
+                        "the file names no hub for device `{id}`; a list of enrollments omits the hubs even of \
+                         registered devices, so load those with `berth reconcile sweep` instead"
+                    )
                 });
                 Ok(())
             }

@@ -78,6 +78,9 @@ impl Comparison {
                 self.grow(before, Some(hub), 1);
                 self.grow(before, current.and_then(|current| current.hub), -1);
             }
+            if current.is_none() && assign.hub.is_none() {
+                self.add(Kind::WithoutHub, row, &[]);
+            }
             if let Some(current) = current {
                 self.add_change(before, row, &Change::new(before, assign, current));
             } else if row.revision.is_some() || assign.provenance.is_some() {
