@@ -313,6 +313,24 @@ tests:
         exp_samples:
           - { labels: '{alertname="BerthRegistrationsFail", cluster="bad"}', value: 1 }
 
+  - name: lasting failures of a gateway, but no short outage, rare error or sleeping device
+    interval: 1m
+    input_series:
+      - { series: 'berth_gateway_failures_total{cluster="key", cause="hub_credential"}', values: 0+1x15 }
+      - { series: 'berth_gateway_failures_total{cluster="role", cause="directory_refused"}', values: 0+1x15 }
+      - { series: 'berth_gateway_failures_total{cluster="dead", cause="hub_unreachable"}', values: 0+20x15 }
+      - { series: 'berth_gateway_messages_total{cluster="dead", outcome="accepted"}', values: 0+1000x15 }
+      - { series: 'berth_gateway_failures_total{cluster="good", cause="directory_unavailable"}', values: 0+100x7 700x7 }
+      - { series: 'berth_gateway_failures_total{cluster="good", cause="hub_unreachable"}', values: 0+5x15 }
+      - { series: 'berth_gateway_call_duration_seconds_count{cluster="good", status="404"}', values: 0+1000x15 }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (last_over_time(ALERTS{alertstate="firing"}[15m]))
+        eval_time: 15m
+        exp_samples:
+          - { labels: '{alertname="BerthGatewayFails", cluster="key"}', value: 1 }
+          - { labels: '{alertname="BerthGatewayFails", cluster="role"}', value: 1 }
+          - { labels: '{alertname="BerthGatewayFails", cluster="dead"}', value: 1 }
+
   - name: a short history, but no other condition
     interval: 1m
     input_series:

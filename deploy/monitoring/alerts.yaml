@@ -271,6 +271,19 @@ groups:
           summary: "The allocation hook refuses {{ $value | humanizePercentage }} of registrations."
           description: "Find the outcome on the dashboard, and the reason in the log."
 
+      # A busy gateway always sees a few errors of hubs, so those must exceed one for each hundred calls.
+      - alert: BerthGatewayFails
+        expr: |
+          sum by (cluster, cause) (rate(berth_gateway_failures_total{cause!="hub_unreachable"}[2m])) > 0
+          or sum by (cluster, cause) (rate(berth_gateway_failures_total{cause="hub_unreachable"}[2m]))
+            > on (cluster) group_left sum by (cluster) (
+              rate(berth_gateway_call_duration_seconds_count[2m]) or rate(berth_gateway_messages_total[2m])) / 100
+        for: 10m
+        labels: { severity: critical }
+        annotations:
+          summary: "The gateway's requests have failed for ten minutes, with the cause {{ $labels.cause }}."
+          description: "Read the gateway's log, and run `berth doctor`."
+
       - alert: BerthHistoryShort
         expr: max by (cluster) (berth_condition{kind="HISTORY_SHORT"}) > 0
         labels: { severity: warning }

@@ -1,6 +1,7 @@
 //! The gateway, which serves several emulated hubs under one host name.
 
 mod entra;
+mod faults;
 mod feedback;
 mod hosts;
 mod keys;
@@ -382,6 +383,7 @@ async fn directory_outage_allows_cached_reads_but_no_writes() {
     let error = send(Method::PATCH, r#"{"tags":{"x":1}}"#).await.unwrap_err();
     assert!(matches!(error.error, AzureError::Unavailable { .. }), "{}", error.error);
     assert_eq!(azure.calls().get(&("hub.twin.patch", 200)), None);
+    assert_eq!(faults::causes(&gateway), ["directory_unavailable"]);
     gateway.shutdown().await;
     azure.stop().await.unwrap();
     drop(dir);

@@ -19,10 +19,9 @@ use serde_json::{Value, json};
 use crate::body::Payload;
 use crate::device::{already_exists, is_between_hubs, no_hub_error};
 use crate::error::{ERROR_CODE, GatewayError, HubErrorCode};
-use crate::hubs::HubError;
 use crate::locate::{fan_out, is_unmapped, moving_error, refuse_write};
 use crate::placement::{CreateOutcome, Placement, parent_of};
-use crate::proxy::{BufferedRequest, Proxy, directory_unavailable, relay_response};
+use crate::proxy::{BufferedRequest, Proxy, relay_response};
 use crate::route::{Operation, Route};
 use format::{BulkItem, BulkResult, parse_items};
 
@@ -199,7 +198,7 @@ impl BulkCall<'_> {
     ) -> Result<Destination, GatewayError> {
         let no_hub = match error {
             ResolveError::NoHub(no_hub) => no_hub,
-            ResolveError::Failed(error) => return Err(directory_unavailable(&error)),
+            ResolveError::Failed(error) => return Err(self.proxy.directory_unavailable(&error)),
         };
         let not_found = || no_hub_error(&no_hub, item.may_create_device());
         let disabled_at = self.proxy.disabled_hub(&no_hub, deadline).await?;
@@ -358,9 +357,7 @@ impl BulkCall<'_> {
         let (headers, body) = (request.headers.clone(), Bytes::from(body.to_string()));
         let relay = Relay::new(operation.name(), Method::POST, &path, request.uri.query(), headers, body);
         let result = self.proxy.hubs.send(operation, hub, &relay, request.remaining()).await;
-        self.proxy
-            .metrics
-            .record_hub_request(operation, result.as_ref().map_or_else(HubError::outcome, |_| "ok"));
+        self.proxy.metrics.record_hub_result(operation, result.as_ref().err(), None);
         result.map(relay_response).or_else(|failure| failure.into_response(hub))
     }
 }

@@ -21,10 +21,11 @@ use serde::Deserialize;
 
 use crate::body::Payload;
 use crate::error::{GatewayError, HubErrorCode};
+use crate::fault::Fault;
 use crate::hubs::{HubError, HubPermit};
 use crate::locate::{is_unmapped, moving_error, refuse_write};
 use crate::placement::{CreateOutcome, parent_of};
-use crate::proxy::{BufferedRequest, DIRECTORY_RETRY_AFTER, Proxy, directory_unavailable, relay_response};
+use crate::proxy::{BufferedRequest, DIRECTORY_RETRY_AFTER, Proxy, relay_response};
 use crate::route::{Operation, Route, query_parameter};
 
 /// Response header with the mapping's source and its age in seconds. Set only if the mapping was not
@@ -119,6 +120,8 @@ impl Proxy {
         let module_probe = module_probe.as_ref();
         let parent =
             creates.then(|| parent_of(device, &serde_json::from_slice(&request.body).ok()?)).flatten();
+        let method_timeout = (operation == Operation::InvokeMethod)
+            .then(|| method_timeout(route, &request.uri, &request.body));
         let relay = Relay::new(operation.name(), request.method, &segments, query, headers, request.body);
         let hubs = if creates { self.online_hubs(deadline).await? } else { Vec::new() };
         let search = probe.as_ref().map(|probe| IdentitySearch { probe, hubs: &hubs });
@@ -129,6 +132,7 @@ impl Proxy {
             search,
             parent: parent.as_ref(),
             operation,
+            method_timeout,
             module_probe,
             deadline,
             was_missing,
@@ -191,7 +195,7 @@ impl Proxy {
                 }
             }
             Err(DeviceError::Unresolved(ResolveError::Failed(error))) => {
-                return Err(directory_unavailable(&error));
+                return Err(self.directory_unavailable(&error));
             }
         };
         Ok(relay_response(response))
@@ -241,6 +245,7 @@ struct HubCall<'a> {
     search: Option<IdentitySearch<'a>>,
     parent: Option<&'a DeviceId>,
     operation: Operation,
+    method_timeout: Option<Duration>,
     /// For module identity calls: a read of the device, which disambiguates a 401.
     module_probe: Option<&'a Relay>,
     deadline: Instant,
@@ -368,8 +373,10 @@ impl HubCall<'_> {
     fn acquire_permit(self, hub: &str) -> Result<(), HubError> {
         call_log::note_hub(hub);
         let acquired = self.proxy.hubs.acquire_permit(self.operation, hub, &mut self.permit.lock());
-        if let Err(HubError::Overloaded(_)) = &acquired {
-            self.proxy.metrics.record_shed("one_hub");
+        match &acquired {
+            Err(HubError::Overloaded(_)) => self.proxy.metrics.record_shed("one_hub"),
+            Err(HubError::NoCredential(_)) => self.proxy.metrics.record_fault(Fault::HubCredential),
+            _ => {}
         }
         acquired
     }
@@ -455,8 +462,7 @@ impl HubCall<'_> {
             }
             (result, _) => result,
         };
-        let outcome = result.as_ref().map_or_else(HubError::outcome, |_| "ok");
-        self.proxy.metrics.record_hub_request(self.operation, outcome);
+        self.proxy.metrics.record_hub_result(self.operation, result.as_ref().err(), self.method_timeout);
         result
     }
 }

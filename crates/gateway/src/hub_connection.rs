@@ -9,6 +9,9 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
+use crate::fault::{Fault, TIMEOUT_MIN};
+use crate::metrics::Metrics;
+
 /// Callers share a failed attempt for this long. It is also the minimum time between token renewals.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Interval for sending the current token. This also keeps the connection alive and detects a dead one.
@@ -49,15 +52,32 @@ impl HubConnection {
     }
 
     /// Sends a message once. The timeout includes the time to connect.
-    pub(crate) async fn send(&self, message: Message, timeout: Duration) -> Result<(), SendError> {
+    pub(crate) async fn send(
+        &self,
+        message: Message,
+        timeout: Duration,
+        metrics: &Metrics,
+    ) -> Result<(), SendError> {
         let (started, hub) = (Instant::now(), self.connector.service.host());
         // Passing on the hub's refusal would make the caller suspect its own credential.
-        let refused =
-            || SendError::NotSent(format!("{hub} refuses the gateway's credential; see the gateway's log"));
+        let refused = || {
+            metrics.record_fault(Fault::HubCredential);
+            SendError::NotSent(format!("{hub} refuses the gateway's credential; see the gateway's log"))
+        };
+        let unreachable = |error| {
+            if timeout >= TIMEOUT_MIN {
+                metrics.record_fault(Fault::HubUnreachable);
+            }
+            error
+        };
         let client = match tokio::time::timeout(timeout, self.client()).await {
             Ok(Ok(client)) => client,
             Ok(Err(ClientError::Unauthorized(_))) => return Err(refused()),
-            _ => return Err(SendError::NotSent(format!("cannot connect to {hub}; see the gateway's log"))),
+            _ => {
+                return Err(unreachable(SendError::NotSent(format!(
+                    "cannot connect to {hub}; see the gateway's log"
+                ))));
+            }
         };
         match client.send(message, timeout.saturating_sub(started.elapsed())).await {
             Err(SendError::Rejected(refusal)) if refusal.condition == Condition::Unauthorized => {
@@ -66,8 +86,11 @@ impl HubConnection {
             }
             Err(SendError::Rejected(refusal)) if HUB_AWAY.contains(&refusal.condition.as_str()) => {
                 client.close();
-                Err(SendError::NotSent(format!("{hub} is failing over, is suspended or was deleted")))
+                Err(unreachable(SendError::NotSent(format!(
+                    "{hub} is failing over, is suspended or was deleted"
+                ))))
             }
+            Err(error @ (SendError::NotSent(_) | SendError::Unknown(_))) => Err(unreachable(error)),
             result => result,
         }
     }

@@ -22,6 +22,7 @@ pub mod config;
 mod device;
 mod entra;
 mod error;
+mod fault;
 mod feedback;
 mod fleet;
 mod handler;

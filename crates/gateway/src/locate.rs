@@ -15,7 +15,7 @@ use http_body_util::BodyExt as _;
 
 use crate::error::{GatewayError, HubErrorCode};
 use crate::hubs::HubError;
-use crate::proxy::{DIRECTORY_RETRY_AFTER, Proxy, directory_unavailable};
+use crate::proxy::{DIRECTORY_RETRY_AFTER, Proxy};
 use crate::route::Operation;
 
 /// Maximum concurrent futures in one fan-out.
@@ -63,7 +63,7 @@ impl Proxy {
             Relay::new(operation.name(), Method::GET, &path, Some(&query), HeaderMap::new(), Bytes::new());
         let timeout = deadline.saturating_duration_since(Instant::now()) / 2;
         let result = self.hubs.send(operation, hub, &relay, timeout).await;
-        self.metrics.record_hub_request(operation, result.as_ref().map_or_else(HubError::outcome, |_| "ok"));
+        self.metrics.record_hub_result(operation, result.as_ref().err(), None);
         Ok(result?.into_body().collect().await.map(|body| body.to_bytes()).unwrap_or_default())
     }
 
@@ -195,7 +195,7 @@ impl Proxy {
         let device = Some(get_request::Device::DeviceId(no_hub.device_id.clone()));
         let request = GetRequest { device, ..Default::default() };
         let client = self.resolver.client().with_deadline(deadline.saturating_duration_since(Instant::now()));
-        let found = client.get(request).await.map_err(|error| directory_unavailable(&error))?;
+        let found = client.get(request).await.map_err(|error| self.directory_unavailable(&error))?;
         Ok(found.mapping.map(|mapping| mapping.hub).filter(|hub| !hub.is_empty()))
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use berth_auth::tls::{Tls, Validity};
 use berth_client::Resolver;
@@ -18,6 +18,8 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 use tokio::sync::OwnedSemaphorePermit;
 
+use crate::fault::{Fault, HUB_WARNINGS};
+use crate::hubs::HubError;
 use crate::messages::MessageMetrics;
 use crate::route::Operation;
 
@@ -44,6 +46,8 @@ berth_io::metrics_struct! {
         pub(crate) connections: Gauge => "connections", "Number of open client connections";
         hub_requests: Family<Labels<2>, Counter>
             => "hub_requests", "Requests sent to hubs; one call to a moving device can send several";
+        failures: Family<Labels<1>, Counter>
+            => "failures", "Requests to hubs and the directory that failed because of a credential or an outage";
         followed: Family<Labels<1>, Counter>
             => "followed", "Calls that a hub answered on a retry, after the device was not found or was offline";
         shed: Family<Labels<1>, Counter> => "shed", "Calls rejected at a limit";
@@ -79,6 +83,10 @@ impl Metrics {
         root.register_with_unit("certificate_expiry", help, Unit::Seconds, Family::clone(&expiry));
         let gateway = root.sub_registry_with_prefix("gateway");
         let calls = CallMetrics::register(gateway);
+        // A series must exist before its first failure, or `rate` misses that one.
+        for fault in Fault::ALL {
+            calls.failures.get_or_create(&[("cause", fault.label())]).inc_by(0);
+        }
         let messages = MessageMetrics::register(gateway);
         Arc::new(Self {
             registry: Mutex::new(registry),
@@ -117,6 +125,25 @@ impl Metrics {
 
     pub(crate) fn record_hub_request(&self, operation: Operation, outcome: &'static str) {
         self.calls.hub_requests.get_or_create(&[("operation", operation.name()), ("outcome", outcome)]).inc();
+    }
+
+    pub(crate) fn record_hub_result(
+        &self,
+        operation: Operation,
+        error: Option<&HubError>,
+        method_timeout: Option<Duration>,
+    ) {
+        self.record_hub_request(operation, error.map_or("ok", HubError::outcome));
+        let Some(error) = error else { return };
+        let Some(fault) = Fault::of_hub(error, method_timeout) else { return };
+        self.record_fault(fault);
+        if HUB_WARNINGS.admit() {
+            tracing::warn!(cause = fault.label(), %error, "hub request failed");
+        }
+    }
+
+    pub(crate) fn record_fault(&self, fault: Fault) {
+        self.calls.failures.get_or_create(&[("cause", fault.label())]).inc();
     }
 
     /// Counts a call that succeeded after the device was first not found or offline.

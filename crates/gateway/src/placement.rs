@@ -22,8 +22,9 @@ use tokio::sync::Notify;
 
 use crate::body::Payload;
 use crate::error::{GatewayError, HubErrorCode};
+use crate::fault::Fault;
 use crate::hubs::HubError;
-use crate::proxy::{DIRECTORY_RETRY_AFTER, Proxy, directory_unavailable};
+use crate::proxy::{DIRECTORY_RETRY_AFTER, Proxy};
 use crate::route::Operation;
 pub(crate) use parent::parent_of;
 
@@ -135,8 +136,10 @@ impl Proxy {
             let best = if let Some(parent) = parent {
                 Some(self.parent_hub(parent.as_str(), deadline).await?)
             } else {
-                let suggested =
-                    client().suggest_placement(request.clone()).await.map_err(placement_failed)?;
+                let suggested = client()
+                    .suggest_placement(request.clone())
+                    .await
+                    .map_err(|error| placement_failed(self, &error))?;
                 suggested.placements.into_iter().next().map(|placement| placement.hub)
             };
             if let Some(hub) = best.clone() {
@@ -147,12 +150,12 @@ impl Proxy {
                         return Err(GatewayError::new(HubErrorCode::IotHubQuotaExceeded, message));
                     }
                     Err(error) if is_conflict(&error) => {}
-                    Err(error) => return Err(placement_failed(error)),
+                    Err(error) => return Err(placement_failed(self, &error)),
                 }
             }
             // A concurrent create of this device may also have taken the last free place.
             if let Some(v1::Mapping { hub, .. }) =
-                mapping(&client(), device).await.map_err(placement_failed)?
+                mapping(&client(), device).await.map_err(|error| placement_failed(self, &error))?
             {
                 return Ok(Some(Placement { hub, epoch: None }).filter(|placement| !placement.hub.is_empty()));
             }
@@ -275,13 +278,15 @@ fn is_conflict(error: &Error) -> bool {
     )
 }
 
-fn placement_failed(error: Error) -> GatewayError {
+fn placement_failed(proxy: &Proxy, error: &Error) -> GatewayError {
     if error.is_unavailable() {
-        return directory_unavailable(&error);
+        return proxy.directory_unavailable(error);
     }
-    let message = match error.is_access_denied() {
-        true => "the gateway needs the role `operator` in Berth to place new devices".to_owned(),
-        false => format!("the gateway cannot place the device: {error}"),
+    let message = if error.is_access_denied() {
+        proxy.metrics.record_fault(Fault::DirectoryRefused);
+        "the gateway needs the role `operator` in Berth to place new devices".to_owned()
+    } else {
+        format!("the gateway cannot place the device: {error}")
     };
     GatewayError::new(HubErrorCode::ServerError, message)
 }

@@ -13,6 +13,7 @@ use http::{HeaderMap, Method, Response, Uri};
 use crate::body::Payload;
 use crate::config::PlacementConfig;
 use crate::error::{GatewayError, HubErrorCode};
+use crate::fault::{DIRECTORY_WARNINGS, Fault};
 use crate::headers;
 use crate::hubs::HubClients;
 use crate::metrics::Metrics;
@@ -20,8 +21,6 @@ use crate::placement::Creations;
 
 /// `Retry-After` when the directory is unavailable. It outlasts an election.
 pub(crate) const DIRECTORY_RETRY_AFTER: Duration = Duration::from_secs(2);
-/// Minimum time between warnings about refused directory calls.
-const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// The transport's limit on the number of hosts.
 const HUBS_MAX: usize = berth_azure::HOSTS_MAX;
 
@@ -38,6 +37,26 @@ pub(crate) struct Proxy {
 }
 
 impl Proxy {
+    /// Counts and logs a failed call to the directory, and returns the error for the app.
+    pub(crate) fn directory_unavailable(&self, error: &Error) -> GatewayError {
+        if let Some(fault) = Fault::of_directory(error) {
+            self.metrics.record_fault(fault);
+        }
+        if !DIRECTORY_WARNINGS.admit() {
+            tracing::debug!(%error, "directory call failed");
+        } else if error.is_access_denied() {
+            tracing::warn!(%error, "no access to the directory");
+        } else {
+            tracing::warn!(%error, "directory call failed");
+        }
+        let message = if error.is_access_denied() {
+            "the gateway has no access to the device directory; the call did not run; see the gateway's log"
+        } else {
+            "device directory unavailable; the call did not run; see the gateway's log"
+        };
+        GatewayError::new(HubErrorCode::ServiceUnavailable, message).with_retry_after(DIRECTORY_RETRY_AFTER)
+    }
+
     /// Returns the sorted host names of all hubs, except those that are offline or in an offline stamp.
     pub(crate) async fn online_hubs(&self, deadline: Instant) -> Result<Vec<String>, GatewayError> {
         let (mut offline, mut hubs, mut page_token) = (BTreeSet::new(), Vec::new(), String::new());
@@ -45,7 +64,8 @@ impl Proxy {
             let request = GetCapacityRequest { page_token, ..Default::default() };
             let client =
                 self.resolver.client().with_deadline(deadline.saturating_duration_since(Instant::now()));
-            let page = client.get_capacity(request).await.map_err(|error| directory_unavailable(&error))?;
+            let page =
+                client.get_capacity(request).await.map_err(|error| self.directory_unavailable(&error))?;
             let is_offline = |usage: &Usage| usage.state() == AcceptState::Offline;
             // All stamps come before the first hub.
             offline.extend(page.stamps.into_iter().filter(is_offline).map(|stamp| stamp.name));
@@ -86,24 +106,4 @@ pub(crate) fn relay_response(response: Response<RelayedBody>) -> Response<Payloa
     let (mut head, rest) = response.into_parts();
     head.headers = headers::for_caller(&head.headers);
     Response::from_parts(head, Payload::Relayed(rest))
-}
-
-fn warn_access_denied(error: &Error) {
-    static LAST_WARNING: parking_lot::Mutex<Option<Instant>> = parking_lot::Mutex::new(None);
-    let mut last = LAST_WARNING.lock();
-    if last.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
-        *last = Some(Instant::now());
-        tracing::warn!(%error, "no access to the directory");
-    }
-}
-
-pub(crate) fn directory_unavailable(error: &Error) -> GatewayError {
-    tracing::debug!(%error, "directory call failed");
-    let message = if error.is_access_denied() {
-        warn_access_denied(error);
-        "the gateway has no access to the device directory; the call did not run; see the gateway's log"
-    } else {
-        "device directory unavailable; the call did not run"
-    };
-    GatewayError::new(HubErrorCode::ServiceUnavailable, message).with_retry_after(DIRECTORY_RETRY_AFTER)
 }

@@ -10,7 +10,6 @@ use rand::seq::SliceRandom as _;
 
 use crate::body::Payload;
 use crate::error::{GatewayError, HubErrorCode};
-use crate::hubs::HubError;
 use crate::proxy::{BufferedRequest, Proxy, relay_response};
 use crate::route::{Operation, Route, RouteTarget};
 
@@ -83,7 +82,7 @@ impl Proxy {
             return error.into_response(hub);
         }
         let result = self.hubs.send(operation, hub, &relay, timeout).await;
-        self.metrics.record_hub_request(operation, result.as_ref().map_or_else(HubError::outcome, |_| "ok"));
+        self.metrics.record_hub_result(operation, result.as_ref().err(), None);
         result.map(relay_response).or_else(|error| error.into_response(hub))
     }
 }

@@ -53,7 +53,7 @@ impl Proxy {
     ) -> Result<Response<Bytes>, FleetError> {
         let operation = route.operation;
         let result = self.hubs.send(operation, hub, relay, request.remaining()).await;
-        self.metrics.record_hub_request(operation, result.as_ref().map_or_else(HubError::outcome, |_| "ok"));
+        self.metrics.record_hub_result(operation, result.as_ref().err(), None);
         let (head, body) =
             result.map_err(|failure| FleetError::Hub { hub: hub.to_owned(), failure })?.into_parts();
         let body = body.collect().await.map_err(|error| truncated_response(hub, &error))?;

@@ -14,7 +14,7 @@ use serde_json::value::RawValue;
 use super::sql::ADDED_ID;
 use crate::error::{GatewayError, HubErrorCode};
 use crate::locate::fan_out;
-use crate::proxy::{Proxy, directory_unavailable};
+use crate::proxy::Proxy;
 
 /// An identity or a query result.
 pub(super) struct Row<'a> {
@@ -64,7 +64,7 @@ impl Proxy {
             .strict_resolver
             .resolve_many(&devices)
             .await
-            .map_err(|error| directory_unavailable(&error))?;
+            .map_err(|error| self.directory_unavailable(&error))?;
         let resolved = fan_out(rows.into_iter().zip(lookups).map(|(row, lookup)| async move {
             let mapped = match lookup {
                 Ok(at) => Some(at.hub),

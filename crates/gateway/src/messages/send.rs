@@ -13,9 +13,10 @@ use super::failure::{AttemptError, lookup_refusal, may_be_queued, not_queued};
 use super::order::Ticket;
 use super::share::{CreditShares, Destination, SLOT_TIMEOUT, Slot};
 use crate::device::no_hub_error;
+use crate::fault::Fault;
 use crate::hubs::outcome_label;
 use crate::locate::{is_unmapped, misplaced_error, refuse_write};
-use crate::proxy::{Proxy, directory_unavailable};
+use crate::proxy::Proxy;
 use crate::route::Operation;
 
 /// An attempt ends this long before the deadline, so that it can report whether the message was sent. It also
@@ -120,7 +121,7 @@ impl<'a> MessageSend<'a> {
                 self.send_unresolved(device, &no_hub).await
             }
             DeviceError::Unresolved(ResolveError::Failed(error)) => {
-                Err(lookup_refusal(directory_unavailable(&error)))
+                Err(lookup_refusal(self.proxy.directory_unavailable(&error)))
             }
         }
     }
@@ -185,14 +186,17 @@ impl<'a> MessageSend<'a> {
 
     async fn send_to(&self, hub: &str) -> Result<(), AttemptError> {
         berth_edge::call_log::item(&self.delivery.to.device, Some(hub));
-        let connection =
-            self.proxy.hubs.connection(hub).map_err(|error| not_queued(Condition::Internal, error))?;
+        let connection = self.proxy.hubs.connection(hub).map_err(|error| {
+            self.proxy.metrics.record_fault(Fault::HubCredential);
+            not_queued(Condition::Internal, error)
+        })?;
         // Retries for a moving device keep their slot, so that newer messages cannot displace them.
         if !self.was_missing.load(Ordering::Relaxed) {
             self.switch_destination(Destination::Hub(hub.into())).await?;
         }
         let timeout = self.attempt_timeout()?;
-        let result = connection.send(self.delivery.message.clone(), timeout).await.map_err(AttemptError::Hub);
+        let sent = connection.send(self.delivery.message.clone(), timeout, &self.proxy.metrics).await;
+        let result = sent.map_err(AttemptError::Hub);
         let outcome = result.as_ref().map_or_else(|failure| outcome_label(failure.seen()), |()| "ok");
         self.proxy.metrics.record_hub_request(Operation::SendMessage, outcome);
         result

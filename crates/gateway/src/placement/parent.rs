@@ -23,7 +23,7 @@ impl Proxy {
     /// Returns the parent's hub. Fails unless it has the identity.
     pub(super) async fn parent_hub(&self, parent: &str, deadline: Instant) -> Result<String, GatewayError> {
         let client = self.resolver.client().with_deadline(deadline.saturating_duration_since(Instant::now()));
-        let found = match mapping(&client, parent).await.map_err(placement_failed)? {
+        let found = match mapping(&client, parent).await.map_err(|error| placement_failed(self, &error))? {
             Some(at) if !at.hub.is_empty() => self.hubs_with_device(&[at.hub], parent, deadline).await?,
             _ => self.search_hubs(parent, deadline).await?,
         };
