@@ -5,6 +5,7 @@
 mod absence;
 mod advice;
 mod answers;
+mod blind;
 mod boxed;
 mod canaries;
 mod copies;
@@ -132,18 +133,21 @@ impl TestBed {
         let attestation = self.dps.group_attestation(&"meters".parse().unwrap()).await.unwrap();
         let key = SharedKey::decode(&attestation.symmetric_key.unwrap().primary.unwrap()).unwrap();
         for id in devices {
-            let id = id.parse().unwrap();
-            let key = DeviceKey::Held(key.derive(&id));
-            let firmware = dps::Device::new(
-                self.azure_client.clone(),
-                DPS.parse().unwrap(),
-                IdScope::new(SCOPE).unwrap(),
-                id,
-                key,
-            );
-            firmware.unwrap().begin(None).await.unwrap();
+            self.register_with(id, DeviceKey::Held(key.derive(&id.parse().unwrap()))).await;
         }
         self.set_throttles(true).await;
+    }
+
+    async fn register_with(&self, id: &str, key: DeviceKey) {
+        let scope = IdScope::new(SCOPE).unwrap();
+        let firmware = dps::Device::new(
+            self.azure_client.clone(),
+            DPS.parse().unwrap(),
+            scope,
+            id.parse().unwrap(),
+            key,
+        );
+        firmware.unwrap().begin(None).await.unwrap();
     }
 
     async fn connect(&self, id: &str, hub: &str) {

@@ -9,6 +9,7 @@ use std::io::IsTerminal;
 use berth_client::v1;
 use berth_core::counted;
 use berth_core::reachability::Diagnosis;
+use berth_core::risk::RiskKind;
 use berth_json::names::words;
 use berth_json::reconcile::{AzureBudget, Drift, Reconciled};
 use clap::{Args, Subcommand};
@@ -222,33 +223,29 @@ async fn drift(common: &GlobalArgs, args: DriftArgs, screen: &mut Screen) -> Res
             print_advice(&rows, screen)?;
             explain_other_ids(&client, &rows, screen).await;
             notes.iter().try_for_each(|note| screen.print_text(note))?;
-            if screen.format == Format::Table && !rows.is_empty() {
-                screen.flush()?;
-                for finding in observations::read(&client, "").await.findings {
-                    screen.print_diagnostic(&format!("warning: {}", finding.text));
-                }
-            }
-
+            screen.flush()?;
             if rows.is_empty() && screen.format == Format::Table {
                 let filter =
                     if request.class != 0 || !request.scope.is_empty() { " for this filter" } else { "" };
-                screen.flush()?;
                 screen.print_note(&format!(
                     "No drift is recorded{filter}. `berth reconcile sweep` compares all devices with Azure."
                 ));
             }
-            if rows.is_empty() {
-                screen.flush()?;
-                warn_if_unswept(&client, screen).await;
-            }
+            print_warnings(&client, !rows.is_empty(), screen).await;
             return Ok(EXIT_DONE);
         }
     }
 }
 
-async fn warn_if_unswept(client: &berth_client::Client, screen: &mut Screen) {
+/// Says what the drift list may lack. A table with entries also gets the findings that explain them.
+async fn print_warnings(client: &berth_client::Client, has_drift: bool, screen: &mut Screen) {
     let observed = observations::read(client, "").await;
-    if observed.header.is_some() && observed.last_sweep.is_none() {
+    for finding in &observed.findings {
+        if finding.is(RiskKind::SweepGap) || (has_drift && screen.format == Format::Table) {
+            screen.print_diagnostic(&format!("warning: {}", finding.text));
+        }
+    }
+    if !has_drift && observed.header.is_some() && observed.last_sweep.is_none() {
         screen.print_diagnostic(
             "warning: this leader has not swept yet, so drift may be missing until `berth reconcile sweep` has run",
         );

@@ -60,6 +60,7 @@ kinds! {
     OpenMigration = "OPEN_MIGRATION", Problem;
     LeftBehind = "LEFT_BEHIND", Problem;
     DpsDown = "DPS_DOWN", Warning;
+    KeysRefused = "KEYS_REFUSED", Warning;
     Revoked = "REVOKED", Warning;
     EnrollmentDisabled = "ENROLLMENT_DISABLED", Warning;
     KeepsHub = "KEEPS_HUB", Warning;
@@ -73,6 +74,7 @@ kinds! {
     HubLimit = "HUB_LIMIT", Warning;
     TargetCheck = "TARGET_CHECK", Warning;
     OtherScope = "OTHER_SCOPE", Warning;
+    SweepGap = "SWEEP_GAP", Warning;
     NotConnected = "NOT_CONNECTED", Warning;
     RoutesLeft = "ROUTES_LEFT", Warning;
     Unmapped = "UNMAPPED", Warning;

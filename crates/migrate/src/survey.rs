@@ -175,7 +175,7 @@ impl MoveSurvey<'_> {
             (RiskKind::TwinOverwritten, unmapped),
             (RiskKind::Unmapped, unknown),
         ];
-        let mut risks = self.dps_outages(&members);
+        let mut risks = self.dps_risks(&members);
         risks.extend(self.list_risks(&members, &enrollments, unsampled, advice));
         let named = |is_wanted: fn(Health) -> bool| {
             origins.iter().filter(|hub| is_wanted(self.health(hub))).map(|hub| hub.name.to_string()).collect()

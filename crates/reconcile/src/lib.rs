@@ -118,6 +118,7 @@ pub use reconciler::sweeps::StartSweepError;
 pub use scope_access::AllowedCredentials;
 pub use sightings::Sightings;
 pub use sweep::compare::PLACEMENT_TTL_MS;
+pub use sweep::gaps::sweep_gaps;
 pub use sweep::plan::plan_sweep;
 pub use sweep::report::{SweepOptions, SweepPhase, SweepPlan, SweepReport, SweepState};
 pub use sweep::stranded::{closed_sources, hubs_to_search};

@@ -7,6 +7,7 @@ mod add;
 pub mod compare;
 pub mod counts;
 mod forecast;
+pub mod gaps;
 mod identities;
 mod leftovers;
 mod list;

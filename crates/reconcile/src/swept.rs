@@ -5,6 +5,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use berth_core::reconcile::DriftClass;
 use berth_core::{HubNo, MigrationNo, ScopeNo};
 
+use crate::sweep::gaps::Gaps;
+
 /// About 30 MiB. At this size the leader starts again, which also drops the entries of changed devices.
 const LEFTOVERS_MAX: usize = 1_500_000;
 
@@ -16,6 +18,7 @@ pub struct Swept {
     pub suggested_changes: u64,
     /// The moves for whose emptied hubs a sweep has listed all scopes.
     pub searched_moves: BTreeSet<MigrationNo>,
+    pub(crate) gaps: Gaps,
     /// Each hub's listed identities, less its assigned and disabled mappings.
     pub(crate) baselines: BTreeMap<HubNo, i64>,
     /// The length of each scope's last listing.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use berth_client::{Client, v1};
+use berth_core::risk::RiskKind;
 use berth_core::{counted, pluralize};
 use berth_json::format;
 use berth_json::reconcile::Sweep;
@@ -104,7 +105,9 @@ pub(super) async fn run(common: &GlobalArgs, args: SweepArgs, screen: &mut Scree
     }
     let mut lines = summary_lines(&sweep);
     if sweep.state() != v1::SweepState::Running {
-        let findings = observations::read(&client, "").await.findings;
+        let mut findings = observations::read(&client, "").await.findings;
+        // The summary already lists the problems.
+        findings.retain(|finding| sweep.problems.is_empty() || !finding.is(RiskKind::SweepGap));
         lines.extend(findings.iter().map(|finding| format!("Warning: {}", finding.text)));
         screen.attach("findings", json!(format::each(&findings, Risk::new)));
     }

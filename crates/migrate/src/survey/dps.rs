@@ -1,13 +1,16 @@
 //! Reads the enrollments and registrations of a planned move, on spare budget.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use berth_core::hop::{Enrollment, Record};
-use berth_core::member_check::{GROUP_ELSEWHERE, GroupLever};
+use berth_core::member_check::{GROUP_ELSEWHERE, GroupLever, RequiredChange};
 use berth_core::reconcile::ObservedRegistration;
 use berth_core::risk::{Risk, RiskKind};
 use berth_core::{Hub, HubName, Origin, RegistrationId, Scope};
-use berth_reconcile::{GroupRow, Priority, QueryError, QueryResult, dps_address};
+use berth_reconcile::{
+    EnrollmentRecord, FailureCause, GroupRow, Priority, QueryError, QueryResult, dps_address,
+};
 use tokio::sync::Semaphore;
 
 use super::{CONCURRENCY_MAX, Member, MoveSurvey};
@@ -19,11 +22,18 @@ const FAILURES_MAX: usize = 3;
 pub(super) struct ScopeReads {
     permits: Semaphore,
     failures: AtomicUsize,
+    has_probed_keys: AtomicBool,
+    refused_keys: OnceLock<Risk>,
 }
 
 impl Default for ScopeReads {
     fn default() -> Self {
-        Self { permits: Semaphore::new(CONCURRENCY_MAX), failures: AtomicUsize::new(0) }
+        Self {
+            permits: Semaphore::new(CONCURRENCY_MAX),
+            failures: AtomicUsize::new(0),
+            has_probed_keys: AtomicBool::new(false),
+            refused_keys: OnceLock::new(),
+        }
     }
 }
 
@@ -53,9 +63,10 @@ impl MoveSurvey<'_> {
         result
     }
 
-    /// Warns of each scope whose DPS has failed all reads of the sample.
-    pub(super) fn dps_outages(&self, members: &[Member<'_>]) -> Vec<Risk> {
-        let mut risks = Vec::new();
+    /// Warns of each scope whose DPS has refused a read of keys, or has failed all reads of the sample.
+    pub(super) fn dps_risks(&self, members: &[Member<'_>]) -> Vec<Risk> {
+        let mut risks =
+            Vec::from_iter(self.scopes.values().filter_map(|reads| reads.refused_keys.get().cloned()));
         for scope in self.snapshot.topology().scopes().filter(|scope| scope.has_dps()) {
             let mut sampled =
                 members.iter().filter(|member| member.mapping.scope == Some(scope.no)).peekable();
@@ -91,10 +102,15 @@ impl MoveSurvey<'_> {
         member: &Member<'_>,
         id: &RegistrationId,
     ) -> QueryResult<DpsFacts<'_>> {
-        if let Some(record) = self.ids.find_enrollment(scope, &member.device, id, Priority::Spare).await? {
+        if let Some(mut record) = self.ids.find_enrollment(scope, &member.device, id, Priority::Spare).await?
+        {
             let mut facts = self.locate(member, &record.state, record.recorded_hub());
             facts.enrollment.is_disabled = record.state == ObservedRegistration::Disabled;
             facts.lacks_keys = !record.needs_keys();
+            let change = record.policy.required_change(&member.destination.name);
+            if record.needs_keys() && matches!(change, RequiredChange::Write) {
+                self.probe_keys(scope, &mut record).await;
+            }
             facts.enrollment.policy = record.policy;
             return Ok(facts);
         }
@@ -116,6 +132,25 @@ impl MoveSurvey<'_> {
         }
         let (enrollment, group_to_point) = self.read_group(scope, member, id).await?;
         Ok(DpsFacts { enrollment, group_to_point, ..facts })
+    }
+
+    /// Reads the keys of one enrollment in each scope. A read-only credential may not, and cannot rewrite it either.
+    async fn probe_keys(&self, scope: &Scope, record: &mut EnrollmentRecord) {
+        let Some(reads) = self.scopes.get(&scope.no) else { return };
+        if reads.has_probed_keys.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        // The rest of the sample takes all spare budget.
+        let result = self.term.azure.add_keys(scope, record, Priority::Urgent).await;
+        if result.is_err_and(|error| error.cause == FailureCause::NoDpsAccess) {
+            let effect = if self.request.switches_first { "stay unreachable" } else { "do not move" };
+            let text = format!(
+                "DPS refuses to read the enrollments' keys in scope {}, so Berth cannot rewrite them, and their devices \
+                 {effect}; `berth doctor` names the missing right",
+                scope.name
+            );
+            reads.refused_keys.get_or_init(|| Risk::new(RiskKind::KeysRefused, text));
+        }
     }
 
     fn locate(

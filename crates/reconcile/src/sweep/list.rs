@@ -306,6 +306,7 @@ impl SweepRun {
     fn count_page<T>(&self, target: SweepTarget, name: &str, page: &Listing<T>) {
         let (rows, malformed) = ((page.rows.len() + page.malformed) as u64, page.malformed as u64);
         if malformed > 0 {
+            *self.gaps.lock().malformed_rows.entry(target).or_default() += malformed;
             self.term.metrics.record_malformed_rows(malformed);
             tracing::warn!(
                 place = name,

@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 
 use super::compare::{Suspect, compare_unlisted};
 use super::forecast::Forecast;
+use super::gaps::Gaps;
 use super::names::{HASHES_MAX, ListedNames, hash};
 use super::plan::plan_sweep;
 use super::report::{
@@ -51,6 +52,7 @@ pub(super) struct SweepRun {
     pub(super) occasion: Occasion,
     /// The length of each listing.
     pub(super) listed_rows: Mutex<BTreeMap<SweepTarget, usize>>,
+    pub(super) gaps: Mutex<Gaps>,
     /// Hashes in memory, over all current listings.
     hash_count: AtomicUsize,
     verified: Mutex<HashSet<u64>>,
@@ -85,6 +87,7 @@ pub(crate) async fn run_sweep(
         start_revision: snapshot.revision(),
         occasion,
         listed_rows: Mutex::default(),
+        gaps: Mutex::default(),
         hash_count: AtomicUsize::new(0),
         verified: Mutex::default(),
         forecast: Mutex::new(Forecast::new(&plan)),
@@ -99,6 +102,8 @@ pub(crate) async fn run_sweep(
         && feature_level(&snapshot) >= 5
         && snapshot.migrations().open().next().is_some();
     let restored = if has_restored_members { plan.clone() } else { Vec::new() };
+    let targets = Vec::from_iter(plan.iter().map(|plan| plan.target));
+    let lists_all = plan == plan_sweep(&leader.term.quotas, &snapshot, &SweepOptions::default());
     drop(snapshot);
     tracing::info!(places = plan.len(), early = !is_requested, "sweep started");
     let result = match run.sweep_targets(plan).await {
@@ -111,6 +116,7 @@ pub(crate) async fn run_sweep(
     };
     if result.is_ok() {
         run.store_baselines().await;
+        leader.term.swept.lock().gaps.update(run.gaps.into_inner(), &targets, is_whole || lists_all);
     }
     // A sweep that ends early can have millions of enrollments to free.
     let enrollments = [run.unknown, run.unscoped];
@@ -276,6 +282,7 @@ impl SweepRun {
     }
 
     pub(super) fn skip_target(&self, plan: &SweepPlan, problem: &str) {
+        self.gaps.lock().skipped.insert(plan.target, problem.to_owned());
         let kind = if plan.is_hub() { "hub" } else { "scope" };
         let problem = format!("{kind} `{}` could not be compared: {problem}", plan.name);
         tracing::warn!(%problem, "sweep skipped a target");

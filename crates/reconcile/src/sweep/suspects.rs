@@ -328,6 +328,9 @@ impl SweepRun {
 
     /// Adds a result to the report. `was_known` is true if the device was already in the directory.
     pub(super) fn count(&self, verification: &Verification, was_known: bool) {
+        if let Finding::NotVerified { problem, cause } = &verification.finding {
+            self.gaps.lock().add_unverified(&self.term, cause, problem);
+        }
         self.update_report(|report| match &verification.finding {
             Finding::Changed if was_known => report.repaired += 1,
             Finding::Changed => report.adopted += 1,

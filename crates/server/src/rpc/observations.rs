@@ -12,7 +12,7 @@ use berth_proto::convert::risk_message;
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::observation_service_server::ObservationService;
-use berth_reconcile::{DRIFTS_MAX, DriftAspect, Term};
+use berth_reconcile::{DRIFTS_MAX, DriftAspect, Term, sweep_gaps};
 use berth_store::machine::Snapshot;
 use tonic::{Request, Response, Status};
 
@@ -36,7 +36,8 @@ impl ObservationService for Api {
         let leader = self.leader()?;
         let mut response = v1::GetObservationsResponse::default();
         let findings = if name.is_empty() {
-            [self.migrator.group_warnings().await, other_scopes(&leader.term, &fresh.snapshot)].concat()
+            let gaps = sweep_gaps(&leader.term, fresh.snapshot.topology());
+            [gaps, self.migrator.group_warnings().await, other_scopes(&leader.term, &fresh.snapshot)].concat()
         } else {
             let no = parse_migration_name(&name)?;
             let migration = fresh.snapshot.migrations().get(no).ok_or_else(|| unknown_migration(no))?;
