@@ -71,6 +71,23 @@ fn fleet_page_prints_documented_output() {
 }
 
 #[test]
+fn trial_with_reader_roles_attempts_no_write() {
+    let page = read_page("fleet.md");
+    let (trial, _) = page.split_once("## 6. Allow writes").unwrap();
+    let calls = "berth emulator calls --json | jq -r 'keys[]'";
+    let output = run(&format!("{}echo '{SEPARATOR}'\n{calls}\n", blocks(trial).concat()));
+    for text in ["lacks access to enrollment keys", "DPS refuses to read", "dps.enrollment.attestation 403"] {
+        assert!(output.contains(text), "`{text}` is missing from:\n{output}");
+    }
+    for call in output.split_once(SEPARATOR).unwrap().1.trim().lines() {
+        // The simulated devices register themselves.
+        let reads =
+            [".get ", ".list ", ".query ", ".attestation ", ".statistics.", "arm.hub.", "entra.", "device."];
+        assert!(reads.iter().any(|read| call.contains(read)), "{call} in:\n{output}");
+    }
+}
+
+#[test]
 fn placement_page_prints_documented_output() {
     check_page(&read_page("placement.md"));
 }
@@ -167,11 +184,7 @@ kill $SERVER $EMULATOR && wait
 
 /// Returns the commands of the fleet page that start its rehearsal and load its devices.
 fn load_fleet() -> String {
-    blocks(&read_page("fleet.md"))
-        .into_iter()
-        .take(5)
-        .filter(|block| !block.contains("berth drill"))
-        .collect()
+    blocks(&read_page("fleet.md"))[..4].concat().replace("IDENTITY_HEADER=reader", "IDENTITY_HEADER=emulated")
 }
 
 /// Returns the `sh` blocks of a text.
