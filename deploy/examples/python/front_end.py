@@ -44,6 +44,7 @@ CHANNEL_OPTIONS = [
     ("grpc.service_config", json.dumps(SERVICE_CONFIG)),
     # The default authority would be the whole address list, which is not a valid host.
     ("grpc.default_authority", "berth"),
+    ("grpc.enable_http_proxy", 0),
     # Only pings take a frozen node out of the rotation.
     ("grpc.keepalive_time_ms", 2000),
     ("grpc.keepalive_timeout_ms", 2000),

@@ -4,7 +4,7 @@ package com.microsoft.azure.sdk.iot.service.methods;
 public class DirectMethodsClient {
     public DirectMethodsClient(String connection) { }
 
-    public native Response invoke(String device, String method) throws Exception;
+    public native Response invoke(String device, String method, DirectMethodRequestOptions options) throws Exception;
 
     public interface Response { Integer getStatus(); }
 }

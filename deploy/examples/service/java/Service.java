@@ -2,6 +2,7 @@ import berth.client.Berth;
 import com.microsoft.azure.sdk.iot.service.messaging.IotHubServiceClientProtocol;
 import com.microsoft.azure.sdk.iot.service.messaging.Message;
 import com.microsoft.azure.sdk.iot.service.messaging.MessagingClient;
+import com.microsoft.azure.sdk.iot.service.methods.DirectMethodRequestOptions;
 import com.microsoft.azure.sdk.iot.service.methods.DirectMethodsClient;
 import com.microsoft.azure.sdk.iot.service.twin.Twin;
 import com.microsoft.azure.sdk.iot.service.twin.TwinClient;
@@ -43,7 +44,9 @@ public final class Service {
     }
 
     private static int ping(Berth.Location at) throws Exception {
-        return new DirectMethodsClient(connection(at.hub())).invoke(at.deviceId(), "ping").getStatus();
+        // By default, the hub would wait 200 s for an offline device.
+        var options = DirectMethodRequestOptions.builder().methodConnectTimeoutSeconds(0).methodResponseTimeoutSeconds(10).build();
+        return new DirectMethodsClient(connection(at.hub())).invoke(at.deviceId(), "ping", options).getStatus();
     }
 
     /** A long-running app keeps one open client for each hub. */

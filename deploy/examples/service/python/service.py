@@ -23,6 +23,7 @@ def registry(hub: str) -> IoTHubRegistryManager:
             manager = IoTHubRegistryManager.from_connection_string(connection)
             # The SDK would repeat a call that may have run.
             manager.protocol.config.retry_policy.retries = 0
+            manager.protocol.config.connection.timeout = 15
             return manager
     raise LookupError(f"add {hub} to IOTHUB_CONNECTION_STRINGS")
 
