@@ -10,6 +10,10 @@ pub(crate) const PLACEMENTS_MAX: usize = 100_000;
 /// No check is repeated for a placement of this age.
 const REPEATED_FOR: Duration = Duration::from_hours(1);
 const DELAYS: Backoff = Backoff::new(Duration::from_secs(5), REPEATED_FOR);
+/// First checks pause for this long when one finds DPS still assigning.
+const BACKLOG_PAUSE: Duration = Duration::from_secs(5);
+/// Pauses delay no check by more than this.
+const BACKLOG_DELAY_MAX: Duration = Duration::from_mins(1);
 
 /// The checks that need the same budgets. First checks sort before repeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -47,6 +51,8 @@ pub(crate) struct Placements {
     by_device: HashMap<DeviceId, Placement>,
     /// Each lane is ordered by the time of the next check. The topology bounds the number of lanes.
     lanes: BTreeMap<Lane, BTreeSet<(Duration, DeviceId)>>,
+    /// When a first check last found DPS still assigning.
+    backlogs: BTreeMap<Lane, Duration>,
 }
 
 impl Placements {
@@ -84,8 +90,22 @@ impl Placements {
 
     /// Returns the device of a lane that has been due the longest.
     pub(crate) fn next_due(&self, lane: Lane, now: Duration) -> Option<(DeviceId, Epoch)> {
-        let (_, device) = self.lanes.get(&lane)?.first().filter(|(due, _)| *due <= now)?;
+        let is_paused = self.backlogs.get(&lane).is_some_and(|seen| now < *seen + BACKLOG_PAUSE);
+        let delay = if is_paused { BACKLOG_DELAY_MAX } else { Duration::ZERO };
+        let (_, device) = self.lanes.get(&lane)?.first().filter(|(due, _)| *due + delay <= now)?;
         Some((device.clone(), self.by_device.get(device)?.epoch))
+    }
+
+    /// A hub's registry quota queues a burst of registrations, so the later ones are unfinished too.
+    pub(crate) fn note_backlog(&mut self, lane: Lane, now: Duration) {
+        if !lane.is_repeat {
+            self.backlogs.insert(lane, now);
+        }
+    }
+
+    /// Returns true if the lane should start its checks one by one, to find the end of the finished registrations.
+    pub(crate) fn has_backlog(&self, lane: Lane, now: Duration) -> bool {
+        self.backlogs.get(&lane).is_some_and(|seen| now < *seen + 4 * BACKLOG_PAUSE)
     }
 
     /// Schedules the check after the one that starts now.

@@ -54,6 +54,25 @@ async fn first_registration_costs_one_dps_read() {
 }
 
 #[tokio::test]
+async fn checks_wait_behind_a_backlog_of_registrations() {
+    let bed = TestBed::with_unknown_group(1).await;
+    let hold = bed.clock.hold();
+    bed.run(Command::Assigning { dps: DPS.to_owned(), ms: 40_000 }).await;
+    let devices = Vec::from_iter(ids("new-", 40));
+    bed.register_in_group(&devices).await;
+    for id in &devices {
+        bed.call_hook(id, None).await;
+        bed.clock.advance(Duration::from_millis(200));
+    }
+    bed.within(3, async || bed.are_at(&devices, Some(A))).await;
+    // Without pauses, each device would cost three or four reads.
+    let reads = bed.count_calls("dps.registration.get");
+    assert!(reads < 110, "{reads}");
+    drop(hold);
+    bed.stop().await;
+}
+
+#[tokio::test]
 async fn early_lookup_spares_the_registry() {
     let bed = TestBed::realistic("").await;
     bed.onboard(1).await;

@@ -58,7 +58,7 @@ impl Verifier {
         Ok(())
     }
 
-    /// Returns false if the lane has no due placement, or no budget. The budgets also bound the number of running checks.
+    /// Returns true if the lane may start another check in this round. The budgets also bound the number of running checks.
     fn start_next_check(&self, lane: Lane) -> bool {
         let now = self.term.clock.monotonic();
         let mut placements = self.term.placements.lock();
@@ -76,11 +76,11 @@ impl Verifier {
         placements.postpone(&device, now);
         let verifier = self.clone();
         self.term.spawn(async move {
-            if let Err(error) = verifier.check_placement(&query, registry.as_ref()).await {
+            if let Err(error) = verifier.check_placement(&query, lane, registry.as_ref()).await {
                 tracing::debug!(problem = error.problem, "cannot confirm a placement yet");
             }
         });
-        true
+        !placements.has_backlog(lane, now)
     }
 
     /// Charges both reads up front, so that a spent registry wastes no DPS call.
@@ -94,9 +94,17 @@ impl Verifier {
             && gates.iter().all(|gate| gate.reserve().is_ok())
     }
 
-    async fn check_placement(&self, query: &DeviceQuery, registry: Option<&Hub>) -> QueryResult<()> {
+    async fn check_placement(
+        &self,
+        query: &DeviceQuery,
+        lane: Lane,
+        registry: Option<&Hub>,
+    ) -> QueryResult<()> {
         let azure = &self.term.azure;
         let record = azure.registration_record(&query.scope, &query.registration, Priority::Charged).await?;
+        if record.as_ref().is_some_and(|record| record.state == ObservedRegistration::Assigning) {
+            self.term.placements.lock().note_backlog(lane, self.term.clock.monotonic());
+        }
         let Some(record) = record.filter(|record| query.is_at_mapped_hub(&record.state)) else {
             if let Some(hub) = registry {
                 azure.registry_gate(hub).refund();
