@@ -385,7 +385,15 @@ impl ShadowModel {
     ) {
         for ((no, device), tracked) in self.members.iter_mut().filter(|(_, tracked)| tracked.is_active) {
             if let Some(row) = new.get(device).filter(|row| row.hub == old[device].hub) {
-                let origin = if row.hub == Some(tracked.source) { row.origin } else { tracked.original.3 };
+                let was_retired_now = row.is_retired() && row.epoch != old[device].epoch;
+                let origin = if row.hub == Some(tracked.source) {
+                    row.origin
+                } else if was_retired_now && after.feature_level() >= 10 {
+                    // A rollback will take the mapping away from the hub where the device was retired.
+                    Origin::Migrated
+                } else {
+                    tracked.original.3
+                };
                 tracked.original = (Some(tracked.source), row.status, row.labels, origin);
                 continue;
             }

@@ -460,9 +460,12 @@ proptest! {
             }
             _ => {}
         }
+        let is_guess = moving.is_switched() || moving.origin == Origin::Imported;
+        let may_follow_copy = is_guess && !moving.is_retired() && moving.status != Status::Disabled;
         // A handover member moves when Azure has it on its other hub.
         let dps_hub = match &registration {
             ObservedRegistration::Assigned { hub, device: named, .. } if *named == device => named_hub(&model, hub),
+            _ if registration.is_absent() && !may_follow_copy => None,
             _ => located_hub(&registration, &identities).filter(|hub| Some(*hub) != moving.hub),
         };
         let expected = match move_kind {

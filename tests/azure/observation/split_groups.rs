@@ -18,6 +18,7 @@ impl TestBed {
             .as_array()
             .unwrap()
             .iter()
+            .filter(|finding| finding["kind"] != "SWEEP_GAP")
             .map(|finding| finding["devices"].as_u64().unwrap())
             .collect()
     }

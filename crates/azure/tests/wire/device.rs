@@ -139,7 +139,7 @@ async fn wrong_device_or_invalid_hub_is_rejected() {
     let no_hub = body!("device/assigned.json").replace("\"assignedHub\":\"contoso.azure-devices.net\",", "");
     let invalid_hub = body!("device/assigned.json").replace("contoso.azure-devices.net", "https://x/y");
     bed.server.enqueue([json(200, other), json(200, no_hub), json(200, invalid_hub)]);
-    for expected in ["dev-2", "no hub", "host name"] {
+    for expected in ["dev-2", "no hub", "`registrationState`"] {
         let error = device(&bed).register(None).await.unwrap_err();
         assert!(
             matches!(error, AzureError::Nonsense { .. }) && error.to_string().contains(expected),

@@ -229,8 +229,9 @@ fn print_plan(plan: &v1::BalancePlan, verbose: bool, screen: &mut Screen) -> io:
         screen.print_table(columns, &plan.hubs)?;
         screen.print_text("")?;
     }
-    let (shown, hidden) =
-        plan.moves.split_at_checked(BRIEF_ROWS).filter(|_| !verbose).unwrap_or((&plan.moves, &[]));
+    // The last row counts the hidden moves.
+    let is_cut = !verbose && plan.moves.len() > BRIEF_ROWS;
+    let (shown, hidden) = plan.moves.split_at(if is_cut { BRIEF_ROWS - 1 } else { plan.moves.len() });
     for v1::BalanceMove { migration, from, to, devices, takes, costs, reason, .. } in shown {
         let prefix = match render::number(migration) {
             "" => String::new(),
