@@ -412,10 +412,7 @@ impl MemberCheck {
                 self.show(Some(reasons::not_returned(self.member.migration)));
                 self.nudge(false);
             }
-            PollResult::Drift(_) | PollResult::NoHub(_) => {
-                self.show(Some(REGISTRATION_FAILED));
-                self.explain_risks();
-            }
+            PollResult::Drift(_) | PollResult::NoHub(_) => self.await_return(REGISTRATION_FAILED),
         }
     }
 
@@ -428,8 +425,7 @@ impl MemberCheck {
         if topology.resolve_hub(name).is_some_and(|hub| hub.no == self.member.source) {
             return self.accept_enrollment();
         }
-        self.show(Some(REGISTRATION_FAILED));
-        self.explain_risks();
+        self.await_return(REGISTRATION_FAILED);
     }
 
     /// Ends a rollback for which DPS names no hub, unless the device may have lost its identity at the source.
@@ -438,7 +434,15 @@ impl MemberCheck {
         if identity != ObservedIdentity::Missing && !is_unread {
             return self.accept_enrollment();
         }
-        self.show(Some(reasons::NOT_AT_SOURCE));
+        self.await_return(reasons::NOT_AT_SOURCE);
+    }
+
+    /// Waits for the device to register at its source. It cannot while its group points elsewhere.
+    fn await_return(&mut self, reason: Hindrance) {
+        match self.group.clone() {
+            Some(GroupLever::Blocked(blocker, _)) => self.block(blocker),
+            _ => self.show(Some(reason)),
+        }
         self.explain_risks();
     }
 
