@@ -192,7 +192,8 @@ impl Site {
     }
 
     pub fn berth(&self, line: &str) -> Value {
-        let output = berth_at(&self.endpoint, &line.split(' ').chain(["--json"]).collect::<Vec<_>>());
+        let args = Vec::from_iter(line.split(' ').chain(["--json", "--timeout", "2m"]));
+        let output = berth_at(&self.endpoint, &args);
         output.assert_exit(0, &[]);
         serde_json::from_str(&output.out).unwrap()
     }
@@ -225,6 +226,8 @@ impl Site {
             .arg(self.dir.join("ca.pem"))
             .args(flags.split_whitespace())
             .env_clear()
+            // All drills share one node, so the default timeout is too short for a busy machine.
+            .env("BERTH_TIMEOUT", "2m")
             .envs(variables.iter().copied())
             .env("BERTH_DRILL_SCOPE", &self.scope)
             .env("BERTH_DRILL_FROM", &self.hubs[0])
