@@ -158,7 +158,7 @@ fn refresh_entry(list: &mut DriftList, snapshot: &Snapshot, key: &DriftKey) -> O
     };
     let holds = match key.1 {
         DriftAspect::Main | DriftAspect::DisabledEnrollment => (hub, status) == (mapping.hub, mapping.status),
-        DriftAspect::EnrolledHub => hub == mapping.hub,
+        DriftAspect::EnrolledHub => hub == mapping.hub && entry.scope == mapping.scope,
         DriftAspect::SecondEnrollment => true,
         DriftAspect::OtherScope => entry.scope != mapping.scope,
         // The proof holds for one mapped hub, and only while no migration sends the device to the other identity.
