@@ -13,7 +13,7 @@ use berth_gateway::config::LimitSettings;
 use http::{HeaderMap, Method};
 
 use super::{GatewayTest, device, in_flight, send};
-use crate::test_bed::{DPS, HUBS, TestBed};
+use crate::test_bed::{DPS, HUBS, SCOPE, TestBed};
 
 /// Builds the header that sets the caller's timeout.
 fn timeout_header(ms: u32) -> HeaderMap {
@@ -152,6 +152,8 @@ async fn create_after_immediate_rollback_makes_no_duplicate() {
     let test = GatewayTest::start().await;
     test.bed.seed_and_assign("a-", HUBS[0], 1).await;
     let id = device("a-000000");
+    // The evacuation's search could otherwise find the device, and repair its mapping.
+    test.bed.berth(&format!("scope update {SCOPE} --repair enforce")).await;
     evacuate(&test, "a-000000").await;
     test.bed.run(place("a-000000", HUBS[1])).await;
     let request =
@@ -173,16 +175,19 @@ async fn create_after_immediate_rollback_makes_no_duplicate() {
     assert!(on_source.is_err(), "duplicate identity: {on_source:?}");
     // While that hub is down, the gateway cannot rule out a duplicate.
     test.bed.run(Command::Outage { service: HUBS[1].to_owned(), out: true }).await;
+    // The emulator would also count the leader's reads.
     let reads = || {
-        let calls = test.bed.azure.calls();
-        calls.iter().filter(|((call, _), _)| *call == "hub.identity.get").map(|(_, count)| count).sum::<u64>()
+        let text = test.gateway.metrics().unwrap();
+        let name = r#"berth_gateway_hub_requests_total{operation="get identity""#;
+        let samples = text.lines().filter(|line| line.starts_with(name));
+        samples.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum::<u64>()
     };
     let before = reads();
     let (status, headers, body) = create_device(&test, "a-000000", 2_000).await;
     assert!(status == 503 && headers.contains_key("retry-after"), "{status} {body}");
     let new_reads = reads() - before;
     assert!(
-        new_reads < HUBS.len() as u64,
+        (1..HUBS.len() as u64).contains(&new_reads),
         "{new_reads} reads: one hub's outage must not repeat reads on the others"
     );
     assert!(test.bed.hubs[HUBS[0]].identity(&id).await.is_err());
