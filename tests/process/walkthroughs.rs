@@ -110,9 +110,7 @@ fn hub_returns_as_documented() {
     let section = page.split("## When the hub returns").nth(1).unwrap().split("\n## ").next().unwrap();
     let [save, roll_back, hand_over, restore, check] = <[String; 5]>::try_from(blocks(section)).unwrap();
     let ways = [roll_back, hand_over].map(|way| {
-        let steps = format!("{save}{way}{restore}{check}")
-            .replace("HUB_NAME", "prod-1")
-            .replace("HUB", "prod-1.azure-devices.net");
+        let steps = format!("{save}{way}{restore}{check}").replace("WEST", "prod-1");
         let script = format!("{set_up}{OUTAGE}{}{AT_HOME}", steps.replace("METHOD", "reprovision"));
         std::thread::spawn(move || run(&script))
     });
