@@ -1,5 +1,7 @@
 //! Runs the `sh` blocks of a page in the manual and checks the output against its `text` blocks. Needs curl and jq.
 
+mod hubs;
+
 use std::fs::{self, File};
 use std::net::TcpListener;
 use std::os::unix::process::CommandExt;
