@@ -261,6 +261,18 @@ async fn each_fault_gets_its_own_diagnosis() {
         &["UNRESTRICTED_CREDENTIALS setting azure.allowed_credentials", "UNUSED_CREDENTIAL hub unused"],
     );
     assert_eq!(cluster.status(0).await.unwrap().last_log_index, log_index);
+    for check in &report.checks {
+        let is_missing = ["gone", "closed", "tls"]
+            .into_iter()
+            .any(|name| check["subject"] == format!("hub {}", hub(name)));
+        let may_be_deleted =
+            check["status"] == "PROBLEM" && (is_missing || check["kind"] == "LINK_MISSING_IN_DPS");
+        assert_eq!(
+            check["fix"].as_str().unwrap().contains("Delete an emptied hub"),
+            may_be_deleted,
+            "{check}"
+        );
+    }
 
     let fix = report.find("LINK_MISSING_IN_TOPOLOGY").unwrap()["fix"].as_str().unwrap();
     change(&cluster, fix.trim_matches('`').strip_prefix("berth ").unwrap());

@@ -269,7 +269,11 @@ impl Diagnosis<'_> {
     async fn probe_hub(&self, hub: &Hub) -> Vec<Check> {
         let subject = Subject::new("hub", &hub.name);
         if hub.state == PlaceState::Offline {
-            let fix = format!("when it is back, run `berth hub cordon {}` and `berth doctor`", hub.name);
+            let fix = format!(
+                "when it is back, run `berth hub cordon {}` and `berth doctor`; {}",
+                hub.name,
+                explain::DELETED_HUB_FIX
+            );
             return vec![subject.unverified(CheckKind::HubOffline, "the hub is marked offline", &fix)];
         }
         let twins = (BudgetKey::HubTwins(hub.no), self.term.quotas.twin_rate(hub));

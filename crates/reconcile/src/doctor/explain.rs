@@ -13,6 +13,8 @@ use crate::outcome::HubRefusal;
 /// Largest tolerated difference from Azure's clock. The `Date` header has a resolution of one second.
 const CLOCK_OFFSET_SECONDS_MAX: u64 = 30;
 const CLOCK_FIX: &str = "synchronize the node's clock: `timedatectl set-ntp true`";
+pub const DELETED_HUB_FIX: &str =
+    "if you deleted the hub in Azure, follow \"Delete an emptied hub\" in the manual instead";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServiceKind {
@@ -90,7 +92,7 @@ impl Access<'_> {
 
     fn failure(&self, error: &AzureError) -> Check {
         let problem = |kind, message, fix: &str| self.subject.problem(kind, message, fix);
-        let check = match (error, error.failed_connect_step()) {
+        let mut check = match (error, error.failed_connect_step()) {
             (AzureError::Credential { source, .. }, _) => {
                 return self.unusable_credential(&LoadError::Unusable(source.clone()));
             }
@@ -138,6 +140,10 @@ impl Access<'_> {
             ),
             _ => problem("WRONG_HOST", "the host does not respond like this Azure service", &self.host_fix()),
         };
+        let may_be_deleted = matches!(check.kind.as_str(), "DNS" | "TLS" | "UNREACHABLE" | "WRONG_HOST");
+        if self.service == ServiceKind::Hub && may_be_deleted {
+            check.fix = format!("{}; {DELETED_HUB_FIX}", check.fix);
+        }
         Check { detail: error.to_string(), ..check }
     }
 

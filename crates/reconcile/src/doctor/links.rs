@@ -8,6 +8,7 @@ use berth_io::az;
 use berth_proto::v1::Check;
 
 use super::check::Subject;
+use super::explain::DELETED_HUB_FIX;
 use super::findings::HubFacts;
 
 pub(super) fn has_host(instance: &DpsProperties, scope: &Scope) -> bool {
@@ -85,7 +86,7 @@ impl<'a> ScopeLinks<'a> {
                 "LINK_MISSING_IN_DPS",
                 &message,
                 &format!(
-                    "`{}`, after which DPS can assign devices there; {}",
+                    "`{}`, after which DPS can assign devices there; {}; {DELETED_HUB_FIX}",
                     az::create_link(host.as_str(), hub.as_str()),
                     az::DPS_CAUTION
                 ),
