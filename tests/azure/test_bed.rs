@@ -21,6 +21,7 @@ use berth_server::config::{AzureConfig, AzureSettings, Settings};
 use berth_server::run::Dependencies;
 use berth_tests::node::{NodeBuilder, RunningNode, free_address};
 use berth_tests::process::WAIT_TIMEOUT;
+use futures_util::future::join_all;
 use tempfile::TempDir;
 
 use self::clock::{BedClock, NodeClock};
@@ -405,8 +406,11 @@ impl TestBed {
         }
     }
 
-    /// Queues behind the node's scans and proposals. On a busy machine, their threads can lag behind the test's.
+    /// Waits for the node's reads of keys, scans and proposals. On a busy machine, their threads can lag behind the test's.
     async fn visit_other_threads(&self) {
+        // A load joins the read of that file that is in progress.
+        let hosts = HUBS.iter().chain([&DPS, &SECOND_DPS]);
+        join_all(hosts.map(async |host| KeySource::File(self.dir.path().join(host)).load().await)).await;
         berth_edge::scan_pool::run(|| ()).await.unwrap();
         let (visit, visited) = tokio::sync::oneshot::channel::<()>();
         self.node.raft().spawn(Box::pin(async move { drop(visit) }));

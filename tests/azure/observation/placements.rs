@@ -29,6 +29,9 @@ impl TestBed {
 
     /// Registers devices for the first time.
     async fn onboard(&self, count: u32) -> Vec<String> {
+        // The leader starts its tasks on a timer of this length, and takes earlier placements for its predecessor's.
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        self.rest().await;
         self.seed("unit-", A, count).await;
         let devices = Vec::from_iter(ids("unit-", count));
         futures_util::future::join_all(devices.iter().map(|id| self.call_hook(id, None))).await;
