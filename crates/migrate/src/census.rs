@@ -46,7 +46,8 @@ impl Class {
             is_retired: mapping.is_retired(),
             needs_group: mapping
                 .scope
-                .is_some_and(|scope| term.group_index.lacks_enrollment(scope, device.as_str())),
+                .and_then(|scope| term.enrolled(scope))
+                .is_some_and(|ids| ids.lacks(device.as_str())),
             moved_by: mapping.member.map(|member| (member.migration, member.target)),
         })
     }

@@ -66,7 +66,7 @@ fn warning(
         .map(|(_, count, _)| count)
         .sum();
     let is_only_group = term.group_index.settings(scope.no).is_some_and(|groups| groups.len() == 1);
-    let has_unrecorded = is_only_group && size >= term.group_index.count_individuals(scope.no);
+    let has_unrecorded = is_only_group && size >= term.enrolled(scope.no).map_or(0, |ids| ids.enrollments);
     let belongs = |class: &Class| match class.group {
         // The policy "never" keeps only a device that has a record.
         Some(_) => class.is_in(scope.no, &group.name) && !group.policy.keeps_hub,

@@ -96,7 +96,8 @@ impl EmptiedHubs {
     ) -> QueryResult<bool> {
         let Ok((scope, id)) = dps_address(snapshot, device, mapping) else { return Ok(false) };
         // The record of a scrapped device outlasts its enrollment.
-        if self.term.group_index.is_in_no_enrollment(scope.no, device.as_str(), &id) {
+        let lacks_enrollment = self.term.enrolled(scope.no).is_some_and(|ids| ids.lacks(device.as_str()));
+        if lacks_enrollment && self.term.group_index.is_in_no_group(scope.no, &id) {
             return Ok(false);
         }
         let now_ms = self.term.clock.now_ms();

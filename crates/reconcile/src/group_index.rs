@@ -18,8 +18,6 @@ pub struct GroupIndex {
     /// The groups that were listed to their end.
     complete: Mutex<BTreeSet<u64>>,
     settings: Mutex<BTreeMap<ScopeNo, Vec<GroupRow>>>,
-    /// The sorted [`id_hash`] of each device that had an individual enrollment in the last sweep.
-    individuals: Mutex<BTreeMap<ScopeNo, Vec<u64>>>,
     version: AtomicU64,
 }
 
@@ -46,29 +44,10 @@ impl GroupIndex {
         }
     }
 
-    pub(crate) fn set_individuals(&self, scope: ScopeNo, mut devices: Vec<u64>) {
-        devices.sort_unstable();
-        self.individuals.lock().insert(scope, devices);
-    }
-
-    pub fn count_individuals(&self, scope: ScopeNo) -> u64 {
-        self.individuals.lock().get(&scope).map_or(0, Vec::len) as u64
-    }
-
-    /// Returns true if the last sweep has shown that only a group can enroll the device.
-    pub fn lacks_enrollment(&self, scope: ScopeNo, device: &str) -> bool {
-        self.individuals
-            .lock()
-            .get(&scope)
-            .is_some_and(|devices| devices.binary_search(&id_hash(device)).is_err())
-    }
-
-    /// Returns true if complete listings show neither an individual enrollment nor a group for the registration.
-    pub(crate) fn is_in_no_enrollment(&self, scope: ScopeNo, device: &str, id: &RegistrationId) -> bool {
+    /// Returns true if the listings of all groups are complete, and lack the registration.
+    pub fn is_in_no_group(&self, scope: ScopeNo, id: &RegistrationId) -> bool {
         let Some(groups) = self.settings(scope) else { return false };
-        self.lacks_enrollment(scope, device)
-            && self.group_of(scope, id).is_none()
-            && groups.iter().all(|group| self.is_complete(scope, &group.name))
+        self.group_of(scope, id).is_none() && groups.iter().all(|group| self.is_complete(scope, &group.name))
     }
 
     /// Returns a number that changes with the registrations.

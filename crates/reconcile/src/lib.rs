@@ -20,7 +20,7 @@
 //! | `budget`, `epoch_cache` | Token buckets and bounded caches, which do no I/O |
 //! | `directory`, `node` | What the directory knows about a device, and the handles that all terms share |
 //! | `azure` | Every call to DPS or a hub, with its budget, retries and errors |
-//! | `cache`, `absences`, `placements`, `drift`, `swept`, `group_index`, `term` | What one term has found out |
+//! | `cache`, `absences`, `placements`, `drift`, `swept`, `enrolled_ids`, `group_index`, `term` | What one term has found out |
 //! | `ids` | Finds registration IDs |
 //! | `hub_health` | Probes hubs, and reads an identity before its device moves |
 //! | `emptied`, `outages`, `sightings` | Watch the hubs that have devices, and read whether a device is connected |
@@ -52,6 +52,7 @@ mod directory;
 mod doctor;
 mod drift;
 mod emptied;
+mod enrolled_ids;
 mod enrollments;
 mod epoch_cache;
 mod group_index;

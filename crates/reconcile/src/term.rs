@@ -15,6 +15,7 @@ use crate::azure::Azure;
 use crate::azure::listing::Allocation;
 use crate::cache::DeviceCache;
 use crate::drift::Drifts;
+use crate::enrolled_ids::EnrolledIds;
 use crate::group_index::GroupIndex;
 use crate::node::NodeContext;
 use crate::outcome::Verification;
@@ -29,6 +30,7 @@ pub struct Term {
     pub(crate) placements: Mutex<Placements>,
     pub swept: Mutex<Swept>,
     pub group_index: GroupIndex,
+    enrolled: Mutex<BTreeMap<ScopeNo, Arc<EnrolledIds>>>,
     links: Mutex<BTreeMap<ScopeNo, Allocation>>,
     node: Arc<NodeContext>,
     /// The scopes whose DPS has called the allocation hook.
@@ -54,6 +56,7 @@ impl Term {
             placements: Mutex::default(),
             swept: Mutex::default(),
             group_index: GroupIndex::default(),
+            enrolled: Mutex::default(),
             links: Mutex::default(),
             hooked: Mutex::default(),
         }
@@ -62,6 +65,15 @@ impl Term {
     /// Returns Raft's number for this term.
     pub fn number(&self) -> u64 {
         self.azure.term_number()
+    }
+
+    /// Returns `None` until a listing of the scope's enrollments has ended.
+    pub fn enrolled(&self, scope: ScopeNo) -> Option<Arc<EnrolledIds>> {
+        self.enrolled.lock().get(&scope).cloned()
+    }
+
+    pub(crate) fn set_enrolled(&self, scope: ScopeNo, ids: EnrolledIds) {
+        self.enrolled.lock().insert(scope, Arc::new(ids));
     }
 
     pub fn is_current(&self) -> bool {

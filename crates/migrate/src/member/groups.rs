@@ -83,23 +83,6 @@ impl Groups {
         Some(groups.version)
     }
 
-    /// Returns true if a live member is in none of the groups, and has no record. Its own enrollment was deleted.
-    async fn has_left_dps(&self, query: &DeviceQuery, groups: &[GroupRow]) -> QueryResult<bool> {
-        let DeviceQuery { scope, registration, mapping, .. } = query;
-        let index = &self.term.group_index;
-        let is_unlisted = index.group_of(scope.no, registration).is_none()
-            && groups.iter().all(|group| index.is_complete(scope.no, &group.name));
-        // An evacuation deletes records, and a device that is still in its box has none.
-        let needs_record = mapping.status == Status::Assigned
-            && mapping.origin != Origin::Migrated
-            && mapping.member.is_some_and(|member| member.is_instructed)
-            && !query.snapshot.migrations().is_unreachable(mapping);
-        if !is_unlisted || !needs_record {
-            return Ok(false);
-        }
-        Ok(self.term.azure.registration_record(scope, registration, Priority::Spare).await?.is_none())
-    }
-
     /// Finds out where the group of a member sends it.
     pub async fn read_member_group(
         &self,
@@ -121,7 +104,12 @@ impl Groups {
             groups => groups?,
         };
         if groups.iter().any(|group| needs_pointing(topology, group, hub)) {
-            if self.has_left_dps(&query, &groups).await? {
+            // A live member without a group or a record had its own enrollment, which was deleted.
+            let DeviceQuery { scope, registration, .. } = &query;
+            if needs_record(&query)
+                && self.term.group_index.is_in_no_group(scope.no, registration)
+                && self.term.azure.registration_record(scope, registration, Priority::Spare).await?.is_none()
+            {
                 return Ok(CheckObservation::Group(GroupLever::Blocked(NOT_ENROLLED, None)));
             }
             self.ensure_links(&query.scope).await;
@@ -346,6 +334,15 @@ impl Groups {
             }
         }
     }
+}
+
+/// An evacuation deletes records, and a device that has never registered has none.
+fn needs_record(query: &DeviceQuery) -> bool {
+    let mapping = &query.mapping;
+    mapping.status == Status::Assigned
+        && mapping.origin != Origin::Migrated
+        && mapping.member.is_some_and(|member| member.is_instructed)
+        && !query.snapshot.migrations().is_unreachable(mapping)
 }
 
 /// Returns the value that all `groups` share.

@@ -1,5 +1,6 @@
 //! On-demand scans of a scope's individual enrollments. All callers share one scan per scope.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::{Mapping, Scope};
@@ -7,12 +8,13 @@ use berth_store::machine::Snapshot;
 use futures_util::future::{BoxFuture, join_all};
 use tokio::sync::watch;
 
-use super::coverage::{EnrolledIds, RunningScan, ScanCoverage};
+use super::coverage::{RunningScan, ScanCoverage};
 use super::pass::EnrollmentPass;
 use super::{DeviceQuery, RegistrationIds};
 use crate::azure::gate::Priority;
 use crate::azure::listing::{EnrollmentRow, PAGES_MAX};
 use crate::budget::millis;
+use crate::enrolled_ids::EnrolledIds;
 use crate::outcome::{QueryError, QueryResult};
 
 /// How long after the start of a scan callers wait for it. The scan continues without them.
@@ -60,25 +62,22 @@ impl RegistrationIds {
 
     /// Returns true if a recent scan shows that the device has no individual enrollment.
     pub fn is_unenrolled(&self, query: &DeviceQuery) -> bool {
-        let lacks_device =
-            |ids: &EnrolledIds| ids.lacks(query.device.as_str()) && ids.lacks(query.registration.as_str());
-        self.with_recent_scan(query, lacks_device) == Some(true)
+        self.recent_scan(query)
+            .is_some_and(|ids| ids.lacks(query.device.as_str()) && ids.lacks(query.registration.as_str()))
     }
 
     /// Starts a scan after a device had no enrollment, so that the other members of its group need no read.
     pub fn scan_for_groups(&self, query: &DeviceQuery) {
-        if self.with_recent_scan(query, |_| ()).is_none() {
+        if self.recent_scan(query).is_none() {
             self.start_scan(&query.scope, ScanFreshness::Recent, None);
         }
     }
 
     /// Returns `None` if no recent scan covers the device.
-    fn with_recent_scan<T>(&self, query: &DeviceQuery, read: impl FnOnce(&EnrolledIds) -> T) -> Option<T> {
-        let now_ms = self.term.clock.now_ms();
-        let scans = self.scans.lock();
-        let (ids, ended_ms) = scans.get(&query.scope.no)?.enrolled.as_ref()?;
-        let is_usable = now_ms.abs_diff(*ended_ms) < ENROLLED_TTL_MS && ids.covers(&query.mapping);
-        is_usable.then(|| read(ids))
+    fn recent_scan(&self, query: &DeviceQuery) -> Option<Arc<EnrolledIds>> {
+        let scanned_ms = self.scans.lock().get(&query.scope.no)?.scanned_ms?;
+        let is_recent = self.term.clock.now_ms().abs_diff(scanned_ms) < ENROLLED_TTL_MS;
+        self.term.enrolled(query.scope.no).filter(|ids| is_recent && ids.covers(&query.mapping))
     }
 
     /// Waits for a scan that includes `mapping`. An older scan is accepted if the new one is slow or fails.
@@ -168,7 +167,8 @@ impl RegistrationIds {
             }
         }
         pass.finish();
-        self.scans.lock().entry(scope.no).or_default().enrolled = Some((enrolled, self.term.clock.now_ms()));
+        self.term.set_enrolled(scope.no, enrolled);
+        self.scans.lock().entry(scope.no).or_default().scanned_ms = Some(self.term.clock.now_ms());
         Ok(())
     }
 

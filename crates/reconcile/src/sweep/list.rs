@@ -12,9 +12,10 @@ use super::names::hash;
 use super::report::SweepTarget;
 use super::run::{SweepError, SweepRun, damaged};
 use crate::azure::gate::Priority;
-use crate::azure::listing::{EnrollmentRow, GroupRow, Listing, id_hash};
+use crate::azure::listing::{EnrollmentRow, GroupRow, Listing};
 use crate::azure::pages::Pages;
 use crate::drift::list::DriftAspect;
+use crate::enrolled_ids::EnrolledIds;
 use crate::ids::pass::EnrollmentPass;
 use crate::outcome::FailureCause;
 
@@ -90,13 +91,12 @@ impl SweepRun {
     ) -> Result<(), SweepError> {
         let target = SweepTarget::Scope(scope.no);
         let mut pages = self.term.azure.list_enrollments(scope, Priority::Patient);
-        let mut devices = Vec::new();
+        let mut enrolled = EnrolledIds::new(self.term.directory.newest().revision());
         while let Some(page) = self.next_page(target, &mut pages).await? {
             self.learn(pass, page.rows.iter().map(EnrollmentRow::ids).collect()).await?;
-            devices.extend(page.rows.iter().map(|row| id_hash(row.device.as_str())));
+            enrolled.add_page(&page);
             if page.next.is_none() {
                 pass.finish();
-                self.term.group_index.set_individuals(scope.no, std::mem::take(&mut devices));
             }
             let snapshot = self.term.directory.newest();
             for row in page.rows {
@@ -144,6 +144,7 @@ impl SweepRun {
             }
             self.finish_page(progress, page.next.is_none()).await?;
         }
+        self.term.set_enrolled(scope.no, enrolled);
         Ok(())
     }
 
