@@ -73,6 +73,14 @@ fn apply_names_replaced_labels() {
 }
 
 #[test]
+fn apply_names_replaced_links() {
+    let bed = start();
+    bed.json(&["scope", "create", "0ne1", "--linked-hub", "h1.example", "--linked-hub", "h2.example"]);
+    let file = bed.file("links.toml", "[[scopes]]\nname = '0ne1'\nlinked_hubs = ['H2.example']\n");
+    assert_names_loss(&bed, &format!("apply -f {file}"), "1 linked hub: `h1.example`");
+}
+
+#[test]
 fn filter_with_two_values_of_a_label_is_refused() {
     let bed = start();
     for command in [

@@ -15,7 +15,7 @@ use berth_ops::hub_name::{find_host, is_short};
 use clap::Args;
 use serde_json::{Value, json};
 
-use crate::failure::{EXIT_DONE, Failure};
+use crate::failure::{EXIT_DONE, EXIT_UNAVAILABLE, Failure};
 use crate::options::GlobalArgs;
 use crate::present;
 use crate::screen::{Format, Screen};
@@ -69,6 +69,11 @@ pub async fn run(common: &GlobalArgs, args: ApplyArgs, screen: &mut Screen) -> R
     };
     let client = common.client()?;
     let desired = resolve(&client, (desired, conditional), args.prune).await?;
+    let replacements = match dropped::read(&client, &desired.0).await {
+        // The write would only wait for a second timeout.
+        Err(failure) if failure.code == EXIT_UNAVAILABLE => return Err(failure),
+        read => read,
+    };
     let (response, writes) = if parts::fits_one_request(&desired) {
         let request = v1::ApplyRequest { desired: Some(desired.0), ..request };
         (client.apply_with_routing(request, desired.1).await?, 1)
@@ -76,7 +81,7 @@ pub async fn run(common: &GlobalArgs, args: ApplyArgs, screen: &mut Screen) -> R
         Box::pin(parts::apply(&client, request, &desired)).await?
     };
     present::print_warnings(&response.warnings, screen);
-    dropped::warn(&response.changes, args.dry_run, screen);
+    dropped::warn(replacements, args.dry_run, screen);
     reversals::warn(&client, &response.changes, screen).await;
     if screen.format != Format::Table {
         screen.print_object(&json!({

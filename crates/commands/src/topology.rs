@@ -183,20 +183,23 @@ async fn all_pages<K: ObjectApi>(
     }
 }
 
+pub(crate) async fn all_objects<K: ObjectApi>(client: &Client) -> Result<Vec<K::Document>, Failure> {
+    all_pages::<K>(client, &crate::options::ReadArgs { consistency: v1::Consistency::default() }.into()).await
+}
+
 /// Lists the names of all objects of one kind.
 pub(crate) async fn object_names(client: &Client, kind: v1::TopologyKind) -> Result<Vec<String>, Failure> {
-    let all = &crate::options::ReadArgs { consistency: v1::Consistency::default() }.into();
     Ok(match kind {
         v1::TopologyKind::Stamp => {
-            all_pages::<v1::Stamp>(client, all).await?.into_iter().map(|stamp| stamp.name).collect()
+            all_objects::<v1::Stamp>(client).await?.into_iter().map(|stamp| stamp.name).collect()
         }
         v1::TopologyKind::Hub => {
-            all_pages::<v1::Hub>(client, all).await?.into_iter().map(|hub| hub.name).collect()
+            all_objects::<v1::Hub>(client).await?.into_iter().map(|hub| hub.name).collect()
         }
         v1::TopologyKind::Scope => {
-            all_pages::<v1::Scope>(client, all).await?.into_iter().map(|scope| scope.name).collect()
+            all_objects::<v1::Scope>(client).await?.into_iter().map(|scope| scope.name).collect()
         }
-        _ => all_pages::<v1::Route>(client, all).await?.into_iter().map(|route| route.key).collect(),
+        _ => all_objects::<v1::Route>(client).await?.into_iter().map(|route| route.key).collect(),
     })
 }
 

@@ -1,35 +1,62 @@
 //! Names the labels and links that a topology file drops.
 
-use berth_client::v1;
+use berth_client::{Client, v1};
 
+use crate::failure::Failure;
 use crate::replaced::SetKind;
 use crate::screen::Screen;
+use crate::topology::{TopologyObject, all_objects};
 
-pub(super) fn warn(changes: &[v1::TopologyChange], dry_run: bool, screen: &mut Screen) {
-    for change in changes.iter().filter(|change| change.kind() == v1::ChangeKind::Update) {
-        for field in &change.fields {
-            let (kind, noun) = match field.field.as_str() {
-                "labels" => ("stamp", "label"),
-                "linked_hubs" => ("scope", "linked hub"),
-                _ => continue,
-            };
-            let set = SetKind { noun, advice: "the list in the file replaces the stored one" };
-            let owner = format!("{kind} `{}`", change.name);
-            set.warn_dropped(&owner, &members(&field.before), &members(&field.after), dry_run, screen);
-        }
-    }
+const ADVICE: &str = "the list in the file replaces the stored one";
+
+/// A stored list, and what the file leaves of it.
+pub(super) struct Replacement {
+    owner: String,
+    noun: &'static str,
+    members: [Vec<String>; 2],
 }
 
-/// Splits a list at the commas outside quotes.
-fn members(list: &str) -> Vec<String> {
-    let mut is_quoted = false;
-    let mut is_escaped = false;
-    let members = list.split(|character| {
-        if character == '"' && !is_escaped {
-            is_quoted = !is_quoted;
+/// Reads the lists that the file replaces. Call this before the write.
+pub(super) async fn read(
+    client: &Client,
+    desired: &v1::DesiredTopology,
+) -> Result<Vec<Replacement>, Failure> {
+    let mut replacements = Vec::new();
+    if desired.stamps.iter().any(|stamp| stamp.labels.is_some()) {
+        for stored in all_objects::<v1::Stamp>(client).await? {
+            let stamp = desired.stamps.iter().find(|stamp| stamp.name == stored.name);
+            let Some(given) = stamp.and_then(|stamp| stamp.labels.clone()) else { continue };
+            let members = v1::Stamp { labels: given.labels, ..Default::default() }.members(&stored);
+            replacements.push(Replacement {
+                owner: format!("stamp `{}`", stored.name),
+                noun: "label",
+                members,
+            });
         }
-        is_escaped = character == '\\' && !is_escaped;
-        character == ',' && !is_quoted
-    });
-    members.filter(|member| !member.is_empty()).map(str::to_owned).collect()
+    }
+    if desired.scopes.iter().any(|scope| scope.linked_hubs.is_some()) {
+        for stored in all_objects::<v1::Scope>(client).await? {
+            let scope = desired.scopes.iter().find(|scope| scope.name == stored.name);
+            let Some(given) = scope.and_then(|scope| scope.linked_hubs.clone()) else { continue };
+            let members = v1::Scope { linked_hubs: given.hubs, ..Default::default() }.members(&stored);
+            replacements.push(Replacement {
+                owner: format!("scope `{}`", stored.name),
+                noun: "linked hub",
+                members,
+            });
+        }
+    }
+    Ok(replacements)
+}
+
+/// The write does not depend on the read, so a failed read is only a warning.
+pub(super) fn warn(read: Result<Vec<Replacement>, Failure>, dry_run: bool, screen: &mut Screen) {
+    if let Err(Failure { message, .. }) = &read {
+        screen.print_diagnostic(&format!(
+            "warning: cannot check whether the file drops a label or a link ({message}); {ADVICE}"
+        ));
+    }
+    for Replacement { owner, noun, members: [before, after] } in read.unwrap_or_default() {
+        SetKind { noun, advice: ADVICE }.warn_dropped(&owner, &before, &after, dry_run, screen);
+    }
 }
