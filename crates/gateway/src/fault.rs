@@ -12,16 +12,24 @@ use crate::hubs::HubError;
 pub(crate) const TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-pub(crate) static HUB_WARNINGS: WarningLimit = WarningLimit(Mutex::new(None));
-pub(crate) static DIRECTORY_WARNINGS: WarningLimit = WarningLimit(Mutex::new(None));
+pub(crate) static HUB_WARNINGS: WarningLimit = WarningLimit::new(WARNING_INTERVAL);
+pub(crate) static DIRECTORY_WARNINGS: WarningLimit = WarningLimit::new(WARNING_INTERVAL);
 
 /// Admits one warning in each interval.
-pub(crate) struct WarningLimit(Mutex<Option<Instant>>);
+#[derive(Debug)]
+pub(crate) struct WarningLimit {
+    interval: Duration,
+    last: Mutex<Option<Instant>>,
+}
 
 impl WarningLimit {
+    pub(crate) const fn new(interval: Duration) -> Self {
+        Self { interval, last: Mutex::new(None) }
+    }
+
     pub(crate) fn admit(&self) -> bool {
-        let mut last = self.0.lock();
-        let is_due = last.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
+        let mut last = self.last.lock();
+        let is_due = last.is_none_or(|at| at.elapsed() >= self.interval);
         if is_due {
             *last = Some(Instant::now());
         }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
-use crate::fault::{Fault, TIMEOUT_MIN};
+use crate::fault::{Fault, TIMEOUT_MIN, WarningLimit};
 use crate::metrics::Metrics;
 
 /// Callers share a failed attempt for this long. It is also the minimum time between token renewals.
@@ -34,7 +34,7 @@ pub(crate) struct HubConnection {
 struct HubConnector {
     service: hub::Service,
     token_refused: Notify,
-    last_warning: Mutex<Option<Instant>>,
+    warnings: WarningLimit,
 }
 
 #[derive(Debug)]
@@ -46,8 +46,11 @@ struct ConnectAttempt {
 
 impl HubConnection {
     pub(crate) fn new(service: hub::Service) -> Arc<Self> {
-        let connector =
-            HubConnector { service, token_refused: Notify::new(), last_warning: Mutex::default() };
+        let connector = HubConnector {
+            service,
+            token_refused: Notify::new(),
+            warnings: WarningLimit::new(WARNING_INTERVAL),
+        };
         Arc::new(Self { connector: Arc::new(connector), attempt: Mutex::default() })
     }
 
@@ -179,9 +182,7 @@ impl HubConnector {
     }
 
     fn warn(&self, error: &ClientError) {
-        let mut last = self.last_warning.lock();
-        if last.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
-            *last = Some(Instant::now());
+        if self.warnings.admit() {
             tracing::warn!(
                 hub = %self.service.host(),
                 %error,

@@ -122,6 +122,7 @@ pub enum FailureCause {
     InvalidResponse,
     /// The device is missing, or rejected a direct method.
     Undelivered,
+    /// A direct method has found its device disconnected.
     DeviceOffline,
     /// The DPS credential is missing or was rejected.
     NoDpsAccess,
@@ -130,15 +131,9 @@ pub enum FailureCause {
     /// A hub has answered 403. The credential may be fine.
     HubRefused(HubRefusal),
     /// Azure has throttled Berth. `scope` is set if the call was not sent because its DPS is in back-off.
-    Throttled {
-        scope: Option<ScopeNo>,
-    },
+    Throttled { scope: Option<ScopeNo> },
     /// The budget of the scope or hub `service` is spent. `scope` is set if that blocks all calls to a DPS instance.
-    BudgetSpent {
-        service: String,
-        per_minute: u64,
-        scope: Option<ScopeNo>,
-    },
+    BudgetSpent { service: String, per_minute: u64, scope: Option<ScopeNo> },
     /// Too many calls are waiting.
     Overloaded,
     /// The operation is impossible for this device.

@@ -46,10 +46,8 @@ pub enum Priority {
     Scan,
     /// The caller has charged the call as a part of this operation, and counts its success.
     PartOf(&'static str),
-    /// The caller has charged the call.
+    /// The caller has charged the call, or its quota has no budget here.
     Charged,
-    /// Azure counts the call against a quota that has no budget here.
-    Unbudgeted,
 }
 
 /// One budget of a DPS instance or a hub. Only this module can send a call through it.
@@ -97,7 +95,7 @@ impl<'a> Gate<'a> {
         let deadline_ms = clock.now_ms().saturating_add(millis(SPARE_WAIT_MAX));
         loop {
             match priority {
-                Priority::PartOf(_) | Priority::Charged | Priority::Unbudgeted => return Ok(()),
+                Priority::PartOf(_) | Priority::Charged => return Ok(()),
                 Priority::Spare => self.wait_for_spare(count).await?,
                 Priority::SparePair => self.wait_for_spare(count + 1).await?,
                 Priority::Patient => self.wait_for_spare_within(count, Duration::MAX).await?,

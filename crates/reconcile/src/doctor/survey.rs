@@ -164,7 +164,7 @@ impl Survey {
         }
         let azure = &self.cache.term.azure;
         azure.check_credential(hub).await.map_err(|error| error.problem)?;
-        let read = azure.configurations(hub, Priority::Unbudgeted).await;
+        let read = azure.configurations(hub, Priority::Charged).await;
         let expiry = Instant::now() + if read.is_ok() { CONFIGURATIONS_TTL } else { FAILURE_TTL };
         slot.insert((expiry, read.map_err(|error| error.problem))).1.clone()
     }

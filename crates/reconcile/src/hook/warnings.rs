@@ -1,4 +1,4 @@
-//! Logs mistakes in the webhook's URL, because DPS shows nobody the body of a response.
+//! Logs mistakes in the webhook's URL, because DPS does not display the hook's error messages.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -84,17 +84,19 @@ async fn search_after_moves(leader: &Leader, is_evacuation: bool) {
         term.clock.idle(POLL_INTERVAL).await;
         let snapshot = term.directory.newest();
         let topology = snapshot.topology();
-        let mut due = Vec::from_iter(snapshot.migrations().iter());
-        due.retain(|migration| {
-            migration.spec.is_evacuation() == is_evacuation
-                && !hubs_to_search(term, &snapshot, migration).is_empty()
-        });
-        let numbers = BTreeSet::from_iter(due.iter().map(|migration| migration.head.no));
-        if due.is_empty() || (numbers == failed && term.clock.monotonic() < retry_at) {
+        let mut numbers = BTreeSet::new();
+        let mut hubs = Vec::new();
+        for migration in
+            snapshot.migrations().iter().filter(|migration| migration.spec.is_evacuation() == is_evacuation)
+        {
+            for hub in hubs_to_search(term, &snapshot, migration) {
+                numbers.insert(migration.head.no);
+                hubs.push(hub);
+            }
+        }
+        if hubs.is_empty() || (numbers == failed && term.clock.monotonic() < retry_at) {
             continue;
         }
-        let hubs =
-            Vec::from_iter(due.iter().flat_map(|migration| hubs_to_search(term, &snapshot, migration)));
         let scopes = scopes_of(topology, &hubs);
         let occasion =
             Occasion::Emptying { hubs: hubs.iter().map(|hub| hub.name.clone()).collect(), is_evacuation };

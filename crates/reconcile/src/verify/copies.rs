@@ -1,4 +1,4 @@
-//! Reads the connections of a device that has no record in DPS, to tell it from the copies of its identity.
+//! Checks which copy of an identity is connected, if DPS has no record of the device.
 
 use berth_core::reconcile::{
     Drift, DriftClass, DriftSide, JudgeInput, ObservedIdentity, ObservedRegistration, Presence, Verdict,
