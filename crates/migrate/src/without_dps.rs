@@ -157,13 +157,15 @@ impl Watcher {
         let snapshot = term.directory.newest();
         let chunk = snapshot.chunk(self.no, ChunkNo(no)).ok()??;
         let mut devices = Vec::new();
-        self.chunks_with_dps.insert(no);
+        let mut all_use_dps = true;
         for (position, (device, _)) in chunk.members.into_iter().enumerate() {
-            let Ok(Some(mapping)) = snapshot.device(&device) else { continue };
+            let stored = snapshot.device(&device);
+            all_use_dps &= stored.is_ok();
+            let Ok(Some(mapping)) = stored else { continue };
             if has_dps(&snapshot, &device, &mapping) {
                 continue;
             }
-            self.chunks_with_dps.remove(&no);
+            all_use_dps = false;
             if mapping.member.is_some_and(|member| member.migration != self.no) {
                 continue;
             }
@@ -184,6 +186,9 @@ impl Watcher {
                 other_hub,
                 is_expected: expected.is_some(),
             });
+        }
+        if all_use_dps {
+            self.chunks_with_dps.insert(no);
         }
         devices.sort_by_key(|watched| watched.other_hub);
         Some(devices)
