@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use berth_azure::IfMatch;
-use berth_emulator::Command;
+use berth_emulator::{Clock as _, Command};
 use berth_proto::v1::{DriftClass, ReportFinding};
+use berth_tests::process::eventually;
 
 use super::{A, B};
 use crate::app::{Answer, Operation};
@@ -111,6 +112,41 @@ async fn refused_credential_proves_no_absence() {
     let bed = with_deleted(1).await;
     bed.run(fail("hub", 401, None, 1_000)).await;
     assert_eq!(bed.invoke_within(ID, 20).await.answer(), Answer::Temporary);
+}
+
+#[tokio::test]
+async fn refused_dps_key_proves_no_absence() {
+    let bed = with_deleted(1).await;
+    bed.run(fail("dps", 401, None, 1_000)).await;
+    assert!(bed.report_not_found(ID).await.retry_after.unwrap().seconds > 5);
+    assert_eq!(bed.invoke_within(ID, 20).await.answer(), Answer::Temporary);
+}
+
+#[tokio::test]
+async fn absence_that_only_reports_show_is_cached_briefly() {
+    let bed = TestBed::realistic("").await.without_hub_credentials().await;
+    bed.seed_and_assign("unit-", A, 1).await;
+    for _ in 0..6 {
+        bed.pass_minutes(2, 60).await;
+        bed.report_not_found(ID).await;
+    }
+    bed.place_all(&[ID.to_owned()], B).await;
+    bed.connect(ID, B).await;
+    bed.clock.advance(Duration::from_secs(5));
+    assert_eq!(bed.invoke_within(ID, 10).await.answer(), Answer::Success);
+}
+
+#[tokio::test]
+async fn device_is_followed_although_its_new_hub_is_slow() {
+    let bed = with_imported(1, "unit-").await;
+    bed.place_all(&[ID.to_owned()], B).await;
+    for operation in ["dps.registration", "hub.identity"] {
+        bed.run(Command::Latency { operation: operation.to_owned(), ms: 1_600 }).await;
+    }
+    bed.report_not_found(ID).await;
+    // Time limits ignore the jumps of the clock, so it must run by itself.
+    let followed = eventually(|| async { (bed.mapping(ID).await.hub == B).then_some(()) });
+    followed.await.unwrap();
 }
 
 #[tokio::test]

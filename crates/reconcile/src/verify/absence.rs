@@ -15,10 +15,12 @@ use super::hub_search::{Presences, unread_hub};
 use crate::budget::millis;
 use crate::directory::is_awaited_at;
 use crate::ids::DeviceQuery;
-use crate::outcome::{Finding, QueryError, QueryResult, Verification};
+use crate::outcome::{FailureCause, Finding, QueryError, QueryResult, Verification};
 
-/// Cache time of a conclusion that lacks a reading. Such a check does not count as a miss.
+/// Cache time of a conclusion that lacks a reading.
 const INCOMPLETE_TTL: Duration = Duration::from_secs(5);
+/// The same if DPS has refused the credential. That lasts until an operator acts, and each check reads every hub.
+const REFUSED_TTL: Duration = Duration::from_secs(30);
 
 /// The readings of one verification.
 pub(super) struct Check {
@@ -30,6 +32,7 @@ pub(super) struct Check {
     registered: Option<Timestamp>,
     /// Describes the first failed reading.
     failure: Option<String>,
+    failure_ttl: Duration,
     other_hub: Option<HubName>,
 }
 
@@ -41,6 +44,7 @@ impl Check {
             identities: Identities::new(),
             registered: None,
             failure: None,
+            failure_ttl: INCOMPLETE_TTL,
             other_hub: None,
         }
     }
@@ -57,6 +61,9 @@ impl Check {
 
     pub(super) fn add_failed_scope(&mut self, error: QueryError) {
         self.readings.dps = self.readings.dps.max(DpsReading::Failed);
+        if error.cause == FailureCause::NoDpsAccess {
+            self.failure_ttl = REFUSED_TTL;
+        }
         self.failure.get_or_insert(error.problem);
     }
 
@@ -150,10 +157,14 @@ impl Verifier {
             verification.finding = Finding::negative(NoHubReason::Enrolling);
             verification.retry_after = Duration::from_millis(ASSIGNING_TTL_MS);
         } else if readings.has_failed() {
-            verification.retry_after = INCOMPLETE_TTL;
+            verification.retry_after = check.failure_ttl;
         } else if readings.movement != Movement::Expected {
             (readings.first_miss_ms, verification.retry_after) =
                 absences.add_miss(device, epoch, check.registered);
+        }
+        // Only the report shows this absence, and a hub also reports a disabled device as missing.
+        if readings.mapped_hub == HubReading::Exempt && readings.dps == DpsReading::Recorded {
+            verification.retry_after = verification.retry_after.min(INCOMPLETE_TTL);
         }
         if readings.is_seen_elsewhere {
             absences.forget_proof(device);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use berth_core::reconcile::{DRIFT_TTL_MS, ObservedRegistration, VerifyTrigger};
 use berth_core::{DeviceId, Mapping, RegistrationId, Scope};
+use tokio::time::Instant;
 
 use super::Verifier;
 use super::absence::Check;
@@ -11,7 +12,7 @@ use super::scopes::Candidate;
 use crate::azure::gate::Priority;
 use crate::directory::served_scope;
 use crate::ids::scan::ScanFreshness;
-use crate::outcome::{FailureCause, Finding, QueryError, QueryResult, Verification};
+use crate::outcome::{Finding, QueryError, QueryResult, Verification};
 
 /// Scopes that do not respond must not delay a report beyond its deadline.
 const SCOPES_WAIT_MAX: Duration = Duration::from_secs(3);
@@ -33,14 +34,12 @@ impl Verifier {
         scopes.retain(|scope| scope.has_dps() && mapping.scope != Some(scope.no));
         scopes.sort_by_key(|scope| !self.is_required(scope, mapping));
         for scope in scopes {
-            let search = self.search_one_scope(scope, device, mapping, priority, check);
-            let error = match self.term.clock.timeout_at(deadline, search).await {
-                Ok(Ok(None)) => continue,
-                Ok(Err(error)) if error.is_from_azure => error,
-                Ok(result) => return result,
-                Err(_) => QueryError::timed_out(),
+            let error = match self.search_one_scope(scope, device, mapping, priority, deadline, check).await {
+                Ok(None) => continue,
+                Err(error) if error.is_from_azure => error,
+                result => return result,
             };
-            if self.is_required(scope, mapping) && error.cause != FailureCause::NoDpsAccess {
+            if self.is_required(scope, mapping) && !scope.credential_ref.is_empty() {
                 check.add_failed_scope(error);
             }
         }
@@ -53,18 +52,22 @@ impl Verifier {
             && mapping.hub.is_some_and(|hub| scope.linked_hubs.contains(&hub))
     }
 
+    /// The deadline does not limit the repair that a record leads to, or a slow hub would prevent it each time.
     async fn search_one_scope(
         &self,
         scope: &Scope,
         device: &DeviceId,
         mapping: &Mapping,
         priority: Priority,
+        deadline: Instant,
         check: &mut Check,
     ) -> QueryResult<Option<Verification>> {
         let is_required = self.is_required(scope, mapping);
-        let read = async |id: &Option<RegistrationId>| match id {
-            Some(id) => self.read_record(device, scope, id, priority).await,
-            None => Ok(ObservedRegistration::NotEnrolled),
+        let read = async |id: &Option<RegistrationId>| {
+            let Some(id) = id else { return Ok(ObservedRegistration::NotEnrolled) };
+            let record =
+                self.term.clock.timeout_at(deadline, self.read_record(device, scope, id, priority)).await;
+            record.map_err(|_| QueryError { is_from_azure: true, ..QueryError::timed_out() })?
         };
         let mut id = self.likely_registration(scope, device, mapping);
         let mut record = read(&id).await?;
