@@ -10,12 +10,12 @@ pub mod signs;
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_core::member_check::{CheckFailure, CheckObservation, ObservedEnrollment, PollResult};
+use berth_core::member_check::{CheckFailure, CheckObservation, MoveState, ObservedEnrollment, PollResult};
 use berth_core::reconcile::{NoHubReason, ObservedIdentity, VerifyTrigger, judge_member_enrollment};
 use berth_core::{DeviceId, Epoch, HubNo, ScopeNo, Status};
 use berth_reconcile::{
-    DPS_OPERATIONS, DriftAspect, EnrollmentUpdate, Finding, HubHealth, Priority, QueryError, QueryResult,
-    RegistrationIds, Term, Verifier, has_destination,
+    DPS_OPERATIONS, DeviceQuery, DriftAspect, EnrollmentUpdate, Finding, HubHealth, Priority, QueryError,
+    QueryResult, RegistrationIds, Term, Verifier, has_destination,
 };
 
 use crate::canaries;
@@ -153,7 +153,7 @@ impl MemberSteps {
             Finding::Negative { kind, .. } => PollResult::NoHub(kind),
             _ => return Ok(CheckObservation::Changed),
         };
-        // An operator may have scrapped the device. If its hub lacks it too, `stragglers` checks it until it is retired.
+        // An operator may have decommissioned the device. If its hub lacks it too, `stragglers` checks it until it is retired.
         if result == PollResult::NoHub(NoHubReason::Unknown)
             && query.mapping.status == Status::Assigned
             && !query.snapshot.migrations().is_unreachable(&query.mapping)
@@ -161,6 +161,24 @@ impl MemberSteps {
         {
             self.verifier.verify_now(VerifyTrigger::Sweep, device, epoch).await;
         }
+        // A device with a fixed host name may have an enrollment that it never uses.
+        if result == PollResult::NoHub(NoHubReason::Unassigned)
+            && self.is_connected_ahead(&query).await
+            && self.verifier.verify_now(VerifyTrigger::Sweep, device, epoch).await.finding == Finding::Changed
+        {
+            return Ok(CheckObservation::Changed);
+        }
         Ok(CheckObservation::Polled { result, may_be_stale })
+    }
+
+    /// Returns true if a live member is connected to its destination, and lookups do not name that hub yet.
+    async fn is_connected_ahead(&self, query: &DeviceQuery) -> bool {
+        let DeviceQuery { device, mapping, snapshot, .. } = query;
+        let Some(state) = MoveState::pending(snapshot.migrations(), mapping) else { return false };
+        let Some(hub) = snapshot.topology().hub(state.arrival_hub()) else { return false };
+        mapping.status == Status::Assigned
+            && mapping.hub != Some(hub.no)
+            && self.health.is_readable(hub.no)
+            && self.term.azure.is_connected(hub, device).await
     }
 }

@@ -59,3 +59,18 @@ async fn removal_needs_feature_level_10() {
     assert_eq!(bed.mapping(TILL).await.scope, SCOPE);
     bed.stop().await;
 }
+
+#[tokio::test]
+async fn handover_follows_a_device_that_does_not_use_its_enrollment() {
+    let bed = TestBed::with_individuals(1).await;
+    let devices = Vec::from_iter(ids("unit-", 1));
+    bed.delete_record(&devices[0]).await;
+    bed.create_identities(&devices, B).await;
+    bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
+    bed.await_instructed(1).await;
+    bed.pass_minutes(1, 5).await;
+    assert_eq!(bed.mapping(&devices[0]).await.hub, A);
+    bed.connect(&devices[0], B).await;
+    bed.within(5, async || bed.are_at(&devices, Some(B))).await;
+    bed.stop().await;
+}

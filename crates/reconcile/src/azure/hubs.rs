@@ -164,7 +164,7 @@ impl Azure {
     }
 
     /// Returns false also if the twin cannot be read.
-    pub(crate) async fn is_connected(&self, hub: &Hub, device: &DeviceId) -> bool {
+    pub async fn is_connected(&self, hub: &Hub, device: &DeviceId) -> bool {
         let twin = self.twin(hub, device, Priority::Urgent).await;
         matches!(twin, Ok(Some(twin)) if twin.connection_state == Some(ConnectionState::Connected))
     }
