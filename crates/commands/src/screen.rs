@@ -101,7 +101,7 @@ impl Screen {
         let required = Vec::from_iter(findings.iter().flat_map(|risk| risk.commands.clone()));
         for (heading, commands) in [
             ("To restore the setting from before the move:", undo),
-            ("The devices move only after you run:", required),
+            ("All devices reach their destination only after you run:", required),
         ] {
             if !commands.is_empty() {
                 self.closing.push(heading.to_owned());

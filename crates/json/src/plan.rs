@@ -191,7 +191,9 @@ impl Conflict {
             Class::NoHub => "it has no source hub",
             Class::NoSeats => "the target has no capacity for it",
             Class::Disabled => "it is disabled, so Berth does not redirect it",
-            Class::NoScope => "it has no DPS scope, so Berth cannot redirect it",
+            Class::NoScope => {
+                "it has no DPS scope, so Berth cannot redirect it; if it uses DPS, run `berth reconcile sweep` first"
+            }
             Class::ScopeNotServed => "Berth has no access to its DPS scope",
             Class::NoRegistration => "it has no usable registration ID",
             Class::TargetNotLinked => "the target is not linked to its DPS scope",

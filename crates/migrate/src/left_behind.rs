@@ -3,7 +3,7 @@
 use berth_core::migration::{Migration, Mode, Nudge, Population, Selector, Target};
 use berth_core::reconcile::DriftClass;
 use berth_core::risk::{Affected, Risk, RiskKind};
-use berth_core::{Hub, HubName, HubNo, Mapping};
+use berth_core::{DeviceId, Hub, HubName, HubNo, Mapping, MigrationNo};
 use berth_io::shell;
 use berth_reconcile::{Leader, Term, closed_sources, fold_devices, hubs_to_search};
 use berth_store::machine::Snapshot;
@@ -15,7 +15,7 @@ pub async fn left_behind(leader: &Leader, snapshot: &Snapshot, migration: &Migra
     let mut groups = Vec::new();
     let mut used = hubs.clone();
     used.retain(|hub| snapshot.hub_seats(hub.no).devices > snapshot.migrations().members_at_source(hub.no));
-    let (mut mapped, has_live) = mapped_to(snapshot, &used).await;
+    let (mut mapped, has_live) = mapped_to(snapshot, migration.head.no, &used).await;
     // A list that leaves live devices was not meant to empty its source, unless the search has added them.
     let is_partial = migration.spec.population == Population::Listed && has_live;
     if !is_partial || term.swept.lock().searched_moves.contains(&migration.head.no) {
@@ -26,7 +26,7 @@ pub async fn left_behind(leader: &Leader, snapshot: &Snapshot, migration: &Migra
         let when =
             if has_members && !migration.spec.is_evacuation() { "once the members have left, " } else { "" };
         mapped.advice = repeat_command(migration, &used, has_returned).map(|command| {
-            format!("the source has further devices, which may still be in their boxes; {when}move them with `{command}`")
+            format!("the source has further devices, which may not have registered yet; {when}move them with `{command}`")
         });
         groups.push(mapped);
     }
@@ -80,21 +80,42 @@ pub(crate) fn repeated_flags(migration: &Migration) -> impl Iterator<Item = Stri
     migration.spec.overcommits.then(|| "--overcommit".to_owned()).into_iter().chain(nudge)
 }
 
-/// Returns the devices of `hubs` that are in no migration, and whether any of them is not retired.
-async fn mapped_to(snapshot: &Snapshot, hubs: &[&Hub]) -> (Affected, bool) {
+struct Tally {
+    snapshot: Snapshot,
+    migration: MigrationNo,
+    hubs: Vec<HubNo>,
+    devices: Affected,
+    has_live: bool,
+}
+
+impl Tally {
+    fn visit(&mut self, device: &str, mapping: &Mapping) {
+        if mapping.member.is_some() || !mapping.hub.is_some_and(|hub| self.hubs.contains(&hub)) {
+            return;
+        }
+        if let Some(migration) = self.snapshot.migrations().get(self.migration)
+            && migration.head.outcomes.stragglers() > 0
+            && let Ok(id) = DeviceId::parse(device)
+            && let Ok(Some(outcome)) = self.snapshot.member_outcome(self.migration, &id)
+            && migration.awaits_straggler(outcome, mapping)
+        {
+            return;
+        }
+        self.devices.add(device);
+        self.has_live |= !mapping.is_retired();
+    }
+}
+
+/// Returns the devices of `hubs` that are neither members nor this move's stragglers, and whether any of them is not retired.
+async fn mapped_to(snapshot: &Snapshot, migration: MigrationNo, hubs: &[&Hub]) -> (Affected, bool) {
     if hubs.is_empty() {
         return Default::default();
     }
-    let count = |(numbers, (affected, has_live)): &mut (Vec<HubNo>, (Affected, bool)),
-                 device: &str,
-                 mapping: &Mapping| {
-        if mapping.hub.is_some_and(|hub| numbers.contains(&hub)) && mapping.member.is_none() {
-            affected.add(device);
-            *has_live |= !mapping.is_retired();
-        }
-    };
-    let numbers = hubs.iter().map(|hub| hub.no).collect();
-    fold_devices(snapshot, (numbers, Default::default()), count).await.unwrap_or_default().1
+    let hubs = hubs.iter().map(|hub| hub.no).collect();
+    let tally =
+        Tally { snapshot: snapshot.clone(), migration, hubs, devices: Affected::default(), has_live: false };
+    let tally = fold_devices(snapshot, tally, Tally::visit).await;
+    tally.map(|tally| (tally.devices, tally.has_live)).unwrap_or_default()
 }
 
 /// Returns the devices that the drift list has on one of `hubs`, and that an evacuation of them omits.

@@ -52,3 +52,15 @@ async fn second_evacuation_does_not_wait_for_a_boxed_device() {
     bed.berth(&advice).await;
     assert_redirected(bed).await;
 }
+
+#[tokio::test]
+async fn straggler_is_no_further_device() {
+    let (bed, _) =
+        empty_hub(&format!("migrate create --from {A} --to {B} --cordon-source --automatic")).await;
+    bed.await_instructed(1).await;
+    bed.berth("migrate complete 1 --stragglers 1").await;
+    bed.within(5, async || bed.json("migrate status 1").await["phase"] == "COMPLETED").await;
+    let status = bed.berth("migrate status 1").await;
+    assert!(status.contains("(affects `boxed`)"), "{status}");
+    bed.stop().await;
+}
