@@ -74,7 +74,7 @@ async fn assignment_is_followed_without_a_second_call_to_the_old_hub() {
     let mut step = fail(&bed.server.node, NotFound).await;
     bed.authority.set_registration(ID, Ok(Some(assigned(ID, HUB_2, Some(bed.clock.now())))));
     bed.authority.set_identity(ID, Ok(ObservedIdentity::Enabled));
-    for _ in 0..2 {
+    for _ in 0..3 {
         assert_eq!(step.next, Some(Next::WaitMs(250)));
         bed.clock.advance(Duration::from_millis(250));
         step = follow(&bed.server.node, &step.token, Unspecified).await;
@@ -85,12 +85,12 @@ async fn assignment_is_followed_without_a_second_call_to_the_old_hub() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn slow_assignment_is_read_early_six_times() {
+async fn slow_assignment_is_read_early_eight_times() {
     let bed = with_registration(ObservedRegistration::Assigning).await;
-    for reads in [1, 2, 3, 4, 5, 6, 7, 7, 7, 7, 7, 8, 8] {
+    for reads in [1, 2, 3, 4, 5, 6, 7, 8, 9, 9, 9, 10, 10] {
         fail(&bed.server.node, NotFound).await;
         assert_eq!(bed.authority.registration_queries(), reads);
-        bed.clock.advance(Duration::from_millis(400));
+        bed.clock.advance(Duration::from_millis(800));
     }
     bed.stop().await;
 }
@@ -99,7 +99,7 @@ async fn slow_assignment_is_read_early_six_times() {
 async fn spent_budget_allows_no_early_read() {
     let mut bed = with_registration(ObservedRegistration::Assigning).await;
     fail(&bed.server.node, NotFound).await;
-    bed.clock.advance(Duration::from_millis(400));
+    bed.clock.advance(Duration::from_millis(600));
     for n in 0..60 {
         let device = format!("other-{n}");
         let epoch = bed.enroll(&device, HUB_1).await;
