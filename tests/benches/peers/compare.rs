@@ -7,7 +7,7 @@ use berth_tests::process::{ClusterOptions, Security, role_file};
 use crate::Measurement::{self, Batch, Client, Many, Mixed, Resolver, Single, Unary, Writes};
 use crate::directory::{Directory, start_all};
 use crate::etcd::Etcd;
-use crate::load::{self, BATCH, Call, CpuTime, ONE_CALLER, SETTLE, Shape, Target, UNARY};
+use crate::load::{self, BATCH, Call, CpuTime, ONE_CALLER, SETTLE, Shape, Target, UNARY, WRITES};
 use crate::redis::Redis;
 use crate::{Build, Options, clients};
 
@@ -23,9 +23,9 @@ const RATES: [(Measurement, &str, Shape); 10] = [
     (Many, "resolve_many, 32 callers x 128", BATCH),
     (Resolver, "resolve, one caller", ONE_CALLER),
     (Resolver, "resolve, 256 callers", UNARY),
-    (Resolver, "resolve, 2,048 callers", Shape { callers: 2_048, devices_per_call: 1 }),
-    (Writes, "writes, 4 x 64 callers", UNARY),
-    (Writes, WITHOUT_IDS, UNARY),
+    (Resolver, "resolve, 2,048 callers", Shape { callers: 2_048, ..UNARY }),
+    (Writes, "writes, 4 x 64 callers", WRITES),
+    (Writes, WITHOUT_IDS, WRITES),
 ];
 
 /// Starts only the systems that the selected measurements need.

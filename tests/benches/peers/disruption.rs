@@ -14,7 +14,7 @@ use crate::load::{self, Shape, Target};
 use crate::{Build, Options, fleet};
 
 /// etcd allows 128 operations in a transaction.
-const BULK: Shape = Shape { callers: 4, devices_per_call: 128 };
+const BULK: Shape = Shape { callers: 4, ..load::BATCH };
 const BULK_TIME: Duration = Duration::from_secs(4);
 const PROBE_INTERVAL: Duration = Duration::from_millis(10);
 const PROBES_MAX: u32 = 3_000;

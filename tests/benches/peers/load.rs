@@ -19,7 +19,6 @@ use tokio::task::JoinSet;
 pub const CONNECTIONS: usize = 4;
 /// Time for the servers to finish their background work after loading.
 pub const SETTLE: Duration = Duration::from_secs(10);
-const ROUND: Duration = Duration::from_secs(1);
 const WARM_UP: Duration = Duration::from_millis(500);
 
 /// Makes one call about the given devices and checks the response. The first argument selects the connection.
@@ -32,11 +31,14 @@ pub type CpuTime<'a> = Box<dyn Fn() -> Duration + 'a>;
 pub struct Shape {
     pub callers: usize,
     pub devices_per_call: usize,
+    pub round: Duration,
 }
 
-pub const ONE_CALLER: Shape = Shape { callers: 1, devices_per_call: 1 };
-pub const UNARY: Shape = Shape { callers: CONNECTIONS * 64, devices_per_call: 1 };
-pub const BATCH: Shape = Shape { callers: CONNECTIONS * 8, devices_per_call: 128 };
+pub const ONE_CALLER: Shape = Shape { callers: 1, devices_per_call: 1, round: Duration::from_secs(1) };
+pub const UNARY: Shape = Shape { callers: CONNECTIONS * 64, ..ONE_CALLER };
+pub const BATCH: Shape = Shape { callers: CONNECTIONS * 8, devices_per_call: 128, ..ONE_CALLER };
+/// One slow sync or checkpoint would decide a short round of writes.
+pub const WRITES: Shape = Shape { round: Duration::from_secs(10), ..UNARY };
 
 /// A system under load. Calls choose uniformly among its `devices`.
 pub struct Target {
@@ -87,7 +89,7 @@ pub async fn compare(title: &str, shape: Shape, rounds: u32, targets: &[Target],
         let servers = || cpu_times.get(index).map(|read| read()).unwrap_or_default();
         let client = || berth_tests::process::cpu_time(std::process::id());
         let (before, started) = ((servers(), client()), Instant::now());
-        let rate = rate(&targets[index], shape, ROUND).await;
+        let rate = rate(&targets[index], shape, shape.round).await;
         let per_device = |time: Duration| 1e9 * time.div_duration_f64(started.elapsed()) / rate;
         [rate, per_device(servers() - before.0), per_device(client() - before.1)]
     })

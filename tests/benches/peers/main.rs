@@ -54,8 +54,8 @@ struct Options {
     /// Include another `berth` binary in the comparisons; it is listed under its file name
     #[arg(long, value_name = "PATH")]
     baseline: Vec<String>,
-    /// Kinds of gateway in `handover`, `evacuation` and `unannounced`
-    #[arg(long, value_delimiter = ',', default_value = "cache,follow,gateway")]
+    /// Kinds of gateway in the comparisons with a cache
+    #[arg(long, value_delimiter = ',', default_value = "cache,shared,follow,gateway")]
     sides: Vec<moves::Side>,
     /// `cargo bench` passes this flag.
     #[arg(long, hide = true)]
@@ -110,7 +110,11 @@ enum Measurement {
     Scans,
     /// Calls to ten devices in a handover, against a cache
     Handover,
-    /// The same in an evacuation from a lost hub
+    /// The same if DPS takes 3 s to assign a device
+    SlowDps,
+    /// One gateway's calls to all 150 devices of a handover, against a cache
+    Crowd,
+    /// Calls to ten devices in an evacuation from a lost hub, against a cache
     Evacuation,
     /// Calls to 1,000 devices that moved without Berth, against a cache
     Unannounced,

@@ -1,4 +1,4 @@
-//! Calls moving devices through four gateways, which use a cache, `Follow` or `berth gateway`.
+//! Calls moving devices through gateways that use their own caches, one shared cache, `Follow` or `berth gateway`.
 //!
 //! Each run has its own emulator and cluster. Berth carries out the announced moves on every side.
 
@@ -15,12 +15,11 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
 use tokio::time::sleep;
 
-use self::dev::{Counts, Dev, SOURCE, TARGET};
+use self::dev::{Counts, DPS, Dev, SOURCE, TARGET};
 pub use self::gateway::Side;
 use self::gateway::{DEADLINE, Gateway, Outcome};
 use crate::{Measurement, Options};
 
-const GATEWAYS: usize = 4;
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
 /// An operation must succeed if its device connects this long before the deadline.
@@ -28,25 +27,34 @@ const MARGIN: Duration = Duration::from_secs(10);
 
 /// Runs mostly wait, so this many overlap on two cores.
 const OVERLAP: usize = 3;
-/// Each measurement with its title and its number of devices.
-const MOVES: [(Measurement, &str, usize); 3] = [
-    (Measurement::Handover, "handover", 10),
-    (Measurement::Evacuation, "evacuation", 10),
-    (Measurement::Unannounced, "unannounced moves", 1_000),
+const CASES: [Case; 5] = [
+    Case { measurement: Measurement::Handover, title: "handover", devices: 10, gateways: 4 },
+    Case { measurement: Measurement::SlowDps, title: "handover with a slow DPS", devices: 10, gateways: 4 },
+    Case { measurement: Measurement::Crowd, title: "large handover", devices: 150, gateways: 1 },
+    Case { measurement: Measurement::Evacuation, title: "evacuation", devices: 10, gateways: 4 },
+    Case { measurement: Measurement::Unannounced, title: "unannounced moves", devices: 1_000, gateways: 4 },
 ];
+
+#[derive(Clone, Copy)]
+struct Case {
+    measurement: Measurement,
+    title: &'static str,
+    devices: usize,
+    gateways: usize,
+}
 
 type Figures = Vec<(&'static str, f64)>;
 
 pub async fn run(binary: &str, options: &Options) {
-    for (measurement, title, devices) in MOVES.into_iter().filter(|row| options.includes(row.0)) {
+    for case in CASES.into_iter().filter(|case| options.includes(case.measurement)) {
         let sides = (0..options.rounds).flat_map(|_| options.sides.iter().copied());
         let runs = stream::iter(sides).map(async |side| {
-            let run = tokio::spawn(measure(binary.to_owned(), measurement, devices, side));
+            let run = tokio::spawn(measure(binary.to_owned(), case, side));
             (side, run.await.unwrap())
         });
         let results: Vec<_> = runs.buffer_unordered(OVERLAP).collect().await;
         for (row, (name, _)) in results[0].1.iter().enumerate() {
-            println!("{title}: {name}");
+            println!("{}: {name}", case.title);
             for side in &options.sides {
                 let runs = results.iter().filter(|run| run.0 == *side);
                 let mut values = Vec::from_iter(runs.map(|(_, figures)| figures[row].1));
@@ -57,16 +65,23 @@ pub async fn run(binary: &str, options: &Options) {
     }
 }
 
-async fn measure(binary: String, measurement: Measurement, devices: usize, side: Side) -> Figures {
+async fn measure(binary: String, case: Case, side: Side) -> Figures {
     // The caches never call the cluster, and one node takes less CPU time.
-    let nodes = if side == Side::Cache { 1 } else { 3 };
-    let dev = Dev::start(&binary, nodes, devices).await;
+    let nodes = if matches!(side, Side::Cache | Side::Shared) { 1 } else { 3 };
+    let dev = Dev::start(&binary, nodes, case.devices).await;
     // A new leader's budgets start empty, and fill in this time.
     sleep(5 * SECOND).await;
-    let gateways = join_all((0..GATEWAYS).map(|_| Gateway::start(side, &dev))).await;
+    let instances = if side == Side::Shared { 1 } else { case.gateways };
+    let started = join_all((0..instances).map(|_| Gateway::start(side, &dev))).await;
+    let gateways = Vec::from_iter(started.iter().cycle().take(case.gateways).cloned());
     let before = dev.counts().await;
-    let (outcomes, mut figures) = match measurement {
-        Measurement::Handover => handover(&dev, &gateways).await,
+    let (outcomes, mut figures) = match case.measurement {
+        Measurement::Handover => handover(&dev, &gateways, 10).await,
+        Measurement::SlowDps => {
+            dev.run(&format!("emulator assigning {DPS} 3s")).await;
+            handover(&dev, &gateways, 12).await
+        }
+        Measurement::Crowd => handover(&dev, &gateways, 80).await,
         Measurement::Evacuation => evacuation(&dev, &gateways).await,
         _ => unannounced(&dev, &gateways).await,
     };
@@ -83,7 +98,7 @@ async fn measure(binary: String, measurement: Measurement, devices: usize, side:
         ("hub calls for each operation", counts.sum(|call| call.starts_with("hub.")) / operations),
         ("DPS reads", counts.sum(is_read)),
         ("DPS reads of registrations", counts.sum(|call| call.starts_with("dps.registration.get"))),
-        ("DPS reads by the caches", gateways.iter().map(|gateway| f64::from(gateway.dps_reads())).sum()),
+        ("DPS reads by the caches", started.iter().map(|gateway| f64::from(gateway.dps_reads())).sum()),
         ("throttled DPS reads", counts.sum(|call| is_read(call) && call.ends_with("429"))),
     ]);
     figures
@@ -92,13 +107,18 @@ async fn measure(binary: String, measurement: Measurement, devices: usize, side:
 /// The operations of each pair of a gateway and a device.
 type Outcomes = Vec<Vec<Outcome>>;
 
-async fn handover(dev: &Dev, gateways: &[Arc<Gateway>]) -> (Outcomes, Figures) {
+async fn handover(dev: &Dev, gateways: &[Arc<Gateway>], seconds: u32) -> (Outcomes, Figures) {
     let operator = async {
         sleep(SECOND).await;
+        let started = SystemTime::now();
         dev.run(&format!("migrate run --from {SOURCE} --to {TARGET} --nudge reprovision")).await;
+        started
     };
-    let (outcomes, ()) = tokio::join!(call_every_second(dev, gateways, 10), operator);
-    let figures = delays(&outcomes, &dev.arrivals().await);
+    let (outcomes, started) = tokio::join!(call_every_second(dev, gateways, seconds), operator);
+    let arrivals = dev.arrivals().await;
+    let duration = arrivals.iter().max().unwrap().duration_since(started).unwrap();
+    let mut figures = delays(&outcomes, &arrivals);
+    figures.push(("seconds to the last arrival", duration.as_secs_f64()));
     (outcomes, figures)
 }
 

@@ -1,4 +1,4 @@
-//! The peer: one gateway's cache of hubs, which DPS corrects. It starts full, and nothing expires.
+//! The peer: a cache of hubs, which DPS corrects. It starts full, and nothing expires.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -14,6 +14,8 @@ use super::service::Service;
 
 pub struct Cache {
     azure: Service,
+    /// The time between two reads of one device in DPS.
+    interval: Duration,
     /// An entry is locked while one operation asks DPS. The others wait for its answer, and spare the hub.
     entries: Vec<Mutex<Entry>>,
     /// Reads take turns, so that one 429 delays them all.
@@ -32,10 +34,11 @@ struct BackOff {
 }
 
 impl Cache {
-    pub fn new(dev: &Dev) -> Self {
+    pub fn new(dev: &Dev, interval: Duration) -> Self {
         let entry = |_| Mutex::new(Entry { hub: SOURCE.to_owned(), read_at: Instant::now() - SECOND });
         Self {
             azure: dev.azure(),
+            interval,
             entries: (0..dev.devices).map(entry).collect(),
             back_off: Mutex::new(BackOff { until: Instant::now(), next: SECOND }),
             reads: 0.into(),
@@ -62,14 +65,14 @@ impl Cache {
         }
     }
 
-    /// Returns the device's hub from a read after `since`. Asks once a second until DPS names one.
+    /// Returns the device's hub from a read after `since`. Asks until DPS names one.
     async fn refresh(self: Arc<Self>, device: usize, since: Instant) -> String {
         let mut entry = self.entries[device].lock().await;
         if entry.read_at > since {
             return entry.hub.clone();
         }
         loop {
-            sleep_until(entry.read_at + SECOND).await;
+            sleep_until(entry.read_at + self.interval).await;
             let hub = self.read(device).await;
             entry.read_at = Instant::now();
             if let Some(hub) = hub {

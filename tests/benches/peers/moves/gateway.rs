@@ -1,4 +1,4 @@
-//! The three kinds of gateway, and the operations that they carry out.
+//! The kinds of gateway, and the operations that they carry out.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,6 +17,8 @@ use crate::server::Server;
 
 /// The default of `berth gateway`.
 pub const DEADLINE: Duration = Duration::from_secs(30);
+/// The interval at which `Follow` polls for a device that DPS is assigning.
+const SHARED_POLL: Duration = Duration::from_millis(250);
 
 /// The method, path suffix and body of a twin read, a twin write and a direct method.
 const REQUESTS: [(&str, &str, &str); 3] = [
@@ -28,6 +30,8 @@ const REQUESTS: [(&str, &str, &str); 3] = [
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Side {
     Cache,
+    /// One cache for all gateways
+    Shared,
     Follow,
     Gateway,
 }
@@ -79,7 +83,8 @@ impl Gateway {
     /// Returns a gateway that has reached one device.
     pub async fn start(side: Side, dev: &Dev) -> Arc<Self> {
         let gateway = match side {
-            Side::Cache => Self::Cache(Arc::new(Cache::new(dev))),
+            Side::Cache => Self::Cache(Arc::new(Cache::new(dev, SECOND))),
+            Side::Shared => Self::Cache(Arc::new(Cache::new(dev, SHARED_POLL))),
             Side::Follow => Self::Follow { client: dev.client(), azure: dev.azure() },
             Side::Gateway => {
                 let (process, service) = dev.start_gateway().await;
