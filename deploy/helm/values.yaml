@@ -75,7 +75,7 @@ networkPolicy:
   # The default is every source, or only this namespace with `insecure`.
   clients: []
 
-# The allocation hook (docs/azure.md). It also needs `hook_secret` in `config`.
+# The allocation hook (docs/placement.md). It also needs `hook_secret` in `config`.
 hook:
   enabled: false
   # An existing Secret with a publicly trusted tls.crt and tls.key. Without it, the hook uses the nodes' certificate.
