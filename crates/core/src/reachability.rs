@@ -89,14 +89,16 @@ impl Facts {
             && self.switched_by.is_none()
             && !is_connected
         {
-            let next_step =
-                format!("if that hub is right, run `berth reconcile resolve --adopt {}`", self.operand);
+            let operand = &self.operand;
             let next_step = if self.drift.as_ref().is_some_and(Drift::is_adoptable) {
-                &next_step
+                format!("if that hub is right, run `berth reconcile resolve --adopt {operand}`")
             } else if self.drift.as_ref().is_some_and(|drift| drift.class == DriftClass::Pending) {
-                "make it register again, or end its migration and check it again"
+                format!(
+                    "make it register again, or take it out of its migration with \
+                     `berth device move --to {other} --mapping-only {operand}`"
+                )
             } else {
-                "run `berth doctor`, and compare the scope's links with DPS"
+                "run `berth doctor`, and compare the scope's links with DPS".to_owned()
             };
             return Diagnosis::new(
                 "OTHER_HUB",

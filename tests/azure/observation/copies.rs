@@ -139,3 +139,20 @@ async fn connected_copy_ends_no_revocation() {
     assert_swept(&bed, B, Disabled).await;
     bed.stop().await;
 }
+
+#[tokio::test]
+async fn printed_command_maps_a_member_that_has_fallen_back() {
+    let bed = with_copy().await;
+    bed.delete_record(UNIT).await;
+    bed.connect(UNIT, B).await;
+    bed.berth(&format!("migrate create {UNIT} --to {B}")).await;
+    bed.berth("migrate start 1").await;
+    bed.await_status("1 of 1 confirmed").await;
+
+    bed.run(Command::Disconnect { hub: B.to_owned(), device: UNIT.to_owned() }).await;
+    bed.connect(UNIT, A).await;
+    let (_, output) = bed.try_berth(&format!("reconcile device {UNIT}")).await;
+    bed.berth(printed_commands(&output).first().expect(&output)).await;
+    assert_swept(&bed, A, Assigned).await;
+    bed.stop().await;
+}
