@@ -1,10 +1,12 @@
 //! The individual enrollments that the last scan or sweep of a scope has listed.
 
 use std::collections::HashSet;
+use std::time::Duration;
 
 use berth_core::{Mapping, Revision};
 
 use crate::azure::listing::{EnrollmentRow, Listing, id_hash};
+use crate::term::Term;
 
 /// Two IDs for each enrollment of a full DPS instance.
 const IDS_MAX: usize = 2_000_000;
@@ -17,11 +19,15 @@ pub struct EnrolledIds {
     is_complete: bool,
     /// The directory's revision when the listing began.
     revision: Revision,
+    /// The monotonic time at which the listing began.
+    pub(crate) started: Duration,
 }
 
 impl EnrolledIds {
-    pub(crate) fn new(revision: Revision) -> Self {
-        Self { enrollments: 0, hashes: HashSet::new(), is_complete: true, revision }
+    pub(crate) fn new(term: &Term) -> Self {
+        let revision = term.directory.newest().revision();
+        let started = term.clock.monotonic();
+        Self { enrollments: 0, hashes: HashSet::new(), is_complete: true, revision, started }
     }
 
     pub(crate) fn add_page(&mut self, page: &Listing<EnrollmentRow>) {

@@ -73,7 +73,11 @@ impl Term {
     }
 
     pub(crate) fn set_enrolled(&self, scope: ScopeNo, ids: EnrolledIds) {
-        self.enrolled.lock().insert(scope, Arc::new(ids));
+        let mut enrolled = self.enrolled.lock();
+        // A scan can overtake a slow sweep.
+        if enrolled.get(&scope).is_none_or(|known| known.started <= ids.started) {
+            enrolled.insert(scope, Arc::new(ids));
+        }
     }
 
     pub fn is_current(&self) -> bool {

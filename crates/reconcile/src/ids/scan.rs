@@ -156,7 +156,7 @@ impl RegistrationIds {
 
     async fn scan(&self, scope: &Scope) -> QueryResult<()> {
         let mut pass = EnrollmentPass::new(self, scope);
-        let mut enrolled = EnrolledIds::new(self.term.directory.newest().revision());
+        let mut enrolled = EnrolledIds::new(&self.term);
         let mut pages = self.term.azure.list_enrollments(scope, Priority::Scan).at_most_pages(PAGES_MAX);
         while let Some(page) = pages.next().await? {
             enrolled.add_page(&page);

@@ -91,7 +91,7 @@ impl SweepRun {
     ) -> Result<(), SweepError> {
         let target = SweepTarget::Scope(scope.no);
         let mut pages = self.term.azure.list_enrollments(scope, Priority::Patient);
-        let mut enrolled = EnrolledIds::new(self.term.directory.newest().revision());
+        let mut enrolled = EnrolledIds::new(&self.term);
         while let Some(page) = self.next_page(target, &mut pages).await? {
             self.learn(pass, page.rows.iter().map(EnrollmentRow::ids).collect()).await?;
             enrolled.add_page(&page);
