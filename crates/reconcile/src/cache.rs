@@ -26,7 +26,7 @@ pub(crate) const NEGATIVE_TTLS: Backoff =
     Backoff::new(Duration::from_millis(ASSIGNING_TTL_MS), Duration::from_millis(NEGATIVE_TTL_MS));
 const REPLACED_TTL_MS: u64 = 60_000;
 /// The ages at which a report may repeat a read that said "assigning", for one device and epoch.
-/// DPS takes one to five seconds, but minutes if a webhook fails. Shorter ages would spend the budget before it has finished.
+/// They cover an assignment of up to five seconds. Shorter ages would spend the budget before DPS has finished.
 const REFRESH_AGES_MS: [u64; 8] = [600, 300, 600, 600, 600, 600, 800, 800];
 
 /// The epoch of an entry that does not depend on a mapping. No mapping has this epoch.

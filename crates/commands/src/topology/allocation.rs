@@ -5,9 +5,8 @@ use std::time::Duration;
 use berth_client::{Client, v1};
 use berth_io::az;
 
-use super::all_pages;
+use super::all_objects;
 use crate::failure::Failure;
-use crate::options::ReadArgs;
 use crate::screen::Screen;
 
 const LINKS_TIMEOUT: Duration = Duration::from_secs(4);
@@ -40,8 +39,7 @@ async fn commands(
     place: &v1::set_state_request::Target,
     is_open: bool,
 ) -> Result<Vec<String>, Failure> {
-    let all = &ReadArgs { consistency: v1::Consistency::default() }.into();
-    let mut hubs = all_pages::<v1::Hub>(client, all).await?;
+    let mut hubs = all_objects::<v1::Hub>(client).await?;
     hubs.retain(|hub| match place {
         v1::set_state_request::Target::Hub(name) => hub.name.eq_ignore_ascii_case(name),
         // A hub with a state of its own stays closed when its stamp opens.
@@ -50,7 +48,7 @@ async fn commands(
         }
     });
     let mut commands = Vec::new();
-    for scope in all_pages::<v1::Scope>(client, all).await? {
+    for scope in all_objects::<v1::Scope>(client).await? {
         let Some(dps) = &scope.service_host else { continue };
         let mut request = v1::GetLinksRequest::default();
         request.hubs =
