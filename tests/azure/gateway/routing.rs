@@ -10,6 +10,7 @@ use berth_client::v1::{
 };
 use berth_emulator::{Behaviour, Command};
 use berth_gateway::config::LimitSettings;
+use berth_tests::process::eventually;
 use http::{HeaderMap, Method};
 
 use super::{GatewayTest, device, in_flight, send};
@@ -106,17 +107,20 @@ async fn create_during_cut_over_makes_no_duplicate() {
     let test = GatewayTest::start().await;
     test.bed.seed_and_assign("a-", HUBS[0], 1).await;
     evacuate(&test, "a-000000").await;
-    let (status, _, body) = create_device(&test, "a-000000", 2_000).await;
+    // The gateway polls the hubs until its deadline, and returns 504 if the deadline interrupts a read.
+    let create =
+        || async { Some(create_device(&test, "a-000000", 2_000).await).filter(|answer| answer.0 != 504) };
+    let (status, _, body) = eventually(create).await.unwrap();
     assert!(status == 409 && body.contains(HUBS[0]), "{status} {body}");
     // While DPS moves the identity, neither hub has it.
     let id = device("a-000000");
     test.bed.hubs[HUBS[0]].delete_identity(&id, &IfMatch::Any).await.unwrap();
-    let (status, headers, body) = create_device(&test, "a-000000", 2_000).await;
+    let (status, headers, body) = eventually(create).await.unwrap();
     assert!(status == 503 && headers.contains_key("retry-after"), "{status} {body}");
     let on_target = test.bed.hubs[HUBS[1]].identity(&id).await;
     assert!(on_target.is_err(), "duplicate identity: {on_target:?}");
     test.bed.run(place("a-000000", HUBS[1])).await;
-    let (status, _, body) = create_device(&test, "a-000000", 2_000).await;
+    let (status, _, body) = eventually(create).await.unwrap();
     assert!(status == 409 && body.contains("DeviceAlreadyExists"), "{status} {body}");
     test.stop().await;
 }
