@@ -391,6 +391,10 @@ impl MemberCheck {
             PollResult::NoHub(NoHubReason::Enrolling) => {
                 self.defer(DEFERRED, Duration::from_millis(ASSIGNING_TTL_MS))
             }
+            PollResult::UsesCopy => {
+                self.show(Some(reasons::USES_COPY));
+                self.nudge(false);
+            }
             // The device may have reached the target before its registration failed, or before Berth deleted the record.
             _ if result.has_failed() && !self.member.is_unreachable => {
                 self.has_return_failed = true;

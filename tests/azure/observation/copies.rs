@@ -156,3 +156,36 @@ async fn printed_command_maps_a_member_that_has_fallen_back() {
     assert_swept(&bed, A, Assigned).await;
     bed.stop().await;
 }
+
+/// Rolls back an evacuation whose member has no record, and is connected to its copy.
+async fn rolled_back_from_copy() -> TestBed {
+    let bed = with_copy().await;
+    bed.delete_record(UNIT).await;
+    evacuate(&bed).await;
+    bed.connect(UNIT, B).await;
+    bed.berth(&format!("hub update {A} --state active")).await;
+    bed.berth("migrate rollback 1").await;
+    bed.pass_minutes(1, 5).await;
+    let status = bed.berth("migrate status 1").await;
+    assert!(status.contains("0 of 1 returned"), "{status}");
+    bed.await_status("is connected to the target").await;
+    bed
+}
+
+#[tokio::test]
+async fn rollback_waits_for_a_member_that_uses_its_copy() {
+    let bed = rolled_back_from_copy().await;
+    // The target still shows the old connection.
+    bed.connect(UNIT, A).await;
+    bed.await_status("ROLLED_BACK").await;
+    assert_swept(&bed, A, Assigned).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn rollback_does_not_wait_for_a_copy_at_a_failed_target() {
+    let bed = rolled_back_from_copy().await;
+    bed.run(Command::Outage { service: B.to_owned(), out: true }).await;
+    bed.await_status("ROLLED_BACK").await;
+    bed.stop().await;
+}

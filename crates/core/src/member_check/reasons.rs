@@ -103,6 +103,12 @@ pub(super) const REVOKED_AND_DELETED: Hindrance = Hindrance::new(
     "it was revoked, and its identity has since been deleted; if it is decommissioned, run `berth device remove ID`",
 );
 
+pub(super) const USES_COPY: Hindrance = Hindrance::new(
+    "NOT_AT_SOURCE",
+    "DPS names no hub, and it is connected to the target; point the device at its source, or leave it there with \
+     `berth device move ID --to TARGET --mapping-only`",
+);
+
 /// The kind of a member that has not followed an immediate rollback.
 pub const NOT_RETURNED: &str = "NOT_RETURNED";
 

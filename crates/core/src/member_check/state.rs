@@ -105,7 +105,7 @@ impl MoveState {
     }
 
     /// True during a rollback if lookups return the source. The device itself may be on either hub.
-    pub(super) fn is_back_at_source(&self) -> bool {
+    pub fn is_back_at_source(&self) -> bool {
         self.direction.is_rollback() && !self.is_at_target()
     }
 

@@ -80,13 +80,15 @@ pub enum PollResult {
     Confirmed,
     Drift(Drift),
     NoHub(NoHubReason),
+    /// DPS has no record. A rollback's lookups return the source, but only the target shows the device connected.
+    UsesCopy,
 }
 
 impl PollResult {
     /// Returns true if the device's last registration failed.
     pub(super) fn has_failed(&self) -> bool {
         match self {
-            Self::Confirmed => false,
+            Self::Confirmed | Self::UsesCopy => false,
             Self::Drift(drift) => drift.theirs.status == Some(Status::Failed),
             Self::NoHub(reason) => *reason == NoHubReason::Failed,
         }
