@@ -391,10 +391,8 @@ impl MemberCheck {
             PollResult::NoHub(NoHubReason::Enrolling) => {
                 self.defer(DEFERRED, Duration::from_millis(ASSIGNING_TTL_MS))
             }
-            PollResult::UsesCopy => {
-                self.show(Some(reasons::USES_COPY));
-                self.nudge(false);
-            }
+            // A nudge cannot change a fixed host name, and a disconnect would hide the device.
+            PollResult::UsesCopy => self.await_return(reasons::USES_COPY),
             // The device may have reached the target before its registration failed, or before Berth deleted the record.
             _ if result.has_failed() && !self.member.is_unreachable => {
                 self.has_return_failed = true;

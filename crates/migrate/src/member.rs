@@ -171,7 +171,7 @@ impl MemberSteps {
         }
         let has_no_record =
             matches!(result, PollResult::NoHub(NoHubReason::Unassigned | NoHubReason::Unknown));
-        if has_no_record && self.is_connected_behind(&query).await? {
+        if has_no_record && self.is_connected_behind(&query).await {
             return Ok(CheckObservation::Polled { result: PollResult::UsesCopy, may_be_stale });
         }
         Ok(CheckObservation::Polled { result, may_be_stale })
@@ -179,24 +179,22 @@ impl MemberSteps {
 
     /// Returns true if a rollback's lookups name a member's source, and only its target shows it connected.
     ///
-    /// A target that is down or closed to Berth must not delay the rollback.
-    async fn is_connected_behind(&self, query: &DeviceQuery) -> QueryResult<bool> {
+    /// A failing target must not delay the rollback, so its read is neither queued nor repeated.
+    async fn is_connected_behind(&self, query: &DeviceQuery) -> bool {
         let DeviceQuery { device, mapping, snapshot, .. } = query;
         let topology = snapshot.topology();
-        let Some(state) = MoveState::pending(snapshot.migrations(), mapping) else { return Ok(false) };
-        if !state.is_back_at_source() || state.is_disabled || self.health.of(topology, state.target).is_down()
-        {
-            return Ok(false);
+        let Some(state) = MoveState::pending(snapshot.migrations(), mapping) else { return false };
+        let Some(source) = topology.hub(state.source) else { return false };
+        let Some(target) = topology.hub(state.target) else { return false };
+        if !state.is_back_at_source() || state.is_disabled || self.health.of(topology, target.no).is_down() {
+            return false;
         }
-        let source = topology.hub(state.source).ok_or_else(QueryError::superseded)?;
-        let target = topology.hub(state.target).ok_or_else(QueryError::superseded)?;
-        let twin = match self.term.azure.twin(target, device, Priority::Urgent).await {
-            Err(error) if error.cause.is_closed_hub() => None,
-            result => result?,
+        let Ok(Some(twin)) = self.term.azure.twin(target, device, Priority::Immediate).await else {
+            return false;
         };
-        let is_at_target = twin.is_some_and(|twin| twin.connection_state == Some(ConnectionState::Connected));
-        // A hub can show a connection for minutes after it has ended.
-        Ok(is_at_target && !self.term.azure.is_connected(source, device).await)
+        // The target can show a connection for minutes after it has ended.
+        twin.connection_state == Some(ConnectionState::Connected)
+            && !self.term.azure.is_connected(source, device).await
     }
 
     /// Returns true if a live member is connected to its destination, and lookups do not name that hub yet.

@@ -157,24 +157,28 @@ async fn printed_command_maps_a_member_that_has_fallen_back() {
     bed.stop().await;
 }
 
-/// Rolls back an evacuation whose member has no record, and is connected to its copy.
-async fn rolled_back_from_copy() -> TestBed {
+/// Evacuates a member that has no record and connects to its copy. The source then opens again.
+async fn evacuated_to_copy() -> TestBed {
     let bed = with_copy().await;
     bed.delete_record(UNIT).await;
     evacuate(&bed).await;
     bed.connect(UNIT, B).await;
     bed.berth(&format!("hub update {A} --state active")).await;
-    bed.berth("migrate rollback 1").await;
+    bed
+}
+
+async fn assert_rollback_waits(bed: &TestBed) {
     bed.pass_minutes(1, 5).await;
     let status = bed.berth("migrate status 1").await;
     assert!(status.contains("0 of 1 returned"), "{status}");
     bed.await_status("is connected to the target").await;
-    bed
 }
 
 #[tokio::test]
 async fn rollback_waits_for_a_member_that_uses_its_copy() {
-    let bed = rolled_back_from_copy().await;
+    let bed = evacuated_to_copy().await;
+    bed.berth("migrate rollback 1").await;
+    assert_rollback_waits(&bed).await;
     // The target still shows the old connection.
     bed.connect(UNIT, A).await;
     bed.await_status("ROLLED_BACK").await;
@@ -183,9 +187,33 @@ async fn rollback_waits_for_a_member_that_uses_its_copy() {
 }
 
 #[tokio::test]
-async fn rollback_does_not_wait_for_a_copy_at_a_failed_target() {
-    let bed = rolled_back_from_copy().await;
+async fn rollback_does_not_disconnect_a_member_from_its_copy() {
+    let bed = evacuated_to_copy().await;
+    bed.berth("migrate rollback 1 --disconnect 10s").await;
+    assert_rollback_waits(&bed).await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn rollback_stops_waiting_for_a_copy_if_the_target_fails() {
+    let bed = evacuated_to_copy().await;
+    bed.berth("migrate rollback 1").await;
+    assert_rollback_waits(&bed).await;
     bed.run(Command::Outage { service: B.to_owned(), out: true }).await;
+    bed.await_status("ROLLED_BACK").await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn rollback_does_not_wait_for_a_target_that_throttles() {
+    let bed = with_copy().await;
+    bed.delete_record(UNIT).await;
+    evacuate(&bed).await;
+    bed.berth(&format!("hub update {A} --state active")).await;
+    let Command::FailNext { mut fault } = fail("hub.twin.get", 429, None, 10_000) else { unreachable!() };
+    fault.host = Some(B.to_owned());
+    bed.run(Command::FailNext { fault }).await;
+    bed.berth("migrate rollback 1").await;
     bed.await_status("ROLLED_BACK").await;
     bed.stop().await;
 }
