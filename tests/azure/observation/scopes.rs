@@ -95,6 +95,24 @@ async fn device_without_its_old_identity_follows_the_other_scope() {
 }
 
 #[tokio::test]
+async fn record_without_an_identity_is_no_drift_until_the_device_registers_again() {
+    let bed = with_promoted_device(B).await;
+    bed.delete_identities(&[ID.to_owned()], B).await;
+    bed.finish_sweep().await;
+    assert_eq!(address(&bed).await, [SCOPE, ID, A]);
+    let drift = bed.berth("reconcile drift").await;
+    assert!(!drift.contains(ID), "{drift}");
+
+    bed.create_identities(&[ID.to_owned()], B).await;
+    let registration_id = "serial-000000".to_owned();
+    bed.run(Command::Place { dps: SECOND_DPS.to_owned(), registration_id, hub: B.to_owned() }).await;
+    bed.finish_sweep().await;
+    let drift = bed.berth("reconcile drift").await;
+    assert!(drift.contains("WRONG_HUB"), "{drift}");
+    bed.stop().await;
+}
+
+#[tokio::test]
 async fn hub_that_cannot_be_read_loses_no_device_to_another_scope() {
     for code in [401_002, 404_010, 503_001] {
         let bed = with_promoted_device(B).await;
