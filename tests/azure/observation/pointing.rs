@@ -9,6 +9,8 @@ use super::{A, B, fleet_size};
 use crate::KEY;
 use crate::test_bed::{DPS, HUBS, SCOPE, TestBed};
 
+const C: &str = HUBS[2];
+
 fn assert_ends_with_command(output: &str, hub: &str) {
     let command = format!(
         "az iot dps enrollment-group update --dps-name {DPS} --enrollment-id meters --iot-hubs {hub} --allocation-policy static --auth-type login --output none"
@@ -109,7 +111,7 @@ async fn new_leader_names_every_group_of_a_hub_and_no_other() {
     let bed = TestBed::realistic(&fleet).await;
     bed.within(10, async || bed.run(Command::Status).await["hubs"][0]["connected"] == size * 12).await;
     for (index, group) in groups.iter().enumerate() {
-        let hub = if index < 10 { A } else { HUBS[2] };
+        let hub = if index < 10 { A } else { C };
         bed.run(Command::PointGroup { dps: DPS.to_owned(), group: group.clone(), hub: hub.to_owned() }).await;
         bed.assign(&format!("{group}-"), if index < 10 { A } else { B }, size).await;
     }
@@ -168,5 +170,45 @@ async fn finished_rollback_reminds_of_the_setting_under_any_leader() {
     assert!(bed.berth("migrate rollback 1").await.contains("berth migrate watch 1 --rollback"));
     bed.reach(MigrationPhase::RolledBack).await;
     assert_ends_with_command(&bed.berth("migrate watch 1 --rollback").await, A);
+    bed.stop().await;
+}
+
+async fn with_third_hub() -> TestBed {
+    let bed = TestBed::with_group(1).await;
+    bed.berth(&format!("scope update {SCOPE} --linked-hub {A} --linked-hub {B} --linked-hub {C}")).await;
+    bed
+}
+
+#[tokio::test]
+async fn rollback_keeps_the_command_for_a_member_that_dps_had_at_a_third_hub() {
+    let bed = with_third_hub().await;
+    bed.berth(&format!("device assign unit-000000 --hub {C}")).await;
+    bed.berth(&format!("migrate create --from {C} --to {B} --automatic")).await;
+    bed.point_at(B).await;
+    bed.await_instructed(1).await;
+
+    // Each check of the member fails, so the member's own reason has no command.
+    bed.run(Command::Outage { service: DPS.to_owned(), out: true }).await;
+    bed.berth("migrate rollback 1").await;
+    assert_ends_with_command(&bed.berth("migrate status 1").await, C);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn rollback_points_no_group_whose_device_has_left_the_migration() {
+    let bed = with_third_hub().await;
+    bed.seed("own-", C, 1).await;
+    bed.finish_sweep().await;
+    bed.berth(&format!("device assign unit-000000 --hub {C}")).await;
+    let created = bed.berth(&format!("migrate create --from {C} --to {B} --automatic")).await;
+    assert_ends_with_command(&created, B);
+    bed.await_instructed(1).await;
+    bed.berth(&format!("device move unit-000000 --to {A} --mapping-only")).await;
+
+    // The outage keeps the other member from returning.
+    bed.run(Command::Outage { service: DPS.to_owned(), out: true }).await;
+    bed.berth("migrate rollback 1").await;
+    let status = bed.berth("migrate status 1").await;
+    assert!(status.contains("ROLLING_BACK") && !status.contains("--iot-hubs"), "{status}");
     bed.stop().await;
 }

@@ -25,7 +25,7 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use self::listings::ScopeGroups;
-use crate::census::SharedCensus;
+use crate::census::{Census, SharedCensus};
 use crate::members::remember;
 use crate::pointing::{Pointer, name_groups};
 use crate::status::reasons::Reasons;
@@ -251,8 +251,9 @@ impl Groups {
         let mut commands = Vec::new();
         let mut cautions = BTreeSet::new();
         for memo in migration.groups() {
-            let destination =
-                topology.hub(if direction.is_rollback() { memo.source } else { memo.target })?;
+            // The memo has the hub that DPS named during the plan, but a rollback returns to the mapped hub.
+            let source = only_source(migration, memo.target).unwrap_or(memo.source);
+            let destination = topology.hub(if direction.is_rollback() { source } else { memo.target })?;
             let scope = topology.scope(memo.scope)?;
             let rows = self.term.group_index.settings(memo.scope).unwrap_or_default();
             let Some(group) = rows.iter().find(|row| row.name == memo.name) else {
@@ -263,7 +264,12 @@ impl Groups {
                 if census.is_none() {
                     census = Some(self.census.recent().await);
                 }
-                effects.push(pointer.side_effect(census.as_ref()?, destination.no, migration.head.no));
+                let census = census.as_ref()?;
+                // A device at a third hub leaves the migration when its mapping is repaired.
+                if direction.is_rollback() && source != memo.source && !has_member(census, migration, memo) {
+                    continue;
+                }
+                effects.push(pointer.side_effect(census, destination.no, migration.head.no));
                 names.push(&memo.name);
                 commands.push(pointer.command(&destination.name));
                 cautions.extend(pointer.cautions());
@@ -334,6 +340,19 @@ impl Groups {
             }
         }
     }
+}
+
+/// Returns the source of the members that go to `target`, if they all have the same one.
+fn only_source(migration: &Migration, target: HubNo) -> Option<HubNo> {
+    let mut pairs = migration.hub_pairs().filter(|(_, to)| *to == target);
+    let (source, _) = pairs.next()?;
+    pairs.all(|(from, _)| from == source).then_some(source)
+}
+
+/// Returns true if a listing has shown a member of the migration in the memo's group.
+fn has_member(census: &Census, migration: &Migration, memo: &GroupMemo) -> bool {
+    let moved_by = Some((migration.head.no, memo.target));
+    census.iter().any(|(class, ..)| class.moved_by == moved_by && class.is_in(memo.scope, &memo.name))
 }
 
 /// An evacuation deletes records, and a device that has never registered has none.
