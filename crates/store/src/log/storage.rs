@@ -18,8 +18,7 @@ use super::record::{FlushCallback, RecordTypes, StoredPayload, StoredVote};
 use super::{LogStore, PurgeGate};
 use crate::raft::{BerthConfig, Entry, EntryPayload, LeaderId, LogId, Vote, log_id};
 
-/// Maximum payload bytes per read, unless a single entry is larger. A batch fits in a peer message and bounds
-/// the memory that apply needs outside the cache.
+/// Maximum payload bytes per read, unless a single entry is larger. A batch fits in a peer message.
 const READ_BYTES_MAX: usize = 1024 * 1024;
 
 /// A cloneable read handle to the log.
@@ -195,7 +194,8 @@ impl LogReader {
         read(&self.log.read(), from, to, bytes_max)
     }
 
-    /// Streams a range in bounded batches, so a large backlog is never in memory all at once.
+    /// Streams a range in batches, so that no read holds the log's lock for long. This does not bound memory: openraft
+    /// collects the stream, and reads 1,024 entries ahead, whatever their size.
     fn batches(self, from: u64, to: u64) -> impl Stream<Item = io::Result<Entry>> + Send {
         stream::unfold(Some((self, from)), move |state| async move {
             let (reader, index) = state?;
