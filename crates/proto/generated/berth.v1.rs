@@ -5015,7 +5015,8 @@ pub mod lookup_service_client {
             self.inner.unary(req, path, codec).await
         }
         /// Streams tagged lookups with the semantics of `Lookup`. Responses can arrive in any order. The server stops reading
-        /// a stream while 256 of its lookups are in flight.
+        /// a stream while 256 of its lookups are in flight. Keep at most 1,000 requests unanswered on a connection. If a client
+        /// sends far more, the server can close the connection, which ends all its calls.
         pub async fn lookup_stream(
             &mut self,
             request: impl tonic::IntoStreamingRequest<
@@ -5143,7 +5144,8 @@ pub mod lookup_service_server {
             + std::marker::Send
             + 'static;
         /// Streams tagged lookups with the semantics of `Lookup`. Responses can arrive in any order. The server stops reading
-        /// a stream while 256 of its lookups are in flight.
+        /// a stream while 256 of its lookups are in flight. Keep at most 1,000 requests unanswered on a connection. If a client
+        /// sends far more, the server can close the connection, which ends all its calls.
         async fn lookup_stream(
             &self,
             request: tonic::Request<tonic::Streaming<super::LookupStreamRequest>>,
@@ -12072,12 +12074,19 @@ pub struct FollowRequest {
     /// Device ID, case-sensitive, 1 to 128 bytes.
     #[prost(string, tag = "1")]
     pub device_id: ::prost::alloc::string::String,
-    /// Token of the last response. Without it, the request is a linearizable lookup.
+    /// Token of the last response. Without it, the request is a lookup.
     #[prost(bytes = "bytes", tag = "2")]
     pub token: ::prost::bytes::Bytes,
     /// The hub's answer: NOT_FOUND, OFFLINE or DISABLED. Required after `call`, and not allowed otherwise.
     #[prost(enumeration = "HubObservation", tag = "3")]
     pub observation: i32,
+    /// Lets the node take the first hub from its own replica: `bounded` or `local`. Other levels are linearizable.
+    ///
+    /// The node uses that read only if it names a hub and has no `move`. Otherwise the lookup is linearizable. A request
+    /// with a token ignores this field. Omit it if you start a new loop after a failure, because the replica may name a
+    /// hub that is gone. A write to an outdated hub can be lost. Nodes before 0.7.0 ignore this field.
+    #[prost(message, optional, tag = "4")]
+    pub first_step: ::core::option::Option<Consistency>,
 }
 /// The next step of the operation.
 #[non_exhaustive]

@@ -110,17 +110,22 @@ pub enum Consistency {
 impl Consistency {
     /// Parses a consistency level. The default is linearizable.
     pub fn from_message(message: Option<&v1::Consistency>) -> Result<Self, ApiError> {
+        Self::from_field("consistency", message)
+    }
+
+    /// Like [`Self::from_message`], for a field with another name.
+    pub fn from_field(field: &str, message: Option<&v1::Consistency>) -> Result<Self, ApiError> {
         use v1::consistency::Level;
         match message.and_then(|m| m.level.as_ref()) {
             None | Some(Level::Linearizable(_)) => Ok(Self::Linearizable),
             Some(Level::Local(_)) => Ok(Self::Local),
             Some(Level::AtLeast(token)) => ReadToken::decode(token)
                 .map(Self::AtLeast)
-                .map_err(|error| ApiError::invalid("consistency.at_least", error)),
+                .map_err(|error| ApiError::invalid(format!("{field}.at_least"), error)),
             Some(Level::Bounded(age)) => match Duration::try_from(*age) {
                 Ok(age) if age <= BOUNDED_AGE_MAX => Ok(Self::Bounded(age)),
                 _ => Err(ApiError::invalid(
-                    "consistency.bounded",
+                    format!("{field}.bounded"),
                     format_args!(
                         "{} s is out of range; expected an age from 0 to {} s",
                         age.seconds,

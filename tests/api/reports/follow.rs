@@ -137,6 +137,30 @@ async fn damaged_foreign_and_misused_tokens_are_refused() {
     bed.stop().await;
 }
 
+async fn start_weakly(node: &RunningNode, device: &str, first_step: Option<v1::Consistency>) -> Status {
+    let mut request = FollowRequest::default();
+    request.device_id = device.to_owned();
+    request.first_step = first_step;
+    FollowServiceClient::new(node.channel()).follow(request).await.unwrap_err()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn first_step_past_ten_minutes_is_refused() {
+    let bed = with_registration(ObservedRegistration::Assigning).await;
+    let status = start_weakly(&bed.server.node, ID, berth_client::bounded(Duration::from_secs(601))).await;
+    assert!(status.code() == Code::InvalidArgument && status.message().contains("first_step"), "{status:?}");
+    bed.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn first_step_without_a_hub_asks_azure() {
+    let bed = with_registration(ObservedRegistration::Assigning).await;
+    bed.authority.set_registration("new", Ok(Some(ObservedRegistration::Assigning)));
+    let status = start_weakly(&bed.server.node, "new", berth_client::local()).await;
+    assert_eq!((status.code(), bed.authority.registration_queries()), (Code::Unavailable, 1), "{status:?}");
+    bed.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn thousand_waiting_operations_leave_their_channel_free() {
     // Operations wait only for a device whose hub was chosen in the last minute.

@@ -2,21 +2,24 @@
 
 mod operation;
 
+use std::time::Duration;
+
+use berth_consensus::metrics::LookupOutcome;
 use berth_core::DeviceId;
 use berth_edge::call_log;
-use berth_proto::convert::parse_enum;
+use berth_proto::convert::{Consistency, parse_enum};
 use berth_proto::error::ApiError;
 use berth_proto::v1::follow_response::Next;
 use berth_proto::v1::follow_service_server::FollowService;
 use berth_proto::v1::lookup_request::Device;
 use berth_proto::v1::{FollowRequest, FollowResponse, LookupRequest, LookupResult, lookup_response};
-use berth_store::machine::Snapshot;
 use tonic::{Request, Response, Status};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use self::operation::Operation;
 use super::Api;
-use super::lookup::OnDoubt;
+use super::lookup::{OnDoubt, lookup_result};
+use super::names::{self, DeviceKey};
 
 #[tonic::async_trait]
 impl FollowService for Api {
@@ -40,8 +43,11 @@ impl Api {
                 "needs a token; send the one that came with `call`",
             ));
         }
-        let found = self.current_hub(&request.device_id).await?;
-        let mut operation = Operation::new(self.subject(&self.directory.newest(), &request.device_id));
+        let found = match self.replica_hub(request).await? {
+            Some(found) => found,
+            None => self.current_hub(&request.device_id).await?,
+        };
+        let mut operation = Operation::new(self.subject(&request.device_id));
         let next = operation.call(found);
         Ok(operation.into_response(next))
     }
@@ -53,7 +59,10 @@ impl Api {
         let observation = parse_enum("observation", request.observation)
             .map_err(|problem| ApiError::invalid("observation", problem))?;
         // A node that is still joining knows its cluster only after a barrier.
-        let subject = self.subject(&self.directory.barrier().await?.snapshot, device);
+        if self.directory.newest().cluster().is_none() {
+            self.directory.barrier().await?;
+        }
+        let subject = self.subject(device);
         let mut operation = Operation::from_token(&request.token, subject)?;
         operation.observe(observation, self.directory.now())?;
         let next = match self.next_step(device, &mut operation).await {
@@ -76,6 +85,29 @@ impl Api {
         Ok(operation.after_report(report, self.directory.now()))
     }
 
+    /// Returns the hub in this node's replica, if `first_step` allows that and the device is not in a migration.
+    async fn replica_hub(&self, request: &FollowRequest) -> Result<Option<LookupResult>, ApiError> {
+        let age_max = match Consistency::from_field("first_step", request.first_step.as_ref())? {
+            Consistency::Bounded(age) => age,
+            Consistency::Local => Duration::MAX,
+            Consistency::Linearizable | Consistency::AtLeast(_) => return Ok(None),
+        };
+        // A bounded read of an old replica would run a barrier, and the linearizable lookup another.
+        let Ok(fresh) = self.directory.read(Consistency::Local).await else { return Ok(None) };
+        let Ok(key) = DeviceKey::device(&request.device_id) else { return Ok(None) };
+        let Some(mapping) = key.find(&fresh.snapshot).ok().and_then(|entry| entry.mapping) else {
+            return Ok(None);
+        };
+        let found = lookup_result(&fresh.snapshot, &key, &request.device_id, &mapping);
+        if fresh.age_bound > age_max || names::negative(Some(&mapping)).is_some() || found.r#move.is_some() {
+            return Ok(None);
+        }
+        call_log::note_device(&request.device_id);
+        call_log::note_hub(&found.hub);
+        self.directory.work().record_lookups(LookupOutcome::Hit, 1);
+        Ok(Some(found))
+    }
+
     async fn current_hub(&self, device: &str) -> Result<LookupResult, ApiError> {
         let request = LookupRequest { device: Some(Device::DeviceId(device.to_owned())), consistency: None };
         match self.look_up(request, OnDoubt::Fail, |_, _| ()).await?.result {
@@ -85,9 +117,9 @@ impl Api {
     }
 
     /// Returns the hash that ties a token to one device of this cluster.
-    fn subject(&self, snapshot: &Snapshot, device: &str) -> u64 {
-        let token = self.directory.token(snapshot, snapshot.revision());
-        let (high, low) = token.map(|token| token.cluster.as_u64_pair()).unwrap_or_default();
+    fn subject(&self, device: &str) -> u64 {
+        let cluster = self.directory.newest().cluster();
+        let (high, low) = cluster.map(|cluster| cluster.id.as_u64_pair()).unwrap_or_default();
         xxh3_64_with_seed(device.as_bytes(), high ^ low)
     }
 }

@@ -71,6 +71,9 @@ inputs! {
         token: Option<String>,
         /// The hub's answer. Required after `call`, and not allowed otherwise.
         observed: Option<Name<v1::HubObservation>>,
+        /// With `local` or `bounded:5s`, a request without a token may take the hub from the node's own replica. Omit it
+        /// after a failure.
+        first_step: Option<Consistency>,
     }
 
     struct ReportBody {
@@ -132,6 +135,7 @@ async fn follow(call: Call, _: Empty, body: FollowBody) -> Result<Json<Follow>, 
     let mut request = v1::FollowRequest::default();
     request.device_id.clone_from(&call.id);
     request.observation = body.observed.map_or(0, |observed| observed.number());
+    request.first_step = body.first_step.and_then(|level| level.0);
     if let Some(token) = body.token.filter(|token| !token.is_empty()) {
         let damaged =
             || Problem::invalid("token", "is damaged; pass it exactly as it was returned, or omit it");
