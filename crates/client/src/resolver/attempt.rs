@@ -96,7 +96,13 @@ impl Resolver {
         Box::pin(async move {
             let now = Instant::now();
             self.shared.hub_retries.record_call(now);
-            self.resolve_when_assigned(device_id, now + timeout.min(DEADLINE_MAX)).await.map(Attempt::new)
+            let deadline = now + timeout.min(DEADLINE_MAX);
+            let found = match self.first_step_age_max {
+                // Boxing keeps the default's future small.
+                Some(age_max) => Box::pin(self.resolve_first_step(device_id, age_max, deadline)).await,
+                None => self.resolve_when_assigned(device_id, deadline).await,
+            };
+            found.map(Attempt::new)
         })
     }
 
@@ -183,7 +189,7 @@ impl Resolver {
         deadline: Instant,
     ) -> Result<Resolved, RetriesEnded> {
         let at = Box::new(attempt.at.clone());
-        let again_after = rules::retry_hint(kind, &at, action);
+        let again_after = rules::retry_hint(kind, &at, action, &outcome);
         // Give up if the next attempt would start after the deadline.
         let Some(wait) = self.delay(attempt, action, deadline).filter(|wait| {
             attempt.runs < CALLS_MAX && *wait < deadline.saturating_duration_since(Instant::now())
@@ -250,7 +256,7 @@ impl Resolver {
     }
 
     /// Resolves a device, waiting while DPS is still assigning it.
-    async fn resolve_when_assigned(
+    pub(super) async fn resolve_when_assigned(
         &self,
         device_id: &str,
         deadline: Instant,

@@ -325,6 +325,14 @@ impl LastKnownCache {
         })
     }
 
+    /// Returns true if the device has changed after a read at `revision` that showed `epoch`, or 0 for no mapping.
+    pub(super) fn has_newer(&self, device_id: &str, epoch: u64, revision: u64) -> bool {
+        let shard = self.shard_for(device_id).lock();
+        shard
+            .entry(device_id)
+            .is_some_and(|entry| entry.revision > revision || epoch > 0 && entry.epoch > epoch)
+    }
+
     /// Returns the age and hub of a device's entry, even if it has expired.
     pub(super) fn peek(&self, device_id: &str) -> Option<(Duration, Option<String>)> {
         let now_ms = self.now_ms();
@@ -395,17 +403,16 @@ impl CacheShard {
         let cached = match self.newer.get_mut(device_id) {
             Some(cached) if cached.epoch == found.epoch && cached.location == found.location => {
                 cached.read_ms = cached.read_ms.max(found.read_ms);
+                cached.revision = cached.revision.max(found.revision);
                 self.has_additions = true;
                 return;
             }
             Some(cached) => Some(&*cached),
             None => self.older.get(device_id),
         };
-        // Epochs never fall, so a lower one marks a delayed response. A device can regain its hub at the same
-        // epoch, so for an entry without a hub compare revisions too.
-        let is_older = |cached: &CacheEntry| {
-            found.epoch < cached.epoch || cached.location.is_none() && read.revision < cached.revision
-        };
+        // Epochs never fall, so a lower one marks a delayed response. A device can regain its hub or join a
+        // migration at the same epoch, so compare revisions too.
+        let is_older = |cached: &CacheEntry| found.epoch < cached.epoch || read.revision < cached.revision;
         if cached.is_some_and(is_older) {
             return;
         }

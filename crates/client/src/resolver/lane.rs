@@ -13,6 +13,9 @@ use super::response;
 use crate::batcher::{Batcher, Traffic};
 use crate::call::Client;
 use crate::error::Error;
+use crate::session::ReadPosition;
+
+const SILENCE_POLL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReadClass {
@@ -25,10 +28,27 @@ pub(super) enum ReadClass {
     /// A bounded read that allows the age of the bounded fallback.
     Bounded,
     Local,
+    /// The bounded read that replaces a linearizable one in an outage.
+    Fallback,
+    /// The local read that starts an operation.
+    FirstStep,
 }
 
 impl ReadClass {
-    pub(super) const ALL: [Self; 5] = [Self::Quorum, Self::Token, Self::Recent, Self::Bounded, Self::Local];
+    pub(super) const ALL: [Self; 7] = [
+        Self::Quorum,
+        Self::Token,
+        Self::Recent,
+        Self::Bounded,
+        Self::Local,
+        Self::Fallback,
+        Self::FirstStep,
+    ];
+
+    /// Returns true if an answer that is older than the session is better than none.
+    pub(super) fn may_be_older(self) -> bool {
+        matches!(self, Self::Fallback | Self::FirstStep)
+    }
 
     pub(super) fn of(consistency: Option<&v1::Consistency>, fallback_age: Duration) -> Self {
         match consistency.and_then(|consistency| consistency.level.as_ref()) {
@@ -54,6 +74,8 @@ pub(super) struct Lane {
     created: Instant,
     /// When the first call since the last answer was sent, in microseconds after `created`. It is 0 if there is none.
     unanswered_since: AtomicU64,
+    /// The position of the last replica that could not catch up with the session.
+    stuck_at: Mutex<Option<ReadPosition>>,
 }
 
 impl Lane {
@@ -64,7 +86,7 @@ impl Lane {
         let (singles, lists) = match class {
             ReadClass::Quorum => (Traffic::Linearizable, Traffic::Lists),
             ReadClass::Token => (Traffic::Tokens, Traffic::Tokens),
-            ReadClass::Recent | ReadClass::Bounded | ReadClass::Local => (Traffic::Weak, Traffic::Lists),
+            _ => (Traffic::Weak, Traffic::Lists),
         };
         Self {
             class,
@@ -74,6 +96,7 @@ impl Lane {
             failure,
             created: Instant::now(),
             unanswered_since: AtomicU64::new(0),
+            stuck_at: Mutex::default(),
         }
     }
 
@@ -105,6 +128,22 @@ impl Lane {
         let now = Instant::now();
         let since = self.waiting_since(now);
         since < now && now - since >= time
+    }
+
+    /// Completes once the lane has had no answer for `time`.
+    pub(super) async fn silence(&self, time: Duration) {
+        while !self.is_silent_for(time) {
+            tokio::time::sleep(SILENCE_POLL).await;
+        }
+    }
+
+    pub(super) fn record_stuck(&self, position: ReadPosition) {
+        *self.stuck_at.lock() = Some(position);
+    }
+
+    /// Returns true if a replica at `position` has made no progress since a read last waited in vain.
+    pub(super) fn is_stuck_at(&self, position: ReadPosition) -> bool {
+        self.stuck_at.lock().is_some_and(|stuck_at| position == stuck_at || position.is_before(&stuck_at))
     }
 
     /// Returns the reason why a caller that began at `started` has no answer yet.

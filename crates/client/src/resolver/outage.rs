@@ -43,12 +43,13 @@ impl ResolverState {
         }
     }
 
-    fn probe(self: &Arc<Self>, class: ReadClass) {
+    /// Sends a lookup, unless the lane has one in flight.
+    pub(super) fn probe(self: &Arc<Self>, class: ReadClass) {
         let backend = LaneBackend { shared: Arc::clone(self), class, is_single: true };
         let Some(permit) = batcher::take_idle_slot(&backend) else { return };
         let consistency = match class {
-            ReadClass::Bounded => bounded(self.options.bounded_age_max),
-            ReadClass::Local => local(),
+            ReadClass::Bounded | ReadClass::Fallback => bounded(self.options.bounded_age_max),
+            ReadClass::Local | ReadClass::FirstStep => local(),
             ReadClass::Quorum | ReadClass::Recent | ReadClass::Token => None,
         };
         let shared = Arc::clone(self);

@@ -60,18 +60,22 @@ impl Backend for LaneBackend {
         }
         let mut device_ids = Vec::with_capacity(batch.devices);
         device_ids.extend(PackedIds::new(&batch.packed_ids).flatten());
-        self.shared.look_up(&device_ids, batch.consistency.as_ref(), batch.deadline).await
+        self.shared.look_up(self.class, &device_ids, batch.consistency.as_ref(), batch.deadline).await
     }
 }
 
 impl ResolverState {
     /// Starts the lookup of devices at one revision. `is_single` says that there is one ID, and that it is valid.
-    pub(super) fn submit(self: &Arc<Self>, lookup: &Lookup<'_>, is_single: bool) -> PendingLookup {
+    pub(super) fn submit(
+        self: &Arc<Self>,
+        class: ReadClass,
+        lookup: &Lookup<'_>,
+        is_single: bool,
+    ) -> PendingLookup {
         if is_single || batcher::may_join(lookup.device_ids) {
-            let lane = self.lane_for(lookup.consistency);
-            let backend = || LaneBackend { shared: Arc::clone(self), class: lane.class, is_single };
-            match batcher::submit(backend, lane.batcher(is_single), lookup) {
-                Admission::Slot(permit) => return self.call_directly(lookup, Some(permit)),
+            let backend = || LaneBackend { shared: Arc::clone(self), class, is_single };
+            match batcher::submit(backend, self.lane(class).batcher(is_single), lookup) {
+                Admission::Slot(permit) => return self.call_directly(class, lookup, Some(permit)),
                 Admission::Queued(ticket) => return PendingLookup::Queued(ticket),
                 Admission::QueueFull if is_single => {
                     return PendingLookup::Direct {
@@ -83,12 +87,13 @@ impl ResolverState {
             }
         }
         let weight = lookup.device_ids.len().clamp(BATCH_WEIGHT_MIN, BATCH_DEVICES_MAX) as u32;
-        self.call_directly(lookup, Arc::clone(&self.batch_permits).try_acquire_many_owned(weight).ok())
+        self.call_directly(class, lookup, Arc::clone(&self.batch_permits).try_acquire_many_owned(weight).ok())
     }
 
     /// Only a call with a permit outlives its caller.
     fn call_directly(
         self: &Arc<Self>,
+        class: ReadClass,
         lookup: &Lookup<'_>,
         permit: Option<impl Send + 'static>,
     ) -> PendingLookup {
@@ -99,7 +104,7 @@ impl ResolverState {
         let deadline = lookup.deadline;
         let call = async move {
             let device_ids = Vec::from_iter(device_ids.iter().map(SmolStr::as_str));
-            let result = shared.look_up(&device_ids, consistency.as_ref(), deadline).await;
+            let result = shared.look_up(class, &device_ids, consistency.as_ref(), deadline).await;
             drop(permit);
             result.map(|answer| Rows { answer: Arc::new(answer), first: 0 })
         };

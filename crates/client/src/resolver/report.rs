@@ -30,13 +30,21 @@ impl Resolver {
         let remaining = deadline.saturating_duration_since(Instant::now());
         let client = self.shared.client.with_deadline(remaining.min(self.shared.client.deadline()));
         // The cluster is unavailable, so skip the report.
-        if at.source == Source::Dps
-            || self.shared.lane(ReadClass::Quorum).is_silent_for(self.shared.options.patience)
-        {
+        let quorum = self.shared.lane(ReadClass::Quorum);
+        if at.source == Source::Dps || quorum.is_silent_for(self.shared.options.patience) {
             return self.invalidate_caches(at, kind);
         }
         let (mut read_at, sent_at) = (client.session.position(), Instant::now());
-        let outcome = match client.report(request).await {
+        // No lookup has asked for a quorum after a weak read. A probe shows whether the report can be answered.
+        let is_weak = at.source == Source::Bounded;
+        if is_weak {
+            self.shared.probe(ReadClass::Quorum);
+        }
+        let result = tokio::select! {
+            result = client.report(request) => result,
+            () = quorum.silence(self.shared.options.patience), if is_weak => return self.invalidate_caches(at, kind),
+        };
+        let outcome = match result {
             Ok(report) => {
                 read_at = report.header.as_ref().map(ReadPosition::from_header);
                 decode_report(at, report)

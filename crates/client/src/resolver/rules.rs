@@ -121,8 +121,19 @@ fn has_another_source(at: &Resolved) -> bool {
 
 /// Returns a retry delay for the caller if the last failure may be transient, and so does not prove that the
 /// device is gone.
-pub(super) fn retry_hint(kind: HubFailureKind, at: &Resolved, action: RetryAction) -> Option<Duration> {
-    let may_be_stale = kind == HubFailureKind::NotFound && at.source > Source::Linearizable;
+pub(super) fn retry_hint(
+    kind: HubFailureKind,
+    at: &Resolved,
+    action: RetryAction,
+    outcome: &ReportOutcome,
+) -> Option<Duration> {
+    let is_confirmed = match at.source {
+        Source::Linearizable => true,
+        // A report is linearizable, and the cluster compares its epoch with the mapping's.
+        Source::Bounded => outcome.next.is_some(),
+        Source::LastKnown | Source::Dps => false,
+    };
+    let may_be_stale = kind == HubFailureKind::NotFound && !is_confirmed;
     match action {
         RetryAction::RetryAfter(wait) => Some(wait),
         RetryAction::ReportAfter(wait) => Some(wait.max(DEFAULT_DELAY)),
@@ -220,12 +231,16 @@ mod tests {
     #[test]
     fn not_found_is_final_only_if_directory_agrees() {
         let is_conclusive = |source, response: Option<ReportResponse>| {
-            retry_hint(NotFound, &mapping(source), action(NotFound, response, 5)).is_none()
+            let next = response.is_some().then(|| Ok(mapping(Source::Linearizable)));
+            let outcome = ReportOutcome { next, ..Default::default() };
+            retry_hint(NotFound, &mapping(source), action(NotFound, response, 5), &outcome).is_none()
         };
         let unverifiable = ReportResponse { finding: ReportFinding::NotVerified.into(), ..same_hub(1) };
         let misplaced = ReportResponse { drift: DriftClass::WrongHub.into(), ..unverifiable.clone() };
         assert!(is_conclusive(Source::Linearizable, Some(unverifiable.clone())));
         assert!(is_conclusive(Source::Linearizable, Some(disputed(DriftClass::Duplicate))));
+        assert!(is_conclusive(Source::Bounded, Some(unverifiable.clone())));
+        assert!(!is_conclusive(Source::Bounded, None));
         assert!(!is_conclusive(Source::LastKnown, Some(unverifiable)));
         assert!(!is_conclusive(Source::Linearizable, Some(misplaced)));
         assert!(!is_conclusive(Source::Linearizable, Some(same_hub(1))));
@@ -236,7 +251,8 @@ mod tests {
             let response = ReportResponse { finding: finding.into(), retry_after, ..same_hub(1) };
             assert!(!is_conclusive(Source::Linearizable, Some(response)), "{finding:?}");
         }
-        assert!(retry_hint(HubFailureKind::Final, &mapping(Source::LastKnown), RetryAction::Stop).is_none());
+        let cached = mapping(Source::LastKnown);
+        assert!(retry_hint(HubFailureKind::Final, &cached, RetryAction::Stop, &Default::default()).is_none());
     }
 
     #[test]

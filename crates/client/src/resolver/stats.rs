@@ -56,6 +56,10 @@ impl ResolverCounters {
         counter.fetch_add(1, Ordering::Relaxed);
     }
 
+    pub(super) fn record_source(&self, source: Source) {
+        self.results[source as usize].fetch_add(1, Ordering::Relaxed);
+    }
+
     pub(super) fn snapshot(&self, client: &Client, dps_operations_left: u64) -> ResolverStats {
         let read = ClientCounters::read;
         let by_source = |source: Source| read(&self.results[source as usize]);

@@ -14,7 +14,7 @@ use crate::test_bed::{TestBed, fast_fallback, fast_options};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("hub error: {0:?}")]
-struct MockHubError(HubFailureKind);
+pub struct MockHubError(pub HubFailureKind);
 
 impl HubFailure for MockHubError {
     fn seen(&self) -> HubFailureKind {
@@ -26,23 +26,23 @@ const SHORT_CALL: Call = Call { deadline: Duration::from_secs(3), repeatable: fa
 
 /// Hubs that return scripted errors, then succeed.
 #[derive(Clone, Default)]
-struct MockHubs {
+pub struct MockHubs {
     errors: Arc<Mutex<Vec<HubFailureKind>>>,
     called: Arc<Mutex<Vec<String>>>,
 }
 
 impl MockHubs {
-    fn with_errors(errors: impl IntoIterator<Item = HubFailureKind>) -> Self {
+    pub fn with_errors(errors: impl IntoIterator<Item = HubFailureKind>) -> Self {
         Self { errors: Arc::new(Mutex::new(errors.into_iter().collect())), ..Self::default() }
     }
 
-    fn call(&self, at: &Resolved) -> Result<String, MockHubError> {
+    pub fn call(&self, at: &Resolved) -> Result<String, MockHubError> {
         self.called.lock().unwrap().push(at.hub.clone());
         let mut errors = self.errors.lock().unwrap();
         if errors.is_empty() { Ok(at.hub.clone()) } else { Err(MockHubError(errors.remove(0))) }
     }
 
-    fn called(&self) -> Vec<String> {
+    pub fn called(&self) -> Vec<String> {
         self.called.lock().unwrap().clone()
     }
 }

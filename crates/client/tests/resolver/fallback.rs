@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use berth_client::{
     Call, LastKnownFile, LastKnownOptions, ResolveError, Resolved, Resolver, ResolverOptions, Source,
+    bounded, local,
 };
+use futures_util::future::join_all;
 
 use crate::health::UnusedError;
 use crate::test_bed::{TestBed, fast_fallback, fast_options};
@@ -182,5 +184,40 @@ async fn weak_lookups_go_straight_to_the_surviving_node() {
             client.lookup("d-1", None).await.unwrap_err();
         }
         client.batch_lookup(request.clone()).await.unwrap();
+    }
+}
+
+/// Returns a resolver without a quorum, whose session is ahead of its only node. That node has not seen `d-1` move.
+async fn ahead_of_its_node() -> (TestBed, Resolver) {
+    let bed = TestBed::start(1).await;
+    bed.directory.put("d-1", Some("hub-1"));
+    bed.directory.put("d-2", Some("hub-1"));
+    bed.nodes[0].fall_behind();
+    bed.directory.put("d-1", Some("hub-2"));
+    let resolver = bed.resolver(fast_fallback());
+    resolver.with_last_resort(Source::Linearizable).resolve("d-1").await.unwrap();
+    bed.directory.set_quorum(false);
+    (bed, resolver.with_deadline(Duration::from_secs(3)))
+}
+
+#[tokio::test]
+async fn node_behind_the_session_serves_a_fallback() {
+    let (_bed, resolver) = ahead_of_its_node().await;
+    assert_eq!(resolver.resolve("d-2").await.unwrap().source, Source::Bounded);
+}
+
+#[tokio::test]
+async fn older_fallback_never_undoes_a_cached_move() {
+    let (_bed, resolver) = ahead_of_its_node().await;
+    let found = resolver.resolve("d-1").await.unwrap();
+    assert_eq!((found.hub.as_str(), found.source), ("hub-2", Source::LastKnown));
+}
+
+#[tokio::test]
+async fn explicit_weak_reads_refuse_a_node_behind_the_session() {
+    let (_bed, resolver) = ahead_of_its_node().await;
+    let levels = [local(), bounded(Duration::from_secs(60)), bounded(Duration::from_secs(600))];
+    for result in join_all(levels.map(|level| resolver.resolve_at("d-2", level))).await {
+        assert!(matches!(&result, Err(ResolveError::Failed(error)) if error.is_unavailable()), "{result:?}");
     }
 }

@@ -88,6 +88,15 @@ impl MockDirectory {
         revision
     }
 
+    /// Adds a device to a migration, which keeps its hub and its epoch.
+    pub fn stage(&self, device: &str) {
+        let mut devices = self.devices.lock().unwrap();
+        let history = devices.get_mut(device).unwrap();
+        let revision = self.revision.fetch_add(1, Ordering::SeqCst) + 1;
+        let last = history.last().unwrap().clone();
+        history.push(MappingVersion { revision, moving: Some(v1::Move::default()), ..last });
+    }
+
     pub fn mapping_at(&self, device: &str, revision: u64) -> Option<MappingVersion> {
         let devices = self.devices.lock().unwrap();
         let history = devices.get(device)?;
@@ -325,6 +334,9 @@ impl LookupService for MockNode {
             self.directory.record_read(device, at);
             response.epochs.push(mapping.as_ref().map_or(0, |mapping| mapping.epoch));
             response.revisions.push(mapping.as_ref().map_or(0, |mapping| mapping.revision));
+            let moving = mapping.as_ref().and_then(|mapping| mapping.moving.clone());
+            response.move_numbers.push(if moving.is_some() { response.moves.len() as u32 + 1 } else { 0 });
+            response.moves.extend(moving);
             match mapping.and_then(|mapping| mapping.hub) {
                 Some(hub) => {
                     response.hubs.push(v1::BatchHub { hub, stamp: "s-1".to_owned(), state: 0 });

@@ -1,0 +1,110 @@
+//! Keeps reads monotonic. A weak read that is older than the session is repeated with the session's token.
+//!
+//! In an outage, no reachable node may have that token's revision. A first step and the fallback of a linearizable
+//! lookup then keep the older answer. Their callers still reject it for a device that the cache knows to have changed.
+
+use std::time::Duration;
+
+use berth_proto::error::ApiError;
+use berth_proto::method::HasHeader;
+use berth_proto::v1;
+use berth_proto::v1::consistency::Level;
+use tokio::time::{Instant, timeout};
+use tonic::Code;
+
+use super::ResolverState;
+use super::lane::Lane;
+use super::response;
+use crate::batcher::Rows;
+use crate::call::Client;
+use crate::error::Error;
+use crate::lookup::BatchAnswer;
+use crate::options::at_least;
+use crate::session::ReadPosition;
+
+/// How long a read that may keep its older answer waits for the repeat. A connected replica lags by less.
+const REPEAT_PATIENCE: Duration = Duration::from_millis(400);
+
+/// One read of a batch.
+pub(super) struct MonotonicRead<'a> {
+    pub(super) lane: &'a Lane,
+    pub(super) client: &'a Client,
+    pub(super) request: v1::BatchLookupRequest,
+    /// When the last caller stops waiting.
+    pub(super) needed_by: Instant,
+    pub(super) deadline: Instant,
+}
+
+impl MonotonicRead<'_> {
+    pub(super) async fn run(&self, consistency: Option<&v1::Consistency>) -> Result<BatchAnswer, Error> {
+        let session = &self.client.session;
+        let age_max = match consistency.and_then(|consistency| consistency.level.as_ref()) {
+            // Linearizable reads are always monotonic.
+            None | Some(Level::Linearizable(_)) => return self.call(consistency.cloned()).await,
+            Some(Level::AtLeast(token)) => {
+                return self
+                    .call(session.newer_than(token).map_or_else(|| consistency.cloned(), at_least))
+                    .await;
+            }
+            Some(Level::Bounded(age)) => response::duration(*age),
+            Some(Level::Local(_)) => Duration::MAX,
+        };
+        let floor = session.newest();
+        let answer = self.call(consistency.cloned()).await?;
+        let Some((floor, token)) = floor else { return Ok(answer) };
+        let Some(read_at) = position(&answer).filter(|read_at| read_at.is_before(&floor)) else {
+            return Ok(answer);
+        };
+        let repeat = Box::pin(self.repeat(token, age_max));
+        if !self.lane.class.may_be_older() {
+            return repeat.await;
+        }
+        if self.lane.is_stuck_at(read_at) {
+            return Ok(answer);
+        }
+        let patience = REPEAT_PATIENCE.min(self.needed_by.saturating_duration_since(Instant::now()) / 2);
+        match timeout(patience, repeat).await {
+            Ok(result) if !result.as_ref().is_err_and(Error::is_outage) => result,
+            _ => {
+                self.lane.record_stuck(read_at);
+                Ok(answer)
+            }
+        }
+    }
+
+    async fn repeat(&self, token: Vec<u8>, age_max: Duration) -> Result<BatchAnswer, Error> {
+        let answer = match self.call(at_least(token)).await {
+            // The session has advanced to the new restore epoch.
+            Err(error) if matches!(error.api_error(), Some(ApiError::TokenBeforeRestore { .. })) => {
+                self.call(self.client.token().and_then(at_least)).await?
+            }
+            answer => answer?,
+        };
+        let age = response::age_bound(answer.response.header());
+        if age > age_max {
+            let asked = format!("an age of {} ms", age_max.as_millis());
+            let actual = format!("{} ms", age.as_millis());
+            let reason = Box::new(ApiError::ReplicaBehind { asked, actual });
+            return Err(Error::Refused { code: Code::Unavailable, reason });
+        }
+        Ok(answer)
+    }
+
+    async fn call(&self, consistency: Option<v1::Consistency>) -> Result<BatchAnswer, Error> {
+        let client = self.client.with_deadline(self.deadline.saturating_duration_since(Instant::now()));
+        client.send_batch(v1::BatchLookupRequest { consistency, ..self.request.clone() }).await
+    }
+}
+
+impl ResolverState {
+    /// Returns true if the cache knows a change of one of these devices that their rows lack.
+    pub(super) fn has_seen_newer(&self, device_ids: &[&str], rows: &Rows) -> bool {
+        let revision = position(&rows.answer).unwrap_or_default().revision;
+        let epochs = rows.answer.response.epochs.iter().skip(rows.first);
+        device_ids.iter().zip(epochs).any(|(id, epoch)| self.cache.has_newer(id, *epoch, revision))
+    }
+}
+
+pub(super) fn position(answer: &BatchAnswer) -> Option<ReadPosition> {
+    answer.response.header().map(ReadPosition::from_header)
+}
