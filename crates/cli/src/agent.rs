@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use berth_azure::id::HostName;
 use berth_azure::{Cloud, Endpoints};
-use berth_client::{Client, Options, Resolver};
+use berth_client::{Client, Options, Resolver, v1};
 use berth_commands::failure::{EXIT_DONE, Failure};
 use berth_commands::options::GlobalArgs;
 use berth_commands::signals::Signals;
@@ -27,6 +27,8 @@ pub(crate) struct AgentArgs {
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:7450", value_parser = loopback)]
     listen: SocketAddr,
     #[command(flatten)]
+    region: RegionArgs,
+    #[command(flatten)]
     fallback: FallbackArgs,
     /// Azure cloud of --dps: public, government or china
     #[arg(long, env = "BERTH_CLOUD", value_name = "CLOUD", default_value = "public", value_parser = berth_commands::parse::cloud)]
@@ -37,6 +39,18 @@ pub(crate) struct AgentArgs {
     /// PEM file with additional root certificates for Azure's hosts
     #[arg(long, value_name = "FILE")]
     authority_file: Option<PathBuf>,
+}
+
+/// Flags of the agent and the gateway that keep lookups in their region.
+#[derive(Debug, Args)]
+pub(crate) struct RegionArgs {
+    /// Take the first hub of a call from a node's replica: local or bounded:AGE. A write to an outdated hub can be
+    /// lost [default: linearizable]
+    #[arg(long, value_name = "LEVEL", value_parser = berth_commands::parse::first_step)]
+    pub(crate) first_step: Option<v1::Consistency>,
+    /// Use discovered nodes only while none of --endpoints is healthy
+    #[arg(long)]
+    pub(crate) prefer_endpoints: bool,
 }
 
 /// Flags of the agent and the gateway for an outage of the cluster.
@@ -111,6 +125,9 @@ async fn resolver(
     let endpoints = Endpoints::configured(authority, all_at, &[].into(), false).map_err(refused)?;
     let options = fallback.resolver_options(args.cloud, endpoints).await.map_err(refused)?;
     let client = Options { deadline: common.timeout, ..Options::default() };
-    Resolver::new(Client::connect_with(&common.endpoints, client, common.credentials()?)?, options)
-        .map_err(refused)
+    let client = Client::connect_with(&common.endpoints, client, common.credentials()?)?;
+    if args.region.prefer_endpoints {
+        client.prefer_endpoints();
+    }
+    Ok(Resolver::new(client, options).map_err(refused)?.with_first_step(args.region.first_step))
 }

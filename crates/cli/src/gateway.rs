@@ -50,6 +50,8 @@ pub(crate) struct GatewayArgs {
     #[arg(long)]
     insecure: bool,
     #[command(flatten)]
+    region: crate::agent::RegionArgs,
+    #[command(flatten)]
     fallback: crate::agent::FallbackArgs,
     #[command(subcommand)]
     command: Option<GatewayCommand>,
@@ -78,6 +80,7 @@ impl GatewayArgs {
         apply_flag(&mut settings.tls.key_file, &self.key_file);
         apply_flag(&mut settings.directory.tls, &common.tls);
         apply_flag(&mut settings.directory.tls_name, &common.tls_name);
+        apply_flag(&mut settings.first_step, &self.region.first_step);
         self.fallback.apply(&mut settings.fallback);
         if let Some(source) = &common.token {
             settings.directory.token = Some(match source {
@@ -87,6 +90,9 @@ impl GatewayArgs {
         }
         if common.endpoints_given {
             settings.endpoints = Some(common.endpoints.clone());
+        }
+        if self.region.prefer_endpoints {
+            settings.prefer_endpoints = Some(true);
         }
         if self.insecure {
             settings.insecure = Some(true);

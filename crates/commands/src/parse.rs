@@ -1,7 +1,7 @@
 //! Parsers for command-line values.
 
 use berth_client::v1;
-pub use berth_json::parse::{consistency, distinct_labels, duration, migration};
+pub use berth_json::parse::{consistency, distinct_labels, duration, first_step, migration};
 
 pub(crate) fn label(text: &str) -> Result<(String, String), String> {
     let (key, value) = text

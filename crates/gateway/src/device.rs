@@ -204,9 +204,12 @@ impl Proxy {
     /// Reads and direct methods may use a fallback mapping. A read reports its source in a header, and a
     /// method cannot run at the wrong hub. A write could change a stale identity and be lost.
     fn resolver_for(&self, operation: Operation) -> &Resolver {
-        match operation.is_read() || operation == Operation::InvokeMethod {
-            true => &self.resolver,
-            false => &self.strict_resolver,
+        if operation.is_read() || operation == Operation::InvokeMethod {
+            &self.resolver
+        } else if operation.writes_twin() {
+            &self.write_resolver
+        } else {
+            &self.strict_resolver
         }
     }
 

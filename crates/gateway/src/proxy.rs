@@ -27,8 +27,11 @@ const HUBS_MAX: usize = berth_azure::HOSTS_MAX;
 /// Forwards authorized requests to hubs.
 #[derive(Debug)]
 pub(crate) struct Proxy {
+    /// Uses the configured first step, and fallback sources.
     pub(crate) resolver: Resolver,
-    /// Never uses a fallback source.
+    /// Uses the configured first step, but no fallback source.
+    pub(crate) write_resolver: Resolver,
+    /// Always linearizable.
     pub(crate) strict_resolver: Resolver,
     pub(crate) hubs: HubClients,
     pub(crate) placement: Option<PlacementConfig>,

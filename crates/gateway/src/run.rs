@@ -109,6 +109,9 @@ impl Loaded {
         let client =
             Client::connect_with(&config.endpoints, Options::default(), config.directory.load_credentials()?)
                 .map_err(Box::new)?;
+        if config.prefer_endpoints {
+            client.prefer_endpoints();
+        }
         let azure = &config.azure;
         let (authority, all_at) = (azure.authority_file.as_deref(), azure.all_at.as_ref());
         let endpoints =
@@ -151,7 +154,8 @@ impl Gateway {
         let (stop_probes, probes_stopped) = watch::channel(false);
         let limiter = CallLimiter::new(&config.limits);
         let proxy = Proxy {
-            resolver: resolver.clone(),
+            resolver: resolver.with_first_step(config.first_step.clone()),
+            write_resolver: strict_resolver.with_first_step(config.first_step),
             strict_resolver,
             hubs,
             placement: config.placement,

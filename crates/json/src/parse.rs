@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use berth_core::secret::redact;
+use berth_proto::convert::Consistency;
 use berth_proto::v1;
 use v1::consistency::Level;
 
@@ -58,6 +59,18 @@ pub fn consistency(text: &str) -> Result<v1::Consistency, String> {
     level.map(|level| v1::Consistency { level: Some(level) }).ok_or_else(|| {
         format!(
             "`{text}` is not a consistency level; use linearizable, local, bounded:DURATION or at-least:TOKEN"
+        )
+    })
+}
+
+/// Parses the consistency of an operation's first lookup.
+pub fn first_step(text: &str) -> Result<v1::Consistency, String> {
+    let is_allowed = |level: &v1::Consistency| {
+        !matches!(Consistency::from_message(Some(level)), Ok(Consistency::AtLeast(_)) | Err(_))
+    };
+    consistency(text).ok().filter(is_allowed).ok_or_else(|| {
+        format!(
+            "`{text}` is not a first step; use linearizable, local or bounded:AGE with at most 10m, such as bounded:5s"
         )
     })
 }
@@ -189,5 +202,15 @@ mod tests {
             assert!(wave(invalid).is_err(), "{invalid}");
         }
         assert_eq!(percent("5"), Ok(500));
+    }
+
+    #[test]
+    fn first_step_takes_no_token_and_no_age_past_the_limit() {
+        for text in ["linearizable", "local", "bounded:5s", "bounded:10m"] {
+            assert_eq!(first_step(text), consistency(text));
+        }
+        for text in ["", "bounded", "bounded:5", "bounded:601s", "at-least:00"] {
+            assert!(first_step(text).unwrap_err().contains("such as bounded:5s"), "{text}");
+        }
     }
 }

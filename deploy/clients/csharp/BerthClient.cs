@@ -37,7 +37,7 @@ public sealed class BerthException(int status, string reason, string detail, lon
 /// <summary>A result of a batch: a <see cref="Location"/> or a <see cref="NoHub"/>.</summary>
 public abstract record Row(string DeviceId, string Status);
 
-/// <summary>A device's hub. Any source other than LINEARIZABLE is a fallback, and may be out of date.</summary>
+/// <summary>A device's hub. Any source other than LINEARIZABLE may be out of date.</summary>
 public sealed record Location(string DeviceId, string Status, string Hub, string Stamp, long Epoch, long Revision,
     string HubState, Move? Move, string Source, long? AgeMs) : Row(DeviceId, Status);
 

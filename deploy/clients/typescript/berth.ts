@@ -41,7 +41,7 @@ export class BerthError extends Error {
   }
 }
 
-/** A device's hub. Any source other than LINEARIZABLE is a fallback, and may be out of date. */
+/** A device's hub. Any source other than LINEARIZABLE may be out of date. */
 export interface Location {
   deviceId: string;
   hub: string;

@@ -8,7 +8,8 @@ use std::time::Duration;
 
 use berth_azure::id::HostName;
 use berth_azure::{Cloud, HubCredentials, KeySource, OVERRIDES_MAX};
-use serde::Deserialize;
+use berth_client::v1;
+use serde::{Deserialize, Deserializer};
 
 use super::directory::DirectorySettings;
 use super::entra::{EntraSettings, parse_callers};
@@ -34,6 +35,9 @@ pub struct Settings {
     pub amqp_listen: Option<String>,
     pub http_listen: Option<String>,
     pub endpoints: Option<Vec<String>>,
+    pub prefer_endpoints: Option<bool>,
+    #[serde(default, deserialize_with = "first_step")]
+    pub first_step: Option<v1::Consistency>,
     #[serde(default)]
     pub directory: DirectorySettings,
     #[serde(default)]
@@ -134,6 +138,8 @@ impl Settings {
             amqp_listen,
             http_listen,
             endpoints,
+            prefer_endpoints: self.prefer_endpoints.unwrap_or(false),
+            first_step: self.first_step,
             directory: self.directory,
             fallback: self.fallback.resolve()?,
             hosts,
@@ -200,6 +206,10 @@ impl AzureSettings {
             hub_credentials: parse_hub_credentials(self.hub_credentials)?,
         })
     }
+}
+
+fn first_step<'de, D: Deserializer<'de>>(input: D) -> Result<Option<v1::Consistency>, D::Error> {
+    berth_json::parse::first_step(&String::deserialize(input)?).map(Some).map_err(serde::de::Error::custom)
 }
 
 fn parse_hub_credentials(entries: Option<BTreeMap<String, String>>) -> Result<HubCredentials, ConfigError> {

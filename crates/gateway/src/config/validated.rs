@@ -39,6 +39,10 @@ pub struct Config {
     pub http_listen: SocketAddr,
     /// Client addresses of directory nodes.
     pub endpoints: Vec<String>,
+    /// Use discovered nodes only while no endpoint is healthy.
+    pub prefer_endpoints: bool,
+    /// Consistency of the first lookup of a read, a method, a twin write or a message. `None` means linearizable.
+    pub first_step: Option<berth_client::v1::Consistency>,
     pub directory: super::DirectorySettings,
     pub fallback: super::FallbackConfig,
     /// Host names of the gateway. A caller's signature must be for one of them.

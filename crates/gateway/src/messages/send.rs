@@ -65,10 +65,11 @@ impl<'a> MessageSend<'a> {
             let call = Call { deadline, repeatable: false, only_reads: false };
             let mut drift = None;
             // A hub also queues for an identity that a device left behind, so a stale mapping would lose messages.
+            // A recheck follows a failure, so it is no first step.
+            let resolver =
+                if rechecks == 0 { &self.proxy.write_resolver } else { &self.proxy.strict_resolver };
             let sent =
-                self.proxy
-                    .strict_resolver
-                    .with_device_or_drift(device.as_str(), call, &mut drift, |at| self.attempt(at));
+                resolver.with_device_or_drift(device.as_str(), call, &mut drift, |at| self.attempt(at));
             let Err(error) = sent.await else { return Ok(()) };
             let delay = Box::pin(self.recheck_delay(&error, drift)).await?;
             let is_in_time = |delay: &Duration| Instant::now() + *delay < self.deadline;

@@ -61,7 +61,7 @@ class Move:
 
 @dataclass(frozen=True)
 class Location:
-    """A device's hub. Any source other than LINEARIZABLE is a fallback, and may be out of date."""
+    """A device's hub. Any source other than LINEARIZABLE may be out of date."""
 
     device_id: str
     hub: str

@@ -90,7 +90,7 @@ public final class Berth {
     }
 
     /**
-     * A device's hub. Any source other than LINEARIZABLE is a fallback, and may be out of date. {@code move} and
+     * A device's hub. Any source other than LINEARIZABLE may be out of date. {@code move} and
      * {@code ageMs} can be null. In {@code withDevice}, {@code timeoutMs} is the time that the attempt may take.
      */
     public record Location(String deviceId, String hub, String stamp, String status, long epoch, long revision,
