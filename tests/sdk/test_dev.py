@@ -73,6 +73,13 @@ class DevTest(unittest.TestCase):
         berth("migrate rollback 1 --yes")
         self.assertIn("prod-1.azure-devices.net\n", app.stdout)
 
+    def test_csharp_sends_its_first_step(self) -> None:
+        for first_step, expected in [("bounded:5s", "prod-1.azure-devices.net"), ("nearest", "INVALID_ARGUMENT")]:
+            variables = os.environ | {"FIRST_STEP": first_step}
+            command = [*CSHARP, "meter-000002"]
+            result = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+            self.assertIn(expected, result.stdout + result.stderr)
+
     def test_csharp_gives_final_answers(self) -> None:
         for device, expected in [("asleep-000000", "the device is offline"), ("a:b%c#1", "DEVICE_UNKNOWN")]:
             result = subprocess.run([*CSHARP, device], capture_output=True, text=True, check=False)

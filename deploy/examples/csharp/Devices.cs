@@ -37,10 +37,19 @@ internal sealed class Devices(HttpClient http, IReadOnlyList<Uri> nodes)
     private int preferred;
 
     /// <summary>Any other exception of the operation passes through. The operation may then have run.</summary>
-    public async Task<T> WithDeviceAsync<T>(string device, Func<string, CancellationToken, Task<T>> operation, TimeSpan timeout)
+    /// <remarks>
+    /// With <paramref name="firstStep"/>, such as "bounded:5s" or "local", a replica may name the first hub. See docs/regions.md.
+    /// Omit it when you repeat a call that has failed, because the replica may name a dead hub.
+    /// </remarks>
+    public async Task<T> WithDeviceAsync<T>(
+        string device, Func<string, CancellationToken, Task<T>> operation, TimeSpan timeout, string? firstStep = null)
     {
         using var deadline = new CancellationTokenSource(timeout);
         var request = new Dictionary<string, string>();
+        if (!string.IsNullOrEmpty(firstStep))
+        {
+            request["first_step"] = firstStep;
+        }
         DeviceMissedException? miss = null;
         while (true)
         {
@@ -97,7 +106,7 @@ internal sealed class Devices(HttpClient http, IReadOnlyList<Uri> nodes)
         var problem = await response.Content.ReadFromJsonAsync<Problem>(Json, limit) ?? throw new JsonException();
         if (problem.Reason == "EPOCH_MISMATCH")
         {
-            // The cluster was restored, so the loop starts again.
+            // The cluster was restored, so the loop starts again with a linearizable lookup.
             request.Clear();
         }
         else if ((int)response.StatusCode is not (408 or 429 or 502 or 503 or 504))

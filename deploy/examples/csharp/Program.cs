@@ -3,6 +3,7 @@
 //   dotnet run DEVICE [COUNT]
 //
 // BERTH_ENDPOINTS lists the nodes. IOTHUB_CONNECTION_STRINGS has one connection string for each hub, separated by spaces.
+// FIRST_STEP can be `bounded:5s` or `local`; see docs/regions.md.
 // To try it, start `berth dev`, and use the `env` command that it prints.
 
 using System.Net.Http.Json;
@@ -17,6 +18,7 @@ if (args.Length is not (1 or 2) || !int.TryParse(args.ElementAtOrDefault(1) ?? "
 }
 var device = args[0];
 var endpoints = Environment.GetEnvironmentVariable("BERTH_ENDPOINTS") ?? "127.0.0.1:7400";
+var firstStep = Environment.GetEnvironmentVariable("FIRST_STEP");
 using var toBerth = new HttpClient();
 using var toHubs = new HttpClient();
 var devices = new Devices(toBerth, [.. endpoints.Split(',').Select(endpoint => new Uri($"http://{endpoint}"))]);
@@ -24,7 +26,7 @@ try
 {
     for (var call = 0; call < count; call++)
     {
-        Console.WriteLine(await devices.WithDeviceAsync(device, PingAsync, TimeSpan.FromSeconds(30)));
+        Console.WriteLine(await devices.WithDeviceAsync(device, PingAsync, TimeSpan.FromSeconds(30), firstStep));
         await Task.Delay(TimeSpan.FromMilliseconds(100));
     }
     return 0;

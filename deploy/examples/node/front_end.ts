@@ -15,6 +15,7 @@ import { join } from 'node:path';
 import { setTimeout as sleep } from 'node:timers/promises';
 import * as grpc from '@grpc/grpc-js';
 import * as protoLoader from '@grpc/proto-loader';
+import type { Consistency } from './generated/berth/v1/Consistency';
 import type { FollowRequest } from './generated/berth/v1/FollowRequest';
 import type { FollowResponse__Output } from './generated/berth/v1/FollowResponse';
 import type { LookupResponse__Output } from './generated/berth/v1/LookupResponse';
@@ -93,6 +94,13 @@ function attempt<T>(
   return new Promise((resolve, reject) => {
     send(metadata, options, (error, response) => (error ? reject(error) : resolve(response!)));
   });
+}
+
+function parseFirstStep(text: string): Consistency {
+  if (text === 'local') return { local: {} };
+  const match = /^bounded:(\d+)s$/.exec(text);
+  if (match) return { bounded: { seconds: match[1] } };
+  throw new Error(`firstStep is '${text}'; use local, or an age in seconds such as bounded:5s`);
 }
 
 /** Returns true if the error may mean that the cluster has no quorum. */
@@ -209,15 +217,18 @@ export class Devices {
    * Runs an operation at the device's hub, and follows the device if it moves.
    * DeviceNotFound and DeviceOffline are final. Any other error of the operation passes through.
    * `allowStale` keeps reads and methods working without a quorum. Never set it for a write.
+   * With `firstStep`, such as 'bounded:5s' or 'local', a replica may name the first hub. See docs/regions.md.
+   * Omit it when you repeat a call that has failed, because the replica may name a dead hub.
    */
   async withDevice<T>(
     deviceId: string,
     operation: (hub: string) => Promise<T>,
     timeoutMs = DEADLINE_MS,
-    { allowStale = false } = {},
+    { allowStale = false, firstStep = '' } = {},
   ): Promise<T> {
     const deadline = performance.now() + timeoutMs;
     let request: FollowRequest = { device_id: deviceId };
+    if (firstStep) request.first_step = parseFirstStep(firstStep);
     let failure: Error | undefined;
     for (;;) {
       const step = await this.ask(request, deadline, allowStale);
@@ -266,7 +277,8 @@ export class Devices {
     const { steps } = await this.stubs;
     try {
       const step = await attempt<Step>(timeoutMs, (...rest) => steps.Follow(request, ...rest));
-      this.outage.record(false);
+      // A weak first step can succeed without a quorum.
+      if (!request.first_step) this.outage.record(false);
       return step;
     } catch (error) {
       this.outage.record(isUnanswered(error as grpc.ServiceError));
@@ -277,6 +289,7 @@ export class Devices {
   /** Returns the hub that one node has stored, unless a probe ends the outage. */
   private async askInOutage(request: FollowRequest, timeoutMs: number): Promise<Step> {
     if (this.outage.takeProbe()) {
+      delete request.first_step;
       try {
         return await this.follow(request, timeoutMs);
       } catch (error) {

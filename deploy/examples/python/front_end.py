@@ -11,6 +11,7 @@ BERTH_TOKEN_FILE or BERTH_TOKEN.
 import json
 import math
 import os
+import re
 import socket
 import sys
 import time
@@ -21,6 +22,7 @@ from typing import TypeVar
 import grpc
 from berth.v1 import follow_service_pb2 as follow
 from berth.v1 import lookup_service_pb2 as lookup
+from berth.v1.common_pb2 import Consistency
 from berth.v1.follow_service_pb2_grpc import FollowServiceStub
 from berth.v1.lookup_service_pb2_grpc import LookupServiceStub
 
@@ -90,6 +92,14 @@ def wait(seconds: float, deadline: float, cause: str) -> None:
     if time.monotonic() + seconds >= deadline:
         raise TryLater(f"{cause}; try again later")
     time.sleep(seconds)
+
+
+def parse_first_step(text: str) -> Consistency:
+    if text == "local":
+        return Consistency(local={})
+    if match := re.fullmatch(r"bounded:([0-9]+)s", text):
+        return Consistency(bounded={"seconds": int(match[1])})
+    raise ValueError(f"first_step is {text!r}; use local, or an age in seconds such as bounded:5s")
 
 
 def is_unanswered(error: grpc.RpcError) -> bool:
@@ -201,14 +211,18 @@ class Devices:
         operation: Callable[[str], T],
         timeout: float = DEADLINE_SECONDS,
         allow_stale: bool = False,
+        first_step: str | None = None,
     ) -> T:
         """Runs `operation(hub)` at the device's hub, and follows the device if it moves.
 
         DeviceNotFound and DeviceOffline are final. Any other error of the operation passes through.
         `allow_stale` keeps reads and methods working without a quorum. Never set it for a write.
+        With `first_step`, such as "bounded:5s" or "local", a replica may name the first hub. See docs/regions.md.
+        Omit it when you repeat a call that has failed, because the replica may name a dead hub.
         """
         deadline = time.monotonic() + timeout
-        request = follow.FollowRequest(device_id=device_id)
+        consistency = parse_first_step(first_step) if first_step else None
+        request = follow.FollowRequest(device_id=device_id, first_step=consistency)
         while True:
             step = self._ask(request, deadline, allow_stale)
             request = follow.FollowRequest(device_id=device_id, token=step.token)
@@ -246,12 +260,15 @@ class Devices:
         except grpc.RpcError as error:
             self._outage.record(has_failed=is_unanswered(error))
             raise
-        self._outage.record(has_failed=False)
+        # A weak first step can succeed without a quorum.
+        if not request.HasField("first_step"):
+            self._outage.record(has_failed=False)
         return step
 
     def _ask_in_outage(self, request: follow.FollowRequest, timeout: float) -> follow.FollowResponse:
         """Returns the hub that one node has stored, as a step without a token, unless a probe ends the outage."""
         if self._outage.take_probe():
+            request.ClearField("first_step")
             try:
                 return self._follow(request, timeout)
             except grpc.RpcError:

@@ -20,6 +20,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 BERTH = os.environ.get("BERTH_BINARY", "berth")
 CASES = int(os.environ.get("CASES", "10"))
+# For example, "bounded:5s" or "local".
+FIRST_STEP = os.environ.get("FIRST_STEP")
 DEVICES = [f"meter-{number:06}" for number in range(4)]
 WAIT_SECONDS = 120
 # A report waits up to four seconds for DPS, so a shorter outage could go unnoticed.
@@ -71,6 +73,8 @@ class Moves(RuleBasedStateMachine):
             assert response.status == 200, text
             return json.loads(text)
 
+        if FIRST_STEP:
+            return gateway.with_device(device, send, first_step=FIRST_STEP)
         return gateway.with_device(device, send)
 
     def check_write(self, gateway: Devices, device: str) -> None:
