@@ -59,6 +59,8 @@ pub struct ClusterOptions {
     pub extra_config: String,
     /// Routes peer traffic through this proxy.
     pub network: Option<Network>,
+    /// Nodes advertise client addresses that also lead through `network`. See [`Network::place_clients`].
+    pub proxies_clients: bool,
     /// The initial mode of each node.
     pub security: Security,
     /// The text of the role file.
@@ -79,6 +81,7 @@ impl Default for ClusterOptions {
             environment: Vec::new(),
             extra_config: String::new(),
             network: None,
+            proxies_clients: false,
             security: Security::Plain,
             access: None,
             settings: String::new(),
@@ -115,6 +118,8 @@ pub struct NodeProcess {
     pub name: String,
     pub data_dir: PathBuf,
     pub client: SocketAddr,
+    /// The address that clients discover. It differs from `client` behind a proxy.
+    pub advertised: SocketAddr,
     pub peer: SocketAddr,
     pub http: SocketAddr,
     /// Differs from `peer` behind a proxy.
@@ -162,15 +167,21 @@ impl Cluster {
         let addr = |offset: u16| SocketAddr::from((self.host, port + offset));
         let path = |suffix: &str| self.dir.path().join(format!("{name}{suffix}"));
         let mut peer_listen = addr(1);
+        let mut advertised = addr(0);
         if let Some(network) = &self.options.network {
             peer_listen = addr(3);
             network.proxy(index, addr(1), peer_listen);
+            if self.options.proxies_clients {
+                advertised = addr(4);
+                network.proxy(index, advertised, addr(0));
+            }
         }
         self.nodes.push(NodeProcess {
             data_dir: self.options.data_dirs.get(index).cloned().unwrap_or_else(|| path("-data")),
             config: path(".toml"),
             log: path(".log"),
             client: addr(0),
+            advertised,
             peer: addr(1),
             peer_listen,
             http: addr(2),
@@ -198,10 +209,13 @@ impl Cluster {
 
     fn configure(&self, index: usize, start: &str) {
         let (node, options) = (&self.nodes[index], &self.options);
-        let advertise = match options.network {
+        let mut advertise = match options.network {
             Some(_) => format!("peer_advertise = \"{}\"\n", node.peer),
             None => String::new(),
         };
+        if options.proxies_clients {
+            advertise += &format!("advertise = \"{}\"\n", node.advertised);
+        }
         let start = format!("{start}\n{}{}", self.configure_security(index), options.settings);
         let text = format!(
             "node_name = \"{}\"\ndata_dir = {:?}\nlisten = \"{}\"\npeer_listen = \"{}\"\nhttp_listen = \"{}\"\n{advertise}{start}\n\n\

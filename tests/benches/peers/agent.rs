@@ -21,7 +21,7 @@ pub async fn run(binary: &str, options: &crate::Options) {
     directory.import(0..options.devices).await;
     tokio::time::sleep(load::SETTLE).await;
     let nodes = directory.cluster.endpoints();
-    let (_agent, address) = start(binary, &nodes).await;
+    let (_agent, address) = start(binary, &nodes, &[]).await;
     // The agent uses all nodes, and so does an app behind a load balancer.
     let calls = [lookup(&[address]).await, lookup(&nodes).await];
     let names = ["agent", "node"];
@@ -49,11 +49,11 @@ pub async fn run(binary: &str, options: &crate::Options) {
 }
 
 /// Starts an agent, and returns it with its address.
-pub async fn start(binary: &str, nodes: &[SocketAddr]) -> (Server, SocketAddr) {
+pub async fn start(binary: &str, nodes: &[SocketAddr], flags: &[&str]) -> (Server, SocketAddr) {
     let address = free_addresses(1)[0];
     let endpoints = Vec::from_iter(nodes.iter().map(ToString::to_string)).join(",");
     let mut command = Command::new(binary);
-    command.args(["agent", "--listen", &address.to_string(), "--endpoints", &endpoints]);
+    command.args(["agent", "--listen", &address.to_string(), "--endpoints", &endpoints]).args(flags);
     let agent = Server::spawn(command.stderr(Stdio::null()));
     eventually(|| async { TcpStream::connect(address).await.ok() }).await.unwrap();
     (agent, address)

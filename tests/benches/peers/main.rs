@@ -24,15 +24,18 @@ mod directory;
 mod disruption;
 mod etcd;
 mod fleet;
+mod gateway;
 mod history;
 mod links;
 mod load;
 mod moves;
 mod python;
 mod redis;
+mod regions;
 mod scale;
 mod scans;
 mod server;
+mod service;
 
 use clap::{Parser, ValueEnum};
 
@@ -102,6 +105,8 @@ enum Measurement {
     Import,
     /// Lookup latency when the nodes are 20 ms apart
     Links,
+    /// Calls to devices in three regions, with and without a weak first step, against a cache
+    Regions,
     /// The leader's CPU time for each learner that serves lookups
     Learners,
     /// Watch streams and the history, against lookups and exports
@@ -195,6 +200,9 @@ async fn main() {
     }
     if options.includes(Measurement::Links) {
         links::latency(&binary).await;
+    }
+    if options.includes(Measurement::Regions) {
+        regions::run(&binary, options.rounds).await;
     }
     if options.includes(Measurement::Learners) {
         scale::learners(&binary).await;

@@ -5,7 +5,6 @@
 mod cache;
 mod dev;
 mod gateway;
-mod service;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

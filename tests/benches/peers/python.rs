@@ -20,7 +20,7 @@ pub async fn run(binary: &str, options: &crate::Options) {
     let directory = Directory::start(binary, 3, None).await;
     directory.import(0..options.devices).await;
     tokio::time::sleep(load::SETTLE).await;
-    let (_agent, agent_address) = agent::start(binary, &directory.cluster.endpoints()).await;
+    let (_agent, agent_address) = agent::start(binary, &directory.cluster.endpoints(), &[]).await;
     let addresses = [agent_address, redis.address];
 
     for (title, size, calls) in SHAPES {

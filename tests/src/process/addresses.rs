@@ -6,7 +6,9 @@ impl Cluster {
     /// Gives a stopped node new ports. `settings` replaces its `bootstrap` or `join` setting.
     pub fn relocate(&mut self, index: usize, settings: &str) {
         let node = &mut self.nodes[index];
-        for addr in [&mut node.client, &mut node.peer, &mut node.peer_listen, &mut node.http] {
+        for addr in
+            [&mut node.client, &mut node.advertised, &mut node.peer, &mut node.peer_listen, &mut node.http]
+        {
             addr.set_port(addr.port() + 100);
         }
         self.configure(index, settings);

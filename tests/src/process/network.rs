@@ -33,6 +33,8 @@ struct State {
     /// Connections that the first node opens to the second.
     blocked_calls: HashSet<Direction>,
     pids: HashMap<usize, u32>,
+    /// The node whose links all other processes use. Without it, the proxy closes their connections.
+    clients_beside: Option<usize>,
 }
 
 impl Network {
@@ -78,6 +80,11 @@ impl Network {
         });
     }
 
+    /// Gives the links of `node` to the connections that clients open from now on.
+    pub fn place_clients(&self, node: usize) {
+        self.0.send_modify(|state| state.clients_beside = Some(node));
+    }
+
     pub(super) fn register_process(&self, node: usize, pid: u32) {
         self.0.send_modify(|state| state.pids.extend([(node, pid)]));
     }
@@ -100,7 +107,8 @@ impl Network {
         let mut state = self.0.subscribe();
         let pids = state.borrow().pids.clone();
         let owner = tokio::task::spawn_blocking(move || (socket_owner(source, target, &pids), pids));
-        let (Some(from), pids) = owner.await.ok()? else { return None };
+        let (node, pids) = owner.await.ok()?;
+        let from = node.or(state.borrow().clients_beside)?;
         // A real TCP handshake takes one round trip.
         sleep(self.round_trip((from, to))).await;
         client.set_nodelay(true).and(server.set_nodelay(true)).ok()?;

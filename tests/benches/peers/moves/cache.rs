@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep_until};
 use super::SECOND;
 use super::dev::{DPS, Dev, SOURCE, device_id};
 use super::gateway::{HubFailure, Operation};
-use super::service::Service;
+use crate::service::Service;
 
 pub struct Cache {
     azure: Service,

@@ -13,14 +13,13 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 use tokio::task::spawn_blocking;
 
-use super::service::Service;
-use crate::server::{Server, free_addresses};
+use crate::gateway;
+use crate::server::Server;
+use crate::service::Service;
 
 pub const SOURCE: &str = "prod-1.azure-devices.net";
 pub const TARGET: &str = "prod-2.azure-devices.net";
 pub const DPS: &str = "example-dps.azure-devices-provisioning.net";
-/// The public test key of `berth dev`.
-const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 
 /// Processes start in turn, so that two cannot choose the same free port.
 static STARTING: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
@@ -74,32 +73,11 @@ impl Dev {
         Client::connect(&self.endpoints(), berth_client::Options::default()).unwrap()
     }
 
-    /// Starts a `berth gateway` with default limits. Like the other sides, it calls the hubs without TLS.
     pub async fn start_gateway(&self) -> (Server, Service) {
         let _turn = STARTING.lock().await;
-        let address = free_addresses(1)[0];
-        let emulator = self.field("/emulator/http");
-        let config = format!(
-            "listen = '{address}'
-            amqp_listen = 'off'
-            http_listen = '127.0.0.1:0'
-            policies.app = {{ permissions = ['ServiceConnect'], primary_key = 'env:APP' }}
-            [azure]
-            plain_http = true
-            addresses = {{ '{SOURCE}' = '{emulator}', '{TARGET}' = '{emulator}' }}
-            hub_credentials = {{ '{SOURCE}' = 'env:SOURCE', '{TARGET}' = 'env:TARGET' }}"
-        );
-        let file = self.dir.path().join("gateway.toml");
-        std::fs::write(&file, config).unwrap();
-        let mut command = Command::new(&self.binary);
-        command.args(["gateway", "--endpoints", &self.endpoints().join(","), "--config"]).arg(file);
-        for (name, hub) in [("SOURCE", SOURCE), ("TARGET", TARGET)] {
-            command
-                .env(name, format!("HostName={hub};SharedAccessKeyName=iothubowner;SharedAccessKey={KEY}"));
-        }
-        let process = Server::spawn(command.env("APP", KEY).stdout(Stdio::null()).stderr(Stdio::null()));
-        eventually(|| async { tokio::net::TcpStream::connect(address).await.ok() }).await.unwrap();
-        (process, Service::new(&address.to_string(), self.field("/gateway/authorization")))
+        let emulator = self.field("/emulator/http").parse().unwrap();
+        let flags = ["--endpoints", &self.endpoints().join(",")];
+        gateway::start(&self.binary, self.dir.path(), emulator, &[SOURCE, TARGET], &flags).await
     }
 
     pub async fn run(&self, line: &str) {

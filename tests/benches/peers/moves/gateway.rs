@@ -12,8 +12,8 @@ use tokio::time::{sleep, timeout};
 use super::SECOND;
 use super::cache::Cache;
 use super::dev::{Dev, device_id};
-use super::service::Service;
 use crate::server::Server;
+use crate::service::Service;
 
 /// The default of `berth gateway`.
 pub const DEADLINE: Duration = Duration::from_secs(30);

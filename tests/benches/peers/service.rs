@@ -1,4 +1,6 @@
-//! An HTTP client for the emulator and `berth gateway`. It never retries.
+//! An HTTP client for the emulator, the agent and `berth gateway`. It never retries.
+
+use std::time::Duration;
 
 use http_body_util::BodyExt;
 use hyper_util::client::legacy::Client;
@@ -19,7 +21,7 @@ impl Service {
         connector.set_nodelay(true);
         // The servers close idle connections, which must not race with a request.
         let client =
-            Client::builder(TokioExecutor::new()).pool_idle_timeout(3 * super::SECOND).build(connector);
+            Client::builder(TokioExecutor::new()).pool_idle_timeout(Duration::from_secs(3)).build(connector);
         Self { client, address: address.to_owned(), authorization: authorization.to_owned() }
     }
 
