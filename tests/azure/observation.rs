@@ -13,6 +13,7 @@ mod costs;
 mod counts;
 mod evacuations;
 mod imported_scope;
+mod journeys;
 mod moves;
 mod offline;
 mod placements;
