@@ -1,5 +1,8 @@
 //! Opens peer connections. Tests inject a dialer that can cut or delay links.
 
+mod names;
+mod revocable;
+
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,7 +13,6 @@ use futures_util::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint};
 
 /// Timeout for name resolution and the TCP handshake.
@@ -47,12 +49,7 @@ pub struct TcpDial;
 
 impl Dial for TcpDial {
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn PeerIo>>> {
-        Box::pin(async move {
-            let stream = TcpStream::connect(berth_io::blocking::resolve(&addr).await?.as_slice()).await?;
-            // Nagle's algorithm would delay small messages by 40 ms.
-            stream.set_nodelay(true)?;
-            Ok(Box::new(stream) as Box<dyn PeerIo>)
-        })
+        Box::pin(names::NAMES.connect(addr))
     }
 }
 
@@ -104,7 +101,6 @@ pub fn lazy_channel(dial: &Arc<dyn Dial>, addr: &str) -> Result<Channel, String>
     let timeout = dial.timeout();
     let endpoint = Endpoint::from_shared(format!("http://{addr}"))
         .map_err(|error| format!("{addr:?} is not an address of the form host:port: {error}"))?
-        .connect_timeout(timeout)
         .executor(TaskExecutor::Streams)
         .tcp_nodelay(true)
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
@@ -115,7 +111,7 @@ pub fn lazy_channel(dial: &Arc<dyn Dial>, addr: &str) -> Result<Channel, String>
     let connector = tower::service_fn(move |_: http::Uri| {
         let connecting = dial.dial(addr.clone());
         async move {
-            // tonic's connect timeout does not apply to a custom connector.
+            // tonic reports the connector's errors as `Unavailable`, but not the expiry of its own connect timeout.
             match tokio::time::timeout(timeout, connecting).await {
                 Ok(connected) => connected.map(TokioIo::new),
                 Err(_) => Err(io::ErrorKind::TimedOut.into()),
