@@ -4,11 +4,13 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use berth_consensus::raft::identity::read_identity;
+use berth_consensus::raft::timing::KEPT_ENTRIES;
 use berth_proto::v1::FollowRequest;
 use berth_proto::v1::follow_service_client::FollowServiceClient;
+use berth_tests::load::Caller;
 use berth_tests::process::{Cluster, ClusterOptions, eventually};
 
-use crate::common::binary;
+use crate::common::{self, binary};
 
 /// Blocks the syncs of a node until it is dropped.
 struct HungDisk(Child);
@@ -105,4 +107,35 @@ async fn replaced_leader_refuses_lookups_at_once_until_its_disk_returns() {
 
     drop(disk);
     assert!(eventually(|| answers_promptly(tonic::Code::NotFound)).await.is_some(), "{}", cluster.logs());
+}
+
+/// Takes a minute, nearly all of it idle.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_purges_its_log_while_a_followers_disk_hangs() {
+    // Long timers keep the leader in place on a busy machine. A new leader would hide the fault.
+    let extra_config = "[raft]\nelection_min_ms = 1000\nelection_max_ms = 2000\n".to_owned();
+    let cluster = Cluster::start(binary(), 3, ClusterOptions { extra_config, ..ClusterOptions::default() });
+    cluster.wait_all_ready().await;
+    let caller = Caller::new(&cluster.endpoints());
+    caller.create_hubs(1).await;
+    let leader = cluster.leader().await;
+    let follower = (leader + 1) % 3;
+    let caller = Caller::new(&[cluster.endpoints()[leader]; 3]);
+
+    let disk = HungDisk::attach(&cluster, follower).await;
+    // The second round shows that the leader's retries do not hold the log again.
+    for _ in 0..2 {
+        let missed = cluster.metric(leader, "berth_raft_applied_index").unwrap() + 1;
+        for _ in 0..2 * KEPT_ENTRIES {
+            common::write(&cluster, &caller, &[(0, 0)]).await;
+        }
+        let purged = eventually(|| async {
+            cluster.metric(leader, "berth_raft_purged_index").filter(|purged| *purged > missed)
+        });
+        assert!(purged.await.is_some(), "the leader kept entry {missed}");
+    }
+
+    drop(disk);
+    await_status(&cluster, leader, 0, true).await;
+    cluster.assert_equal_digests().await;
 }

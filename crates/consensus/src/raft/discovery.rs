@@ -72,6 +72,7 @@ impl Discovery {
             };
             let members = stored.membership();
             addresses.moved.lock().retain(|id, _| members.get_node(id).is_some());
+            self.links.stalled_members.lock().retain(|id| members.get_node(id).is_some());
             self.links.detector().retain_members(|id| members.get_node(&id).is_some());
             join_all(members.nodes().map(|(id, node)| self.update_member(*id, node, is_leader))).await;
             if let Ok(Err(_)) = tokio::time::timeout(INTERVAL, changes.changed()).await {

@@ -7,8 +7,9 @@ mod barrier_stream;
 mod client;
 mod hello;
 mod reversions;
+mod stall;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -79,6 +80,8 @@ pub struct PeerLinks {
     /// True once a graceful stop has begun. `Hello` reports it.
     pub(super) is_stopping: AtomicBool,
     pub(super) disk_space: LocalDiskSpace,
+    /// The members whose latest `Hello` response reported a stall.
+    pub(super) stalled_members: Mutex<BTreeSet<u64>>,
 }
 
 /// This node's connectivity, mostly measured by `probe`.
@@ -155,6 +158,7 @@ impl PeerLinks {
             has_hung_sync: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
             disk_space: LocalDiskSpace::default(),
+            stalled_members: Mutex::default(),
         }
     }
 

@@ -356,6 +356,14 @@ impl RaftNode {
         NodeStatus::from_raft(self.id, &self.raft)
     }
 
+    /// Like [`NodeStatus::has_lagging_member`], but ignores stalled members. They answer heartbeats without catching up.
+    #[must_use]
+    pub fn has_member_catching_up(&self, entries_behind: u64, silence_max: Duration) -> bool {
+        let mut status = self.status();
+        status.members.retain(|member| !self.links.stalled_members.lock().contains(&member.id));
+        status.has_lagging_member(entries_behind, silence_max)
+    }
+
     /// Waits until Raft fails or the cluster rejects this node.
     pub fn wait_for_stop(&self) -> BoxFuture<'_, NodeStopReason> {
         Box::pin(async move {

@@ -88,7 +88,7 @@ pub(super) async fn take_checkpoints(
         let since = *due_since.get_or_insert_with(Instant::now);
         let may_defer =
             since.elapsed() < DEFER_MAX && log_growth < log_bytes.saturating_mul(DEFER_LOG_FACTOR_MAX);
-        if !urgent && may_defer && raft.status().has_lagging_member(KEPT_ENTRIES, FOLLOWER_SILENCE_MAX) {
+        if !urgent && may_defer && raft.has_member_catching_up(KEPT_ENTRIES, FOLLOWER_SILENCE_MAX) {
             continue;
         }
         due_since = None;

@@ -1,6 +1,7 @@
 //! Implements openraft's network traits with [`PeerLinks`].
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use berth_edge::listener::is_peer_rejection;
@@ -22,6 +23,7 @@ use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 use tonic::{Code, Response, Status};
 
+use super::stall::{STALL_TIMEOUT, end_on_stall};
 use super::{Client, Lane, PeerLinks, STREAM_OPEN_TIMEOUT, with_timeout};
 use crate::raft::heartbeats::QUORUM_TIMEOUT;
 use crate::raft::{snapshot, wire};
@@ -144,6 +146,12 @@ impl RaftNetworkV2<BerthConfig> for PeerClient {
             let (links, target, term) = (Arc::clone(&self.links), self.target, first.vote.leader_id.term);
             let progress = links.reversions.progress(target);
             let sender = Arc::clone(&links);
+            // The first request counts even if flow control never lets it leave.
+            let sent = Arc::new(AtomicU64::new(1));
+            let counter = Arc::clone(&sent);
+            let input = input.inspect(move |_| {
+                counter.fetch_add(1, Ordering::Relaxed);
+            });
             let requests =
                 stream::iter([first]).chain(input).map(move |request| sender.encode_append(request));
             let request = self.links.with_envelope(self.target, requests);
@@ -164,7 +172,11 @@ impl RaftNetworkV2<BerthConfig> for PeerClient {
                 }
                 _ => {}
             });
-            Ok(Box::pin(responses) as BoxStream<'s, _>)
+            let stalled = move || {
+                tracing::warn!(peer = target, "a peer has stopped acknowledging entries; check its disk");
+                Err(self.timeout(RPCTypes::AppendEntries, STALL_TIMEOUT))
+            };
+            Ok(Box::pin(end_on_stall(responses, sent, STALL_TIMEOUT, stalled)) as BoxStream<'s, _>)
         })
     }
 
@@ -310,8 +322,8 @@ impl PeerClient {
     }
 }
 
-/// Maps a peer that is down, starting or rejecting this node to `Unreachable`, so that openraft backs off. It
-/// retries other errors without a backoff.
+/// Maps a peer that is down, starting or rejecting this node to `Unreachable`, so that openraft backs off at once.
+/// After other errors, it backs off only if they repeat.
 fn rpc_error(status: &Status) -> RPCError<BerthConfig> {
     let is_unreachable =
         matches!(status.code(), Code::Unavailable | Code::Unimplemented) || is_peer_rejection(status);

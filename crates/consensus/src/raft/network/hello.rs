@@ -81,6 +81,11 @@ impl PeerLinks {
             return None;
         }
         self.detector.compare_hello(id, &hello, self.view.as_ref());
+        if hello.stalled {
+            self.stalled_members.lock().insert(id);
+        } else {
+            self.stalled_members.lock().remove(&id);
+        }
         Some(hello)
     }
 }
