@@ -73,18 +73,34 @@ impl UnscopedRows {
         let is_exact = rows == self.all_rows || created == self.all_rows;
         let bound = if is_exact { "" } else { "up to " };
         let devices = counted(rows.min(created), "device");
-        let used = self.hubs.values().filter(|hub| hub.unscoped_rows > 0);
-        let scopes: BTreeSet<_> = used.flat_map(|hub| &hub.scopes).collect();
-        // The sweep must list every scope of a hub, or it reads DPS for each device.
-        let flag = match scopes.first() {
-            Some(scope) if scopes.len() == 1 => format!(" --scope {scope}"),
-            _ => String::new(),
-        };
+        let sweeps = self.sweeps();
         Some(format!(
             "the import creates {bound}{devices} without a scope on hubs that are linked to DPS; afterwards, \
-             `berth reconcile sweep{flag}` gives each enrolled device its scope; first disable the enrollment of any \
-             device that does not use DPS, or it gets that scope too"
+             {sweeps} gives each enrolled device its scope; first disable the enrollment of any device that does \
+             not use DPS, or it gets that scope too"
         ))
+    }
+
+    /// Returns the commands that find the scopes in Azure's listings, without a read of DPS for each device.
+    fn sweeps(&self) -> String {
+        let mut scopes = BTreeSet::new();
+        let mut has_shared_hub = false;
+        for hub in self.hubs.values().filter(|hub| hub.unscoped_rows > 0) {
+            if let [scope] = &hub.scopes[..] {
+                scopes.insert(scope);
+            } else {
+                has_shared_hub = true;
+            }
+        }
+        let mut flags = Vec::from_iter(scopes.iter().map(|scope| format!(" --scope {scope}")));
+        // A shared hub needs the sweep of all scopes. It comes last, or it would read DPS for the other hubs' devices.
+        if has_shared_hub {
+            flags.push(String::new());
+        }
+        // Only one sweep runs at a time.
+        let watch = if flags.len() > 1 { " --watch" } else { "" };
+        let commands = flags.iter().map(|flag| format!("`berth reconcile sweep{flag}{watch}`"));
+        Vec::from_iter(commands).join(" followed by ")
     }
 }
 

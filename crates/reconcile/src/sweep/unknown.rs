@@ -3,7 +3,7 @@
 //! A page of enrollments does not say where a device has registered. The sweep therefore keeps these enrollments until
 //! it has listed the hubs. It adds a device if the listings leave only one hub, and asks DPS about the others.
 //!
-//! An operator's sweep finds the scopes of imported devices in the same way.
+//! An operator's sweep of one scope finds the scopes of imported devices in the same way.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -160,8 +160,11 @@ impl SweepRun {
         row: &EnrollmentRow,
         mapping: Option<&Mapping>,
     ) -> bool {
-        let Occasion::Requested(options) = &self.occasion else { return false };
-        if !options.infers_scopes || row.is_disabled || !mapping.is_some_and(may_infer_scope) {
+        let Some(hub) = mapping.filter(|mapping| may_infer_scope(mapping)).and_then(|mapping| mapping.hub)
+        else {
+            return false;
+        };
+        if row.is_disabled || !self.infers_scopes_at(topology, hub) {
             return false;
         }
         let mut unscoped = self.unscoped.lock();
@@ -171,6 +174,13 @@ impl SweepRun {
         unscoped.insert(topology, scope, row);
         // A full list ignores the row.
         unscoped.contains(&row.device)
+    }
+
+    /// An unused enrollment misleads the listings, so an operator must ask for them by naming the scope. That cannot
+    /// work at a hub that several scopes link, because only a sweep of all scopes lists each of them.
+    fn infers_scopes_at(&self, topology: &Topology, hub: HubNo) -> bool {
+        let Occasion::Requested(options) = &self.occasion else { return false };
+        options.infers_scopes && (options.scope.is_some() || linking_scopes(topology, hub).count() > 1)
     }
 
     /// Stores or verifies each deferred scope. Call this after the last listing.
@@ -238,9 +248,7 @@ impl SweepRun {
     }
 
     fn has_listed_scopes_of(&self, topology: &Topology, hub: HubNo) -> bool {
-        let served = topology.scopes().filter(|scope| scope.has_dps());
-        let mut linked = served.filter(|scope| scope.linked_hubs.contains(&hub));
-        linked.all(|scope| self.is_complete(SweepTarget::Scope(scope.no)))
+        linking_scopes(topology, hub).all(|scope| self.is_complete(SweepTarget::Scope(scope.no)))
     }
 
     /// Returns true if a device of `hub` may be enrolled under an ID for which the leader had no room.
@@ -249,6 +257,10 @@ impl SweepRun {
         let cached = self.ids.count_unstored();
         cached >= UNKNOWN_IDS_MAX && (has_overflowed || !self.has_listed_scopes_of(topology, hub))
     }
+}
+
+fn linking_scopes(topology: &Topology, hub: HubNo) -> impl Iterator<Item = &Scope> {
+    topology.scopes().filter(move |scope| scope.has_dps() && scope.linked_hubs.contains(&hub))
 }
 
 /// A scope changes how a migration moves a device, so only DPS may give one to a member.
