@@ -14,6 +14,7 @@ mod counts;
 mod evacuations;
 mod imported_scope;
 mod journeys;
+mod lagging_dps;
 mod moves;
 mod offline;
 mod placements;

@@ -4,6 +4,7 @@
 //!
 //! - Its mapping changes.
 //! - Its destination hub shows a change, or cannot be queried.
+//! - Its destination has shown a new connection, and DPS has had the time to catch up.
 //! - Its turn comes. Hub queries lag, and do not show an operator's change in DPS.
 //! - It has answered its nudge.
 //! - All marks are dropped: for a new leader, direction or nudge, or after a change of a hub or a group.

@@ -109,6 +109,7 @@ impl Mover {
             self.round.has_worked |= self.watch_recent().await;
             self.advance(PassKind::Poll).await;
         }
+        self.round.has_worked |= self.check_connected().await;
         self.advance(PassKind::Turn).await;
         std::mem::take(&mut self.round)
     }

@@ -1,12 +1,15 @@
 //! Queries the hubs about the members that wait. A query never confirms a move. It only makes a member due.
 //!
 //! A member that should move soon is queried every few seconds for a minute. The polling pass queries all others.
+//!
+//! A hub can show a connection before DPS shows the registration, so a new connection causes a second check.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use berth_core::HubNo;
 use berth_core::hop::Health;
 use berth_core::member_check::{KnownHubs, MoveState};
+use berth_core::reconcile::DPS_LAG_MS;
 use berth_reconcile::millis;
 
 use super::Context;
@@ -21,7 +24,7 @@ use crate::status::quota_waits::Quota;
 
 const RECENT_INTERVAL_MS: u64 = 3_000;
 const RECENT_FOR_MS: u64 = 60_000;
-/// Maximum recent members. The polling pass covers any others.
+/// Maximum recent members, and maximum second checks. The passes cover any others.
 const RECENT_MAX: usize = 10_000;
 /// Maximum queries for recent members before the passes get their turn.
 const QUERIES_PER_ROUND_MAX: usize = 10;
@@ -32,6 +35,8 @@ const UNQUERIED_FOR_MS: u64 = 30_000;
 pub(super) struct Watch {
     /// Ordered by the time of the next query.
     recent: VecDeque<Recent>,
+    /// The members that have just connected to their destination, each with the time of its second check.
+    connected: VecDeque<(u64, PendingMember)>,
     /// The time at which a hub's budget allows the next query.
     not_before_ms: u64,
     /// True if the last query was for recent members, and false if it was for the polling pass.
@@ -58,6 +63,11 @@ struct Queried {
 
 impl Watch {
     pub(super) fn next_work_ms(&self) -> Option<u64> {
+        let second_check_ms = self.connected.front().map(|(at_ms, _)| *at_ms);
+        self.next_query_ms().into_iter().chain(second_check_ms).min()
+    }
+
+    fn next_query_ms(&self) -> Option<u64> {
         Some(self.recent.front()?.ask_at_ms.max(self.not_before_ms))
     }
 
@@ -119,30 +129,47 @@ impl Mover {
         has_worked
     }
 
+    /// Checks the connected members that still wait after the lag of DPS. Returns false if there were none.
+    pub(super) async fn check_connected(&mut self) -> bool {
+        let now_ms = self.context.now_ms();
+        let connected = &mut self.watch.connected;
+        let count = connected.iter().take(BATCH_MAX).take_while(|(at_ms, _)| *at_ms <= now_ms).count();
+        let mut due = Vec::from_iter(connected.drain(..count).map(|(_, member)| member));
+        due.retain_mut(|member| self.refresh(member));
+        if !due.is_empty() {
+            self.check(due, &mut BlockedMembers::default()).await;
+        }
+        count > 0
+    }
+
+    /// Updates a member's state. Returns false unless it is still instructed, and waits at the same epoch.
+    fn refresh(&self, member: &mut PendingMember) -> bool {
+        let snapshot = self.context.term.directory.newest();
+        let mapping = snapshot.device(&member.device).ok().flatten();
+        let mapping = mapping.filter(|mapping| mapping.epoch == member.epoch);
+        let state = mapping.and_then(|mapping| MoveState::pending(snapshot.migrations(), &mapping));
+        let Some(state) = state else { return false };
+        member.state = state;
+        state.is_instructed && !state.is_retired
+    }
+
     /// Takes the members for one query, in their current state. Drops those that no longer need one.
     fn pop_recent(&mut self, now_ms: u64) -> Vec<Recent> {
-        let snapshot = self.context.term.directory.newest();
         let mut entries = Vec::new();
         while entries.len() < QUERY_DEVICES_MAX
-            && self.watch.next_work_ms().is_some_and(|at_ms| at_ms <= now_ms)
+            && self.watch.next_query_ms().is_some_and(|at_ms| at_ms <= now_ms)
             && let Some(mut recent) = self.watch.recent.pop_front()
         {
             let member = &mut recent.member;
-            let mapping = snapshot.device(&member.device).ok().flatten();
-            let mapping = mapping.filter(|mapping| mapping.epoch == member.epoch);
-            match mapping.and_then(|mapping| MoveState::pending(snapshot.migrations(), &mapping)) {
-                Some(state) if state.is_instructed && !state.is_retired => {
-                    member.state = state;
-                    if !recent.has_answered
-                        && self.context.moves.nudges.has_answered(&member.device, member.epoch)
-                    {
-                        recent.has_answered = true;
-                        self.marks.wake(member);
-                    }
-                    entries.push(recent);
-                }
-                _ => self.marks.update(member, |mark| mark.is_watched = false),
+            if !self.refresh(member) {
+                self.marks.update(member, |mark| mark.is_watched = false);
+                continue;
             }
+            if !recent.has_answered && self.context.moves.nudges.has_answered(&member.device, member.epoch) {
+                recent.has_answered = true;
+                self.marks.wake(member);
+            }
+            entries.push(recent);
         }
         entries.sort_by_key(|recent| recent.member.state.arrival_hub());
         entries
@@ -210,6 +237,10 @@ impl Mover {
             } else {
                 self.marks.update(&member, |mark| mark.row = row);
                 self.marks.wake(&member);
+                let is_ahead = row == HubRow::Connected && member.state.hub != hub;
+                if is_ahead && self.watch.connected.len() < RECENT_MAX {
+                    self.watch.connected.push_back((self.context.now_ms() + DPS_LAG_MS, member.clone()));
+                }
                 changed.push(member);
             }
         }
