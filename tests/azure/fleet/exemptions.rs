@@ -24,7 +24,7 @@ enum Exemption {
     Misfiled,
     /// The same, and the drift list asks the operator to decide.
     AwaitsAdoption,
-    /// The device has changed to a scope that has since lost its record, so Azure shows nothing of that change.
+    /// The device has changed to a scope that has since lost its record or that record's identity, as after a factory test.
     UnrecordedScope,
     /// DPS names no hub and several have an identity, so Berth cannot know which one is in use.
     Ambiguous,
@@ -162,7 +162,11 @@ impl Fleet {
             Exemption::Retired => mapping.is_some_and(|mapping| mapping.is_retired()),
             Exemption::Misfiled => self.is_misfiled(device).await,
             Exemption::AwaitsAdoption => self.is_misfiled(device).await && self.is_listed(device).await,
-            Exemption::UnrecordedScope => self.is_misfiled(device).await && self.assignment(device).is_none(),
+            Exemption::UnrecordedScope => {
+                let lacks_identity = |hub: String| self.identity(device.id, &hub).is_none();
+                self.is_misfiled(device).await
+                    && self.assignment(device).is_none_or(|record| record.hub.is_some_and(lacks_identity))
+            }
             Exemption::Ambiguous => {
                 let is_assigned = self.assignment(device).is_some_and(|record| record.status == "assigned");
                 !is_assigned && self.count_identities(device.id) > 1
