@@ -222,6 +222,30 @@ fn sweep_is_advised_only_for_new_devices_without_a_scope_on_linked_hubs() {
     import(&bed, &file, "", &[]);
 }
 
+/// Imports one device on each hub. Only the scope `own` links the first hub.
+fn import_beside(scopes: &[&str]) -> String {
+    let bed = bed_with_dps(scopes);
+    let topology = "[[scopes]]\nname = 'own'\nservice_host = 'own.azure-devices-provisioning.net'\n\
+                    linked_hubs = ['h1.example']\n";
+    run(&bed, &format!("apply -f {}", bed.file("scope.toml", topology)));
+    let file = bed.file("new.csv", "device_id,hub\na,h1.example\nb,h2.example\n");
+    import(&bed, &file, "", &["creates 2 devices without a scope"])["warnings"].to_string()
+}
+
+#[test]
+fn each_separate_scope_gets_its_own_sweep() {
+    let advice = import_beside(&["0ne1"]);
+    let sweeps = "`berth reconcile sweep --scope 0ne1 --watch` followed by `berth reconcile sweep --scope own --watch`";
+    assert!(advice.contains(sweeps), "{advice}");
+}
+
+#[test]
+fn whole_sweep_follows_those_of_separate_scopes() {
+    let advice = import_beside(&["0ne1", "0ne2"]);
+    let sweeps = "`berth reconcile sweep --scope own --watch` followed by `berth reconcile sweep --watch`";
+    assert!(advice.contains(sweeps), "{advice}");
+}
+
 #[test]
 fn whole_sweep_is_advised_if_two_scopes_share_the_hub() {
     let bed = bed_with_dps(&["0ne1", "0ne2"]);
