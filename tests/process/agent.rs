@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
-use std::net::TcpStream;
+use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
 use std::process::Command;
 
@@ -30,8 +30,18 @@ impl Service {
     }
 
     pub async fn with_log_filter(cluster: &Cluster, name: &str, flags: &str, filter: &str) -> Self {
+        Self::start_at(cluster, &cluster.endpoints(), name, flags, filter).await
+    }
+
+    pub async fn start_at(
+        cluster: &Cluster,
+        nodes: &[SocketAddr],
+        name: &str,
+        flags: &str,
+        filter: &str,
+    ) -> Self {
         let log = cluster.path(&format!("{name}.log"));
-        let endpoints = Vec::from_iter(cluster.endpoints().iter().map(ToString::to_string)).join(",");
+        let endpoints = Vec::from_iter(nodes.iter().map(ToString::to_string)).join(",");
         let mut command = Command::new(binary());
         command.args([name, "--listen", "127.0.0.1:0", "--endpoints", &endpoints]).args(flags.split(' '));
         command.env("BERTH_LOG", filter);
@@ -59,7 +69,7 @@ impl Service {
         assert!(self.process.0.wait().unwrap().success(), "{:?}", fs::read_to_string(&self.log));
     }
 
-    fn get(&self, path: &str) -> (u16, Value) {
+    pub fn get(&self, path: &str) -> (u16, Value) {
         self.json(&format!("GET {path}"), &self.headers, "")
     }
 

@@ -7,6 +7,8 @@
 //! | `power_loss` | Loss of unsynced writes on all nodes at once |
 //! | `faults` | Pauses and graceful restarts under load |
 //! | `network` | Partitions and slow links |
+//! | `regions` | First steps in a region that is cut off |
+//! | `dns` | Changes of leader while DNS fails |
 //! | `damage` | Corrupt files |
 //! | `backup`, `recover` | Backups, restores and the loss of a majority |
 //! | `moves` | Leader kills during cut-overs |
@@ -69,6 +71,7 @@ mod crash;
 mod credentials;
 mod damage;
 mod dev;
+mod dns;
 mod doctor;
 mod environment;
 mod faults;
@@ -95,6 +98,7 @@ mod progress;
 mod proxy;
 mod rebuild;
 mod recover;
+mod regions;
 mod restarts;
 mod returning;
 mod roles;
