@@ -172,8 +172,9 @@ impl AttemptError {
                 ApiError::Foreign { code, message: format!("{TLS_FAILURE_PREFIX}{address}: {cause}") };
             return Self { code, reason, retry: RetryClass::OtherNode, unreachable: true, timed_out: false };
         }
+        let code = code_of(status);
         let reason = match ApiError::from(status) {
-            ApiError::Foreign { code, .. } if status.details().is_empty() => {
+            ApiError::Foreign { .. } if status.details().is_empty() => {
                 ApiError::Foreign { code, message: describe_transport_error(status, address) }
             }
             // Older versions report any difference of restore epochs with this error.
@@ -211,7 +212,7 @@ impl AttemptError {
         // tonic reports its own timeout as CANCELLED.
         let timed_out = !not_connected
             && matches!(reason, ApiError::Foreign { code: Code::DeadlineExceeded | Code::Cancelled, .. });
-        Self { code: status.code(), reason, retry, unreachable, timed_out }
+        Self { code, reason, retry, unreachable, timed_out }
     }
 
     /// The client has rejected a node's answer, or the node itself.
@@ -290,6 +291,14 @@ impl ConnectFailures {
 
     pub(crate) fn is_final(&self, nodes: usize) -> bool {
         self.has_tls_failure && !self.has_connected && self.attempts >= nodes
+    }
+}
+
+/// tonic reports HTTP/2's `ENHANCE_YOUR_CALM` as `RESOURCE_EXHAUSTED`. Unlike a node's refusal, it has a cause.
+fn code_of(status: &Status) -> Code {
+    match status.code() {
+        Code::ResourceExhausted if causes(status).next().is_some() => Code::Unavailable,
+        code => code,
     }
 }
 

@@ -15,6 +15,7 @@ use berth_proto::error::LeaderHint;
 use berth_proto::v1::cluster_service_server::ClusterServiceServer;
 use berth_proto::v1::device_service_server::{DeviceService, DeviceServiceServer};
 use berth_proto::v1::lookup_service_server::{LookupService, LookupServiceServer};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
@@ -405,6 +406,47 @@ async fn read_skips_corrupt_node() {
     for _ in 0..4 {
         client.lookup("d", linearizable()).await.unwrap();
     }
+}
+
+/// Serves connections that end with `GOAWAY ENHANCE_YOUR_CALM` when their first request arrives.
+async fn serve_goaway() -> String {
+    const HEADERS: u8 = 1;
+    const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+    const GOAWAY: [u8; 17] = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 11];
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                stream.write_all(&SETTINGS).await?;
+                // The client's preface.
+                stream.read_exact(&mut [0; 24]).await?;
+                let mut header = [0; 9];
+                while header[3] != HEADERS {
+                    stream.read_exact(&mut header).await?;
+                    let length = u16::from_be_bytes([header[1], header[2]]);
+                    stream.read_exact(&mut vec![0; length.into()]).await?;
+                }
+                stream.write_all(&GOAWAY).await?;
+                stream.read_to_end(&mut Vec::new()).await
+            });
+        }
+    });
+    address
+}
+
+#[tokio::test]
+async fn read_skips_node_that_closes_with_enhance_your_calm() {
+    let client = client(&[&serve_goaway().await, &MockNode::default().serve().await]);
+    for _ in 0..4 {
+        client.lookup("d", linearizable()).await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn write_that_meets_enhance_your_calm_has_unknown_outcome() {
+    let error = client(&[&serve_goaway().await]).assign(assign()).await.unwrap_err();
+    assert!(matches!(error, Error::OutcomeUnknown { .. }), "{error}");
 }
 
 fn expired(kept_since: u64) -> MockReply {
