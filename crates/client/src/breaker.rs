@@ -110,7 +110,7 @@ impl Breaker {
     /// It does not count if another call succeeded in the meantime. Timeouts shorter than `threshold` count
     /// only once they add up to `threshold`.
     pub(crate) fn record_timeout(&self, pending: PendingCall, threshold: Duration, now: Instant) -> bool {
-        if self.successes.load(Ordering::Relaxed) != pending.successes {
+        if self.has_succeeded_since(pending) {
             return false;
         }
         if pending.timeout < threshold {
@@ -130,6 +130,10 @@ impl Breaker {
     /// Returns true if a call has succeeded, and none has failed since.
     pub(crate) fn has_succeeded(&self) -> bool {
         self.successes.load(Ordering::Relaxed) > 0 && !self.is_suspect.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn has_succeeded_since(&self, pending: PendingCall) -> bool {
+        self.successes.load(Ordering::Relaxed) != pending.successes
     }
 
     /// Unlike [`Breaker::admit`], never starts a probe.

@@ -109,6 +109,13 @@ impl Client {
         Self { deadline: deadline.min(DEADLINE_MAX), ..self.clone() }
     }
 
+    /// Makes this client and its clones read from discovered nodes only while no configured endpoint is healthy.
+    ///
+    /// Configure the nodes of the caller's region, so that lookups stay there. Writes still go to the leader.
+    pub fn prefer_endpoints(&self) {
+        self.nodes.prefers_endpoints.store(true, Ordering::Relaxed);
+    }
+
     /// Returns the newest read token seen. Pass it to [`at_least`](crate::at_least) for monotonic reads.
     pub fn token(&self) -> Option<Vec<u8>> {
         self.session.token()
@@ -175,8 +182,9 @@ impl Client {
         let mut attempt_timeout = options.attempt_timeout;
         self.choose_cluster().await.map_err(CallError::Failed)?;
         // Only the first attempt prefers a survivor, because its state may be too old.
-        let survivor = if request.is_weak { self.nodes.survivor() } else { None };
-        let mut node = survivor.unwrap_or_else(|| self.select_node(kind, kind.needs_leader()));
+        let survivor = || if request.is_weak { self.nodes.survivor() } else { None };
+        let preferred = self.preferred_node(kind, request, 0).or_else(survivor);
+        let mut node = preferred.unwrap_or_else(|| self.select_node(kind, kind.needs_leader()));
         loop {
             let time_left = remaining();
             if time_left.is_zero() {
@@ -214,6 +222,7 @@ impl Client {
                 && matches!(failure.reason, ApiError::NoQuorum { .. });
             let cluster = ClusterFacts {
                 nodes: self.nodes.count(),
+                addresses: self.nodes.address_count(),
                 has_hint: hint.is_some(),
                 lacks_quorum: self.nodes.all_lack_quorum(Instant::now()),
             };
@@ -240,7 +249,8 @@ impl Client {
                 let choice = self.with_deadline(remaining()).choose_cluster().await;
                 choice.map_err(|error| retries.interrupt(error))?;
             }
-            node = hint.unwrap_or_else(|| self.select_node(kind, stays_with_leader));
+            let preferred = hint.or_else(|| self.preferred_node(kind, request, retries.attempts));
+            node = preferred.unwrap_or_else(|| self.select_node(kind, stays_with_leader));
         }
         Err(retries.error(|| self.nodes.addresses()))
     }
@@ -258,6 +268,7 @@ impl Client {
             self.accept_response(response.header(), node).map_err(AttemptError::rejected)?;
         }
         node.record_success();
+        self.nodes.record_answer(node, request.tolerance);
         if matches!(kind, CallKind::Lookup) && !request.is_weak {
             node.record_quorum();
         }
@@ -278,6 +289,16 @@ impl Client {
             Next::OtherNode if last_failure.is_some() && error.api_error().is_none() => {}
             _ => *last_failure = Some(error),
         }
+    }
+
+    /// Slow failures outlast a cooldown, so a read gets only as many preferred attempts as there are endpoints.
+    fn preferred_node(&self, kind: CallKind<'_>, request: &Request, attempts: u32) -> Option<Arc<Node>> {
+        if !matches!(kind, CallKind::Read | CallKind::Lookup)
+            || attempts as usize >= self.nodes.configured.len()
+        {
+            return None;
+        }
+        self.nodes.preferred(request.tolerance, |_| false)
     }
 
     fn select_node(&self, kind: CallKind<'_>, prefers_leader: bool) -> Arc<Node> {

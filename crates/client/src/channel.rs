@@ -1,5 +1,10 @@
 //! Connections to a node, with TLS and a bearer token.
 
+mod addresses;
+mod connections;
+#[cfg(test)]
+mod tests;
+
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,12 +15,16 @@ use berth_auth::tls::{DEFAULT_NODE_NAME, HandshakeError, Tls};
 use futures_util::FutureExt;
 use http::{HeaderName, Uri};
 use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
 use tonic::body::Body;
 use tonic::transport::{self, Endpoint};
 use tower::{BoxError, Service, ServiceExt as _, service_fn};
 
+use self::addresses::Addresses;
+pub(crate) use self::connections::Connections;
 use crate::credentials::{BearerToken, Credentials, Refresh};
 use crate::dispatch::Pending;
 use crate::error::{AttemptError, EndpointError, Error, TlsFailure};
@@ -81,8 +90,9 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 /// configured endpoints.
 #[derive(Debug, Clone)]
 pub(crate) struct Dialer {
-    tcp: HttpConnector,
+    connect_timeout: Duration,
     credentials: Credentials,
+    pub(crate) addresses: Arc<Addresses>,
     /// Limits the log to one warning for each series of TLS failures.
     has_warned: Arc<AtomicBool>,
 }
@@ -102,12 +112,17 @@ impl Dialer {
             })?;
             credentials.tls = Some(tls);
         }
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_nodelay(true);
-        tcp.set_keepalive(Some(KEEP_ALIVE_INTERVAL));
-        tcp.set_connect_timeout(Some(timeout));
-        Ok(Self { tcp, credentials, has_warned: Arc::default() })
+        Ok(Self {
+            connect_timeout: timeout,
+            credentials,
+            addresses: Arc::default(),
+            has_warned: Arc::default(),
+        })
+    }
+
+    /// Returns a dialer with the same settings and its own state.
+    pub(crate) fn for_node(&self) -> Self {
+        Self { addresses: Arc::default(), has_warned: Arc::default(), ..self.clone() }
     }
 
     #[inline(never)]
@@ -127,7 +142,7 @@ impl Dialer {
 
     /// Returns a channel that connects on first use.
     pub(crate) fn channel(&self, address: &str, may_stall: bool) -> Result<Channel, EndpointError> {
-        let dialer = Self { has_warned: Arc::default(), ..self.clone() };
+        let dialer = self.clone();
         let connector = service_fn(move |uri| dialer.clone().dial(uri));
         let window = if may_stall { WATCH_WINDOW_BYTES } else { STREAM_WINDOW_BYTES };
         let endpoint = self.endpoint(address)?.initial_stream_window_size(window);
@@ -172,7 +187,7 @@ impl Dialer {
             let cause = "a token requires TLS, except on loopback; set --tls or use an https:// endpoint";
             return Err(self.tls_failure(&uri, cause.to_owned()));
         }
-        let tcp = self.tcp.clone().oneshot(uri.clone()).await?.into_inner();
+        let tcp = self.connect_tcp(uri.clone()).await?;
         let Some(tls) = &self.credentials.tls else { return Ok(TokioIo::new(Box::new(tcp))) };
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.connect(host, tcp)).await {
             Ok(Ok(stream)) => {
@@ -187,6 +202,21 @@ impl Dialer {
         }
     }
 
+    async fn connect_tcp(&self, uri: Uri) -> Result<TcpStream, BoxError> {
+        let addresses = Arc::clone(&self.addresses);
+        let mut connector = HttpConnector::new_with_resolver(service_fn(move |name: Name| {
+            let addresses = Arc::clone(&addresses);
+            async move { addresses.resolve(name.as_str()).await }
+        }));
+        connector.enforce_http(false);
+        connector.set_nodelay(true);
+        connector.set_keepalive(Some(KEEP_ALIVE_INTERVAL));
+        connector.set_connect_timeout(Some(self.connect_timeout));
+        let tcp = connector.oneshot(uri).await?.into_inner();
+        self.addresses.record_connection(tcp.peer_addr()?);
+        Ok(tcp)
+    }
+
     /// Logs the failure, because another node or a fallback may hide it from the caller.
     fn tls_failure(&self, uri: &Uri, cause: String) -> BoxError {
         if !self.has_warned.swap(true, Ordering::Relaxed) {
@@ -199,5 +229,9 @@ impl Dialer {
 
 fn is_loopback(host: &str) -> bool {
     host.eq_ignore_ascii_case("localhost")
-        || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
+        || ip_address(host).is_some_and(|ip| ip.to_canonical().is_loopback())
+}
+
+fn ip_address(host: &str) -> Option<IpAddr> {
+    host.trim_matches(['[', ']']).parse().ok()
 }

@@ -19,7 +19,7 @@ use tonic::{Response, Status};
 use crate::breaker::PendingCall;
 use crate::call::{CallKind, Client, header_from_details};
 use crate::error::{AttemptError, RetryClass};
-use crate::node::Node;
+use crate::node::{Node, Tolerance};
 use crate::request::{AnyResponse, Request};
 use crate::trace;
 
@@ -27,8 +27,12 @@ use crate::trace;
 const HEDGE_PAUSE_MIN: Duration = Duration::from_millis(10);
 /// A larger request may still be on its way after `hedge_after`.
 const SMALL_REQUEST_BYTES_MAX: usize = 32 << 10;
+/// How long a preferred endpoint may wait for other regions. A linearizable read takes up to two round trips of 225 ms.
+const PREFERRED_PATIENCE: Duration = Duration::from_millis(500);
 
 type Sent = Result<Response<AnyResponse>, Status>;
+/// A copy of a request that is in flight, or `None` after its end.
+type Sending = Option<(Arc<Node>, PendingCall)>;
 /// The result of an attempt, and the node that gave it.
 type Hedged = (Result<Response<AnyResponse>, AttemptError>, Arc<Node>);
 
@@ -59,7 +63,7 @@ impl Client {
             // The request has not been sent, so its outcome is known.
             return Err(AttemptError {
                 retry: RetryClass::OtherNode,
-                ..self.record_failure(&status, node, pending)
+                ..self.record_failure(&status, request, node, pending)
             });
         }
         let time_limit = time_limit.saturating_sub(pending.started().elapsed());
@@ -68,7 +72,7 @@ impl Client {
                 .await;
         response
             .unwrap_or_else(|_| Err(timeout_status(time_limit)))
-            .map_err(|status| self.record_failure(&status, node, pending))
+            .map_err(|status| self.record_failure(&status, request, node, pending))
     }
 
     /// Like [`Client::attempt`], but hedges if the node is slow.
@@ -84,7 +88,9 @@ impl Client {
         let hedge_at = pending.started() + self.hedge_delay(kind).min(time_limit);
         match timeout_at(hedge_at, &mut first).await {
             Ok(response) => {
-                (response.map_err(|status| self.record_failure(&status, node, pending)), Arc::clone(node))
+                let response =
+                    response.map_err(|status| self.record_failure(&status, request, node, pending));
+                (response, Arc::clone(node))
             }
             // Boxing the rare path keeps the future of every other read small.
             Err(_) => Box::pin(self.send_hedges(kind, request, (node, pending), first.boxed())).await,
@@ -101,7 +107,7 @@ impl Client {
     ) -> Hedged {
         let started = pending.started();
         let mut deadline = started + pending.timeout();
-        // Each response carries the index of its call. A call becomes `None` when it ends.
+        // Each response carries the index of its call.
         let mut calls = vec![Some((Arc::clone(node), pending))];
         let mut responses = FuturesUnordered::from_iter([first.map(|response| (0, response)).boxed()]);
         let mut target = Arc::clone(node);
@@ -114,12 +120,18 @@ impl Client {
                 Ok(None) => break,
                 Err(_) => {
                     let now = Instant::now();
+                    let is_early = now - started < PREFERRED_PATIENCE.min(pending.timeout() / 2);
+                    let stays_near = is_early && self.nodes.expects_delay(node, request.tolerance);
                     if now < deadline
                         && self.is_silent(request, now - started)
-                        && let Some(next) = self.hedge_target(kind, &target, now - started)
+                        && let Some(next) = match self.preferred_target(kind, request, &calls) {
+                            None if !stays_near => self.hedge_target(kind, &target, now - started),
+                            preferred => preferred,
+                        }
                         && self.budget.try_take_for_hedge(now)
                     {
                         self.counters.hedges.fetch_add(1, Ordering::Relaxed);
+                        self.leave_silent_addresses(&calls, now - started);
                         target = next;
                         let index = calls.len();
                         let node = Arc::clone(&target);
@@ -130,12 +142,14 @@ impl Client {
                         }));
                     }
                     hedge_at = now + pause.min(deadline - started);
-                    pause = pause.saturating_mul(2);
+                    if !stays_near {
+                        pause = pause.saturating_mul(2);
+                    }
                     continue;
                 }
             };
             let Some((responder, pending)) = calls[index].take() else { continue };
-            match response.map_err(|status| self.record_failure(&status, &responder, pending)) {
+            match response.map_err(|status| self.record_failure(&status, request, &responder, pending)) {
                 Err(attempt) if attempt.retry != RetryClass::Final => {
                     // The other requests are unlikely to succeed, so they must not delay the next attempt for long.
                     if attempt.explains_outage() {
@@ -144,13 +158,13 @@ impl Client {
                     failure = Some((attempt.or_earlier(failure.map(|(earlier, _)| earlier)), responder));
                 }
                 result => {
-                    self.record_overtaken(&calls[..index], &responder);
+                    self.record_overtaken(request, &calls[..index], &responder);
                     return (result, responder);
                 }
             }
         }
         for (node, pending) in calls.into_iter().flatten() {
-            let attempt = self.record_failure(&timeout_status(deadline - started), &node, pending);
+            let attempt = self.record_failure(&timeout_status(deadline - started), request, &node, pending);
             failure = Some((attempt.or_earlier(failure.map(|(earlier, _)| earlier)), node));
         }
         if let Some((attempt, node)) = failure {
@@ -161,11 +175,21 @@ impl Client {
     }
 
     /// Records a lost hedge for each other node that has not answered its earlier call.
-    fn record_overtaken(&self, earlier: &[Option<(Arc<Node>, PendingCall)>], responder: &Arc<Node>) {
+    fn record_overtaken(&self, request: &Request, earlier: &[Sending], responder: &Arc<Node>) {
         for (node, pending) in earlier.iter().flatten() {
             if !Arc::ptr_eq(node, responder) {
                 let is_overdue = pending.started().elapsed() >= self.options().attempt_timeout;
                 node.record_lost_hedge(is_overdue);
+                self.nodes.record_miss(node, request.tolerance);
+            }
+        }
+    }
+
+    /// Lets the next copy use another address of a name that has answered nothing for the attempt timeout.
+    fn leave_silent_addresses(&self, calls: &[Sending], waited: Duration) {
+        for (node, pending) in calls.iter().flatten() {
+            if waited >= self.options().attempt_timeout && node.is_silent_since(*pending) {
+                node.leave_address(pending.started());
             }
         }
     }
@@ -182,6 +206,21 @@ impl Client {
             CallKind::Lookup => self.options().hedge_after,
             _ => self.options().attempt_timeout,
         }
+    }
+
+    /// Returns a preferred endpoint that does not have the request yet.
+    fn preferred_target(
+        &self,
+        kind: CallKind<'_>,
+        request: &Request,
+        calls: &[Sending],
+    ) -> Option<Arc<Node>> {
+        if matches!(kind, CallKind::ReadAt(_)) {
+            return None;
+        }
+        let has_request =
+            |node: &Arc<Node>| calls.iter().flatten().any(|(asked, _)| Arc::ptr_eq(asked, node));
+        self.nodes.preferred(request.tolerance, has_request)
     }
 
     /// Prefers another node. The same address can also help, because it may be a proxy in front of several nodes.
@@ -215,7 +254,13 @@ impl Client {
     }
 
     /// Classifies a failure and updates the node's health.
-    fn record_failure(&self, status: &Status, node: &Arc<Node>, pending: PendingCall) -> AttemptError {
+    fn record_failure(
+        &self,
+        status: &Status,
+        request: &Request,
+        node: &Arc<Node>,
+        pending: PendingCall,
+    ) -> AttemptError {
         let mut attempt = AttemptError::from_status(status, &node.address);
         if let ApiError::TokenBeforeRestore { asked, actual } = attempt.reason {
             self.session.observe_restore(asked, actual);
@@ -226,10 +271,28 @@ impl Client {
         }
         tracing::debug!(address = %node.address, error = %attempt.reason, "attempt failed");
         let is_node_fault = node.record_failure(&attempt, pending, self.options().attempt_timeout);
-        if is_node_fault && matches!(attempt.retry, RetryClass::OtherNode | RetryClass::Unknown) {
-            self.nodes.forget_leader(node);
+        if is_node_fault {
+            self.avoid(node, &attempt, request.tolerance, pending);
         }
         attempt
+    }
+
+    /// Steers later calls away from a node that has failed an attempt.
+    fn avoid(&self, node: &Arc<Node>, attempt: &AttemptError, tolerance: Tolerance, pending: PendingCall) {
+        match attempt.retry {
+            // The node works, and has rejected the request itself.
+            RetryClass::Final | RetryClass::RequestId => return self.nodes.record_answer(node, tolerance),
+            RetryClass::Later => return self.nodes.record_miss(node, tolerance),
+            RetryClass::OtherNode | RetryClass::Unknown => self.nodes.forget_leader(node),
+        }
+        if !matches!(attempt.reason, ApiError::NotLeader { .. }) {
+            self.nodes.record_miss(node, tolerance);
+        }
+        // An address that lacks only a quorum still serves weak reads. It stays if other nodes can take this call.
+        let is_down = attempt.unreachable || matches!(attempt.reason, ApiError::NotServing { .. });
+        if is_down || !self.nodes.has_discovered() {
+            node.leave_address(pending.started());
+        }
     }
 
     /// Sends a request with its timeout and trace context.

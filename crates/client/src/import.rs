@@ -172,6 +172,8 @@ impl Client {
             tracing::debug!(address = %node.address, error = %attempt.reason, "import stream failed");
             if attempt.unreachable {
                 node.back_off();
+            } else if attempt.explains_outage() {
+                node.leave_address(Instant::now().into());
             }
             self.nodes.forget_leader(&node);
             match attempt.retry {

@@ -15,7 +15,7 @@ use tonic::Streaming;
 use crate::call::{CallKind, Client};
 use crate::dispatch::{Pending, calls};
 use crate::error::{AttemptError, Error};
-use crate::node::Node;
+use crate::node::{Node, Tolerance};
 use crate::request::{Request, stream_request};
 
 /// Capacity of a stream's send queue. The server processes at most 256 lookups of a stream at a time.
@@ -106,7 +106,7 @@ impl Client {
     /// breaks.
     pub async fn lookup_stream(&self) -> Result<LookupStream, Error> {
         self.choose_cluster().await?;
-        let node = self.nodes.any();
+        let node = self.nodes.preferred(Tolerance::Current, |_| false).unwrap_or_else(|| self.nodes.any());
         let (requests, queue) = mpsc::channel(STREAM_QUEUE_MAX);
         // The receiver can be used only once, so the call makes a single attempt.
         let (responses, node) = self.send(CallKind::OnceAt(&node), lookup_stream_request(queue)).await?;

@@ -173,10 +173,10 @@ impl Client {
     ) -> Result<v1::PlanMigrationResponse, Error> {
         self.choose_cluster().await?;
         let client = self.with_deadline(PLAN_TIMEOUT);
-        let mut nodes_left = self.nodes.count().max(1);
+        let mut attempts = 0;
         loop {
             let node = self.nodes.any();
-            nodes_left -= 1;
+            attempts += 1;
             match client
                 .send(CallKind::OnceAt(&node), plan_request(start.clone(), nudge.clone(), chunks()))
                 .await
@@ -185,7 +185,10 @@ impl Client {
                     self.observe_message(response.header(), &node)?;
                     return response.downcast();
                 }
-                Err(error) if nodes_left == 0 || !(error.is_unavailable() || error.is_tls_failure()) => {
+                Err(error)
+                    if attempts >= self.nodes.address_count()
+                        || !(error.is_unavailable() || error.is_tls_failure()) =>
+                {
                     return Err(error);
                 }
                 Err(_) => {}

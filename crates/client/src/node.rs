@@ -1,5 +1,7 @@
 //! The known nodes: their connections, their health and round-robin selection.
 
+mod preference;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -9,8 +11,10 @@ use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 use uuid::Uuid;
 
+use self::preference::Misses;
+pub(crate) use self::preference::Tolerance;
 use crate::breaker::{Admission, Breaker, PendingCall};
-use crate::channel::{Channel, Dialer};
+use crate::channel::{Channel, Connections, Dialer};
 use crate::credentials::Credentials;
 use crate::discovery::ProbeLimiter;
 use crate::error::{AttemptError, EndpointError, Error};
@@ -29,8 +33,7 @@ const SURVIVOR_TTL: Duration = Duration::from_secs(10);
 pub(crate) struct Node {
     /// The node's client address.
     pub(crate) address: String,
-    channels: Vec<Channel>,
-    dialer: Dialer,
+    pub(crate) connections: RwLock<Connections>,
     cursor: AtomicUsize,
     in_flight: AtomicUsize,
     /// Opens when the node is unreachable, slow or not serving.
@@ -40,14 +43,13 @@ pub(crate) struct Node {
     quorum: Breaker,
     /// When the node last reported no quorum. Unlike `quorum`, it outlasts the success of a weak lookup.
     no_quorum_at: Mutex<Option<Instant>>,
+    misses: Misses,
     /// Consecutive hedged lookups in which the second node responded first.
     lost_hedges: AtomicU32,
     /// Reported by the cluster instead of configured. Removed when the cluster stops listing it.
     pub(crate) is_discovered: bool,
     /// The cluster ID in the node's last response, and the time of that response.
     cluster: Mutex<Option<(Uuid, Instant)>>,
-    /// Held while the client asks the node for its cluster, so that concurrent calls ask once.
-    pub(crate) cluster_check: tokio::sync::Mutex<()>,
     /// Set while the node has not answered the client's first request. It may be frozen.
     pub(crate) is_awaited: AtomicBool,
     has_warned: AtomicBool,
@@ -79,6 +81,9 @@ pub(crate) struct NodePool {
     candidates: Mutex<Vec<Arc<Node>>>,
     leader: RwLock<Option<Arc<Node>>>,
     pub(crate) probes: ProbeLimiter,
+    /// See [`Client::prefer_endpoints`](crate::Client::prefer_endpoints).
+    pub(crate) prefers_endpoints: AtomicBool,
+    preferred_cursor: AtomicUsize,
     cursor: AtomicUsize,
 }
 
@@ -89,22 +94,18 @@ impl Node {
         options: &Options,
         is_discovered: bool,
     ) -> Result<Self, EndpointError> {
-        let channels = (0..options.connections.max(1))
-            .map(|_| dialer.channel(address, false))
-            .collect::<Result<_, _>>()?;
         Ok(Self {
             address: address.to_owned(),
-            channels,
-            dialer: dialer.clone(),
+            connections: RwLock::new(Connections::new(address, dialer.for_node(), options.connections)?),
             cursor: AtomicUsize::new(0),
             in_flight: AtomicUsize::new(0),
             breaker: Breaker::default(),
             quorum: Breaker::new(QUORUM_DOUBLINGS_MAX),
             no_quorum_at: Mutex::default(),
+            misses: Misses::default(),
             lost_hedges: AtomicU32::new(0),
             is_discovered,
             cluster: Mutex::default(),
-            cluster_check: tokio::sync::Mutex::default(),
             is_awaited: AtomicBool::new(false),
             has_warned: AtomicBool::new(false),
         })
@@ -118,27 +119,45 @@ impl Node {
     /// Returns the next connection in round-robin order.
     pub(crate) fn channel(&self) -> Channel {
         let cursor = self.cursor.fetch_add(1, Ordering::Relaxed);
-        // `new` creates at least one channel.
-        self.channels[cursor % self.channels.len()].clone()
+        let channels = &self.connections.read().channels;
+        channels[cursor % channels.len()].clone()
     }
 
     /// Returns a connection that no other call uses.
     pub(crate) fn own_channel(&self) -> Channel {
+        let dialer = self.connections.read().dialer.clone();
         // `new` has accepted the address.
-        self.dialer.channel(&self.address, true).unwrap_or_else(|_| self.channel())
+        dialer.channel(&self.address, true).unwrap_or_else(|_| self.channel())
     }
 
     /// Picks a connection for one call. An idle node always uses the first, because a warm connection is
     /// fastest.
     pub(crate) fn connection(&self) -> ChannelGuard<'_> {
         let is_idle = self.in_flight.fetch_add(1, Ordering::Relaxed) == 0;
-        let channel = if is_idle { self.channels[0].clone() } else { self.channel() };
+        let channel = if is_idle { self.connections.read().channels[0].clone() } else { self.channel() };
         ChannelGuard { channel, node: self }
     }
 
     /// Opens the breaker, so that other nodes are preferred for a while.
     pub(crate) fn back_off(&self) {
         self.breaker.record_failure(Instant::now());
+        self.leave_address(Instant::now());
+    }
+
+    /// Sends later calls to the next address of the node's name, if it has several. Calls in flight keep their
+    /// connections. Does nothing if the failed call, which began at `sent_at`, used an earlier address.
+    pub(crate) fn leave_address(&self, sent_at: Instant) {
+        let mut connections = self.connections.write();
+        if connections.created <= sent_at
+            && let Some(next) = connections.at_next_address(&self.address)
+        {
+            *connections = next;
+        }
+    }
+
+    /// Returns true if no call has succeeded since `pending` began.
+    pub(crate) fn is_silent_since(&self, pending: PendingCall) -> bool {
+        !self.breaker.has_succeeded_since(pending)
     }
 
     pub(crate) fn begin_call(&self, timeout: Duration) -> PendingCall {
@@ -220,7 +239,10 @@ impl Node {
     }
 
     fn is_healthy(&self, now: Instant) -> bool {
-        !self.is_backed_off(now) && !self.lacks_quorum(now) && !self.is_awaited.load(Ordering::Relaxed)
+        !self.is_backed_off(now)
+            && !self.lacks_quorum(now)
+            && !self.misses.breaker.is_open(now)
+            && !self.is_awaited.load(Ordering::Relaxed)
     }
 
     /// Returns true if both breakers admit a call. The call may become a probe.
@@ -251,7 +273,7 @@ impl NodePool {
             return Err(EndpointError { value: String::new(), problem });
         }
         // Start at a random node, so that clients do not all pick the first.
-        let cursor = AtomicUsize::new(rand::random_range(0..known.len()));
+        let first = rand::random_range(0..known.len());
         Ok(Self {
             options,
             dialer,
@@ -261,7 +283,9 @@ impl NodePool {
             candidates: Mutex::default(),
             leader: RwLock::new(None),
             probes: ProbeLimiter::default(),
-            cursor,
+            prefers_endpoints: AtomicBool::new(false),
+            preferred_cursor: AtomicUsize::new(first),
+            cursor: AtomicUsize::new(first),
         })
     }
 
@@ -271,6 +295,15 @@ impl NodePool {
 
     pub(crate) fn count(&self) -> usize {
         self.known.read().len()
+    }
+
+    /// Like [`NodePool::count`], but counts each address of a name.
+    pub(crate) fn address_count(&self) -> usize {
+        self.known.read().iter().map(|node| node.connections.read().dialer.addresses.count().max(1)).sum()
+    }
+
+    pub(crate) fn has_discovered(&self) -> bool {
+        self.count() > self.configured.len()
     }
 
     /// All addresses, separated by commas.
@@ -343,6 +376,7 @@ impl NodePool {
     /// Avoids a node that belongs to another cluster, or that a restore has superseded.
     pub(crate) fn distrust(&self, node: &Arc<Node>) {
         node.back_off();
+        self.record_miss(node, Tolerance::Any);
         self.forget_leader(node);
         self.remove_discovered(|other| other.address == node.address);
     }

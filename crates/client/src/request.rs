@@ -21,6 +21,7 @@ use tower::ServiceExt as _;
 
 use crate::channel::Channel;
 use crate::error::Error;
+use crate::node::Tolerance;
 use crate::trust::TRUST;
 
 type Attempt = Result<Response<AnyResponse>, Status>;
@@ -38,6 +39,7 @@ pub(crate) struct Request {
     pub(crate) may_hedge: bool,
     /// True for a lookup that a node can answer without a quorum.
     pub(crate) is_weak: bool,
+    pub(crate) tolerance: Tolerance,
     /// How recently a node must have named the chosen cluster to get this request. It is `None` if every answer names
     /// its cluster, and the call changes nothing.
     pub(crate) trust: Option<Duration>,
@@ -107,6 +109,7 @@ impl Request {
             Kind::Read => Some(Duration::MAX),
             Kind::Leader | Kind::Write | Kind::Admin => Some(TRUST),
         };
+        let tolerance = Tolerance::of(&message);
         let payload = Payload::Unary(method, AnyMessage(Arc::new(message)), codec);
         Self {
             name: method.request_type,
@@ -114,6 +117,7 @@ impl Request {
             may_stall: false,
             may_hedge: true,
             is_weak: false,
+            tolerance,
             trust,
             last_heard: LastHeard::default(),
             payload,
@@ -138,6 +142,7 @@ impl Request {
             may_stall: false,
             may_hedge: true,
             is_weak: false,
+            tolerance: Tolerance::Current,
             trust: Some(TRUST),
             last_heard: LastHeard::default(),
             payload: Payload::Stream(open),

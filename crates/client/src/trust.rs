@@ -86,7 +86,8 @@ impl Client {
             if !self.needs_check(node, trust) {
                 return Ok(());
             }
-            let _turn = node.cluster_check.lock().await;
+            let cluster_check = Arc::clone(&node.connections.read().cluster_check);
+            let _turn = cluster_check.lock().await;
             if !self.needs_check(node, trust) {
                 return Ok(());
             }
@@ -119,10 +120,15 @@ impl Client {
     }
 
     fn needs_check(&self, node: &Node, trust: Duration) -> bool {
+        let connections = node.connections.read();
+        // A write must not go to a frozen address if there is another, because its outcome would be unknown.
+        let needs_sign_of_life = trust <= TRUST && connections.may_have_several_addresses();
         // An only endpoint is its own majority.
-        if !node.is_discovered && self.nodes.configured.len() == 1 {
+        if !node.is_discovered && self.nodes.configured.len() == 1 && !needs_sign_of_life {
             return false;
         }
+        // An earlier answer came from another address of the name.
+        let trust = trust.min(connections.created.elapsed());
         !self.session.cluster().is_some_and(|cluster| node.has_named_within(cluster, trust))
     }
 

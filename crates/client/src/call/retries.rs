@@ -32,6 +32,8 @@ pub(super) struct Retries<'a> {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ClusterFacts {
     pub(super) nodes: usize,
+    /// Exceeds `nodes` if a name has several addresses.
+    pub(super) addresses: usize,
     /// The failure has named a usable leader.
     pub(super) has_hint: bool,
     pub(super) lacks_quorum: bool,
@@ -102,10 +104,11 @@ impl<'a> Retries<'a> {
             return Next::FollowHint;
         }
         let candidates = if self.kind.pinned_node().is_some() { 1 } else { cluster.nodes };
+        let addresses = if self.kind.pinned_node().is_some() { 1 } else { cluster.addresses };
         let has_tried_all = self.tried_in_round >= candidates;
         let is_wrong_cluster =
             matches!(self.last, Some(AttemptError { reason: ApiError::WrongCluster { .. }, .. }));
-        if (is_wrong_cluster && has_tried_all) || self.connect_failures.is_final(candidates) {
+        if (is_wrong_cluster && has_tried_all) || self.connect_failures.is_final(addresses) {
             return Next::GiveUp;
         }
         if retry != RetryClass::Later && !has_tried_all && !cluster.lacks_quorum {
@@ -177,7 +180,8 @@ mod tests {
 
     use super::*;
 
-    const CLUSTER: ClusterFacts = ClusterFacts { nodes: 3, has_hint: false, lacks_quorum: false };
+    const CLUSTER: ClusterFacts =
+        ClusterFacts { nodes: 3, addresses: 3, has_hint: false, lacks_quorum: false };
     const WRITE: CallKind<'static> = CallKind::Write("id");
 
     #[derive(Debug, Clone, Copy)]
