@@ -12527,6 +12527,8 @@ pub enum ImportLossKind {
     SkippedNoRevision = 10,
     /// The row creates a device without a hub.
     WithoutHub = 11,
+    /// The row's own hub takes a device without a scope off a hub in `names`.
+    HubWithoutScope = 12,
 }
 impl ImportLossKind {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -12547,6 +12549,7 @@ impl ImportLossKind {
             Self::SkippedOutdated => "IMPORT_LOSS_KIND_SKIPPED_OUTDATED",
             Self::SkippedNoRevision => "IMPORT_LOSS_KIND_SKIPPED_NO_REVISION",
             Self::WithoutHub => "IMPORT_LOSS_KIND_WITHOUT_HUB",
+            Self::HubWithoutScope => "IMPORT_LOSS_KIND_HUB_WITHOUT_SCOPE",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -12564,6 +12567,7 @@ impl ImportLossKind {
             "IMPORT_LOSS_KIND_SKIPPED_OUTDATED" => Some(Self::SkippedOutdated),
             "IMPORT_LOSS_KIND_SKIPPED_NO_REVISION" => Some(Self::SkippedNoRevision),
             "IMPORT_LOSS_KIND_WITHOUT_HUB" => Some(Self::WithoutHub),
+            "IMPORT_LOSS_KIND_HUB_WITHOUT_SCOPE" => Some(Self::HubWithoutScope),
             _ => None,
         }
     }

@@ -59,6 +59,7 @@ fn older_export_names_each_change_that_it_reverses() {
             "creates 1 device (`d2`)",
             "enables 1 device (`d1`)",
             "labels `customer`, `new` from 1 device (`d4`)",
+            "takes 1 device (`d3`) without a scope",
         ];
         let summary = import(&bed, &file, "", &warnings);
         assert_eq!([&summary["created"], &summary["moved"], &summary["touched"]], [1, 2, 1]);
@@ -107,7 +108,7 @@ fn export_from_before_a_migration_is_outdated() {
     );
     import(&bed, &file, "--if-exists unchanged", &["skips 1 device (`d0`)"]);
     run(&bed, "migrate complete 1");
-    import(&bed, &file, "", &["newer changes of 1 device (`d0`)"]);
+    import(&bed, &file, "", &["newer changes of 1 device (`d0`)", "takes 1 device (`d0`)"]);
 }
 
 #[test]
@@ -139,14 +140,53 @@ fn hub_export_names_enabled_devices_and_removed_labels() {
 #[test]
 fn edits_that_azure_does_not_follow_are_named() {
     let bed = bed_with_scope();
+    run(&bed, "device assign d1 --scope 0ne1");
     for (from, to, warning) in [
-        ("ASSIGNED", "DISABLED", "1 device (`d0`) with a scope; Azure is unchanged"),
-        ("h1.example,test-1", "h2.example,prod-1", "1 device (`d0`) with a scope; DPS is not updated"),
+        ("ASSIGNED", "DISABLED", "2 devices (`d0`, `d1`) with a scope; Azure is unchanged"),
+        ("h1.example,test-1", "h2.example,prod-1", "2 devices (`d0`, `d1`) with a scope; DPS is not updated"),
     ] {
         let file = export(&bed, "csv");
         edit(&file, from, to);
         assert_eq!(import(&bed, &file, "", &[warning])["moved"], 2);
     }
+}
+
+#[test]
+fn repeated_table_names_the_moves_that_it_reverses() {
+    let bed = bed_with_scope();
+    let file = bed.file("b.csv", "device_id,hub\nd0,h1.example\nd1,h1.example\n");
+    run(&bed, "device move d0 --to h2.example --mapping-only");
+    run(&bed, "device move d1 --to h2.example");
+    import(&bed, &file, "--if-exists skip", &[]);
+    let warnings =
+        ["1 device (`d0`) with a scope", "takes 1 device (`d1`) without a scope off hub `h2.example`"];
+    assert_eq!(import(&bed, &file, "", &warnings)["moved"], 2);
+    import(&bed, &file, "", &[]);
+}
+
+#[test]
+fn rows_with_another_hub_are_counted_and_ten_are_named() {
+    let bed = bed_with_devices(2_100);
+    let rows = String::from_iter((0..2_100).map(|no| format!("d{no},h2.example\n")));
+    let file = bed.file("b.csv", &format!("device_id,hub\n{rows}"));
+    let warning =
+        "takes 2,100 devices (`d0`, `d1`, `d2`, `d3`, `d4`, `d5`, `d6`, `d7`, `d8`, `d9` and others)";
+    import(&bed, &file, "", &[warning]);
+}
+
+#[test]
+fn default_hub_and_hub_column_have_separate_warnings() {
+    let bed = bed_with_devices(2);
+    let file = bed.file("b.csv", "device_id,hub\nd0,\nd1,h2.example\n");
+    import(&bed, &file, "--hub h2.example", &["moves 1 device (`d0`)", "takes 1 device (`d1`)"]);
+}
+
+#[test]
+fn first_hub_of_a_device_is_no_loss() {
+    let bed = bed_with_devices(0);
+    import(&bed, &bed.file("b.csv", "device_id,hub\nd0,\n"), "", &["without a hub"]);
+    let file = bed.file("b.csv", "device_id,hub\nd0,h2.example\n");
+    assert_eq!(run(&bed, &format!("import {file} --dry-run"))["warnings"], json!([]));
 }
 
 #[test]

@@ -79,7 +79,9 @@ fn check_import(bed: &TestBed, rows: &Directory, is_safe: bool, keeps_labels: bo
         assert!(!is_safe || !is_overwritten, "{context}");
         assert!(!keeps_labels || removed.is_empty(), "{context}");
         assert!(removed.iter().all(|(key, _)| warnings.contains(&format!("`{key}`"))), "{context}");
-        let has_loss = is_overwritten || is_enabled || !removed.is_empty() || !has_labels || !is_placed;
+        let leaves_hub = !old["hub"].is_null() && old["hub"] != new["hub"];
+        let has_loss =
+            is_overwritten || is_enabled || leaves_hub || !removed.is_empty() || !has_labels || !is_placed;
         assert_eq!(warnings.contains(&format!("`{id}`")), has_loss, "{context}");
     }
 }

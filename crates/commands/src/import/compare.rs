@@ -138,6 +138,11 @@ impl Comparison {
                 "changes the hub of {devices} with a scope; DPS is not updated, so calls to a device fail unless it \
                  is already registered there; `berth migrate run` really moves devices"
             ),
+            Kind::HubWithoutScope => format!(
+                "takes {devices} without a scope off {}; if that reverses a move, calls go to the wrong hub until \
+                 you correct the mapping; --if-exists skip adds only new devices",
+                names("hub")
+            ),
             Kind::StatusInScope => format!("changes the status of {devices} with a scope; {STATUS_WARNING}"),
             Kind::SkippedOutdated => format!(
                 "skips {devices} that changed or left the directory after the export; export again, or clear \

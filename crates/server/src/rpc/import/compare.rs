@@ -111,6 +111,8 @@ impl Comparison {
         {
             if !row.names_hub {
                 self.add(Kind::Displaced, row, &[from.name.as_str()]);
+            } else if !has_scope {
+                self.add(Kind::HubWithoutScope, row, &[from.name.as_str()]);
             }
             if has_scope {
                 self.add(Kind::HubInScope, row, &[]);
