@@ -1,5 +1,6 @@
 //! Files as Azure's tools, spreadsheets and Windows write them.
 
+mod hub_fields;
 mod overwrites;
 mod random_edits;
 

@@ -136,6 +136,10 @@ pub(super) fn split(line: &str, separator: u8) -> Vec<String> {
     cells.iter().take(FIELDS_MAX + 1).map(clean).collect()
 }
 
+/// The normalized names of a column or JSON field that holds the hub.
+pub(super) const HUB_NAMES: [&str; 7] =
+    ["hub", "hubname", "hubhostname", "iothub", "iothubname", "iothubhostname", "assignedhub"];
+
 /// Folds the spellings of a name: `Device ID`, `DEVICE_ID` and `deviceId` all become `deviceid`.
 pub(super) fn normalize(name: &str) -> String {
     name.replace([' ', '\u{a0}', '_', '-'], "").to_lowercase()
@@ -161,9 +165,7 @@ fn column(name: &str) -> Column {
     }
     match normalize(name).as_str() {
         "deviceid" | "deviceids" | "iotcdeviceid" | "id" => Column::Id,
-        "hub" | "hubname" | "hubhostname" | "iothub" | "iothubname" | "iothubhostname" | "assignedhub" => {
-            Column::Hub
-        }
+        name if HUB_NAMES.contains(&name) => Column::Hub,
         "status" => Column::Status,
         "enabled" => Column::Enabled,
         "scope" | "idscope" | "scopeid" => Column::Scope,

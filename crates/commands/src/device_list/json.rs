@@ -7,11 +7,12 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::fmt;
 
+use berth_ops::hub_name::is_short;
 use serde::de::{Error as _, IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 
-use super::header::{marks_event, normalize};
+use super::header::{HUB_NAMES, marks_event, normalize};
 use super::limits::{FIELDS_MAX, LINE_BYTES_MAX, check_depth};
 use super::suspects::names_devices;
 use super::{Device, Entry, Origin, Skip, Warnings, redact, row_numbers};
@@ -57,6 +58,8 @@ const FIELDS: usize = Field::Parent as usize + 1;
 /// The meaning of a key. A marker identifies the kind of record, and its value is skipped.
 enum Key {
     Field(Field),
+    /// Another name that a table accepts for the hub. See [`Object::hub`].
+    HubAlias,
     HubMarker,
     /// A field that only an export job spells this way.
     ExportMarker,
@@ -112,6 +115,7 @@ impl Key {
                 return Some(Self::DpsMarker);
             }
             "targetcondition" | "content" | "systemmetrics" => return Some(Self::ConfigurationMarker),
+            _ if HUB_NAMES.contains(&name) => return Some(Self::HubAlias),
             _ => return None,
         }))
     }
@@ -138,6 +142,7 @@ struct Evidence<'a> {
 #[derive(Default)]
 struct Object<'a> {
     fields: [Option<&'a RawValue>; FIELDS],
+    hub_aliases: Vec<(Cow<'a, str>, &'a RawValue)>,
     unknown: Vec<Cow<'a, str>>,
     duplicate: Option<Cow<'a, str>>,
     /// The limit that the object exceeds.
@@ -179,6 +184,10 @@ impl<'de> Visitor<'de> for &mut Object<'de> {
                     if self.fields[field as usize].replace(value).is_some() {
                         self.duplicate = Some(name);
                     }
+                    continue;
+                }
+                Some(Key::HubAlias) => {
+                    self.hub_aliases.push((name, map.next_value()?));
                     continue;
                 }
                 Some(Key::HubMarker) => self.is_hub = true,
@@ -230,6 +239,33 @@ impl<'a> Object<'a> {
             child.read(value.get()).map_err(|problem| format!("in `{name}`: {problem}"))?;
         }
         Ok(child)
+    }
+
+    /// Returns the hub, or an empty string. An alias that does not count becomes an unknown field.
+    fn hub(&mut self, warnings: &Warnings) -> Result<Cow<'a, str>, String> {
+        let field = if self.has(Field::Hub) { Field::Hub } else { Field::AssignedHub };
+        // The `iotHubHostName` of a DPS enrollment is no assignment.
+        let takes_alias = !self.has(field) && self.origin() != Origin::Dps;
+        let mut hubs = Vec::new();
+        for (name, value) in std::mem::take(&mut self.hub_aliases) {
+            match string(value.get()).filter(|_| takes_alias) {
+                Some(hub) if hub.is_empty() => {}
+                Some(hub) => hubs.push(hub),
+                None if takes_alias && value.get() == "null" => {}
+                None => self.unknown.push(name),
+            }
+        }
+        let Some(hub) = hubs.iter().min_by_key(|hub| is_short(hub)) else { return self.text(field, "hub") };
+        let short = hub.split('.').next().unwrap_or_default();
+        let agrees = |other: &str| other.eq_ignore_ascii_case(hub) || other.eq_ignore_ascii_case(short);
+        if let Some(other) = hubs.iter().find(|other| !agrees(other)) {
+            warnings.add("two hubs", || {
+                redact(&format!(
+                    "a record names two hubs; read `{hub:.128}` and ignored `{other:.128}`; remove one field"
+                ))
+            });
+        }
+        Ok(hub.clone())
     }
 
     /// Returns true if the field is a non-empty string, or an array with one.
@@ -331,11 +367,11 @@ pub(super) fn parse<'a>(
             "`id` names an event, not a device; extract the device IDs, such as `data.deviceId`".to_owned()
         );
     }
-    let either = |first, second| if object.has(first) { first } else { second };
+    let id_field = if object.has(Field::DeviceId) { Field::DeviceId } else { Field::Id };
     let mut device = Device {
         origin: object.origin(),
-        id: object.text(either(Field::DeviceId, Field::Id), "device ID")?,
-        hub: object.text(either(Field::Hub, Field::AssignedHub), "hub")?,
+        id: object.text(id_field, "device ID")?,
+        hub: object.hub(warnings)?,
         status: object.text(Field::Status, "status")?,
         scope: object.text(Field::Scope, "scope")?,
         registration_id: object.text(Field::RegistrationId, "registration ID")?,

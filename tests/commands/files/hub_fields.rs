@@ -1,0 +1,68 @@
+//! The names under which a JSON record gives its hub.
+
+use serde_json::{Value, json};
+
+use super::{fields, import};
+use crate::TestBed;
+
+fn hub(bed: &TestBed, id: &str) -> Value {
+    fields(bed, id, &["hub"])[0].clone()
+}
+
+#[test]
+fn cosmos_documents_keep_their_hubs_with_any_name_of_a_column() {
+    for name in ["iotHubHostName", "IoTHubHostName", "iot_hub_name", "Hub Host Name"] {
+        let bed = TestBed::with_topology();
+        for flags in [&[][..], &["--hub", "h1.example"]] {
+            let id = |no| format!("lift-{}-{no}", flags.len());
+            let records = json!([
+                {"deviceId": id(1), name: "h1.example", "_etag": "1"},
+                {"deviceId": id(2), name: "h2.example", "_etag": "2"},
+            ]);
+            import(&bed, &records, flags).assert_exit(0, &[]);
+            assert_eq!([hub(&bed, &id(1)), hub(&bed, &id(2))], ["h1.example", "h2.example"], "{name}");
+        }
+    }
+}
+
+#[test]
+fn alias_is_ignored_beside_a_hub_field() {
+    let bed = TestBed::with_topology();
+    for name in ["hub", "hubName", "iotHub", "assignedHub"] {
+        let records =
+            json!([{"deviceId": name, name: "h1.example", "iotHubHostName": "h2.example", "iotHubName": 7}]);
+        import(&bed, &records, &[]).assert_exit(0, &["unknown fields: `iotHubHostName`, `iotHubName`"]);
+        assert_eq!(hub(&bed, name), "h1.example");
+    }
+}
+
+#[test]
+fn alias_is_ignored_in_an_enrollment() {
+    let bed = TestBed::with_topology();
+    bed.json(&["scope", "create", "0ne1"]);
+    bed.json(&["device", "assign", "fan", "--hub", "h1.example"]);
+    let records = json!([
+        {"provisioningStatus": "enabled", "registrationId": "fan", "iotHubHostName": "h2.example"},
+    ]);
+    import(&bed, &records, &["--scope", "0ne1"]).assert_exit(0, &[]);
+    assert_eq!(hub(&bed, "fan"), "h1.example");
+}
+
+#[test]
+fn empty_alias_leaves_the_default_hub() {
+    let bed = TestBed::with_topology();
+    let records = json!([{"deviceId": "fan", "iotHubHostName": null, "iotHubName": " "}]);
+    import(&bed, &records, &["--hub", "h2.example"]).assert_exit(0, &[]);
+    assert_eq!(hub(&bed, "fan"), "h2.example");
+}
+
+#[test]
+fn two_aliases_warn_only_if_they_name_different_hubs() {
+    let bed = TestBed::with_topology();
+    for (short, is_conflict) in [("H2", false), ("h1", true)] {
+        let records = json!([{"deviceId": short, "iotHubName": short, "iotHubHostName": "h2.example"}]);
+        let output = import(&bed, &records, &[]);
+        assert_eq!(output.err.contains("names two hubs"), is_conflict, "{}", output.err);
+        assert_eq!(hub(&bed, short), "h2.example");
+    }
+}
