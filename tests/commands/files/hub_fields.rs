@@ -26,6 +26,13 @@ fn cosmos_documents_keep_their_hubs_with_any_name_of_a_column() {
 }
 
 #[test]
+fn cosmos_document_without_a_known_hub_field_warns() {
+    let bed = TestBed::with_topology();
+    let records = json!([{"deviceId": "lift", "hubUrl": "h2.example", "_etag": "1"}]);
+    import(&bed, &records, &["--hub", "h1.example"]).assert_exit(0, &["`hubUrl`"]);
+}
+
+#[test]
 fn alias_is_ignored_beside_a_hub_field() {
     let bed = TestBed::with_topology();
     for name in ["hub", "hubName", "iotHub", "assignedHub"] {

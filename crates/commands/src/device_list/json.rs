@@ -63,6 +63,8 @@ enum Key {
     HubMarker,
     /// A field that only an export job spells this way.
     ExportMarker,
+    /// Cosmos DB adds `_etag` to every document, whether or not it is a copy of a hub's record.
+    CosmosMarker,
     DpsMarker,
     ConfigurationMarker,
     Unused,
@@ -80,6 +82,7 @@ impl Key {
             "status" => Field::Status,
             "enabled" => Field::Enabled,
             "eTag" | "twinETag" => return Some(Self::ExportMarker),
+            "_etag" => return Some(Self::CosmosMarker),
             "authentication" | "properties" => return Some(Self::HubMarker),
             "tags" => Field::Tags,
             "capabilities" => Field::Capabilities,
@@ -149,6 +152,7 @@ struct Object<'a> {
     excess: Option<String>,
     is_hub: bool,
     is_export: bool,
+    is_cosmos: bool,
     is_dps: bool,
     is_configuration: bool,
 }
@@ -192,6 +196,7 @@ impl<'de> Visitor<'de> for &mut Object<'de> {
                 }
                 Some(Key::HubMarker) => self.is_hub = true,
                 Some(Key::ExportMarker) => (self.is_hub, self.is_export) = (true, true),
+                Some(Key::CosmosMarker) => (self.is_hub, self.is_cosmos) = (true, true),
                 Some(Key::DpsMarker) => self.is_dps = true,
                 Some(Key::ConfigurationMarker) => self.is_configuration = true,
                 Some(Key::Unused) => {}
@@ -416,8 +421,9 @@ pub(super) fn parse<'a>(
     }
     let device_scope = object.get(Field::DeviceScope).and_then(|scope| string(scope.get()));
     device.apply_edge_scope(&device_scope.unwrap_or_default());
-    // Azure records have many fields that Berth does not need.
-    if !object.unknown.is_empty() && !device.is_from_azure {
+    // Azure records have many fields that Berth does not need. In a user's document, one of them may be the hub.
+    let may_hide_hub = object.is_cosmos && device.hub.is_empty();
+    if !object.unknown.is_empty() && (!device.is_from_azure || may_hide_hub) {
         object.report_unknown(&device, warnings);
     }
     Ok(Entry::Device(device))
