@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use berth_azure::dps::{AttestationKind, IndividualEnrollment, RegistrationState};
 use berth_azure::hub::{self, Twin};
-use berth_azure::id::Etag;
+use berth_azure::id::{self, Etag};
 use berth_consensus::fence::{FenceError, WritePermit};
 use berth_core::member_check::EnrollmentPolicy;
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_core::{DeviceId, HubName, RegistrationId, Scope};
 use futures_util::future::BoxFuture;
 
-use super::errors::AuthorityError;
+use super::errors::{AuthorityError, unless_missing};
 use super::listing::{Cursor, EnrollmentRow, GroupRow, IdentityRow, Listing, RegistrationRow};
 
 /// Maximum enrollments per bulk request (DPS REST API, bulk enrollment operations).
@@ -53,6 +53,20 @@ pub trait Authority: Send + Sync + 'static {
         device: &'a DeviceId,
     ) -> AuthorityFuture<'a, ObservedIdentity> {
         unsupported("identities")
+    }
+
+    /// Reads a whole identity, with its keys. Returns `None` if the hub does not find the device.
+    fn read_identity<'a>(
+        &'a self,
+        hub: &'a HubName,
+        device: &'a id::DeviceId,
+    ) -> AuthorityFuture<'a, Option<hub::Identity>> {
+        Box::pin(async move { unless_missing(self.hub_service(hub).await?.identity(device).await) })
+    }
+
+    /// Returns `None` if the hub does not find the device.
+    fn twin<'a>(&'a self, hub: &'a HubName, device: &'a id::DeviceId) -> AuthorityFuture<'a, Option<Twin>> {
+        Box::pin(async move { unless_missing(self.hub_service(hub).await?.twin(device).await) })
     }
 
     /// Reads a whole individual enrollment, for a later write.

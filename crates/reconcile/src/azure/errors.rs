@@ -64,6 +64,15 @@ pub fn classify_error(error: AzureError) -> AuthorityError {
     }
 }
 
+/// Returns `None` if a hub does not find the device.
+pub(super) fn unless_missing<T>(result: Result<T, AzureError>) -> Result<Option<T>, AuthorityError> {
+    match result {
+        Ok(found) => Ok(Some(found)),
+        Err(error) if error.is_device_not_found() => Ok(None),
+        Err(error) => Err(classify_hub_error(error)),
+    }
+}
+
 pub(super) fn classify_hub_error(error: AzureError) -> AuthorityError {
     if error.is_hub_away()
         && let Some(details) = error.details()

@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::Azure;
 use super::authority::AuthorityFuture;
 use super::client::{first_page, page_query};
-use super::errors::{AuthorityError, classify_hub_error, hub_refusal};
+use super::errors::{AuthorityError, classify_hub_error, hub_refusal, unless_missing};
 use super::gate::{BudgetStatus, Gate, Priority};
 use super::listing::IdentityRow;
 use super::pages::Pages;
@@ -94,16 +94,15 @@ impl Azure {
         priority: Priority,
     ) -> QueryResult<Option<Identity>> {
         let id = azure_id(device)?;
-        let read = |service: Service| async move { unless_missing(service.identity(&id).await) };
-        self.registry_gate(hub).call(GET_IDENTITY, priority, || self.at_hub(hub, read)).await
+        let read = || self.access.authority.read_identity(&hub.name, &id);
+        self.registry_gate(hub).call(GET_IDENTITY, priority, read).await
     }
 
     /// Returns `None` if the hub does not find the device.
     pub async fn twin(&self, hub: &Hub, device: &DeviceId, priority: Priority) -> QueryResult<Option<Twin>> {
         self.check_credential(hub).await?;
         let id = azure_id(device)?;
-        let read = |service: Service| async move { unless_missing(service.twin(&id).await) };
-        self.twin_gate(hub).call(GET_TWIN, priority, || self.at_hub(hub, read)).await
+        self.twin_gate(hub).call(GET_TWIN, priority, || self.access.authority.twin(&hub.name, &id)).await
     }
 
     /// Reads a device's status and connection. A hub may hide the twin of a disabled device, so the registry confirms an absence.
@@ -361,14 +360,6 @@ pub(crate) fn presence_in(twin: &Twin) -> Presence {
 
 fn azure_id(device: &DeviceId) -> QueryResult<id::DeviceId> {
     id::DeviceId::new(device.as_str()).map_err(QueryError::permanent)
-}
-
-fn unless_missing<T>(result: Result<T, AzureError>) -> Result<Option<T>, AuthorityError> {
-    match result {
-        Ok(found) => Ok(Some(found)),
-        Err(error) if error.is_device_not_found() => Ok(None),
-        Err(error) => Err(classify_hub_error(error)),
-    }
 }
 
 fn is_refused<T>(result: &Result<T, AzureError>) -> bool {

@@ -1,6 +1,7 @@
 //! Tests of races between a verification and its commit, which the API cannot provoke.
 
 mod bed;
+mod record;
 
 use bed::TestBed;
 use berth_core::reconcile::{Drift, DriftClass, DriftSide, VerifyTrigger};

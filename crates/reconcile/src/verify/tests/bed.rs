@@ -35,22 +35,27 @@ impl Authority for NoAzure {}
 
 pub(super) struct TestBed {
     pub(super) reconciler: Reconciler,
-    _dir: TempDir,
+    pub(super) dir: TempDir,
 }
 
 impl TestBed {
+    /// Starts a leader with an empty directory.
+    pub(super) async fn empty(clock: Arc<dyn Clock>) -> Self {
+        // The record has about 20,000 writes, which would wait a minute for a disk.
+        let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        let (raft, directory) = start_node(&dir, &clock).await;
+        Self { reconciler: reconciler(directory, raft, clock, Arc::new(NoAzure)), dir }
+    }
+
+    /// Returns another reconciler on this node. It has its own memory and budgets.
+    pub(super) fn with_authority(&self, authority: Arc<dyn Authority>) -> Reconciler {
+        let node = &self.reconciler;
+        reconciler(node.directory.clone(), Arc::clone(&node.raft), Arc::clone(&node.clock), authority)
+    }
+
     /// Starts a leader whose directory has two hubs and a scope.
     pub(super) async fn start() -> Self {
-        let dir = tempfile::tempdir().unwrap();
-        let clock: Arc<dyn Clock> = Arc::new(SystemClock);
-        let (raft, directory) = start_node(&dir, &clock).await;
-        let fence = Arc::new(Fence::new(directory.clone(), Arc::clone(&raft), Arc::clone(&clock)));
-        let quotas = Quotas(Default::default());
-        let reconciler = Reconciler::new(
-            NodeContext::new(directory, raft, clock, Arc::default(), quotas),
-            fence,
-            Arc::new(NoAzure),
-        );
+        let bed = Self::empty(Arc::new(SystemClock)).await;
         let hub = |name: &str| v1::DesiredHub {
             name: name.to_owned(),
             stamp: Some("stamp-1".to_owned()),
@@ -69,8 +74,8 @@ impl TestBed {
             ..Default::default()
         };
         let edit = convert::desired_edit(Some(desired), false).unwrap();
-        reconciler.propose("", Command::Topology(edit)).await.unwrap().unwrap();
-        Self { reconciler, _dir: dir }
+        bed.reconciler.propose("", Command::Topology(edit)).await.unwrap().unwrap();
+        bed
     }
 
     /// Assigns `device` to `HUBS[hub]` and returns its epoch.
@@ -97,6 +102,20 @@ impl TestBed {
         self.reconciler.stop().await;
         self.reconciler.raft.shutdown().await;
     }
+}
+
+fn reconciler(
+    directory: Directory,
+    raft: Arc<RaftNode>,
+    clock: Arc<dyn Clock>,
+    authority: Arc<dyn Authority>,
+) -> Reconciler {
+    let fence = Arc::new(Fence::new(directory.clone(), Arc::clone(&raft), Arc::clone(&clock)));
+    Reconciler::new(
+        NodeContext::new(directory, raft, clock, Arc::default(), Quotas::default()),
+        fence,
+        authority,
+    )
 }
 
 /// Returns once the node accepts writes.
