@@ -20,7 +20,7 @@ const DEVICES: u64 = 4;
 const TIMEOUT: &str = "Berth-Timeout-Ms: 3000";
 
 struct Region {
-    azure: Azure,
+    _azure: Azure,
     cluster: Cluster,
     network: Network,
     agent: Service,
@@ -55,7 +55,7 @@ impl Region {
             Service::start_at(&cluster, &near, "gateway", &format!("--config {}", config.display()), "")
                 .await;
         let signature = Cli::new(binary()).ok(&format!("gateway token --config {}", config.display()));
-        let region = Self { azure, cluster, network, agent, gateway, signature, first_step };
+        let region = Self { _azure: azure, cluster, network, agent, gateway, signature, first_step };
         region.wait_for_replica(DEVICES - 1, |row| row["hub"] == HUBS[0]).await;
         region
     }
