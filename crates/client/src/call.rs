@@ -269,8 +269,11 @@ impl Client {
         }
         node.record_success();
         self.nodes.record_answer(node, request.tolerance);
-        if matches!(kind, CallKind::Lookup) && !request.is_weak {
-            node.record_quorum();
+        if matches!(kind, CallKind::Lookup) {
+            node.record_age(response.header());
+            if !request.is_weak {
+                node.record_quorum();
+            }
         }
         if kind.needs_leader() && !self.observe_forwarding(node, &metadata) {
             self.nodes.set_leader(node);

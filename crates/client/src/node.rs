@@ -44,6 +44,8 @@ pub(crate) struct Node {
     /// When the node last reported no quorum. Unlike `quorum`, it outlasts the success of a weak lookup.
     no_quorum_at: Mutex<Option<Instant>>,
     misses: Misses,
+    /// Set while the node's last answer to a lookup was old.
+    is_stale: AtomicBool,
     /// Consecutive hedged lookups in which the second node responded first.
     lost_hedges: AtomicU32,
     /// Reported by the cluster instead of configured. Removed when the cluster stops listing it.
@@ -103,6 +105,7 @@ impl Node {
             quorum: Breaker::new(QUORUM_DOUBLINGS_MAX),
             no_quorum_at: Mutex::default(),
             misses: Misses::default(),
+            is_stale: AtomicBool::new(false),
             lost_hedges: AtomicU32::new(0),
             is_discovered,
             cluster: Mutex::default(),

@@ -15,6 +15,10 @@ use tokio::time::Instant;
 
 use super::{Node, NodePool};
 use crate::breaker::{Admission, Breaker};
+use crate::resolver::age_bound;
+
+/// An idle node confirms its state once a second, so an older answer shows that it has lost the leader.
+const FRESH_AGE_MAX: Duration = Duration::from_secs(2);
 
 /// How stale a node may be for a request, from the strictest to the weakest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -59,6 +63,13 @@ impl Misses {
     }
 }
 
+impl Node {
+    /// Records the age of a lookup's answer.
+    pub(crate) fn record_age(&self, header: Option<&v1::ResponseHeader>) {
+        self.is_stale.store(age_bound(header) > FRESH_AGE_MAX, Ordering::Relaxed);
+    }
+}
+
 impl NodePool {
     fn prefers(&self, node: &Node) -> bool {
         !node.is_discovered && self.prefers_endpoints.load(Ordering::Relaxed)
@@ -84,7 +95,11 @@ impl NodePool {
         };
         let first = self.preferred_cursor.fetch_add(1, Ordering::Relaxed) % self.configured.len();
         let mut endpoints = self.configured[first..].iter().chain(&self.configured[..first]);
-        endpoints.find(|node| !is_excluded(node) && is_healthy(node) && admits_call(node)).cloned()
+        let is_usable = |node: &&Arc<Node>| !is_excluded(node) && is_healthy(node) && admits_call(node);
+        // An isolated node never fails a local read, so only the age of its answers can keep such reads away.
+        let is_avoided = |node: &Node| tolerance == Tolerance::Any && node.is_stale.load(Ordering::Relaxed);
+        let fresh = endpoints.clone().filter(|node| !is_avoided(node)).find(is_usable);
+        fresh.or_else(|| endpoints.find(is_usable)).cloned()
     }
 
     /// Returns true if a slow answer is normal, because a healthy preferred endpoint may have to wait for other regions.

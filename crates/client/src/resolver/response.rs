@@ -127,7 +127,7 @@ impl NoHub {
 }
 
 /// Returns the upper bound on a response's age.
-pub(super) fn age_bound(header: Option<&v1::ResponseHeader>) -> Duration {
+pub(crate) fn age_bound(header: Option<&v1::ResponseHeader>) -> Duration {
     header.and_then(|header| header.age_bound).map_or(Duration::MAX, duration)
 }
 

@@ -115,6 +115,25 @@ async fn isolated_endpoint_loses_only_the_reads_that_it_refuses() {
 }
 
 #[tokio::test]
+async fn local_reads_leave_a_stale_endpoint_for_a_fresh_one() {
+    let bed = TestBed::start(3).await;
+    let client = connect(&bed, &bed.addresses()[..2], Duration::from_secs(600)).await;
+    bed.nodes[0].fall_behind_since(Duration::from_secs(10));
+    for _ in 0..6 {
+        client.lookup("d-1", local()).await.unwrap();
+    }
+    assert_eq!([bed.nodes[0].calls(), bed.nodes[1].calls()], [1, 5]);
+}
+
+#[tokio::test]
+async fn local_reads_stay_at_the_only_endpoint_while_it_is_stale() {
+    let bed = TestBed::start(3).await;
+    let client = without_hedges(&bed).await;
+    bed.nodes[0].fall_behind_since(Duration::from_secs(10));
+    assert_stays_near(&bed, &client, local()).await;
+}
+
+#[tokio::test]
 async fn local_reads_in_a_cut_off_region_wait_for_no_other_node() {
     let bed = TestBed::start(3).await;
     let client = without_hedges(&bed).await;

@@ -187,7 +187,12 @@ impl MockNode {
 
     /// Stops replication at the current revision.
     pub fn fall_behind(&self) {
-        *self.behind.lock().unwrap() = Some((self.directory.revision(), Instant::now()));
+        self.fall_behind_since(Duration::ZERO);
+    }
+
+    pub fn fall_behind_since(&self, age: Duration) {
+        let since = Instant::now().checked_sub(age).unwrap();
+        *self.behind.lock().unwrap() = Some((self.directory.revision(), since));
     }
 
     pub fn catch_up(&self) {
