@@ -9,6 +9,7 @@ use std::time::Duration;
 use berth_azure::id::HostName;
 use berth_azure::{Cloud, HubCredentials, KeySource, OVERRIDES_MAX};
 use berth_client::v1;
+use serde::de::{Error as _, Unexpected};
 use serde::{Deserialize, Deserializer};
 
 use super::directory::DirectorySettings;
@@ -209,7 +210,11 @@ impl AzureSettings {
 }
 
 fn first_step<'de, D: Deserializer<'de>>(input: D) -> Result<Option<v1::Consistency>, D::Error> {
-    berth_json::parse::first_step(&String::deserialize(input)?).map(Some).map_err(serde::de::Error::custom)
+    let text = String::deserialize(input)?;
+    let expected = "`linearizable`, `local` or `bounded:AGE` with at most 10m, such as `bounded:5s`";
+    let level = berth_json::parse::first_step(&text)
+        .map_err(|_| D::Error::invalid_value(Unexpected::Str(&text), &expected))?;
+    Ok(Some(level))
 }
 
 fn parse_hub_credentials(entries: Option<BTreeMap<String, String>>) -> Result<HubCredentials, ConfigError> {

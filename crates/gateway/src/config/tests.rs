@@ -21,6 +21,15 @@ fn defaults_need_only_a_policy_and_use_loopback() {
 }
 
 #[test]
+fn invalid_first_step_names_the_allowed_forms() {
+    let error = berth_edge::config_file::from_toml::<Settings>("first_step = 'bounded:11m'").err().unwrap();
+    assert!(
+        error.contains("`first_step` has an invalid value; expected `linearizable`, `local` or"),
+        "{error}"
+    );
+}
+
+#[test]
 fn non_loopback_address_requires_tls_or_insecure() {
     let open = |settings: &mut Settings| settings.listen = Some("0.0.0.0:443".to_owned());
     let tls = || TlsSettings { certificate_file: Some("c".into()), key_file: Some("k".into()) };
