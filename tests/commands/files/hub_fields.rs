@@ -33,6 +33,15 @@ fn cosmos_document_without_a_known_hub_field_warns() {
 }
 
 #[test]
+fn other_fields_of_a_cosmos_document_give_no_warning() {
+    let bed = TestBed::with_topology();
+    let records = json!([{"id": "lift", "floor": 3, "_rid": "x", "_etag": "1", "_ts": 1}]);
+    let output = import(&bed, &records, &["--hub", "h1.example"]);
+    assert!(!output.err.contains("unknown fields"), "{}", output.err);
+    assert_eq!(hub(&bed, "lift"), "h1.example");
+}
+
+#[test]
 fn alias_is_ignored_beside_a_hub_field() {
     let bed = TestBed::with_topology();
     for name in ["hub", "hubName", "iotHub", "assignedHub"] {
@@ -53,6 +62,19 @@ fn alias_is_ignored_in_an_enrollment() {
     ]);
     import(&bed, &records, &["--scope", "0ne1"]).assert_exit(0, &[]);
     assert_eq!(hub(&bed, "fan"), "h1.example");
+}
+
+#[test]
+fn host_name_beside_a_registration_id_counts_only_in_a_cosmos_document() {
+    let bed = TestBed::with_topology();
+    bed.json(&["scope", "create", "0ne1"]);
+    let records = json!([
+        {"deviceId": "trimmed", "registrationId": "trimmed", "iotHubHostName": "h2.example"},
+        {"deviceId": "document", "registrationId": "document", "iotHubHostName": "h2.example", "_etag": "1"},
+    ]);
+    let flags = ["--scope", "0ne1", "--hub", "h1.example"];
+    import(&bed, &records, &flags).assert_exit(0, &["unknown fields: `iotHubHostName`"]);
+    assert_eq!([hub(&bed, "trimmed"), hub(&bed, "document")], ["h1.example", "h2.example"]);
 }
 
 #[test]

@@ -249,10 +249,12 @@ impl<'a> Object<'a> {
     /// Returns the hub, or an empty string. An alias that does not count becomes an unknown field.
     fn hub(&mut self, warnings: &Warnings) -> Result<Cow<'a, str>, String> {
         let field = if self.has(Field::Hub) { Field::Hub } else { Field::AssignedHub };
-        // The `iotHubHostName` of a DPS enrollment is no assignment.
-        let takes_alias = !self.has(field) && self.origin() != Origin::Dps;
+        let lacks_hub = !self.has(field) && self.origin() != Origin::Dps;
+        // The `iotHubHostName` of a DPS enrollment is no assignment, and `az --query` can drop its other fields.
+        let may_be_enrollment = self.has(Field::RegistrationId) && !self.is_cosmos;
         let mut hubs = Vec::new();
         for (name, value) in std::mem::take(&mut self.hub_aliases) {
+            let takes_alias = lacks_hub && !(may_be_enrollment && name == "iotHubHostName");
             match string(value.get()).filter(|_| takes_alias) {
                 Some(hub) if hub.is_empty() => {}
                 Some(hub) => hubs.push(hub),
@@ -422,11 +424,19 @@ pub(super) fn parse<'a>(
     let device_scope = object.get(Field::DeviceScope).and_then(|scope| string(scope.get()));
     device.apply_edge_scope(&device_scope.unwrap_or_default());
     // Azure records have many fields that Berth does not need. In a user's document, one of them may be the hub.
-    let may_hide_hub = object.is_cosmos && device.hub.is_empty();
-    if !object.unknown.is_empty() && (!device.is_from_azure || may_hide_hub) {
+    if device.is_from_azure {
+        let lacks_hub = object.is_cosmos && device.hub.is_empty();
+        object.unknown.retain(|name| lacks_hub && suggests_hub(name));
+    }
+    if !object.unknown.is_empty() {
         object.report_unknown(&device, warnings);
     }
     Ok(Entry::Device(device))
+}
+
+fn suggests_hub(name: &str) -> bool {
+    let name = normalize(name);
+    name.contains("hub") || name.contains("host")
 }
 
 /// Takes the device ID, hub and status from a DPS registration, which may be nested in an enrollment.

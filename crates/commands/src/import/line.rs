@@ -168,7 +168,10 @@ impl Converter {
         }
         let id = &device.id;
         match (device.origin, &self.default_hub) {
-            (Origin::Dps, Some(_)) | (Origin::Hub, None) => Err(format!(
+            (Origin::Hub, None) => Err(format!(
+                "device `{id}` has no hub; name one with --hub, and import any DPS records from a separate file"
+            )),
+            (Origin::Dps, Some(_)) => Err(format!(
                 "device `{id}` has no hub and is a different kind of record than the first one; import hub \
                  identities (with --hub) and DPS records from separate files"
             )),
