@@ -287,6 +287,16 @@ fn whole_sweep_follows_those_of_separate_scopes() {
 }
 
 #[test]
+fn scope_with_most_rows_at_a_shared_hub_gets_no_sweep_of_its_own() {
+    let bed = bed_with_dps(&["0ne1"]);
+    let topology = "[[scopes]]\nname = 'both'\nservice_host = 'both.azure-devices-provisioning.net'\n\
+                    linked_hubs = ['h1.example', 'h2.example']\n";
+    run(&bed, &format!("apply -f {}", bed.file("scope.toml", topology)));
+    let file = bed.file("new.csv", "device_id,hub\na,h1.example\nb,h2.example\nc,h2.example\n");
+    import(&bed, &file, "", &["afterwards, `berth reconcile sweep` gives"]);
+}
+
+#[test]
 fn whole_sweep_is_advised_if_two_scopes_share_the_hub() {
     let bed = bed_with_dps(&["0ne1", "0ne2"]);
     let file = bed.file("new.txt", "new-1\nnew-2\n");

@@ -1,6 +1,6 @@
 //! Advises a sweep if an import creates devices without a scope on hubs that a DPS instance links.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use berth_client::{Client, v1};
 use berth_core::counted;
@@ -12,6 +12,12 @@ const PAGE_SCOPES: u32 = 1_000;
 struct LinkedHub {
     scopes: Vec<String>,
     unscoped_rows: u64,
+}
+
+#[derive(Default)]
+struct ScopeRows {
+    at_own_hubs: u64,
+    at_shared_hubs: u64,
 }
 
 #[derive(Default)]
@@ -77,24 +83,30 @@ impl UnscopedRows {
         Some(format!(
             "the import creates {bound}{devices} without a scope on hubs that are linked to DPS; afterwards, \
              {sweeps} gives each enrolled device its scope; first disable the enrollment of any device that does \
-             not use DPS, or it gets that scope too"
+             not use DPS, or it gets that scope too; a sweep without --scope avoids that at a hub that only one \
+             scope links"
         ))
     }
 
-    /// Returns the commands that find the scopes in Azure's listings, without a read of DPS for each device.
+    /// Returns the commands that find the scopes with the fewest reads of DPS.
+    ///
+    /// A sweep of one scope reads DPS for each device at a shared hub. A sweep of all scopes does so at the other hubs.
     fn sweeps(&self) -> String {
-        let mut scopes = BTreeSet::new();
-        let mut has_shared_hub = false;
+        let mut scopes = BTreeMap::<&str, ScopeRows>::new();
         for hub in self.hubs.values().filter(|hub| hub.unscoped_rows > 0) {
-            if let [scope] = &hub.scopes[..] {
-                scopes.insert(scope);
-            } else {
-                has_shared_hub = true;
+            for scope in &hub.scopes {
+                let rows = scopes.entry(scope).or_default();
+                if hub.scopes.len() == 1 {
+                    rows.at_own_hubs += hub.unscoped_rows;
+                } else {
+                    rows.at_shared_hubs += hub.unscoped_rows;
+                }
             }
         }
-        let mut flags = Vec::from_iter(scopes.iter().map(|scope| format!(" --scope {scope}")));
-        // A shared hub needs the sweep of all scopes. It comes last, or it would read DPS for the other hubs' devices.
-        if has_shared_hub {
+        let separate = scopes.iter().filter(|(_, rows)| rows.at_own_hubs > rows.at_shared_hubs);
+        let mut flags = Vec::from_iter(separate.map(|(scope, _)| format!(" --scope {scope}")));
+        // The sweep of all scopes comes last, so that it skips the devices that have a scope by then.
+        if scopes.values().any(|rows| rows.at_shared_hubs > 0) {
             flags.push(String::new());
         }
         // Only one sweep runs at a time.

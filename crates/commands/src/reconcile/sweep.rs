@@ -125,7 +125,7 @@ fn print_plan(response: &v1::StartSweepResponse, screen: &mut Screen) -> Result<
     let calls = response.calls;
     screen.print_table(&PLAN_COLUMNS, &rows)?;
     screen.print_result(
-        &format!("Estimate: {calls} and {seconds} s for the devices in the directory. New devices and mismatches need more.", calls = counted(calls, "call")),
+        &format!("Estimate: {calls} and {seconds} s for the devices in the directory. New devices and mismatches need more, and so can enrolled devices without a scope.", calls = counted(calls, "call")),
         &json!({ "calls": calls, "seconds": seconds, "plan": rows }),
     )?;
     Ok(EXIT_DONE)
