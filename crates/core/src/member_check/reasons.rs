@@ -92,7 +92,7 @@ hindrances! {
     pub IDENTITY_UNREAD = "its identity could not be read; the leader will retry";
     pub IDENTITY_REFUSED = "its hub refuses to show its twin and its identity, so it may be revoked; run `berth doctor`, and restore Berth's access to that hub";
     pub ENROLLMENT_DISABLED = "its enrollment is disabled, so DPS refuses to register it; enable the enrollment, unless the device is revoked";
-    pub REVOKED = "its identity is disabled, so Berth does not redirect it; if it is revoked, disable its enrollment too; to let it move, enable the identity and, if its hub is lost, run `berth device assign ID --status assigned`";
+    pub REVOKED = "its identity is disabled, so Berth does not redirect it; if it is revoked, disable its enrollment too; to let it move, enable the identity; if its hub is lost, enable any copy and run `berth device assign ID --status assigned`";
     pub SOURCE_MAY_BE_LOST = "its last registration failed; if the source hub is down, roll back and evacuate again with --source-lost";
     pub CANNOT_DELETE = "DPS refuses to delete its registration record; give the scope's credential RegistrationStatusWrite";
     pub TWIN_NOT_CARRIED = "DPS does not carry its twin, because its policy resets it or no registration names its hub";
