@@ -182,7 +182,8 @@ impl Client {
         let mut attempt_timeout = options.attempt_timeout;
         self.choose_cluster().await.map_err(CallError::Failed)?;
         // Only the first attempt prefers a survivor, because its state may be too old.
-        let survivor = || if request.is_weak { self.nodes.survivor() } else { None };
+        let prefers_survivor = request.is_weak && kind.pinned_node().is_none();
+        let survivor = || if prefers_survivor { self.nodes.survivor() } else { None };
         let preferred = self.preferred_node(kind, request, 0).or_else(survivor);
         let mut node = preferred.unwrap_or_else(|| self.select_node(kind, kind.needs_leader()));
         loop {

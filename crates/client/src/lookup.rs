@@ -86,12 +86,28 @@ impl Client {
     }
 
     pub(crate) async fn send_batch(&self, request: v1::BatchLookupRequest) -> Result<BatchAnswer, Error> {
+        self.send_batch_to(None, request).await
+    }
+
+    /// Makes a single attempt at `node`, if it is given.
+    pub(crate) async fn send_batch_to(
+        &self,
+        node: Option<&Arc<Node>>,
+        request: v1::BatchLookupRequest,
+    ) -> Result<BatchAnswer, Error> {
         let ids = request.device_ids.len();
         let is_packed = !request.packed_device_ids.is_empty();
         let is_linearizable = is_linearizable(request.consistency.as_ref());
         let mut request = Request::new(request);
         request.is_weak = !is_linearizable;
-        let response = self.dispatch(Kind::Lookup, request).await?;
+        let response = match node {
+            None => self.dispatch(Kind::Lookup, request).await?,
+            Some(node) => {
+                let (response, _) = self.send(CallKind::OnceAt(node), request).await?;
+                self.observe_message(response.header(), node)?;
+                response
+            }
+        };
         let may_read_through = !response.metadata.contains_key(NO_READ_THROUGH_KEY);
         let response: v1::BatchLookupResponse = response.downcast()?;
         let rows = response.hub_numbers.len();

@@ -300,6 +300,10 @@ impl NodePool {
         self.known.read().len()
     }
 
+    pub(crate) fn all(&self) -> Vec<Arc<Node>> {
+        self.known.read().clone()
+    }
+
     /// Like [`NodePool::count`], but counts each address of a name.
     pub(crate) fn address_count(&self) -> usize {
         self.known.read().iter().map(|node| node.connections.read().dialer.addresses.count().max(1)).sum()

@@ -16,6 +16,8 @@ use crate::error::Error;
 use crate::session::ReadPosition;
 
 const SILENCE_POLL: Duration = Duration::from_millis(50);
+/// A node that was only slow may have a later position, so the lane asks all nodes again after this time.
+const STUCK_TTL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReadClass {
@@ -74,8 +76,8 @@ pub(super) struct Lane {
     created: Instant,
     /// When the first call since the last answer was sent, in microseconds after `created`. It is 0 if there is none.
     unanswered_since: AtomicU64,
-    /// The position of the last replica that could not catch up with the session.
-    stuck_at: Mutex<Option<ReadPosition>>,
+    /// The latest position of any node when a read last waited in vain for the session's, and the time of that read.
+    stuck_at: Mutex<Option<(ReadPosition, Instant)>>,
 }
 
 impl Lane {
@@ -138,12 +140,14 @@ impl Lane {
     }
 
     pub(super) fn record_stuck(&self, position: ReadPosition) {
-        *self.stuck_at.lock() = Some(position);
+        *self.stuck_at.lock() = Some((position, Instant::now()));
     }
 
-    /// Returns true if a replica at `position` has made no progress since a read last waited in vain.
-    pub(super) fn is_stuck_at(&self, position: ReadPosition) -> bool {
-        self.stuck_at.lock().is_some_and(|stuck_at| position == stuck_at || position.is_before(&stuck_at))
+    /// Returns the latest position that a read can hope for, unless an answer at `position` shows progress.
+    pub(super) fn stuck_at(&self, position: ReadPosition) -> Option<ReadPosition> {
+        let (stuck_at, since) = (*self.stuck_at.lock())?;
+        let has_progressed = position != stuck_at && !position.is_before(&stuck_at);
+        if has_progressed || since.elapsed() > STUCK_TTL { None } else { Some(stuck_at) }
     }
 
     /// Returns the reason why a caller that began at `started` has no answer yet.

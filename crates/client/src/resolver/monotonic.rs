@@ -1,7 +1,8 @@
 //! Keeps reads monotonic. A weak read that is older than the session is repeated with the session's token.
 //!
 //! In an outage, no reachable node may have that token's revision. A first step and the fallback of a linearizable
-//! lookup then keep the older answer. Their callers still reject it for a device that the cache knows to have changed.
+//! lookup then keep the latest answer of any node. Their callers still reject it for a device that the cache knows to
+//! have changed.
 
 use std::time::Duration;
 
@@ -9,7 +10,9 @@ use berth_proto::error::ApiError;
 use berth_proto::method::HasHeader;
 use berth_proto::v1;
 use berth_proto::v1::consistency::Level;
-use tokio::time::{Instant, timeout};
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep};
 use tonic::Code;
 
 use super::ResolverState;
@@ -59,17 +62,57 @@ impl MonotonicRead<'_> {
         if !self.lane.class.may_be_older() {
             return repeat.await;
         }
-        if self.lane.is_stuck_at(read_at) {
+        let goal = self.lane.stuck_at(read_at).unwrap_or(floor);
+        if read_at == goal {
             return Ok(answer);
         }
         let patience = REPEAT_PATIENCE.min(self.needed_by.saturating_duration_since(Instant::now()) / 2);
-        match timeout(patience, repeat).await {
-            Ok(result) if !result.as_ref().is_err_and(Error::is_outage) => result,
-            _ => {
-                self.lane.record_stuck(read_at);
-                Ok(answer)
+        let mut latest = (read_at, answer);
+        let caught_up = async {
+            match repeat.await {
+                Err(error) if error.is_outage() => None,
+                result => Some(result),
+            }
+        };
+        // The repeat may go to a silent node, or to one that lags further than another.
+        let survey = Box::pin(async {
+            sleep(patience / 4).await;
+            self.ask_all_nodes(consistency, goal, &mut latest).await
+        });
+        tokio::select! {
+            Some(result) = caught_up => return result,
+            true = survey => return Ok(latest.1),
+            () = sleep(patience) => {}
+        }
+        self.lane.record_stuck(latest.0);
+        Ok(latest.1)
+    }
+
+    /// Keeps the `latest` answer of any node. Returns true as soon as one has reached `goal`.
+    async fn ask_all_nodes(
+        &self,
+        consistency: Option<&v1::Consistency>,
+        goal: ReadPosition,
+        latest: &mut (ReadPosition, BatchAnswer),
+    ) -> bool {
+        let request = v1::BatchLookupRequest { consistency: consistency.cloned(), ..self.request.clone() };
+        let nodes = self.client.nodes.all();
+        let mut answers = FuturesUnordered::new();
+        for node in &nodes {
+            answers.push(self.client.send_batch_to(Some(node), request.clone()));
+        }
+        while let Some(result) = answers.next().await {
+            if let Ok(answer) = result
+                && let Some(read_at) = position(&answer)
+                && latest.0.is_before(&read_at)
+            {
+                *latest = (read_at, answer);
+                if !read_at.is_before(&goal) {
+                    return true;
+                }
             }
         }
+        false
     }
 
     async fn repeat(&self, token: Vec<u8>, age_max: Duration) -> Result<BatchAnswer, Error> {

@@ -207,6 +207,25 @@ async fn node_behind_the_session_serves_a_fallback() {
 }
 
 #[tokio::test]
+async fn fallback_uses_the_latest_of_the_nodes_behind_the_session() {
+    let bed = TestBed::start(2).await;
+    let moved = ["m-1", "m-2", "m-3", "m-4", "m-5", "m-6"];
+    for (hub, node) in ["hub-1", "hub-2"].into_iter().zip(&bed.nodes) {
+        for device in moved {
+            bed.directory.put(device, Some(hub));
+        }
+        node.fall_behind();
+    }
+    bed.directory.put("d-1", Some("hub-1"));
+    let resolver = bed.resolver(fast_fallback());
+    resolver.with_last_resort(Source::Linearizable).resolve("d-1").await.unwrap();
+    bed.directory.set_quorum(false);
+    for device in moved {
+        assert_eq!(resolver.resolve(device).await.unwrap().hub, "hub-2", "{device}");
+    }
+}
+
+#[tokio::test]
 async fn older_fallback_never_undoes_a_cached_move() {
     let (_bed, resolver) = ahead_of_its_node().await;
     let found = resolver.resolve("d-1").await.unwrap();
