@@ -5,7 +5,7 @@ FROM rust:1-bookworm AS build
 RUN cargo install --locked --debug cargo-bundle-licenses
 WORKDIR /src
 COPY . .
-RUN cargo build --release --locked && deploy/image-root target/release/berth /image
+RUN RUSTFLAGS="" cargo build --release --locked -p berth && deploy/image-root target/release/berth /image
 RUN install -D -m 0644 -t /image/usr/share/doc/berth LICENSE && deploy/notices /image/usr/share/doc/berth/THIRD-PARTY.yaml
 
 FROM scratch

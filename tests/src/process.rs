@@ -25,8 +25,7 @@ use tempfile::TempDir;
 pub use cli::{Cli, CliOutput};
 pub use data::{copy_dir, files_below, flip_bit, pages_dirs};
 pub use network::Network;
-pub(crate) use security::admin_channel;
-pub use security::{Certs, ROLES, Security, channel_to, role_file};
+pub use security::{Certs, ROLES, Security, admin_channel, channel_to, role_file};
 pub use usage::{Memory, cpu_time};
 pub use watch::{Health, eventually};
 

@@ -21,13 +21,13 @@ use berth_client::Resolver;
 use berth_edge::accept_loop;
 use berth_frontend::buffers::{Buffers, with_small_reads};
 use berth_frontend::resolution::{self, ResolverCollector};
+use berth_host::net::{TcpListener, TcpStream};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::Registry;
-use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 /// Each connection runs one request at a time, so this also limits the calls in progress.

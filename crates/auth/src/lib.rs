@@ -1,4 +1,5 @@
 //! Identifies the other end of a connection by its TLS certificate or bearer token.
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 pub mod tls;
 

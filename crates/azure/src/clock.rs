@@ -1,8 +1,9 @@
 //! Abstracts time and randomness, so that tests can run retries and deadlines without waiting.
 
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use tokio::time::Instant;
 
 /// The client's clock, timers and random numbers.
 pub trait ClientClock: Send + Sync + 'static {
@@ -49,11 +50,11 @@ impl ClientClock for System {
     }
 
     fn since_epoch(&self) -> Duration {
-        SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+        berth_host::since_epoch()
     }
 
     fn draw(&self) -> f64 {
-        rand::random()
+        berth_host::random()
     }
 
     fn pause(&self, duration: Duration) -> BoxFuture<'static, ()> {

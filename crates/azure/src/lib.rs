@@ -35,6 +35,7 @@
 //! types, and the types needed to construct and use them, are part of its stable API.
 //!
 //! The crate does not implement certificate-based registration, modules, jobs or cloud-to-device messages.
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 mod client;
 mod clock;

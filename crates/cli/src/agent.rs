@@ -10,9 +10,9 @@ use berth_commands::failure::{EXIT_DONE, Failure};
 use berth_commands::options::GlobalArgs;
 use berth_commands::signals::Signals;
 use berth_gateway::config::{FallbackConfig, FallbackSettings};
+use berth_host::net::TcpListener;
 use berth_server::notify::Notifier;
 use clap::Args;
-use tokio::net::TcpListener;
 
 use crate::backup::refused;
 use crate::service::apply_flag;
@@ -92,7 +92,7 @@ pub(crate) async fn run(common: &GlobalArgs, args: Box<AgentArgs>) -> Result<u8,
     let fallback = settings.resolve().map_err(|error| Failure::usage(error.to_string()))?;
     berth_commands::logging::start();
     let mut signals = Signals::new().map_err(refused)?;
-    let listener = TcpListener::bind(args.listen).await.map_err(|error| {
+    let listener = TcpListener::bind(args.listen).map_err(|error| {
         refused(format!(
             "cannot listen on {}: {error}; change --listen, and BERTH_AGENT in the app",
             args.listen

@@ -12,6 +12,7 @@ use berth_commands::options::GlobalArgs;
 use berth_commands::screen::Screen;
 use berth_commands::signals::Signals;
 use berth_edge::accept_loop;
+use berth_host::net::TcpListener;
 use berth_proto::method::WATCH;
 use berth_web::{AllowedHosts, Transport};
 use bytes::Bytes;
@@ -22,7 +23,6 @@ use http::{Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tonic::Status;
@@ -53,7 +53,7 @@ pub(crate) async fn run(common: &GlobalArgs, args: ConsoleArgs, screen: &mut Scr
         next: AtomicUsize::new(0),
         channel: Mutex::new(None),
     }));
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port)).await;
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, args.port).into());
     let listener =
         listener.map_err(|e| refused(format!("cannot listen on port {}: {e}; change --port", args.port)))?;
     // The random path keeps out other users of this machine.

@@ -89,7 +89,7 @@ impl Breaker {
         state.failures = state.failures.saturating_add(1);
         state.is_probing = false;
         // Jitter keeps clients from returning at the same moment.
-        state.open_until = Some(now + cooldown.mul_f64(rand::random_range(0.5..1.5)));
+        state.open_until = Some(now + cooldown.mul_f64(berth_host::random_range(0.5..1.5)));
         self.is_suspect.store(true, Ordering::Release);
     }
 

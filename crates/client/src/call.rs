@@ -235,7 +235,7 @@ impl Client {
                 Next::FollowHint => true,
                 Next::OtherNode => self.wait_to_retry(&retries, Duration::ZERO, deadline).await,
                 Next::BackOff => {
-                    let wait = backoff.next_jittered(rand::random(), retry_after);
+                    let wait = backoff.next_jittered(berth_host::random(), retry_after);
                     self.wait_to_retry(&retries, wait, deadline).await
                 }
             };
@@ -244,7 +244,7 @@ impl Client {
             }
             // Without a quorum, one caller probes while the others wait.
             while needs_quorum && self.nodes.all_lack_quorum(Instant::now()) && !remaining().is_zero() {
-                tokio::time::sleep(backoff.next_jittered(rand::random(), None).min(remaining())).await;
+                tokio::time::sleep(backoff.next_jittered(berth_host::random(), None).min(remaining())).await;
             }
             if !self.session.has_cluster() {
                 let choice = self.with_deadline(remaining()).choose_cluster().await;

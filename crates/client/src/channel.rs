@@ -12,13 +12,13 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use berth_auth::tls::{DEFAULT_NODE_NAME, HandshakeError, Tls};
+use berth_host::net::TcpStream;
 use futures_util::FutureExt;
 use http::{HeaderName, Uri};
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tonic::body::Body;
 use tonic::transport::{self, Endpoint};
 use tower::{BoxError, Service, ServiceExt as _, service_fn};
@@ -203,6 +203,10 @@ impl Dialer {
     }
 
     async fn connect_tcp(&self, uri: Uri) -> Result<TcpStream, BoxError> {
+        if berth_host::is_simulated() {
+            let address = [uri.authority().map_or("", http::uri::Authority::as_str).parse()?];
+            return Ok(tokio::time::timeout(self.connect_timeout, TcpStream::connect(&address)).await??);
+        }
         let addresses = Arc::clone(&self.addresses);
         let mut connector = HttpConnector::new_with_resolver(service_fn(move |name: Name| {
             let addresses = Arc::clone(&addresses);
@@ -214,7 +218,7 @@ impl Dialer {
         connector.set_connect_timeout(Some(self.connect_timeout));
         let tcp = connector.oneshot(uri).await?.into_inner();
         self.addresses.record_connection(tcp.peer_addr()?);
-        Ok(tcp)
+        Ok(TcpStream::System(tcp))
     }
 
     /// Logs the failure, because another node or a fallback may hide it from the caller.

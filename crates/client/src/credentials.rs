@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_auth::tls::{DEFAULT_NODE_NAME, Tls};
 use berth_azure::{CredentialError, KeySource, Secret};
@@ -12,6 +12,7 @@ use futures_util::future::{BoxFuture, Shared};
 use http::HeaderValue;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
+use tokio::time::Instant;
 
 /// Maximum age of a token that was read from a file.
 const TOKEN_RELOAD_INTERVAL: Duration = Duration::from_secs(1);

@@ -5,13 +5,13 @@ mod stream;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Instant;
 
 use berth_core::Backoff;
 use berth_proto::v1;
 use berth_proto::v1::import_request::Message;
 use futures_util::TryStreamExt;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use self::stream::Ack;
 use crate::call::Client;
@@ -173,7 +173,7 @@ impl Client {
             if attempt.unreachable {
                 node.back_off();
             } else if attempt.explains_outage() {
-                node.leave_address(Instant::now().into());
+                node.leave_address(Instant::now());
             }
             self.nodes.forget_leader(&node);
             match attempt.retry {
@@ -218,8 +218,10 @@ impl Client {
             match self.hinted_leader(&attempt.reason, self.deadline()).await {
                 Some(leader) => self.nodes.set_leader(&leader),
                 None => {
-                    tokio::time::sleep(backoff.next_jittered(rand::random(), attempt.reason.retry_after()))
-                        .await
+                    tokio::time::sleep(
+                        backoff.next_jittered(berth_host::random(), attempt.reason.retry_after()),
+                    )
+                    .await
                 }
             }
         }

@@ -17,7 +17,7 @@
 //! ```
 //!
 //! Clones of a client share one retry budget. TLS and tokens also cover leader hints and discovered nodes.
-
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 #![warn(missing_docs)]
 
 mod backup;

@@ -276,7 +276,7 @@ impl NodePool {
             return Err(EndpointError { value: String::new(), problem });
         }
         // Start at a random node, so that clients do not all pick the first.
-        let first = rand::random_range(0..known.len());
+        let first = berth_host::random_range(0..known.len());
         Ok(Self {
             options,
             dialer,

@@ -2,7 +2,6 @@
 //! cluster.
 
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use uuid::Uuid;
 
@@ -29,13 +28,12 @@ impl RequestIdGenerator {
 
 /// Returns a UUIDv7 with this timestamp and 74 random bits.
 pub(crate) fn id_at(unix_ms: u64) -> Uuid {
-    let random: [u8; 10] = rand::random();
+    let random: [u8; 10] = berth_host::random();
     uuid::Builder::from_unix_timestamp_millis(unix_ms, &random).into_uuid()
 }
 
 fn local_clock_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    u64::try_from(berth_host::since_epoch().as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -128,7 +128,7 @@ impl Watch {
                 return Err(error);
             }
             tracing::info!(%error, "reconnecting a watch");
-            sleep(backoff.next_jittered(rand::random(), None)).await;
+            sleep(backoff.next_jittered(berth_host::random(), None)).await;
         }
     }
 

@@ -10,7 +10,7 @@ mod token;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_core::{
     Command, Decision, MigrationAction, Outcome, Proposal, Rejection, RequestId, Revision, View, decide,
@@ -21,6 +21,7 @@ use berth_proto::disk;
 use berth_proto::error::{ApiError, LeaderHint, NEEDED_WITHOUT_FILES, rejection_reason};
 use berth_store::machine::{AzureHold, DirectoryReader, MachinePosition, Snapshot, ViewQuery};
 use futures_util::future::BoxFuture;
+use tokio::time::Instant;
 use tonic::Code;
 
 pub use pins::{PINS_MAX, PinnedSnapshot, Pins};
@@ -451,7 +452,7 @@ impl ViewQuery for DryRun<'_> {
 
 /// Logs data corruption and returns an error that reveals only a correlation ID.
 pub fn data_loss(damage: &dyn std::error::Error) -> ApiError {
-    let correlation_id = uuid::Uuid::now_v7().to_string();
+    let correlation_id = berth_host::new_uuid().to_string();
     tracing::error!(%correlation_id, damage = %damage, "data is damaged; rebuild this node from its peers");
     ApiError::DataLoss { correlation_id }
 }

@@ -7,6 +7,7 @@
 //! Raft's runtime.
 //!
 //! Peer calls carry the restore epoch. A node that sees a higher one records it and stops permanently.
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 pub mod directory;
 pub mod fence;

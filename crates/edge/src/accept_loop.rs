@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use berth_core::Backoff;
+use berth_host::net::{TcpListener, TcpStream};
 use futures_util::future::BoxFuture;
-use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{Id, JoinError, JoinSet};
 
 /// Pauses after a failed accept. Without them, the loop would spin when file descriptors run out.

@@ -16,7 +16,6 @@ use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use berth_auth::ACTOR_BINARY_HEADER;
 use berth_core::Outcome;
@@ -101,7 +100,7 @@ impl AuditLog {
             _ => false,
         };
         if let Some(queue) = self.queue.as_ref().filter(|_| !is_noise) {
-            queue.push(SystemTime::now(), record);
+            queue.push(berth_host::now(), record);
         }
     }
 }

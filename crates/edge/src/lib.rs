@@ -10,6 +10,7 @@
 //! reload, each stream verifies its peer again, and unchanged token issuers keep their cached keys.
 //!
 //! A handler that spawns a task passes its audit scope on with `audit::inherit`.
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 pub mod accept_loop;
 pub mod access;

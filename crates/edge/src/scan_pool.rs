@@ -4,11 +4,12 @@
 
 use std::sync::LazyLock;
 
+use berth_host::Threads;
 use berth_proto::error::ApiError;
 use futures_util::FutureExt;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Body as _;
-use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tonic::Status;
 use tonic::body::Body;
@@ -17,16 +18,21 @@ const THREADS_MAX: usize = 4;
 /// A stream that sends a frame of this size is taken to be scanning.
 const LARGE_FRAME_BYTES: usize = 16 * 1024;
 
-static POOL: LazyLock<std::io::Result<Runtime>> = LazyLock::new(|| {
+static POOL: LazyLock<std::io::Result<Threads>> = LazyLock::new(|| {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
-    let mut builder = Builder::new_multi_thread();
-    builder.worker_threads((cores / 2).clamp(1, THREADS_MAX)).max_blocking_threads(1);
-    // Steps take milliseconds, so check the timers often.
-    builder.thread_name("berth-scan").event_interval(2).enable_time().build()
+    Threads::start(|builder| {
+        builder.worker_threads((cores / 2).clamp(1, THREADS_MAX)).max_blocking_threads(1);
+        // Steps take milliseconds, so check the timers often.
+        builder.thread_name("berth-scan").event_interval(2).enable_time()
+    })
 });
 
-fn pool() -> Result<&'static Handle, ApiError> {
-    POOL.as_ref().map(Runtime::handle).map_err(|error| task_failed(error))
+/// The pool outlives a simulated process, which therefore must not use it.
+fn pool() -> Result<Handle, ApiError> {
+    if berth_host::is_simulated() {
+        return Ok(Handle::current());
+    }
+    POOL.as_ref().map(|pool| pool.handle().clone()).map_err(|error| task_failed(error))
 }
 
 /// Runs one step of a scan.
@@ -36,8 +42,11 @@ pub async fn run<T: Send + 'static>(step: impl FnOnce() -> T + Send + 'static) -
 
 /// Runs work that has no steps. Such work takes turns on one further thread, so that steps do not wait for it.
 pub async fn run_long<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
+    if berth_host::is_simulated() {
+        return run(work).await;
+    }
     let mut task = JoinSet::new();
-    task.spawn_blocking_on(work, pool()?);
+    task.spawn_blocking_on(work, &pool()?);
     join(task).await
 }
 
@@ -45,7 +54,7 @@ pub async fn run_long<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
 pub async fn drive<T: Send + 'static>(
     future: impl Future<Output = T> + Send + 'static,
 ) -> Result<T, ApiError> {
-    run_on(pool()?, future).await
+    run_on(&pool()?, future).await
 }
 
 /// Polls `future` on `runtime`.
@@ -81,7 +90,7 @@ pub fn encode(mut body: Body, mut is_large: bool) -> Body {
 
 /// Logs the failure of a task, and returns the error for its caller.
 pub fn task_failed(error: &dyn std::fmt::Display) -> ApiError {
-    let correlation_id = uuid::Uuid::now_v7().to_string();
+    let correlation_id = berth_host::new_uuid().to_string();
     tracing::error!(%correlation_id, %error, "request task failed");
     ApiError::Internal { correlation_id }
 }

@@ -4,14 +4,14 @@ use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
-use rand::Rng;
 use serde::{Deserialize, Serialize};
 use time::UtcDateTime;
 use time::format_description::well_known::Rfc3339;
 use time::macros::format_description;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 const MICROS_PER_SECOND: u64 = 1_000_000;
 
@@ -97,8 +97,7 @@ pub struct WallClock {
 
 impl WallClock {
     pub fn new() -> Self {
-        let started = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let started = Time::from_micros(u64::try_from(started.as_micros()).unwrap_or(u64::MAX));
+        let started = Time::NEVER.plus(berth_host::since_epoch());
         Self { started, start_instant: Instant::now(), offset: watch::Sender::new(Duration::ZERO) }
     }
 }
@@ -180,7 +179,7 @@ pub struct SystemRandomness;
 
 impl Randomness for SystemRandomness {
     fn fill(&self, bytes: &mut [u8]) {
-        rand::rng().fill_bytes(bytes);
+        bytes.fill_with(berth_host::random);
     }
 }
 

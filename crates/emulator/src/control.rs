@@ -175,7 +175,7 @@ impl Command {
                     let _guard = service.saving.lock();
                     write_state(&path, &service.with_world(|world, _| world.serialize_state())?)
                 };
-                let saved = tokio::task::spawn_blocking(save).await.map_err(io::Error::other);
+                let saved = berth_host::spawn_blocking(save).await.map_err(io::Error::other);
                 saved.flatten().map_err(CommandError::Save)?;
                 Ok(Value::Null)
             }

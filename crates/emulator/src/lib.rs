@@ -67,6 +67,7 @@
 //! - `auth`: signatures, tokens and rights.
 //! - `http`: routing, request handlers and response formats.
 //! - `devices`: in-process simulated devices.
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 mod auth;
 mod clock;

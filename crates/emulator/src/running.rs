@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_host::net::TcpListener;
 use serde_json::Value;
 use thiserror::Error;
-use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
@@ -88,9 +88,9 @@ impl Emulator {
         if let Some(path) = &config.state_file {
             world.load(path, clock.now())?;
         }
-        let (https, https_address) = bind(config.listen).await?;
-        let (plain, http) = bind_optional(config.listen_http).await?.unzip();
-        let (second_tls, amqp) = bind_optional(config.listen_amqp).await?.unzip();
+        let (https, https_address) = bind(config.listen)?;
+        let (plain, http) = bind_optional(config.listen_http)?.unzip();
+        let (second_tls, amqp) = bind_optional(config.listen_amqp)?.unzip();
         let fleets = config.fleets.iter().map(|fleet| (fleet.prefix.clone(), fleet.behaviour));
         let (device_events, receiver) = match config.fleets.is_empty() {
             true => (None, None),
@@ -127,16 +127,16 @@ impl Emulator {
     }
 }
 
-async fn bind(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartError> {
+fn bind(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartError> {
     let listen_error = |source| StartError::Listen { address, source };
-    let listener = TcpListener::bind(address).await.map_err(listen_error)?;
+    let listener = TcpListener::bind(address).map_err(listen_error)?;
     let bound = listener.local_addr().map_err(listen_error)?;
     Ok((listener, bound))
 }
 
-async fn bind_optional(address: Option<SocketAddr>) -> Result<Option<(TcpListener, SocketAddr)>, StartError> {
+fn bind_optional(address: Option<SocketAddr>) -> Result<Option<(TcpListener, SocketAddr)>, StartError> {
     let Some(address) = address else { return Ok(None) };
-    bind(address).await.map(Some)
+    bind(address).map(Some)
 }
 
 /// Returns all names for the server certificate.

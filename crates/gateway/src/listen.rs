@@ -10,6 +10,7 @@ use std::time::Duration;
 use berth_amqp::Io;
 use berth_auth::tls::{Protocol, Tls};
 use berth_edge::accept_loop;
+use berth_host::net::{TcpListener, TcpStream};
 use futures_util::future::BoxFuture;
 use http::{Request, Response, StatusCode};
 use hyper::body::{Body, Incoming};
@@ -18,8 +19,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
-use socket2::{SockRef, TcpKeepalive};
-use tokio::net::{TcpListener, TcpStream};
+use socket2::TcpKeepalive;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -146,7 +146,7 @@ async fn open_stream(
 ) -> Result<Box<dyn Io>, Box<dyn Error + Send + Sync>> {
     // Do not delay small responses.
     stream.set_nodelay(true)?;
-    SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_AFTER))?;
+    stream.set_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_AFTER))?;
     let stream = WriteTimeout::new(stream, write_timeout);
     let Some(certificate) = certificate else { return Ok(Box::new(stream)) };
     // AMQP clients offer no ALPN protocol, so the same configuration serves them.

@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use berth_auth::tls::Tls;
 use berth_client::{Client, Options, Resolver, ResolverOptions, Source};
 use berth_frontend::resolution;
+use berth_host::net::TcpListener;
 use futures_util::future::{BoxFuture, OptionFuture};
 use http_body_util::{Either, Full};
 use prometheus_client::metrics::gauge::Gauge;
-use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 
@@ -145,8 +145,8 @@ impl Gateway {
         let resolver = Resolver::new(client, options)?;
         let strict_resolver = resolver.with_last_resort(Source::Linearizable);
         metrics.register_resolver(resolver.clone());
-        let (calls, http) = (bind(config.listen).await?, bind(config.http_listen).await?);
-        let amqp = bind_amqp(config.amqp_listen).await?.unzip();
+        let (calls, http) = (bind(config.listen)?, bind(config.http_listen)?);
+        let amqp = bind_amqp(config.amqp_listen)?.unzip();
         let addresses = GatewayAddresses { calls: calls.1, amqp: amqp.1, http: http.1 };
 
         let (readiness, readiness_receiver) = watch::channel(Readiness::Starting);
@@ -276,9 +276,9 @@ async fn serve_apps(
     tokio::join!(https, OptionFuture::from(amqp));
 }
 
-async fn bind_amqp(listen: Option<AmqpListen>) -> Result<Option<(TcpListener, SocketAddr)>, StartError> {
+fn bind_amqp(listen: Option<AmqpListen>) -> Result<Option<(TcpListener, SocketAddr)>, StartError> {
     let Some(listen) = listen else { return Ok(None) };
-    match bind(listen.address).await {
+    match bind(listen.address) {
         Err(StartError::Listen { address, source }) if listen.is_default => {
             tracing::warn!(%address, error = %source, "cannot listen for AMQP, so messages need WebSockets; set --amqp-listen to another address or `off`");
             Ok(None)
@@ -287,9 +287,9 @@ async fn bind_amqp(listen: Option<AmqpListen>) -> Result<Option<(TcpListener, So
     }
 }
 
-async fn bind(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartError> {
+fn bind(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartError> {
     let listen_error = |source| StartError::Listen { address, source };
-    let listener = TcpListener::bind(address).await.map_err(listen_error)?;
+    let listener = TcpListener::bind(address).map_err(listen_error)?;
     let bound = listener.local_addr().map_err(listen_error)?;
     Ok((listener, bound))
 }

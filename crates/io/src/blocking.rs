@@ -50,6 +50,9 @@ impl<T: Clone + Send + Sync + 'static> SharedReads<T> {
     ///
     /// Fails when that read exceeds the timeout. Later calls fail immediately until it ends.
     pub async fn run(&self, source: &str, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+        if berth_host::is_simulated() {
+            return Ok(work());
+        }
         let timed_out = |problem| io::Error::new(io::ErrorKind::TimedOut, problem);
         let (mut work, started) = (Some(Box::new(work) as Work<T>), Instant::now());
         let (deadline, mut result) = loop {
@@ -69,10 +72,14 @@ impl<T: Clone + Send + Sync + 'static> SharedReads<T> {
 
     /// Starts `work` without waiting for it, unless a read of `source` is in progress or no thread is free.
     pub fn start(&self, source: &str, work: impl FnOnce() -> T + Send + 'static) {
+        if berth_host::is_simulated() {
+            return drop(work());
+        }
         let _ = self.join(source, &mut Some(Box::new(work)));
     }
 
     /// Returns `None`, and leaves `work` in place, if no thread is free.
+    #[expect(clippy::disallowed_methods, reason = "a simulation reads in place")]
     fn join(&self, source: &str, work: &mut Option<Work<T>>) -> io::Result<Option<Joined<T>>> {
         let mut running = self.running.lock();
         running.retain(|_, read| read.upgrade().is_some_and(|read| read.result.borrow().is_none()));

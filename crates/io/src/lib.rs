@@ -2,6 +2,7 @@
 //! escaping for terminals and shells, suggested `az` commands, and tables of metrics.
 //!
 //! `berth-client` exposes [`KeySource`], [`Secret`] and [`CredentialError`], so they are part of its stable API.
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 pub mod az;
 pub mod blocking;

@@ -16,8 +16,8 @@ use berth_commands::failure::{EXIT_DONE, Failure};
 use berth_commands::screen::Screen;
 use berth_commands::signals::Signals;
 use berth_gateway::{Gateway, Settings};
+use berth_host::net::TcpListener;
 use clap::{Args, value_parser};
-use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::addresses::Addresses;
@@ -65,7 +65,7 @@ async fn serve(args: &DevArgs, dir: &Path, screen: &mut Screen) -> Result<Infall
     let mut nodes = Nodes::start(dir, &addresses.nodes, &azure)?;
     let cluster = testbed::client(&addresses.endpoints())?;
     nodes.wait_until_ready(&cluster).await?;
-    start_agent(&addresses).await?;
+    start_agent(&addresses)?;
     let _gateway = start_gateway(dir, &azure, &addresses).await?;
     fleet::load(dir, args.devices, &azure, &cluster).await?;
     summary::print(dir, args, &addresses, &nodes, screen)?;
@@ -83,8 +83,8 @@ async fn start_gateway(dir: &Path, azure: &EmulatedAzure, addresses: &Addresses)
     testbed::gateway::start_with(dir, azure, settings).await
 }
 
-async fn start_agent(addresses: &Addresses) -> Result<(), Failure> {
-    let listener = TcpListener::bind(addresses.agent).await.map_err(os_error)?;
+fn start_agent(addresses: &Addresses) -> Result<(), Failure> {
+    let listener = TcpListener::bind(addresses.agent).map_err(os_error)?;
     let client = Client::connect(&addresses.endpoints(), Options::default())?;
     let resolver = Resolver::new(client, ResolverOptions::default());
     let resolver = resolver.map_err(|error| Failure::refused(error.to_string()))?;

@@ -66,6 +66,7 @@
 //!   are replicated, so each leader lists them again.
 //! - A restore pauses the migrations, and its sweep marks the members that were instructed after the backup
 //!   (`reconcile/sweep/restored`).
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 mod arm;
 mod canaries;

@@ -6,6 +6,7 @@
 //! The other modules convert core types to messages ([`convert`]), gRPC statuses ([`error`]), opaque tokens
 //! ([`token`]) and stored bytes ([`disk`]). `follow` has the retry rules that nodes and clients share. This crate
 //! performs no I/O.
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 pub mod convert;
 pub mod disk;

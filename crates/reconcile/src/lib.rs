@@ -42,6 +42,7 @@
 //! - **The hook** (`hook`) checks the secret before it reads the body. It commits a placement before it responds, so
 //!   repeated calls get the same hub. `verify/placement` confirms it later.
 //!   The scope is in the URL because the body does not identify the DPS instance.
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 mod absences;
 mod azure;

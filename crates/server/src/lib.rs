@@ -12,6 +12,7 @@
 //! - A watch releases its snapshot before it sends, so a slow client pins no pages.
 //! - The replicated counters omit finalized members, so `rpc/migration/finalized` counts them once on each node.
 //! - A balance counts the members of migrations at their destination, so the next plan repeats no move.
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 pub mod backup;
 pub mod config;

@@ -15,7 +15,7 @@ mod replication;
 mod security;
 
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_consensus::directory::{Directory, UNCONFIRMED_MAX};
 use berth_consensus::raft::{Clock, RaftNode};
@@ -26,6 +26,7 @@ use certificates::Certificates;
 use journal::Journal;
 use parking_lot::Mutex;
 use peers::Peers;
+use tokio::time::Instant;
 
 use crate::backup::state::ScheduleState;
 use crate::metrics::{MonitorMetrics, Observation};

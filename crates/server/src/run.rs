@@ -40,7 +40,7 @@ use crate::config::Config;
 use crate::health::{Health, Readiness};
 use crate::rpc::Api;
 
-pub use open::{Dependencies, Entropy, StartError};
+pub use open::{Dependencies, StartError};
 
 /// Time limit for the checkpoint at shutdown. Skipping it is safe, because the log has the same data.
 const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(10);

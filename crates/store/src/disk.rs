@@ -68,6 +68,7 @@
 //! of at most 4 KiB. It uses no subscribers, merge operators, compression or generated IDs. A sled flush does
 //! not prove durability, so each is followed by a sync on a separate file descriptor. A failed sync is fatal
 //! ([`DiskError::is_fatal`]), because the kernel has dropped the data that it could not write.
+#![allow(clippy::disallowed_methods, reason = "the disk is real in a simulation, which waits for each job")]
 
 mod checkpoint;
 mod data_dir;

@@ -18,6 +18,7 @@
 //! A backup is a checkpoint's snapshot in a file (`backup/file`). Restore and recovery both load an `Image`, from a
 //! backup or from a node's checkpoint and entire log. `machine/restore` raises its epochs and writes it as a
 //! single-node cluster. `disk/replace` swaps the files, and rolls back after a crash.
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
 
 pub mod disk;
 pub mod log;

@@ -222,6 +222,10 @@ impl LogStore {
     /// Blocking version of [`Self::record_checkpoint`]. Do not call it on an async worker.
     pub fn record_checkpoint_blocking(&self, watermark: Watermark) -> io::Result<()> {
         let synced = self.start_durable_write(|log| log.save_user_data(Some(watermark)).map(drop))?;
+        // A simulation has synced the record already, and cannot block.
+        if berth_host::is_simulated() {
+            return Ok(());
+        }
         self.map_to_first_error(synced.blocking_recv().unwrap_or_else(|closed| Err(io::Error::other(closed))))
     }
 }

@@ -7,9 +7,9 @@ use std::sync::Mutex;
 use std::{fs, io};
 
 use berth_auth::tls::{CA_FILE, DEFAULT_NODE_NAME, Tls};
+use berth_host::net::TcpStream;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tonic::transport::{Channel, Endpoint, Uri};
 
 use super::{Cli, Cluster, WAIT_TIMEOUT};
@@ -151,7 +151,7 @@ pub fn channel_to(addr: SocketAddr, folder: Option<&Path>) -> Channel {
 }
 
 /// Returns a lazy channel with all rights. It presents the node certificate if the node has TLS.
-pub(crate) fn admin_channel(endpoint: &Endpoint, addr: SocketAddr) -> Channel {
+pub fn admin_channel(endpoint: &Endpoint, addr: SocketAddr) -> Channel {
     endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
         let folder = NODE_FOLDERS.lock().expect("a poisoned lock").get(&addr).cloned().flatten();
         connect(addr, folder)
@@ -163,7 +163,7 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
 
 async fn connect(addr: SocketAddr, folder: Option<PathBuf>) -> io::Result<TokioIo<Box<dyn Stream>>> {
-    let tcp = TcpStream::connect(addr).await?;
+    let tcp = TcpStream::connect(&[addr]).await?;
     tcp.set_nodelay(true)?;
     let stream: Box<dyn Stream> = match folder {
         None => Box::new(tcp),

@@ -41,7 +41,7 @@ impl Health {
 ///
 /// A long wait polls less often, because a probe may open a connection or run a command.
 pub async fn eventually<T, F: Future<Output = Option<T>>>(mut probe: impl FnMut() -> F) -> Option<T> {
-    let started = Instant::now();
+    let started = tokio::time::Instant::now();
     loop {
         if let Some(value) = probe().await {
             return Some(value);

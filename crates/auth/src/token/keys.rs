@@ -2,12 +2,13 @@
 //! has an unknown key ID.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_io::CredentialError;
 use jsonwebtoken::Algorithm;
 use parking_lot::RwLock;
 use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::time::Instant;
 
 use super::source::{KeyFetcher, KeyLocation, KeySet};
 

@@ -55,7 +55,7 @@ impl IdentitySource {
         // The library reads this file with a blocking call and no time limit, so it gets only a file that responds.
         KeySource::File(file.into()).load().await.map_err(|error| self.error(&error.to_string()))?;
         let source = self.clone();
-        let built = tokio::task::spawn_blocking(move || source.build(http)).await;
+        let built = berth_host::spawn_blocking(move || source.build(http)).await;
         built.map_err(|error| self.error(&error.to_string()))?
     }
 

@@ -51,7 +51,7 @@ impl StoredToken {
             return self.source.load().await;
         }
         let source = self.source.clone();
-        let read = tokio::task::spawn_blocking(move || source.read()).await;
+        let read = berth_host::spawn_blocking(move || source.read()).await;
         read.map_err(|error| CredentialError::new(&self.source, error.to_string()))?
     }
 }

@@ -2,11 +2,11 @@
 
 use std::io;
 
+use berth_host::net::TcpStream;
 use http::Uri;
 use hyper_util::client::legacy::connect::proxy::Tunnel;
 use hyper_util::client::proxy::matcher::Matcher;
 use hyper_util::rt::TokioIo;
-use tokio::net::TcpStream;
 use tower::ServiceExt as _;
 
 use super::connector::connect_tcp;

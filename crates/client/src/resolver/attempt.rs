@@ -3,7 +3,7 @@
 
 mod token;
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use berth_core::Backoff;
 use berth_proto::follow::{CALLS_MAX, DEFAULT_DELAY, is_misplaced, scale_delay};
@@ -150,7 +150,7 @@ impl Resolver {
                     history.offline_for =
                         attempt.offline_since.map(|since| since.elapsed()).unwrap_or_default();
                     (
-                        rules::action_after_report(kind, &attempt.at, &outcome, history, SystemTime::now()),
+                        rules::action_after_report(kind, &attempt.at, &outcome, history, berth_host::now()),
                         outcome,
                     )
                 }
@@ -234,7 +234,7 @@ impl Resolver {
                 let budget_wait = self.shared.hub_retries.take(now, remaining)?;
                 let options = self.shared.client.options();
                 let backoff = Backoff::new(options.backoff_first, options.backoff_max);
-                let wait = backoff.jittered(attempt.backoffs, rand::random());
+                let wait = backoff.jittered(attempt.backoffs, berth_host::random());
                 attempt.backoffs = attempt.backoffs.saturating_add(1);
                 Some((wait + retry_after).max(budget_wait))
             }

@@ -69,7 +69,7 @@ async fn maintain(shared: &Weak<ResolverState>, cache: Arc<LastKnownCache>) {
 
 async fn save(cache: &Arc<LastKnownCache>) {
     let cache = Arc::clone(cache);
-    let saved = tokio::task::spawn_blocking(move || cache.save()).await;
+    let saved = berth_host::spawn_blocking(move || cache.save()).await;
     if let Ok(Err(error)) = saved {
         tracing::warn!(%error, "cannot save the last-known cache");
     }
@@ -77,5 +77,5 @@ async fn save(cache: &Arc<LastKnownCache>) {
 
 /// Keeps clients that started together from calling in lockstep.
 fn jittered(interval: Duration) -> Duration {
-    interval.mul_f64(rand::random_range(0.5..1.0))
+    interval.mul_f64(berth_host::random_range(0.5..1.0))
 }

@@ -194,7 +194,7 @@ impl DpsInstance {
         let (mut quota, now) = (self.quota.lock(), Instant::now());
         let delay = response.and_then(|response| response.retry_after).map(response::duration);
         let delay = delay.unwrap_or_default().clamp(RENEW_INTERVAL_MIN, RESULT_TTL);
-        quota.renew_at = now + delay.mul_f64(rand::random_range(1.0..2.0));
+        quota.renew_at = now + delay.mul_f64(berth_host::random_range(1.0..2.0));
         let Some(response) = response.filter(|response| response.operations > 0) else { return };
         let ttl = response.expires_after.map(response::duration).unwrap_or_default().min(GRANT_TTL_MAX);
         let operations = response.operations.min(RESERVED_OPERATIONS);
@@ -240,8 +240,7 @@ fn decode_registration(
     {
         // DPS returns a device's old hub until it registers again.
         let changed = state.last_updated_date_time_utc.and_then(berth_azure::Timestamp::since_unix)?;
-        let now = std::time::SystemTime::now().duration_since(std::time::SystemTime::UNIX_EPOCH).ok()?;
-        let record_age = now.saturating_sub(changed);
+        let record_age = berth_host::since_epoch().saturating_sub(changed);
         if record_age + CLOCK_SKEW_MAX > cached_age {
             return None;
         }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_core::Revision;
 use berth_edge::listener::Holder;
@@ -10,6 +10,7 @@ use berth_proto::convert::Consistency;
 use berth_proto::error::ApiError;
 use berth_store::machine::Snapshot;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::FreshSnapshot;
 

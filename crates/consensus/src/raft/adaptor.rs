@@ -3,6 +3,7 @@
 use std::io;
 
 use berth_proto::internal::Branch;
+use berth_store::disk::SnapshotReader;
 use berth_store::machine::{FeatureLevels, MachineHandle, SnapshotDownload, StateSamples};
 use berth_store::raft::{LogId, SnapshotHandle, SnapshotMeta};
 use bytes::Bytes;
@@ -69,29 +70,12 @@ impl MachineView for MachineAdaptor {
 
     fn open_snapshot(&self, handle: &SnapshotHandle) -> BoxFuture<'static, io::Result<SnapshotSource>> {
         let (machine, handle) = (self.machine.clone(), handle.clone());
-        blocking(move || {
-            let mut reader = machine.send_snapshot(&handle).map_err(io::Error::other)?;
+        Box::pin(async move {
+            let reader = blocking(move || machine.send_snapshot(&handle).map_err(io::Error::other)).await?;
             let (sender, receiver) = mpsc::channel(PARTS_AHEAD_MAX);
-            // Reads block, so the transfer occupies one blocking thread.
-            tokio::task::spawn_blocking(move || {
-                loop {
-                    let (part, is_last) = match reader.next_chunk() {
-                        Ok(Some(chunk)) => (Ok(Bytes::from(chunk)), false),
-                        Ok(None) => (Ok(Bytes::from(reader.manifest().encode())), true),
-                        Err(error) => (Err(io::Error::other(error)), true),
-                    };
-                    let part = part.and_then(|part| {
-                        let fits = part.len() <= SNAPSHOT_PART_BYTES_MAX;
-                        if fits {
-                            Ok(part)
-                        } else {
-                            Err(io::Error::other("a part of the snapshot is too large to send"))
-                        }
-                    });
-                    let is_last = is_last || part.is_err();
-                    if sender.blocking_send(part).is_err() || is_last {
-                        return;
-                    }
+            tokio::spawn(async move {
+                if let Err(error) = send_parts(reader, &sender).await {
+                    let _ = sender.send(Err(error)).await;
                 }
             });
             Ok(ReceiverStream::new(receiver).boxed())
@@ -116,9 +100,26 @@ impl MachineView for MachineAdaptor {
 
     fn drop_received(&self, handle: SnapshotHandle) -> BoxFuture<'static, ()> {
         let machine = self.machine.clone();
-        let dropped = tokio::task::spawn_blocking(move || machine.drop_received(&handle));
+        let dropped = berth_host::spawn_blocking(move || machine.drop_received(&handle));
         // If the task fails, the next snapshot replaces this one.
         dropped.map(drop).boxed()
+    }
+}
+
+/// Sends the chunks of a snapshot, and then its manifest.
+async fn send_parts(mut reader: SnapshotReader, sender: &mpsc::Sender<io::Result<Bytes>>) -> io::Result<()> {
+    loop {
+        let chunk;
+        (chunk, reader) =
+            blocking(move || Ok((reader.next_chunk().map_err(io::Error::other)?, reader))).await?;
+        let is_last = chunk.is_none();
+        let part = Bytes::from(chunk.unwrap_or_else(|| reader.manifest().encode()));
+        if part.len() > SNAPSHOT_PART_BYTES_MAX {
+            return Err(io::Error::other("a part of the snapshot is too large to send"));
+        }
+        if sender.send(Ok(part)).await.is_err() || is_last {
+            return Ok(());
+        }
     }
 }
 
@@ -159,5 +160,5 @@ fn earlier_write_failed() -> io::Error {
 fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> BoxFuture<'static, io::Result<T>> {
-    async move { tokio::task::spawn_blocking(work).await.map_err(io::Error::other)? }.boxed()
+    async move { berth_host::spawn_blocking(work).await.map_err(io::Error::other)? }.boxed()
 }

@@ -69,8 +69,7 @@ pub(super) async fn assemble(
         snapshot_bytes_per_second,
     ));
 
-    listener.set_nonblocking(true)?;
-    let listener = tokio::net::TcpListener::from_std(listener)?;
+    let listener = listener.into_current_runtime()?;
     let forwarded = Arc::<OnceLock<ForwardHandlers>>::default();
     let port = Arc::new(PeerPort::new(
         Arc::clone(&links),

@@ -51,7 +51,7 @@ use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_proto::internal as pb;
 use berth_store::log::CurrentTerm;
@@ -61,6 +61,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::raft::linearizable_read::LinearizerOption;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::heartbeats::is_quorum;
 use super::machine::Raft;

@@ -1,13 +1,12 @@
 //! A node's source of time.
 
-use std::sync::OnceLock;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use tokio::time::Instant;
 use tokio::time::error::Elapsed;
 
-/// A clock that tests and simulations can replace.
+/// A clock that tests can replace.
 pub trait Clock: Send + Sync + 'static {
     /// Returns the wall-clock time in Unix milliseconds.
     fn now_ms(&self) -> u64;
@@ -15,8 +14,7 @@ pub trait Clock: Send + Sync + 'static {
     /// Returns monotonic time since an arbitrary point in this process. Use it for waits that must outlast
     /// another node's activity, because the wall clock can jump.
     fn monotonic(&self) -> Duration {
-        static ORIGIN: OnceLock<Instant> = OnceLock::new();
-        ORIGIN.get_or_init(Instant::now).elapsed()
+        berth_host::uptime()
     }
 
     /// Returns the time against which the waits for Azure are limited. It must not jump ahead, because calls in flight
@@ -72,7 +70,6 @@ pub struct SystemClock;
 
 impl Clock for SystemClock {
     fn now_ms(&self) -> u64 {
-        let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(berth_host::since_epoch().as_millis()).unwrap_or(u64::MAX)
     }
 }

@@ -5,7 +5,7 @@ mod revocable;
 
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_auth::tls::{HandshakeError, Tls};
 use berth_edge::executor::TaskExecutor;
@@ -13,6 +13,7 @@ use futures_util::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 
 /// Timeout for name resolution and the TCP handshake.

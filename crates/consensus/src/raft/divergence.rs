@@ -162,7 +162,7 @@ impl DivergenceDetector {
         });
         if is_first {
             let identity_store = Arc::clone(&self.identity_store);
-            tokio::task::spawn_blocking(move || {
+            berth_host::spawn_blocking(move || {
                 if let Err(error) = identity_store.store_fork(&evidence) {
                     tracing::error!(%error, "cannot record the fork; this node would serve again after a restart");
                 }

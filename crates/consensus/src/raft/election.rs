@@ -29,7 +29,7 @@ pub(super) async fn run(
 ) {
     let id = *raft.node_id();
     let mut last_campaign = None;
-    let mut jitter = rand::random();
+    let mut jitter = berth_host::random();
     loop {
         let (state, leader, voters) = {
             let metrics = changes.borrow_and_update();
@@ -65,14 +65,14 @@ pub(super) async fn run(
             if raft.trigger().elect(true).await.is_err() {
                 return;
             }
-            (last_campaign, jitter) = (Some(Instant::now()), rand::random());
+            (last_campaign, jitter) = (Some(Instant::now()), berth_host::random());
             continue;
         }
         tokio::select! {
             // The timeout shrinks as soon as the node may lead again.
             () = tokio::time::sleep(remaining.min(probe::INTERVAL)), if is_armed => {}
             changed = changes.changed() => match changed {
-                Ok(()) => jitter = rand::random(),
+                Ok(()) => jitter = berth_host::random(),
                 Err(_) => return,
             },
         }

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_edge::audit::{AuditLog, AuditResult, AuditedCall, CommandEffects, PendingRecord};
 use berth_proto::error::rejection_reason;
@@ -20,6 +20,7 @@ use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 
 use super::clock::Clock;
 use crate::metrics::WorkMetrics;

@@ -7,11 +7,12 @@
 //! write fence must therefore rely on this module, never on openraft's lease or acknowledgement times.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_store::raft::Vote;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::machine::Raft;
 

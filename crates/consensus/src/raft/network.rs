@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_proto::internal as pb;
 use berth_proto::internal::peer_service_client::PeerServiceClient;
@@ -21,6 +21,7 @@ use berth_store::raft::{BerthConfig, BerthNode, LogId, Vote};
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
+use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 

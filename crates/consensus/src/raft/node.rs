@@ -5,9 +5,10 @@
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_edge::listener;
+use berth_host::Threads;
 use berth_proto::internal as pb;
 use berth_store::log::LogStore;
 use berth_store::machine::FIRST_LEVEL;
@@ -18,9 +19,9 @@ use futures_util::future::BoxFuture;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
-use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinHandle;
+use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::assemble::{RaftParts, assemble};
@@ -58,7 +59,7 @@ pub struct RaftNodeOptions {
     pub start: StartMode,
     pub node: BerthNode,
     /// The peer listener.
-    pub listener: std::net::TcpListener,
+    pub listener: berth_host::net::TcpListener,
     pub security: listener::ListenerSecurity,
     pub timing: Timing,
     pub dial: Arc<dyn Dial>,
@@ -132,7 +133,7 @@ pub struct RaftNode {
     /// Time without a response after which the leader considers the quorum lost.
     silence_max: Duration,
     /// `None` once the node has stopped.
-    runtime: Mutex<Option<Runtime>>,
+    threads: Mutex<Option<Threads>>,
     /// The task behind `reads`. It ends when the sender is dropped.
     read_task: Mutex<Option<(oneshot::Sender<()>, JoinHandle<()>)>>,
 }
@@ -151,29 +152,25 @@ impl RaftNode {
             if let (Some(id), true, true) = (identity.node_id, identity.has_participated, log.is_blank()) {
                 return Err(RaftStartError::LogLost(id));
             }
-            let runtime = RuntimeGuard(Some(
-                Builder::new_multi_thread()
+            let threads = Threads::start(|builder| {
+                builder
                     .worker_threads(THREADS)
                     .thread_name("berth-raft")
                     // The allocator releases the free memory of a thread when it ends.
-                    .thread_keep_alive(std::time::Duration::from_secs(1))
+                    .thread_keep_alive(Duration::from_secs(1))
                     .enable_all()
-                    .build()?,
-            ));
-            let Some(threads) = runtime.0.as_ref() else {
-                return Err(RaftStartError::Fatal("no threads".into()));
-            };
+            })?;
             let (silence_max, start) = (silence_max(&options.timing), options.start.clone());
             let (stop_reads, stopped) = oneshot::channel();
             let assembling =
                 assemble(options, Arc::clone(&identity_store), log, machine, view, stopped.map(drop).boxed());
-            let assembled = threads.spawn(assembling).await;
+            let assembled = threads.handle().spawn(assembling).await;
             let parts = match assembled.unwrap_or_else(|error| Err(RaftStartError::Fatal(error.to_string())))
             {
                 Ok(parts) => parts,
                 Err(error) => {
                     // The log stays open until the last task ends, and a retry must be able to open it.
-                    runtime.stop().await;
+                    threads.stop(STOP_TIMEOUT).await;
                     return Err(error);
                 }
             };
@@ -189,7 +186,6 @@ impl RaftNode {
                 forwarded,
                 guard,
             } = parts;
-            let runtime = Mutex::new(runtime.into_inner());
             Ok(Self {
                 id,
                 raft,
@@ -203,7 +199,7 @@ impl RaftNode {
                 guard,
                 start,
                 silence_max,
-                runtime,
+                threads: Mutex::new(Some(threads)),
                 read_task: Mutex::new(Some((stop_reads, tokio::spawn(read_task)))),
             })
         })
@@ -221,8 +217,8 @@ impl RaftNode {
 
     /// Runs `task` on Raft's threads until Raft stops.
     pub fn spawn(&self, task: BoxFuture<'static, ()>) {
-        if let Some(runtime) = &*self.runtime.lock() {
-            runtime.spawn(task);
+        if let Some(threads) = &*self.threads.lock() {
+            threads.handle().spawn(task);
         }
     }
 
@@ -491,41 +487,9 @@ impl RaftNode {
             drop(stop);
             let _ = task.await;
         }
-        let runtime = self.runtime.lock().take();
-        if let Some(runtime) = runtime {
-            let stopping = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(STOP_TIMEOUT));
-            let _ = stopping.await;
-        }
-    }
-}
-
-impl Drop for RaftNode {
-    fn drop(&mut self) {
-        if let Some(runtime) = self.runtime.lock().take() {
-            runtime.shutdown_background();
-        }
-    }
-}
-
-/// Shuts the runtime down on drop, including when startup fails.
-struct RuntimeGuard(Option<Runtime>);
-
-impl RuntimeGuard {
-    fn into_inner(mut self) -> Option<Runtime> {
-        self.0.take()
-    }
-
-    async fn stop(mut self) {
-        if let Some(runtime) = self.0.take() {
-            let _ = tokio::task::spawn_blocking(move || runtime.shutdown_timeout(STOP_TIMEOUT)).await;
-        }
-    }
-}
-
-impl Drop for RuntimeGuard {
-    fn drop(&mut self) {
-        if let Some(runtime) = self.0.take() {
-            runtime.shutdown_background();
+        let threads = self.threads.lock().take();
+        if let Some(threads) = threads {
+            threads.stop(STOP_TIMEOUT).await;
         }
     }
 }

@@ -5,7 +5,7 @@ mod handles;
 
 use std::io;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_edge::listener::{self, Account, FORWARDED_FOR, Handler, ProxyTarget};
 use berth_proto::error::ApiError;
@@ -20,6 +20,7 @@ use openraft::errors::RaftError;
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
+use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};

@@ -1,12 +1,13 @@
 //! Implements [`Replicate`] with openraft, and converts its errors.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_store::raft::{BerthConfig, EntryResults, LogId, Payload};
 use futures_util::future::BoxFuture;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
+use tokio::time::Instant;
 
 use super::grouper::{Replicate, WriteError};
 use super::machine::Raft;

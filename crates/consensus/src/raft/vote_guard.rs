@@ -12,12 +12,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_proto::internal as pb;
 use berth_store::raft::LogId;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::machine::Raft;
 use super::network::PeerLinks;

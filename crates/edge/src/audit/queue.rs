@@ -6,11 +6,12 @@
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use berth_core::token_bucket::{RefillRate, TokenBucket};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 
 use super::AuditMetrics;
 use super::sink::Sink;
@@ -49,6 +50,7 @@ impl AuditQueue {
         let (sender, receiver) = channel();
         let writer = AuditWriter { sink, node, metrics: metrics.clone(), lost: 0, logged_at: None };
         // A blocked write on one of tokio's threads would keep the runtime from shutting down.
+        #[expect(clippy::disallowed_methods, reason = "no call waits for this thread")]
         std::thread::spawn(move || writer.run(&receiver));
         Arc::new(Self {
             sender,

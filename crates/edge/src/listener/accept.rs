@@ -3,21 +3,20 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use berth_host::net::{TcpListener, TcpSocket, TcpStream};
 use futures_util::future::BoxFuture;
-use socket2::{SockRef, TcpKeepalive};
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use socket2::TcpKeepalive;
 use tokio::sync::watch;
 use tokio::task::{Id, JoinSet};
+use tokio::time::Instant;
 
 use super::budget::Account;
 use super::intake::Intake;
 use super::registry::{ConnectionRegistry, ListenerLimits};
 use crate::accept_loop::{self, Admission};
 
-/// Length of the kernel's accept queue.
-const BACKLOG: u32 = 1_024;
 /// Time that calls in flight get to finish at shutdown.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
 /// Idle time before the first TCP keepalive probe.
@@ -74,10 +73,7 @@ pub struct BoundPort {
 impl BoundPort {
     pub fn bind(addr: SocketAddr) -> Result<Self, ListenError> {
         let open = || {
-            let socket = if addr.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-            // Lets a restarted node bind while old connections are in TIME_WAIT.
-            socket.set_reuseaddr(true)?;
-            socket.bind(addr)?;
+            let socket = TcpSocket::bind(addr)?;
             let addr = socket.local_addr()?;
             Ok(Self { socket, addr })
         };
@@ -91,7 +87,7 @@ impl BoundPort {
 
     pub fn listen(self) -> Result<TcpListener, ListenError> {
         let Self { socket, addr } = self;
-        socket.listen(BACKLOG).map_err(|source| listen_error(addr, source))
+        socket.listen().map_err(|source| listen_error(addr, source))
     }
 }
 
@@ -181,7 +177,7 @@ fn configure_socket(stream: &TcpStream) -> io::Result<()> {
         .with_time(KEEPALIVE_AFTER)
         .with_interval(KEEPALIVE_EVERY)
         .with_retries(KEEPALIVE_TRIES);
-    SockRef::from(stream).set_tcp_keepalive(&keepalive)
+    stream.set_keepalive(&keepalive)
 }
 
 impl ListenerShutdown {

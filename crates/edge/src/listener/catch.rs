@@ -71,7 +71,7 @@ pub(super) fn report_panic(method: Method, panic: &(dyn Any + Send)) -> Status {
         .copied()
         .or_else(|| panic.downcast_ref::<String>().map(String::as_str))
         .unwrap_or("non-string panic payload");
-    let correlation = uuid::Uuid::now_v7().to_string();
+    let correlation = berth_host::new_uuid().to_string();
     tracing::error!(target: "berth::rpc", method = method.name(), %correlation, panic = message, "a handler panicked");
     errors::internal(correlation)
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use hyper::body::Incoming;
@@ -207,7 +207,7 @@ fn age_timer(kind: ConnectionKind, port: u16, not_after: Option<i64>) -> AgeTime
     let age = AGE_MAX.mul_f64(0.9 + 0.2 * f64::from(port % 1_000) / 1_000.0);
     let validity = not_after.map(|not_after| {
         let end = UNIX_EPOCH + Duration::from_secs(not_after.unsigned_abs());
-        let left = end.duration_since(SystemTime::now()).unwrap_or_default();
+        let left = end.duration_since(berth_host::now()).unwrap_or_default();
         left.checked_sub(EXPIRY_MARGIN).unwrap_or(left)
     });
     let age = (kind == ConnectionKind::Clients).then_some(age).into_iter().chain(validity).min();

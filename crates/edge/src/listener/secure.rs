@@ -3,16 +3,16 @@
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use berth_auth::tls::{CertificateIdentity, ClientIdentity, Protocol, Tls};
+use berth_host::net::{TcpListener, TcpStream};
 use berth_proto::error::ApiError;
 use berth_proto::v1::ErrorReason;
 use futures_util::FutureExt;
 use hyper::body::Incoming;
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
-use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
@@ -207,7 +207,7 @@ impl Acceptor {
         let error = ApiError::with_reason(Code::Unauthenticated, ErrorReason::Unauthenticated, message);
         let refuse = self.refuse(error.into(), kind);
         Arc::new(move |request, account| {
-            let is_expired = UNIX_EPOCH.elapsed().is_ok_and(|now| now.as_secs() > not_after.unsigned_abs());
+            let is_expired = berth_host::since_epoch().as_secs() > not_after.unsigned_abs();
             if is_expired { refuse(request, account) } else { handler(request, account) }
         })
     }

@@ -2,6 +2,7 @@
 
 use std::convert::Infallible;
 
+use berth_host::net::TcpStream;
 use http::{Method, Request, Response, StatusCode};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -9,7 +10,6 @@ use hyper::service::service_fn;
 use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use tokio::net::TcpStream;
 
 use super::{ARM_HOSTS, EmulatorService, GLOBAL_DEVICE_HOST};
 

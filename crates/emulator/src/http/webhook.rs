@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_host::net::TcpStream;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use serde_json::Value;
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 use super::EmulatorService;
@@ -125,7 +125,8 @@ async fn post(service: &EmulatorService, url: &str, body: Bytes) -> Result<(u16,
         .header("host", uri.authority().map_or(host, |authority| authority.as_str()))
         .header("content-type", "application/json; charset=utf-8")
         .body(Full::new(body))?;
-    let stream = TcpStream::connect((host.trim_matches(['[', ']']), port)).await?;
+    let addresses = tokio::net::lookup_host((host.trim_matches(['[', ']']), port)).await?;
+    let stream = TcpStream::connect(&Vec::from_iter(addresses)).await?;
     stream.set_nodelay(true)?;
     if secure {
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;

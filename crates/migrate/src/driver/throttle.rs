@@ -3,9 +3,10 @@
 //! Reads wait while a node applies a step. Back-to-back steps would delay every lookup, so the driver pauses
 //! between them.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_consensus::metrics::WorkMetrics;
+use tokio::time::Instant;
 
 /// Length of a pause, as a multiple of the step's duration.
 const PAUSE_FACTOR: u32 = 4;

@@ -1,13 +1,14 @@
 //! Logs mistakes in the webhook's URL, because DPS does not display the hook's error messages.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_core::allocation::AllocationError;
 use berth_core::secret::redact;
 use berth_core::{Assign, LABELS_MAX, Topology};
 use berth_store::machine::Snapshot;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::url;
 

@@ -4,10 +4,11 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_consensus::raft::Leadership;
 use berth_core::ScopeNo;
+use tokio::time::Instant;
 
 use crate::budget::ReportRank;
 use crate::outcome::{FailureCause, QueryError, Verification};

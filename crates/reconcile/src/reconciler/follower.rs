@@ -1,6 +1,6 @@
 //! Handles calls that need Azure on a follower. Only the leader calls Azure.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_core::{Mapping, ScopeNo};
 use berth_proto::convert::duration_message;
@@ -8,6 +8,7 @@ use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
 use berth_proto::v1::{ReportFinding, ReportRequest, ReportResponse};
 use berth_store::machine::Snapshot;
+use tokio::time::Instant;
 
 use super::Reconciler;
 use crate::budget::ReportRank;

@@ -120,7 +120,7 @@ pub(crate) async fn run_sweep(
     }
     // A sweep that ends early can have millions of enrollments to free.
     let enrollments = [run.unknown, run.unscoped];
-    tokio::task::spawn_blocking(move || drop(enrollments));
+    berth_host::spawn_blocking(move || drop(enrollments));
     let now_ms = leader.term.clock.now_ms();
     control.update_report(|report| {
         let state = match result {

@@ -141,6 +141,7 @@ impl Scheduler {
             let _in_use = in_use;
             work(&Target::open(&location, &access)?)
         };
+        #[expect(clippy::disallowed_methods, reason = "a backup waits for tasks, so it needs a real thread")]
         tokio::task::spawn_blocking(task).await?
     }
 }

@@ -1,11 +1,12 @@
 //! Logs the differences between observations.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_core::MigrationNo;
 use berth_core::migration::Migrations;
 use berth_proto::v1;
+use tokio::time::Instant;
 
 use super::fleet;
 

@@ -1,12 +1,12 @@
 //! Polls the other members, including learners, for their reachability, clock, disk space and security settings.
 
 use std::collections::BTreeMap;
-use std::time::Instant;
 
 use berth_consensus::raft::{Clock, MemberStatus, NodeStatus, RaftNode};
 use berth_proto::v1::{Condition, NodeSecurity};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::metrics::NodeHealth;
 

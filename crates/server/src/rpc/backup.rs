@@ -72,6 +72,7 @@ async fn send_file(
         // The next report replaces one that does not fit.
         let _ = sender.try_send(Ok(BackupResponse { read_bytes, total_bytes, ..Default::default() }));
     };
+    #[expect(clippy::disallowed_methods, reason = "a backup waits for tasks, so it needs a real thread")]
     let written = tokio::task::spawn_blocking(move || pending.write(&recipients, out, on_progress)).await;
     let written = written.unwrap_or_else(|error| Err(io::Error::from(error).into()));
     let Written { header, bytes, sha256 } = written.map_err(|error| match &error {

@@ -1,7 +1,7 @@
 //! `ClusterService`: status, membership changes and state digests.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_consensus::directory::{Directory, FreshSnapshot};
 use berth_consensus::raft::RaftNode;
@@ -12,6 +12,7 @@ use berth_proto::v1;
 use berth_proto::v1::cluster_service_server::ClusterService;
 use berth_store::machine::MachineHandle;
 use berth_store::raft::LogId;
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::Api;

@@ -140,7 +140,7 @@ impl Api {
 
 /// Logs an outcome that does not match its command. This indicates a bug.
 pub(super) fn unexpected_outcome(outcome: &Outcome) -> ApiError {
-    let correlation_id = uuid::Uuid::now_v7().to_string();
+    let correlation_id = berth_host::new_uuid().to_string();
     tracing::error!(%correlation_id, ?outcome, "unexpected outcome for the proposed command");
     ApiError::Internal { correlation_id }
 }

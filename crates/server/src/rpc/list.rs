@@ -1,7 +1,5 @@
 //! Lists devices. All pages of a listing read the same revision.
 
-use std::time::Instant;
-
 use berth_consensus::directory::{FreshSnapshot, data_loss};
 use berth_edge::listener::Holder;
 use berth_edge::scan_pool;
@@ -10,6 +8,7 @@ use berth_proto::convert::Consistency;
 use berth_proto::error::ApiError;
 use berth_proto::v1::{ListRequest, ListResponse};
 use berth_store::machine::Snapshot;
+use tokio::time::Instant;
 
 use super::Api;
 use super::scan::{self, ScanCursor, ScanFilter};

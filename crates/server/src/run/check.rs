@@ -2,7 +2,6 @@
 
 use std::io;
 use std::path::Path;
-use std::time::SystemTime;
 
 use berth_azure::HubCredentials;
 use berth_backup::target::Location;
@@ -29,7 +28,7 @@ impl Node {
             if let Some(path) = &config.security.audit_file {
                 check_appendable(path).map_err(|cause| AuditFileError { path: path.clone(), cause })?;
             }
-            let (deps, metrics) = (Dependencies::default(), Metrics::new(SystemTime::now()));
+            let (deps, metrics) = (Dependencies::default(), Metrics::new(berth_host::now()));
             Loaded::new(&config, &deps, &metrics, &AuditLog::default(), &mut JoinSet::new())?;
             let mut addrs = vec![config.listen, config.peer_listen, config.http_listen];
             addrs.extend(config.hook_listen);

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 
 use berth_consensus::raft::MachineAdaptor;
 use berth_consensus::raft::identity::{IdentityError, SharedIdentity};
-use berth_consensus::raft::node::ClusterSeed;
 use berth_consensus::raft::{Clock, Dial, RaftStartError, SystemClock, TcpDial};
 use berth_edge::listener::ListenError;
 use berth_reconcile::Authority;
@@ -22,12 +21,11 @@ use crate::config::Config;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// External dependencies that tests and simulations can replace.
+/// External dependencies that tests can replace.
 #[derive(Clone)]
 pub struct Dependencies {
     pub clock: Arc<dyn Clock>,
     pub dial: Arc<dyn Dial>,
-    pub entropy: Arc<dyn Entropy>,
     pub machine: MachineOptions,
     /// Replaces the Azure client. `None` uses the one that the configuration describes.
     pub authority: Option<Arc<dyn Authority>>,
@@ -38,35 +36,15 @@ impl Default for Dependencies {
         Self {
             clock: Arc::new(SystemClock),
             dial: Arc::new(TcpDial),
-            entropy: Arc::new(SystemEntropy),
             machine: MachineOptions::default(),
             authority: None,
         }
     }
 }
 
-/// Source of randomness for cluster IDs, node incarnations and hash keys.
-pub trait Entropy: Send + Sync + 'static {
-    fn bytes(&self) -> [u8; 16];
-}
-
-#[derive(Debug, Clone, Copy, Default)]
-pub struct SystemEntropy;
-
-impl Entropy for SystemEntropy {
-    fn bytes(&self) -> [u8; 16] {
-        rand::random()
-    }
-}
-
-impl dyn Entropy {
-    fn uuid(&self) -> Uuid {
-        uuid::Builder::from_random_bytes(self.bytes()).into_uuid()
-    }
-
-    pub(super) fn cluster_seed(&self) -> ClusterSeed {
-        ClusterSeed { cluster_id: self.uuid(), hash_key: self.bytes() }
-    }
+/// Returns a UUID without a time, for a cluster or an incarnation of a node.
+pub(super) fn random_uuid() -> Uuid {
+    uuid::Builder::from_random_bytes(berth_host::random()).into_uuid()
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -136,10 +114,10 @@ pub(super) async fn open(
     local_node: &BerthNode,
 ) -> Result<NodeStorage, StartError> {
     let (data_dir, name) = (config.data_dir.clone(), local_node.name.clone());
-    let incarnation = deps.entropy.uuid();
+    let incarnation = random_uuid();
     let mut options = deps.machine.clone();
     options.bytes_per_second = options.bytes_per_second.or(config.checkpoint.bytes_per_second);
-    let files = tokio::task::spawn_blocking(move || open_files(&data_dir, &name, incarnation, options)).await;
+    let files = berth_host::spawn_blocking(move || open_files(&data_dir, &name, incarnation, options)).await;
     let files = files.map_err(|e| StartError::Opening(e.to_string()))??;
     let LocalStorage { identity_store, log, machine, damage, rebuilt, fell_back } = files;
     let machine = match damage {
@@ -240,6 +218,7 @@ pub(super) fn check_restore_finished(data_dir: &std::path::Path) -> Result<(), S
 
 /// Locks the data directory. Retries briefly, because a node that has just stopped in this process may still
 /// hold the lock.
+#[expect(clippy::disallowed_methods, reason = "the holder of the lock runs in real time")]
 fn lock(data_dir: &std::path::Path) -> Result<DataDir, DiskError> {
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
@@ -284,7 +263,7 @@ async fn restore_from_peer(
         .await
         .map_err(|error| lost(error.to_string()))?;
     let position = meta.last_log_id;
-    let machine = tokio::task::spawn_blocking(move || machine.adopt(&meta, &handle).map(|()| machine))
+    let machine = berth_host::spawn_blocking(move || machine.adopt(&meta, &handle).map(|()| machine))
         .await
         .map_err(|e| StartError::Opening(e.to_string()))?
         .map_err(|error| match error {

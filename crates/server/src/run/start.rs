@@ -2,15 +2,16 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use berth_consensus::directory::{Directory, DirectoryParts, NodeName, SpaceGate};
 use berth_consensus::fence::Fence;
+use berth_consensus::raft::node::ClusterSeed;
 use berth_consensus::raft::{
     ForwardHandlers, MachineAdaptor, MachineView, RaftNode, RaftNodeOptions, Timing,
 };
 use berth_edge::audit::AuditLog;
 use berth_edge::listener::{self, AccessControl, BoundPort, Listener};
+use berth_host::net::TcpListener;
 use berth_migrate::{ArmClient, Migrator};
 use berth_reconcile::hook::Hook;
 use berth_reconcile::{Doctor, NodeContext, Quotas, Reconciler};
@@ -19,7 +20,6 @@ use berth_store::machine::MachineHandle;
 use berth_store::raft::BerthNode;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
@@ -102,7 +102,7 @@ impl Starter {
     /// Reads the files that the settings name.
     fn new(mut config: Config, mut deps: Dependencies) -> Result<Self, StartError> {
         config.limits.connections = descriptors::raise_and_fit(config.limits.connections);
-        let metrics = Metrics::new(SystemTime::now());
+        let metrics = Metrics::new(berth_host::now());
         let security = &config.security;
         let authenticates = security.tls.is_some() || security.access.is_some();
         let audit = AuditLog::start(
@@ -198,7 +198,7 @@ impl Starter {
         let options = RaftNodeOptions {
             start: config.start.clone(),
             node: ports.node,
-            listener: ports.peer.into_std().map_err(StartError::Listener)?,
+            listener: ports.peer,
             security: self.loaded.tls.grpc.clone(),
             timing: Timing {
                 heartbeat: config.raft.heartbeat,
@@ -208,7 +208,7 @@ impl Starter {
             },
             dial: Arc::clone(&deps.dial),
             clock: Arc::clone(&deps.clock),
-            seed: deps.entropy.cluster_seed(),
+            seed: ClusterSeed { cluster_id: super::open::random_uuid(), hash_key: berth_host::random() },
             audit: self.audit.clone(),
             snapshot_bytes_per_second: config.checkpoint.bytes_per_second,
             work: Arc::clone(&metrics.work),

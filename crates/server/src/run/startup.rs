@@ -1,14 +1,13 @@
 //! Reports a node that waits to form or join its cluster. Raft and the gRPC services do not exist yet.
 
-use std::io;
 use std::pin::pin;
 use std::time::Duration;
 
 use berth_edge::listener::{self, BoundPort, ListenError, Listener, ListenerSecurity};
+use berth_host::net::TcpListener;
 use berth_proto::error::ApiError;
 use berth_proto::kinds::ConditionKind;
 use futures_util::FutureExt;
-use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -44,8 +43,8 @@ impl StartupReporter<'_> {
                 return Ok((started, port.listen()?));
             }
         }
-        let (temporary, listener) =
-            duplicate(port.listen()?).map_err(|source| ListenError::Io { addr, source })?;
+        let listener = port.listen()?;
+        let temporary = listener.try_clone().map_err(|source| ListenError::Io { addr, source })?;
         let (_stop_on_return, stop) = oneshot::channel::<()>();
         let reason = self.reason.clone();
         let refusal = move || ApiError::NotServing { state: describe(&reason) }.into();
@@ -70,9 +69,4 @@ impl StartupReporter<'_> {
 
 fn describe(reason: &watch::Receiver<Option<String>>) -> String {
     reason.borrow().clone().unwrap_or_else(|| "the node is starting".to_owned())
-}
-
-fn duplicate(listener: TcpListener) -> io::Result<(TcpListener, TcpListener)> {
-    let listener = listener.into_std()?;
-    Ok((TcpListener::from_std(listener.try_clone()?)?, TcpListener::from_std(listener)?))
 }

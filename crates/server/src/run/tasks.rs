@@ -235,7 +235,7 @@ async fn watch_disk(
     // creates a new file only if there is enough space, because Raft is already writing.
     let existing = machine.clone();
     let mut has_ballast =
-        tokio::task::spawn_blocking(move || existing.has_ballast(ballast_bytes)).await.unwrap_or(false)
+        berth_host::spawn_blocking(move || existing.has_ballast(ballast_bytes)).await.unwrap_or(false)
             || !update_ballast(machine.clone(), MachineHandle::drop_ballast).await;
     let mut last_ballast_attempt = None::<Instant>;
     let mut needs_reserve = true;
@@ -295,7 +295,7 @@ async fn update_ballast(
     machine: MachineHandle,
     work: impl FnOnce(&MachineHandle) -> Result<(), berth_store::disk::DiskError> + Send + 'static,
 ) -> bool {
-    let done = tokio::task::spawn_blocking(move || work(&machine)).await;
+    let done = berth_host::spawn_blocking(move || work(&machine)).await;
     match done {
         Ok(Ok(())) => true,
         Ok(Err(error)) => {
@@ -335,7 +335,7 @@ impl Scrubber {
             }
             let machine = self.machine.clone();
             let disk =
-                tokio::task::spawn_blocking(move || machine.scrub(SCRUB_TIMEOUT, SCRUB_BYTES_PER_SECOND));
+                berth_host::spawn_blocking(move || machine.scrub(SCRUB_TIMEOUT, SCRUB_BYTES_PER_SECOND));
             let Ok(disk) = disk.await else { return };
             self.metrics.completed.inc();
             match disk {
@@ -367,7 +367,7 @@ async fn reclaim_memory(machine: MachineHandle, directory: Directory) {
         ticks.tick().await;
         directory.pins().remove_expired();
         let machine = machine.clone();
-        if tokio::task::spawn_blocking(move || machine.release_pages()).await.is_err() {
+        if berth_host::spawn_blocking(move || machine.release_pages()).await.is_err() {
             return;
         }
     }

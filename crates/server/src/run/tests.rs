@@ -29,7 +29,7 @@ use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use tempfile::TempDir;
 use tonic::Code;
 
-use super::{Dependencies, Entropy, Node, StartError, checkpoint_all};
+use super::{Dependencies, Node, StartError, checkpoint_all};
 use crate::config::{Config, Settings};
 use crate::health::Readiness;
 use links::LinkFaults;
@@ -68,20 +68,6 @@ impl Clock for ManualClock {
 
     fn monotonic(&self) -> Duration {
         SystemClock.monotonic() + Duration::from_millis(self.offset_ms.load(Ordering::SeqCst))
-    }
-}
-
-/// Returns the node's number followed by a counter.
-struct CountingEntropy {
-    node: u8,
-    counter: AtomicU8,
-}
-
-impl Entropy for CountingEntropy {
-    fn bytes(&self) -> [u8; 16] {
-        let mut bytes = [self.node; 16];
-        bytes[15] = self.counter.fetch_add(1, Ordering::SeqCst);
-        bytes
     }
 }
 
@@ -128,7 +114,6 @@ impl NodeCluster {
         let deps = Dependencies {
             clock: Arc::new(self.clock.clone()),
             dial: self.cuts.dial(name),
-            entropy: Arc::new(CountingEntropy { node: index as u8 + 1, counter: AtomicU8::new(0) }),
             machine: MachineOptions { feature_level, ..MachineOptions::default() },
             ..Dependencies::default()
         };
@@ -232,8 +217,6 @@ async fn apply_hubs(node: &Node) -> Result<(), tonic::Status> {
 async fn reads_stay_consistent_across_clock_jumps_and_partition() {
     let cluster = NodeCluster::bootstrap().await;
     let leader = cluster.leader(None).await;
-    let id = cluster.nodes[leader].directory().newest().cluster().unwrap().id;
-    assert!((1..=3).contains(&id.as_bytes()[0]), "{id} must come from the injected entropy");
 
     // Timestamps come from the injected clock, but never go backwards.
     cluster.create_hubs().await;

@@ -123,6 +123,10 @@ impl DataDir {
     }
 
     pub fn free_space(&self) -> Result<FreeSpace, DiskError> {
+        // Peers learn this value, so the real one would change a simulation's course.
+        if berth_host::is_simulated() {
+            return Ok(FreeSpace { free_bytes: 1 << 40, total_bytes: 2 << 40 });
+        }
         let stat = rustix::fs::statvfs(&self.path)
             .map_err(|errno| DiskError::io("measure the free space of", &self.path, errno.into()))?;
         #[cfg(test)]

@@ -49,7 +49,9 @@ impl CheckpointWriter {
         meta: Vec<u8>,
     ) -> Option<oneshot::Receiver<Result<CheckpointOutcome, DiskError>>> {
         let (sender, outcome) = oneshot::channel();
+        let (running, finished) = mpsc::channel::<()>();
         let job: Job = Box::new(move |checkpointer| {
+            let _running = running;
             // This must come first. Writing starts sled threads, which can adopt the sparse blocks and never free them.
             root.defragment();
             let state = CapturedState::new(&root, &meta);
@@ -59,6 +61,10 @@ impl CheckpointWriter {
             let _ = sender.send(result);
         });
         match self.jobs.try_send(job) {
+            Ok(()) if berth_host::is_simulated() => {
+                let _ = finished.recv();
+                Some(outcome)
+            }
             // If the writer is dead, dropping the job closes the result channel.
             Ok(()) | Err(mpsc::TrySendError::Disconnected(_)) => Some(outcome),
             Err(mpsc::TrySendError::Full(_)) => None,

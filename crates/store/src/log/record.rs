@@ -8,11 +8,11 @@
 
 use std::io::{self, Read, Write};
 use std::sync::Arc;
-use std::time::Instant;
 
 use codeq::{Decode, Encode};
 use openraft::storage::IOFlushed;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::syncs::SyncObserver;
 use crate::payload::PAYLOAD_BYTES_MAX;

@@ -4,7 +4,6 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
-use std::time::Instant;
 
 use futures_util::{Stream, StreamExt, stream};
 use openraft::storage::{IOFlushed, LeaderBoundedStreamError, LogState, RaftLogStorage};
@@ -13,6 +12,7 @@ use parking_lot::RwLock;
 use raft_log::RaftLog;
 use raft_log::api::raft_log_writer::RaftLogWriter;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::record::{FlushCallback, RecordTypes, StoredPayload, StoredVote};
 use super::{LogStore, PurgeGate};
@@ -74,7 +74,7 @@ impl RaftLogStorage<BerthConfig> for LogStore {
         let entries =
             entries.into_iter().map(|entry| (term_and_index(&entry.log_id), StoredPayload(entry.payload)));
         let callback = FlushCallback::Append(callback, Instant::now(), Arc::clone(&self.sync_observer));
-        let result = log.append(entries).and_then(|_| log.flush(true, Some(callback)));
+        let result = log.append(entries).and_then(|_| sync(&mut log, callback));
         drop(log);
         self.map_to_first_error(result)
     }
@@ -115,7 +115,7 @@ impl LogStore {
         let callback = FlushCallback::Waiter(sender, Arc::clone(&self.sync_observer));
         self.sync_observer.count_request();
         let mut log = self.log.write();
-        let result = write(&mut log).and_then(|()| log.flush(true, Some(callback)));
+        let result = write(&mut log).and_then(|()| sync(&mut log, callback));
         drop(log);
         self.map_to_first_error(result).map(|()| synced)
     }
@@ -212,6 +212,16 @@ impl LogReader {
         })
         .flatten()
     }
+}
+
+/// Starts a sync. A simulation waits for the flush thread, and its host then decides when the sync seems to end.
+fn sync(log: &mut RaftLog<RecordTypes>, callback: FlushCallback) -> io::Result<()> {
+    if berth_host::is_simulated() {
+        log.flush(true, None).and_then(|()| log.wait_worker_idle())?;
+        berth_host::finish_sync(move || raft_log::Callback::send(callback, Ok(())));
+        return Ok(());
+    }
+    log.flush(true, Some(callback))
 }
 
 fn read(log: &RaftLog<RecordTypes>, from: u64, to: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {

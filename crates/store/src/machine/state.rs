@@ -219,7 +219,7 @@ impl Machine {
             return group.apply(&self.shared);
         }
         let shared = Arc::clone(&self.shared);
-        tokio::task::spawn_blocking(move || group.apply(&shared)).await?
+        berth_host::spawn_blocking(move || group.apply(&shared)).await?
     }
 
     /// Installs a received snapshot with one rename on disk and one swap in memory. Blocking.
@@ -310,7 +310,7 @@ impl RaftStateMachine<BerthConfig> for Machine {
     ) -> Result<(), io::Error> {
         // Blocking Raft's thread is acceptable. Nothing else may touch the state during an install, and only
         // the rename and the decoding of verified pages remain.
-        let installed = tokio::task::block_in_place(|| self.adopt(meta, &snapshot));
+        let installed = berth_host::block_in_place(|| self.adopt(meta, &snapshot));
         installed.map_err(|error| {
             tracing::error!(%error, "a received snapshot could not be installed; this node stops");
             io::Error::other(error)
@@ -444,7 +444,7 @@ impl CheckpointBuilder {
     async fn has_lost_files(&self) -> io::Result<bool> {
         let dir = Arc::clone(&self.shared.dir);
         let log = self.log.clone();
-        tokio::task::spawn_blocking(move || dir.check_files(|| log.files())).await?;
+        berth_host::spawn_blocking(move || dir.check_files(|| log.files())).await?;
         Ok(self.shared.dir.has_lost_files())
     }
 

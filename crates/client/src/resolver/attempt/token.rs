@@ -1,6 +1,6 @@
 //! Encodes an attempt, so that the agent keeps no state between the requests of one call.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use berth_proto::v1;
 use prost::Message;
@@ -93,7 +93,7 @@ impl Attempt {
 }
 
 fn unix_ms() -> u64 {
-    SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+    berth_host::since_epoch().as_millis() as u64
 }
 
 #[cfg(test)]

@@ -92,12 +92,12 @@ impl CacheFile {
         if bytes.len() > bytes_max {
             return Err(format!("file is too large for {devices_max} devices (limit {bytes_max} bytes)"));
         }
-        self.decode(&bytes, SystemTime::now()).map(Some)
+        self.decode(&bytes, berth_host::now()).map(Some)
     }
 
     pub(super) fn begin(&self) -> UnsignedFile {
-        let salt = rand::random::<[u8; SALT_BYTES]>();
-        let written_ms = unix_ms(SystemTime::now()).to_le_bytes();
+        let salt = berth_host::random::<[u8; SALT_BYTES]>();
+        let written_ms = unix_ms(berth_host::now()).to_le_bytes();
         UnsignedFile { bytes: [MAGIC.as_slice(), &salt, &written_ms].concat() }
     }
 

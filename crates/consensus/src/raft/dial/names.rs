@@ -6,11 +6,12 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use berth_host::net::TcpStream;
 use berth_io::blocking::SharedReads;
 use parking_lot::Mutex;
-use tokio::net::TcpStream;
+use tokio::time::Instant;
 
 use super::PeerIo;
 use super::revocable::revocable;

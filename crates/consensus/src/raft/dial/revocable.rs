@@ -4,11 +4,10 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use berth_host::net::TcpStream;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Fuse};
-use tokio::io::{AsyncRead, ReadBuf};
-use tokio::net::TcpStream;
-use tokio::net::tcp::OwnedReadHalf;
+use tokio::io::{AsyncRead, ReadBuf, ReadHalf};
 
 use super::PeerIo;
 
@@ -17,12 +16,12 @@ pub(super) fn revocable(
     stream: TcpStream,
     revoked: impl Future<Output = io::Error> + Send + 'static,
 ) -> impl PeerIo {
-    let (inner, writer) = stream.into_split();
+    let (inner, writer) = tokio::io::split(stream);
     tokio::io::join(Reader { inner, revoked: revoked.boxed().fuse() }, writer)
 }
 
 struct Reader {
-    inner: OwnedReadHalf,
+    inner: ReadHalf<TcpStream>,
     revoked: Fuse<BoxFuture<'static, io::Error>>,
 }
 

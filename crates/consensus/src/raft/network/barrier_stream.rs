@@ -3,15 +3,16 @@
 //! A stream and its connection run on the runtime that first uses them, so a barrier needs no hand-off between
 //! threads. If a peer is older or its stream has failed, the caller uses unary calls.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_proto::internal as pb;
 use berth_store::raft::Vote;
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{Client, PeerLinks};
@@ -27,7 +28,7 @@ const UNANSWERED_MAX: usize = 64;
 pub(in crate::raft) struct BarrierStreams {
     links: Arc<PeerLinks>,
     acks: Arc<HeartbeatAcks>,
-    streams: Mutex<HashMap<u64, PeerStream>>,
+    streams: Mutex<BTreeMap<u64, PeerStream>>,
 }
 
 struct PeerStream {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_edge::listener::is_peer_rejection;
 use berth_proto::internal as pb;
@@ -21,6 +21,7 @@ use openraft::raft::{
 use openraft::{OptionalSend, errors};
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 
 use super::stall::{STALL_TIMEOUT, end_on_stall};

@@ -1,11 +1,11 @@
 //! A test cluster whose nodes can be stopped, crashed, wiped and restarted.
 
 use std::collections::BTreeMap;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use berth_host::net::TcpListener;
 use berth_store::log::{LogStore, PurgeGate};
 use berth_store::raft::{BerthNode, Entry, EntryPayload, LogId, SnapshotMeta, Vote, log_id};
 use bytes::Bytes;
@@ -351,8 +351,7 @@ pub fn truncate_log(dir: &Path, bytes: u64) {
 async fn bind(addr: &str) -> TcpListener {
     let started = Instant::now();
     loop {
-        // The standard library sets SO_REUSEADDR on Unix.
-        match TcpListener::bind(addr) {
+        match TcpListener::bind(addr.parse().unwrap()) {
             Ok(listener) => return listener,
             Err(error) => assert!(started.elapsed() < WAIT_TIMEOUT, "{addr}: {error}"),
         }

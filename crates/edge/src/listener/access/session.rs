@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
@@ -84,7 +84,7 @@ impl Entry {
 pub(super) fn lifetime(caller: &Caller) -> Duration {
     let expiry = caller.expires_at.filter(|_| caller.credential != CredentialKind::Certificate);
     expiry
-        .map_or(LIFETIME_MAX, |at| at.duration_since(SystemTime::now()).unwrap_or_default().min(LIFETIME_MAX))
+        .map_or(LIFETIME_MAX, |at| at.duration_since(berth_host::now()).unwrap_or_default().min(LIFETIME_MAX))
 }
 
 #[cfg(test)]
@@ -93,7 +93,7 @@ mod tests {
     use crate::access::Role;
 
     fn caller(seconds: u64) -> Arc<Caller> {
-        let expires_at = Some(SystemTime::now() + Duration::from_secs(seconds));
+        let expires_at = Some(berth_host::now() + Duration::from_secs(seconds));
         let roles = Role::Viewer.into();
         Arc::new(Caller {
             name: "ci".to_owned(),

@@ -125,7 +125,7 @@ async fn start_node(dir: &TempDir, clock: &Arc<dyn Clock>) -> (Arc<RaftNode>, Di
     let log = LogStore::open(&data.path().join("log"), PurgeGate::closed()).unwrap();
     let (machine, _) = Machine::open(&data, &log, Default::default()).unwrap();
     let (handle, work) = (machine.handle(), Arc::new(WorkMetrics::register(&mut Default::default())));
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let listener = berth_host::net::TcpListener::bind(([127, 0, 0, 1], 0).into()).unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let options = RaftNodeOptions {
         start: StartMode::Single,

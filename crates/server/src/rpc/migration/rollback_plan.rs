@@ -1,7 +1,7 @@
 //! Plans a rollback, which is a move with the hubs swapped.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_consensus::directory::data_loss;
 use berth_core::MigrationNo;
@@ -13,6 +13,7 @@ use berth_proto::convert::{duration_message, pair_message, split_risks};
 use berth_proto::error::ApiError;
 use berth_proto::{internal as peer, v1};
 use berth_store::machine::{RowDamage, Snapshot};
+use tokio::time::Instant;
 
 use super::unknown_migration;
 use crate::rpc::Api;

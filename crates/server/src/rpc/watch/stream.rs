@@ -159,7 +159,8 @@ impl Feed {
             let others = self.api.watches.streams.load(Ordering::Relaxed).saturating_sub(1);
             if others > 2 {
                 // The jitter keeps the streams from waking together.
-                sleep((PAUSE_PER_STREAM * others).min(PAUSE_MAX).mul_f64(0.5 + rand::random::<f64>())).await;
+                sleep((PAUSE_PER_STREAM * others).min(PAUSE_MAX).mul_f64(0.5 + berth_host::random::<f64>()))
+                    .await;
             }
         }
         Ok(())
