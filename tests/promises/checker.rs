@@ -225,6 +225,17 @@ fn unobserved_change_is_allowed() {
 }
 
 #[test]
+fn any_write_after_an_unknown_one_may_be_the_last_change() {
+    let writes =
+        [unknown_write(35, &[(1, 7)]), accepted((40, 45), &[(1, 8)], 20), accepted((50, 55), &[(1, 8)], 22)];
+    let ops = with(two_writes(), writes);
+    for (epoch, revision) in [(11, 12), (13, 20), (13, 22)] {
+        let ops = with(ops.clone(), [read((60, 65), 30, &[(1, Some((8, epoch, revision)))])]);
+        assert!(check(&ops).is_ok(), "revision {revision}");
+    }
+}
+
+#[test]
 fn duplicate_revision_is_detected() {
     let ops = vec![accepted((0, 10), &[(1, 7)], 10), accepted((0, 10), &[(2, 7)], 10)];
     assert!(matches!(first_violation(&ops), Violation::DuplicateRevision { revision: 10 }));

@@ -229,13 +229,12 @@ fn find_revealed(
 }
 
 /// The checker's model of a device at one revision.
-#[derive(Clone, Copy)]
 struct ExpectedMapping {
     hub: Hub,
     /// Revision of its last change.
     revision: u64,
-    /// A second valid value for `revision`, if an unobserved change may have occurred.
-    alt_revision: Option<u64>,
+    /// Other valid values for `revision`: later writes of the same hub that may have followed an unobserved change.
+    alt_revisions: Vec<u64>,
     /// `None` until the epoch is observed or can be derived.
     epoch: Option<u64>,
     epoch_min: u64,
@@ -244,23 +243,26 @@ struct ExpectedMapping {
 impl ExpectedMapping {
     fn from_lookup(seen: ObservedMapping) -> Self {
         let ObservedMapping { hub, epoch, revision } = seen;
-        Self { hub, revision, alt_revision: None, epoch: Some(epoch), epoch_min: epoch }
+        Self { hub, revision, alt_revisions: Vec::new(), epoch: Some(epoch), epoch_min: epoch }
     }
 
     /// Returns whether the last change is in the range, or `None` if that is unknown.
     fn changed_in(&self, (from, to): (u64, u64), is_uncertain: bool) -> Option<bool> {
         let within = |revision: u64| (from..=to).contains(&revision);
-        let is_certain = self.alt_revision.is_none_or(|other| within(other) == within(self.revision));
+        let is_certain = self.alt_revisions.iter().all(|other| within(*other) == within(self.revision));
         (is_certain && !is_uncertain).then(|| within(self.revision))
     }
 
     /// Applies a write at revision `at`. If `is_uncertain`, unobserved changes may precede it.
     fn after(before: Option<Self>, hub: Hub, at: u64, is_uncertain: bool) -> Self {
-        let new = |epoch, epoch_min| Self { hub, revision: at, alt_revision: None, epoch, epoch_min };
+        let new = |epoch, epoch_min| Self { hub, revision: at, alt_revisions: Vec::new(), epoch, epoch_min };
         match before {
             // A write of the current hub changes nothing, not even the revision.
             Some(current) if current.hub == hub && !is_uncertain => current,
-            Some(current) if current.hub == hub => Self { alt_revision: Some(at), epoch: None, ..current },
+            Some(mut current) if current.hub == hub => {
+                current.alt_revisions.push(at);
+                Self { epoch: None, ..current }
+            }
             Some(current) => {
                 new(current.epoch.filter(|_| !is_uncertain).map(|e| e + 1), current.epoch_min + 1)
             }
@@ -291,9 +293,9 @@ fn check_device(
                 continue;
             }
             DeviceEvent::Write(hub, if_changed_in) => {
-                match if_changed_in
-                    .map(|revisions| known.and_then(|current| current.changed_in(revisions, is_uncertain)))
-                {
+                match if_changed_in.map(|revisions| {
+                    known.as_ref().and_then(|current| current.changed_in(revisions, is_uncertain))
+                }) {
                     Some(None) if known.is_some() => needs_resync = true,
                     Some(None | Some(false)) => {}
                     None | Some(Some(true)) => {
@@ -312,12 +314,12 @@ fn check_device(
             (None, None) => true,
             (Some(current), Some(seen)) => {
                 current.hub == seen.hub
-                    && (current.revision == seen.revision || current.alt_revision == Some(seen.revision))
+                    && (current.revision == seen.revision || current.alt_revisions.contains(&seen.revision))
             }
             _ => false,
         };
         if !agrees {
-            let expected = known.map(|current| (current.revision, current.hub));
+            let expected = known.as_ref().map(|current| (current.revision, current.hub));
             violations.push(Violation::Value { device, seen, at: *at, expected });
             continue;
         }
@@ -326,7 +328,7 @@ fn check_device(
             let before = (current.revision, current.epoch.unwrap_or(current.epoch_min));
             violations.push(Violation::Epoch { device, before, after: (seen.revision, seen.epoch) });
         }
-        (current.revision, current.alt_revision) = (seen.revision, None);
+        (current.revision, current.alt_revisions) = (seen.revision, Vec::new());
         (current.epoch, current.epoch_min) = (Some(seen.epoch), current.epoch_min.max(seen.epoch));
     }
 }
