@@ -1,15 +1,16 @@
 //! An app that invokes methods through `Follow`, as the gRPC guide does. Its caller decides how time passes.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use berth_azure::hub::MethodCall;
+use berth_azure::hub::{self, MethodCall};
 use berth_client::{HubFailure as _, HubFailureKind};
 use berth_emulator::Clock as _;
 use berth_proto::v1::follow_response::Next;
 use berth_proto::v1::follow_service_client::FollowServiceClient;
-use berth_proto::v1::{FollowRequest, HubObservation};
-use tonic::Code;
+use berth_proto::v1::{Consistency, FollowRequest, HubObservation};
 use tonic::transport::Channel;
+use tonic::{Code, Status};
 
 use crate::test_bed::{TestBed, device};
 
@@ -36,10 +37,14 @@ pub struct Operation {
 
 impl Operation {
     pub fn new(bed: &TestBed, id: &str) -> Self {
+        Self::over(bed.node.channel(), id)
+    }
+
+    pub fn over(channel: Channel, id: &str) -> Self {
         let mut request = FollowRequest::default();
         request.device_id = id.to_owned();
         Self {
-            client: FollowServiceClient::new(bed.node.channel()),
+            client: FollowServiceClient::new(channel),
             request,
             last_failure: Answer::Temporary,
             waited: Duration::ZERO,
@@ -58,35 +63,47 @@ impl Operation {
         self.end.unwrap_or(Answer::Temporary)
     }
 
+    /// Continues at another node.
+    pub fn switch_to(&mut self, channel: Channel) {
+        self.client = FollowServiceClient::new(channel);
+    }
+
+    pub fn set_first_step(&mut self, consistency: Option<Consistency>) {
+        self.request.first_step = consistency;
+    }
+
     /// Sends one request, and calls the hub that it names.
     pub async fn step(&mut self, bed: &TestBed) {
+        self.try_step(&bed.hubs).await.unwrap();
+    }
+
+    /// Like [`Self::step`], but returns an error that the app does not expect of a reachable node.
+    pub async fn try_step(&mut self, hubs: &BTreeMap<&str, hub::Service>) -> Result<(), Status> {
         let response = match self.client.follow(self.request.clone()).await {
             Ok(response) => response.into_inner(),
             Err(status) => {
                 match status.code() {
                     Code::Unavailable | Code::ResourceExhausted => self.waited += Duration::from_secs(1),
                     Code::NotFound | Code::FailedPrecondition => self.end = Some(Answer::NotFound),
-                    _ => panic!("{status:?}"),
+                    _ => return Err(status),
                 }
-                return;
+                return Ok(());
             }
         };
         self.request.token = response.token;
         self.request.set_observation(HubObservation::Unspecified);
         match response.next.unwrap() {
-            Next::Call(found) => self.call(bed, &found.hub).await,
+            Next::Call(found) => self.call(&hubs[found.hub.as_str()]).await,
             Next::WaitMs(ms) => self.waited += Duration::from_millis(ms.into()),
             Next::Stop(stop) if stop.temporary => self.end = Some(Answer::Temporary),
             _ => self.end = Some(self.last_failure),
         }
+        Ok(())
     }
 
-    async fn call(&mut self, bed: &TestBed, hub: &str) {
+    async fn call(&mut self, hub: &hub::Service) {
         self.hub_calls += 1;
-        let result = bed.hubs[hub]
-            .attempts(1)
-            .invoke(&device(&self.request.device_id), &MethodCall::new("ping"))
-            .await;
+        let result = hub.attempts(1).invoke(&device(&self.request.device_id), &MethodCall::new("ping")).await;
         match result.map_err(|error| error.seen()) {
             Ok(_) => self.end = Some(Answer::Success),
             Err(HubFailureKind::NotFound) => self.observe(HubObservation::NotFound, Answer::NotFound),

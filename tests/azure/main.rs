@@ -17,6 +17,8 @@ mod hook;
 mod hub_names;
 mod migrations;
 mod observation;
+#[cfg(debug_assertions)]
+mod sim;
 mod sweep;
 mod test_bed;
 mod traffic;

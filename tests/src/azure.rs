@@ -11,7 +11,7 @@ use tempfile::TempDir;
 use crate::process::eventually;
 
 pub const SCOPE: &str = "0ne00000001";
-const DPS: &str = "dps.azure-devices-provisioning.net";
+pub const DPS: &str = "dps.azure-devices-provisioning.net";
 /// An example key, not a secret.
 const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 /// The secret of the allocation hook.

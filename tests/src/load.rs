@@ -21,11 +21,11 @@ use tokio::task::JoinSet;
 use crate::azure::Azure;
 use crate::history::{Device, Hub, ObservedMapping, Op, OpKind, OpOutcome};
 use crate::process::{Cluster, WAIT_TIMEOUT, eventually};
-pub use caller::{Caller, WriteAttempt, device_id, read_at};
+pub use caller::{Caller, WriteAttempt, device_id, hub_name, hub_number, read_at};
 pub use handover::{HandoverStats, hubs};
 
 /// Small, so that writers and readers often use the same device.
-const DEVICES: u32 = 240;
+pub const DEVICES: u32 = 240;
 /// The last devices have several writers. Each other device has one.
 const SHARED_DEVICES: u32 = 24;
 pub const HUBS: u32 = 6;

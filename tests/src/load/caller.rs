@@ -59,11 +59,11 @@ pub fn device_id(device: Device) -> String {
     }
 }
 
-pub(super) fn hub_name(hub: Hub) -> String {
+pub fn hub_name(hub: Hub) -> String {
     format!("hub-{hub}.example.net")
 }
 
-pub(super) fn hub_number(name: &str) -> Option<Hub> {
+pub fn hub_number(name: &str) -> Option<Hub> {
     name.strip_prefix("hub-")?.strip_suffix(".example.net")?.parse().ok()
 }
 
