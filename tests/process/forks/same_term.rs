@@ -15,8 +15,9 @@ impl Scene {
     /// Lets only `leader` make calls, and only to `follower`. Then starts it, and commits `devices` on both.
     async fn lead(&mut self, leader: usize, follower: usize, devices: impl Iterator<Item = u32>) {
         self.network.cut(leader, 3 - leader - follower);
-        self.network.join(leader, follower);
+        // The start discards the held requests of the node's previous process. They would tell `follower` its term.
         self.cluster.spawn(leader);
+        self.network.join(leader, follower);
         eventually(|| self.hub_at(leader)).await.expect("the node leads");
         for device in devices {
             write(&self.caller, leader, device, NEW_HUB).await;
