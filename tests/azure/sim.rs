@@ -29,8 +29,12 @@ const COVERING_RUNS: u64 = 100;
 
 #[test]
 fn random_cases_keep_the_invariants() {
-    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
+    let number = |name| {
+        let text = std::env::var(name).ok()?;
+        Some(text.parse::<u64>().unwrap_or_else(|_| panic!("{name} is `{text}`; set it to a whole number")))
+    };
     let (first, runs) = (number("BERTH_SEED").unwrap_or(0), number("BERTH_RUNS").unwrap_or(RUNS));
+    assert!(runs > 0, "BERTH_RUNS is 0; set it to at least 1");
     let given = std::env::var("BERTH_CASE").ok().map(|line| vec![Case::parse(&line)]);
     let cases = given.clone().unwrap_or_else(|| (first..first + runs).map(Case::generate).collect());
     let reports = run_all(&cases);

@@ -16,7 +16,7 @@ pub type CommandFuture<'a> =
 fn unoptimized_notice(command: &str) -> Option<String> {
     cfg!(debug_assertions).then(|| {
         format!(
-            "Rates of this unoptimized build are not representative. Use `cargo run --release -- {command}`."
+            "Rates of this unoptimized build are not representative. Use `cargo run --release -p berth -- {command}`."
         )
     })
 }
@@ -80,8 +80,7 @@ mod tests {
 
     #[tokio::test]
     async fn unoptimized_build_qualifies_its_rates() {
-        let notice =
-            "Rates of this unoptimized build are not representative. Use `cargo run --release -- demo`.\n";
+        let notice = "Rates of this unoptimized build are not representative. Use `cargo run --release -p berth -- demo`.\n";
         assert_eq!(output("berth demo").await, [notice, ""]);
         assert_eq!(output("berth demo --output json").await, ["", notice]);
         assert_eq!(output("berth bench cutover --devices 0").await, ["", &notice.replace("demo", "bench")]);

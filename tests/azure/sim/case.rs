@@ -130,16 +130,11 @@ impl Case {
             let words = Vec::from_iter(text.split_whitespace());
             assert_eq!(words.len(), 4, "`{text}` is not `KIND OBJECT LENGTH GAP`");
             let [lasts, gap] = [2, 3].map(|index| Duration::from_millis(words[index].parse().unwrap()));
-            Step {
-                kind: Kind::from_str(words[0], false).unwrap(),
-                object: words[1].parse().unwrap(),
-                lasts,
-                gap,
-            }
+            Step { kind: parse_name(words[0]), object: words[1].parse().unwrap(), lasts, gap }
         };
         Self {
             seed: seed.trim().parse().unwrap(),
-            traits: traits.split_whitespace().map(|word| Trait::from_str(word, false).unwrap()).collect(),
+            traits: traits.split_whitespace().map(parse_name).collect(),
             steps: steps.split_terminator(',').map(step).collect(),
         }
     }
@@ -170,4 +165,9 @@ impl fmt::Display for Case {
 
 pub fn name(value: &impl ValueEnum) -> String {
     value.to_possible_value().unwrap().get_name().to_owned()
+}
+
+fn parse_name<T: ValueEnum>(word: &str) -> T {
+    let names = || Vec::from_iter(T::value_variants().iter().map(name)).join(", ");
+    T::from_str(word, false).unwrap_or_else(|_| panic!("`{word}` is unknown; use one of {}", names()))
 }

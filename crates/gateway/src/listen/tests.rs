@@ -43,8 +43,8 @@ async fn connect<F>(
 where
     F: Future<Output = TestResponse> + Send + 'static,
 {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let listener = TcpListener::bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let stream = TcpStream::connect(&[listener.local_addr().unwrap()]).await.unwrap();
     let (accepted, _) = listener.accept().await.unwrap();
     tokio::spawn(async move {
         let (_stop, stopped) = watch::channel(false);

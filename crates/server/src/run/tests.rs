@@ -216,7 +216,7 @@ async fn apply_hubs(node: &Node) -> Result<(), tonic::Status> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_stay_consistent_across_clock_jumps_and_partition() {
     let cluster = NodeCluster::bootstrap().await;
-    let leader = cluster.leader(None).await;
+    cluster.leader(None).await;
 
     // Timestamps come from the injected clock, but never go backwards.
     cluster.create_hubs().await;

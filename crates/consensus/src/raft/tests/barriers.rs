@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use berth_proto::internal as pb;
 use berth_store::raft::Vote;
+use tokio::time::Instant;
 
 use super::cluster::{RaftCluster, RaftTestNode, TestStorage};
 use super::support::until;

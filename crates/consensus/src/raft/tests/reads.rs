@@ -1,9 +1,9 @@
 //! The conditions under which a quorum confirms a read.
 
 use std::collections::BTreeSet;
-use std::time::Instant;
 
 use berth_store::raft::Vote;
+use tokio::time::Instant;
 
 use super::cluster::{RaftCluster, TestStorage};
 use super::support::until;
