@@ -5,6 +5,7 @@ import json
 import threading
 import unittest
 from concurrent.futures import ThreadPoolExecutor
+from email.message import Message
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
@@ -27,6 +28,7 @@ class Agent(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Handler)
         self.documents, self.address = documents, f"127.0.0.1:{self.server_port}"
         self.requests: list[tuple[str, int]] = []
+        self.headers: list[Message] = []
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
 
@@ -35,6 +37,7 @@ class Handler(BaseHTTPRequestHandler):
     server: Agent
 
     def do_GET(self) -> None:
+        self.server.headers.append(self.headers)
         self.server.requests.append((self.path, int(self.headers["Berth-Timeout-Ms"])))
         if document := self.server.documents[: len(self.server.requests)][-1]:
             line = json.dumps(document) + "\n"

@@ -32,6 +32,14 @@ _LOOKUP_MIN = 0.25
 # A healthy watch has an event every 5 seconds.
 _SILENCE_MAX = 15
 _CHUNK_SIZE = re.compile(rb"([0-9a-fA-F]++).*\r\n")
+_HEADER_NAME = re.compile(r"[-!#$%&'*+.^_`|~0-9A-Za-z]+")
+_HEADER_VALUE = re.compile(r"[\t -~]*")
+# These frame the request, or would change how the agent answers it.
+_RESERVED_HEADER = re.compile(
+    r"host|content-(length|type|encoding)|transfer-encoding|te|trailer|connection|keep-alive|upgrade|expect"
+    r"|accept-encoding|berth-timeout-ms",
+    re.IGNORECASE,
+)
 _log = logging.getLogger("berth_client")
 # Builds a path and a body from the remaining milliseconds.
 _Request = Callable[[int], tuple[str, object]]
@@ -134,8 +142,9 @@ class HubFailure:
 class _Call:
     """Repeats a request until the agent answers. All routes are safe to repeat. `patient` also waits out a 503."""
 
-    def __init__(self, agent: str, request: _Request, deadline: float, patient: bool = False) -> None:
-        self.agent, self.request, self.deadline, self.patient = agent, request, deadline, patient
+    def __init__(self, agent: str, headers: str, request: _Request, deadline: float, patient: bool) -> None:
+        self.agent, self.headers = agent, headers
+        self.request, self.deadline, self.patient = request, deadline, patient
         self.ms, self.failures = _ms_until(deadline), 0
         self.error: BerthError | None = None
 
@@ -145,7 +154,7 @@ class _Call:
         if len(path) > _URL_MAX:
             detail = f"the URL has {len(path)} bytes, and the limit is {_URL_MAX}; shorten the device ID or the filter"
             raise BerthError(414, "INVALID_ARGUMENT", detail)
-        head = f"{path} HTTP/1.1\r\nHost: {self.agent}\r\nBerth-Timeout-Ms: {self.ms}\r\n"
+        head = f"{path} HTTP/1.1\r\nHost: {self.agent}\r\nBerth-Timeout-Ms: {self.ms}\r\n{self.headers}"
         if body is None:
             return f"GET {head}\r\n".encode()
         # The text is ASCII, so its length is its size.
@@ -313,11 +322,13 @@ class _Client:
         *,
         timeout: float = 30,
         classify: Callable[[Exception], HubFailure | None] = lambda _: None,
+        inject_headers: Callable[[dict[str, str]], object] | None = None,
     ) -> None:
         agent = agent or os.environ.get("BERTH_AGENT") or "127.0.0.1:7450"
         if not (address := re.fullmatch(r"(?:http://)?([^/\s]+:\d+)/?", agent)):
             raise ValueError(f"the agent's address `{agent}` is not HOST:PORT; check BERTH_AGENT")
         self._agent, self._timeout, self._classify = address[1], timeout, classify
+        self._inject_headers = inject_headers
         host, port = self._agent.rsplit(":", 1)
         self._address = host.strip("[]"), int(port)
         # Each connection is listed with the ID of its process.
@@ -348,25 +359,30 @@ class _Client:
     def _deadline(self, timeout: float | None) -> float:
         return time.monotonic() + (self._timeout if timeout is None else timeout)
 
+    def _call(self, request: _Request, deadline: float, patient: bool = False) -> _Call:
+        headers = _header_lines(self._inject_headers) if self._inject_headers else ""
+        return _Call(self._agent, headers, request, deadline, patient)
+
     def _lookup(self, device_id: str, deadline: float, wait: bool = False) -> _Call:
         path = f"/v1/lookup/{quote(device_id, safe='')}"
-        return _Call(self._agent, lambda ms: (f"{path}?timeout_ms={ms}" if wait else path, None), deadline)
+        return self._call(lambda ms: (f"{path}?timeout_ms={ms}" if wait else path, None), deadline)
 
     def _batch(self, device_ids: list[str], deadline: float) -> _Call:
-        return _Call(self._agent, lambda _: ("/v1/lookup", {"device_ids": device_ids}), deadline)
+        return self._call(lambda _: ("/v1/lookup", {"device_ids": device_ids}), deadline)
 
     def _batches(self, device_ids: Iterable[str], timeout: float | None) -> Iterator[_Call]:
         ids, deadline = _strings(device_ids), self._deadline(timeout)
         return (self._batch(ids[start : start + _BATCH_MAX], deadline) for start in range(0, len(ids), _BATCH_MAX))
 
     def _retry(self, attempts: _Attempts, error: Exception) -> _Call:
-        return _Call(self._agent, attempts.report(error, self._classify(error)), attempts.deadline, patient=True)
+        return self._call(attempts.report(error, self._classify(error)), attempts.deadline, patient=True)
 
 
 class Berth(_Client):
     """A client that threads can share. `agent` defaults to BERTH_AGENT, then 127.0.0.1:7450. Timeouts are seconds.
 
     `classify` describes an operation's error, or returns None. Errors of Azure's SDKs need no `classify`.
+    `inject_headers` adds a request's headers to the dict that it gets, like OpenTelemetry's `inject`.
     """
 
     def __enter__(self) -> Self:
@@ -438,7 +454,7 @@ class Berth(_Client):
         stopped = stop or threading.Event()
         with _interrupt_on(stop, watch):
             while not stopped.is_set():
-                call = _Call(self._agent, watch.request, self._deadline(None), patient=True)
+                call = self._call(watch.request, self._deadline(None), patient=True)
                 if not (opened := self._run(call, watch, stop)):
                     return
                 connection, response = opened
@@ -583,7 +599,7 @@ class AsyncBerth(_Client):
         """See `Berth.watch`."""
         watch = _Watch(hub, stamp, scope, statuses, labels, devices, after, initial)
         while True:
-            call = _Call(self._agent, watch.request, self._deadline(None), patient=True)
+            call = self._call(watch.request, self._deadline(None), patient=True)
             connection, response = await self._run(call, stream=True)
             with connection, contextlib.suppress(OSError):
                 while True:
@@ -695,6 +711,22 @@ def _parse_head(head: bytes) -> tuple[int, int | None, bool, bool]:
     is_chunked = b"\ntransfer-encoding: chunked" in head
     keeps_alive = head.startswith(b"http/1.1") and b"\nconnection: close" not in head
     return int(status[1]), int(length[1]) if length else None, is_chunked, keeps_alive
+
+
+def _header_lines(inject: Callable[[dict[str, str]], object]) -> str:
+    """Returns the callback's headers. An error omits the value, which may be a secret."""
+    headers: dict[str, str] = {}
+    result = inject(headers)
+    if result is not headers and isinstance(result, Mapping | Awaitable):
+        raise TypeError("inject_headers must add the headers to its argument, and cannot be async")
+    for name, value in headers.items():
+        if not (isinstance(name, str) and _HEADER_NAME.fullmatch(name)):
+            raise ValueError(f"inject_headers: {name!r} is not a valid header name")
+        if _RESERVED_HEADER.fullmatch(name):
+            raise ValueError(f"inject_headers: the header {name!r} is reserved for the client")
+        if not (isinstance(value, str) and _HEADER_VALUE.fullmatch(value)):
+            raise ValueError(f"inject_headers: the header {name!r} must be a string of printable ASCII on one line")
+    return "".join(name + ": " + value + "\r\n" for name, value in headers.items())
 
 
 def _ms_until(deadline: float) -> int:
