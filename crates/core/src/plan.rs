@@ -198,6 +198,10 @@ impl Plan {
                 self.duration_ms,
             ));
         }
+        if self.workload.is_evacuation {
+            self.advice.retain(|advice| advice.kind != RiskKind::DpsShare);
+            self.advice.extend(messages::share_advice(topology, &self.limits));
+        }
     }
 
     pub fn conflict_count(&self, conflict: Conflict) -> u64 {
@@ -534,6 +538,7 @@ impl Planner {
             moves: self.moves,
             scopes: self.scopes,
             per_minute: self.spec.ramp.per_minute,
+            is_evacuation: self.spec.is_evacuation(),
             is_source_lost: self.spec.is_source_lost,
             disconnects: matches!(self.spec.ramp.nudge, Some(Nudge::Disconnect(_))),
             prompt,

@@ -86,6 +86,7 @@ kinds! {
     SourceOpen = "SOURCE_OPEN", Advice;
     Capacity = "CAPACITY", Advice;
     Retired = "RETIRED", Advice;
+    DpsShare = "DPS_SHARE", Advice;
     NoPolicy = "NO_POLICY", Note;
     Assumption = "ASSUMPTION", Note;
 }

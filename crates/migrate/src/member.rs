@@ -64,6 +64,7 @@ impl MemberSteps {
             self.ids.scan_for_groups(&query);
             return Ok((CheckObservation::NoEnrollment, None));
         };
+        self.keep_embedded_record(&query, destination, &record);
         let policy = record.policy.clone();
         let registration = record.state.clone();
         let (verdict, _) = self.verifier.judge(&query, &registration).await?;

@@ -10,6 +10,7 @@
 mod batch;
 mod blocked;
 mod chunk_index;
+mod deferral;
 mod marks;
 mod mover;
 mod nudges;

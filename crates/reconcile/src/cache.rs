@@ -10,6 +10,7 @@ use berth_core::reconcile::{ASSIGNING_TTL_MS, NEGATIVE_TTL_MS, NoHubReason, Obse
 use berth_core::{Backoff, DeviceId, Epoch, HubNo, ScopeNo};
 use parking_lot::Mutex;
 
+use crate::azure::authority::RegistrationRecord;
 use crate::budget::millis;
 use crate::epoch_cache::EpochCache;
 use crate::outcome::{Finding, Proof, Verification};
@@ -25,6 +26,8 @@ const FOLLOWED_TTL_MS: u64 = 2 * 60_000;
 pub(crate) const NEGATIVE_TTLS: Backoff =
     Backoff::new(Duration::from_millis(ASSIGNING_TTL_MS), Duration::from_millis(NEGATIVE_TTL_MS));
 const REPLACED_TTL_MS: u64 = 60_000;
+/// Each registration attempt changes the etag of a record.
+const EMBEDDED_TTL_MS: u64 = 30_000;
 /// The ages at which a report may repeat a read that said "assigning", for one device and epoch.
 /// They cover an assignment of up to five seconds. Shorter ages would spend the budget before DPS has finished.
 const REFRESH_AGES_MS: [u64; 8] = [600, 300, 600, 600, 600, 600, 800, 800];
@@ -49,6 +52,8 @@ pub struct DeviceCache {
     refreshes: Mutex<EpochCache<DeviceId, usize>>,
     /// The etags of the enrollments that this leader has just overwritten.
     replaced: Mutex<EpochCache<DeviceId, Etag>>,
+    /// The records that came with the enrollments of evacuated devices, each with the device's destination.
+    embedded: Mutex<EpochCache<DeviceId, (HubNo, RegistrationRecord)>>,
 }
 
 impl DeviceCache {
@@ -63,6 +68,7 @@ impl DeviceCache {
             negative_ttls: Mutex::default(),
             refreshes: Mutex::default(),
             replaced: Mutex::default(),
+            embedded: Mutex::default(),
         }
     }
 
@@ -134,6 +140,18 @@ impl DeviceCache {
             .lock()
             .get(device, NO_EPOCH, self.clock.now_ms())
             .is_some_and(|(replaced, _)| replaced == *etag)
+    }
+
+    pub fn put_embedded(&self, device: &DeviceId, epoch: Epoch, hub: HubNo, record: RegistrationRecord) {
+        self.embedded.lock().put(device.clone(), epoch, (hub, record), EMBEDDED_TTL_MS, self.clock.now_ms());
+    }
+
+    /// Returns an embedded record once, if the destination is still `hub`.
+    pub fn take_embedded(&self, device: &DeviceId, epoch: Epoch, hub: HubNo) -> Option<RegistrationRecord> {
+        let mut embedded = self.embedded.lock();
+        let found = embedded.get(device, epoch, self.clock.now_ms());
+        embedded.remove(device);
+        found.and_then(|((destination, record), _)| (destination == hub).then_some(record))
     }
 
     /// Returns the finding for an unmapped device, with its remaining lifetime.

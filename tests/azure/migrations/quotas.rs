@@ -6,7 +6,7 @@ use berth_azure::IfMatch;
 use berth_azure::hub::Identity;
 use berth_azure::id::RegistrationId;
 use berth_client::v1;
-use berth_emulator::{Clock as _, Command, Tier};
+use berth_emulator::{Clock as _, Command, Config, Tier};
 
 use super::MigrationTest;
 use crate::test_bed::{DPS, HUBS, SCOPE, TestBed, device, fail, ids, make_queries_realistic};
@@ -21,7 +21,12 @@ const B: &str = HUBS[1];
 impl MigrationTest {
     /// Starts with S3 hubs, so that DPS is the limit.
     pub(super) async fn with_large_hubs(config: &str) -> Self {
+        Self::with_large_hubs_and(config, |_| ()).await
+    }
+
+    async fn with_large_hubs_and(config: &str, edit: fn(&mut Config)) -> Self {
         let bed = TestBed::configured_in_real_time(config, 1, |config| {
+            edit(config);
             make_queries_realistic(config);
             config.hubs.iter_mut().for_each(|hub| hub.tier = Tier::S3);
         });
@@ -33,11 +38,15 @@ impl MigrationTest {
     }
 
     pub(super) async fn with_connected_devices(settings: &str) -> Self {
+        Self::with_edited_fleet(settings, |_| ()).await
+    }
+
+    pub(super) async fn with_edited_fleet(settings: &str, edit: fn(&mut Config)) -> Self {
         let config = format!(
             "[[fleets]]\nid_scope = \"{SCOPE}\"\ndevices = {DEVICES}\nprefix = \"unit-\"\n{settings}\n\
              [fleets.back_off]\nstart_spread_ms = 30000\nfirst_ms = 4000\nmax_ms = 20000\n"
         );
-        let mut test = Self::with_large_hubs(&config).await;
+        let mut test = Self::with_large_hubs_and(&config, edit).await;
         test.step_until(async |test| test.bed.run(Command::Status).await["hubs"][0]["connected"] == DEVICES)
             .await;
         test.bed.assign("unit-", A, DEVICES).await;
@@ -63,7 +72,7 @@ impl MigrationTest {
         panic!("the wait has not ended: {:?}", self.bed.azure.calls())
     }
 
-    async fn pass(&mut self, seconds: u64) -> f64 {
+    pub(super) async fn pass(&mut self, seconds: u64) -> f64 {
         let end = self.bed.clock.now().plus(Duration::from_secs(seconds));
         self.step_until(async |test| test.bed.clock.now() >= end).await
     }
@@ -84,7 +93,7 @@ impl MigrationTest {
         before
     }
 
-    fn count(&self, prefix: &str) -> f64 {
+    pub(super) fn count(&self, prefix: &str) -> f64 {
         let calls = self.bed.azure.calls();
         calls
             .iter()
@@ -136,19 +145,6 @@ async fn handover_of_a_group_costs_one_call_and_fits_the_quota() {
     assert!(calls <= 1.25, "{calls}: {:?}", test.bed.azure.calls());
     assert!(devices >= 0.35 && devices * (calls + 1.0) <= 1.1, "{devices}");
     test.stop().await;
-}
-
-#[tokio::test]
-async fn evacuation_of_a_lost_hub_costs_five_calls() {
-    let mut test = MigrationTest::with_connected_devices("").await;
-    test.bed.run(Command::Outage { service: A.to_owned(), out: true }).await;
-    test.bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason outage")).await;
-    let before = test.costly_calls();
-    test.step_until_settled(DEVICES).await;
-    let calls = (test.costly_calls() - before) / f64::from(DEVICES);
-    println!("{calls:.2} calls per device");
-    assert!(calls <= 5.8, "{calls}: {:?}", test.bed.azure.calls());
-    test.bed.stop().await;
 }
 
 #[tokio::test]

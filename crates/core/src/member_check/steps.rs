@@ -26,7 +26,8 @@ pub enum CheckRequest {
     WriteEnrollment,
     /// Verify the registration. Yields `Polled`, or `Changed` if the verification has recorded a move.
     Poll,
-    /// Read the registration record with a new DPS call. Yields `Registration`.
+    /// Read the registration record. Yields `Registration`. A record that names a lost hub may come, once, from the
+    /// last `ReadEnrollment`.
     ReadRegistration,
     /// Delete the record that was read, if its etag, the epoch and the destination are unchanged. Yields `Done`.
     DeleteRegistration,

@@ -253,6 +253,31 @@ pub(super) fn source_lost_advice(
     risks
 }
 
+/// Suggests a larger share for each scope whose DPS operations set the pace.
+pub(super) fn share_advice(topology: &Topology, limits: &[PlannedLimit]) -> Vec<Risk> {
+    /// This fits the quota even if DPS counts registrations as operations.
+    const PERCENT: u8 = 80;
+    /// A shorter evacuation would end before the operator has acted.
+    const DURATION_MIN_MS: u64 = 60_000;
+    let others = limits.iter().filter(|limit| limit.kind != LimitKind::ScopeShare);
+    let others_ms = others.map(|limit| limit.duration_ms).max().unwrap_or(0);
+    let advise = |limit: &PlannedLimit| {
+        let (LimitKind::ScopeShare, LimitOwner::Scope(name)) = (limit.kind, &limit.owner) else {
+            return None;
+        };
+        let percent = topology.scope_named(name)?.budget_percent;
+        let raised_ms = limit.duration_ms.saturating_mul(percent.into()) / u64::from(PERCENT);
+        let text = format!(
+            "DPS operations limit this evacuation; `berth scope update {name} --budget-percent {PERCENT}` shortens it to \
+             about {}; afterwards, restore the share with `berth scope update {name} --budget-percent {percent}`",
+            format_duration(raised_ms.max(others_ms))
+        );
+        let pays = percent < PERCENT && limit.duration_ms > others_ms.max(DURATION_MIN_MS);
+        pays.then(|| Risk::new(RiskKind::DpsShare, text))
+    };
+    limits.iter().filter_map(advise).collect()
+}
+
 /// Returns a warning if adding devices leaves a hub above Azure's device limit.
 fn hub_limit_warning(hub: &str, used: u64, added: u64) -> Option<String> {
     let total = used.saturating_add(added);

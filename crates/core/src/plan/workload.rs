@@ -46,6 +46,7 @@ pub(crate) struct Workload {
     pub(crate) scopes: UpdatesByScope,
     /// The migration's own limit, in devices.
     pub(crate) per_minute: Option<u32>,
+    pub(crate) is_evacuation: bool,
     pub(crate) is_source_lost: bool,
     pub(crate) disconnects: bool,
     pub(crate) prompt: Prompt,
@@ -65,7 +66,8 @@ impl Workload {
             ("enrollment read", individual),
             ("key read", with_keys),
             ("bulk write", individual.div_ceil(DPS_BULK_ENROLLMENTS_MAX)),
-            ("record read", records),
+            // An individual enrollment contains its record.
+            ("record read", records.saturating_sub(individual)),
             ("record deletion", records),
             ("arrival read", arrivals),
         ]

@@ -69,6 +69,8 @@ pub struct Switches {
     pub check_etags: bool,
     /// Whether a bulk update does so too. Default true.
     pub check_bulk_etags: bool,
+    /// Whether the registration record inside an enrollment has its etag. Default true.
+    pub enrollment_shows_record_etag: bool,
     /// Status for an enrollment that names an unlinked hub. Default 400.
     pub unlinked_hub_status: u16,
     /// Status for an unsupported version of the DPS service API. Default 400.
@@ -126,6 +128,7 @@ impl Default for Switches {
             delete_forgets_hub: true,
             check_etags: true,
             check_bulk_etags: true,
+            enrollment_shows_record_etag: true,
             unlinked_hub_status: 400,
             unsupported_version_status: 400,
             move_copies_status: MoveCopiesStatus::Both,

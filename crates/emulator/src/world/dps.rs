@@ -181,7 +181,10 @@ impl Dps {
         let enrollment = self.visible_enrollment(kind, &key, env.now).ok_or_else(|| kind.not_found())?;
         let mut output = enrollment.to_json(kind, EnrollmentView::Read);
         if kind == EnrollmentKind::Individual {
-            let state = self.visible_registration(&key, env.now).map(Registration::record);
+            let mut state = self.visible_registration(&key, env.now).map(Registration::record);
+            if let Some(state) = state.as_mut().filter(|_| !env.switches.enrollment_shows_record_etag) {
+                state.remove("etag");
+            }
             let state = state.map_or_else(
                 || json!({ "registrationId": enrollment.id, "status": "unassigned" }),
                 Value::Object,

@@ -5,24 +5,47 @@
 use berth_core::member_check::CheckObservation;
 use berth_core::reconcile::{ObservedRegistration, Verdict, VerifyTrigger};
 use berth_core::{DeviceId, Epoch, HubNo};
-use berth_reconcile::{DeviceQuery, Priority, QueryError, QueryResult, RegistrationRecord, has_destination};
+use berth_reconcile::{
+    DeviceQuery, EnrollmentRecord, Priority, QueryError, QueryResult, RegistrationRecord, has_destination,
+};
 
 use super::MemberSteps;
 
 impl MemberSteps {
+    /// Keeps the record that came with an enrollment if it names the lost hub. That saves the read before its deletion.
+    pub(super) fn keep_embedded_record(
+        &self,
+        query: &DeviceQuery,
+        destination: HubNo,
+        enrollment: &EnrollmentRecord,
+    ) {
+        let DeviceQuery { device, mapping, snapshot, .. } = query;
+        let Some(member) = mapping.member.filter(|member| member.target == destination) else { return };
+        let Some(migration) = snapshot.migrations().get(member.migration) else { return };
+        let hub = enrollment.recorded_hub().and_then(|name| snapshot.topology().resolve_hub(&name));
+        if hub.is_some_and(|hub| migration.spec.declares_lost(snapshot.topology(), hub))
+            && let Some(record) = enrollment.embedded_record()
+        {
+            self.term.cache.put_embedded(device, mapping.epoch, destination, record);
+        }
+    }
+
     /// Reads a member's registration record. Also returns the record for [`Self::delete_member_registration`].
     pub async fn read_member_registration(
         &self,
         device: &DeviceId,
         epoch: Epoch,
+        destination: HubNo,
     ) -> QueryResult<(CheckObservation, Option<RegistrationRecord>)> {
         let query = self.ids.device_query(VerifyTrigger::Move, device, epoch)?;
         let DeviceQuery { scope, registration, .. } = &query;
-
+        let azure = &self.term.azure;
         // The deletion must follow at once, because each registration attempt changes the etag.
-        let Some(record) =
-            self.term.azure.registration_record(scope, registration, Priority::SparePair).await?
-        else {
+        let record = match self.term.cache.take_embedded(device, epoch, destination) {
+            Some(record) => azure.dps_gate(scope).wait_for_spare(1).await.map(|()| Some(record)),
+            None => azure.registration_record(scope, registration, Priority::SparePair).await,
+        };
+        let Some(record) = record? else {
             let state = ObservedRegistration::Unassigned;
             return Ok((CheckObservation::Registration { state, hub: None, is_confirmed: false }, None));
         };

@@ -13,6 +13,7 @@ use berth_reconcile::{BULK_WRITE_MAX, millis};
 
 use super::batch::{BatchRunner, BatchSummary};
 use super::blocked::BlockedMembers;
+use super::deferral::Confirmations;
 use super::marks::Marks;
 use super::pass::{MemberPass, PassKind};
 use super::return_polls::ReturnPolls;
@@ -43,7 +44,8 @@ pub(super) struct Mover {
     groups_version: Option<u64>,
     /// True if DPS had called the allocation hook by the last round.
     has_hook: bool,
-    passes: BTreeMap<PassKind, MemberPass>,
+    pub(super) passes: BTreeMap<PassKind, MemberPass>,
+    pub(super) confirmations: Confirmations,
     /// The blocked members that each current pass has found.
     blocked: BTreeMap<PassKind, BlockedMembers>,
     returns: Option<ReturnPolls>,
@@ -75,6 +77,7 @@ impl Mover {
             groups_version: None,
             has_hook: false,
             passes: BTreeMap::new(),
+            confirmations: Confirmations::Current,
             blocked: BTreeMap::new(),
             has_started: false,
             round: Round::default(),
@@ -101,6 +104,7 @@ impl Mover {
         }
         self.observe_surroundings().await;
         self.advance(PassKind::Instruct).await;
+        self.review_deferral();
         // A small hub's budget allows one query at a time, so the polling pass and the watch take turns to go first.
         if self.watch.has_asked_last {
             self.advance(PassKind::Poll).await;
@@ -165,6 +169,9 @@ impl Mover {
                 self.report_blocked(std::mem::take(&mut blocked)).await;
             }
             Some(_) if now_ms < pass.not_before_ms => {}
+            Some(_) if kind == PassKind::Instruct && self.confirmations == Confirmations::CatchingUp => {
+                pass.wait(now_ms, millis(SLEEP_MAX))
+            }
             Some(_) if kind == PassKind::Instruct && self.is_fully_instructed() => {
                 pass.wait(now_ms, millis(BATCH_DELAY_MAX))
             }
@@ -254,6 +261,14 @@ impl Mover {
                 // The operator may have removed the obstacle of many members.
                 self.marks.make_uninstructed_due();
             }
+            // The records that came with the enrollments are still current, so their deletions go next.
+            let mut undeleted = members.clone();
+            undeleted.retain_mut(|member| {
+                member.state.is_source_lost && self.refresh(member) && self.marks.is_due(member)
+            });
+            if !undeleted.is_empty() {
+                self.check(undeleted, blocked).await;
+            }
         }
         (members, summary)
     }
@@ -291,6 +306,7 @@ impl Mover {
         members: Vec<PendingMember>,
         blocked: &mut BlockedMembers,
     ) -> BatchSummary {
+        let has_new_work = members.iter().any(|member| !self.marks.has_waited(member));
         // A member stays due if its check is dropped.
         for member in &members {
             self.marks.wake(member);
@@ -307,6 +323,9 @@ impl Mover {
             && (is_large || summary.deferred > 0)
         {
             self.context.moves.quota_waits.record_spent_budgets(self.migration.no, scope);
+        }
+        if has_new_work {
+            self.defer_after(&summary);
         }
         for checked in std::mem::take(&mut summary.checked) {
             self.marks.set_checked(&checked.member, checked.waits);

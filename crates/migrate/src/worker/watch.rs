@@ -107,7 +107,7 @@ impl Mover {
             let members = entries.iter().map(|recent| recent.member.clone());
             let (already_due, waiting) = members.partition::<Vec<_>, _>(|member| self.marks.is_due(member));
             let Queried { changed, skipped } = self.query(waiting, true).await;
-            due.extend(already_due.into_iter().chain(changed));
+            due.extend(already_due.into_iter().chain(changed).filter(|member| !self.is_deferred(member)));
             let is_skipped =
                 |recent: &Recent| skipped.iter().any(|member| member.device == recent.member.device);
             let (postponed, done) = entries.into_iter().partition::<Vec<_>, _>(is_skipped);
@@ -143,7 +143,7 @@ impl Mover {
     }
 
     /// Updates a member's state. Returns false unless it is still instructed, and waits at the same epoch.
-    fn refresh(&self, member: &mut PendingMember) -> bool {
+    pub(super) fn refresh(&self, member: &mut PendingMember) -> bool {
         let snapshot = self.context.term.directory.newest();
         let mapping = snapshot.device(&member.device).ok().flatten();
         let mapping = mapping.filter(|mapping| mapping.epoch == member.epoch);
@@ -200,7 +200,7 @@ impl Mover {
             // The pass will reach these members again.
             due.retain(|member| member.position < first.position);
         }
-        due.extend(changed);
+        due.extend(changed.into_iter().filter(|member| !self.is_deferred(member)));
         due
     }
 

@@ -224,13 +224,22 @@ impl EnrollmentRecord {
         recorded_hub(self.body.as_ref()?.registration_state.as_ref()?)
     }
 
+    /// Returns the embedded registration record, if it is settled and a deletion can name its etag.
+    pub fn embedded_record(&self) -> Option<RegistrationRecord> {
+        let is_settled =
+            matches!(self.state, ObservedRegistration::Assigned { .. } | ObservedRegistration::Failed { .. });
+        let body = self.body.as_ref()?.registration_state.as_ref();
+        let body = Box::new(body.filter(|body| is_settled && body.etag.is_some())?.clone());
+        Some(RegistrationRecord { state: self.state.clone(), id: self.registration.clone(), body })
+    }
+
     pub fn needs_keys(&self) -> bool {
         self.body.as_ref().is_some_and(|body| body.attestation.kind == AttestationKind::SymmetricKey)
     }
 }
 
 /// A registration record as DPS returned it.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct RegistrationRecord {
     pub state: ObservedRegistration,
     pub(crate) id: RegistrationId,

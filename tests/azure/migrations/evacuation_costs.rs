@@ -1,0 +1,122 @@
+//! The DPS calls of an evacuation from a lost hub, with Azure's quotas and S3 hubs.
+
+use berth_emulator::{Command, Config};
+
+use super::MigrationTest;
+use super::quotas::DEVICES;
+use crate::test_bed::{HUBS, SCOPE};
+
+const A: &str = HUBS[0];
+const B: &str = HUBS[1];
+const DEFERRED: &str = "confirmations are deferred";
+
+/// The devices try DPS at least once a minute after their hub has failed.
+fn retry_slowly(config: &mut Config) {
+    let back_off = &mut config.fleets[0].back_off;
+    (back_off.first_ms, back_off.max_ms, back_off.hub_attempts) = (60_000, 60_000, 0);
+}
+
+impl MigrationTest {
+    /// Returns the DPS calls before the evacuation's first.
+    async fn lose_first_hub(&mut self) -> f64 {
+        self.bed.run(Command::Outage { service: A.to_owned(), out: true }).await;
+        self.bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason outage")).await;
+        self.count("dps.")
+    }
+
+    async fn step_until_deleted(&mut self, count: u32) {
+        self.step_until(async |test| test.calls_with_status("dps.registration.delete", 204) >= count.into())
+            .await;
+    }
+
+    fn calls_with_status(&self, operation: &'static str, status: u16) -> u64 {
+        self.bed.azure.calls().get(&(operation, status)).copied().unwrap_or(0)
+    }
+
+    /// Checks the calls for each device until the last record is deleted, and in total.
+    async fn assert_evacuation_costs(mut self, limits: [f64; 2]) {
+        let before = self.lose_first_hub().await;
+        self.step_until_deleted(DEVICES).await;
+        let redirected = self.count("dps.");
+        self.step_until_settled(DEVICES).await;
+        let calls = [redirected, self.count("dps.")].map(|count| (count - before) / f64::from(DEVICES));
+        println!("{calls:.2?} calls per device: {:?}", self.bed.azure.calls());
+        assert!(calls[0] <= limits[0] && calls[1] <= limits[1], "{calls:?}");
+        self.bed.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn evacuation_reads_each_record_once_and_confirms_last() {
+    MigrationTest::with_edited_fleet("", retry_slowly).await.assert_evacuation_costs([3.7, 4.6]).await;
+}
+
+#[tokio::test]
+async fn evacuation_of_a_group_confirms_last() {
+    let test = MigrationTest::with_edited_fleet("enrollment_group = \"meters\"", retry_slowly).await;
+    test.point("meters", B).await;
+    test.assert_evacuation_costs([2.4, 3.3]).await;
+}
+
+#[tokio::test]
+async fn devices_that_retry_fast_cost_little_more() {
+    MigrationTest::with_connected_devices("").await.assert_evacuation_costs([6.5, 6.5]).await;
+}
+
+#[tokio::test]
+async fn record_without_an_embedded_etag_is_read_again() {
+    let mut test =
+        MigrationTest::with_edited_fleet("", |config| config.switches.enrollment_shows_record_etag = false)
+            .await;
+    test.lose_first_hub().await;
+    test.step_until_deleted(20).await;
+    assert!(test.calls_with_status("dps.registration.get", 200) >= 20);
+    test.bed.stop().await;
+}
+
+#[tokio::test]
+async fn status_says_that_confirmations_are_deferred_until_the_hub_returns() {
+    let mut test = MigrationTest::with_edited_fleet("", retry_slowly).await;
+    test.bed.berth(&format!("scope update {SCOPE} --budget-percent 20")).await;
+    test.lose_first_hub().await;
+    test.step_until_deleted(20).await;
+    let status = test.bed.berth("migrate status 1").await;
+    assert!(status.contains(DEFERRED), "{status}");
+    test.bed.run(Command::Outage { service: A.to_owned(), out: false }).await;
+    test.step_until(async |test| {
+        let quota = test.bed.berth("migrate status 1 --json").await;
+        !quota.contains(DEFERRED)
+    })
+    .await;
+    assert!(test.enrollment_writes().await.0 < DEVICES.into(), "the hub's return has ended the deferral");
+    test.bed.stop().await;
+}
+
+#[tokio::test]
+async fn deferred_confirmations_go_first_when_the_hub_returns() {
+    let mut test = MigrationTest::with_edited_fleet("", retry_slowly).await;
+    test.lose_first_hub().await;
+    test.step_until_deleted(DEVICES / 2).await;
+    test.bed.run(Command::Outage { service: A.to_owned(), out: false }).await;
+    test.step_until(async |test| test.bed.berth("migrate status 1").await.contains("stops falling")).await;
+    let connected = test.bed.run(Command::Status).await["hubs"][1]["connected"].as_u64().unwrap();
+    let redirected = test.enrollment_writes().await.0;
+    test.step_until(async |test| test.get().await.members.unwrap().settled >= connected).await;
+    let since = test.enrollment_writes().await.0 - redirected;
+    assert!(since < connected / 4, "{since} members were redirected before {connected} were confirmed");
+    test.bed.stop().await;
+}
+
+#[tokio::test]
+async fn plan_suggests_a_larger_share_and_its_undoing() {
+    let test = MigrationTest::with_sleeping_devices().await;
+    let output =
+        test.bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason outage --dry-run")).await;
+    for percent in [80, 60] {
+        assert!(
+            output.contains(&format!("`berth scope update {SCOPE} --budget-percent {percent}")),
+            "{output}"
+        );
+    }
+    test.bed.stop().await;
+}
