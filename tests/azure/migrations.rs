@@ -3,8 +3,10 @@
 //! A cut-over changes the mappings first and the enrollments afterwards. A handover changes the enrollments
 //! first, and each mapping after its device has registered at the target.
 
+mod destination_hints;
 mod disconnects;
 mod durations;
+mod evacuation_costs;
 mod evacuations;
 mod faults;
 mod floods;

@@ -14,6 +14,7 @@ use crate::azure::authority::RegistrationRecord;
 use crate::budget::millis;
 use crate::epoch_cache::EpochCache;
 use crate::outcome::{Finding, Proof, Verification};
+use crate::verify::destination::TwinWait;
 
 const ENROLLMENT_TTL_MS: u64 = 24 * 3_600_000;
 /// This is shorter, because an operator may fix the cause.
@@ -54,6 +55,7 @@ pub struct DeviceCache {
     replaced: Mutex<EpochCache<DeviceId, Etag>>,
     /// The records that came with the enrollments of evacuated devices, each with the device's destination.
     embedded: Mutex<EpochCache<DeviceId, (HubNo, RegistrationRecord)>>,
+    twin_waits: Mutex<EpochCache<DeviceId, TwinWait>>,
 }
 
 impl DeviceCache {
@@ -69,6 +71,7 @@ impl DeviceCache {
             refreshes: Mutex::default(),
             replaced: Mutex::default(),
             embedded: Mutex::default(),
+            twin_waits: Mutex::default(),
         }
     }
 
@@ -90,6 +93,31 @@ impl DeviceCache {
 
     pub fn forget_finding(&self, device: &DeviceId) {
         self.findings.lock().remove(device);
+    }
+
+    /// Makes a cached finding expire within `ttl_ms`.
+    pub(crate) fn shorten_finding(&self, device: &DeviceId, epoch: Epoch, ttl_ms: u64) {
+        let (mut findings, now_ms) = (self.findings.lock(), self.clock.now_ms());
+        if let Some((cached, remaining)) = findings.get(device, epoch, now_ms) {
+            findings.put(device.clone(), epoch, cached, ttl_ms.min(millis(remaining)), now_ms);
+        }
+    }
+
+    /// Reads or changes a device's wait for its twin. A wait that has ended stays, so that it does not start again.
+    pub(crate) fn update_twin_wait<T>(
+        &self,
+        device: &DeviceId,
+        epoch: Epoch,
+        update: impl FnOnce(&mut Option<TwinWait>) -> T,
+    ) -> T {
+        let (mut waits, now_ms) = (self.twin_waits.lock(), self.clock.now_ms());
+        let mut wait = waits.get(device, epoch, now_ms).map(|(wait, _)| wait);
+        let result = update(&mut wait);
+        match wait {
+            Some(wait) => waits.put(device.clone(), epoch, wait, u64::MAX, now_ms),
+            None => waits.remove(device),
+        }
+        result
     }
 
     /// Forgets that DPS is assigning a device, if that finding is due for an early read and `has_budget` allows one.

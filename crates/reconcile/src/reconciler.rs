@@ -17,6 +17,7 @@ use berth_consensus::fence::Fence;
 use berth_core::{DeviceId, Epoch, Hub};
 use berth_proto::error::ApiError;
 use berth_proto::internal::BackOffs;
+use berth_proto::v1::HubObservation;
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::timeout;
@@ -142,9 +143,12 @@ impl Reconciler {
     }
 
     /// Verifies a reported device. The finding is `Superseded` on a follower.
-    pub async fn verify(&self, device: &DeviceId, epoch: Epoch) -> Verification {
+    pub async fn verify(&self, device: &DeviceId, epoch: Epoch, observation: HubObservation) -> Verification {
         let Some(leader) = self.leader() else { return Verification::superseded() };
-        leader.verifier.verify(device, epoch).await
+        match observation {
+            HubObservation::NotFound => leader.verifier.verify_not_found(device, epoch).await,
+            _ => leader.verifier.verify(device, epoch).await,
+        }
     }
 
     /// See [`Verifier::recheck`](crate::Verifier::recheck).

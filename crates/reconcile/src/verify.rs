@@ -2,6 +2,7 @@
 
 mod absence;
 mod copies;
+pub(crate) mod destination;
 pub mod device;
 mod flights;
 mod hub_search;

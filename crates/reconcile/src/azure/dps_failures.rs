@@ -1,6 +1,7 @@
 //! Remembers the DPS instances whose last calls have all failed, and since when the others have answered.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use berth_core::ScopeNo;
@@ -20,6 +21,7 @@ pub struct DpsFailures(Mutex<BTreeMap<ScopeNo, Result<AnsweredCalls, FailedCalls
 pub struct AnsweredCalls {
     pub first_at: Duration,
     pub last_at: Duration,
+    pub last_duration: Duration,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -39,7 +41,8 @@ impl FailedCalls {
 }
 
 impl DpsFailures {
-    pub(super) fn record(&self, scope: ScopeNo, error: Option<&AuthorityError>, now: Duration) {
+    pub(super) fn record(&self, scope: ScopeNo, error: Option<&AuthorityError>, call: Range<Duration>) {
+        let (now, last_duration) = (call.end, call.end.saturating_sub(call.start));
         let mut scopes = self.0.lock();
         let earlier = scopes.get(&scope).copied();
         let is_refused = match error {
@@ -49,7 +52,7 @@ impl DpsFailures {
             // Any other answer shows that the instance works.
             _ => {
                 let first_at = earlier.and_then(Result::ok).map_or(now, |calls| calls.first_at);
-                scopes.insert(scope, Ok(AnsweredCalls { first_at, last_at: now }));
+                scopes.insert(scope, Ok(AnsweredCalls { first_at, last_at: now, last_duration }));
                 return;
             }
         };

@@ -155,9 +155,11 @@ impl<'a> Gate<'a> {
         if let Some(wait) = self.with_budgets(|budgets, now_ms| budgets.throttled_for(key, now_ms))? {
             return Err(self.budget_error(BudgetError::Throttled(key, wait)));
         }
+        let clock = &self.azure.node.clock;
+        let started_at = clock.monotonic();
         let result = call.await;
         if let Some(scope) = key.scope() {
-            self.azure.dps_failures.record(scope, result.as_ref().err(), self.azure.node.clock.monotonic());
+            self.azure.dps_failures.record(scope, result.as_ref().err(), started_at..clock.monotonic());
         }
         let error = match result {
             Ok(response) => return Ok(response),

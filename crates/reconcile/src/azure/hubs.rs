@@ -105,6 +105,12 @@ impl Azure {
         self.twin_gate(hub).call(GET_TWIN, priority, || self.access.authority.twin(&hub.name, &id)).await
     }
 
+    /// Returns true if the hub answers that it has no such twin. It uses only budget that is spare now.
+    pub(crate) async fn lacks_twin_now(&self, hub: &Hub, device: &DeviceId) -> bool {
+        let is_spare = matches!(self.twin_gate(hub).time_until_spare(1), Ok(None));
+        is_spare && matches!(self.twin(hub, device, Priority::Immediate).await, Ok(None))
+    }
+
     /// Reads a device's status and connection. A hub may hide the twin of a disabled device, so the registry confirms an absence.
     pub(crate) async fn presence(
         &self,

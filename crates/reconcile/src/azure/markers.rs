@@ -43,6 +43,10 @@ impl Markers {
         }
     }
 
+    pub(crate) fn is_held(&self, device: &DeviceId) -> bool {
+        self.held.lock().contains(device)
+    }
+
     /// Returns the hubs at which a marker has been seen.
     pub fn hubs(&self) -> Vec<HubNo> {
         self.abandoned.lock().keys().copied().collect()

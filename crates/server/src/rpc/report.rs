@@ -107,7 +107,7 @@ impl Api {
             return Ok(self.local_report_response(&checked, *finding));
         }
         if fresh.role == Role::Leader {
-            let verification = self.reconciler.verify(&report.device, report.epoch).await;
+            let verification = self.reconciler.verify(&report.device, report.epoch, report.observation).await;
             return self.verified_report_response(&report.device, report.epoch, verification).await;
         }
         match self.reconciler.answer_on_follower(&fresh.snapshot, mapping) {
@@ -133,8 +133,8 @@ impl Api {
         let (response, no_leave) = match checked.local_finding {
             Some(finding) => (self.local_report_response(&checked, finding), None),
             None if checked.fresh.role == Role::Leader => {
-                let DeviceReport { device, epoch, .. } = checked.report;
-                let verification = self.reconciler.verify(&device, epoch).await;
+                let DeviceReport { device, epoch, observation, .. } = checked.report;
+                let verification = self.reconciler.verify(&device, epoch, observation).await;
                 let no_leave = exhausted_scope_hint(&verification);
                 (self.verified_report_response(&device, epoch, verification).await?, no_leave)
             }

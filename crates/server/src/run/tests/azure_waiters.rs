@@ -143,8 +143,9 @@ impl PendingCalls {
     fn add(&mut self) -> Result<(), Box<Verification>> {
         let (device, epoch) = self.devices[self.waiting.len() % DEVICES.len()].clone();
         let reconciler = self.reconciler.clone();
-        let mut call: BoxFuture<'static, Verification> =
-            Box::pin(async move { reconciler.verify(&device, epoch).await });
+        let mut call: BoxFuture<'static, Verification> = Box::pin(async move {
+            reconciler.verify(&device, epoch, berth_proto::v1::HubObservation::NotFound).await
+        });
         match call.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Pending => self.waiting.push(call),
             Poll::Ready(result) => return Err(Box::new(result)),
@@ -234,7 +235,8 @@ async fn stale_epoch_does_not_query_azure() {
     let mut bed = HangingAzureBed::start().await;
     let (device, old_epoch) = (DeviceId::parse("d-0").unwrap(), bed.assign("d-0", 0).await);
     bed.assign("d-0", 1).await;
-    let result = bed.node.reconciler.verify(&device, old_epoch).await;
+    let result =
+        bed.node.reconciler.verify(&device, old_epoch, berth_proto::v1::HubObservation::NotFound).await;
     assert_eq!(result.finding, Finding::Superseded);
     assert_eq!(*bed.azure.0.borrow(), 0);
     bed.stop().await;

@@ -24,6 +24,8 @@ use crate::verify::scopes::Candidate;
 use crate::verify::tests::bed::TestBed;
 
 const MINUTE: Duration = Duration::from_secs(60);
+/// The answer while the destination of a member lacks its twin.
+const AWAITS_TWIN: &str = "Enrolling, for 250ms";
 
 /// A clock that moves only when it is told to, or when a task sleeps.
 pub(super) struct ManualClock {
@@ -123,7 +125,15 @@ impl Stage {
         if script.case.is_overtaken {
             script.meanwhile = Some(Box::pin(directory::assign(node.clone(), device.clone(), HUBS[C])));
         }
+        let case = script.case.clone();
         *self.azure.script.lock() = script;
+        let answer = start_check(&leader, &device, trigger).await;
+        if answer != AWAITS_TWIN {
+            return answer;
+        }
+        // The app repeats its report. The record shows the check that follows the wait.
+        self.clock.advance(Duration::from_secs(2));
+        spend_budgets(&leader, &case);
         start_check(&leader, &device, trigger).await
     }
 }
@@ -142,7 +152,7 @@ async fn start_check(leader: &Leader, device: &DeviceId, trigger: Trigger) -> St
     };
     let epoch = mapping.epoch;
     line::answer(match trigger {
-        Trigger::Report => verifier.verify(device, epoch).await,
+        Trigger::Report => verifier.verify_not_found(device, epoch).await,
         Trigger::Lookup => verifier.verify_for(VerifyTrigger::ReadThrough, device, epoch, MINUTE).await,
         Trigger::Sweep => verifier.verify_now(VerifyTrigger::Sweep, device, epoch).await,
         Trigger::Operator => verifier.verify_device(device).await,

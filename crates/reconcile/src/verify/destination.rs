@@ -1,0 +1,107 @@
+//! Lets a report about a moving member wait for its twin at the destination, so that DPS is read when it can answer.
+//!
+//! The twin is only a hint, because it may belong to a copy. It decides when DPS is read, and never changes a mapping.
+
+use std::time::Duration;
+
+use berth_core::member_check::MoveState;
+use berth_core::reconcile::{ASSIGNING_TTL_MS, NoHubReason};
+use berth_core::{DeviceId, Epoch, Hub};
+
+use super::Verifier;
+use crate::outcome::{Finding, Verification};
+
+/// The time between two reads of a twin.
+const READ_INTERVAL_MS: u64 = 250;
+/// A slow destination must not hold the report.
+const READ_TIMEOUT: Duration = Duration::from_millis(500);
+/// An assignment can end during a read that takes this long, so a slow DPS is read at once.
+const SLOW_DPS: Duration = Duration::from_millis(600);
+
+/// The wait of one absence. Times are Unix milliseconds.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TwinWait {
+    /// A read of DPS at the first report would have been cached until then.
+    until_ms: u64,
+    /// `None` once the twin exists, or cannot be read.
+    next_read_ms: Option<u64>,
+}
+
+impl TwinWait {
+    /// Returns `None` after the wait's end, and if the clock has jumped back.
+    fn left_ms(&self, now_ms: u64) -> Option<u64> {
+        Some(self.until_ms.saturating_sub(now_ms)).filter(|left_ms| (1..=ASSIGNING_TTL_MS).contains(left_ms))
+    }
+}
+
+impl Verifier {
+    /// Like [`Self::verify`], for a device that its mapped hub has not found.
+    pub async fn verify_not_found(&self, device: &DeviceId, epoch: Epoch) -> Verification {
+        let Some(destination) = self.awaited_at(device, epoch) else {
+            return self.verify(device, epoch).await;
+        };
+        if self.lacks_twin(&destination, device, epoch).await {
+            return Verification::new(Finding::negative(NoHubReason::Enrolling), READ_INTERVAL_MS);
+        }
+        let mut verification = self.verify(device, epoch).await;
+        let (cache, now_ms) = (&self.term.cache, self.term.clock.now_ms());
+        let left_ms = cache.update_twin_wait(device, epoch, |wait| wait.as_ref()?.left_ms(now_ms));
+        match verification.finding {
+            // DPS lags behind the hub. Its next read must not come later because of the wait.
+            Finding::Negative { .. } => {
+                if let Some(left_ms) = left_ms {
+                    verification.retry_after = verification.retry_after.min(Duration::from_millis(left_ms));
+                    cache.shorten_finding(device, epoch, left_ms);
+                }
+            }
+            // The absence has ended.
+            Finding::Confirmed => cache.update_twin_wait(device, epoch, |wait| *wait = None),
+            _ => {}
+        }
+        verification
+    }
+
+    /// Returns the hub to which DPS should send an instructed member, unless lookups name that hub already, or DPS is slow.
+    fn awaited_at(&self, device: &DeviceId, epoch: Epoch) -> Option<Hub> {
+        let snapshot = self.term.directory.newest();
+        let mapping = snapshot.device(device).ok()?.filter(|mapping| mapping.epoch == epoch)?;
+        let state = MoveState::pending(snapshot.migrations(), &mapping)?;
+        let topology = snapshot.topology();
+        // A hub does not find a disabled device either, although it has not left.
+        let is_disabled = state.is_disabled || self.term.azure.markers.is_held(device);
+        let is_live = state.is_instructed && !state.is_retired && !is_disabled;
+        let scope = topology.scope(mapping.scope?).filter(|scope| scope.has_dps())?;
+        let answered = self.term.azure.dps_failures.answered(scope.no);
+        let is_slow = answered.is_some_and(|calls| calls.last_duration >= SLOW_DPS);
+        let is_awaited = is_live && state.hub != state.arrival_hub() && !is_slow;
+        topology.hub(state.arrival_hub()).filter(|_| is_awaited).cloned()
+    }
+
+    /// Starts or continues the wait. Returns false once it has ended.
+    async fn lacks_twin(&self, destination: &Hub, device: &DeviceId, epoch: Epoch) -> bool {
+        let (cache, now_ms) = (&self.term.cache, self.term.clock.now_ms());
+        let has_finding = cache.verification(device, epoch).is_some();
+        let is_due = cache.update_twin_wait(device, epoch, |wait| {
+            let first = TwinWait { until_ms: now_ms + ASSIGNING_TTL_MS, next_read_ms: Some(now_ms) };
+            *wait = wait.or((!has_finding).then_some(first));
+            let open = wait.as_mut().filter(|wait| wait.left_ms(now_ms).is_some())?;
+            let next_read_ms = open.next_read_ms.as_mut()?;
+            let is_due = now_ms >= *next_read_ms;
+            if is_due {
+                *next_read_ms = now_ms + READ_INTERVAL_MS;
+            }
+            Some(is_due)
+        });
+        if is_due != Some(true) {
+            return is_due.is_some();
+        }
+        let read = self.term.clock.timeout(READ_TIMEOUT, self.term.azure.lacks_twin_now(destination, device));
+        let is_missing = read.await.unwrap_or(false);
+        if !is_missing {
+            cache.update_twin_wait(device, epoch, |wait| {
+                wait.iter_mut().for_each(|wait| wait.next_read_ms = None)
+            });
+        }
+        is_missing
+    }
+}
