@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use berth_azure::IfMatch;
+use berth_azure::hub::Identity;
 use berth_emulator::{Clock as _, Command};
 use berth_proto::v1::ReportFinding::{Changed, Negative, NotVerified};
 use berth_proto::v1::{self, MappingStatus, MigrationPhase, NegativeKind};
 
 use super::{A, B};
-use crate::test_bed::{DPS, TestBed, ids};
+use crate::test_bed::{DPS, TestBed, device, ids};
 
 const ID: &str = "unit-000000";
 
@@ -120,6 +121,9 @@ async fn scrapped_member_blames_no_group() {
 async fn report_until_retired(bed: TestBed, minutes_max: u32) {
     bed.delete_identities(&[ID.to_owned()], A).await;
     report(&bed).await;
+    // The app repeats its report, which first waits for a twin at the destination.
+    bed.clock.advance(Duration::from_secs(2));
+    report(&bed).await;
     bed.pass_minutes(2, 10).await;
     assert_eq!(report(&bed).await.0, NegativeKind::Enrolling);
     bed.within(minutes_max, async || bed.mapping(ID).await.status() == MappingStatus::Unassigned).await;
@@ -177,4 +181,23 @@ async fn deleted_devices_leave_budget_for_a_moved_one() {
     }
     assert_eq!(bed.report_not_found(ID).await.finding(), Changed);
     bed.stop().await;
+}
+
+#[tokio::test]
+async fn identity_that_appears_late_is_not_gone_while_the_registry_has_no_budget() {
+    let bed = TestBed::with_individuals(41).await;
+    bed.berth(&format!("hub update {A} --tier s1 --units 1")).await;
+    let all = Vec::from_iter(ids("unit-", 41));
+    bed.delete_identities(&all, A).await;
+    bed.set_throttles(false).await;
+    assert_eq!(bed.report_not_found(ID).await.finding(), NotVerified);
+    bed.hubs[A].put_identity(&Identity::new(device(ID)), &IfMatch::Absent).await.unwrap();
+    bed.clock.advance(Duration::from_secs(6));
+
+    let _hold = bed.clock.hold();
+    for id in &all[1..] {
+        bed.report_not_found(id).await;
+    }
+    let response = bed.report_not_found(ID).await;
+    assert!(response.finding() == NotVerified && response.problem.contains("budget"), "{response:?}");
 }

@@ -25,10 +25,19 @@ impl Verifier {
         }
         let snapshot = self.term.directory.newest();
         let is_repeat = mapping.member.is_none() && self.term.absences.has_registry_miss(device, hub.no);
-        let is_known = is_repeat || self.standing_proof(device, mapping.epoch).is_some();
-        let rank = if is_known { ReportRank::Last } else { report_rank(&snapshot, mapping) };
+        let is_proven = self.standing_proof(device, mapping.epoch).is_some();
+        let rank = if is_repeat || is_proven { ReportRank::Last } else { report_rank(&snapshot, mapping) };
         match self.read_registry(hub, device, rank).await {
-            Err(error) if is_repeat && error.cause.is_budget_spent() => Ok(ObservedIdentity::Missing),
+            Err(error) if is_repeat && error.cause.is_budget_spent() => {
+                // A hub can show a new identity late, so the earlier miss must not prove the absence alone.
+                if !is_proven
+                    && let Ok(Some(_)) = self.term.azure.twin(hub, device, Priority::Immediate).await
+                {
+                    self.term.absences.forget(device);
+                    return Err(error);
+                }
+                Ok(ObservedIdentity::Missing)
+            }
             Err(error) if error.is_from_azure && snapshot.topology().is_offline(hub) => {
                 Ok(ObservedIdentity::Unknown)
             }
