@@ -64,6 +64,14 @@ fn drill_runs_and_cleans_up_in_each_environment() {
                 site.drill("--yes").assert_exit(0, &[]);
             },
         ),
+        case(
+            "savings",
+            |c| {
+                c.switches.enrollment_shows_record_etag = false;
+                c.switches.write_without_keys = berth_emulator::WriteWithoutKeys::Keep;
+            },
+            reports_opposite_savings,
+        ),
         case("proxy", |_| (), proxy::honours_proxy_variables),
         case("refused move", |_| (), continues_after_refused_move),
         case("basic tier", |_| (), skips_twins_in_a_basic_tier),
@@ -155,7 +163,16 @@ fn confirms_assumptions_and_names_no_other_device(site: &Site) {
         };
         assert_eq!(lines.next(), Some(expected.as_str()));
     }
+    let savings = Vec::from_iter(lines.by_ref().take(2).map(|line| line[..26].trim_end()));
+    assert_eq!(savings, ["YES          embedded-etag", "NO           keyless-bulk"]);
     assert_eq!(lines.collect::<Vec<_>>(), [format!("Nothing named {} remains.", drill_name(&output))]);
+}
+
+fn reports_opposite_savings(site: &Site) {
+    let output = site.drill("--yes --json");
+    output.assert_exit(0, &[]);
+    let report: Value = serde_json::from_str(&output.out).unwrap();
+    assert_eq!([&report["savings"][0]["answer"], &report["savings"][1]["answer"]], [false, true]);
 }
 
 fn works_with_tokens_and_device_host_names(site: &Site) {

@@ -5,6 +5,7 @@
 mod azure;
 mod clean;
 mod report;
+mod savings;
 mod steps;
 
 use std::cell::Cell;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
+use super::savings::Saving;
 use crate::failure::{EXIT_DONE, EXIT_REFUSED, Failure};
 use crate::screen::{Format, Screen};
 
@@ -220,13 +221,17 @@ enum Finding {
 }
 
 #[derive(Default)]
-pub(super) struct Findings(BTreeMap<&'static str, Finding>);
+pub(super) struct Findings {
+    assumptions: BTreeMap<&'static str, Finding>,
+    /// Empty if the drill has stopped early.
+    pub savings: Vec<Saving>,
+}
 
 impl Findings {
     /// Records one observation. The first difference is final.
     pub fn record(&mut self, assumption: &Assumption, difference: Option<String>) {
-        if !matches!(self.0.get(assumption.name), Some(Finding::Differs(_))) {
-            self.0.insert(assumption.name, difference.map_or(Finding::Confirmed, Finding::Differs));
+        if !matches!(self.assumptions.get(assumption.name), Some(Finding::Differs(_))) {
+            self.assumptions.insert(assumption.name, difference.map_or(Finding::Confirmed, Finding::Differs));
         }
     }
 
@@ -238,7 +243,7 @@ impl Findings {
     }
 
     pub fn skip(&mut self, assumption: &Assumption, reason: &'static str) {
-        self.0.entry(assumption.name).or_insert(Finding::NotChecked(reason));
+        self.assumptions.entry(assumption.name).or_insert(Finding::NotChecked(reason));
     }
 }
 
@@ -267,7 +272,7 @@ impl<'a> Report<'a> {
 
     fn lines(&self) -> Vec<Line<'_>> {
         let checked = CHECKED.iter().map(|&Assumption { name, text, consequence }| {
-            let (status, detail, consequence) = match self.findings.0.get(name) {
+            let (status, detail, consequence) = match self.findings.assumptions.get(name) {
                 Some(Finding::Confirmed) => ("CONFIRMED", None, None),
                 Some(Finding::Differs(seen)) => ("DIFFERS", Some(seen.as_str()), Some(consequence)),
                 Some(Finding::NotChecked(reason)) => ("NOT CHECKED", Some(*reason), None),
@@ -299,6 +304,9 @@ impl<'a> Report<'a> {
             };
             screen.print_text(&format!("{status:11}  {name:19}  {text}{detail}"))?;
         }
+        for saving in &self.findings.savings {
+            screen.print_text(&saving.to_string())?;
+        }
         for remain in remains {
             screen.print_text(&format!("MAY REMAIN   {remain}"))?;
         }
@@ -311,6 +319,7 @@ impl<'a> Report<'a> {
                 "version": env!("CARGO_PKG_VERSION"),
                 "ok": is_ok,
                 "assumptions": lines.iter().map(line_json).collect::<Value>(),
+                "savings": self.findings.savings.iter().map(Saving::to_json).collect::<Value>(),
                 "error": self.failure.as_ref().map(|failure| &failure.message),
                 "remains": remains,
             }))?;

@@ -102,7 +102,9 @@ impl Drill {
 
         self.begin(5, "check DPS's error statuses, and list the hubs' configurations")?;
         self.check_configurations(findings).await?;
-        self.check_statuses(&current, findings).await
+        self.check_statuses(&current, findings).await?;
+        findings.savings = self.find_savings().await;
+        Ok(())
     }
 
     fn begin(&self, step: u8, text: &str) -> Result<(), Failure> {
