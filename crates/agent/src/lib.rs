@@ -4,6 +4,7 @@
 //! The agent keeps no state for a call. Each response carries the call's history as an opaque `attempt`.
 //!
 //! It can therefore restart in the middle of a call, and the clients in `deploy/clients` hold no retry rule.
+#![deny(clippy::disallowed_methods)]
 
 mod documents;
 mod errors;

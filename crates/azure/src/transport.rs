@@ -244,7 +244,7 @@ fn discard(captured: &CaptureConnection) {
 
 fn clock_offset(headers: &HeaderMap) -> Option<i64> {
     let date = httpdate::parse_http_date(headers.get(http::header::DATE)?.to_str().ok()?).ok()?;
-    match date.elapsed() {
+    match berth_host::now().duration_since(date) {
         Ok(ahead) => i64::try_from(ahead.as_secs()).ok(),
         Err(behind) => 0_i64.checked_sub_unsigned(behind.duration().as_secs()),
     }

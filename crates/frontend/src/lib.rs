@@ -1,4 +1,5 @@
 //! The parts that the gateway and the agent share.
+#![deny(clippy::disallowed_methods)]
 
 pub mod buffers;
 pub mod resolution;

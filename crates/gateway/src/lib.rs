@@ -15,6 +15,7 @@
 //! `hub_connection` keeps one `amqp/client` connection per hub and sends the current token every minute. The client
 //! never resends a message, and reports "not sent" only if the message can no longer leave. `feedback` holds at most
 //! one waiting batch per hub link, and passes each settlement back to that link.
+#![deny(clippy::disallowed_methods)]
 
 mod body;
 mod bulk;

@@ -13,6 +13,7 @@
 //! and a POST to the same address applies it. `crates/web/assets/console.js` only reloads the marked parts of a page.
 //! `console/session` turns the sign-in cookie into an `Authorization` header, so the layers below see an ordinary
 //! token.
+#![deny(clippy::disallowed_methods)]
 
 mod api;
 mod console;

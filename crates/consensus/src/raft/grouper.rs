@@ -233,7 +233,7 @@ impl<R: Replicate> GroupingTask<R> {
         let wait = if in_flight < IN_FLIGHT_ENTRIES_MAX { PIPELINE_DELAY } else { QUEUE_TIMEOUT };
         let Some(oldest) = self.pending.front() else { return std::future::pending().await };
         let until = self.fill.filter(|_| in_flight == 0).map_or(oldest.queued_at + wait, |(until, _)| until);
-        tokio::time::sleep_until(until.into()).await;
+        tokio::time::sleep_until(until).await;
     }
 
     fn reject_overdue(&mut self) {

@@ -267,7 +267,7 @@ async fn overlap_is_due(
     let due = Instant::now() + (*state.last_duration.lock() / OVERLAP_SHARE).clamp(OVERLAP_MIN, OVERLAP_MAX);
     // A short timer can wake another thread, so it starts only when a read is waiting.
     queue.recv_many(arrived, READ_WAITERS_MAX).await;
-    tokio::time::sleep_until(due.into()).await;
+    tokio::time::sleep_until(due).await;
 }
 
 /// Answers the reads of a barrier once its position is applied.
