@@ -208,8 +208,9 @@ class Moves:
     def __init__(self) -> None:
         with contextlib.ExitStack() as cleanup:
             command = [BERTH, "dev", "--nodes=3", f"--devices={len(DEVICES)}", "--random-ports", "--json"]
-            output = cleanup.enter_context(running(command, stdout=subprocess.PIPE)).stdout
-            if not (output and (line := output.readline())):
+            cluster = cleanup.enter_context(running(command, stdout=subprocess.PIPE))
+            self.process_group = os.getpgid(cluster.pid)
+            if not (cluster.stdout and (line := cluster.stdout.readline())):
                 raise StartFailed("`berth dev` exited; see its captured output")
             self.fleet = json.loads(line)
             self.services = [Service(SERVICE, self.fleet, cleanup) for _ in range(2)]
@@ -366,7 +367,14 @@ class Moves:
             "BERTH_EMULATOR_CONTROL": self.fleet["emulator"]["http"],
         }
         command = [BERTH, *args, "--json", f"--timeout={WAIT_SECONDS}s"]
-        result = subprocess.run(command, env=variables, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+        result = subprocess.run(
+            command,
+            env=variables,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            process_group=self.process_group,
+        )
         assert result.returncode == 0, f"{args}: {result.stderr}"
         return json.loads(result.stdout)
 
