@@ -49,7 +49,7 @@ fn plan_names_routes_left_on_an_emptied_stamp() {
 
 /// Cuts the source over with its route. Returns the topology file from before.
 fn close_and_cut_over(bed: &TestBed, source: &str) -> String {
-    let file = bed.file("old.toml", &bed.berth(&["export", "--topology"]).out);
+    let file = bed.file("old.json", &bed.berth(&["export", "--topology", "--json"]).out);
     let line =
         format!("migrate run --from {source} --to prod-1 --cut-over --cordon-source --route app.example");
     assert!(bed.berth(&split_args(&line)).out.contains("SETTLING"));
@@ -72,13 +72,37 @@ fn apply_warns_if_it_reverses_a_migration() {
 }
 
 #[test]
-fn apply_opens_the_source_of_a_rollback_quietly() {
+fn apply_blames_no_migration_that_was_rolled_back() {
     let bed = bed_with_devices(1);
     let file = close_and_cut_over(&bed, "test-1");
     bed.json(&split_args("migrate rollback 1"));
     let output = bed.berth(&["apply", "-f", &file]);
     assert!(output.out.contains("CORDONED -> ACTIVE"), "{}", output.out);
-    assert_eq!(output.err, "");
+    output.assert_exit(0, &["changes the state of stamp `test-1` from cordoned to active"]);
+    assert!(!output.err.contains("migration"), "{}", output.err);
+}
+
+#[test]
+fn exported_topology_does_not_reopen_a_hub() {
+    for name in ["topology.toml", "topology.yaml"] {
+        let bed = bed_with_devices(1);
+        let file = bed.node.dir().join(name).display().to_string();
+        bed.berth(&["export", "--topology", "--out", &file]).assert_exit(0, &[]);
+        bed.json(&split_args("hub offline h2.example --reason outage"));
+        assert_eq!(bed.json(&["apply", "-f", &file])["changes"], json!([]));
+    }
+}
+
+#[test]
+fn apply_warns_of_each_change_of_state() {
+    let bed = bed_with_devices(1);
+    bed.json(&split_args("hub offline h2.example --reason outage"));
+    let text = "stamps = [{ name = 'test-1', state = 'cordoned' }]\nhubs = [{ name = 'h2.example', state = 'active' }]";
+    let file = bed.file("states.toml", text);
+    for flag in ["--dry-run", "--json"] {
+        let warnings = ["stamp `test-1` from active to cordoned", "hub `h2.example` from offline to active"];
+        bed.berth(&["apply", "-f", &file, flag]).assert_exit(0, &warnings);
+    }
 }
 
 #[test]

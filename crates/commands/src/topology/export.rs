@@ -90,8 +90,10 @@ impl TopologyExport {
     }
 }
 
+/// Omits an active state, so that a file in version control does not reopen a place that was closed later.
 fn fields(entry: &Value) -> Vec<(&String, &Value)> {
     let mut fields: Vec<_> = entry.as_object().into_iter().flatten().collect();
+    fields.retain(|(key, value)| *key != "state" || *value != "active");
     fields.sort_by_key(|(key, _)| *key != "name");
     fields
 }
