@@ -74,6 +74,7 @@ mod dev;
 mod dns;
 mod doctor;
 mod environment;
+mod failed_calls;
 mod faults;
 mod first_load;
 mod foreign;

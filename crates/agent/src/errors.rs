@@ -46,3 +46,10 @@ pub(crate) fn for_origin(problem: Problem) -> Problem {
     let detail = "the Host header does not name this machine; use 127.0.0.1 or localhost";
     Problem::new(StatusCode::FORBIDDEN, "HOST_NOT_ALLOWED", detail)
 }
+
+/// Returns the problem's reason if this release knows it, because a node's text must not create kinds.
+pub(crate) fn log_kind(problem: &Problem) -> &'static str {
+    const PREFIX: &str = "ERROR_REASON_";
+    let reason = ErrorReason::from_str_name(&format!("{PREFIX}{}", problem.reason()));
+    reason.map_or("UNAVAILABLE", |reason| reason.as_str_name().trim_start_matches(PREFIX))
+}

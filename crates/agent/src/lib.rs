@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use berth_client::Resolver;
 use berth_edge::accept_loop;
+use berth_edge::failure_log::LineLimit;
 use berth_frontend::buffers::{Buffers, with_small_reads};
 use berth_frontend::resolution::{self, ResolverCollector};
 use berth_host::net::{TcpListener, TcpStream};
@@ -45,6 +46,7 @@ struct Agent {
     resolver: Resolver,
     is_ready: AtomicBool,
     metrics: Registry,
+    failures: LineLimit,
 }
 
 /// Serves until `stop` completes, and then saves the cache file. Every route is safe to repeat, so open connections
@@ -55,7 +57,14 @@ pub fn serve(listener: TcpListener, resolver: Resolver, stop: BoxFuture<'_, ()>)
         let metrics = registry(Some(resolver.clone()));
         let calls = Buffers::new("bytes of the agent's requests and unread responses", 128 << 20);
         let watches = Buffers::new("bytes of the agent's watches", 256 << 20);
-        let agent = Arc::new(Agent { calls, watches, resolver, is_ready: AtomicBool::new(false), metrics });
+        let agent = Arc::new(Agent {
+            calls,
+            watches,
+            resolver,
+            is_ready: AtomicBool::new(false),
+            metrics,
+            failures: LineLimit::default(),
+        });
         let mut admit = |stream: TcpStream, peer: SocketAddr, tasks: &mut JoinSet<()>| {
             if tasks.len() >= CONNECTIONS_MAX {
                 return tracing::warn!("refused a connection, because {CONNECTIONS_MAX} are open");

@@ -1,11 +1,13 @@
 //! The agent's routes.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use berth_client::{Attempt, Call, RetriesEnded, in_trace};
+use berth_client::{Attempt, Call, RetriesEnded, in_trace, with_problem};
 use berth_edge::call_log;
+use berth_edge::failure_log::FailedCall;
 use berth_frontend::buffers::BodyError;
 use berth_web::AllowedHosts;
 use berth_web::parts::{self, BODY_BYTES_MAX, Problem};
@@ -76,8 +78,20 @@ pub(crate) async fn serve(agent: Arc<Agent>, caller: String, request: Request<In
     span.record("caller", &caller);
     let trace = request.headers().get("traceparent").cloned();
     let trace = trace.as_ref().and_then(|value| value.to_str().ok());
+    let uri = request.uri().clone();
     let answer = in_trace(trace, route(&agent, &caller, request)).instrument(span.clone()).await;
     let response = answer.unwrap_or_else(Problem::into_http);
+    if let Some(problem) = response.extensions().get::<Problem>() {
+        let device = device_in(uri.path());
+        let line = FailedCall {
+            kind: errors::log_kind(problem),
+            cause: &problem.to_string(),
+            device: device.as_deref(),
+            trace: trace.and_then(|trace| trace.parse().ok()),
+            ..FailedCall::default()
+        };
+        line.log(&agent.failures, "call failed");
+    }
     tracing::debug!(target: call_log::TARGET, parent: &span, status = response.status().as_u16(), "call");
     response
 }
@@ -116,10 +130,13 @@ async fn route(agent: &Arc<Agent>, caller: &str, mut request: Request<Incoming>)
     }
 }
 
+fn device_in(path: &str) -> Option<Cow<'_, str>> {
+    Some(percent_decode_str(path.strip_prefix(LOOKUP_PREFIX)?).decode_utf8_lossy())
+}
+
 async fn lookup(agent: &Agent, request: &Request<Incoming>) -> Answer {
     let query: LookupQuery = parts::form(request.uri().query().unwrap_or_default().as_bytes())?;
-    let id = request.uri().path().strip_prefix(LOOKUP_PREFIX).unwrap_or_default();
-    let id = percent_decode_str(id).decode_utf8_lossy();
+    let id = device_in(request.uri().path()).unwrap_or_default();
     call_log::note_device(&id);
     let attempt = match query.timeout_ms {
         Some(timeout) => agent.resolver.first_attempt(&id, time_limit(timeout)).await,
@@ -157,7 +174,9 @@ async fn retry(agent: &Agent, caller: &str, request: Request<Incoming>) -> Answe
     let kind = failure.classify(&failed_at.hub)?;
     let deadline = timeout_ms.map_or(Call::default().deadline, time_limit);
     let started = Instant::now();
-    match agent.resolver.next_attempt(attempt, kind, Call { deadline, repeatable, only_reads }).await {
+    let call = Call { deadline, repeatable, only_reads };
+    let (result, problem) = with_problem(agent.resolver.next_attempt(attempt, kind, call)).await;
+    match result {
         Ok(next) => Ok(respond_with_attempt(&next, deadline.saturating_sub(started.elapsed()))),
         Err(RetriesEnded { at, again_after, .. }) => {
             call_log::note_hub(&at.hub);
@@ -165,8 +184,9 @@ async fn retry(agent: &Agent, caller: &str, request: Request<Incoming>) -> Answe
                 Some(_) => "its last error may be temporary, so try again later",
                 None => "return its last error",
             };
+            let problem = problem.map(|problem| format!(": {problem}")).unwrap_or_default();
             let detail = format!(
-                "the operation on device `{}` at `{}` must not run again in this call; {advice}",
+                "the operation on device `{}` at `{}` must not run again in this call{problem}; {advice}",
                 at.device_id, at.hub
             );
             Err(Problem::new(StatusCode::CONFLICT, "RETRIES_ENDED", detail).with_retry_after(again_after))

@@ -76,6 +76,7 @@ pub use resolver::{
     AtHub, Call, DPS_SCOPES_MAX, DeviceError, DpsAccess, ForDevice, HubFailure, HubFailureKind,
     KNOWN_DEVICES_MAX, LastKnownFile, LastKnownOptions, Moving, NoHub, RESOLVE_MANY_MAX, ResolveError,
     Resolved, Resolver, ResolverError, ResolverOptions, ResolverStats, Source, WithDevice, WithDeviceLayer,
+    with_problem,
 };
 // For `berth agent`. They are not part of the stable API.
 #[doc(hidden)]

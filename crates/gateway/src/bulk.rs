@@ -8,8 +8,10 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use berth_azure::Relay;
-use berth_client::{Call, DeviceError, HubFailure as _, HubFailureKind, ResolveError};
+use berth_client::{Call, DeviceError, HubFailure as _, HubFailureKind, ResolveError, with_problem};
 use berth_edge::call_log;
+use berth_edge::failure_log::FailedCall;
+use berth_edge::trace_context::TraceContext;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use http::{Method, Response};
@@ -86,8 +88,7 @@ impl Proxy {
         let missing = call.run(Pass::Mapped, items.iter().collect(), &mut result).await;
         let missing = missing.into_iter().map(|missing| missing.item).collect();
         for MissingItem { item, hub } in call.run(Pass::FollowMissing, missing, &mut result).await {
-            let error = moving_error(&hub);
-            result.errors.push(item.error(error.code.name(), &error.message));
+            result.errors.push(call.fail(item, &moving_error(&hub)));
         }
         match call.policy_key {
             Some(key) => keys::response(&result, key),
@@ -109,7 +110,10 @@ impl BulkCall<'_> {
         let destinations = fan_out(items.iter().map(|item| async move {
             match pass {
                 Pass::Mapped => self.locate(item, deadline).await,
-                Pass::FollowMissing => self.follow(item, deadline).await,
+                Pass::FollowMissing => {
+                    let (result, problem) = with_problem(Box::pin(self.follow(item, deadline))).await;
+                    result.map_err(|error| error.explained_by(problem))
+                }
             }
         }));
         let destinations: Vec<_> = destinations.collect().await;
@@ -123,7 +127,7 @@ impl BulkCall<'_> {
                     by_hub.entry(hub).or_default().push(item);
                     disabled.extend(needs_recheck.then_some(&item.device));
                 }
-                Err(error) => result.errors.push(item.error(error.code.name(), &error.message)),
+                Err(error) => result.errors.push(self.fail(item, &error)),
             }
         }
         let parts = fan_out(by_hub.iter().map(|(hub, items)| self.apply_and_settle(hub, items, &placed)));
@@ -144,6 +148,16 @@ impl BulkCall<'_> {
             }
         }
         missing
+    }
+
+    /// Logs the error of an item, and returns its entry in the result.
+    fn fail(&self, item: &BulkItem, error: &GatewayError) -> Value {
+        let trace = TraceContext::from_headers(&self.request.headers);
+        error.log(
+            &self.proxy.failures,
+            &FailedCall { device: Some(item.device.as_str()), trace, ..FailedCall::default() },
+        );
+        item.error(error.code.name(), &error.message)
     }
 
     async fn locate(&self, item: &BulkItem, deadline: Instant) -> Result<Destination, GatewayError> {
@@ -289,7 +303,7 @@ impl BulkCall<'_> {
             match (error, placed.get(device)) {
                 (None, Some(_)) => {
                     let error = self.proxy.keep_created(device, hub).await.err()?;
-                    return Some(item.error(error.code.name(), &error.message));
+                    return Some(self.fail(item, &error));
                 }
                 (None, None) if self.proxy.placement.is_some() => {
                     drop(self.proxy.confirm_placement(device, hub).await)
@@ -315,13 +329,12 @@ impl BulkCall<'_> {
         items: &[&BulkItem],
         response: Result<Response<Payload>, GatewayError>,
     ) -> BulkResult {
-        let fail_all = |code: &str, message: &str| BulkResult {
-            errors: items.iter().map(|item| item.error(code, message)).collect(),
-            ..BulkResult::default()
-        };
         let (head, payload) = match response {
             Ok(response) => response.into_parts(),
-            Err(error) => return fail_all(error.code.name(), &error.message),
+            Err(error) => {
+                let errors = items.iter().map(|item| self.fail(item, &error)).collect();
+                return BulkResult { errors, ..BulkResult::default() };
+            }
         };
         let body = match payload {
             Payload::Buffered(bytes) => bytes,
@@ -344,7 +357,11 @@ impl BulkCall<'_> {
                 }
                 _ => format!("{hub} returned {} without a result; the call may have run", head.status),
             };
-            fail_all(code.unwrap_or(HubErrorCode::ServerError.name()), &message)
+            let code = code.unwrap_or(HubErrorCode::ServerError.name());
+            BulkResult {
+                errors: items.iter().map(|item| item.error(code, &message)).collect(),
+                ..BulkResult::default()
+            }
         })
     }
 

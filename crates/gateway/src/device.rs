@@ -20,6 +20,7 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 
 use crate::body::Payload;
+use crate::diagnosis::FailureKind;
 use crate::error::{GatewayError, HubErrorCode};
 use crate::fault::Fault;
 use crate::hubs::{HubError, HubPermit};
@@ -164,7 +165,10 @@ impl Proxy {
             Err(DeviceError::Failed { failure, at, .. }) => return failure.into_response(&at.hub),
             Err(DeviceError::TimedOut { at }) => {
                 let message = format!("{} did not respond in time; the call may have run", at.hub);
-                return Err(GatewayError::new(HubErrorCode::GatewayTimeout, message));
+                let kind = FailureKind::Fault(Fault::HubUnreachable);
+                return Err(GatewayError::new(HubErrorCode::GatewayTimeout, message)
+                    .at_hub(&at.hub)
+                    .with_kind(kind));
             }
             Err(DeviceError::Unresolved(ResolveError::NoHub(no_hub))) if is_unmapped(&no_hub) => {
                 return Box::pin(hub_call.forward_unmapped(device, &no_hub)).await;
@@ -488,10 +492,13 @@ pub(crate) fn no_hub_error(no_hub: &NoHub, creates: bool) -> GatewayError {
             let message = format!("{message}; this may be out of date because the directory is unavailable");
             GatewayError::new(HubErrorCode::ServiceUnavailable, message)
                 .with_retry_after(DIRECTORY_RETRY_AFTER)
+                .with_kind(FailureKind::Fault(Fault::DirectoryUnavailable))
         }
         NegativeKind::Enrolling => {
             let wait = no_hub.remember_for.max(Duration::from_secs(1)).min(ENROLLING_RETRY_AFTER);
-            GatewayError::new(HubErrorCode::ServiceUnavailable, message).with_retry_after(wait)
+            GatewayError::new(HubErrorCode::ServiceUnavailable, message)
+                .with_retry_after(wait)
+                .with_kind(FailureKind::Moving)
         }
         NegativeKind::Unknown if creates => {
             let message = format!(

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use berth_edge::failure_log::{FailedCall, LineLimit};
 use bytes::Bytes;
 use http::header::{CONTENT_TYPE, HeaderName, RETRY_AFTER, USER_AGENT};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use serde_json::{Value, json};
 
+use crate::diagnosis::{Diagnosis, FailureKind, for_apps};
 use crate::refusals::Refused;
 use crate::route::{Operation, find_route};
 
@@ -17,7 +19,7 @@ pub(crate) const ERROR_CODE: HeaderName = HeaderName::from_static("iothub-errorc
 /// Version 1 of the .NET SDK reads the code from this header, and otherwise throws for a partly failed bulk change.
 const DOTNET_ERROR_CODE: HeaderName = HeaderName::from_static("iothuberrorcode");
 /// Carries the tracking ID, which also appears in the gateway's log.
-const REQUEST_ID: HeaderName = HeaderName::from_static("x-ms-request-id");
+pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-ms-request-id");
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
@@ -26,6 +28,7 @@ pub(crate) struct GatewayError {
     /// The problem and the next step.
     pub(crate) message: String,
     pub(crate) retry_after: Option<Duration>,
+    pub(crate) diagnosis: Box<Diagnosis>,
 }
 
 /// The IoT Hub error codes that the gateway uses (IoT Hub REST API, common error codes).
@@ -122,24 +125,63 @@ impl HubErrorCode {
 
 impl GatewayError {
     pub(crate) fn new(code: HubErrorCode, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), retry_after: None }
+        Self { code, message: message.into(), retry_after: None, diagnosis: Box::default() }
     }
 
     pub(crate) fn with_retry_after(self, retry_after: Duration) -> Self {
         Self { retry_after: Some(retry_after), ..self }
     }
 
+    /// Names the hub in the log, unless the error concerns another.
+    pub(crate) fn at_hub(mut self, hub: &str) -> Self {
+        self.diagnosis.hub.get_or_insert_with(|| hub.to_owned());
+        self
+    }
+
+    pub(crate) fn with_kind(mut self, kind: FailureKind) -> Self {
+        self.diagnosis.kind = kind;
+        self
+    }
+
+    /// Adds a cause that only the log shows.
+    pub(crate) fn caused_by(mut self, kind: FailureKind, cause: &dyn std::fmt::Display) -> Self {
+        self.diagnosis.cause = Some(cause.to_string());
+        self.with_kind(kind)
+    }
+
+    /// Replaces the guess that a device is moving with the `problem` of its last report.
+    pub(crate) fn explained_by(mut self, problem: Option<String>) -> Self {
+        if let (FailureKind::Moving, Some(hub), Some(problem)) =
+            (self.diagnosis.kind, &self.diagnosis.hub, problem)
+        {
+            let shown = for_apps(&problem);
+            self.message = format!(
+                "{hub} does not have the device, and Berth cannot locate it: {shown}; the call did not run"
+            );
+            self.diagnosis.kind = FailureKind::Unverified;
+            self.diagnosis.cause = Some(problem);
+        }
+        self
+    }
+
+    /// Logs a 5xx error. `call` has the IDs of the call.
+    pub(crate) fn log(&self, limit: &LineLimit, call: &FailedCall<'_>) {
+        if self.code.status().is_server_error() {
+            let FailedCall { device, tracking_id, trace, .. } = *call;
+            FailedCall { device, tracking_id, trace, ..self.diagnosis.line(&self.message) }
+                .log(limit, "call failed");
+        }
+    }
+
     pub(crate) fn into_response(self) -> Response<Bytes> {
         self.into_response_as(ErrorFormat::Registry)
     }
 
-    /// Builds the response and logs the error with the same tracking ID.
+    /// Builds the response, with a new tracking ID.
     pub(crate) fn into_response_as(self, format: ErrorFormat) -> Response<Bytes> {
         let id = format!("{:032x}", rand::random::<u128>());
         let (mut status, name) = (self.code.status(), self.code.name());
-        if self.code == HubErrorCode::ServerError {
-            tracing::warn!(tracking_id = id, problem = self.message, "call failed");
-        } else {
+        if !status.is_server_error() {
             tracing::debug!(tracking_id = id, code = name, problem = self.message, "call was rejected");
         }
         // SDKs split the message at semicolons.

@@ -1,10 +1,13 @@
 //! The request pipeline: routing, concurrency limit, authorization, timeout, body, and then forwarding.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use berth_client::{ApiError, in_trace};
+use berth_client::{ApiError, in_trace, with_problem};
 use berth_edge::call_log;
+use berth_edge::failure_log::FailedCall;
+use berth_edge::trace_context::TraceContext;
 use berth_frontend::buffers::{BodyError, Buffers};
 use http::{HeaderMap, Request, Response};
 use hyper::body::Incoming;
@@ -14,7 +17,7 @@ use tracing::Instrument as _;
 use crate::body::{Payload, ResponseBody};
 use crate::config::GatewayLimits;
 use crate::device::method_timeout;
-use crate::error::{ErrorFormat, GatewayError, HubErrorCode, SHED_RETRY_AFTER};
+use crate::error::{ErrorFormat, GatewayError, HubErrorCode, REQUEST_ID, SHED_RETRY_AFTER};
 use crate::headers::{self, TIMEOUT_HEADER};
 use crate::metrics::CallGuard;
 use crate::policy::Authorizer;
@@ -83,18 +86,31 @@ impl RequestHandler {
         let format = ErrorFormat::of(request.method(), request.uri().path(), request.headers());
         let name = route.as_ref().map_or("other", |route| route.operation.name());
         let span = call_log::span(name, request.headers());
-        let result = match route {
+        let context = TraceContext::from_headers(request.headers());
+        let result = match &route {
             Ok(route) => {
                 // The forwarded headers carry the trace context to the hub. `in_trace` carries it to the
                 // directory.
                 let trace = request.headers().get("traceparent").and_then(|value| value.to_str().ok());
                 let trace = trace.map(str::to_owned);
-                let future = self.process(&mut call, &route, request).instrument(span.clone());
+                let future = self.process(&mut call, route, request).instrument(span.clone());
                 in_trace(trace.as_deref(), future).await
             }
             Err(error) => Err(GatewayError::new(HubErrorCode::ArgumentInvalid, error.to_string())),
         };
-        let response = result.unwrap_or_else(|error| error.into_response_as(format).map(Payload::buffered));
+        let response = result.unwrap_or_else(|error| {
+            let response = error.clone().into_response_as(format).map(Payload::buffered);
+            let device = match route.as_ref().map(|route| &route.target) {
+                Ok(RouteTarget::Device { device, .. }) => Some(device.as_str()),
+                _ => None,
+            };
+            let tracking_id = response.headers().get(REQUEST_ID).and_then(|id| id.to_str().ok());
+            error.log(
+                &self.proxy.failures,
+                &FailedCall { device, tracking_id, trace: context, ..FailedCall::default() },
+            );
+            response
+        });
         tracing::debug!(target: call_log::TARGET, parent: &span, status = response.status().as_u16(), "call");
         call.set_status(response.status());
         response.map(|payload| ResponseBody::new(payload, call))
@@ -163,7 +179,9 @@ impl RequestHandler {
         match &route.target {
             RouteTarget::Device { device, .. } => {
                 call_log::note_device(device.as_str());
-                self.proxy.forward_device_call(route, device, request).await
+                let forwarded = pin!(self.proxy.forward_device_call(route, device, request));
+                let (result, problem) = with_problem(forwarded).await;
+                result.map_err(|error| error.explained_by(problem))
             }
             RouteTarget::Fleet => {
                 let mut response = Box::pin(self.proxy.forward_fleet_read(route, request)).await?;

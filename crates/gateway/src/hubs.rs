@@ -19,7 +19,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::body::Payload;
 use crate::config::{AzureConfig, GatewayLimits, hub_credentials_in};
+use crate::diagnosis::FailureKind;
 use crate::error::{GatewayError, HubErrorCode, SHED_RETRY_AFTER};
+use crate::fault::Fault;
 use crate::headers;
 use crate::hub_connection::HubConnection;
 use crate::route::Operation;
@@ -275,6 +277,21 @@ impl HubError {
         matches!(self, Self::Hub(failure) if matches!(failure.error, AzureError::Unauthorized { .. }))
     }
 
+    /// Returns true if the caller gets the hub's own response.
+    pub(crate) fn is_relayed(&self) -> bool {
+        let Self::Hub(failure) = self else { return false };
+        let RelayError { error, response, .. } = &**failure;
+        response.is_some() && !error.is_hub_away() && !error.is_invalid_response() && !self.is_unauthorized()
+    }
+
+    /// Returns the kind of the failure in the log.
+    pub(crate) fn kind(&self) -> FailureKind {
+        match self {
+            Self::CheckFailed { failure, .. } => failure.kind(),
+            _ => Fault::of_hub(self, None).map_or(FailureKind::Other, FailureKind::Fault),
+        }
+    }
+
     /// Reinterprets a 401 for a module. IoT Hub returns it when the module's device does not exist.
     pub(crate) fn into_device_not_found(self) -> Self {
         match self {
@@ -291,15 +308,25 @@ impl HubError {
     /// Passes on the hub's error response if it concerns the caller's request. Otherwise returns a gateway
     /// error.
     pub(crate) fn into_response(self, hub: &str) -> Result<Response<Payload>, GatewayError> {
+        match self {
+            Self::Refused(error) => Err(error.at_hub(hub)),
+            Self::CheckFailed { hub, failure } if failure.seen() == HubFailureKind::Final => {
+                failure.into_response(&hub)
+            }
+            other => {
+                let (kind, cause) = (other.kind(), other.to_string());
+                other.relay_or_describe(hub).map_err(|error| error.at_hub(hub).caused_by(kind, &cause))
+            }
+        }
+    }
+
+    fn relay_or_describe(self, hub: &str) -> Result<Response<Payload>, GatewayError> {
         let (failure, is_module_identity) = match self {
             Self::Hub(failure) => (failure, false),
             Self::ModuleDeviceNotFound(failure) => (failure, true),
             Self::Refused(error) => return Err(error),
             other @ Self::AlreadyExists { .. } => {
                 return Err(GatewayError::new(HubErrorCode::DeviceAlreadyExists, other.to_string()));
-            }
-            Self::CheckFailed { hub, failure } if failure.seen() == HubFailureKind::Final => {
-                return failure.into_response(&hub);
             }
             other @ Self::CheckFailed { .. } => {
                 return Err(GatewayError::new(HubErrorCode::ServiceUnavailable, other.to_string())
@@ -317,7 +344,6 @@ impl HubError {
         match response {
             // The hub's status would make the caller suspect its credential, or forget the device.
             Some(_) if error.is_hub_away() => {
-                tracing::debug!(hub, %error, "hub is away");
                 let message = format!(
                     "{hub} is failing over, is suspended or was deleted; retry, and check the hub in Azure"
                 );
@@ -326,13 +352,11 @@ impl HubError {
             }
             // The hub rejected the gateway's credential. A 401 would make the caller suspect its own.
             Some(response) if response.status() == StatusCode::UNAUTHORIZED && !is_module_identity => {
-                tracing::warn!(hub, %error, "hub rejected the gateway's credential");
                 let message = format!("{hub} refuses the gateway's credential; see the gateway's log");
                 Err(GatewayError::new(HubErrorCode::ServerError, message))
             }
             // An intermediary responded. Its 404 must not be mistaken for a missing device.
             Some(_) if error.is_invalid_response() => {
-                tracing::warn!(hub, %error, "response did not come from an IoT hub");
                 let message = format!("the response did not come from {hub}; the call may have run");
                 Err(GatewayError::new(HubErrorCode::GatewayTimeout, message))
             }
@@ -345,35 +369,30 @@ impl HubError {
                 }
                 Ok(Response::from_parts(head, Payload::buffered(body)))
             }
-            None => {
-                tracing::debug!(hub, %error, "no response from hub");
-                Err(match error {
-                    AzureError::Connect { .. } | AzureError::Deadline { in_flight: false, .. } => {
-                        GatewayError::new(
-                            HubErrorCode::ServiceUnavailable,
-                            format!("{hub} cannot be reached now; the call did not run"),
-                        )
-                    }
-                    AzureError::Invalid { problem, .. } => {
-                        GatewayError::new(HubErrorCode::ArgumentInvalid, problem)
-                    }
-                    AzureError::Credential { .. } => {
-                        tracing::warn!(hub, %error, "cannot use hub credential");
-                        let message = format!(
-                            "the gateway's credential for {hub} cannot be used; see the gateway's log"
-                        );
-                        GatewayError::new(HubErrorCode::ServerError, message)
-                    }
-                    AzureError::TooLong { .. } => GatewayError::new(
-                        HubErrorCode::ServerError,
-                        format!("the response from {hub} is too large; request less data"),
-                    ),
-                    _ => GatewayError::new(
-                        HubErrorCode::GatewayTimeout,
-                        format!("{hub} did not respond; the call may have run"),
-                    ),
-                })
-            }
+            None => Err(match error {
+                AzureError::Connect { .. } | AzureError::Deadline { in_flight: false, .. } => {
+                    GatewayError::new(
+                        HubErrorCode::ServiceUnavailable,
+                        format!("{hub} cannot be reached now; the call did not run"),
+                    )
+                }
+                AzureError::Invalid { problem, .. } => {
+                    GatewayError::new(HubErrorCode::ArgumentInvalid, problem)
+                }
+                AzureError::Credential { .. } => {
+                    let message =
+                        format!("the gateway's credential for {hub} cannot be used; see the gateway's log");
+                    GatewayError::new(HubErrorCode::ServerError, message)
+                }
+                AzureError::TooLong { .. } => GatewayError::new(
+                    HubErrorCode::ServerError,
+                    format!("the response from {hub} is too large; request less data"),
+                ),
+                _ => GatewayError::new(
+                    HubErrorCode::GatewayTimeout,
+                    format!("{hub} did not respond; the call may have run"),
+                ),
+            }),
         }
     }
 }

@@ -21,6 +21,7 @@ mod body;
 mod bulk;
 pub mod config;
 mod device;
+mod diagnosis;
 mod entra;
 mod error;
 mod fault;

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use berth_azure::Relay;
 use berth_azure::hub::API_VERSION;
 use berth_azure::id::DeviceId;
+use berth_azure::{AzureError, Relay};
 use berth_client::v1::{DriftClass, GetRequest, NegativeKind, get_request};
 use berth_client::{HubFailure as _, HubFailureKind, NoHub, Resolved};
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use http::{HeaderMap, Method};
 use http_body_util::BodyExt as _;
 
+use crate::diagnosis::FailureKind;
 use crate::error::{GatewayError, HubErrorCode};
 use crate::hubs::HubError;
 use crate::proxy::{DIRECTORY_RETRY_AFTER, Proxy};
@@ -220,11 +221,21 @@ pub(crate) fn refuse_write(at: &Resolved, actual: &str, drift: Option<DriftClass
 pub(crate) fn moving_error(hub: &str) -> GatewayError {
     let message =
         format!("{hub} does not have the device, which may be moving to another hub; the call did not run");
-    GatewayError::new(HubErrorCode::ServiceUnavailable, message)
+    GatewayError::new(HubErrorCode::ServiceUnavailable, message).at_hub(hub).with_kind(FailureKind::Moving)
 }
 
 fn check_failed(hub: &str, device: &str, failure: &HubError) -> GatewayError {
+    let shown = match failure {
+        // The text can name a file or a credential.
+        HubError::Hub(relay) if matches!(relay.error, AzureError::Credential { .. }) => {
+            &"see the gateway's log"
+        }
+        _ => failure as &dyn std::fmt::Display,
+    };
     let message =
-        format!("cannot check whether {hub} has device `{device}`, so the call did not run: {failure}");
-    GatewayError::new(HubErrorCode::ServiceUnavailable, message).with_retry_after(DIRECTORY_RETRY_AFTER)
+        format!("cannot check whether {hub} has device `{device}`, so the call did not run: {shown}");
+    GatewayError::new(HubErrorCode::ServiceUnavailable, message)
+        .with_retry_after(DIRECTORY_RETRY_AFTER)
+        .at_hub(hub)
+        .caused_by(failure.kind(), failure)
 }

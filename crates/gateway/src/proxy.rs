@@ -6,14 +6,16 @@ use std::time::{Duration, Instant};
 
 use berth_azure::RelayedBody;
 use berth_client::v1::{AcceptState, GetCapacityRequest, Usage};
-use berth_client::{Error, Resolver};
+use berth_client::{ApiError, Error, Resolver};
+use berth_edge::failure_log::LineLimit;
 use bytes::Bytes;
 use http::{HeaderMap, Method, Response, Uri};
 
 use crate::body::Payload;
 use crate::config::PlacementConfig;
+use crate::diagnosis::{FailureKind, for_apps};
 use crate::error::{GatewayError, HubErrorCode};
-use crate::fault::{DIRECTORY_WARNINGS, Fault};
+use crate::fault::Fault;
 use crate::headers;
 use crate::hubs::HubClients;
 use crate::metrics::Metrics;
@@ -37,27 +39,25 @@ pub(crate) struct Proxy {
     pub(crate) placement: Option<PlacementConfig>,
     pub(crate) creations: Creations,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) failures: LineLimit,
 }
 
 impl Proxy {
-    /// Counts and logs a failed call to the directory, and returns the error for the app.
+    /// Counts a failed call to the directory, and returns the error for the app.
     pub(crate) fn directory_unavailable(&self, error: &Error) -> GatewayError {
-        if let Some(fault) = Fault::of_directory(error) {
-            self.metrics.record_fault(fault);
-        }
-        if !DIRECTORY_WARNINGS.admit() {
-            tracing::debug!(%error, "directory call failed");
-        } else if error.is_access_denied() {
-            tracing::warn!(%error, "no access to the directory");
-        } else {
-            tracing::warn!(%error, "directory call failed");
-        }
-        let message = if error.is_access_denied() {
-            "the gateway has no access to the device directory; the call did not run; see the gateway's log"
-        } else {
-            "device directory unavailable; the call did not run; see the gateway's log"
+        let fault = Fault::of_directory(error).inspect(|fault| self.metrics.record_fault(*fault));
+        let message = match error.api_error() {
+            _ if error.is_access_denied() => {
+                "the gateway has no access to the device directory; the call did not run; see the gateway's log".to_owned()
+            }
+            Some(ApiError::Unverified { problem, .. }) => {
+                format!("Berth cannot locate the device: {}; the call did not run", for_apps(problem))
+            }
+            _ => "device directory unavailable; the call did not run; see the gateway's log".to_owned(),
         };
-        GatewayError::new(HubErrorCode::ServiceUnavailable, message).with_retry_after(DIRECTORY_RETRY_AFTER)
+        GatewayError::new(HubErrorCode::ServiceUnavailable, message)
+            .with_retry_after(DIRECTORY_RETRY_AFTER)
+            .caused_by(fault.map_or(FailureKind::Unverified, FailureKind::Fault), error)
     }
 
     /// Returns the sorted host names of all hubs, except those that are offline or in an offline stamp.

@@ -161,6 +161,7 @@ impl Gateway {
             placement: config.placement,
             creations: Creations::default(),
             metrics: Arc::clone(&metrics),
+            failures: Default::default(),
         };
         let handler = Arc::new(RequestHandler { policies, limiter, proxy, timeout: config.timeout });
         let credentials = AbortOnDrop::spawn(check_credentials(Arc::clone(&handler), readiness.subscribe()));

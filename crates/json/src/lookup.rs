@@ -82,6 +82,8 @@ documents! {
             Some(Next::Stop(stop)) => Some(FollowStop::new(stop)),
             _ => None,
         },
+        /// With `wait_ms` or `stop`: why the cluster cannot locate the device, if it knows. Log it if the operation fails.
+        problem: Option<String> = crate::format::text(&response.problem),
     }
 
     /// The end of an operation that has failed.

@@ -12095,6 +12095,10 @@ pub struct FollowResponse {
     /// Opaque history of the operation, for the next request. Empty with `stop`.
     #[prost(bytes = "bytes", tag = "1")]
     pub token: ::prost::bytes::Bytes,
+    /// With `wait_ms` or `stop`: why the cluster cannot locate the device, such as an outage of DPS. It may be empty.
+    /// Log it if the operation fails. Its wording can change, and it can name the files of a node.
+    #[prost(string, tag = "5")]
+    pub problem: ::prost::alloc::string::String,
     /// What to do now.
     #[prost(oneof = "follow_response::Next", tags = "2, 3, 4")]
     pub next: ::core::option::Option<follow_response::Next>,
@@ -13738,6 +13742,30 @@ pub struct GetObservationsResponse {
     /// Number of retired members without an individual enrollment that Berth could redirect. It is 0 in a rollback.
     #[prost(uint64, tag = "10")]
     pub retired_skipped: u64,
+    /// At most 200 samples since `watched_since`, the oldest first. The last is the present. Empty unless the migration has
+    /// started, and is not ending.
+    #[prost(message, repeated, tag = "11")]
+    pub arrival_samples: ::prost::alloc::vec::Vec<ArrivalSample>,
+    /// The time since which this leader has watched the migration, or its rollback.
+    #[prost(message, optional, tag = "12")]
+    pub watched_since: ::core::option::Option<::prost_types::Timestamp>,
+    /// The time at which the confirmed count last rose. Unset if it has not risen since `watched_since`.
+    #[prost(message, optional, tag = "13")]
+    pub last_arrival: ::core::option::Option<::prost_types::Timestamp>,
+    /// True if members are pending, and for five minutes none has arrived, been queued, or got a new wave or nudge.
+    #[prost(bool, tag = "14")]
+    pub stalled: bool,
+}
+/// The progress of a migration at one time.
+#[non_exhaustive]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ArrivalSample {
+    /// The time on the leader's clock.
+    #[prost(message, optional, tag = "1")]
+    pub time: ::core::option::Option<::prost_types::Timestamp>,
+    /// Number of members that Azure has confirmed at the target. In a rollback, the number that have returned.
+    #[prost(uint64, tag = "2")]
+    pub confirmed: u64,
 }
 /// Request for `ExplainDevice`.
 #[non_exhaustive]

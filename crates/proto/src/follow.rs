@@ -28,6 +28,10 @@ const OFFLINE_RECALL: Duration = Duration::from_secs(2);
 /// Maximum delay between the calls to a device whose mapping has just switched.
 const PENDING_DELAY_MAX: Duration = Duration::from_secs(5);
 
+/// In the `problem` of a report, only the text after these words can name a file or a credential.
+/// `ReportResponse` is a stable API, and cannot gain a field that says so.
+pub const NO_ACCESS: &str = "no access to Azure";
+
 /// A hub call that has not reached its device.
 #[derive(Debug, Clone, Copy)]
 pub struct Failure<'a> {

@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_consensus::fence::{Fence, FenceError, WritePermit};
+use berth_edge::failure_log::LineLimit;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -73,6 +74,7 @@ impl AzureAccess {
 pub struct Azure {
     pub markers: Markers,
     pub dps_failures: DpsFailures,
+    warnings: LineLimit,
     node: Arc<NodeContext>,
     access: Arc<AzureAccess>,
     term_number: u64,
@@ -83,6 +85,7 @@ impl Azure {
         Self {
             markers: Markers::default(),
             dps_failures: DpsFailures::default(),
+            warnings: LineLimit::default(),
             node: Arc::clone(&access.node),
             access: Arc::clone(access),
             term_number,

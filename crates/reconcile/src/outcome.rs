@@ -90,6 +90,17 @@ impl Verification {
         self.conclusion.is_none() && !matches!(kind, NoHubReason::Enrolling | NoHubReason::Disabled)
     }
 
+    /// Returns the kind and the text of the problem if a read of Azure has failed, or was not possible now.
+    pub fn failed_read(&self) -> Option<(&'static str, &str)> {
+        match (&self.conclusion, &self.finding) {
+            (Some((Conclusion::Unread | Conclusion::Elsewhere { is_complete: false }, problem)), _) => {
+                Some(("search_incomplete", problem))
+            }
+            (None, Finding::NotVerified { problem, cause }) => Some((cause.log_kind()?, problem)),
+            _ => None,
+        }
+    }
+
     /// Turns `NotVerified` and `Superseded` into errors.
     pub fn into_result(self) -> QueryResult<Self> {
         match self.finding {
@@ -152,6 +163,16 @@ pub enum HubRefusal {
 }
 
 impl FailureCause {
+    fn log_kind(&self) -> Option<&'static str> {
+        Some(match self {
+            Self::Unavailable | Self::InvalidResponse => "azure_unavailable",
+            Self::NoDpsAccess => "dps_credential",
+            Self::NoHubAccess | Self::HubRefused(_) => "hub_credential",
+            Self::Throttled { .. } | Self::BudgetSpent { .. } | Self::Overloaded => "budget_spent",
+            Self::Undelivered | Self::DeviceOffline | Self::Permanent | Self::Superseded => return None,
+        })
+    }
+
     pub(crate) fn is_budget_spent(&self) -> bool {
         matches!(self, Self::BudgetSpent { .. })
     }

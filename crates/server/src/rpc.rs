@@ -42,6 +42,7 @@ use std::sync::Arc;
 use berth_consensus::directory::Directory;
 use berth_consensus::raft::peer_service::ForwardHandler;
 use berth_core::{DeviceId, Epoch, MigrationNo};
+use berth_edge::failure_log::LineLimit;
 use berth_migrate::{ArmClient, Migrator};
 use berth_proto::error::ApiError;
 use berth_proto::{internal as peer, v1};
@@ -68,6 +69,7 @@ pub struct Api {
     balance_lock: Arc<tokio::sync::Mutex<()>>,
     finalized_counts: migration::FinalizedCounts,
     watches: Arc<watch::WatchShared>,
+    failed_reports: Arc<LineLimit>,
 }
 
 impl Api {
@@ -89,6 +91,7 @@ impl Api {
             allowed_credentials: Arc::new(azure.allowed_credentials.clone()),
             resolved_drift: LocalReplies::default(),
             started_sweeps: LocalReplies::default(),
+            failed_reports: Arc::default(),
             balance_lock: Arc::default(),
             finalized_counts: Arc::default(),
             watches: Arc::new(watch::WatchShared::new(history_bytes_max)),

@@ -123,6 +123,10 @@ impl Problem {
         if self.status() == StatusCode::UNAUTHORIZED {
             set_header(&mut response, WWW_AUTHENTICATE, "Bearer".to_owned());
         }
+        // The agent logs it.
+        if self.status().is_server_error() {
+            response.extensions_mut().insert(self);
+        }
         response
     }
 }

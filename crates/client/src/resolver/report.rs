@@ -1,5 +1,6 @@
 //! Reports a hub's failure to the cluster.
 
+use berth_proto::error::ApiError;
 use berth_proto::v1::report_response::Result as ReportResult;
 use berth_proto::v1::{self, DriftClass, HubObservation};
 use tokio::time::Instant;
@@ -7,6 +8,7 @@ use tokio::time::Instant;
 use super::Resolver;
 use super::hub::HubFailureKind;
 use super::lane::ReadClass;
+use super::problem;
 use super::response::{self, NoHub, ResolveError, Resolved, Source};
 use super::rules::ReportOutcome;
 use crate::session::ReadPosition;
@@ -46,6 +48,7 @@ impl Resolver {
         };
         let outcome = match result {
             Ok(report) => {
+                problem::note_answer(&report.problem);
                 read_at = report.header.as_ref().map(ReadPosition::from_header);
                 decode_report(at, report)
             }
@@ -57,7 +60,13 @@ impl Resolver {
                 let is_unavailable = error.is_unavailable();
                 let next = match response::decode_error(&at.device_id, error) {
                     ResolveError::NoHub(no_hub) => Some(Err(no_hub)),
-                    ResolveError::Failed(_) => None,
+                    ResolveError::Failed(error) => {
+                        let reason = error.api_error().map_or("no answer", ApiError::reason);
+                        problem::note_failure(&format!(
+                            "the directory has not accepted the report ({reason})"
+                        ));
+                        None
+                    }
                 };
                 ReportOutcome { next, is_unavailable, ..ReportOutcome::default() }
             }
@@ -72,6 +81,7 @@ impl Resolver {
     /// Handles a failure that cannot be reported. If the hub did not find the device, drops the cached
     /// mapping.
     fn invalidate_caches(&self, at: &Resolved, kind: HubFailureKind) -> ReportOutcome {
+        problem::note_failure("the directory is unavailable");
         if kind == HubFailureKind::NotFound && at.source != Source::Linearizable {
             self.shared.cache.invalidate(at);
             self.shared.dps.invalidate(at);

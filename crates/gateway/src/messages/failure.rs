@@ -5,7 +5,28 @@ use std::fmt::Display;
 use berth_amqp::{Condition, Refusal, SendError};
 use berth_client::{HubFailure, HubFailureKind};
 
+use crate::diagnosis::{Diagnosis, FailureKind};
 use crate::error::{GatewayError, HubErrorCode};
+use crate::fault::Fault;
+
+/// The app's rejection, and what the log says about it.
+pub(super) struct Rejection {
+    pub(super) refusal: Refusal,
+    pub(super) diagnosis: Box<Diagnosis>,
+}
+
+impl Rejection {
+    pub(super) fn at_hub(refusal: Refusal, hub: &str, fault: Fault) -> Self {
+        let diagnosis = Diagnosis { kind: FailureKind::Fault(fault), hub: Some(hub.to_owned()), cause: None };
+        Self { refusal, diagnosis: Box::new(diagnosis) }
+    }
+}
+
+impl From<Refusal> for Rejection {
+    fn from(refusal: Refusal) -> Self {
+        Self { refusal, diagnosis: Box::default() }
+    }
+}
 
 /// A failed attempt to queue a message at one hub.
 #[derive(Debug)]
@@ -38,16 +59,23 @@ impl HubFailure for AttemptError {
 }
 
 impl AttemptError {
-    pub(super) fn into_refusal(self, hub: &str) -> Refusal {
+    pub(super) fn into_rejection(self, hub: &str) -> Rejection {
         let is_unknown = self.seen() == HubFailureKind::Unknown;
-        match self {
+        let refusal = match self {
             Self::Hub(SendError::Rejected(refusal)) if is_unknown => may_be_queued(hub, &refusal.description),
             Self::Hub(SendError::Unknown(cause)) => may_be_queued(hub, &cause),
             Self::Hub(SendError::NotSent(cause)) => {
                 not_queued(Condition::Timeout, format_args!("cannot send to {hub} ({cause})"))
             }
             Self::Hub(SendError::Rejected(refusal)) | Self::Gateway(refusal) => refusal,
-        }
+        };
+        // Only a missing credential is an internal error.
+        let fault = if refusal.condition == Condition::Internal {
+            Fault::HubCredential
+        } else {
+            Fault::HubUnreachable
+        };
+        Rejection::at_hub(refusal, hub, fault)
     }
 }
 
@@ -61,7 +89,7 @@ pub(super) fn may_be_queued(hub: &str, cause: &str) -> Refusal {
 }
 
 /// Converts an error that occurred while looking for the device's hub.
-pub(super) fn lookup_refusal(error: GatewayError) -> Refusal {
+pub(super) fn lookup_refusal(error: GatewayError) -> Rejection {
     let condition = match error.code {
         HubErrorCode::DeviceNotFound => Condition::NotFound,
         HubErrorCode::ThrottlingException => Condition::Throttled,
@@ -69,5 +97,5 @@ pub(super) fn lookup_refusal(error: GatewayError) -> Refusal {
         HubErrorCode::ServerError => Condition::Internal,
         _ => Condition::Timeout,
     };
-    not_queued(condition, error)
+    Rejection { refusal: not_queued(condition, &error), diagnosis: error.diagnosis }
 }

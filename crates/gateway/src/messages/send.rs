@@ -1,21 +1,25 @@
 //! Sends one message to its device's hub. It is sent again only after proof that it was not queued.
 
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use berth_amqp::{Condition, Delivery, Refusal};
 use berth_azure::id::DeviceId;
 use berth_client::v1::DriftClass;
-use berth_client::{Call, DeviceError, HubFailure as _, HubFailureKind, NoHub, ResolveError, Resolved};
+use berth_client::{
+    Call, DeviceError, HubFailure as _, HubFailureKind, NoHub, ResolveError, Resolved, with_problem,
+};
+use berth_edge::failure_log::FailedCall;
 use parking_lot::Mutex;
 
-use super::failure::{AttemptError, lookup_refusal, may_be_queued, not_queued};
+use super::failure::{AttemptError, Rejection, lookup_refusal, may_be_queued, not_queued};
 use super::order::Ticket;
 use super::share::{CreditShares, Destination, SLOT_TIMEOUT, Slot};
 use crate::device::no_hub_error;
 use crate::fault::Fault;
 use crate::hubs::outcome_label;
-use crate::locate::{is_unmapped, misplaced_error, refuse_write};
+use crate::locate::{is_unmapped, misplaced_error, moving_error, refuse_write};
 use crate::proxy::Proxy;
 use crate::route::Operation;
 
@@ -51,13 +55,24 @@ impl<'a> MessageSend<'a> {
     }
 
     pub(super) async fn run(&self) -> Result<(), Refusal> {
+        let Err(Rejection { refusal, diagnosis }) = self.send().await else { return Ok(()) };
+        // These conditions stand for the 5xx errors of HTTP.
+        if matches!(refusal.condition, Condition::Timeout | Condition::Internal) {
+            let line =
+                FailedCall { device: Some(&self.delivery.to.device), ..diagnosis.line(&refusal.description) };
+            line.log(&self.proxy.failures, "call failed");
+        }
+        Err(refusal)
+    }
+
+    async fn send(&self) -> Result<(), Rejection> {
         let device = DeviceId::new(&self.delivery.to.device)
             .map_err(|error| not_queued(Condition::InvalidField, error))?;
         // Earlier messages have earlier deadlines, which bounds this wait.
         tokio::select! {
             biased;
             () = self.ticket.turn() => {}
-            refusal = self.reserve_while_queued() => return Err(refusal),
+            refusal = self.reserve_while_queued() => return Err(refusal.into()),
         }
         let mut rechecks = 0;
         loop {
@@ -70,12 +85,12 @@ impl<'a> MessageSend<'a> {
                 if rechecks == 0 { &self.proxy.write_resolver } else { &self.proxy.strict_resolver };
             let sent =
                 resolver.with_device_or_drift(device.as_str(), call, &mut drift, |at| self.attempt(at));
-            let Err(error) = sent.await else { return Ok(()) };
+            let (Err(error), problem) = with_problem(pin!(sent)).await else { return Ok(()) };
             let delay = Box::pin(self.recheck_delay(&error, drift)).await?;
             let is_in_time = |delay: &Duration| Instant::now() + *delay < self.deadline;
             match delay.filter(|delay| rechecks < RECHECKS_MAX && is_in_time(delay)) {
                 Some(delay) => tokio::time::sleep(delay).await,
-                None => return Box::pin(self.handle_failure(&device, error)).await,
+                None => return Box::pin(self.handle_failure(&device, error, problem)).await,
             }
             rechecks += 1;
         }
@@ -86,7 +101,7 @@ impl<'a> MessageSend<'a> {
         &self,
         error: &DeviceError<AttemptError>,
         drift: Option<DriftClass>,
-    ) -> Result<Option<Duration>, Refusal> {
+    ) -> Result<Option<Duration>, Rejection> {
         let DeviceError::Failed { failure, at, again_after } = error else { return Ok(None) };
         if failure.seen() != HubFailureKind::NotFound {
             return Ok(None);
@@ -107,17 +122,19 @@ impl<'a> MessageSend<'a> {
         &self,
         device: &DeviceId,
         error: DeviceError<AttemptError>,
-    ) -> Result<(), Refusal> {
+        problem: Option<String>,
+    ) -> Result<(), Rejection> {
         match error {
             // The device may still exist. "Not found" could make the app forget it.
             DeviceError::Failed { failure, at, again_after: Some(_) }
                 if failure.seen() == HubFailureKind::NotFound =>
             {
-                let problem = format!("{} does not have the device, which may be moving", at.hub);
-                Err(not_queued(Condition::Timeout, problem))
+                Err(lookup_refusal(moving_error(&at.hub).explained_by(problem)))
             }
-            DeviceError::Failed { failure, at, .. } => Err(failure.into_refusal(&at.hub)),
-            DeviceError::TimedOut { at } => Err(may_be_queued(&at.hub, "timed out")),
+            DeviceError::Failed { failure, at, .. } => Err(failure.into_rejection(&at.hub)),
+            DeviceError::TimedOut { at } => {
+                Err(Rejection::at_hub(may_be_queued(&at.hub, "timed out"), &at.hub, Fault::HubUnreachable))
+            }
             DeviceError::Unresolved(ResolveError::NoHub(no_hub)) => {
                 self.send_unresolved(device, &no_hub).await
             }
@@ -204,7 +221,7 @@ impl<'a> MessageSend<'a> {
     }
 
     /// Sends to a device that is disabled or not in the directory, if a hub has it.
-    async fn send_unresolved(&self, device: &DeviceId, no_hub: &NoHub) -> Result<(), Refusal> {
+    async fn send_unresolved(&self, device: &DeviceId, no_hub: &NoHub) -> Result<(), Rejection> {
         // The search may wait for an unresponsive hub.
         self.switch_destination(Destination::Moving).await?;
         let hub = match is_unmapped(no_hub) {
@@ -222,7 +239,7 @@ impl<'a> MessageSend<'a> {
                 return Err(lookup_refusal(misplaced_error(device.as_str(), &hub, actual)));
             }
         }
-        Err(failure.into_refusal(&hub))
+        Err(failure.into_rejection(&hub))
     }
 
     fn attempt_timeout(&self) -> Result<Duration, Refusal> {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use berth_azure::AzureError;
 use berth_consensus::fence::FenceError;
+use berth_proto::follow::NO_ACCESS;
 
 use crate::outcome::HubRefusal;
 
@@ -22,7 +23,7 @@ pub enum AuthorityError {
     #[error("the device is offline")]
     DeviceOffline,
     /// The credential is missing or was rejected.
-    #[error("no access to Azure: {0}")]
+    #[error("{NO_ACCESS}: {0}")]
     NoAccess(String),
     /// A hub has answered 403.
     #[error("the hub refuses the call: {1}")]

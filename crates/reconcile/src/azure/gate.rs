@@ -57,11 +57,13 @@ pub struct Gate<'a> {
     pub name: &'a str,
     /// The buckets to charge. The first is the quota that Azure throttles.
     rates: Vec<Rate>,
+    /// The report logs a failure, with its device.
+    is_for_report: bool,
 }
 
 impl<'a> Gate<'a> {
     pub fn new(azure: &'a Azure, name: &'a str, rate: Rate) -> Self {
-        Self { azure, name, rates: vec![rate] }
+        Self { azure, name, rates: vec![rate], is_for_report: false }
     }
 
     /// Adds a bucket that each call is also charged to.
@@ -118,12 +120,13 @@ impl<'a> Gate<'a> {
 
     /// Adds the share of reports if the call is a report that may go first. Fails if the report cannot be charged now.
     pub(super) fn with_report_share(
-        self,
+        mut self,
         operation: &'static str,
         count: u64,
         priority: Priority,
     ) -> QueryResult<Self> {
         let Priority::Report(rank) = priority else { return Ok(self) };
+        self.is_for_report = true;
         if self.admit_report(operation, count, rank)? == ReportRank::Last {
             return Ok(self);
         }
@@ -184,9 +187,13 @@ impl<'a> Gate<'a> {
             }
             AuthorityError::NoAccess(_) => (FailureCause::NoHubAccess, FAILURE_DELAY),
         };
-        if !self.is_for_nudges() {
+        if !self.is_for_nudges()
+            && !self.is_for_report
+            && let Some(omitted) = self.azure.warnings.admit(error.metric_label())
+        {
+            let omitted = (omitted > 0).then_some(omitted);
             // Released log filters name this target.
-            tracing::warn!(target: "berth_reconcile::gate", operation, place = self.name, trouble = %error, "Azure call failed");
+            tracing::warn!(target: "berth_reconcile::gate", operation, place = self.name, trouble = %error, omitted, "Azure call failed");
         }
         Err(QueryError { is_from_azure: true, ..QueryError::new(cause, error, retry_after) })
     }

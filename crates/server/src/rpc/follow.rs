@@ -65,24 +65,30 @@ impl Api {
         let subject = self.subject(device);
         let mut operation = Operation::from_token(&request.token, subject)?;
         operation.observe(observation, self.directory.now())?;
-        let next = match self.next_step(device, &mut operation).await {
-            Err(ApiError::NoHub { kind, .. }) => operation.after_no_hub(kind, self.directory.now()),
-            next => next?,
+        let (next, problem) = match self.next_step(device, &mut operation).await {
+            Err(ApiError::NoHub { kind, .. }) => {
+                (operation.after_no_hub(kind, self.directory.now()), String::new())
+            }
+            step => step?,
         };
-        if let Next::Call(found) = &next {
-            call_log::note_hub(&found.hub);
+        let mut response = operation.into_response(next);
+        match &response.next {
+            Some(Next::Call(found)) => call_log::note_hub(&found.hub),
+            _ => response.problem = problem,
         }
-        Ok(operation.into_response(next))
+        Ok(response)
     }
 
-    async fn next_step(&self, device: &str, operation: &mut Operation) -> Result<Next, ApiError> {
+    /// Also returns the problem of the report, if it has sent one.
+    async fn next_step(&self, device: &str, operation: &mut Operation) -> Result<(Next, String), ApiError> {
         if operation.has_waited()
             && let Some(next) = operation.after_lookup(self.current_hub(device).await?, self.directory.now())
         {
-            return Ok(next);
+            return Ok((next, String::new()));
         }
         let report = self.handle_report(operation.report_request(device)).await?;
-        Ok(operation.after_report(report, self.directory.now()))
+        let problem = report.problem.clone();
+        Ok((operation.after_report(report, self.directory.now()), problem))
     }
 
     /// Returns the hub in this node's replica, if `first_step` allows that and the device is not in a migration.

@@ -8,6 +8,8 @@ use std::time::Duration;
 use berth_consensus::directory::FreshSnapshot;
 use berth_consensus::raft::Role;
 use berth_core::{DeviceId, Epoch, HubName, Mapping, Rejection};
+use berth_edge::audit::AuditedCall;
+use berth_edge::failure_log::FailedCall;
 use berth_proto::convert::{Consistency, parse_enum};
 use berth_proto::error::ApiError;
 use berth_proto::internal as peer;
@@ -188,7 +190,18 @@ impl Api {
         mapping: &Mapping,
         verification: Verification,
     ) -> ReportResponse {
-        let mut response = answer::encode(&fresh.snapshot, mapping, verification, self.directory.now());
+        let now = self.directory.now();
+        if let Some((kind, cause)) = verification.failed_read()
+            && !answer::is_late_evacuee(&fresh.snapshot, mapping, now)
+        {
+            let hub =
+                mapping.hub.and_then(|no| fresh.snapshot.topology().hub(no)).map(|hub| hub.name.as_str());
+            let trace = AuditedCall::current().and_then(|call| call.origin().trace);
+            let line =
+                FailedCall { kind, cause, device: Some(device.as_str()), hub, tracking_id: None, trace };
+            line.log(&self.failed_reports, "cannot check a report");
+        }
+        let mut response = answer::encode(&fresh.snapshot, mapping, verification, now);
         response.header = Some(self.header(fresh));
         response.result.get_or_insert_with(|| mapping_result(&fresh.snapshot, device, mapping));
         response

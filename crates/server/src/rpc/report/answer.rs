@@ -68,7 +68,7 @@ pub(super) fn encode(
 }
 
 /// Returns true for a device that is overdue from a lost hub. Most are asleep, so callers do not wait for their checks.
-fn is_late_evacuee(snapshot: &Snapshot, mapping: &Mapping, now: Timestamp) -> bool {
+pub(super) fn is_late_evacuee(snapshot: &Snapshot, mapping: &Mapping, now: Timestamp) -> bool {
     let Some(member) = mapping.member else { return false };
     let migration = snapshot.migrations().get(member.migration);
     migration.is_some_and(|migration| migration.spec.is_source_lost)

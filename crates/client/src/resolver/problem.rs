@@ -1,0 +1,35 @@
+//! Tells the caller of an operation why the cluster could not locate the device.
+
+use std::cell::RefCell;
+
+tokio::task_local! {
+    /// `None` until a report has ended. Empty if the cluster has named no problem.
+    static PROBLEM: RefCell<Option<String>>;
+}
+
+/// Runs one call of [`Resolver::with_device`](crate::Resolver::with_device), and also returns the problem of its last
+/// report, such as an outage of DPS. The text is for logs, and can name the files of a node.
+///
+/// ```no_run
+/// # async fn example(call: impl Future<Output = Result<(), berth_client::DeviceError<std::io::Error>>>) {
+/// if let (Err(error), Some(problem)) = berth_client::with_problem(call).await {
+///     eprintln!("{error}; {problem}");
+/// }
+/// # }
+/// ```
+pub async fn with_problem<F: Future>(call: F) -> (F::Output, Option<String>) {
+    let call = async {
+        let output = call.await;
+        (output, PROBLEM.with(RefCell::take).filter(|problem| !problem.is_empty()))
+    };
+    PROBLEM.scope(RefCell::default(), call).await
+}
+
+pub(super) fn note_answer(problem: &str) {
+    let _ = PROBLEM.try_with(|last| last.replace(Some(problem.to_owned())));
+}
+
+/// Keeps an earlier answer, because the call's deadline often ends its last report.
+pub(super) fn note_failure(problem: &str) {
+    let _ = PROBLEM.try_with(|last| _ = last.borrow_mut().get_or_insert_with(|| problem.to_owned()));
+}
