@@ -26,6 +26,7 @@ mod retired_members;
 mod returned_hub;
 mod scopes;
 mod split_groups;
+mod stalls;
 mod stories;
 mod tenants;
 mod trouble;

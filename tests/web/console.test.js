@@ -24,6 +24,9 @@ const PHONE = { width: 390, height: 844 };
 const RULES = ['wcag2a', 'wcag2aa', 'wcag21a', 'wcag21aa', 'wcag22aa', 'best-practice'];
 const COLOR_RULES = ['color-contrast', 'link-in-text-block'];
 const cluster = new Cluster();
+/** Its move needs five minutes to stall, so it starts before the first test. */
+const stalling = new Cluster();
+const STALL_MS = 5 * 60_000;
 const base = `https://${cluster.address(0)}/console/`;
 /** @type {Record<string, string>} */
 const tokens = {};
@@ -194,6 +197,29 @@ function editRoles(from, to) {
   cluster.write('access.toml', cluster.read('access.toml').replace(from, to));
 }
 
+/**
+ * Starts a handover of 20 devices, of which 6 arrive one after the other.
+ * @param {InstanceType<typeof Cluster>} fleet
+ * @param {string} flags
+ * @returns {Promise<void>}
+ */
+async function startMove(fleet, flags) {
+  await fleet.startFleet({ nodes: 1, devices: 20 });
+  await fleet.berth(`migrate create --hub ${HUBS.test} --to ${HUBS.prod} ${flags}`);
+  if (!flags.includes('--automatic')) {
+    await fleet.berth('migrate stage 1');
+    await eventually('the migration starts', () => fleet.json('migrate start 1'));
+  }
+  for (let arrivals = 0; arrivals < 6; arrivals++) {
+    const member = await eventually('a member is instructed', async () => (await fleet.json('migrate members 1 --phase instructed'))[0]);
+    await fleet.berth(`emulator place ${DPS} ${member.device_id} ${HUBS.prod}`);
+    await eventually('the member arrives', async () => {
+      await fleet.berth(`reconcile device ${member.device_id}`).catch(() => {});
+      return (await fleet.json('migrate status 1')).progress.confirmed > arrivals;
+    });
+  }
+}
+
 before(async () => {
   for (const [name, role] of [['anna', 'operator'], ['ben', 'operator'], ['vera', 'viewer'], ['rita', 'report']]) {
     tokens[name] = await cluster.addCaller(name, role);
@@ -205,10 +231,11 @@ before(async () => {
   [browser] = await Promise.all([
     chromium.launch({ executablePath: process.env.BERTH_CHROMIUM, args }),
     cluster.startFleet({ nodes: 3, devices: 40, moreArguments: () => ['--tls', 'certs/node', '--access', 'access.toml'] }),
+    startMove(stalling, '--automatic'),
   ]);
   await cluster.berth(`hub update ${HUBS.test} --hard 50 --soft 32 --tier s1 --units 2`);
 });
-after(() => Promise.all([browser?.close(), cluster.stop()]));
+after(() => Promise.all([browser?.close(), cluster.stop(), stalling.stop()]));
 
 test('the search finds devices and shows other input as text', async (t) => {
   const page = await open(t, 'anna', base);
@@ -517,7 +544,7 @@ test('pages show a wait for the operator, a finished rollback, a cordon and the 
   await small.berth(`hub cordon ${HUBS.other}`);
   await page.goto(home);
   await sees(page, 'Waiting for an operator');
-  await sees(page, `hub ${HUBS.other} is now Cordoned`);
+  await sees(page, `hub ${HUBS.other}, currently Cordoned`);
   assert.equal(await page.locator('.history .badge').count(), 1, 'older entries show no state');
   await audit(page, 'waiting');
 
@@ -650,4 +677,37 @@ test('the first page of a fleet with 200 hubs is under 100 KB', async (t) => {
   }
   const expected = rows.map((row) => row.split(',')[0]).filter((id) => id.includes('000'));
   if (!process.env.BERTH_DEVICES) assert.deepEqual(found.sort(), expected.sort());
+});
+
+test('a running move shows its last arrival, a chart and an estimate', async (t) => {
+  const small = new Cluster();
+  t.after(() => small.stop());
+  await startMove(small, '--automatic');
+  const page = await open(t, '', `http://${small.address(0)}/console/migrations/1`);
+  await sees(page, /a minute so far/);
+  await waitFor(page.getByRole('img', { name: /^6 members arrived/ }));
+  const text = await page.locator('main').innerText();
+  assert.match(text, /Last arrival\s+\d+ s ago/);
+  assert.equal(text.match(/^6\b/gm)?.length, 1, `the count appears once:\n${text}`);
+  await audit(page, 'running-move');
+});
+
+test('a wave below its threshold offers the release, and no estimate', async (t) => {
+  const small = new Cluster();
+  t.after(() => small.stop());
+  await startMove(small, '--wave 8');
+  const page = await open(t, '', `http://${small.address(0)}/console/migrations/1`);
+  await sees(page, 'starts the next wave now');
+  await sees(page, 'no estimate');
+  await audit(page, 'waiting-move');
+  await click(page, 'see why');
+  await sees(page, 'Its wave is not released yet');
+});
+
+test('a stalled move names the choices, and no time left', async (t) => {
+  const page = await open(t, '', `http://${stalling.address(0)}/console/migrations/1`);
+  await page.locator('main').getByText('Stalled').waitFor({ timeout: STALL_MS + WAIT_MS });
+  await sees(page, '--disconnect');
+  assert.doesNotMatch(await page.locator('main').innerText(), /Time left/);
+  await audit(page, 'stalled-move');
 });

@@ -7,6 +7,7 @@ mod evacuate;
 pub(crate) mod ids;
 mod inspect;
 pub(crate) mod mappings;
+mod members;
 mod next;
 mod nudge;
 mod plan;
@@ -76,7 +77,7 @@ enum MigrateCommand {
     #[command(aliases = ["get", "show"])]
     Status(inspect::StatusArgs),
     /// List members with their phase or outcome
-    Members(inspect::MembersArgs),
+    Members(members::MembersArgs),
     /// Show progress until the migration ends, pauses or only awaits automatic completion
     #[command(after_help = "\
 Exit codes: 0 if the migration is completed or only awaits automatic completion, 1 if it is paused, rolled back or
@@ -119,7 +120,7 @@ pub async fn run(common: &GlobalArgs, args: MigrateArgs, screen: &mut Screen) ->
         MigrateCommand::Stage(args) => return stage::run(&client, args, screen).await,
         MigrateCommand::List(args) => return inspect::list(&client, args, screen).await,
         MigrateCommand::Status(args) => return inspect::status(&client, args, screen).await,
-        MigrateCommand::Members(args) => return inspect::members(&client, args, screen).await,
+        MigrateCommand::Members(args) => return members::run(&client, args, screen).await,
         MigrateCommand::Watch(args) => {
             let goal = if args.rollback {
                 Goal::Undone

@@ -61,7 +61,7 @@ pub use number::{ChunkNo, Epoch, HubNo, MigrationNo, Revision, ScopeNo, StampNo,
 pub use outcome::{
     DiffAction, DiffEntry, FieldChange, ItemRejection, ObjectKind, Outcome, Rejection, Reply, SoftLimit,
 };
-pub use plan::messages::{counted, pluralize};
+pub use plan::messages::{counted, format_duration, pluralize};
 pub use topology::edit::{
     HubPatch, ObjectPatch, ObjectPrecondition, ObjectRef, RoutePatch, ScopePatch, StampPatch, TopologyEdit,
 };

@@ -35,6 +35,16 @@ pub struct Facts {
     pub switched_by: Option<MigrationNo>,
     /// The reason why the device's migration cannot move it.
     pub blocker: Option<String>,
+    pub pending_move: Option<PendingMove>,
+}
+
+/// A migration that waits for the device.
+#[derive(Debug, Clone)]
+pub struct PendingMove {
+    pub migration: MigrationNo,
+    pub destination: HubName,
+    /// The obstacle that the leader has recorded.
+    pub reason: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -48,6 +58,7 @@ impl Diagnosis {
     pub const CONNECTED: &str = "CONNECTED";
     pub const OTHER_ID: &str = "OTHER_ID";
     pub const NOT_CHECKED: &str = "NOT_CHECKED";
+    const SWITCHED: &str = "SWITCHED";
 
     fn new(kind: &'static str, summary: String, next_step: impl Into<String>) -> Self {
         Self { kind, summary, next_step: next_step.into() }
@@ -55,8 +66,20 @@ impl Diagnosis {
 }
 
 impl Facts {
-    /// Returns the first cause that an operator has to remove.
+    /// Returns the first cause that an operator has to remove, and mentions the device's move.
     pub fn diagnose(&self) -> Diagnosis {
+        let mut diagnosis = self.first_cause();
+        if let Some(PendingMove { migration, destination, reason }) = &self.pending_move
+            && diagnosis.kind != Diagnosis::SWITCHED
+        {
+            diagnosis.summary += &format!("; migration {migration} waits for it at {destination}");
+            diagnosis.summary.extend(reason.iter().map(|reason| format!(": {reason}")));
+            diagnosis.next_step += &format!("; for the move, see `berth migrate status {migration}`");
+        }
+        diagnosis
+    }
+
+    fn first_cause(&self) -> Diagnosis {
         let (Some(hub), Status::Assigned | Status::Disabled) = (&self.hub, self.status) else {
             return self.diagnose_status();
         };
@@ -125,7 +148,7 @@ impl Facts {
                 .blocker
                 .clone()
                 .unwrap_or_else(|| format!("make it register again, and check `berth migrate status {no}`"));
-            return Diagnosis::new("SWITCHED", summary, next_step);
+            return Diagnosis::new(Diagnosis::SWITCHED, summary, next_step);
         }
         self.diagnose_connection(hub)
     }

@@ -44,5 +44,6 @@ pub mod plan;
 pub mod progress;
 pub mod reconcile;
 pub mod risk;
+pub mod standstill;
 pub mod topology;
 pub mod waiting;

@@ -13,7 +13,8 @@ use crate::names::{self, Name};
 use crate::next_steps;
 use crate::progress::{self, Progress, Returns};
 use crate::risk::{self, Risk};
-use crate::waiting::{Waiting, blocker};
+use crate::standstill::Standstill;
+use crate::waiting::{Reason, Waiting, blocker};
 
 /// Values of [`MigrationChange::done`]. Scripts depend on them.
 pub mod done {
@@ -110,6 +111,12 @@ documents! {
         migration: Migration = Migration::new(migration),
         /// The obstacle that needs an operator, if any.
         blocker: Option<Risk> = blocker(observed, &waiting),
+        /// Set if the migration has stalled, or waits for an operator.
+        standstill: Option<Standstill> = Standstill::of(migration, observed),
+        /// The time of the last arrival, if one has happened since `watched_since`.
+        last_arrival: Option<String> = time(observed.last_arrival),
+        /// The time since which the leader has watched the running migration.
+        watched_since: Option<String> = time(observed.watched_since),
         /// Sampled members that were connected at their source, and have arrived.
         canaries_arrived: u32 = observed.canaries_arrived,
         /// The arrived canaries that have connected to their target.
@@ -289,7 +296,7 @@ documents! {
     }
 
     /// A device in a migration. It has a phase until it leaves, and an outcome afterwards.
-    Member(member: &v1::MigrationMember) {
+    Member(migration: &v1::Migration, member: &v1::MigrationMember) {
         device_id: String = member.device_id.clone(),
         wave: u32 = member.wave,
         from: String = member.from.clone(),
@@ -303,6 +310,8 @@ documents! {
         hindrance: Option<String> = text(&member.hindrance),
         /// A stable identifier of `hindrance`, such as `REVOKED`.
         hindrance_kind: Option<String> = text(&member.hindrance_kind),
+        /// Why the member has not moved yet. This is its `hindrance`, if it has one.
+        waiting: Option<Reason> = Reason::of(migration, member),
     }
 }
 

@@ -11,7 +11,8 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use v1::{MemberPhase, MigrationPhase};
 
-use crate::migration::{is_cut_over, number};
+use crate::migration::{is_cut_over, is_running, is_undone, number};
+use crate::names::words;
 use crate::risk::Risk;
 
 /// Number of members after which sampling stops.
@@ -66,17 +67,13 @@ impl<'a> Sample<'a> {
         migration: &'a v1::Migration,
         consistency: Option<v1::Consistency>,
     ) -> Option<(Self, v1::ListMembersRequest)> {
-        use MemberPhase::{Arrived, Instructed, Settled, Staged};
-        let phases: &[MemberPhase] = match migration.phase() {
-            MigrationPhase::Moving | MigrationPhase::Settling => &[Staged, Instructed, Arrived],
-            MigrationPhase::RollingBack if is_cut_over(migration) => &[Staged, Arrived, Settled],
-            MigrationPhase::RollingBack => &[Instructed, Arrived, Settled],
-            _ => return None,
-        };
+        if !is_running(migration) {
+            return None;
+        }
         let request = v1::ListMembersRequest {
             parent: migration.name.clone(),
             page_size: SAMPLE_SIZE,
-            phases: phases.iter().map(|phase| i32::from(*phase)).collect(),
+            phases: pending_phases(migration).iter().map(|phase| i32::from(*phase)).collect(),
             consistency,
             ..Default::default()
         };
@@ -90,7 +87,9 @@ impl<'a> Sample<'a> {
             self.migration.waves.iter().filter(|wave| wave.released && self.migration.not_returned.is_none());
         let queued: u64 = moving.map(|wave| wave.members.unwrap_or_default().staged).sum();
         for member in &page.members {
-            let Some(reason) = reason(self.migration, member) else { continue };
+            let Some(Reason { text: reason, .. }) = Reason::in_released_wave(self.migration, member) else {
+                continue;
+            };
             // Members are grouped by kind, because Azure's text can differ for each member.
             let key =
                 if member.hindrance_kind.is_empty() { reason.clone() } else { member.hindrance_kind.clone() };
@@ -115,24 +114,90 @@ impl<'a> Sample<'a> {
     }
 }
 
-/// Returns the obstacle that the leader recorded, or else the member's next step.
-fn reason(migration: &v1::Migration, member: &v1::MigrationMember) -> Option<String> {
-    migration.waves.get(member.wave as usize).filter(|wave| wave.released)?;
-    let ramp = migration.spec.as_ref().and_then(|spec| spec.ramp.as_ref());
-    let nudges = ramp.is_some_and(|ramp| !ramp.nudge_method.is_empty() || !ramp.nudge_property.is_empty())
-        || migration.disconnect_seconds > 0;
-    let is_rollback = migration.phase() == MigrationPhase::RollingBack;
-    let reason = match member.phase() {
-        _ if !member.hindrance.is_empty() => &member.hindrance,
-        MemberPhase::Staged if is_rollback => return None,
-        MemberPhase::Staged => "its enrollment update is queued behind the DPS, hub and --rate limits",
-        MemberPhase::Instructed if is_rollback => "the leader is restoring its enrollment",
-        _ if nudges => "the device has not registered again; the leader nudges it and polls DPS",
-        _ => &format!(
-            "the device has not registered again, and the migration has no nudge; restart the device, wait, or set one \
-             with `berth migrate nudge {} --method METHOD`",
-            number(&migration.name)
-        ),
-    };
-    Some(reason.to_owned())
+fn pending_phases(migration: &v1::Migration) -> &'static [MemberPhase] {
+    use MemberPhase::{Arrived, Instructed, Settled, Staged};
+    match migration.phase() {
+        MigrationPhase::RollingBack if is_cut_over(migration) => &[Staged, Arrived, Settled],
+        _ if is_undone(migration) => &[Instructed, Arrived, Settled],
+        _ => &[Staged, Instructed, Arrived],
+    }
+}
+
+/// The reason why one member waits. Its wording can change.
+#[derive(Debug, Clone, Serialize, JsonSchema)]
+pub struct Reason {
+    /// A few words for a table.
+    pub label: String,
+    pub text: String,
+}
+
+impl Reason {
+    /// Returns `None` if the member does not wait.
+    pub fn of(migration: &v1::Migration, member: &v1::MigrationMember) -> Option<Self> {
+        if !member.hindrance.is_empty() {
+            return Some(Self::from_hindrance(member));
+        }
+        if !pending_phases(migration).contains(&member.phase()) {
+            return None;
+        }
+        match migration.phase() {
+            MigrationPhase::Planned | MigrationPhase::Staging | MigrationPhase::Staged => {
+                Some(Self::new("not started", "the migration has not started"))
+            }
+            MigrationPhase::Paused => Some(Self::new("paused", "the migration is paused")),
+            MigrationPhase::Moving if !is_released(migration, member) => {
+                Some(Self::new("wave not released", "its wave is not released yet"))
+            }
+            _ if is_running(migration) => Self::in_released_wave(migration, member),
+            _ => None,
+        }
+    }
+
+    /// Returns the obstacle that the leader recorded, or else the member's next step.
+    fn in_released_wave(migration: &v1::Migration, member: &v1::MigrationMember) -> Option<Self> {
+        if !is_released(migration, member) {
+            return None;
+        }
+        let ramp = migration.spec.as_ref().and_then(|spec| spec.ramp.as_ref());
+        let nudges = ramp
+            .is_some_and(|ramp| !ramp.nudge_method.is_empty() || !ramp.nudge_property.is_empty())
+            || migration.disconnect_seconds > 0;
+        let is_rollback = migration.phase() == MigrationPhase::RollingBack;
+        Some(match member.phase() {
+            _ if !member.hindrance.is_empty() => Self::from_hindrance(member),
+            MemberPhase::Staged if is_rollback => return None,
+            MemberPhase::Staged => {
+                Self::new("queued", "its enrollment update is queued behind the DPS, hub and --rate limits")
+            }
+            MemberPhase::Instructed if is_rollback => {
+                Self::new("queued", "the leader is restoring its enrollment")
+            }
+            _ if nudges => Self::new(
+                "not registered again",
+                "the device has not registered again; the leader nudges it and polls DPS",
+            ),
+            _ => Self::new(
+                "not registered again",
+                &format!(
+                    "the device has not registered again, and the migration has no nudge; restart the device, wait, or \
+                     set one with `berth migrate nudge {} --method METHOD`",
+                    number(&migration.name)
+                ),
+            ),
+        })
+    }
+
+    fn from_hindrance(member: &v1::MigrationMember) -> Self {
+        // An older node sends no kind.
+        let kind = if member.hindrance_kind.is_empty() { "BLOCKED" } else { &member.hindrance_kind };
+        Self::new(&words(kind), &member.hindrance)
+    }
+
+    fn new(label: &str, text: &str) -> Self {
+        Self { label: label.to_owned(), text: text.to_owned() }
+    }
+}
+
+fn is_released(migration: &v1::Migration, member: &v1::MigrationMember) -> bool {
+    migration.waves.get(member.wave as usize).is_some_and(|wave| wave.released)
 }

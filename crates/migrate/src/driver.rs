@@ -25,6 +25,7 @@ use crate::lookout::Lookout;
 use crate::members::{ACTOR, propose};
 use crate::moves::Moves;
 use crate::pointing::AdvisedGroups;
+use crate::status::arrivals::Arrivals;
 use crate::status::idle_rollback::IdleRollbacks;
 
 /// Maximum wait between rounds while the directory is unchanged.
@@ -37,6 +38,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 pub struct Driver {
     directory: Directory,
     rollbacks: Arc<IdleRollbacks>,
+    arrivals: Arc<Arrivals>,
     lookout: Arc<Lookout>,
     canaries: Arc<Canaries>,
     advised: Arc<AdvisedGroups>,
@@ -64,6 +66,7 @@ impl Driver {
         Self {
             directory: term.directory.clone(),
             rollbacks: Arc::clone(&moves.rollbacks),
+            arrivals: Arc::clone(&moves.arrivals),
             lookout: Arc::clone(&moves.lookout),
             canaries: Arc::clone(&moves.canaries),
             advised: Arc::clone(&moves.advised),
@@ -97,6 +100,7 @@ impl Driver {
 
     /// Takes one step in each migration, so that a large one does not delay the others.
     async fn run_round(&mut self) -> StepOutcome {
+        self.arrivals.sample();
         self.advised.remember().await;
         let snapshot = self.directory.newest();
         let now = Timestamp(self.clock.now_ms());

@@ -22,6 +22,7 @@ use crate::latecomers::latecomers;
 use crate::left_behind::left_behind;
 use crate::member::hubs::{awaited_hubs, returned_source};
 use crate::moves::Moves;
+use crate::status::arrivals::ArrivalHistory;
 use crate::status::idle_rollback::ROLLBACK_IDLE_AFTER;
 use crate::stragglers::{StragglerChecks, devices_elsewhere};
 use crate::survey::survey_move;
@@ -108,6 +109,10 @@ impl Migrator {
     /// Returns true if the migration is in an immediate rollback that waits only for its devices.
     pub fn is_rollback_idle(&self, no: MigrationNo) -> bool {
         self.moves().is_some_and(|moves| moves.rollbacks.is_idle(no, ROLLBACK_IDLE_AFTER))
+    }
+
+    pub fn arrivals(&self, no: MigrationNo) -> Option<ArrivalHistory> {
+        self.moves()?.arrivals.of(no)
     }
 
     pub fn awaited_quota(&self, no: MigrationNo) -> Option<v1::AwaitedQuota> {

@@ -11,6 +11,7 @@ use crate::member::groups::Groups;
 use crate::nudge::Nudges;
 use crate::nudge::disconnect::Disconnects;
 use crate::pointing::AdvisedGroups;
+use crate::status::arrivals::Arrivals;
 use crate::status::idle_rollback::IdleRollbacks;
 use crate::status::quota_waits::QuotaWaits;
 use crate::status::reasons::Reasons;
@@ -26,7 +27,8 @@ pub struct Moves {
     pub nudges: Nudges,
     pub disconnects: Disconnects,
     pub reasons: Arc<Reasons>,
-    pub quota_waits: QuotaWaits,
+    pub quota_waits: Arc<QuotaWaits>,
+    pub arrivals: Arc<Arrivals>,
     pub rollbacks: Arc<IdleRollbacks>,
     pub plan_queries: PlanQueries,
 }
@@ -36,6 +38,7 @@ impl Moves {
         let Leader { term, ids, health, verifier, .. } = &*leader;
         let reasons = Arc::new(Reasons::new(Arc::clone(term)));
         let rollbacks = Arc::new(IdleRollbacks::new(Arc::clone(term)));
+        let quota_waits = Arc::new(QuotaWaits::new(Arc::clone(term)));
         let disconnects = Disconnects::new(Arc::clone(term), ids.clone(), health.clone(), verifier.clone());
         Arc::new(Self {
             steps: MemberSteps::new(Arc::clone(term), ids.clone(), health.clone(), verifier.clone()),
@@ -49,7 +52,8 @@ impl Moves {
                 Arc::clone(&rollbacks),
             ),
             lookout: Arc::new(Lookout::new(Arc::clone(term), verifier.clone())),
-            quota_waits: QuotaWaits::new(Arc::clone(term)),
+            arrivals: Arc::new(Arrivals::new(Arc::clone(&leader), Arc::clone(&quota_waits))),
+            quota_waits,
             plan_queries: PlanQueries::default(),
             disconnects,
             reasons,

@@ -1,5 +1,6 @@
 //! The parts of a migration's status that only the leader has.
 
+pub mod arrivals;
 pub mod idle_rollback;
 pub mod quota_waits;
 pub mod reasons;

@@ -14,6 +14,7 @@ mod migration;
 mod migration_action;
 mod migrations;
 mod new_migration;
+mod pace;
 mod plan;
 mod recent;
 mod session;

@@ -98,8 +98,14 @@ impl IdList {
         let mut spool = None;
         if path == Path::new("-") || !path.is_file() {
             let failed = |e| Failure::file("read", &path, &e);
-            std::io::copy(&mut open(&path)?, spool.insert(tempfile::tempfile().map_err(failed)?))
-                .map_err(failed)?;
+            let copy = tempfile::tempfile().map_err(|error| {
+                Failure::refused(format!(
+                    "cannot copy `{}` to the temporary folder `{}`: {error}; set TMPDIR to a writable folder, or pass a file",
+                    path.display(),
+                    std::env::temp_dir().display()
+                ))
+            })?;
+            std::io::copy(&mut open(&path)?, spool.insert(copy)).map_err(failed)?;
         }
         let mut file = ListFile { path, spool, args, valid: 0, has_invalid: false };
         let mut list = file.open(warnings)?;

@@ -1,21 +1,19 @@
-//! `berth migrate status`, `list` and `members`.
+//! `berth migrate status` and `list`.
 
 use berth_client::{Client, v1};
-use berth_json::format::{each, nonzero};
-use berth_json::migration::{ListedMigration, Member, MigrationStatus, is_running, number};
-use berth_json::names::{UNCONFIRMED, describe_straggler, words};
+use berth_json::format::nonzero;
+use berth_json::migration::{ListedMigration, MigrationStatus, is_running, number};
+use berth_json::names::words;
 use clap::Args;
 
 use super::{NameArgs, render, waiting};
 use crate::failure::{EXIT_DONE, Failure};
-use crate::listing::Listing;
 use crate::options::ReadArgs;
 use crate::screen::{Format, Screen};
 use crate::table::{Column, cell};
 use crate::{observations, parse};
 
 const PAGE_SIZE: u32 = 100;
-const MEMBERS_PAGE_SIZE: u32 = 5_000;
 
 #[derive(Debug, Args)]
 pub(super) struct StatusArgs {
@@ -43,25 +41,6 @@ pub(super) struct ListArgs {
     read: ReadArgs,
 }
 
-#[derive(Debug, Args)]
-pub(super) struct MembersArgs {
-    #[command(flatten)]
-    migration: NameArgs,
-    /// List members in this phase: staged, instructed, arrived (switched, not confirmed) or settled (repeatable;
-    /// adds to --outcome)
-    #[arg(long = "phase", value_parser = parse::member_phase)]
-    phases: Vec<v1::MemberPhase>,
-    /// List members that left with this outcome, such as straggler or changed-elsewhere (repeatable; adds to
-    /// --phase)
-    #[arg(long = "outcome", value_parser = parse::member_outcome)]
-    outcomes: Vec<v1::MemberOutcome>,
-    /// Maximum number of members to list; 0 lists all
-    #[arg(long, default_value_t = 0)]
-    limit: u64,
-    #[command(flatten)]
-    read: ReadArgs,
-}
-
 const COLUMNS: [Column<ListedMigration>; 11] = [
     Column::new("MIGRATION", |row| cell(&row.migration.name)),
     Column::new("NAME", |row| cell(&row.migration.display_name)),
@@ -78,26 +57,6 @@ const COLUMNS: [Column<ListedMigration>; 11] = [
     Column::new("SINCE", |row| cell(&row.since)),
     Column::new("REVISION", |row| cell(&row.migration.revision)),
     Column::optional("UNREACHABLE", |row| cell(&nonzero(row.migration.unreachable))),
-];
-
-const MEMBER_COLUMNS: [Column<Member>; 10] = [
-    Column::new("DEVICE", |member| cell(&member.device_id)),
-    Column::new("WAVE", |member| cell(&member.wave)),
-    Column::new("FROM", |member| cell(&member.from)),
-    Column::new("TO", |member| cell(&member.to)),
-    Column::new("PHASE", |member| {
-        let phase = member.phase?;
-        if phase.number() == i32::from(v1::MemberPhase::Arrived) {
-            cell(UNCONFIRMED)
-        } else {
-            Some(words(phase))
-        }
-    }),
-    Column::new("OUTCOME", |member| member.outcome.map(words)),
-    Column::new("REASON", |member| cell(&describe_straggler(member.reason?.number().try_into().ok()?))),
-    Column::new("HUB", |member| cell(&member.hub)),
-    Column::new("EPOCH", |member| cell(&member.epoch)),
-    Column::new("BLOCKED BY", |member| cell(&member.hindrance)),
 ];
 
 pub(super) async fn status(client: &Client, args: StatusArgs, screen: &mut Screen) -> Result<u8, Failure> {
@@ -157,24 +116,5 @@ pub(super) async fn list(client: &Client, args: ListArgs, screen: &mut Screen) -
         }
     }
     screen.print_list(&COLUMNS, &rows)?;
-    Ok(EXIT_DONE)
-}
-
-pub(super) async fn members(client: &Client, args: MembersArgs, screen: &mut Screen) -> Result<u8, Failure> {
-    let mut listing = Listing::new(&MEMBER_COLUMNS, args.limit, screen);
-    let mut pages = client.members(v1::ListMembersRequest {
-        parent: args.migration.name,
-        page_size: listing.page_size(MEMBERS_PAGE_SIZE),
-        phases: args.phases.into_iter().map(i32::from).collect(),
-        outcomes: args.outcomes.into_iter().map(i32::from).collect(),
-        consistency: Some(args.read.consistency),
-        ..Default::default()
-    });
-    while !listing.is_full()
-        && let Some(page) = pages.next().await?
-    {
-        listing.add_page(each(&page.members, Member::new))?;
-    }
-    listing.finish()?;
     Ok(EXIT_DONE)
 }

@@ -2,8 +2,9 @@
 
 use berth_client::{ApiError, Client, Error, v1};
 use berth_core::{Rejection, counted};
-use berth_json::migration::{is_cut_over, number};
+use berth_json::migration::number;
 use berth_json::next_steps::{Step, pending_members, suggested, uncordon_command};
+use berth_json::standstill::{completion_choice, has_arrivals};
 use berth_ops::action::Action;
 use v1::{MigrationPhase as Phase, MigrationVerb as Verb};
 
@@ -11,7 +12,7 @@ use super::actions;
 use crate::failure::Failure;
 use crate::screen::Screen;
 
-pub(super) use berth_json::next_steps::{awaited_command, is_progressing, steps, unsettled_members};
+pub(super) use berth_json::next_steps::{awaited_command, is_progressing, unsettled_members};
 
 /// Warns that a rollback or cancellation does not uncordon the source.
 pub(super) fn warn_of_cordon(migration: Option<&v1::Migration>, screen: &mut Screen) {
@@ -22,47 +23,35 @@ pub(super) fn warn_of_cordon(migration: Option<&v1::Migration>, screen: &mut Scr
     }
 }
 
-/// Returns `None` if no member is pending or the migration cannot be completed now.
-fn completion_hint(migration: &v1::Migration, pending: u64) -> Option<(u64, String)> {
-    let can_complete = migration.next_steps.contains(&Verb::Complete.into()) && pending > 0;
-    let number = number(&migration.name);
-    can_complete.then(|| {
-        let hint = format!(
-            "`berth migrate complete {number} --stragglers {pending}` ends the migration without them, \
-             which cannot be undone"
-        );
-        (pending, hint)
-    })
-}
-
-/// Describes the pending members for `migrate status`. Until one has arrived, giving up the others is bad advice.
+/// Describes the pending members for `migrate status`.
 pub(super) fn straggler_hint(migration: &v1::Migration) -> Option<String> {
-    let members = migration.members.unwrap_or_default();
-    // An arrived member of a cut-over has switched only in lookups.
-    let has_arrivals = members.settled > 0 || (members.arrived > 0 && !is_cut_over(migration));
     let state = match migration.phase() {
         Phase::RollingBack => "not returned yet",
-        _ if has_arrivals => "not confirmed at the target by Azure yet",
+        _ if has_arrivals(migration) => "not confirmed at the target by Azure yet",
         _ => return None,
     };
-    completion_hint(migration, pending_members(migration))
-        .map(|(members, hint)| format!("{} {state}; {hint}", counted(members, "member")))
+    let pending = pending_members(migration);
+    Some(format!("{} {state}; {}", counted(pending, "member"), completion_choice(migration, pending)?))
 }
 
 /// Prints the commands after a change. An automatic migration starts before anyone could cancel it.
 pub(super) fn print(migration: &v1::Migration, screen: &mut Screen) -> Result<(), Failure> {
     let is_automatic = migration.spec.as_ref().is_some_and(|spec| spec.automatic);
     if is_automatic && is_progressing(migration) && migration.next_steps.contains(&Verb::Cancel.into()) {
-        let steps = [Step::Watch, Step::Act(Verb::RollBack)];
-        let commands = Vec::from_iter(steps.iter().filter_map(|step| step.command(migration)));
-        return print_steps(&commands, screen);
+        return print_steps(vec![Step::Watch, Step::Act(Verb::RollBack)], migration, screen);
     }
-    print_steps(&steps(migration), screen)
+    print_steps(suggested(migration), migration, screen)
 }
 
-pub(super) fn print_steps(steps: &[String], screen: &mut Screen) -> Result<(), Failure> {
-    for (at, step) in steps.iter().enumerate() {
-        screen.print_command(if at == 0 { "Next" } else { "  or" }, step)?;
+pub(super) fn print_steps(
+    mut steps: Vec<Step>,
+    migration: &v1::Migration,
+    screen: &mut Screen,
+) -> Result<(), Failure> {
+    // Forgetting deletes the record, which nobody has to do next.
+    steps.retain(|step| *step != Step::Act(Verb::Forget));
+    for (at, command) in steps.iter().filter_map(|step| step.command(migration)).enumerate() {
+        screen.print_command(if at == 0 { "Next" } else { "  or" }, &command)?;
     }
     Ok(())
 }
@@ -98,8 +87,8 @@ pub(super) async fn explain(client: &Client, name: &str, action: &Action, error:
     // The hint is optional, so a failed read is ignored.
     let Ok(migration) = actions::read(client, name).await else { return failure };
     let is_undo = matches!(action, Action::Cancel | Action::RollBack(_));
-    match completion_hint(&migration, stragglers) {
-        Some((_, hint)) => with_hint(failure, &hint),
+    match completion_choice(&migration, stragglers) {
+        Some(hint) => with_hint(failure, &hint),
         None if is_undo && migration.phase() == Phase::Completed => {
             let hint = format!(
                 "`berth migrate members {}` lists the devices to move back with a new migration",
@@ -129,6 +118,7 @@ fn with_hint(failure: Failure, hint: &str) -> Failure {
 
 #[cfg(test)]
 mod tests {
+    use berth_json::next_steps::steps;
     use v1::migration_spec::Population;
 
     use super::*;

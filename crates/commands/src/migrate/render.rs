@@ -5,7 +5,9 @@ use berth_core::counted;
 use berth_json::format::nonzero;
 use berth_json::migration::{Migration, PhaseChange, Spec, Wave, phase_start};
 use berth_json::names::words;
+use berth_json::next_steps::suggested;
 use berth_json::progress::{Progress, describe_retired};
+use berth_json::standstill::{Standstill, describe_last_arrival};
 use berth_json::waiting::{Waiting, blocker};
 use serde_json::{Value, json};
 
@@ -78,6 +80,9 @@ pub(super) fn print_status(
     fields.insert(0, ("blocked", blocked_by));
     fields.push(("retired", describe_retired(migration, observed)));
     fields.push(("connected", describe_canaries(observed)));
+    fields.push(("last arrival", describe_last_arrival(observed)));
+    // The next steps are the choices of a migration that waits for one command.
+    let standstill = if operator.is_none() { Standstill::of(migration, observed) } else { None };
     if blocker.is_some() {
         fields.push(("waiting for", operator));
     } else {
@@ -99,10 +104,14 @@ pub(super) fn print_status(
     observations::print_findings(observed, screen)?;
     screen.close_with(blocker.as_slice());
     document.caveats.iter().try_for_each(|caveat| screen.print_text(&format!("Warning: {caveat}")))?;
-    if let Some(hint) = next::straggler_hint(migration) {
-        screen.print_text(&hint)?;
-    }
-    next::print_steps(&document.next_steps, screen)
+    let advice = standstill.map_or_else(|| Vec::from_iter(next::straggler_hint(migration)), standstill_lines);
+    advice.iter().try_for_each(|line| screen.print_text(line))?;
+    next::print_steps(suggested(migration), migration, screen)
+}
+
+pub(super) fn standstill_lines(Standstill { stalled, text, choices }: Standstill) -> Vec<String> {
+    let heading = format!("{}: {text}", if stalled { "Stalled" } else { "Waiting" });
+    std::iter::once(heading).chain(choices.iter().map(|choice| format!("  - {choice}"))).collect()
 }
 
 fn brief(migration: &Migration, start: Option<&v1::MigrationPhaseChange>) -> Vec<(&'static str, Cell)> {

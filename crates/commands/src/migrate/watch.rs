@@ -10,6 +10,7 @@ use berth_json::migration::Migration;
 use berth_json::names::words;
 use berth_json::progress::{Progress, Returns};
 use berth_json::risk::Risk;
+use berth_json::standstill::{Standstill, describe_last_arrival};
 use berth_json::waiting::{Waiting, blocker};
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget};
 
@@ -77,6 +78,7 @@ pub(super) async fn run(
             let reasons = waiting::reasons(client, &migration, v1::Consistency::default()).await;
             let observed = observations::read(client, name).await;
             view.set_blocker(blocker(&observed, &reasons), &migration, screen);
+            view.set_arrivals(&migration, &observed, stalled_polls, screen);
             if observed.retired_pending > 0 && !has_named_retired && is_moving(&migration) {
                 has_named_retired = true;
                 view.say(
@@ -225,6 +227,10 @@ struct WatchView {
     limit_fetched: bool,
     /// The text of the blocker.
     blocker: Option<String>,
+    last_arrival: Option<String>,
+    standstill: Option<Standstill>,
+    /// The choices that were printed last.
+    named_choices: Vec<String>,
     last_line: String,
 }
 
@@ -239,6 +245,9 @@ impl WatchView {
             limit: None,
             limit_fetched: false,
             blocker: None,
+            last_arrival: None,
+            standstill: None,
+            named_choices: Vec::new(),
             last_line: String::new(),
         }
     }
@@ -247,7 +256,9 @@ impl WatchView {
     fn record(&mut self, migration: &v1::Migration, now: Instant) -> String {
         let (label, done, total) = phase_progress(migration);
         // A waiting migration has no rate, and the wait must not lower the later one.
-        if migration.phase != self.phase || !next::is_progressing(migration) || self.blocker.is_some() {
+        let is_waiting =
+            !next::is_progressing(migration) || self.blocker.is_some() || self.standstill.is_some();
+        if migration.phase != self.phase || is_waiting {
             self.meter = ProgressMeter::new(label, total);
         }
         self.phase = migration.phase;
@@ -263,8 +274,11 @@ impl WatchView {
         if let Some(limit) = self.limit.as_ref().filter(|_| is_rate_limited(migration, &self.meter)) {
             line.push_str(&format!("; {limit}"));
         }
+        line.extend(self.last_arrival.iter().map(|arrival| format!("; last arrival: {arrival}")));
         if awaited_command(migration).is_some() {
             line.push_str("; waiting for an operator");
+        } else if self.standstill.as_ref().is_some_and(|standstill| standstill.stalled) {
+            line.push_str("; stalled");
         }
         line
     }
@@ -286,6 +300,26 @@ impl WatchView {
             self.say(&format!("{} is waiting for `{command}`", migration.name), screen);
         }
         self.last_awaited = awaited_command;
+    }
+
+    /// Names the choices once, when the counts have not changed for a few polls. `update` names an awaited command.
+    fn set_arrivals(
+        &mut self,
+        migration: &v1::Migration,
+        observed: &v1::GetObservationsResponse,
+        stalled_polls: u32,
+        screen: &mut Screen,
+    ) {
+        self.last_arrival = describe_last_arrival(observed);
+        self.standstill = Standstill::of(migration, observed);
+        let Some(standstill) = self.standstill.clone() else { return self.named_choices.clear() };
+        if stalled_polls >= BLOCKER_POLLS
+            && awaited_command(migration).is_none()
+            && standstill.choices != self.named_choices
+        {
+            self.named_choices.clone_from(&standstill.choices);
+            render::standstill_lines(standstill).iter().for_each(|line| self.say(line, screen));
+        }
     }
 
     fn set_blocker(&mut self, blocker: Option<Risk>, migration: &v1::Migration, screen: &mut Screen) {
@@ -461,10 +495,7 @@ mod tests {
             per_minute: 600,
             ..Default::default()
         };
-        assert_eq!(
-            plan::describe_limit(&limit),
-            "limited by Berth's share of the operations of 0ne1 to 600 per minute"
-        );
+        assert_eq!(plan::describe_limit(&limit), "limited by the DPS quota of 0ne1 to 600 per minute");
         let line = last_line(&[moving(false, true)]);
         assert!(line.contains(" left") && line.ends_with("; the limit"), "{line}");
     }

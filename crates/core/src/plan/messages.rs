@@ -330,7 +330,7 @@ pub fn counted(count: u64, noun: &str) -> String {
 }
 
 /// Rounds up to seconds and formats the two largest nonzero units.
-pub(crate) fn format_duration(ms: u64) -> String {
+pub fn format_duration(ms: u64) -> String {
     let seconds = ms.div_ceil(1_000);
     let parts = [(86_400, "d"), (3_600, "h"), (60, "min"), (1, "s")];
     let mut remaining = seconds;

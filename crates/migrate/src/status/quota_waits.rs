@@ -49,6 +49,16 @@ impl QuotaWaits {
         self.waits.lock().remove(&(no, quota));
     }
 
+    /// Returns true if members are queued behind a limit. Queries only watch the members that wait for their devices.
+    pub fn holds_members(&self, no: MigrationNo) -> bool {
+        let now = self.term.clock.monotonic();
+        self.waits.lock().iter().any(|((migration, quota), at)| {
+            *migration == no
+                && now < *at + LIFETIME
+                && !matches!(quota, Quota::Queries(_) | Quota::RefusedQueries(_))
+        })
+    }
+
     /// Records the budgets of a scope that a batch of members has used up.
     pub fn record_spent_budgets(&self, no: MigrationNo, scope: ScopeNo) {
         let snapshot = self.term.directory.newest();

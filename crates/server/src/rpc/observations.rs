@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use berth_core::member_check::Hindrance;
-use berth_core::reachability::Facts;
+use berth_core::member_check::{Hindrance, MoveState};
+use berth_core::reachability::{Facts, PendingMove};
 use berth_core::risk::{Affected, Risk, RiskKind};
-use berth_core::{DeviceId, HubName, Mapping, ObjectKind, ScopeNo, Topology};
+use berth_core::{DeviceId, HubName, Mapping, ObjectKind, ScopeNo, Timestamp, Topology};
 use berth_io::shell;
-use berth_proto::convert::risk_message;
+use berth_proto::convert::{risk_message, time_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::observation_service_server::ObservationService;
@@ -47,6 +47,12 @@ impl ObservationService for Api {
             response.retired = retired.total;
             response.retired_pending = retired.pending;
             response.retired_skipped = retired.skipped;
+            if let Some(history) = self.migrator.arrivals(no) {
+                response.arrival_samples = history.samples.iter().map(sample_message).collect();
+                response.watched_since = history.samples.first().map(|(at, _)| time_message(*at));
+                response.last_arrival = history.last_arrival.map(time_message);
+                response.stalled = history.is_stalled;
+            }
             response.blocker = self.migrator.blocker(&fresh.snapshot, migration).await.map(risk_message);
             self.migrator.findings(&fresh.snapshot, migration).await
         };
@@ -120,6 +126,17 @@ impl Api {
             sighting: leader.sightings.get(device, mapping.epoch),
             switched_by: switched.map(|member| member.migration),
             blocker,
+            pending_move: self.pending_move(snapshot, device, &mapping),
+        })
+    }
+
+    fn pending_move(&self, snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> Option<PendingMove> {
+        let state = MoveState::pending(snapshot.migrations(), mapping)?;
+        let reason = self.migrator.blocked_reasons(&[(device.clone(), mapping.epoch)]).pop().flatten();
+        Some(PendingMove {
+            migration: state.migration,
+            destination: snapshot.topology().hub(state.arrival_hub())?.name.clone(),
+            reason: reason.map(|reason| reason.to_string()),
         })
     }
 
@@ -144,6 +161,13 @@ impl Api {
             _ => Some(format!("{}; see `berth migrate status {}`", blocker.text, member.migration)),
         }
     }
+}
+
+fn sample_message(&(at, confirmed): &(Timestamp, u64)) -> v1::ArrivalSample {
+    let mut sample = v1::ArrivalSample::default();
+    sample.time = Some(time_message(at));
+    sample.confirmed = confirmed;
+    sample
 }
 
 /// Groups the devices whose newest registration is in another scope by their two scopes.

@@ -171,8 +171,11 @@ async fn members(call: Call, query: MemberQuery, _: Empty) -> Result<Page<Vec<Me
         outcomes: each(&query.outcome, |outcome| outcome.number()),
         consistency: query.consistency.0,
     };
+    let get =
+        v1::GetMigrationRequest { name: request.parent.clone(), consistency: request.consistency.clone() };
+    let migration = call.rpc.call(get).await?.migration.ok_or_else(Problem::incomplete)?;
     let page = call.rpc.call(request).await?;
-    Ok(Page(each(&page.members, Member::new), page.next_page_token))
+    Ok(Page(each(&page.members, |member| Member::new(&migration, member)), page.next_page_token))
 }
 
 async fn watch(call: Call, _: Empty, _: Empty) -> Result<Lines<Migration>, Problem> {

@@ -1,9 +1,10 @@
 //! The page of one migration.
 
 use berth_json::migration::{Place, format_traffic_step, is_cut_over, number, phase_start, selector};
-use berth_json::next_steps::{awaited_command, pending_members, unsettled_members};
+use berth_json::next_steps::pending_members;
 use berth_json::progress::{Progress, Returns, caveats, describe_retired};
 use berth_json::risk::{Risk, texts};
+use berth_json::standstill::Standstill;
 use berth_json::{format, names, parse};
 use berth_proto::v1;
 use maud::{Markup, html};
@@ -12,12 +13,9 @@ use v1::MigrationPhase as Phase;
 
 use super::text::{self, count, link, percent, words};
 use super::widgets::{self, Tone, card, fact, heading, object, phase_badge, row, stat, table};
-use super::{View, Visit, migration_action};
+use super::{View, Visit, migration_action, pace};
 use crate::problem::Problem;
 use crate::queries;
-
-/// A shorter run gives no useful rate.
-const PACE_SECONDS_MIN: u64 = 5;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
@@ -71,6 +69,9 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
     let outcomes = migration.outcomes.unwrap_or_default();
     let (observed, blocker) = queries::observe_migration(&visit.rpc, &migration).await;
     let findings = Vec::from_iter(observed.findings.iter().map(Risk::new));
+    let standstill = Standstill::of(&migration, &observed);
+    let returns = Returns::of(&migration);
+    let pending = pending_members(&migration);
     let details = html! { (phase_badge(&migration)) (route(&migration)) };
     let actions = html! { @if visit.can_operate() { (migration_action::buttons(&migration)) } };
     let member_list =
@@ -79,6 +80,7 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
         (heading(Some(("Migrations", "migrations")), title(&migration), details, actions))
         (widgets::messages(Tone::Bad, "Blocked", &texts(&blocker)))
         (widgets::commands(blocker.as_slice()))
+        @if let Some(standstill) = &standstill { (pace::notice(standstill)) }
         (widgets::messages(Tone::Warning, "Warning", &texts(&findings)))
         (widgets::commands(&findings))
         @if let (Phase::Paused, Some(pause)) = (migration.phase(), phase_start(&migration)) {
@@ -86,7 +88,7 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
         }
         (widgets::messages(Tone::Warning, "Not confirmed", &caveats(&migration)))
         dl.stats {
-            @if let Some(returns) = Returns::of(&migration) {
+            @if let Some(returns) = returns {
                 (stat("Returned", format!("{}%", percent(returns.returned, returns.members)), returns.to_string()))
             } @else {
                 (stat("Confirmed by Azure", format!("{}%", percent(progress.confirmed, progress.members)), member_list("Settled", &format!("{} of {}", count(progress.confirmed), text::counted(progress.members, "member")))))
@@ -95,16 +97,20 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
                 (stat("Connected", observed.canaries_connected, format!("of {}", text::counted(observed.canaries_arrived.into(), "sampled device"))))
             }
             @if let Some(state) = describe_retired(&migration, &observed) { (stat("Retired", count(observed.retired), state)) }
-            @if migration.unreachable > 0 { (stat("Unreachable", count(migration.unreachable), "until Azure shows them")) }
-            (stat("Lookups switched", count(progress.switched), member_list("All", "to the target")))
+            @if migration.unreachable > 0 { (stat("Unreachable", count(migration.unreachable), member_list("Pending", "until Azure shows them"))) }
+            @if progress.switched != progress.confirmed {
+                (stat("Lookups switched", count(progress.switched), member_list("All", "to the target")))
+            }
             @if outcomes.stragglers > 0 {
                 (stat("Stragglers", count(outcomes.stragglers), member_list("Stragglers", "left behind")))
-            } @else if pending_members(&migration) > 0 {
-                (stat("Pending", count(pending_members(&migration)), member_list("Pending", "see why")))
+            } @else if pending > 0 && pending != migration.unreachable {
+                (stat("Pending", count(pending), member_list("Pending", "see why")))
             }
-            @if matches!(migration.phase(), Phase::Moving | Phase::Settling) && awaited_command(&migration).is_none() && blocker.is_none() { (pace(&migration)) }
+            (pace::last_arrival(&observed))
+            @if matches!(migration.phase(), Phase::Moving | Phase::Settling) && blocker.is_none() { (pace::time_left(&migration, standstill.as_ref())) }
         }
-        (card("Waves", waves(&migration)))
+        (pace::chart(&observed, returns.map_or(progress.members, |returns| returns.members)))
+        @if migration.waves.len() > 1 { (card("Waves", waves(&migration))) }
         div.columns {
             (card("History", history(&migration)))
             @if let Some(spec) = &migration.spec { (card("Settings", settings(&migration, spec))) }
@@ -113,33 +119,8 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
     Ok(View::live(title(&migration), content))
 }
 
-/// Shows the average rate since the start, and the time left at that rate.
-fn pace(migration: &v1::Migration) -> Markup {
-    let started = migration
-        .history
-        .iter()
-        .find(|change| change.phase() == Phase::Moving)
-        .and_then(|change| change.time);
-    let (seconds, done) = (started.map_or(0, text::seconds_since), Progress::of(migration).confirmed);
-    let pending = unsettled_members(migration);
-    if seconds < PACE_SECONDS_MIN || done == 0 || pending == 0 {
-        return stat("Time left", "–", "no estimate");
-    }
-    let left = text::duration(pending.saturating_mul(seconds) / done);
-    stat("Time left", left, format!("at {} a minute so far", count(done * 60 / seconds)))
-}
-
 fn waves(migration: &v1::Migration) -> Markup {
-    let columns = [
-        "Wave",
-        "State",
-        "Confirmed by Azure",
-        "#Lookups switched",
-        "#Staged",
-        "#Instructed",
-        "#Unconfirmed",
-        "#Settled",
-    ];
+    let columns = ["Wave", "State", "Confirmed by Azure", "#Staged", "#Instructed", "#Unconfirmed"];
     let rows = migration.waves.iter().enumerate().map(|(index, wave)| {
         let (progress, members) = (Progress::of_wave(migration, wave), wave.members.unwrap_or_default());
         let (tone, state) =
@@ -153,11 +134,9 @@ fn waves(migration: &v1::Migration) -> Markup {
             &format!("Wave {index}"),
             &widgets::badge(tone, state),
             &html! { div.meter { (bar) (count(done)) " of " (count(progress.members)) (place) } },
-            &count(progress.switched),
             &count(members.staged),
             &count(members.instructed),
             &count(members.arrived),
-            &count(members.settled),
         ])
     });
     table("Wave progress", &columns, rows.collect())

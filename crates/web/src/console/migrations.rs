@@ -5,6 +5,7 @@ use berth_json::format::each;
 use berth_json::migration::{is_running, number, phase_start};
 use berth_json::names;
 use berth_json::progress::{Progress, Returns};
+use berth_json::waiting::Reason;
 use berth_proto::v1;
 use futures_util::future::join_all;
 use maud::{Markup, html};
@@ -151,7 +152,8 @@ fn member_row(migration: &v1::Migration, member: &v1::MigrationMember) -> Row {
     } else {
         names::member_outcome(member.outcome)
     };
-    let reason = names::describe_straggler(member.straggler_reason()).unwrap_or(&member.hindrance);
+    let waiting = Reason::of(migration, member).map(|reason| reason.text).unwrap_or_default();
+    let reason = names::describe_straggler(member.straggler_reason()).unwrap_or(&waiting);
     let state = html! { (words(state)) @if !reason.is_empty() { small { (widgets::message(reason)) } } };
     row(&[&object("device", &member.device_id), &member.wave, &state, &member.from, &member.to])
 }

@@ -110,6 +110,7 @@ pub(super) async fn card(visit: &Visit, revision: u64, places: &v1::GetCapacityR
 }
 
 /// The history records no states, so the newest entry of a stamp or hub takes its current state out of `places`.
+/// That entry may have changed something else.
 fn describe(entry: &Entry, places: &mut Vec<&v1::Usage>) -> Markup {
     html! {
         @for wave in &entry.waves { p {
@@ -128,7 +129,7 @@ fn describe(entry: &Entry, places: &mut Vec<&v1::Usage>) -> Markup {
                 @if index > 0 { ", " }
                 (names::object(event.kind).to_lowercase()) " " (event.name) @if event.deleted { " (deleted)" }
                 @for place in places.extract_if(.., |place| place.kind == event.kind && place.name == event.name) {
-                    @if entry.object_count == 1 || place.state() != v1::AcceptState::Active { " is now " (state_badge(place.state())) }
+                    @if place.state() != v1::AcceptState::Active { ", currently " (state_badge(place.state())) }
                 }
             }
             @if entry.object_count > NAMES_MAX { " and " (count((entry.object_count - NAMES_MAX) as u64)) " more" }

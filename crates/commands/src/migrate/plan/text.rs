@@ -136,9 +136,9 @@ fn describe_conflict(conflict: &Conflict) -> String {
 
 pub(super) fn quota(kind: i32) -> &'static str {
     match PlanLimitKind::try_from(kind).unwrap_or_default() {
-        PlanLimitKind::ScopeShare => "Berth's share of the operations",
-        PlanLimitKind::ScopeQuota => "the operations",
-        PlanLimitKind::ScopeRegistrations => "Berth's share of the registrations",
+        PlanLimitKind::ScopeShare => "the DPS quota",
+        PlanLimitKind::ScopeQuota => "the whole DPS quota",
+        PlanLimitKind::ScopeRegistrations => "the DPS registration quota",
         PlanLimitKind::HubRegistry => "the registry quota",
         PlanLimitKind::HubConnections => "the connection quota",
         PlanLimitKind::Rate | PlanLimitKind::Unspecified => "the rate",
