@@ -49,6 +49,10 @@ fn random_cases_keep_the_invariants() {
     let seeds = Vec::from_iter(first..first + runs);
     let reports = run_all(&Vec::from_iter(seeds.iter().map(|seed| case::generate(*seed).current())));
 
+    if let [report] = &reports[..] {
+        println!("{report}");
+    }
+
     let commands: usize = reports.iter().map(|report| report.commands).sum();
     let refusals: usize = reports.iter().map(|report| report.refusals).sum();
     let count = |kind| reports.iter().filter(|report| report.succeeded.contains(kind)).count();

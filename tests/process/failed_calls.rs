@@ -34,7 +34,12 @@ impl Fleet {
         cluster.wait_all_ready().await;
         populate(&cluster, &azure, 1).await;
         let config = cluster.path("gateway.toml");
-        fs::write(&config, plain_gateway_config(&cluster, &azure)).unwrap();
+        fs::write(
+            &config,
+            plain_gateway_config(&cluster, &azure)
+                .replace("\"ServiceConnect\"", "\"ServiceConnect\", \"RegistryWrite\""),
+        )
+        .unwrap();
         let flags = format!("--config {}", config.display());
         let gateway = Service::start(&cluster, "gateway", &flags).await;
         let signature = Cli::new(binary()).ok(&format!("gateway token {flags}")).trim().to_owned();
@@ -47,8 +52,8 @@ impl Fleet {
         self.azure.running().command(command).await.unwrap();
     }
 
-    async fn fail_twins(&self, status: u16) {
-        let fault = json!({ "operation": "hub.twin", "status": status, "count": 10_000 });
+    async fn fail(&self, operation: &str, status: u16) {
+        let fault = json!({ "operation": operation, "status": status, "count": 10_000 });
         self.emulate(Command::FailNext { fault: serde_json::from_value(fault).unwrap() }).await;
     }
 
@@ -67,15 +72,20 @@ impl Fleet {
         send(&self.gateway.address, &request, &headers, if method == "GET" { "" } else { "{}" })
     }
 
-    /// Writes the twin. Returns the app's message, and the only line of the log that has its tracking ID.
+    /// Writes the twin. Returns the app's message, and its line of the log.
     async fn failed_write(&self, expected_status: u16) -> (String, String) {
         let (status, body) = self.call("PATCH");
         assert_eq!(status, expected_status, "{body}");
         let body: Value = body.parse().unwrap();
+        (body["Message"].to_string(), self.line_of(&body).await)
+    }
+
+    /// Finds the line of an error by its tracking ID.
+    async fn line_of(&self, body: &Value) -> String {
         let id = body["ExceptionMessage"].as_str().unwrap().strip_prefix("Tracking ID:").unwrap();
         let line = line_with(|| fs::read_to_string(&self.gateway.log).unwrap(), id).await;
         assert!(line.contains(TRACE_ID) && line.contains(&device(0)), "{line}");
-        (body["Message"].to_string(), line)
+        line
     }
 
     /// Sends a request to a node or an agent.
@@ -122,7 +132,7 @@ async fn lost_directory_is_logged() {
 #[tokio::test(flavor = "multi_thread")]
 async fn refused_hub_key_is_logged() {
     let fleet = Fleet::start(1).await;
-    fleet.fail_twins(401).await;
+    fleet.fail("hub.twin", 401).await;
     let (_, line) = fleet.failed_write(500).await;
     assert!(["hub_credential", "HTTP 401", HUBS[0]].iter().all(|part| line.contains(part)), "{line}");
 }
@@ -130,7 +140,7 @@ async fn refused_hub_key_is_logged() {
 #[tokio::test(flavor = "multi_thread")]
 async fn flood_stays_within_the_limit_and_hides_no_other_kind() {
     let mut fleet = Fleet::start(1).await;
-    fleet.fail_twins(401).await;
+    fleet.fail("hub.twin", 401).await;
     let started = std::time::Instant::now();
     assert!((0..300).all(|_| fleet.call("GET").0 == 500));
     let windows = started.elapsed().as_secs() as usize / 10 + 1;
@@ -177,4 +187,15 @@ async fn agent_logs_a_failed_lookup() {
     assert_eq!(send(&agent.address, "GET /v1/lookup/never%3Aseen", HEADERS, "").0, 503);
     let line = line_with(|| fs::read_to_string(&agent.log).unwrap(), TRACE_ID).await;
     assert!(line.contains("never:seen") && line.contains("the cluster is down"), "{line}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tracking_id_of_a_bulk_change_finds_its_item() {
+    let fleet = Fleet::start(1).await;
+    let headers = format!("{HEADERS}\r\nAuthorization: {}", fleet.signature);
+    let items = json!([{ "id": device(0), "importMode": "delete" }]).to_string();
+    fleet.fail("hub", 401).await;
+    let (_, body) = send(&fleet.gateway.address, "POST /devices?api-version=2021-04-12", &headers, &items);
+    let line = fleet.line_of(&body.parse().unwrap()).await;
+    assert!(line.contains("hub_credential"), "{line}");
 }

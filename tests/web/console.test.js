@@ -683,12 +683,12 @@ test('a running move shows its last arrival, a chart and an estimate', async (t)
   const small = new Cluster();
   t.after(() => small.stop());
   await startMove(small, '--automatic');
-  const page = await open(t, '', `http://${small.address(0)}/console/migrations/1`);
+  const page = await open(t, '', `http://${small.address(0)}/console/migration?id=1`);
   await sees(page, /a minute so far/);
   await waitFor(page.getByRole('img', { name: /^6 members arrived/ }));
   const text = await page.locator('main').innerText();
   assert.match(text, /Last arrival\s+\d+ s ago/);
-  assert.equal(text.match(/^6\b/gm)?.length, 1, `the count appears once:\n${text}`);
+  assert.equal(text.match(/^6\b(?! s)/gm)?.length, 1, `the count appears once:\n${text}`);
   await audit(page, 'running-move');
 });
 
@@ -696,8 +696,8 @@ test('a wave below its threshold offers the release, and no estimate', async (t)
   const small = new Cluster();
   t.after(() => small.stop());
   await startMove(small, '--wave 8');
-  const page = await open(t, '', `http://${small.address(0)}/console/migrations/1`);
-  await sees(page, 'starts the next wave now');
+  const page = await open(t, '', `http://${small.address(0)}/console/migration?id=1`);
+  await sees(page, 'starts the next wave without waiting');
   await sees(page, 'no estimate');
   await audit(page, 'waiting-move');
   await click(page, 'see why');
@@ -705,7 +705,7 @@ test('a wave below its threshold offers the release, and no estimate', async (t)
 });
 
 test('a stalled move names the choices, and no time left', async (t) => {
-  const page = await open(t, '', `http://${stalling.address(0)}/console/migrations/1`);
+  const page = await open(t, '', `http://${stalling.address(0)}/console/migration?id=1`);
   await page.locator('main').getByText('Stalled').waitFor({ timeout: STALL_MS + WAIT_MS });
   await sees(page, '--disconnect');
   assert.doesNotMatch(await page.locator('main').innerText(), /Time left/);

@@ -38,7 +38,7 @@ pub struct Facts {
     pub pending_move: Option<PendingMove>,
 }
 
-/// A migration that waits for the device.
+/// A migration that has yet to move the device.
 #[derive(Debug, Clone)]
 pub struct PendingMove {
     pub migration: MigrationNo,
@@ -72,7 +72,7 @@ impl Facts {
         if let Some(PendingMove { migration, destination, reason }) = &self.pending_move
             && diagnosis.kind != Diagnosis::SWITCHED
         {
-            diagnosis.summary += &format!("; migration {migration} waits for it at {destination}");
+            diagnosis.summary += &format!("; migration {migration} is to move it to {destination}");
             diagnosis.summary.extend(reason.iter().map(|reason| format!(": {reason}")));
             diagnosis.next_step += &format!("; for the move, see `berth migrate status {migration}`");
         }

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use crate::body::Payload;
 use crate::device::{already_exists, is_between_hubs, no_hub_error};
-use crate::error::{ERROR_CODE, GatewayError, HubErrorCode};
+use crate::error::{ERROR_CODE, GatewayError, HubErrorCode, new_tracking_id};
 use crate::locate::{fan_out, is_unmapped, moving_error, refuse_write};
 use crate::placement::{CreateOutcome, Placement, parent_of};
 use crate::proxy::{BufferedRequest, Proxy, relay_response};
@@ -65,6 +65,7 @@ struct BulkCall<'a> {
     policy_key: Option<&'a str>,
     /// The online hubs.
     hubs: Vec<String>,
+    tracking_id: String,
 }
 
 impl Proxy {
@@ -82,8 +83,14 @@ impl Proxy {
         let creates = items.iter().filter(|item| item.may_create_device()).map(|item| item.device.as_str());
         let _turn = self.wait_to_create(creates.collect(), request.deadline).await?;
         let hubs = self.online_hubs(request.deadline).await?;
-        let call =
-            BulkCall { proxy: self, request: &request, route, policy_key: policy_key.as_deref(), hubs };
+        let call = BulkCall {
+            proxy: self,
+            request: &request,
+            route,
+            policy_key: policy_key.as_deref(),
+            hubs,
+            tracking_id: new_tracking_id(),
+        };
         let mut result = BulkResult::default();
         let missing = call.run(Pass::Mapped, items.iter().collect(), &mut result).await;
         let missing = missing.into_iter().map(|missing| missing.item).collect();
@@ -91,8 +98,10 @@ impl Proxy {
             result.errors.push(call.fail(item, &moving_error(&hub)));
         }
         match call.policy_key {
-            Some(key) => keys::response(&result, key),
-            None => Ok(result.into_response()),
+            Some(key) => {
+                keys::response(&result, key).map_err(|error| error.with_tracking_id(call.tracking_id))
+            }
+            None => Ok(result.into_response(call.tracking_id)),
         }
     }
 }
@@ -152,11 +161,13 @@ impl BulkCall<'_> {
 
     /// Logs the error of an item, and returns its entry in the result.
     fn fail(&self, item: &BulkItem, error: &GatewayError) -> Value {
-        let trace = TraceContext::from_headers(&self.request.headers);
-        error.log(
-            &self.proxy.failures,
-            &FailedCall { device: Some(item.device.as_str()), trace, ..FailedCall::default() },
-        );
+        let call = FailedCall {
+            device: Some(item.device.as_str()),
+            tracking_id: Some(&self.tracking_id),
+            trace: TraceContext::from_headers(&self.request.headers),
+            ..FailedCall::default()
+        };
+        error.log(&self.proxy.failures, &call);
         item.error(error.code.name(), &error.message)
     }
 

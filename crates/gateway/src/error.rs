@@ -29,6 +29,8 @@ pub(crate) struct GatewayError {
     pub(crate) message: String,
     pub(crate) retry_after: Option<Duration>,
     pub(crate) diagnosis: Box<Diagnosis>,
+    /// Set if the log has the call's ID already.
+    tracking_id: Option<String>,
 }
 
 /// The IoT Hub error codes that the gateway uses (IoT Hub REST API, common error codes).
@@ -125,11 +127,21 @@ impl HubErrorCode {
 
 impl GatewayError {
     pub(crate) fn new(code: HubErrorCode, message: impl Into<String>) -> Self {
-        Self { code, message: message.into(), retry_after: None, diagnosis: Box::default() }
+        Self {
+            code,
+            message: message.into(),
+            retry_after: None,
+            diagnosis: Box::default(),
+            tracking_id: None,
+        }
     }
 
     pub(crate) fn with_retry_after(self, retry_after: Duration) -> Self {
         Self { retry_after: Some(retry_after), ..self }
+    }
+
+    pub(crate) fn with_tracking_id(self, id: String) -> Self {
+        Self { tracking_id: Some(id), ..self }
     }
 
     /// Names the hub in the log, unless the error concerns another.
@@ -177,9 +189,8 @@ impl GatewayError {
         self.into_response_as(ErrorFormat::Registry)
     }
 
-    /// Builds the response, with a new tracking ID.
     pub(crate) fn into_response_as(self, format: ErrorFormat) -> Response<Bytes> {
-        let id = format!("{:032x}", rand::random::<u128>());
+        let id = self.tracking_id.unwrap_or_else(new_tracking_id);
         let (mut status, name) = (self.code.status(), self.code.name());
         if !status.is_server_error() {
             tracing::debug!(tracking_id = id, code = name, problem = self.message, "call was rejected");
@@ -225,4 +236,8 @@ impl GatewayError {
         }
         response
     }
+}
+
+pub(crate) fn new_tracking_id() -> String {
+    format!("{:032x}", rand::random::<u128>())
 }

@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
 
+use crate::diagnosis::{Diagnosis, FailureKind};
 use crate::fault::{Fault, TIMEOUT_MIN, WarningLimit};
 use crate::metrics::Metrics;
 
@@ -60,41 +61,44 @@ impl HubConnection {
         message: Message,
         timeout: Duration,
         metrics: &Metrics,
-    ) -> Result<(), SendError> {
+    ) -> Result<(), (SendError, Box<Diagnosis>)> {
         let (started, hub) = (Instant::now(), self.connector.service.host());
-        // Passing on the hub's refusal would make the caller suspect its own credential.
-        let refused = || {
-            metrics.record_fault(Fault::HubCredential);
-            SendError::NotSent(format!("{hub} refuses the gateway's credential; see the gateway's log"))
-        };
-        let unreachable = |error| {
-            if timeout >= TIMEOUT_MIN {
-                metrics.record_fault(Fault::HubUnreachable);
+        let failed = |error, fault, cause| {
+            if fault == Fault::HubCredential || timeout >= TIMEOUT_MIN {
+                metrics.record_fault(fault);
             }
-            error
+            Err((error, Box::new(Diagnosis { kind: FailureKind::Fault(fault), hub: None, cause })))
         };
-        let client = match tokio::time::timeout(timeout, self.client()).await {
-            Ok(Ok(client)) => client,
-            Ok(Err(ClientError::Unauthorized(_))) => return Err(refused()),
-            _ => {
-                return Err(unreachable(SendError::NotSent(format!(
-                    "cannot connect to {hub}; see the gateway's log"
-                ))));
+        // Passing on the hub's refusal would make the caller suspect its own credential.
+        let refused = |cause| {
+            let problem = format!("the gateway's credential does not work at {hub}; see the gateway's log");
+            failed(SendError::NotSent(problem), Fault::HubCredential, Some(cause))
+        };
+        let connected = tokio::time::timeout(timeout, self.client()).await;
+        let client = match connected
+            .unwrap_or_else(|_| Err(ClientError::Failed("connecting has timed out".to_owned())))
+        {
+            Ok(client) => client,
+            Err(ClientError::Unauthorized(cause)) => return refused(cause),
+            Err(ClientError::Failed(cause)) => {
+                let problem = format!("cannot connect to {hub}; see the gateway's log");
+                return failed(SendError::NotSent(problem), Fault::HubUnreachable, Some(cause));
             }
         };
         match client.send(message, timeout.saturating_sub(started.elapsed())).await {
             Err(SendError::Rejected(refusal)) if refusal.condition == Condition::Unauthorized => {
-                self.report(&ClientError::Unauthorized(refusal.description));
-                Err(refused())
+                self.report(&ClientError::Unauthorized(refusal.description.clone()));
+                refused(refusal.description)
             }
             Err(SendError::Rejected(refusal)) if HUB_AWAY.contains(&refusal.condition.as_str()) => {
                 client.close();
-                Err(unreachable(SendError::NotSent(format!(
-                    "{hub} is failing over, is suspended or was deleted"
-                ))))
+                let problem = format!("{hub} is failing over, is suspended or was deleted");
+                failed(SendError::NotSent(problem), Fault::HubUnreachable, None)
             }
-            Err(error @ (SendError::NotSent(_) | SendError::Unknown(_))) => Err(unreachable(error)),
-            result => result,
+            Err(error @ (SendError::NotSent(_) | SendError::Unknown(_))) => {
+                failed(error, Fault::HubUnreachable, None)
+            }
+            result => result.map_err(|error| (error, Box::default())),
         }
     }
 
@@ -172,7 +176,7 @@ impl HubConnector {
     }
 
     async fn token(&self) -> Result<Secret, ClientError> {
-        self.service.amqp_token().await.map_err(|error| ClientError::Failed(error.to_string()))
+        self.service.amqp_token().await.map_err(|error| ClientError::Unauthorized(error.to_string()))
     }
 
     fn invalidate_if_refused(&self, token: &Secret, error: &ClientError) {

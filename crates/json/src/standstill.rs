@@ -42,7 +42,7 @@ impl Standstill {
         if observed.stalled {
             let text =
                 format!("no device has arrived for five minutes or more; the migration waits for {pending}");
-            return Some(Self { stalled: true, text, choices: stall_choices(migration) });
+            return Some(Self { stalled: true, text, choices: stall_choices(migration, observed) });
         }
         let is_automatic = migration.spec.as_ref().is_some_and(|spec| spec.automatic);
         let has_queue = released().any(|wave| wave.members.unwrap_or_default().staged > 0);
@@ -52,27 +52,26 @@ impl Standstill {
         Some(Self {
             stalled: false,
             text: format!("the next wave waits for an operator, and the released waves for {pending}"),
-            choices: vec![release_choice(migration)?, members_choice(migration)],
+            choices: vec![members_choice(migration), release_choice(migration)?],
         })
     }
 }
 
 fn release_choice(migration: &v1::Migration) -> Option<String> {
     let command = Step::Act(Verb::Release).command(migration)?;
-    allows(migration, Verb::Release).then(|| format!("`{command}` starts the next wave now"))
+    allows(migration, Verb::Release)
+        .then(|| format!("`{command}` starts the next wave without waiting for them"))
 }
 
 fn members_choice(migration: &v1::Migration) -> String {
     format!("`berth migrate members {}` shows why each member waits", number(&migration.name))
 }
 
-fn stall_choices(migration: &v1::Migration) -> Vec<String> {
+fn stall_choices(migration: &v1::Migration, observed: &v1::GetObservationsResponse) -> Vec<String> {
     let no = number(&migration.name);
     let mut choices = vec![members_choice(migration)];
     choices.extend(release_choice(migration));
-    let is_source_lost = migration.spec.as_ref().is_some_and(|spec| spec.source_lost);
-    // A lost hub can disconnect no device.
-    if migration.disconnect_seconds == 0 && (!is_source_lost || migration.phase() == Phase::RollingBack) {
+    if migration.disconnect_seconds == 0 && observed.blocker.is_none() && can_disconnect(migration) {
         choices.push(format!(
             "`berth migrate nudge {no} --disconnect 60s` disconnects the remaining devices, so that they register again"
         ));
@@ -85,6 +84,16 @@ fn stall_choices(migration: &v1::Migration) -> Vec<String> {
         choices.extend(undo.command(migration).map(|command| format!("`{command}` moves the devices back")));
     }
     choices
+}
+
+/// Berth disconnects only the devices that DPS would send to their destination, and none at a lost hub.
+fn can_disconnect(migration: &v1::Migration) -> bool {
+    if migration.phase() == Phase::RollingBack {
+        return migration.not_returned.is_some();
+    }
+    let members = migration.members.unwrap_or_default();
+    let is_source_lost = migration.spec.as_ref().is_some_and(|spec| spec.source_lost);
+    !is_source_lost && (members.instructed > 0 || members.arrived > 0)
 }
 
 /// Until a member has arrived, giving up the others is bad advice.

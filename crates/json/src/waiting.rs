@@ -188,8 +188,13 @@ impl Reason {
     }
 
     fn from_hindrance(member: &v1::MigrationMember) -> Self {
-        // An older node sends no kind.
-        let kind = if member.hindrance_kind.is_empty() { "BLOCKED" } else { &member.hindrance_kind };
+        let kind = match member.hindrance_kind.as_str() {
+            // An older node sends no kind.
+            "" => "BLOCKED",
+            // This kind includes a device that has answered with an error.
+            "NUDGE_UNDELIVERED" => "NUDGE_FAILED",
+            kind => kind,
+        };
         Self::new(&words(kind), &member.hindrance)
     }
 

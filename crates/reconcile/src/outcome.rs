@@ -222,7 +222,9 @@ pub struct QueryError {
 impl QueryError {
     pub fn new(cause: FailureCause, problem: impl ToString, retry_after: Duration) -> Self {
         let mut problem = problem.to_string();
-        problem.truncate(problem.floor_char_boundary(PROBLEM_BYTES_MAX));
+        if problem.len() > PROBLEM_BYTES_MAX {
+            problem.replace_range(problem.floor_char_boundary(PROBLEM_BYTES_MAX - "...".len()).., "...");
+        }
         Self { cause, problem, retry_after, is_from_azure: false }
     }
 

@@ -73,7 +73,7 @@ async fn wave_below_its_threshold_offers_the_release() {
     let bed = TestBed::with_individuals(6).await;
     bed.start_two_waves().await;
     let standstill = bed.standstill().await;
-    assert!(standstill["choices"][0].to_string().contains("berth migrate release 1"), "{standstill}");
+    assert!(standstill["choices"].to_string().contains("berth migrate release 1"), "{standstill}");
     bed.stop().await;
 }
 
@@ -100,6 +100,6 @@ async fn diagnosis_of_a_member_mentions_its_move() {
     bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
     bed.await_instructed(2).await;
     let (_, output) = bed.try_berth(&format!("reconcile device {ID}")).await;
-    assert!(output.contains(&format!("migration 1 waits for it at {B}")), "{output}");
+    assert!(output.contains(&format!("migration 1 is to move it to {B}")), "{output}");
     bed.stop().await;
 }

@@ -10,7 +10,7 @@ use berth_json::migration::Migration;
 use berth_json::names::words;
 use berth_json::progress::{Progress, Returns};
 use berth_json::risk::Risk;
-use berth_json::standstill::{Standstill, describe_last_arrival};
+use berth_json::standstill::{Standstill, describe_last_arrival, quiet_seconds};
 use berth_json::waiting::{Waiting, blocker};
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget};
 
@@ -28,6 +28,8 @@ const IDLE_POLLS_MAX: u32 = 5;
 const BLOCKER_POLLS: u32 = 3;
 /// Number of polls without progress after which the command explains any other wait.
 const STALLED_POLLS: u32 = 15;
+/// A healthy wave has an arrival within this time, so the command names no choices before it.
+const QUIET_SECONDS: u64 = 60;
 
 /// The state in which the command succeeds.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -73,12 +75,18 @@ pub(super) async fn run(
         if is_open_goal(&migration) && !awaits_auto_completion(&migration) {
             break migration;
         }
+        // The leader's observations are read less often than the counts.
+        if counts.is_some_and(|last: v1::MemberCounts| {
+            migration.members.unwrap_or_default().settled > last.settled
+        }) {
+            view.last_arrival = Some("just now".to_owned());
+        }
         polls = polls % BLOCKER_POLLS + 1;
         if polls == BLOCKER_POLLS {
             let reasons = waiting::reasons(client, &migration, v1::Consistency::default()).await;
             let observed = observations::read(client, name).await;
             view.set_blocker(blocker(&observed, &reasons), &migration, screen);
-            view.set_arrivals(&migration, &observed, stalled_polls, screen);
+            view.set_arrivals(&migration, &observed, screen);
             if observed.retired_pending > 0 && !has_named_retired && is_moving(&migration) {
                 has_named_retired = true;
                 view.say(
@@ -302,18 +310,17 @@ impl WatchView {
         self.last_awaited = awaited_command;
     }
 
-    /// Names the choices once, when the counts have not changed for a few polls. `update` names an awaited command.
+    /// Names the choices once, after a pause in the arrivals. `update` names an awaited command.
     fn set_arrivals(
         &mut self,
         migration: &v1::Migration,
         observed: &v1::GetObservationsResponse,
-        stalled_polls: u32,
         screen: &mut Screen,
     ) {
         self.last_arrival = describe_last_arrival(observed);
         self.standstill = Standstill::of(migration, observed);
         let Some(standstill) = self.standstill.clone() else { return self.named_choices.clear() };
-        if stalled_polls >= BLOCKER_POLLS
+        if quiet_seconds(observed) >= Some(QUIET_SECONDS)
             && awaited_command(migration).is_none()
             && standstill.choices != self.named_choices
         {

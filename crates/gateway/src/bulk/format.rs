@@ -154,13 +154,14 @@ impl BulkResult {
         (body.is_successful || !errors.is_empty()).then_some(Self { errors, warnings, ..Self::default() })
     }
 
-    pub(super) fn into_response(self) -> Response<Payload> {
+    pub(super) fn into_response(self, tracking_id: String) -> Response<Payload> {
         let Some(message) = self.failure() else {
             return json_response(
                 json!({ "isSuccessful": true, "errors": [], "warnings": self.warnings }).to_string(),
             );
         };
-        let error = GatewayError::new(HubErrorCode::BulkRegistryOperationFailure, message);
+        let error = GatewayError::new(HubErrorCode::BulkRegistryOperationFailure, message)
+            .with_tracking_id(tracking_id);
         error
             .into_response_as(ErrorFormat::Bulk { errors: self.errors, warnings: self.warnings })
             .map(Payload::buffered)

@@ -5,9 +5,8 @@ use std::fmt::Display;
 use berth_amqp::{Condition, Refusal, SendError};
 use berth_client::{HubFailure, HubFailureKind};
 
-use crate::diagnosis::{Diagnosis, FailureKind};
+use crate::diagnosis::Diagnosis;
 use crate::error::{GatewayError, HubErrorCode};
-use crate::fault::Fault;
 
 /// The app's rejection, and what the log says about it.
 pub(super) struct Rejection {
@@ -16,9 +15,9 @@ pub(super) struct Rejection {
 }
 
 impl Rejection {
-    pub(super) fn at_hub(refusal: Refusal, hub: &str, fault: Fault) -> Self {
-        let diagnosis = Diagnosis { kind: FailureKind::Fault(fault), hub: Some(hub.to_owned()), cause: None };
-        Self { refusal, diagnosis: Box::new(diagnosis) }
+    pub(super) fn at_hub(mut self, hub: &str) -> Self {
+        self.diagnosis.hub = Some(hub.to_owned());
+        self
     }
 }
 
@@ -31,7 +30,7 @@ impl From<Refusal> for Rejection {
 /// A failed attempt to queue a message at one hub.
 #[derive(Debug)]
 pub(super) enum AttemptError {
-    Hub(SendError),
+    Hub(SendError, Box<Diagnosis>),
     /// The gateway rejected the message without sending it.
     Gateway(Refusal),
 }
@@ -45,14 +44,14 @@ impl From<Refusal> for AttemptError {
 impl HubFailure for AttemptError {
     fn seen(&self) -> HubFailureKind {
         match self {
-            Self::Hub(SendError::Rejected(refusal)) => match refusal.condition {
+            Self::Hub(SendError::Rejected(refusal), _) => match refusal.condition {
                 Condition::NotFound => HubFailureKind::NotFound,
                 Condition::Throttled => HubFailureKind::Throttled { retry_after: None },
                 Condition::Timeout | Condition::Internal => HubFailureKind::Unknown,
                 _ => HubFailureKind::Final,
             },
-            Self::Hub(SendError::NotSent(_)) => HubFailureKind::Unreached,
-            Self::Hub(SendError::Unknown(_)) => HubFailureKind::Unknown,
+            Self::Hub(SendError::NotSent(_), _) => HubFailureKind::Unreached,
+            Self::Hub(SendError::Unknown(_), _) => HubFailureKind::Unknown,
             Self::Gateway(_) => HubFailureKind::Final,
         }
     }
@@ -61,21 +60,19 @@ impl HubFailure for AttemptError {
 impl AttemptError {
     pub(super) fn into_rejection(self, hub: &str) -> Rejection {
         let is_unknown = self.seen() == HubFailureKind::Unknown;
-        let refusal = match self {
-            Self::Hub(SendError::Rejected(refusal)) if is_unknown => may_be_queued(hub, &refusal.description),
-            Self::Hub(SendError::Unknown(cause)) => may_be_queued(hub, &cause),
-            Self::Hub(SendError::NotSent(cause)) => {
+        let (error, diagnosis) = match self {
+            Self::Hub(error, diagnosis) => (error, diagnosis),
+            Self::Gateway(refusal) => return Rejection::from(refusal).at_hub(hub),
+        };
+        let refusal = match error {
+            SendError::Rejected(refusal) if is_unknown => may_be_queued(hub, &refusal.description),
+            SendError::Unknown(cause) => may_be_queued(hub, &cause),
+            SendError::NotSent(cause) => {
                 not_queued(Condition::Timeout, format_args!("cannot send to {hub} ({cause})"))
             }
-            Self::Hub(SendError::Rejected(refusal)) | Self::Gateway(refusal) => refusal,
+            SendError::Rejected(refusal) => refusal,
         };
-        // Only a missing credential is an internal error.
-        let fault = if refusal.condition == Condition::Internal {
-            Fault::HubCredential
-        } else {
-            Fault::HubUnreachable
-        };
-        Rejection::at_hub(refusal, hub, fault)
+        Rejection { refusal, diagnosis }.at_hub(hub)
     }
 }
 

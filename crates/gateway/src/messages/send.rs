@@ -133,7 +133,7 @@ impl<'a> MessageSend<'a> {
             }
             DeviceError::Failed { failure, at, .. } => Err(failure.into_rejection(&at.hub)),
             DeviceError::TimedOut { at } => {
-                Err(Rejection::at_hub(may_be_queued(&at.hub, "timed out"), &at.hub, Fault::HubUnreachable))
+                Err(Rejection::from(may_be_queued(&at.hub, "timed out")).at_hub(&at.hub))
             }
             DeviceError::Unresolved(ResolveError::NoHub(no_hub)) => {
                 self.send_unresolved(device, &no_hub).await
@@ -214,7 +214,7 @@ impl<'a> MessageSend<'a> {
         }
         let timeout = self.attempt_timeout()?;
         let sent = connection.send(self.delivery.message.clone(), timeout, &self.proxy.metrics).await;
-        let result = sent.map_err(AttemptError::Hub);
+        let result = sent.map_err(|(error, diagnosis)| AttemptError::Hub(error, diagnosis));
         let outcome = result.as_ref().map_or_else(|failure| outcome_label(failure.seen()), |()| "ok");
         self.proxy.metrics.record_hub_request(Operation::SendMessage, outcome);
         result

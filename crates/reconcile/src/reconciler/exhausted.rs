@@ -89,8 +89,12 @@ impl ExhaustedScopes {
             return None;
         }
         Some(
-            QueryError::new(FailureCause::Unavailable, &entry.problem, entry.retry_at.duration_since(now))
-                .into(),
+            QueryError::new(
+                FailureCause::Throttled { scope: None },
+                &entry.problem,
+                entry.retry_at.duration_since(now),
+            )
+            .into(),
         )
     }
 }

@@ -131,11 +131,18 @@ impl Api {
     }
 
     fn pending_move(&self, snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> Option<PendingMove> {
-        let state = MoveState::pending(snapshot.migrations(), mapping)?;
+        let member = mapping.member?;
+        let is_undone = snapshot.migrations().get(member.migration)?.head.phase.is_undone();
+        let destination = match MoveState::pending(snapshot.migrations(), mapping) {
+            Some(state) => state.arrival_hub(),
+            // Its wave has not started.
+            None if !member.is_settled && !is_undone => member.target,
+            None => return None,
+        };
         let reason = self.migrator.blocked_reasons(&[(device.clone(), mapping.epoch)]).pop().flatten();
         Some(PendingMove {
-            migration: state.migration,
-            destination: snapshot.topology().hub(state.arrival_hub())?.name.clone(),
+            migration: member.migration,
+            destination: snapshot.topology().hub(destination)?.name.clone(),
             reason: reason.map(|reason| reason.to_string()),
         })
     }
