@@ -1,4 +1,4 @@
-//! What the log says about an error of the gateway. It can say more than the app may see.
+//! The details of a gateway error for the log. They can include causes that the app must not see.
 
 use berth_edge::failure_log::FailedCall;
 use berth_proto::follow::NO_ACCESS;

@@ -314,7 +314,8 @@ impl HubError {
                 failure.into_response(&hub)
             }
             other => {
-                let (kind, cause) = (other.kind(), other.to_string());
+                let kind = other.kind();
+                let cause = other.to_string();
                 other.relay_or_describe(hub).map_err(|error| error.at_hub(hub).caused_by(kind, &cause))
             }
         }

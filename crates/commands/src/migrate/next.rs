@@ -48,7 +48,7 @@ pub(super) fn print_steps(
     migration: &v1::Migration,
     screen: &mut Screen,
 ) -> Result<(), Failure> {
-    // Forgetting deletes the record, which nobody has to do next.
+    // `forget` deletes the record, so it is never a required step.
     steps.retain(|step| *step != Step::Act(Verb::Forget));
     for (at, command) in steps.iter().filter_map(|step| step.command(migration)).enumerate() {
         screen.print_command(if at == 0 { "Next" } else { "  or" }, &command)?;

@@ -97,7 +97,8 @@ impl Arrivals {
         let now = Timestamp(self.leader.term.clock.now_ms());
         histories.retain(|no, _| snapshot.migrations().get(*no).is_some_and(is_watched));
         for migration in snapshot.migrations().open().filter(|migration| is_watched(migration)) {
-            let (count, work) = (arrived(migration), work(migration));
+            let count = arrived(migration);
+            let work = work(migration);
             let first = || ArrivalHistory::new(now, count, work);
             let history = histories.entry(migration.head.no).or_insert_with(first);
             if history.work.is_rollback != work.is_rollback {
