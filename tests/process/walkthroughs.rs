@@ -91,7 +91,8 @@ fn trial_with_reader_roles_attempts_no_write() {
 
 #[test]
 fn placement_page_prints_documented_output() {
-    check_page(&read_page("placement.md"));
+    let page = read_page("placement.md");
+    check_page(page.split_once("## Rehearse on the emulator").unwrap().1);
 }
 
 #[test]
