@@ -4,14 +4,13 @@ use std::sync::Arc;
 
 use berth_edge::access::Caller;
 use berth_proto::v1;
-use berth_proto::v1::access_service_server::AccessService;
 use tonic::{Request, Response, Status};
 
 use super::Api;
 
-#[tonic::async_trait]
-impl AccessService for Api {
-    async fn who_am_i(
+/// The handlers of `AccessService`.
+impl Api {
+    pub(super) async fn who_am_i(
         &self,
         request: Request<v1::WhoAmIRequest>,
     ) -> Result<Response<v1::WhoAmIResponse>, Status> {

@@ -9,7 +9,6 @@ use berth_edge::scan_pool;
 use berth_proto::convert::{Consistency, Envelope, duration_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
-use berth_proto::v1::cluster_service_server::ClusterService;
 use berth_store::machine::MachineHandle;
 use berth_store::raft::LogId;
 use tokio::time::Instant;
@@ -147,22 +146,23 @@ impl ClusterApi {
     }
 }
 
-#[tonic::async_trait]
-impl ClusterService for ClusterApi {
-    type BackupStream = super::backup::BackupStream;
-
-    async fn backup(
+/// The handlers of `ClusterService`.
+impl ClusterApi {
+    pub(super) async fn backup(
         &self,
         request: Request<v1::BackupRequest>,
-    ) -> Result<Response<Self::BackupStream>, Status> {
+    ) -> Result<Response<super::backup::BackupStream>, Status> {
         Ok(Response::new(super::backup::start(self.backups.clone(), request.into_inner()).await?))
     }
 
-    async fn status(&self, _: Request<v1::StatusRequest>) -> Result<Response<v1::StatusResponse>, Status> {
+    pub(super) async fn status(
+        &self,
+        _: Request<v1::StatusRequest>,
+    ) -> Result<Response<v1::StatusResponse>, Status> {
         Ok(Response::new(self.local_status()))
     }
 
-    async fn add_learner(
+    pub(super) async fn add_learner(
         &self,
         request: Request<v1::AddLearnerRequest>,
     ) -> Result<Response<v1::AddLearnerResponse>, Status> {
@@ -175,7 +175,7 @@ impl ClusterService for ClusterApi {
         Ok(Response::new(v1::AddLearnerResponse { header: Some(self.local_header()), node_id }))
     }
 
-    async fn promote(
+    pub(super) async fn promote(
         &self,
         request: Request<v1::PromoteRequest>,
     ) -> Result<Response<v1::PromoteResponse>, Status> {
@@ -187,7 +187,7 @@ impl ClusterService for ClusterApi {
         Ok(Response::new(v1::PromoteResponse { header: Some(self.local_header()) }))
     }
 
-    async fn remove_node(
+    pub(super) async fn remove_node(
         &self,
         request: Request<v1::RemoveNodeRequest>,
     ) -> Result<Response<v1::RemoveNodeResponse>, Status> {
@@ -199,7 +199,7 @@ impl ClusterService for ClusterApi {
         Ok(Response::new(v1::RemoveNodeResponse { header: Some(self.local_header()) }))
     }
 
-    async fn transfer_leader(
+    pub(super) async fn transfer_leader(
         &self,
         request: Request<v1::TransferLeaderRequest>,
     ) -> Result<Response<v1::TransferLeaderResponse>, Status> {
@@ -215,7 +215,7 @@ impl ClusterService for ClusterApi {
         Ok(Response::new(v1::TransferLeaderResponse { header: Some(self.local_header()), leader_id }))
     }
 
-    async fn digest(
+    pub(super) async fn digest(
         &self,
         request: Request<v1::DigestRequest>,
     ) -> Result<Response<v1::DigestResponse>, Status> {

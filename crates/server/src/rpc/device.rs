@@ -7,7 +7,6 @@ use berth_proto::convert::{
     AssignReader, Consistency, PackedIds, mapping_message, precondition_from, warning_message,
 };
 use berth_proto::error::ApiError;
-use berth_proto::v1::device_service_server::DeviceService;
 use berth_proto::v1::get_request::Device;
 use berth_proto::v1::{
     AssignRequest, AssignResponse, BatchAssignRequest, BatchAssignResponse, ExportRequest, GetRequest,
@@ -21,12 +20,12 @@ use super::departures::Departures;
 use super::names::DeviceKey;
 use super::{Api, export, import};
 
-#[tonic::async_trait]
-impl DeviceService for Api {
-    type ImportStream = import::ImportStream;
-    type ExportStream = export::ExportStream;
-
-    async fn assign(&self, request: Request<AssignRequest>) -> Result<Response<AssignResponse>, Status> {
+/// The handlers of `DeviceService`.
+impl Api {
+    pub(super) async fn assign(
+        &self,
+        request: Request<AssignRequest>,
+    ) -> Result<Response<AssignResponse>, Status> {
         let actor = request_actor(&request);
         let request = request.into_inner();
         let write = WriteContext::parse(actor, &request.request_id, &request.reason, request.validate_only)?;
@@ -57,7 +56,7 @@ impl DeviceService for Api {
         }))
     }
 
-    async fn batch_assign(
+    pub(super) async fn batch_assign(
         &self,
         request: Request<BatchAssignRequest>,
     ) -> Result<Response<BatchAssignResponse>, Status> {
@@ -81,7 +80,7 @@ impl DeviceService for Api {
         }))
     }
 
-    async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
+    pub(super) async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
         let request = request.into_inner();
         let key = match &request.device {
             Some(Device::DeviceId(id)) => DeviceKey::device(id)?,
@@ -103,11 +102,14 @@ impl DeviceService for Api {
         Ok(Response::new(GetResponse { header: Some(self.header(&fresh)), mapping: Some(mapping) }))
     }
 
-    async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
+    pub(super) async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
         Ok(Response::new(self.list_devices(Allowance::of(&request)?.holder, request.into_inner()).await?))
     }
 
-    async fn remove(&self, request: Request<RemoveRequest>) -> Result<Response<RemoveResponse>, Status> {
+    pub(super) async fn remove(
+        &self,
+        request: Request<RemoveRequest>,
+    ) -> Result<Response<RemoveResponse>, Status> {
         let actor = request_actor(&request);
         let request = request.into_inner();
         let write = WriteContext::parse(actor, &request.request_id, &request.reason, request.validate_only)?;
@@ -132,14 +134,17 @@ impl DeviceService for Api {
         }))
     }
 
-    async fn import(
+    pub(super) async fn import(
         &self,
         request: Request<Streaming<ImportRequest>>,
-    ) -> Result<Response<Self::ImportStream>, Status> {
+    ) -> Result<Response<import::ImportStream>, Status> {
         self.import_without_comparison(request).await.map(Response::new)
     }
 
-    async fn export(&self, request: Request<ExportRequest>) -> Result<Response<Self::ExportStream>, Status> {
+    pub(super) async fn export(
+        &self,
+        request: Request<ExportRequest>,
+    ) -> Result<Response<export::ExportStream>, Status> {
         Ok(Response::new(self.start_export(Allowance::of(&request)?.holder, request.into_inner()).await?))
     }
 }

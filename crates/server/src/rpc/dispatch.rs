@@ -24,7 +24,6 @@ use tower::service_fn;
 use super::{Api, lookup, unary};
 
 type Reply<'a, R> = BoxFuture<'a, Result<Response<R>, Status>>;
-/// A method of a generated service trait.
 type Handler<S, Q, R> = for<'a> fn(&'a S, Request<Q>) -> Reply<'a, R>;
 type Decode<Q> = fn(Bytes) -> Result<Q, prost::DecodeError>;
 type EncodedHandler = Arc<dyn Fn(Request<Bytes>) -> Reply<'static, Bytes> + Send + Sync>;

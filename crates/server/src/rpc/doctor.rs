@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use berth_proto::error::ApiError;
 use berth_proto::v1;
-use berth_proto::v1::doctor_service_server::DoctorService;
 use tonic::{Request, Response, Status};
 
 use super::Api;
@@ -14,9 +13,9 @@ const TIME_LIMIT_DEFAULT: Duration = Duration::from_secs(25);
 /// Shorter than the maximum deadline of an admin call.
 const TIME_LIMIT_MAX: Duration = Duration::from_secs(540);
 
-#[tonic::async_trait]
-impl DoctorService for Api {
-    async fn diagnose(
+/// The handlers of `DoctorService`.
+impl Api {
+    pub(super) async fn diagnose(
         &self,
         request: Request<v1::DiagnoseRequest>,
     ) -> Result<Response<v1::DiagnoseResponse>, Status> {

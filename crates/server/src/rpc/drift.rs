@@ -2,15 +2,14 @@
 
 use berth_proto::convert::drift_message;
 use berth_proto::v1;
-use berth_proto::v1::drift_service_server::DriftService;
 use tonic::{Request, Response, Status};
 
 use super::reconcile::drift_record;
 use super::{Api, parse_device_id};
 
-#[tonic::async_trait]
-impl DriftService for Api {
-    async fn get_drift_summary(
+/// The handlers of `DriftService`.
+impl Api {
+    pub(super) async fn get_drift_summary(
         &self,
         request: Request<v1::GetDriftSummaryRequest>,
     ) -> Result<Response<v1::GetDriftSummaryResponse>, Status> {

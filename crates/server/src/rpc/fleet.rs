@@ -2,22 +2,21 @@
 
 use berth_core::risk::Switch;
 use berth_proto::v1;
-use berth_proto::v1::fleet_service_server::FleetService;
 use tonic::{Request, Response, Status};
 
 use super::Api;
 use super::common::request_actor;
 
-#[tonic::async_trait]
-impl FleetService for Api {
-    async fn plan_balance(
+/// The handlers of `FleetService`.
+impl Api {
+    pub(super) async fn plan_balance(
         &self,
         request: Request<v1::PlanBalanceRequest>,
     ) -> Result<Response<v1::PlanBalanceResponse>, Status> {
         Ok(Response::new(self.balance_plan(request.into_inner(), Switch::default()).await?))
     }
 
-    async fn create_balance(
+    pub(super) async fn create_balance(
         &self,
         request: Request<v1::CreateBalanceRequest>,
     ) -> Result<Response<v1::CreateBalanceResponse>, Status> {
@@ -25,7 +24,7 @@ impl FleetService for Api {
         Ok(Response::new(Box::pin(self.balance_create(actor, request.into_inner())).await?))
     }
 
-    async fn get_cost(
+    pub(super) async fn get_cost(
         &self,
         request: Request<v1::GetCostRequest>,
     ) -> Result<Response<v1::GetCostResponse>, Status> {

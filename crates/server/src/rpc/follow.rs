@@ -10,7 +10,6 @@ use berth_edge::call_log;
 use berth_proto::convert::{Consistency, parse_enum};
 use berth_proto::error::ApiError;
 use berth_proto::v1::follow_response::Next;
-use berth_proto::v1::follow_service_server::FollowService;
 use berth_proto::v1::lookup_request::Device;
 use berth_proto::v1::{FollowRequest, FollowResponse, LookupRequest, LookupResult, lookup_response};
 use tonic::{Request, Response, Status};
@@ -21,9 +20,12 @@ use super::Api;
 use super::lookup::{OnDoubt, lookup_result};
 use super::names::{self, DeviceKey};
 
-#[tonic::async_trait]
-impl FollowService for Api {
-    async fn follow(&self, request: Request<FollowRequest>) -> Result<Response<FollowResponse>, Status> {
+/// The handlers of `FollowService`.
+impl Api {
+    pub(super) async fn follow(
+        &self,
+        request: Request<FollowRequest>,
+    ) -> Result<Response<FollowResponse>, Status> {
         let response = if request.get_ref().token.is_empty() {
             self.start_operation(request.get_ref()).await
         } else {

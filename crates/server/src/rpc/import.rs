@@ -18,7 +18,6 @@ use berth_edge::listener::{DecodePermit, StreamActivity};
 use berth_proto::convert::warning_message;
 use berth_proto::error::ApiError;
 use berth_proto::v1::import_request::Message;
-use berth_proto::v1::import_service_server::ImportService;
 use berth_proto::v1::{
     IfExists, ImportAndCompareRequest, ImportAndCompareResponse, ImportRequest, ImportResponse, RowError,
 };
@@ -103,11 +102,9 @@ struct RefusedRow {
     error: ApiError,
 }
 
-#[tonic::async_trait]
-impl ImportService for Api {
-    type ImportAndCompareStream = Responses;
-
-    async fn import_and_compare(
+/// The handlers of `ImportService`.
+impl Api {
+    pub(super) async fn import_and_compare(
         &self,
         request: Request<Streaming<ImportAndCompareRequest>>,
     ) -> Result<Response<Responses>, Status> {

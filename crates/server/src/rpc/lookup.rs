@@ -17,7 +17,6 @@ use berth_proto::convert::{
 use berth_proto::error::ApiError;
 use berth_proto::v1::lookup_request::Device;
 use berth_proto::v1::lookup_response::Result as UnaryResult;
-use berth_proto::v1::lookup_service_server::LookupService;
 use berth_proto::v1::lookup_stream_response::Result as StreamResult;
 use berth_proto::v1::report_response::Result as ReportResult;
 use berth_proto::v1::{
@@ -41,16 +40,19 @@ use super::names::{self, DeviceKey};
 /// Maximum concurrent lookups per stream. At the limit, the stream applies backpressure.
 const STREAM_IN_FLIGHT_MAX: usize = 256;
 
-#[tonic::async_trait]
-impl LookupService for Api {
-    type LookupStreamStream = Pin<Box<dyn Stream<Item = Result<LookupStreamResponse, Status>> + Send>>;
+type LookupResponses = Pin<Box<dyn Stream<Item = Result<LookupStreamResponse, Status>> + Send>>;
 
-    async fn lookup(&self, request: Request<LookupRequest>) -> Result<Response<LookupResponse>, Status> {
+/// The handlers of `LookupService`.
+impl Api {
+    pub(super) async fn lookup(
+        &self,
+        request: Request<LookupRequest>,
+    ) -> Result<Response<LookupResponse>, Status> {
         let response = self.look_up(request.into_inner(), OnDoubt::Answer, |_, _| ()).await;
         response.map(Response::new).map_err(|error| self.lookup_status(error))
     }
 
-    async fn batch_lookup(
+    pub(super) async fn batch_lookup(
         &self,
         request: Request<BatchLookupRequest>,
     ) -> Result<Response<BatchLookupResponse>, Status> {
@@ -62,10 +64,10 @@ impl LookupService for Api {
         Ok(response)
     }
 
-    async fn lookup_stream(
+    pub(super) async fn lookup_stream(
         &self,
         request: Request<Streaming<LookupStreamRequest>>,
-    ) -> Result<Response<Self::LookupStreamStream>, Status> {
+    ) -> Result<Response<LookupResponses>, Status> {
         let api = self.clone();
         let gate = request.extensions().get::<LookupLimit>().cloned();
         let call = Span::current();
@@ -77,7 +79,10 @@ impl LookupService for Api {
         Ok(Response::new(Box::pin(responses.buffer_unordered(STREAM_IN_FLIGHT_MAX))))
     }
 
-    async fn report(&self, request: Request<ReportRequest>) -> Result<Response<ReportResponse>, Status> {
+    pub(super) async fn report(
+        &self,
+        request: Request<ReportRequest>,
+    ) -> Result<Response<ReportResponse>, Status> {
         call_log::note_device(&request.get_ref().device_id);
         let origin = berth_edge::access::Origin::of(&request);
         let response = berth_edge::audit::for_report(origin, self.handle_report(request.into_inner())).await;
@@ -87,7 +92,7 @@ impl LookupService for Api {
         response.map(Response::new).map_err(|error| self.lookup_status(error))
     }
 
-    async fn lookup_route(
+    pub(super) async fn lookup_route(
         &self,
         request: Request<LookupRouteRequest>,
     ) -> Result<Response<LookupRouteResponse>, Status> {

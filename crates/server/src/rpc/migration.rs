@@ -31,7 +31,6 @@ use berth_proto::convert::{
 use berth_proto::error::ApiError;
 use berth_proto::internal::MigrationActivity;
 use berth_proto::v1;
-use berth_proto::v1::migration_service_server::MigrationService;
 use berth_store::machine::{Snapshot, ViewQuery};
 use futures_util::StreamExt;
 use tonic::{Request, Response, Status, Streaming};
@@ -58,12 +57,9 @@ macro_rules! step_handler {
     }};
 }
 
-#[tonic::async_trait]
-impl MigrationService for Api {
-    type StageMigrationStream = stage::StageStream;
-    type WatchMigrationStream = watch::WatchStream;
-
-    async fn plan_migration(
+/// The handlers of `MigrationService`.
+impl Api {
+    pub(super) async fn plan_migration(
         &self,
         request: Request<Streaming<v1::PlanMigrationRequest>>,
     ) -> Result<Response<v1::PlanMigrationResponse>, Status> {
@@ -73,7 +69,7 @@ impl MigrationService for Api {
         ))
     }
 
-    async fn create_migration(
+    pub(super) async fn create_migration(
         &self,
         request: Request<v1::CreateMigrationRequest>,
     ) -> Result<Response<v1::CreateMigrationResponse>, Status> {
@@ -112,7 +108,7 @@ impl MigrationService for Api {
         Ok(Response::new(v1::CreateMigrationResponse { header: Some(header), migration }))
     }
 
-    async fn evacuate(
+    pub(super) async fn evacuate(
         &self,
         request: Request<v1::EvacuateRequest>,
     ) -> Result<Response<v1::EvacuateResponse>, Status> {
@@ -130,7 +126,7 @@ impl MigrationService for Api {
         Ok(Response::new(v1::EvacuateResponse { header: Some(header), migration }))
     }
 
-    async fn get_migration(
+    pub(super) async fn get_migration(
         &self,
         request: Request<v1::GetMigrationRequest>,
     ) -> Result<Response<v1::GetMigrationResponse>, Status> {
@@ -151,7 +147,7 @@ impl MigrationService for Api {
         }))
     }
 
-    async fn list_migrations(
+    pub(super) async fn list_migrations(
         &self,
         request: Request<v1::ListMigrationsRequest>,
     ) -> Result<Response<v1::ListMigrationsResponse>, Status> {
@@ -191,16 +187,16 @@ impl MigrationService for Api {
         }))
     }
 
-    async fn stage_migration(
+    pub(super) async fn stage_migration(
         &self,
         request: Request<Streaming<v1::StageMigrationRequest>>,
-    ) -> Result<Response<Self::StageMigrationStream>, Status> {
+    ) -> Result<Response<stage::StageStream>, Status> {
         let actor = request_actor(&request);
         let movement = request.extensions().get::<StreamActivity>().cloned().unwrap_or_default();
         Ok(Response::new(self.start_staging(actor, request.into_inner(), movement).await?))
     }
 
-    async fn seal_migration(
+    pub(super) async fn seal_migration(
         &self,
         request: Request<v1::SealMigrationRequest>,
     ) -> Result<Response<v1::SealMigrationResponse>, Status> {
@@ -214,7 +210,7 @@ impl MigrationService for Api {
         step_handler!(self, request -> SealMigrationResponse: |_: &_| MigrationAction::Seal)
     }
 
-    async fn start_migration(
+    pub(super) async fn start_migration(
         &self,
         request: Request<v1::StartMigrationRequest>,
     ) -> Result<Response<v1::StartMigrationResponse>, Status> {
@@ -223,7 +219,7 @@ impl MigrationService for Api {
         })
     }
 
-    async fn release_wave(
+    pub(super) async fn release_wave(
         &self,
         request: Request<v1::ReleaseWaveRequest>,
     ) -> Result<Response<v1::ReleaseWaveResponse>, Status> {
@@ -233,28 +229,28 @@ impl MigrationService for Api {
         })
     }
 
-    async fn pause_migration(
+    pub(super) async fn pause_migration(
         &self,
         request: Request<v1::PauseMigrationRequest>,
     ) -> Result<Response<v1::PauseMigrationResponse>, Status> {
         step_handler!(self, request -> PauseMigrationResponse: |_: &_| MigrationAction::Pause)
     }
 
-    async fn resume_migration(
+    pub(super) async fn resume_migration(
         &self,
         request: Request<v1::ResumeMigrationRequest>,
     ) -> Result<Response<v1::ResumeMigrationResponse>, Status> {
         step_handler!(self, request -> ResumeMigrationResponse: |_: &_| MigrationAction::Resume)
     }
 
-    async fn cancel_migration(
+    pub(super) async fn cancel_migration(
         &self,
         request: Request<v1::CancelMigrationRequest>,
     ) -> Result<Response<v1::CancelMigrationResponse>, Status> {
         step_handler!(self, request -> CancelMigrationResponse: |_: &_| MigrationAction::Cancel)
     }
 
-    async fn roll_back_migration(
+    pub(super) async fn roll_back_migration(
         &self,
         request: Request<v1::RollBackMigrationRequest>,
     ) -> Result<Response<v1::RollBackMigrationResponse>, Status> {
@@ -263,7 +259,7 @@ impl MigrationService for Api {
         })
     }
 
-    async fn complete_migration(
+    pub(super) async fn complete_migration(
         &self,
         request: Request<v1::CompleteMigrationRequest>,
     ) -> Result<Response<v1::CompleteMigrationResponse>, Status> {
@@ -272,7 +268,7 @@ impl MigrationService for Api {
         })
     }
 
-    async fn forget_migration(
+    pub(super) async fn forget_migration(
         &self,
         request: Request<v1::ForgetMigrationRequest>,
     ) -> Result<Response<v1::ForgetMigrationResponse>, Status> {
@@ -291,14 +287,14 @@ impl MigrationService for Api {
         Ok(Response::new(v1::ForgetMigrationResponse { header: Some(header) }))
     }
 
-    async fn watch_migration(
+    pub(super) async fn watch_migration(
         &self,
         request: Request<v1::WatchMigrationRequest>,
-    ) -> Result<Response<Self::WatchMigrationStream>, Status> {
+    ) -> Result<Response<watch::WatchStream>, Status> {
         Ok(Response::new(self.start_watching(&request.into_inner()).await?))
     }
 
-    async fn list_members(
+    pub(super) async fn list_members(
         &self,
         request: Request<v1::ListMembersRequest>,
     ) -> Result<Response<v1::ListMembersResponse>, Status> {

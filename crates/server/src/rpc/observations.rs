@@ -11,7 +11,6 @@ use berth_io::shell;
 use berth_proto::convert::{risk_message, time_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
-use berth_proto::v1::observation_service_server::ObservationService;
 use berth_reconcile::{DRIFTS_MAX, DriftAspect, Term, sweep_gaps};
 use berth_store::machine::Snapshot;
 use tonic::{Request, Response, Status};
@@ -25,9 +24,9 @@ use super::{Api, parse_device_id};
 const PAIRS_MAX: usize = 16;
 const LINKS_TIMEOUT: Duration = Duration::from_secs(3);
 
-#[tonic::async_trait]
-impl ObservationService for Api {
-    async fn get_observations(
+/// The handlers of `ObservationService`.
+impl Api {
+    pub(super) async fn get_observations(
         &self,
         request: Request<v1::GetObservationsRequest>,
     ) -> Result<Response<v1::GetObservationsResponse>, Status> {
@@ -65,7 +64,7 @@ impl ObservationService for Api {
         Ok(Response::new(response))
     }
 
-    async fn explain_device(
+    pub(super) async fn explain_device(
         &self,
         request: Request<v1::ExplainDeviceRequest>,
     ) -> Result<Response<v1::ExplainDeviceResponse>, Status> {
@@ -80,7 +79,7 @@ impl ObservationService for Api {
         Ok(Response::new(response))
     }
 
-    async fn get_links(
+    pub(super) async fn get_links(
         &self,
         request: Request<v1::GetLinksRequest>,
     ) -> Result<Response<v1::GetLinksResponse>, Status> {

@@ -15,7 +15,6 @@ use berth_proto::convert::{
 };
 use berth_proto::error::ApiError;
 use berth_proto::v1::azure_budget::Place;
-use berth_proto::v1::reconcile_service_server::ReconcileService;
 use berth_proto::v1::{self, DriftResolution, ReportFinding};
 use berth_reconcile::{
     BudgetStatus, DriftAspect, DriftEntry, DriftKey, FailureCause, Finding, GRANT_TTL, Leader, Term,
@@ -35,23 +34,23 @@ const DRIFT_PAGE_SIZES: (u32, u32) = (100, 1_000);
 /// Maximum operations per grant. A token bucket holds no more than this.
 const GRANT_OPERATIONS_MAX: u32 = 100;
 
-#[tonic::async_trait]
-impl ReconcileService for Api {
-    async fn reconcile_device(
+/// The handlers of `ReconcileService`.
+impl Api {
+    pub(super) async fn reconcile_device(
         &self,
         request: Request<v1::ReconcileDeviceRequest>,
     ) -> Result<Response<v1::ReconcileDeviceResponse>, Status> {
         Ok(Response::new(self.compare_with_azure(&request.into_inner()).await?))
     }
 
-    async fn list_drift(
+    pub(super) async fn list_drift(
         &self,
         request: Request<v1::ListDriftRequest>,
     ) -> Result<Response<v1::ListDriftResponse>, Status> {
         Ok(Response::new(self.drift_page(&request.into_inner()).await?))
     }
 
-    async fn resolve_drift(
+    pub(super) async fn resolve_drift(
         &self,
         request: Request<v1::ResolveDriftRequest>,
     ) -> Result<Response<v1::ResolveDriftResponse>, Status> {
@@ -64,7 +63,7 @@ impl ReconcileService for Api {
         ))
     }
 
-    async fn start_sweep(
+    pub(super) async fn start_sweep(
         &self,
         request: Request<v1::StartSweepRequest>,
     ) -> Result<Response<v1::StartSweepResponse>, Status> {
@@ -80,14 +79,14 @@ impl ReconcileService for Api {
         Ok(Response::new(response))
     }
 
-    async fn get_sweep(
+    pub(super) async fn get_sweep(
         &self,
         _: Request<v1::GetSweepRequest>,
     ) -> Result<Response<v1::GetSweepResponse>, Status> {
         Ok(Response::new(self.handle_get_sweep().await?))
     }
 
-    async fn cancel_sweep(
+    pub(super) async fn cancel_sweep(
         &self,
         request: Request<v1::CancelSweepRequest>,
     ) -> Result<Response<v1::CancelSweepResponse>, Status> {
@@ -95,7 +94,7 @@ impl ReconcileService for Api {
         Ok(Response::new(self.handle_cancel_sweep(actor, &request.into_inner()).await?))
     }
 
-    async fn resume_azure_writes(
+    pub(super) async fn resume_azure_writes(
         &self,
         request: Request<v1::ResumeAzureWritesRequest>,
     ) -> Result<Response<v1::ResumeAzureWritesResponse>, Status> {
@@ -103,14 +102,14 @@ impl ReconcileService for Api {
         Ok(Response::new(self.handle_resume_azure_writes(actor, &request.into_inner()).await?))
     }
 
-    async fn get_budget(
+    pub(super) async fn get_budget(
         &self,
         request: Request<v1::GetBudgetRequest>,
     ) -> Result<Response<v1::GetBudgetResponse>, Status> {
         Ok(Response::new(self.budget_page(&request.into_inner()).await?))
     }
 
-    async fn grant_operations(
+    pub(super) async fn grant_operations(
         &self,
         request: Request<v1::GrantOperationsRequest>,
     ) -> Result<Response<v1::GrantOperationsResponse>, Status> {

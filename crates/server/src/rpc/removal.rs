@@ -3,7 +3,6 @@
 use berth_core::{Command, DeviceId, Remove};
 use berth_proto::convert::precondition_from;
 use berth_proto::error::ApiError;
-use berth_proto::v1::removal_service_server::RemovalService;
 use berth_proto::v1::{BatchRemoveRequest, BatchRemoveResponse};
 use tonic::{Request, Response, Status};
 
@@ -12,9 +11,9 @@ use super::common::{WriteContext, request_actor};
 use super::departures::Departures;
 use super::device::check_batch_size;
 
-#[tonic::async_trait]
-impl RemovalService for Api {
-    async fn batch_remove(
+/// The handlers of `RemovalService`.
+impl Api {
+    pub(super) async fn batch_remove(
         &self,
         request: Request<BatchRemoveRequest>,
     ) -> Result<Response<BatchRemoveResponse>, Status> {

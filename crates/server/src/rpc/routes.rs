@@ -3,32 +3,17 @@
 use std::sync::Arc;
 
 use berth_edge::listener::Services;
-use berth_proto::v1::access_service_server::AccessService;
-use berth_proto::v1::cluster_service_server::ClusterService;
-use berth_proto::v1::device_service_server::DeviceService;
-use berth_proto::v1::doctor_service_server::DoctorService;
-use berth_proto::v1::drift_service_server::DriftService;
-use berth_proto::v1::fleet_service_server::FleetService;
-use berth_proto::v1::follow_service_server::FollowService;
-use berth_proto::v1::import_service_server::ImportService;
-use berth_proto::v1::lookup_service_server::LookupService;
-use berth_proto::v1::migration_service_server::MigrationService;
-use berth_proto::v1::move_service_server::MoveService;
-use berth_proto::v1::observation_service_server::ObservationService;
-use berth_proto::v1::reconcile_service_server::ReconcileService;
-use berth_proto::v1::removal_service_server::RemovalService;
-use berth_proto::v1::routing_service_server::RoutingService;
-use berth_proto::v1::topology_service_server::TopologyService;
 
-use super::watch::WatchService;
 use super::{Api, ClusterApi, dispatch};
 
-/// Routes the methods of a generated service trait to its implementation in `$state`.
+/// Routes each method of a service to the method of `$state` with the same name.
+///
+/// The handlers do not implement the generated traits, because the bounds of `async_trait` are slow to compile.
 macro_rules! service {
     ($state:ident, $service:ident { $($shape:ident: $($method:ident),+;)+ }) => {
         vec![$($({
             let method = dispatch::find(stringify!($service), stringify!($method));
-            let route = dispatch::$shape(method.server_limits, $state, |state, request| $service::$method(state, request));
+            let route = dispatch::$shape(method.server_limits, $state, |state, request| Box::pin(state.$method(request)));
             (method.path.to_owned(), route)
         },)+)+]
     };

@@ -5,16 +5,15 @@
 use berth_proto::convert::routing_messages;
 use berth_proto::error::ApiError;
 use berth_proto::v1;
-use berth_proto::v1::routing_service_server::RoutingService;
 use tonic::{Request, Response, Status};
 
 use super::Api;
 use super::common::request_actor;
 use super::lookup::OnDoubt;
 
-#[tonic::async_trait]
-impl RoutingService for Api {
-    async fn lookup_with_routing(
+/// The handlers of `RoutingService`.
+impl Api {
+    pub(super) async fn lookup_with_routing(
         &self,
         request: Request<v1::LookupRequest>,
     ) -> Result<Response<v1::LookupWithRoutingResponse>, Status> {
@@ -28,7 +27,7 @@ impl RoutingService for Api {
         Ok(Response::new(v1::LookupWithRoutingResponse { lookup: Some(lookup), endpoints }))
     }
 
-    async fn batch_lookup_with_routing(
+    pub(super) async fn batch_lookup_with_routing(
         &self,
         request: Request<v1::BatchLookupRequest>,
     ) -> Result<Response<v1::BatchLookupWithRoutingResponse>, Status> {
@@ -37,7 +36,7 @@ impl RoutingService for Api {
         Ok(Response::new(v1::BatchLookupWithRoutingResponse { lookup: Some(lookup), routing }))
     }
 
-    async fn apply_with_routing(
+    pub(super) async fn apply_with_routing(
         &self,
         request: Request<v1::ApplyWithRoutingRequest>,
     ) -> Result<Response<v1::ApplyResponse>, Status> {

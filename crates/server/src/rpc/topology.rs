@@ -21,7 +21,6 @@ use berth_proto::convert::{
 use berth_proto::error::ApiError;
 use berth_proto::v1;
 use berth_proto::v1::set_state_request::Target;
-use berth_proto::v1::topology_service_server::TopologyService;
 use berth_store::machine::Snapshot;
 use tonic::{Request, Response, Status};
 
@@ -39,9 +38,9 @@ macro_rules! parse_write {
     }};
 }
 
-#[tonic::async_trait]
-impl TopologyService for Api {
-    async fn create_stamp(
+/// The handlers of `TopologyService`.
+impl Api {
+    pub(super) async fn create_stamp(
         &self,
         request: Request<v1::CreateStampRequest>,
     ) -> Result<Response<v1::CreateStampResponse>, Status> {
@@ -52,7 +51,7 @@ impl TopologyService for Api {
         Ok(Response::new(v1::CreateStampResponse { header: Some(header), stamp }))
     }
 
-    async fn get_stamp(
+    pub(super) async fn get_stamp(
         &self,
         request: Request<v1::GetStampRequest>,
     ) -> Result<Response<v1::GetStampResponse>, Status> {
@@ -63,7 +62,7 @@ impl TopologyService for Api {
         Ok(Response::new(v1::GetStampResponse { header: Some(self.header(&fresh)), stamp: Some(stamp) }))
     }
 
-    async fn list_stamps(
+    pub(super) async fn list_stamps(
         &self,
         request: Request<v1::ListStampsRequest>,
     ) -> Result<Response<v1::ListStampsResponse>, Status> {
@@ -79,7 +78,7 @@ impl TopologyService for Api {
         }))
     }
 
-    async fn update_stamp(
+    pub(super) async fn update_stamp(
         &self,
         request: Request<v1::UpdateStampRequest>,
     ) -> Result<Response<v1::UpdateStampResponse>, Status> {
@@ -91,7 +90,7 @@ impl TopologyService for Api {
         Ok(Response::new(v1::UpdateStampResponse { header: Some(header), stamp }))
     }
 
-    async fn delete_stamp(
+    pub(super) async fn delete_stamp(
         &self,
         request: Request<v1::DeleteStampRequest>,
     ) -> Result<Response<v1::DeleteStampResponse>, Status> {
@@ -101,7 +100,7 @@ impl TopologyService for Api {
         Ok(Response::new(v1::DeleteStampResponse { header: Some(header) }))
     }
 
-    async fn create_hub(
+    pub(super) async fn create_hub(
         &self,
         request: Request<v1::CreateHubRequest>,
     ) -> Result<Response<v1::CreateHubResponse>, Status> {
@@ -116,7 +115,7 @@ impl TopologyService for Api {
         }))
     }
 
-    async fn get_hub(
+    pub(super) async fn get_hub(
         &self,
         request: Request<v1::GetHubRequest>,
     ) -> Result<Response<v1::GetHubResponse>, Status> {
@@ -127,7 +126,7 @@ impl TopologyService for Api {
         Ok(Response::new(v1::GetHubResponse { header: Some(self.header(&fresh)), hub: Some(hub), routing }))
     }
 
-    async fn list_hubs(
+    pub(super) async fn list_hubs(
         &self,
         request: Request<v1::ListHubsRequest>,
     ) -> Result<Response<v1::ListHubsResponse>, Status> {
@@ -153,7 +152,7 @@ impl TopologyService for Api {
         }))
     }
 
-    async fn update_hub(
+    pub(super) async fn update_hub(
         &self,
         request: Request<v1::UpdateHubRequest>,
     ) -> Result<Response<v1::UpdateHubResponse>, Status> {
@@ -169,7 +168,7 @@ impl TopologyService for Api {
         }))
     }
 
-    async fn delete_hub(
+    pub(super) async fn delete_hub(
         &self,
         request: Request<v1::DeleteHubRequest>,
     ) -> Result<Response<v1::DeleteHubResponse>, Status> {
@@ -182,7 +181,7 @@ impl TopologyService for Api {
         Ok(Response::new(v1::DeleteHubResponse { header: Some(header) }))
     }
 
-    async fn create_scope(
+    pub(super) async fn create_scope(
         &self,
         request: Request<v1::CreateScopeRequest>,
     ) -> Result<Response<v1::CreateScopeResponse>, Status> {
@@ -193,7 +192,7 @@ impl TopologyService for Api {
         Ok(Response::new(v1::CreateScopeResponse { header: Some(header), scope }))
     }
 
-    async fn get_scope(
+    pub(super) async fn get_scope(
         &self,
         request: Request<v1::GetScopeRequest>,
     ) -> Result<Response<v1::GetScopeResponse>, Status> {
@@ -204,7 +203,7 @@ impl TopologyService for Api {
         Ok(Response::new(v1::GetScopeResponse { header: Some(self.header(&fresh)), scope: Some(scope) }))
     }
 
-    async fn list_scopes(
+    pub(super) async fn list_scopes(
         &self,
         request: Request<v1::ListScopesRequest>,
     ) -> Result<Response<v1::ListScopesResponse>, Status> {
@@ -221,7 +220,7 @@ impl TopologyService for Api {
         }))
     }
 
-    async fn update_scope(
+    pub(super) async fn update_scope(
         &self,
         request: Request<v1::UpdateScopeRequest>,
     ) -> Result<Response<v1::UpdateScopeResponse>, Status> {
@@ -233,7 +232,7 @@ impl TopologyService for Api {
         Ok(Response::new(v1::UpdateScopeResponse { header: Some(header), scope }))
     }
 
-    async fn delete_scope(
+    pub(super) async fn delete_scope(
         &self,
         request: Request<v1::DeleteScopeRequest>,
     ) -> Result<Response<v1::DeleteScopeResponse>, Status> {
@@ -243,7 +242,7 @@ impl TopologyService for Api {
         Ok(Response::new(v1::DeleteScopeResponse { header: Some(header) }))
     }
 
-    async fn create_route(
+    pub(super) async fn create_route(
         &self,
         request: Request<v1::CreateRouteRequest>,
     ) -> Result<Response<v1::CreateRouteResponse>, Status> {
@@ -254,7 +253,7 @@ impl TopologyService for Api {
         Ok(Response::new(v1::CreateRouteResponse { header: Some(header), route }))
     }
 
-    async fn get_route(
+    pub(super) async fn get_route(
         &self,
         request: Request<v1::GetRouteRequest>,
     ) -> Result<Response<v1::GetRouteResponse>, Status> {
@@ -265,7 +264,7 @@ impl TopologyService for Api {
         Ok(Response::new(v1::GetRouteResponse { header: Some(self.header(&fresh)), route: Some(route) }))
     }
 
-    async fn list_routes(
+    pub(super) async fn list_routes(
         &self,
         request: Request<v1::ListRoutesRequest>,
     ) -> Result<Response<v1::ListRoutesResponse>, Status> {
@@ -289,7 +288,7 @@ impl TopologyService for Api {
         }))
     }
 
-    async fn update_route(
+    pub(super) async fn update_route(
         &self,
         request: Request<v1::UpdateRouteRequest>,
     ) -> Result<Response<v1::UpdateRouteResponse>, Status> {
@@ -301,7 +300,7 @@ impl TopologyService for Api {
         Ok(Response::new(v1::UpdateRouteResponse { header: Some(header), route }))
     }
 
-    async fn delete_route(
+    pub(super) async fn delete_route(
         &self,
         request: Request<v1::DeleteRouteRequest>,
     ) -> Result<Response<v1::DeleteRouteResponse>, Status> {
@@ -315,12 +314,15 @@ impl TopologyService for Api {
         Ok(Response::new(v1::DeleteRouteResponse { header: Some(header) }))
     }
 
-    async fn apply(&self, request: Request<v1::ApplyRequest>) -> Result<Response<v1::ApplyResponse>, Status> {
+    pub(super) async fn apply(
+        &self,
+        request: Request<v1::ApplyRequest>,
+    ) -> Result<Response<v1::ApplyResponse>, Status> {
         let actor = request_actor(&request);
         Ok(Response::new(self.apply_topology(actor, request.into_inner(), BTreeMap::new()).await?))
     }
 
-    async fn set_state(
+    pub(super) async fn set_state(
         &self,
         request: Request<v1::SetStateRequest>,
     ) -> Result<Response<v1::SetStateResponse>, Status> {
@@ -338,7 +340,7 @@ impl TopologyService for Api {
         Ok(Response::new(v1::SetStateResponse { header: Some(header), state, changed }))
     }
 
-    async fn get_capacity(
+    pub(super) async fn get_capacity(
         &self,
         request: Request<v1::GetCapacityRequest>,
     ) -> Result<Response<v1::GetCapacityResponse>, Status> {
@@ -355,7 +357,7 @@ impl TopologyService for Api {
         Ok(Response::new(v1::GetCapacityResponse { header, stamps, hubs, next_page_token }))
     }
 
-    async fn suggest_placement(
+    pub(super) async fn suggest_placement(
         &self,
         request: Request<v1::SuggestPlacementRequest>,
     ) -> Result<Response<v1::SuggestPlacementResponse>, Status> {

@@ -13,7 +13,6 @@ use berth_proto::error::ApiError;
 use berth_proto::v1::watch_request::Start as StartField;
 use berth_proto::v1::{self, ErrorReason};
 use berth_store::machine::{Detail, HistoryError, Selection, Snapshot, Start, Watcher};
-use futures_util::future::BoxFuture;
 use tonic::{Code, Request, Response, Status};
 
 pub(super) use stream::WatchShared;
@@ -22,21 +21,15 @@ use super::{Api, export, names};
 
 const DEVICE_IDS_MAX: usize = 10_000;
 
-/// Replaces the generated trait, whose streams cannot share encoded messages.
-pub(super) struct WatchService;
-
-impl WatchService {
-    pub(super) fn watch(
-        api: &Api,
-        request: Request<v1::WatchRequest>,
-    ) -> BoxFuture<'_, Result<Response<stream::Responses>, Status>> {
-        Box::pin(async {
-            Ok(Response::new(api.start_watch(Allowance::of(&request)?.holder, request.into_inner()).await?))
-        })
-    }
-}
-
 impl Api {
+    /// Returns encoded messages, which streams share.
+    pub(super) async fn watch(
+        &self,
+        request: Request<v1::WatchRequest>,
+    ) -> Result<Response<stream::Responses>, Status> {
+        Ok(Response::new(self.start_watch(Allowance::of(&request)?.holder, request.into_inner()).await?))
+    }
+
     pub(super) fn history_extent(&self, snapshot: &Snapshot) -> Option<v1::HistoryExtent> {
         let (bytes, bytes_max) = (snapshot.history_bytes(), self.watches.history_bytes_max);
         Some(v1::HistoryExtent { start: Some(snapshot.history_start()?), bytes, bytes_max })

@@ -5,7 +5,6 @@ use berth_core::risk::Switch;
 use berth_edge::listener::Allowance;
 use berth_proto::nudge::{nudge_from, rollback_from};
 use berth_proto::v1;
-use berth_proto::v1::move_service_server::MoveService;
 use futures_util::StreamExt;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -13,9 +12,9 @@ use super::parse_migration_name;
 use crate::rpc::Api;
 use crate::rpc::common::{WriteContext, request_actor};
 
-#[tonic::async_trait]
-impl MoveService for Api {
-    async fn set_nudge(
+/// The handlers of `MoveService`.
+impl Api {
+    pub(in crate::rpc) async fn set_nudge(
         &self,
         request: Request<v1::SetNudgeRequest>,
     ) -> Result<Response<v1::SetNudgeResponse>, Status> {
@@ -29,7 +28,7 @@ impl MoveService for Api {
         Ok(Response::new(response))
     }
 
-    async fn start_rollback(
+    pub(in crate::rpc) async fn start_rollback(
         &self,
         request: Request<v1::StartRollbackRequest>,
     ) -> Result<Response<v1::StartRollbackResponse>, Status> {
@@ -49,7 +48,7 @@ impl MoveService for Api {
         Ok(Response::new(response))
     }
 
-    async fn plan_rollback(
+    pub(in crate::rpc) async fn plan_rollback(
         &self,
         request: Request<v1::PlanRollbackRequest>,
     ) -> Result<Response<v1::PlanRollbackResponse>, Status> {
@@ -58,7 +57,7 @@ impl MoveService for Api {
         Ok(Response::new(self.rollback_plan(no, &rollback_from(request.options)?).await?))
     }
 
-    async fn plan_balance_cut_over(
+    pub(in crate::rpc) async fn plan_balance_cut_over(
         &self,
         request: Request<v1::PlanBalanceCutOverRequest>,
     ) -> Result<Response<v1::PlanBalanceCutOverResponse>, Status> {
@@ -73,7 +72,7 @@ impl MoveService for Api {
         Ok(Response::new(response))
     }
 
-    async fn plan_with_nudge(
+    pub(in crate::rpc) async fn plan_with_nudge(
         &self,
         request: Request<Streaming<v1::PlanWithNudgeRequest>>,
     ) -> Result<Response<v1::PlanMigrationResponse>, Status> {
