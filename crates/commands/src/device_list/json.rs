@@ -254,11 +254,14 @@ impl<'a> Object<'a> {
         let may_be_enrollment = self.has(Field::RegistrationId) && !self.is_cosmos;
         let mut hubs = Vec::new();
         for (name, value) in std::mem::take(&mut self.hub_aliases) {
-            let takes_alias = lacks_hub && !(may_be_enrollment && name == "iotHubHostName");
-            match string(value.get()).filter(|_| takes_alias) {
+            if !lacks_hub || (may_be_enrollment && name == "iotHubHostName") {
+                self.unknown.push(name);
+                continue;
+            }
+            match string(value.get()) {
                 Some(hub) if hub.is_empty() => {}
                 Some(hub) => hubs.push(hub),
-                None if takes_alias && value.get() == "null" => {}
+                None if value.get() == "null" => {}
                 None => self.unknown.push(name),
             }
         }

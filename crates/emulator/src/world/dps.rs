@@ -182,7 +182,9 @@ impl Dps {
         let mut output = enrollment.to_json(kind, EnrollmentView::Read);
         if kind == EnrollmentKind::Individual {
             let mut state = self.visible_registration(&key, env.now).map(Registration::record);
-            if let Some(state) = state.as_mut().filter(|_| !env.switches.enrollment_shows_record_etag) {
+            if !env.switches.enrollment_shows_record_etag
+                && let Some(state) = &mut state
+            {
                 state.remove("etag");
             }
             let state = state.map_or_else(

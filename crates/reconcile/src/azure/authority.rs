@@ -228,8 +228,11 @@ impl EnrollmentRecord {
     pub fn embedded_record(&self) -> Option<RegistrationRecord> {
         let is_settled =
             matches!(self.state, ObservedRegistration::Assigned { .. } | ObservedRegistration::Failed { .. });
-        let body = self.body.as_ref()?.registration_state.as_ref();
-        let body = Box::new(body.filter(|body| is_settled && body.etag.is_some())?.clone());
+        let body = self.body.as_ref()?.registration_state.as_ref()?;
+        if !is_settled || body.etag.is_none() {
+            return None;
+        }
+        let body = Box::new(body.clone());
         Some(RegistrationRecord { state: self.state.clone(), id: self.registration.clone(), body })
     }
 

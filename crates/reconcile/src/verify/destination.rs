@@ -73,8 +73,10 @@ impl Verifier {
         let scope = topology.scope(mapping.scope?).filter(|scope| scope.has_dps())?;
         let answered = self.term.azure.dps_failures.answered(scope.no);
         let is_slow = answered.is_some_and(|calls| calls.last_duration >= SLOW_DPS);
-        let is_awaited = is_live && state.hub != state.arrival_hub() && !is_slow;
-        topology.hub(state.arrival_hub()).filter(|_| is_awaited).cloned()
+        if !is_live || state.hub == state.arrival_hub() || is_slow {
+            return None;
+        }
+        topology.hub(state.arrival_hub()).cloned()
     }
 
     /// Starts or continues the wait. Returns false once it has ended.
