@@ -10,7 +10,6 @@
 mod batch;
 mod blocked;
 mod chunk_index;
-mod deferral;
 mod marks;
 mod mover;
 mod nudges;

@@ -8,7 +8,6 @@ use crate::test_bed::{HUBS, SCOPE};
 
 const A: &str = HUBS[0];
 const B: &str = HUBS[1];
-const DEFERRED: &str = "confirmations are deferred";
 
 /// The devices try DPS at least once a minute after their hub has failed.
 fn retry_slowly(config: &mut Config) {
@@ -47,15 +46,15 @@ impl MigrationTest {
 }
 
 #[tokio::test]
-async fn evacuation_reads_each_record_once_and_confirms_last() {
-    MigrationTest::with_edited_fleet("", retry_slowly).await.assert_evacuation_costs([3.7, 4.6]).await;
+async fn evacuation_reads_each_record_once() {
+    MigrationTest::with_edited_fleet("", retry_slowly).await.assert_evacuation_costs([4.5, 4.7]).await;
 }
 
 #[tokio::test]
-async fn evacuation_of_a_group_confirms_last() {
+async fn evacuation_of_a_group_costs_three_calls() {
     let test = MigrationTest::with_edited_fleet("enrollment_group = \"meters\"", retry_slowly).await;
     test.point("meters", B).await;
-    test.assert_evacuation_costs([2.4, 3.3]).await;
+    test.assert_evacuation_costs([3.0, 3.4]).await;
 }
 
 #[tokio::test]
@@ -71,39 +70,6 @@ async fn record_without_an_embedded_etag_is_read_again() {
     test.lose_first_hub().await;
     test.step_until_deleted(20).await;
     assert!(test.calls_with_status("dps.registration.get", 200) >= 20);
-    test.bed.stop().await;
-}
-
-#[tokio::test]
-async fn status_says_that_confirmations_are_deferred_until_the_hub_returns() {
-    let mut test = MigrationTest::with_edited_fleet("", retry_slowly).await;
-    test.bed.berth(&format!("scope update {SCOPE} --budget-percent 20")).await;
-    test.lose_first_hub().await;
-    test.step_until_deleted(20).await;
-    let status = test.bed.berth("migrate status 1").await;
-    assert!(status.contains(DEFERRED), "{status}");
-    test.bed.run(Command::Outage { service: A.to_owned(), out: false }).await;
-    test.step_until(async |test| {
-        let quota = test.bed.berth("migrate status 1 --json").await;
-        !quota.contains(DEFERRED)
-    })
-    .await;
-    assert!(test.enrollment_writes().await.0 < DEVICES.into(), "the hub's return has ended the deferral");
-    test.bed.stop().await;
-}
-
-#[tokio::test]
-async fn deferred_confirmations_go_first_when_the_hub_returns() {
-    let mut test = MigrationTest::with_edited_fleet("", retry_slowly).await;
-    test.lose_first_hub().await;
-    test.step_until_deleted(DEVICES / 2).await;
-    test.bed.run(Command::Outage { service: A.to_owned(), out: false }).await;
-    test.step_until(async |test| test.bed.berth("migrate status 1").await.contains("stops falling")).await;
-    let connected = test.bed.run(Command::Status).await["hubs"][1]["connected"].as_u64().unwrap();
-    let redirected = test.enrollment_writes().await.0;
-    test.step_until(async |test| test.get().await.members.unwrap().settled >= connected).await;
-    let since = test.enrollment_writes().await.0 - redirected;
-    assert!(since < connected / 4, "{since} members were redirected before {connected} were confirmed");
     test.bed.stop().await;
 }
 

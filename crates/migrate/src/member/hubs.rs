@@ -86,17 +86,11 @@ pub fn returned_source(leader: &Leader, topology: &Topology, migration: &Migrati
     let returned = closed.filter(|hub| leader.health.has_returned(topology, hub, migration));
     steps.extend(returned.map(|hub| format!("`berth hub uncordon {}`", hub.name)));
     steps.push(format!("`berth migrate rollback {} --follow`", migration.head.no));
-    let mut text = format!(
+    let text = format!(
         "the source {} responds again, so devices may be connected there while lookups name the target; to go back, run {}",
         hub.name,
         steps.join(", then ")
     );
-    if let unconfirmed @ 1.. = migration.tally().unconfirmed() {
-        text += &format!(
-            "; a rollback maps the unconfirmed devices to the source even if they work at the target, so first wait \
-             until their number ({unconfirmed}) stops falling"
-        );
-    }
     Some(Risk::new(RiskKind::SourceLost, text))
 }
 

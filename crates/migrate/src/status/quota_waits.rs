@@ -15,8 +15,6 @@ const LIFETIME: Duration = Duration::from_secs(20);
 /// A limit that a migration can wait for. If it waits for several, its status shows the first in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Quota {
-    /// Like `Operations`, while an evacuation defers its confirmations.
-    Redirections(ScopeNo),
     /// The migration's own limit, in devices a minute.
     Rate(u64),
     Registry(HubNo),
@@ -43,10 +41,6 @@ impl QuotaWaits {
         let mut waits = self.waits.lock();
         waits.retain(|_, at| now < *at + LIFETIME);
         waits.insert((no, quota), now);
-    }
-
-    pub fn forget(&self, no: MigrationNo, quota: Quota) {
-        self.waits.lock().remove(&(no, quota));
     }
 
     /// Returns true if members are queued behind a limit. Queries only watch the members that wait for their devices.
@@ -98,16 +92,11 @@ impl QuotaWaits {
                 let text = format!("Berth's share of the DPS registrations of scope {name}, {rate} a minute");
                 ("DPS_REGISTRATIONS", text)
             }
-            Quota::Operations(no) | Quota::Redirections(no) => {
+            Quota::Operations(no) => {
                 let scope = topology.scope(no)?;
                 let rate = self.term.quotas.scope_rate(scope);
                 let name = &scope.name;
-                let mut text =
-                    format!("Berth's share of the DPS operations of scope {name}, {rate} a minute");
-                if quota == Quota::Redirections(no) {
-                    text += "; confirmations are deferred until all devices are redirected, so devices that already \
-                             work can count as unreachable";
-                }
+                let text = format!("Berth's share of the DPS operations of scope {name}, {rate} a minute");
                 ("DPS_OPERATIONS", text)
             }
             Quota::RefusedQueries(no) => {

@@ -40,10 +40,6 @@ pub struct BatchSummary {
     /// The shortest retry delay of a deferred member.
     pub retry_after: Option<Duration>,
     pub suspends_scope: bool,
-    /// An enrollment was written, or a record deleted.
-    pub has_redirected: bool,
-    /// The DPS budget was nearly spent at the end of a check.
-    pub has_spent_budget: bool,
     pub checked: Vec<CheckedMember>,
 }
 
@@ -66,7 +62,6 @@ struct MemberJob {
     update: Option<EnrollmentUpdate>,
     /// Actions that have not been performed yet.
     actions: Vec<CheckAction>,
-    has_redirected: bool,
 }
 
 pub struct BatchRunner<'a> {
@@ -93,7 +88,6 @@ impl BatchRunner<'_> {
             tokio::select! {
                 next = checks.next(), if !is_read && writes.len() < CONCURRENT_WRITES_MAX => {
                     is_read = next.is_none();
-                    summary.has_spent_budget |= self.is_budget_spent();
                     jobs.extend(next.flatten());
                 }
                 Some(written) = writes.next() => jobs = written,
@@ -142,8 +136,7 @@ impl BatchRunner<'_> {
             hubs: Arc::clone(&self.hubs),
         };
         let (check, actions) = MemberCheck::start(member.state, known);
-        let (mut job, mut registration) =
-            (MemberJob { member, check, update: None, actions, has_redirected: false }, None);
+        let (mut job, mut registration) = (MemberJob { member, check, update: None, actions }, None);
         while let Some(request) = job.check.request() {
             let device = &job.member.device;
             let result = match request {
@@ -246,11 +239,6 @@ impl BatchRunner<'_> {
     }
 
     fn observe(&self, job: &mut MemberJob, observation: CheckObservation) {
-        let is_write = matches!(
-            job.check.request(),
-            Some(CheckRequest::WriteEnrollment | CheckRequest::DeleteRegistration)
-        );
-        job.has_redirected |= is_write && observation == CheckObservation::Done;
         job.actions.extend(job.check.observe(self.context.term.directory.newest().topology(), observation));
     }
 
@@ -262,8 +250,7 @@ impl BatchRunner<'_> {
         blocked: &mut BlockedMembers,
     ) {
         let Context { term, moves, .. } = self.context;
-        let MemberJob { mut member, check, actions, has_redirected, .. } = job;
-        summary.has_redirected |= has_redirected;
+        let MemberJob { mut member, check, actions, .. } = job;
         let PendingMember { device, epoch, state, .. } = &member;
         let mut is_started = false;
         let mut may_move_soon = false;
@@ -339,13 +326,6 @@ impl BatchRunner<'_> {
             Err(error) => tracing::debug!(migration = no.0, %error, "cannot record member events"),
         }
         false
-    }
-
-    fn is_budget_spent(&self) -> bool {
-        let Context { term, scope, .. } = self.context;
-        let snapshot = term.directory.newest();
-        let scope = scope.and_then(|no| snapshot.topology().scope(no));
-        scope.is_some_and(|scope| term.azure.dps_gate(scope).is_nearly_spent())
     }
 
     fn is_current(&self) -> bool {

@@ -83,18 +83,14 @@ impl Marks {
 
     /// Returns true if the member has waited, and is due again although its mapping is the same.
     pub(super) fn is_woken(&self, member: &PendingMember) -> bool {
-        self.get(member).is_woken && self.has_waited(member)
+        let mark = self.get(member);
+        mark.is_woken && mark.waits_in == Some(version(member))
     }
 
-    /// Returns true if the member's last check left nothing to do, and its mapping is the same.
-    pub(super) fn has_waited(&self, member: &PendingMember) -> bool {
-        self.get(member).waits_in == Some(version(member))
-    }
-
-    /// Returns false if no member of the chunk has waited. This needs no read of the directory.
+    /// Returns false if no member of the chunk waits. This needs no read of the directory.
     pub(super) fn has_waiting(&self, chunk: u32) -> bool {
         let mut marks = self.chunks.get(&chunk).into_iter().flatten();
-        marks.any(|mark| mark.waits_in.is_some())
+        marks.any(|mark| mark.waits_in.is_some() && !mark.is_woken)
     }
 
     /// Records the end of a check. `member` has the state that the check should have left.

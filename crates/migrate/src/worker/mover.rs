@@ -13,7 +13,6 @@ use berth_reconcile::{BULK_WRITE_MAX, millis};
 
 use super::batch::{BatchRunner, BatchSummary};
 use super::blocked::BlockedMembers;
-use super::deferral::Confirmations;
 use super::marks::Marks;
 use super::pass::{MemberPass, PassKind};
 use super::return_polls::ReturnPolls;
@@ -44,8 +43,7 @@ pub(super) struct Mover {
     groups_version: Option<u64>,
     /// True if DPS had called the allocation hook by the last round.
     has_hook: bool,
-    pub(super) passes: BTreeMap<PassKind, MemberPass>,
-    pub(super) confirmations: Confirmations,
+    passes: BTreeMap<PassKind, MemberPass>,
     /// The blocked members that each current pass has found.
     blocked: BTreeMap<PassKind, BlockedMembers>,
     returns: Option<ReturnPolls>,
@@ -77,7 +75,6 @@ impl Mover {
             groups_version: None,
             has_hook: false,
             passes: BTreeMap::new(),
-            confirmations: Confirmations::Current,
             blocked: BTreeMap::new(),
             has_started: false,
             round: Round::default(),
@@ -104,7 +101,6 @@ impl Mover {
         }
         self.observe_surroundings().await;
         self.advance(PassKind::Instruct).await;
-        self.review_deferral();
         // A small hub's budget allows one query at a time, so the polling pass and the watch take turns to go first.
         if self.watch.has_asked_last {
             self.advance(PassKind::Poll).await;
@@ -169,9 +165,6 @@ impl Mover {
                 self.report_blocked(std::mem::take(&mut blocked)).await;
             }
             Some(_) if now_ms < pass.not_before_ms => {}
-            Some(_) if kind == PassKind::Instruct && self.confirmations == Confirmations::CatchingUp => {
-                pass.wait(now_ms, millis(SLEEP_MAX))
-            }
             Some(_) if kind == PassKind::Instruct && self.is_fully_instructed() => {
                 pass.wait(now_ms, millis(BATCH_DELAY_MAX))
             }
@@ -306,7 +299,6 @@ impl Mover {
         members: Vec<PendingMember>,
         blocked: &mut BlockedMembers,
     ) -> BatchSummary {
-        let has_new_work = members.iter().any(|member| !self.marks.has_waited(member));
         // A member stays due if its check is dropped.
         for member in &members {
             self.marks.wake(member);
@@ -323,9 +315,6 @@ impl Mover {
             && (is_large || summary.deferred > 0)
         {
             self.context.moves.quota_waits.record_spent_budgets(self.migration.no, scope);
-        }
-        if has_new_work {
-            self.defer_after(&summary);
         }
         for checked in std::mem::take(&mut summary.checked) {
             self.marks.set_checked(&checked.member, checked.waits);

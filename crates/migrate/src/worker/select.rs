@@ -94,10 +94,8 @@ impl Mover {
             let is_due = self.marks.is_due(&member);
             let is_selected = match kind {
                 PassKind::Instruct => is_due && !state.is_instructed,
-                PassKind::Poll if is_due => state.is_instructed && !self.is_deferred(&member),
+                PassKind::Poll if is_due => state.is_instructed,
                 PassKind::Poll => !self.marks.is_unqueried(&member),
-                // The turns are all that a deferral leaves, so they go to the members that show a sign.
-                PassKind::Turn if self.defers() => is_due && self.is_deferred(&member),
                 PassKind::Turn => !is_due && !self.marks.rests(&member),
             };
             if !is_selected {

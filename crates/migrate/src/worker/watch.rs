@@ -107,7 +107,7 @@ impl Mover {
             let members = entries.iter().map(|recent| recent.member.clone());
             let (already_due, waiting) = members.partition::<Vec<_>, _>(|member| self.marks.is_due(member));
             let Queried { changed, skipped } = self.query(waiting, true).await;
-            due.extend(already_due.into_iter().chain(changed).filter(|member| !self.is_deferred(member)));
+            due.extend(already_due.into_iter().chain(changed));
             let is_skipped =
                 |recent: &Recent| skipped.iter().any(|member| member.device == recent.member.device);
             let (postponed, done) = entries.into_iter().partition::<Vec<_>, _>(is_skipped);
@@ -200,7 +200,7 @@ impl Mover {
             // The pass will reach these members again.
             due.retain(|member| member.position < first.position);
         }
-        due.extend(changed.into_iter().filter(|member| !self.is_deferred(member)));
+        due.extend(changed);
         due
     }
 
