@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use berth_core::reconcile::{Drift, DriftClass};
-use berth_core::{DeviceId, RegistrationId, ScopeNo};
+use berth_core::{DeviceId, RegistrationId, ScopeNo, Status};
 use berth_store::machine::Snapshot;
 use parking_lot::{Mutex, MutexGuard};
 
@@ -165,7 +165,9 @@ fn refresh_entry(list: &mut DriftList, snapshot: &Snapshot, key: &DriftKey) -> O
         DriftAspect::StrayIdentity(stray) => {
             let is_unused =
                 mapping.is_retired() || snapshot.migrations().hub_to_register_at(mapping) != Some(stray);
-            hub == mapping.hub && is_unused
+            // A retired device may have used that identity, but it has now returned to its mapped hub.
+            let has_returned = status == Status::Unassigned && mapping.status == Status::Assigned;
+            hub == mapping.hub && is_unused && !has_returned
         }
     };
     if holds && (hub, status) != (mapping.hub, mapping.status) {

@@ -108,6 +108,20 @@ async fn copy_is_adopted_only_by_id() {
 }
 
 #[tokio::test]
+async fn return_of_a_retired_device_ends_the_pending_entry_of_its_copy() {
+    let bed = with_copy().await;
+    bed.decommission(UNIT, A).await;
+    assert_swept(&bed, A, Unassigned).await;
+    assert!(bed.berth("reconcile drift").await.contains("PENDING"));
+    bed.create_identities(&unit(), A).await;
+    bed.hint(UNIT).await;
+    bed.within(1, async || bed.mapping(UNIT).await.status() == Assigned).await;
+    let drift = bed.berth("reconcile drift").await;
+    assert!(!drift.contains("PENDING"), "{drift}");
+    bed.stop().await;
+}
+
+#[tokio::test]
 async fn straggler_that_is_connected_to_its_returned_hub_can_be_adopted() {
     let bed = with_copy().await;
     evacuate(&bed).await;
