@@ -53,6 +53,16 @@ fn alias_is_ignored_beside_a_hub_field() {
 }
 
 #[test]
+fn empty_hub_field_hides_no_alias() {
+    let bed = TestBed::with_topology();
+    for (id, empty) in [("null", Value::Null), ("blank", json!(""))] {
+        let records = json!([{"deviceId": format!("fan-{id}"), "hub": empty, "hubHostName": "h2.example"}]);
+        import(&bed, &records, &["--hub", "h1.example"]).assert_exit(0, &[]);
+        assert_eq!(hub(&bed, &format!("fan-{id}")), "h2.example");
+    }
+}
+
+#[test]
 fn alias_is_ignored_in_an_enrollment() {
     let bed = TestBed::with_topology();
     bed.json(&["scope", "create", "0ne1"]);

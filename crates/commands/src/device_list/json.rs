@@ -249,7 +249,8 @@ impl<'a> Object<'a> {
     /// Returns the hub, or an empty string. An alias that does not count becomes an unknown field.
     fn hub(&mut self, warnings: &Warnings) -> Result<Cow<'a, str>, String> {
         let field = if self.has(Field::Hub) { Field::Hub } else { Field::AssignedHub };
-        let lacks_hub = !self.has(field) && self.origin() != Origin::Dps;
+        let is_empty = self.get(field).is_none_or(|value| matches!(value.get(), "null" | r#""""#));
+        let lacks_hub = is_empty && self.origin() != Origin::Dps;
         // The `iotHubHostName` of a DPS enrollment is no assignment, and `az --query` can drop its other fields.
         let may_be_enrollment = self.has(Field::RegistrationId) && !self.is_cosmos;
         let mut hubs = Vec::new();
