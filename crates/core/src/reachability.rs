@@ -24,6 +24,8 @@ pub struct Facts {
     pub is_retired: bool,
     pub hub: Option<HubName>,
     pub health: Health,
+    /// The last call to its DPS instance has failed.
+    pub is_dps_failing: bool,
     /// The difference between the mapping and the DPS record.
     pub drift: Option<Drift>,
     /// The other device that the DPS record names.
@@ -214,6 +216,9 @@ impl Facts {
         let next_step = match self.drift.as_ref().map(|drift| drift.class) {
             Some(DriftClass::Disabled) => "enable its enrollment, because DPS refuses to register it",
             Some(DriftClass::Orphan) => "enroll it, because DPS does not know it",
+            _ if *sighting == Sighting::Missing && self.is_dps_failing => {
+                "it may have moved, but Berth cannot read DPS; run `berth doctor`, and then check again"
+            }
             _ if *sighting == Sighting::Missing => "make the device register again",
             _ => {
                 "check its power and network, and that its firewall and firmware allow this host name; Azure can show a connection five minutes late"

@@ -112,7 +112,7 @@ documents! {
         /// The obstacle that needs an operator, if any.
         blocker: Option<Risk> = blocker(observed, &waiting),
         /// Set if the migration has stalled, or waits for an operator.
-        standstill: Option<Standstill> = Standstill::of(migration, observed),
+        standstill: Option<Standstill> = Standstill::of(migration, observed, blocker(observed, &waiting).is_some()),
         /// The time of the last arrival, if one has happened since `watched_since`.
         last_arrival: Option<String> = time(observed.last_arrival),
         /// The time since which the leader has watched the running migration.

@@ -35,7 +35,9 @@ pub fn describe_straggler(reason: v1::StragglerReason) -> Option<&'static str> {
         v1::StragglerReason::Unspecified => return None,
         v1::StragglerReason::NotTold => "its enrollment was not updated",
         v1::StragglerReason::NotCome => "it did not register again",
-        v1::StragglerReason::NotAgreed => "Azure did not confirm the target",
+        v1::StragglerReason::NotAgreed => {
+            "Azure did not confirm its arrival or, after a rollback, its return"
+        }
         v1::StragglerReason::NoLever => "Berth cannot control its DPS assignment",
         v1::StragglerReason::CameOnline => "it first registered during the migration, so it stays assigned",
     })

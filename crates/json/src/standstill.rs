@@ -21,7 +21,12 @@ pub struct Standstill {
 }
 
 impl Standstill {
-    pub fn of(migration: &v1::Migration, observed: &v1::GetObservationsResponse) -> Option<Self> {
+    /// `is_blocked` says that the status names a blocker.
+    pub fn of(
+        migration: &v1::Migration,
+        observed: &v1::GetObservationsResponse,
+        is_blocked: bool,
+    ) -> Option<Self> {
         if !is_running(migration) {
             return None;
         }
@@ -42,7 +47,7 @@ impl Standstill {
         if observed.stalled {
             let text =
                 format!("no device has arrived for five minutes or more; the migration waits for {pending}");
-            return Some(Self { stalled: true, text, choices: stall_choices(migration, observed) });
+            return Some(Self { stalled: true, text, choices: stall_choices(migration, is_blocked) });
         }
         let is_automatic = migration.spec.as_ref().is_some_and(|spec| spec.automatic);
         let has_queue = released().any(|wave| wave.members.unwrap_or_default().staged > 0);
@@ -52,28 +57,39 @@ impl Standstill {
         Some(Self {
             stalled: false,
             text: format!("the next wave waits for an operator, and the released waves for {pending}"),
-            choices: vec![members_choice(migration), release_choice(migration)?],
+            choices: vec![members_choice(migration), release_choice(migration, is_blocked)?],
         })
     }
 }
 
-fn release_choice(migration: &v1::Migration) -> Option<String> {
+fn release_choice(migration: &v1::Migration, is_blocked: bool) -> Option<String> {
+    if !allows(migration, Verb::Release) {
+        return None;
+    }
     let command = Step::Act(Verb::Release).command(migration)?;
-    allows(migration, Verb::Release)
-        .then(|| format!("`{command}` starts the next wave without waiting for them"))
+    let mut choice = format!("`{command}` starts the next wave without waiting for them");
+    if is_blocked {
+        choice += ", but do not run it if their obstacle would block that wave too";
+    }
+    if is_cut_over(migration) {
+        choice +=
+            "; its devices are unreachable until they register again, and the last wave switches any routes";
+    }
+    Some(choice)
 }
 
 fn members_choice(migration: &v1::Migration) -> String {
     format!("`berth migrate members {}` shows why each member waits", number(&migration.name))
 }
 
-fn stall_choices(migration: &v1::Migration, observed: &v1::GetObservationsResponse) -> Vec<String> {
+fn stall_choices(migration: &v1::Migration, is_blocked: bool) -> Vec<String> {
     let no = number(&migration.name);
     let mut choices = vec![members_choice(migration)];
-    choices.extend(release_choice(migration));
-    if migration.disconnect_seconds == 0 && observed.blocker.is_none() && can_disconnect(migration) {
+    choices.extend(release_choice(migration, is_blocked));
+    if migration.disconnect_seconds == 0 && !is_blocked && can_disconnect(migration) {
         choices.push(format!(
-            "`berth migrate nudge {no} --disconnect 60s` disconnects the remaining devices, so that they register again"
+            "`berth migrate nudge {no} --disconnect 60s` replaces the nudge, also for later waves, and takes each remaining \
+             device offline until it registers again; run `berth drill` first"
         ));
     }
     if has_arrivals(migration) {

@@ -163,6 +163,7 @@ impl Reason {
             .is_some_and(|ramp| !ramp.nudge_method.is_empty() || !ramp.nudge_property.is_empty())
             || migration.disconnect_seconds > 0;
         let is_rollback = migration.phase() == MigrationPhase::RollingBack;
+        let label = if is_rollback { "not returned" } else { "not registered again" };
         Some(match member.phase() {
             _ if !member.hindrance.is_empty() => Self::from_hindrance(member),
             MemberPhase::Staged if is_rollback => return None,
@@ -172,12 +173,11 @@ impl Reason {
             MemberPhase::Instructed if is_rollback => {
                 Self::new("queued", "the leader is restoring its enrollment")
             }
-            _ if nudges => Self::new(
-                "not registered again",
-                "the device has not registered again; the leader nudges it and polls DPS",
-            ),
+            _ if nudges => {
+                Self::new(label, "the device has not registered again; the leader nudges it and polls DPS")
+            }
             _ => Self::new(
-                "not registered again",
+                label,
                 &format!(
                     "the device has not registered again, and the migration has no nudge; restart the device, wait, or \
                      set one with `berth migrate nudge {} --method METHOD`",

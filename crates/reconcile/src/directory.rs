@@ -22,8 +22,14 @@ pub fn has_dps(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> boo
 /// Returns the reason why DPS cannot be queried about a device, if any.
 pub fn missing_dps_reason(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping) -> Option<Hindrance> {
     let reason = dps_address(snapshot, device, mapping).err()?;
-    let advice = "give the device its destination's host name yourself; if it sleeps, uses HTTPS or runs IoT Edge, also \
-        disable its old identity without a reason; Berth sees the move only with hub credentials, so without them use --cut-over";
+    let migration = mapping.member.and_then(|member| snapshot.migrations().get(member.migration));
+    let advice = if migration.is_some_and(|migration| migration.head.phase.is_undone()) {
+        "give the device its source's host name yourself, and enable its identity there if you have disabled it; if it \
+         sleeps, uses HTTPS or runs IoT Edge, also disable its copy at the target without a reason"
+    } else {
+        "give the device its destination's host name yourself; if it sleeps, uses HTTPS or runs IoT Edge, also \
+         disable its old identity without a reason; Berth sees the move only with hub credentials, so without them use --cut-over"
+    };
     Some(Hindrance::new("NO_DPS", reason).because(advice))
 }
 

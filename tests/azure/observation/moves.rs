@@ -140,7 +140,7 @@ async fn assert_sleep_is_cheap(refuses_queries: bool) {
     println!("sleeping members, queries refused {refuses_queries}: {calls} calls a day");
     assert!(calls <= 4_000 + 21 * u64::from(members), "{calls}: {:?}", bed.azure.calls());
     let status = bed.berth("migrate status 1").await;
-    assert_eq!(status.contains("does not answer Berth's queries"), refuses_queries, "{status}");
+    assert_eq!(status.contains("has failed or found no budget"), refuses_queries, "{status}");
     bed.stop().await;
 }
 

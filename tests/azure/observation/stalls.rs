@@ -78,6 +78,17 @@ async fn wave_below_its_threshold_offers_the_release() {
 }
 
 #[tokio::test]
+async fn move_whose_target_is_down_warns_against_a_release_and_offers_no_disconnect() {
+    let bed = TestBed::with_individuals(6).await;
+    bed.start_two_waves().await;
+    bed.set_outage(B, true).await;
+    bed.pass_minutes(7, 20).await;
+    let choices = bed.standstill().await["choices"].to_string();
+    assert!(choices.contains("do not run it if") && !choices.contains("--disconnect"), "{choices}");
+    bed.stop().await;
+}
+
+#[tokio::test]
 async fn each_waiting_member_has_a_reason_that_fits_a_terminal() {
     let bed = TestBed::with_individuals(6).await;
     bed.start_two_waves().await;
@@ -91,6 +102,29 @@ async fn each_waiting_member_has_a_reason_that_fits_a_terminal() {
     }
     let member = bed.json("migrate members 1 --limit 1").await;
     assert!(member["waiting"]["text"].is_string() && member["hindrance"].is_null(), "{member}");
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn member_that_has_not_returned_is_not_shown_as_settled() {
+    let bed = TestBed::with_individuals(6).await;
+    bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
+    bed.await_instructed(6).await;
+    bed.arrive_as(ID, 1).await;
+    bed.berth("migrate rollback 1").await;
+    let output = bed.berth("migrate members 1").await;
+    let row = output.lines().find(|line| line.contains(ID)).unwrap();
+    assert!(row.ends_with("hub-b  not returned") && !row.contains("settled"), "{output}");
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn missing_device_may_have_moved_while_dps_is_down() {
+    let bed = TestBed::with_individuals(2).await;
+    bed.delete_identities(&[ID.to_owned()], A).await;
+    bed.set_outage(crate::test_bed::DPS, true).await;
+    let (_, output) = bed.try_berth(&format!("reconcile device {ID}")).await;
+    assert!(output.contains("it may have moved"), "{output}");
     bed.stop().await;
 }
 

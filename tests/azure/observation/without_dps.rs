@@ -69,6 +69,17 @@ async fn member_is_followed_there_and_back() {
 }
 
 #[tokio::test]
+async fn rollback_advises_enabling_the_identity_at_the_source() {
+    let bed = in_handover().await;
+    reconfigure(&bed, A, B).await;
+    await_hub(&bed, B).await;
+    bed.berth("migrate rollback 1").await;
+    let members = bed.berth("migrate members 1 --json").await;
+    assert!(members.contains("source's host name yourself, and enable its identity there"), "{members}");
+    bed.stop().await;
+}
+
+#[tokio::test]
 async fn copy_alone_moves_no_member() {
     let bed = in_handover().await;
     disconnect(&bed, A).await;

@@ -53,6 +53,17 @@ const COLUMNS: [Column<Member>; 7] = [
     Column::new("REASON", |member| Some(reason(member)?.label)),
 ];
 
+/// The phases describe the way to the target, so they would mislead in a rollback.
+const ROLLBACK_COLUMNS: [Column<Member>; 7] = [
+    Column::new("DEVICE", |member| cell(&member.device_id)),
+    Column::new("WAVE", |member| cell(&member.wave)),
+    Column::new("SOURCE", |member| short_name(&member.from)),
+    Column::new("TARGET", |member| short_name(&member.to)),
+    Column::new("HUB", |member| short_name(member.hub.as_ref()?)),
+    Column::optional("OUTCOME", |member| member.outcome.map(words)),
+    Column::new("REASON", |member| Some(reason(member)?.label)),
+];
+
 /// Commands accept this form of a host name too.
 fn short_name(hub: &str) -> Cell {
     cell(hub.split('.').next()?)
@@ -60,8 +71,14 @@ fn short_name(hub: &str) -> Cell {
 
 fn reason(member: &Member) -> Option<Reason> {
     let Some(straggler) = member.reason else { return member.waiting.clone() };
-    let text = describe_straggler(straggler.number().try_into().ok()?)?;
-    Some(Reason { label: words(straggler), text: text.to_owned() })
+    let kind = straggler.number().try_into().ok()?;
+    let label = match kind {
+        v1::StragglerReason::NotTold => "not redirected".to_owned(),
+        v1::StragglerReason::NotCome => "not registered again".to_owned(),
+        v1::StragglerReason::NotAgreed => "not confirmed".to_owned(),
+        _ => words(straggler),
+    };
+    Some(Reason { label, text: describe_straggler(kind)?.to_owned() })
 }
 
 pub(super) async fn run(client: &Client, args: MembersArgs, screen: &mut Screen) -> Result<u8, Failure> {
@@ -69,7 +86,9 @@ pub(super) async fn run(client: &Client, args: MembersArgs, screen: &mut Screen)
     let request =
         v1::GetMigrationRequest { name: args.migration.name.clone(), consistency: consistency.clone() };
     let migration = client.migration(request).await?.migration.unwrap_or_default();
-    let mut listing = Listing::new(&COLUMNS, args.limit, screen);
+    let columns =
+        if migration.phase() == v1::MigrationPhase::RollingBack { &ROLLBACK_COLUMNS } else { &COLUMNS };
+    let mut listing = Listing::new(columns, args.limit, screen);
     let mut pages = client.members(v1::ListMembersRequest {
         parent: args.migration.name,
         page_size: listing.page_size(PAGE_SIZE),

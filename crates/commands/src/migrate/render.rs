@@ -82,7 +82,8 @@ pub(super) fn print_status(
     fields.push(("connected", describe_canaries(observed)));
     fields.push(("last arrival", describe_last_arrival(observed)));
     // The next steps are the choices of a migration that waits for one command.
-    let standstill = if operator.is_none() { Standstill::of(migration, observed) } else { None };
+    let standstill =
+        if operator.is_none() { Standstill::of(migration, observed, blocker.is_some()) } else { None };
     if blocker.is_some() {
         fields.push(("waiting for", operator));
     } else {

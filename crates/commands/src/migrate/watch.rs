@@ -279,7 +279,10 @@ impl WatchView {
             );
         }
         let mut line = line(migration, &self.meter);
-        if let Some(limit) = self.limit.as_ref().filter(|_| is_rate_limited(migration, &self.meter)) {
+        if let Some(limit) = &self.limit
+            && self.standstill.is_none()
+            && is_rate_limited(migration, &self.meter)
+        {
             line.push_str(&format!("; {limit}"));
         }
         line.extend(self.last_arrival.iter().map(|arrival| format!("; last arrival: {arrival}")));
@@ -318,7 +321,7 @@ impl WatchView {
         screen: &mut Screen,
     ) {
         self.last_arrival = describe_last_arrival(observed);
-        self.standstill = Standstill::of(migration, observed);
+        self.standstill = Standstill::of(migration, observed, self.blocker.is_some());
         let Some(standstill) = self.standstill.clone() else { return self.named_choices.clear() };
         if quiet_seconds(observed) >= Some(QUIET_SECONDS)
             && awaited_command(migration).is_none()

@@ -104,7 +104,7 @@ impl QuotaWaits {
                 (
                     "HUB_QUERIES",
                     format!(
-                        "polls of DPS, because {name} does not answer Berth's queries; run `berth doctor`"
+                        "polls of DPS, because a query of {name} has failed or found no budget; if that lasts, run `berth doctor`"
                     ),
                 )
             }

@@ -69,7 +69,7 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
     let outcomes = migration.outcomes.unwrap_or_default();
     let (observed, blocker) = queries::observe_migration(&visit.rpc, &migration).await;
     let findings = Vec::from_iter(observed.findings.iter().map(Risk::new));
-    let standstill = Standstill::of(&migration, &observed);
+    let standstill = Standstill::of(&migration, &observed, blocker.is_some());
     let returns = Returns::of(&migration);
     let pending = pending_members(&migration);
     let details = html! { (phase_badge(&migration)) (route(&migration)) };
