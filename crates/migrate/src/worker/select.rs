@@ -141,7 +141,15 @@ impl Mover {
         let per_minute = scope.map_or(0, |scope| term.quotas.0.operation_budget(scope));
         let size = per_minute * BATCH_SECONDS / 60 / OPERATIONS_PER_MEMBER;
         let size = usize::try_from(size).unwrap_or(BATCH_MAX).clamp(BATCH_MIN, BATCH_MAX);
-        // Instructing members gets most of the budget.
-        if kind == PassKind::Instruct { size } else { size / 2 }
+        let migration = snapshot.migrations().get(self.migration.no);
+        let deletes_records = migration.is_some_and(|migration| migration.spec.is_source_lost)
+            && !self.migration.direction.is_rollback();
+        match kind {
+            // A device that retries between the read of its enrollment and the deletion costs two more calls.
+            PassKind::Instruct if deletes_records => (size / 2).next_multiple_of(BULK_WRITE_MAX),
+            // Instructing members gets most of the budget.
+            PassKind::Instruct => size,
+            _ => size / 2,
+        }
     }
 }
