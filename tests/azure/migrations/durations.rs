@@ -10,7 +10,7 @@ use berth_emulator::Command;
 use serde_json::json;
 
 use super::MigrationTest;
-use super::quotas::DEVICES;
+use super::quotas::{DEVICES, RETRY_MAX_MS};
 use crate::test_bed::{HUBS, ids};
 
 const A: &str = HUBS[0];
@@ -64,7 +64,8 @@ async fn evacuation_of_a_lost_hub_takes_as_planned() {
         source_lost: true,
         ..Default::default()
     };
-    let planned = test.start_planned(spec).await;
+    // No nudge reaches a lost hub, so the last device also waits for its next retry. A plan cannot know that delay.
+    let planned = test.start_planned(spec).await + RETRY_MAX_MS as f64 / 60_000.0;
     assert_close(planned, test.step_until_settled(DEVICES).await);
     test.bed.stop().await;
 }

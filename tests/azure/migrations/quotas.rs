@@ -12,6 +12,8 @@ use super::MigrationTest;
 use crate::test_bed::{DPS, HUBS, SCOPE, TestBed, device, fail, ids, make_queries_realistic};
 
 pub(super) const DEVICES: u32 = 300;
+/// The longest delay between two attempts of a simulated device.
+pub(super) const RETRY_MAX_MS: u64 = 20_000;
 const QUOTA_PER_MINUTE: f64 = 1_000.0;
 const BUDGET_PER_MINUTE: f64 = 600.0;
 const STEP: Duration = Duration::from_millis(400);
@@ -44,7 +46,7 @@ impl MigrationTest {
     pub(super) async fn with_edited_fleet(settings: &str, edit: fn(&mut Config)) -> Self {
         let config = format!(
             "[[fleets]]\nid_scope = \"{SCOPE}\"\ndevices = {DEVICES}\nprefix = \"unit-\"\n{settings}\n\
-             [fleets.back_off]\nstart_spread_ms = 30000\nfirst_ms = 4000\nmax_ms = 20000\n"
+             [fleets.back_off]\nstart_spread_ms = 30000\nfirst_ms = 4000\nmax_ms = {RETRY_MAX_MS}\n"
         );
         let mut test = Self::with_large_hubs_and(&config, edit).await;
         test.step_until(async |test| test.bed.run(Command::Status).await["hubs"][0]["connected"] == DEVICES)
