@@ -55,6 +55,13 @@ pub(crate) enum CurrentFile {
     Damaged,
 }
 
+impl Drop for DataDir {
+    /// Closing the file is not enough, because a child process shares the lock until it has started its program.
+    fn drop(&mut self) {
+        let _ = rustix::fs::flock(&self.lock, rustix::fs::FlockOperation::Unlock);
+    }
+}
+
 impl DataDir {
     /// Locks the directory. Returns [`DiskError::InUse`] if it is already locked.
     ///

@@ -144,6 +144,15 @@ fn r3_failed_sync_is_fatal_and_keeps_previous_generation() {
 }
 
 #[test]
+fn copy_of_the_descriptor_does_not_keep_the_directory_locked() {
+    let temp_dir = TempDir::new().unwrap();
+    let dir = DataDir::lock(temp_dir.path()).unwrap();
+    let _inherited = dir.lock.try_clone().unwrap();
+    drop(dir);
+    DataDir::lock(temp_dir.path()).unwrap();
+}
+
+#[test]
 fn r4_open_is_exclusive_and_removes_partial_files() {
     let temp_dir = TempDir::new().unwrap();
     let mut node = TestNode::new(&temp_dir);
