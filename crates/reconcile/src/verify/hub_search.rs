@@ -10,7 +10,7 @@ use futures_util::future::join_all;
 use super::Verifier;
 use super::absence::Check;
 use crate::azure::gate::Priority;
-use crate::outcome::{QueryError, QueryResult};
+use crate::outcome::{FailureCause, QueryError, QueryResult};
 
 const HUB_WAIT_MAX: Duration = Duration::from_secs(2);
 
@@ -84,8 +84,10 @@ impl Check {
 
 /// Adds the next step to the failure of a hub that keeps an absence unproven.
 pub(super) fn unread_hub(hub: &Hub, error: QueryError) -> QueryError {
-    let problem =
-        format!("cannot search hub `{}` (if it is lost, mark it offline): {}", hub.name, error.problem);
+    // A hub that refuses or throttles the search is not lost.
+    let advice =
+        if error.cause == FailureCause::Unavailable { " (if it is lost, mark it offline)" } else { "" };
+    let problem = format!("cannot search hub `{}`{advice}: {}", hub.name, error.problem);
     QueryError {
         is_from_azure: error.is_from_azure,
         ..QueryError::new(error.cause, problem, error.retry_after)
