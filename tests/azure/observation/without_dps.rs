@@ -276,6 +276,33 @@ async fn rollback_of_a_cut_over_lists_a_member_at_the_target() {
 }
 
 #[tokio::test]
+async fn rollback_lists_a_sleeping_member_that_it_has_overtaken() {
+    let bed = in_handover().await;
+    disconnect(&bed, A).await;
+    bed.berth("migrate rollback 1").await;
+    bed.reach(MigrationPhase::RolledBack).await;
+    disable(&bed, A).await;
+    bed.await_status("it has disabled devices without DPS").await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn rollback_lists_no_disabled_device_outside_the_migration() {
+    let bed = with_copy().await;
+    bed.create_identities(&["valve".to_owned()], A).await;
+    bed.berth(&format!("device assign valve --hub {A} --create")).await;
+    bed.berth(&format!("migrate create valve --to {B}")).await;
+    bed.berth("migrate start 1 --accept-no-lever").await;
+    bed.berth("migrate rollback 1").await;
+    bed.reach(MigrationPhase::RolledBack).await;
+    disable(&bed, A).await;
+    assert!(drift_after_sweep(&bed).await.contains(&DriftClass::Disabled));
+    let status = bed.berth("migrate status 1").await;
+    assert!(!status.contains(PUMP), "{status}");
+    bed.stop().await;
+}
+
+#[tokio::test]
 async fn plan_says_that_a_handover_needs_hub_credentials() {
     let bed = with_copy().await;
     let plan = format!("migrate plan {PUMP} --to {B}");
