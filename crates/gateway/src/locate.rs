@@ -219,8 +219,9 @@ pub(crate) fn refuse_write(at: &Resolved, actual: &str, drift: Option<DriftClass
 }
 
 pub(crate) fn moving_error(hub: &str) -> GatewayError {
-    let message =
-        format!("{hub} does not have the device, which may be moving to another hub; the call did not run");
+    let message = format!(
+        "the device is missing or disabled at {hub}, and may be moving to another hub; the call did not run"
+    );
     GatewayError::new(HubErrorCode::ServiceUnavailable, message).at_hub(hub).with_kind(FailureKind::Moving)
 }
 
