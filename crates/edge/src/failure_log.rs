@@ -74,7 +74,8 @@ mod tests {
 
     #[test]
     fn excess_lines_are_counted_in_the_next_line_of_their_kind() {
-        let (limit, start) = (LineLimit::default(), Instant::now());
+        let limit = LineLimit::default();
+        let start = Instant::now();
         assert_eq!(
             (0..LINES_MAX + 7).filter_map(|_| limit.admit_at("flood", start)).count() as u64,
             LINES_MAX

@@ -97,7 +97,8 @@ impl DeviceCache {
 
     /// Makes a cached finding expire within `ttl_ms`.
     pub(crate) fn shorten_finding(&self, device: &DeviceId, epoch: Epoch, ttl_ms: u64) {
-        let (mut findings, now_ms) = (self.findings.lock(), self.clock.now_ms());
+        let mut findings = self.findings.lock();
+        let now_ms = self.clock.now_ms();
         if let Some((cached, remaining)) = findings.get(device, epoch, now_ms) {
             findings.put(device.clone(), epoch, cached, ttl_ms.min(millis(remaining)), now_ms);
         }
@@ -110,7 +111,8 @@ impl DeviceCache {
         epoch: Epoch,
         update: impl FnOnce(&mut Option<TwinWait>) -> T,
     ) -> T {
-        let (mut waits, now_ms) = (self.twin_waits.lock(), self.clock.now_ms());
+        let mut waits = self.twin_waits.lock();
+        let now_ms = self.clock.now_ms();
         let mut wait = waits.get(device, epoch, now_ms).map(|(wait, _)| wait);
         let result = update(&mut wait);
         match wait {

@@ -69,9 +69,12 @@ impl Drill {
     }
 
     async fn keeps_omitted_keys(&self) -> Result<bool, AzureError> {
-        let (dps, id) = (&self.azure.dps, &self.azure.id);
-        let (keys, without_keys) = (dps.attestation(id).await?, dps.enrollment(id).await?);
-        let (etag, start) = (without_keys.etag.clone(), Instant::now());
+        let dps = &self.azure.dps;
+        let id = &self.azure.id;
+        let keys = dps.attestation(id).await?;
+        let without_keys = dps.enrollment(id).await?;
+        let etag = without_keys.etag.clone();
+        let start = Instant::now();
         match dps.bulk_enrollments(&BulkMode::Update, &[without_keys]).await {
             Ok(result) if result.errors.is_empty() => {}
             Ok(_) | Err(AzureError::Refused { .. }) => return Ok(false),

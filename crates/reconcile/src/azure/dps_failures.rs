@@ -42,7 +42,8 @@ impl FailedCalls {
 
 impl DpsFailures {
     pub(super) fn record(&self, scope: ScopeNo, error: Option<&AuthorityError>, call: Range<Duration>) {
-        let (now, last_duration) = (call.end, call.end.saturating_sub(call.start));
+        let now = call.end;
+        let last_duration = call.end.saturating_sub(call.start);
         let mut scopes = self.0.lock();
         let earlier = scopes.get(&scope).copied();
         let is_refused = match error {

@@ -44,7 +44,8 @@ impl Verifier {
             return Verification::new(Finding::negative(NoHubReason::Enrolling), READ_INTERVAL_MS);
         }
         let mut verification = self.verify(device, epoch).await;
-        let (cache, now_ms) = (&self.term.cache, self.term.clock.now_ms());
+        let cache = &self.term.cache;
+        let now_ms = self.term.clock.now_ms();
         let left_ms = cache.update_twin_wait(device, epoch, |wait| wait.as_ref()?.left_ms(now_ms));
         match verification.finding {
             // DPS lags behind the hub. Its next read must not come later because of the wait.
@@ -81,7 +82,8 @@ impl Verifier {
 
     /// Starts or continues the wait. Returns false once it has ended.
     async fn lacks_twin(&self, destination: &Hub, device: &DeviceId, epoch: Epoch) -> bool {
-        let (cache, now_ms) = (&self.term.cache, self.term.clock.now_ms());
+        let cache = &self.term.cache;
+        let now_ms = self.term.clock.now_ms();
         let has_finding = cache.verification(device, epoch).is_some();
         let is_due = cache.update_twin_wait(device, epoch, |wait| {
             let first = TwinWait { until_ms: now_ms + ASSIGNING_TTL_MS, next_read_ms: Some(now_ms) };

@@ -28,7 +28,8 @@ impl Node {
             if let Some(path) = &config.security.audit_file {
                 check_appendable(path).map_err(|cause| AuditFileError { path: path.clone(), cause })?;
             }
-            let (deps, metrics) = (Dependencies::default(), Metrics::new(berth_host::now()));
+            let deps = Dependencies::default();
+            let metrics = Metrics::new(berth_host::now());
             Loaded::new(&config, &deps, &metrics, &AuditLog::default(), &mut JoinSet::new())?;
             let mut addrs = vec![config.listen, config.peer_listen, config.http_listen];
             addrs.extend(config.hook_listen);

@@ -40,7 +40,8 @@ pub(super) fn time_left(migration: &v1::Migration, standstill: Option<&Standstil
         .iter()
         .find(|change| change.phase() == Phase::Moving)
         .and_then(|change| change.time);
-    let (seconds, done) = (started.map_or(0, text::seconds_since), Progress::of(migration).confirmed);
+    let seconds = started.map_or(0, text::seconds_since);
+    let done = Progress::of(migration).confirmed;
     // No rate predicts when an operator releases a wave.
     let is_automatic = migration.spec.as_ref().is_some_and(|spec| spec.automatic);
     let has_later_waves = !is_automatic && migration.waves.iter().any(|wave| !wave.released);
