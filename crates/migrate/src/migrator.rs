@@ -124,7 +124,7 @@ impl Migrator {
         let Some(moves) = self.moves() else { return Vec::new() };
         let mut findings = Vec::from_iter(returned_source(&moves.leader, snapshot.topology(), migration));
         findings.extend(left_behind(&moves.leader, snapshot, migration).await);
-        findings.extend(still_at_target(&moves.leader.term, snapshot, migration).await);
+        findings.extend(still_at_target(&moves.leader.term, snapshot, migration));
         findings.extend(latecomers(snapshot, migration, self.reconciler.clock.now_ms()).await);
         findings.extend(pointing::reminder(snapshot.topology(), migration));
         findings.extend(split_groups::of_retired_members(&moves.leader.term, &moves.groups, migration).await);

@@ -6,19 +6,18 @@
 //! A rollback or a completion can overtake a device that was just reconfigured. The queries go on, and list it as drift.
 //! A sleeping device leaves only one trace, its closed identity at the source. A handover's rollback queries that hub too.
 
-mod overtaken;
-
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::migration::{Migration, Mode, Phase};
-use berth_core::reconcile::{VerifyTrigger, expected_move};
+use berth_core::reconcile::{DriftSide, VerifyTrigger, expected_move};
+use berth_core::risk::{Affected, Risk, RiskKind};
 use berth_core::{Backoff, ChunkNo, DeviceId, HubNo, Mapping, MigrationNo, Status};
-use berth_reconcile::{DriftAspect, Finding, Leader, feature_level, has_dps};
+use berth_reconcile::{DriftAspect, Finding, Leader, Term, feature_level, has_dps};
+use berth_store::machine::Snapshot;
 use tokio::task::JoinSet;
 
-pub use self::overtaken::still_at_target;
 use crate::member::signs::{HubAnswer, HubRow, QUERY_DEVICES_MAX, query_rows};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -46,6 +45,7 @@ pub async fn follow_members(leader: Arc<Leader>) {
                     leader: Arc::clone(&leader),
                     no: head.no,
                     phase: head.phase,
+                    is_undone_handover: migration.spec.mode == Mode::Handover && head.phase.is_undone(),
                     next_turn: (0, 0),
                     idle_turns: 0,
                     chunks_with_dps: BTreeSet::new(),
@@ -69,14 +69,34 @@ fn is_watched(migration: &Migration, now_ms: u64) -> bool {
         && migration.is_recent(now_ms, WATCHED_FOR_MS)
 }
 
-fn is_undone_handover(migration: &Migration) -> bool {
-    migration.spec.mode == Mode::Handover && migration.head.phase.is_undone()
+/// Names the devices without DPS that a rollback has mapped to its source, and that still use its target.
+pub fn still_at_target(term: &Term, snapshot: &Snapshot, migration: &Migration) -> Option<Risk> {
+    if !matches!(migration.head.phase, Phase::RollingBack | Phase::RolledBack) {
+        return None;
+    }
+    let number = |side: &DriftSide| Some(snapshot.topology().hub_named(side.hub.as_ref()?)?.no);
+    let pairs = BTreeSet::from_iter(migration.hub_pairs());
+    let listed = term.drifts.recorded_devices(|_, drift| {
+        drift.is_elsewhere()
+            && number(&drift.ours).zip(number(&drift.theirs)).is_some_and(|pair| pairs.contains(&pair))
+    });
+    let mut affected = Affected::default();
+    for device in listed {
+        if matches!(snapshot.device(&device), Ok(Some(mapping)) if !has_dps(snapshot, &device, &mapping)) {
+            affected.add(device.as_str());
+        }
+    }
+    let advice = "lookups name the source, but devices without DPS are still at the target; give them the source's host \
+        name, enable them there if you have disabled them, and see `berth reconcile drift --class wrong-hub`";
+    affected.advice = Some(advice.to_owned());
+    (affected.devices > 0).then(|| affected.into_risk(RiskKind::LeftBehind))
 }
 
 struct Watcher {
     leader: Arc<Leader>,
     no: MigrationNo,
     phase: Phase,
+    is_undone_handover: bool,
     /// The place from which the turns continue.
     next_turn: (u32, usize),
     /// The turns of this pass that have found no move.
@@ -90,20 +110,10 @@ struct Watched {
     place: (u32, usize),
     device: DeviceId,
     mapping: Mapping,
-    /// The hub that is queried.
-    hub: HubNo,
-    event: Event,
-}
-
-/// What a query of a member's hub looks for.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Event {
-    /// An arrival that the mapping would follow.
-    Move,
-    /// An arrival that would be drift.
-    Arrival,
-    /// The mapped hub no longer admits the device.
-    Departure,
+    /// The hub at which it may appear.
+    other_hub: HubNo,
+    /// Its mapping would follow it there.
+    is_expected: bool,
 }
 
 impl Watcher {
@@ -115,10 +125,13 @@ impl Watcher {
                     continue;
                 }
                 let devices = self.devices_of(chunk).unwrap_or_default();
-                for of_hub in devices.chunk_by(|a, b| a.hub == b.hub) {
+                for of_hub in devices.chunk_by(|a, b| a.other_hub == b.other_hub) {
                     if self.check(of_hub).await {
                         intervals = PASS_INTERVALS;
                     }
+                }
+                if self.is_undone_handover && self.check_source(devices).await {
+                    intervals = PASS_INTERVALS;
                 }
                 tokio::task::yield_now().await;
             }
@@ -143,13 +156,12 @@ impl Watcher {
         goes_on.then_some(migration.head.chunks)
     }
 
-    /// Returns the devices of a chunk that may change hubs, ordered by the hub to query. `worker` logs a damaged chunk.
+    /// Returns the devices of a chunk that may change hubs, ordered by their other hub. `worker` logs a damaged chunk.
     fn devices_of(&mut self, no: u32) -> Option<Vec<Watched>> {
         self.count_chunks()?;
         let term = &self.leader.term;
         let snapshot = term.directory.newest();
         let chunk = snapshot.chunk(self.no, ChunkNo(no)).ok()??;
-        let watches_source = is_undone_handover(snapshot.migrations().get(self.no)?);
         let mut devices = Vec::new();
         let mut all_use_dps = true;
         for (position, (device, _)) in chunk.members.into_iter().enumerate() {
@@ -163,25 +175,28 @@ impl Watcher {
             if mapping.member.is_some_and(|member| member.migration != self.no) {
                 continue;
             }
-            let mut watch = |hub, event| {
-                let place = (no, position);
-                devices.push(Watched { place, device: device.clone(), mapping: mapping.clone(), hub, event });
-            };
-            if let Some((hub, _)) = expected_move(snapshot.migrations(), &mapping, feature_level(&snapshot)) {
-                watch(hub, Event::Move);
-            } else if mapping.hub == Some(chunk.source)
-                && term.drifts.recorded(&device, DriftAspect::Main).is_none()
-            {
-                watch(chunk.target, Event::Arrival);
-                if watches_source && mapping.status == Status::Assigned {
-                    watch(chunk.source, Event::Departure);
+            let expected = expected_move(snapshot.migrations(), &mapping, feature_level(&snapshot));
+            let other_hub = match expected {
+                Some((hub, _)) => hub,
+                None if mapping.hub == Some(chunk.source)
+                    && term.drifts.recorded(&device, DriftAspect::Main).is_none() =>
+                {
+                    chunk.target
                 }
-            }
+                None => continue,
+            };
+            devices.push(Watched {
+                place: (no, position),
+                device,
+                mapping,
+                other_hub,
+                is_expected: expected.is_some(),
+            });
         }
         if all_use_dps {
             self.chunks_with_dps.insert(no);
         }
-        devices.sort_by_key(|watched| watched.hub);
+        devices.sort_by_key(|watched| watched.other_hub);
         Some(devices)
     }
 
@@ -191,36 +206,61 @@ impl Watcher {
         let mut signs = Vec::new().into_iter();
         for (index, watched) in devices.iter().enumerate() {
             if signs.len() == 0 {
-                let Some(rows) = self.query(watched.hub, &devices[index..]).await else { break };
+                let Some(rows) = self.query(watched.other_hub, &devices[index..]).await else { break };
                 signs = rows.into_iter();
             }
-            let row = signs.next().unwrap_or_default();
-            let (is_connected, needs_turn) = match watched.event {
-                Event::Move => (row == HubRow::Connected, true),
-                Event::Arrival => (row == HubRow::Connected, false),
-                // A row can still show an identity as disabled long after the operator has enabled it.
-                Event::Departure => (false, matches!(row, HubRow::Disabled | HubRow::Absent)),
-            };
-            let has_turn = needs_turn && watched.place >= self.next_turn && self.idle_turns < IDLE_TURNS_MAX;
+            let is_connected = signs.next() == Some(HubRow::Connected);
+            let has_turn = watched.is_expected && self.has_turn(watched);
             if !is_connected && !has_turn {
                 continue;
             }
-            let purpose =
-                if watched.event == Event::Move { VerifyTrigger::Move } else { VerifyTrigger::Sweep };
+            let purpose = if watched.is_expected { VerifyTrigger::Move } else { VerifyTrigger::Sweep };
             let result =
                 self.leader.verifier.verify_without_dps(purpose, &watched.device, &watched.mapping).await;
-            let is_found = |finding: Finding| {
-                finding == Finding::Changed || watched.event == Event::Departure && finding.drift().is_some()
-            };
-            if result.is_ok_and(|verification| is_found(verification.finding)) {
+            if result.is_ok_and(|verification| verification.finding == Finding::Changed) {
                 has_moved = true;
             } else if !is_connected {
-                let (chunk, position) = watched.place;
-                self.next_turn = (chunk, position + 1);
-                self.idle_turns += 1;
+                self.end_idle_turn(watched);
             }
         }
         has_moved
+    }
+
+    /// Reads the devices of an undone handover that its source seems not to admit. Returns true if one has left.
+    ///
+    /// They take turns, because a row can show an identity as disabled long after the operator has enabled it.
+    async fn check_source(&mut self, mut devices: Vec<Watched>) -> bool {
+        devices.retain(|watched| !watched.is_expected && watched.mapping.status == Status::Assigned);
+        let mut has_left = false;
+        let mut signs = Vec::new().into_iter();
+        for (index, watched) in devices.iter().enumerate() {
+            if signs.len() == 0 {
+                let Some(source) = watched.mapping.hub else { break };
+                let Some(rows) = self.query(source, &devices[index..]).await else { break };
+                signs = rows.into_iter();
+            }
+            if !matches!(signs.next(), Some(HubRow::Disabled | HubRow::Absent)) || !self.has_turn(watched) {
+                continue;
+            }
+            let verifier = &self.leader.verifier;
+            if verifier.list_departure(&watched.device, &watched.mapping, watched.other_hub).await == Ok(true)
+            {
+                has_left = true;
+            } else {
+                self.end_idle_turn(watched);
+            }
+        }
+        has_left
+    }
+
+    fn has_turn(&self, watched: &Watched) -> bool {
+        watched.place >= self.next_turn && self.idle_turns < IDLE_TURNS_MAX
+    }
+
+    fn end_idle_turn(&mut self, watched: &Watched) {
+        let (chunk, position) = watched.place;
+        self.next_turn = (chunk, position + 1);
+        self.idle_turns += 1;
     }
 
     /// Returns the rows of the first devices, or `None` without a credential. After a failure, the rows show no sign.

@@ -44,6 +44,13 @@ async fn disable(bed: &TestBed, hub: &str) {
     bed.hubs[hub].put_identity(&identity, &IfMatch::Any).await.unwrap();
 }
 
+async fn revoke(bed: &TestBed, hub: &str) {
+    let mut identity = bed.hubs[hub].identity(&device(PUMP)).await.unwrap();
+    identity.status = Some(DeviceStatus::Disabled);
+    identity.status_reason = Some("stolen".to_owned());
+    bed.hubs[hub].put_identity(&identity, &IfMatch::Any).await.unwrap();
+}
+
 async fn drift_after_sweep(bed: &TestBed) -> Vec<DriftClass> {
     bed.finish_sweep().await;
     let drifts = bed.client.list_drift(v1::ListDriftRequest::default()).await.unwrap().drifts;
@@ -226,10 +233,7 @@ async fn device_that_a_rollback_has_overtaken_is_listed_until_it_returns() {
 #[tokio::test]
 async fn revoked_device_does_not_move_to_its_copy() {
     for bed in [with_copy().await, in_handover().await] {
-        let mut identity = bed.hubs[A].identity(&device(PUMP)).await.unwrap();
-        identity.status = Some(DeviceStatus::Disabled);
-        identity.status_reason = Some("stolen".to_owned());
-        bed.hubs[A].put_identity(&identity, &IfMatch::Any).await.unwrap();
+        revoke(&bed, A).await;
         bed.pass_minutes(2, 20).await;
         let epoch = bed.mapping(PUMP).await.epoch;
         bed.try_berth(&format!("report {PUMP} --hub {A} --epoch {epoch} --observed disabled")).await;
@@ -275,31 +279,47 @@ async fn rollback_of_a_cut_over_lists_a_member_at_the_target() {
     bed.stop().await;
 }
 
-#[tokio::test]
-async fn rollback_lists_a_sleeping_member_that_it_has_overtaken() {
+/// Returns a rollback that has ended without a sign of its sleeping member.
+async fn rolled_back_asleep() -> TestBed {
     let bed = in_handover().await;
     disconnect(&bed, A).await;
     bed.berth("migrate rollback 1").await;
     bed.reach(MigrationPhase::RolledBack).await;
-    disable(&bed, A).await;
-    bed.await_status("it has disabled devices without DPS").await;
-    bed.stop().await;
+    bed
+}
+
+async fn is_left_behind(bed: &TestBed) -> bool {
+    bed.berth("migrate status 1").await.contains("still at the target")
 }
 
 #[tokio::test]
-async fn rollback_lists_no_disabled_device_outside_the_migration() {
-    let bed = with_copy().await;
-    bed.create_identities(&["valve".to_owned()], A).await;
-    bed.berth(&format!("device assign valve --hub {A} --create")).await;
-    bed.berth(&format!("migrate create valve --to {B}")).await;
-    bed.berth("migrate start 1 --accept-no-lever").await;
-    bed.berth("migrate rollback 1").await;
-    bed.reach(MigrationPhase::RolledBack).await;
+async fn rollback_lists_a_sleeping_member_until_its_source_admits_it() {
+    let bed = rolled_back_asleep().await;
     disable(&bed, A).await;
-    assert!(drift_after_sweep(&bed).await.contains(&DriftClass::Disabled));
-    let status = bed.berth("migrate status 1").await;
-    assert!(!status.contains(PUMP), "{status}");
-    bed.stop().await;
+    bed.await_status("still at the target").await;
+    assert_eq!(drift_after_sweep(&bed).await, [DriftClass::WrongHub]);
+
+    let mut identity = bed.hubs[A].identity(&device(PUMP)).await.unwrap();
+    identity.status = Some(DeviceStatus::Enabled);
+    bed.hubs[A].put_identity(&identity, &IfMatch::Any).await.unwrap();
+    bed.within(10, async || !is_left_behind(&bed).await).await;
+}
+
+#[tokio::test]
+async fn rollback_lists_no_member_that_both_hubs_have_disabled() {
+    let bed = rolled_back_asleep().await;
+    disable(&bed, B).await;
+    disable(&bed, A).await;
+    bed.pass_minutes(3, 20).await;
+    assert!(!is_left_behind(&bed).await);
+}
+
+#[tokio::test]
+async fn rollback_lists_no_revoked_member() {
+    let bed = rolled_back_asleep().await;
+    revoke(&bed, A).await;
+    bed.pass_minutes(3, 20).await;
+    assert!(!is_left_behind(&bed).await);
 }
 
 #[tokio::test]
