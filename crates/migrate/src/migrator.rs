@@ -27,7 +27,7 @@ use crate::status::idle_rollback::ROLLBACK_IDLE_AFTER;
 use crate::stragglers::{StragglerChecks, devices_elsewhere};
 use crate::survey::survey_move;
 use crate::traffic::TrafficSwitcher;
-use crate::without_dps::{follow_members, still_at_target};
+use crate::without_dps::{follow_members, still_at_target, unseen_moves};
 use crate::worker::move_members;
 use crate::{pointing, split_groups};
 
@@ -124,10 +124,11 @@ impl Migrator {
         let Some(moves) = self.moves() else { return Vec::new() };
         let mut findings = Vec::from_iter(returned_source(&moves.leader, snapshot.topology(), migration));
         findings.extend(left_behind(&moves.leader, snapshot, migration).await);
-        findings.extend(still_at_target(&moves.leader.term, snapshot, migration));
+        let term = &moves.leader.term;
+        findings.extend(still_at_target(term, snapshot, migration).or_else(|| unseen_moves(term, migration)));
         findings.extend(latecomers(snapshot, migration, self.reconciler.clock.now_ms()).await);
         findings.extend(pointing::reminder(snapshot.topology(), migration));
-        findings.extend(split_groups::of_retired_members(&moves.leader.term, &moves.groups, migration).await);
+        findings.extend(split_groups::of_retired_members(term, &moves.groups, migration).await);
         if migration.is_completing_retired() {
             let text = format!(
                 "the migration ends when its retired devices are redirected; if DPS stays unavailable, `berth migrate complete {}` gives them up",

@@ -69,6 +69,21 @@ fn is_watched(migration: &Migration, now_ms: u64) -> bool {
         && migration.is_recent(now_ms, WATCHED_FOR_MS)
 }
 
+/// Qualifies a handover's rollback while Berth looks for the devices that it has overtaken.
+pub fn unseen_moves(term: &Term, migration: &Migration) -> Option<Risk> {
+    let applies = migration.spec.mode == Mode::Handover
+        && migration.head.phase == Phase::RolledBack
+        && is_watched(migration, term.clock.now_ms());
+    applies.then(|| {
+        let text = format!(
+            "a device without DPS counts as returned unless Berth has seen it at the target; if you have moved \
+             any, check `berth migrate status {}` in a few minutes",
+            migration.head.no
+        );
+        Risk::new(RiskKind::NotChecked, text)
+    })
+}
+
 /// Names the devices without DPS that a rollback has mapped to its source, and that still use its target.
 pub fn still_at_target(term: &Term, snapshot: &Snapshot, migration: &Migration) -> Option<Risk> {
     if !matches!(migration.head.phase, Phase::RollingBack | Phase::RolledBack) {

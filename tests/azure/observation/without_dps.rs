@@ -293,6 +293,15 @@ async fn is_left_behind(bed: &TestBed) -> bool {
 }
 
 #[tokio::test]
+async fn rollback_says_for_an_hour_that_it_may_have_missed_a_move() {
+    let bed = rolled_back_asleep().await;
+    let is_qualified = async || bed.berth("migrate status 1").await.contains("counts as returned unless");
+    assert!(is_qualified().await);
+    bed.pass_minutes(61, 610).await;
+    assert!(!is_qualified().await);
+}
+
+#[tokio::test]
 async fn rollback_lists_a_sleeping_member_until_its_source_admits_it() {
     let bed = rolled_back_asleep().await;
     disable(&bed, A).await;
