@@ -20,6 +20,7 @@ const NODES: usize = 3;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Ranges are linearizable by default.
 pub const RANGE: &str = "/etcdserverpb.KV/Range";
+const PUT: &str = "/etcdserverpb.KV/Put";
 
 pub struct Etcd {
     pub clients: Vec<SocketAddr>,
@@ -194,8 +195,11 @@ impl Etcd {
     /// Assigns a device to a random hub. Measure reads first, because writes slow them down.
     pub async fn put(&self) -> Call {
         load::call_on(self.channels().await, async |channel, devices| {
-            let request = put_request(devices[0], rand::random_range(0..fleet::HUBS));
-            load::unary::<()>(channel, "/etcdserverpb.KV/Put", request.encode_to_vec()).await;
+            let request = put_request(devices[0], rand::random_range(0..fleet::HUBS)).encode_to_vec();
+            // etcd closes an idle connection after the channel's third ping. A round can start at that moment.
+            if raw::call(&channel, &PathAndQuery::from_static(PUT), request.clone().into()).await.is_err() {
+                load::unary::<()>(channel, PUT, request).await;
+            }
         })
     }
 }
