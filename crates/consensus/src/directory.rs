@@ -9,7 +9,6 @@ mod serving;
 mod token;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use berth_core::{
@@ -28,6 +27,7 @@ pub use pins::{PINS_MAX, PinnedSnapshot, Pins};
 pub use serving::{GateState, ReadGate};
 
 use crate::metrics::WorkMetrics;
+use crate::raft::disk_space::LocalDiskSpace;
 use crate::raft::{Clock, RaftNode, ReadError, Role, WriteError, leader_hint};
 
 /// Maximum wait for a write's outcome, even if the caller's deadline is longer. Raft also gives up by then.
@@ -86,19 +86,17 @@ pub struct FreshSnapshot {
 /// Rejects writes while disk space is low. The disk monitor updates it.
 #[derive(Debug, Clone, Default)]
 pub struct SpaceGate {
-    free_and_needed: Arc<(AtomicU64, AtomicU64)>,
+    space: Arc<LocalDiskSpace>,
 }
 
 impl SpaceGate {
     pub fn set(&self, free_bytes: u64, needed_bytes: u64) {
-        self.free_and_needed.0.store(free_bytes, Ordering::Relaxed);
-        self.free_and_needed.1.store(needed_bytes, Ordering::Relaxed);
+        self.space.set(free_bytes, needed_bytes);
     }
 
     /// Allows removals, because they free space, unless the files are lost.
     fn check(&self, command: &Command) -> Result<(), ApiError> {
-        let free_bytes = self.free_and_needed.0.load(Ordering::Relaxed);
-        let needed_bytes = self.free_and_needed.1.load(Ordering::Relaxed);
+        let (free_bytes, needed_bytes) = self.space.get();
         let is_removal = matches!(command, Command::Remove(_) | Command::BatchRemove(_));
         if needed_bytes == NEEDED_WITHOUT_FILES || (free_bytes < needed_bytes && !is_removal) {
             return Err(ApiError::DiskFull { free_bytes, needed_bytes });

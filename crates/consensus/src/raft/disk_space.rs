@@ -3,24 +3,23 @@
 //! The leader accepts writes only while a quorum has enough space.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
 
 /// This node's free disk space, and the minimum that it needs to accept writes.
 #[derive(Debug, Default)]
 pub struct LocalDiskSpace {
-    free_bytes: AtomicU64,
-    needed_bytes: AtomicU64,
+    free_and_needed: Mutex<(u64, u64)>,
 }
 
 impl LocalDiskSpace {
     pub fn set(&self, free_bytes: u64, needed_bytes: u64) {
-        self.free_bytes.store(free_bytes, Ordering::Relaxed);
-        self.needed_bytes.store(needed_bytes, Ordering::Relaxed);
+        *self.free_and_needed.lock() = (free_bytes, needed_bytes);
     }
 
     /// Returns `(free_bytes, needed_bytes)`. Both are zero before the first measurement.
     pub fn get(&self) -> (u64, u64) {
-        (self.free_bytes.load(Ordering::Relaxed), self.needed_bytes.load(Ordering::Relaxed))
+        *self.free_and_needed.lock()
     }
 }
 
@@ -51,6 +50,18 @@ impl VoterDiskSpace {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn reader_never_mixes_two_measurements() {
+        let space = LocalDiskSpace::default();
+        std::thread::scope(|scope| {
+            let writer = scope.spawn(|| (0..1_000_000).for_each(|bytes| space.set(bytes, bytes)));
+            while !writer.is_finished() {
+                let (free_bytes, needed_bytes) = space.get();
+                assert_eq!(free_bytes, needed_bytes);
+            }
+        });
+    }
 
     #[test]
     fn shortage_is_reported_only_without_majority() {
