@@ -26,7 +26,7 @@ use crate::outcome::{Finding, Proof, QueryError, QueryResult, Verification};
 pub const VERIFY_WAIT_MAX: Duration = Duration::from_secs(4);
 
 /// The device of one verification.
-enum Subject {
+pub(super) enum Subject {
     InScope(Box<DeviceQuery>),
     /// The mapping names no registration, although a scope may have one.
     WithoutDps(Mapping),
@@ -88,18 +88,29 @@ impl Verifier {
             Subject::WithoutDps(_) => device_flight_key(device),
         };
         let id = device.clone();
-        let run = |verifier: Self| async move {
-            // Another query may have finished since the caller checked the cache.
-            if let Some(cached) = verifier.cached_finding(purpose, &id, epoch) {
-                return Ok(cached);
-            }
-            let result = match &subject {
-                Subject::InScope(query) => verifier.run_query(query).await,
-                Subject::WithoutDps(mapping) => verifier.verify_without_dps(purpose, &id, mapping).await,
-            };
-            result.inspect_err(|error| verifier.cache_failure(&id, epoch, error))
-        };
+        let run = |verifier: Self| async move { verifier.run_flight(purpose, &id, epoch, &subject).await };
         self.run_shared(key, (device, epoch), deadline, purpose, run).await
+    }
+
+    /// Queries Azure, unless another flight has cached a finding or repaired the mapping since the caller read them.
+    pub(super) async fn run_flight(
+        &self,
+        purpose: VerifyTrigger,
+        device: &DeviceId,
+        epoch: Epoch,
+        subject: &Subject,
+    ) -> QueryResult<Verification> {
+        if let Some(cached) = self.cached_finding(purpose, device, epoch) {
+            return Ok(cached);
+        }
+        if !self.is_at_epoch(device, epoch) {
+            return Ok(Verification::superseded());
+        }
+        let result = match subject {
+            Subject::InScope(query) => self.run_query(query).await,
+            Subject::WithoutDps(mapping) => self.verify_without_dps(purpose, device, mapping).await,
+        };
+        result.inspect_err(|error| self.cache_failure(device, epoch, error))
     }
 
     /// Fails cheaply if the device's scope has no budget for the check.

@@ -8,6 +8,7 @@ use berth_core::reconcile::{Drift, DriftClass, DriftSide, VerifyTrigger};
 use berth_core::{Assign, Command, DeviceId, Epoch, EvidenceSource, Origin, Precondition, Remove, Status};
 
 use super::Verifier;
+use super::device::Subject;
 use crate::drift::list::{DRIFTS_MAX, DriftAspect};
 use crate::ids::DeviceQuery;
 use crate::outcome::{Finding, QueryError, Verification};
@@ -68,6 +69,21 @@ async fn change_before_commit_is_stale_and_not_drift() {
     assert_eq!(verifier.repair(&query, assign).await.unwrap().finding, Finding::Changed);
     let mapping = verifier.term.directory.newest().device(&unchanged).unwrap().unwrap();
     assert_eq!((mapping.epoch, mapping.status), (old_epoch.next(), Status::Disabled));
+    drop(verifier);
+    bed.stop().await;
+}
+
+/// The test bed has no credential, so a query of DPS would fail.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn flight_that_starts_after_a_repair_does_not_query_dps() {
+    let bed = TestBed::start().await;
+    let verifier = bed.reconciler.leader().unwrap().verifier.clone();
+    let (device, epoch) = (DeviceId::parse("d-0").unwrap(), bed.assign("d-0", 0).await);
+    let PendingRepair { query, assign } = pending_repair(&verifier, &device, epoch);
+    verifier.repair(&query, assign).await.unwrap();
+    let subject = Subject::InScope(Box::new(query));
+    let result = verifier.run_flight(VerifyTrigger::Report, &device, epoch, &subject).await;
+    assert_eq!(result, Ok(Verification::superseded()));
     drop(verifier);
     bed.stop().await;
 }
