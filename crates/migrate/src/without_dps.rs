@@ -245,7 +245,9 @@ impl Watcher {
     ///
     /// They take turns, because a row can show an identity as disabled long after the operator has enabled it.
     async fn check_source(&mut self, mut devices: Vec<Watched>) -> bool {
-        devices.retain(|watched| !watched.is_expected && watched.mapping.status == Status::Assigned);
+        devices.retain(|watched| {
+            !watched.is_expected && watched.mapping.status == Status::Assigned && self.has_turn(watched)
+        });
         let mut has_left = false;
         let mut signs = Vec::new().into_iter();
         for (index, watched) in devices.iter().enumerate() {
