@@ -27,7 +27,7 @@ pub use pins::{PINS_MAX, PinnedSnapshot, Pins};
 pub use serving::{GateState, ReadGate};
 
 use crate::metrics::WorkMetrics;
-use crate::raft::disk_space::LocalDiskSpace;
+use crate::raft::disk_space::SharedDiskSpace;
 use crate::raft::{Clock, RaftNode, ReadError, Role, WriteError, leader_hint};
 
 /// Maximum wait for a write's outcome, even if the caller's deadline is longer. Raft also gives up by then.
@@ -86,7 +86,7 @@ pub struct FreshSnapshot {
 /// Rejects writes while disk space is low. The disk monitor updates it.
 #[derive(Debug, Clone, Default)]
 pub struct SpaceGate {
-    space: Arc<LocalDiskSpace>,
+    space: Arc<SharedDiskSpace>,
 }
 
 impl SpaceGate {

@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 
-/// This node's free disk space, and the minimum that it needs to accept writes.
+/// Free disk space, and the minimum that writes need. Readers see both values of one measurement.
 #[derive(Debug, Default)]
-pub struct LocalDiskSpace {
+pub struct SharedDiskSpace {
     free_and_needed: Mutex<(u64, u64)>,
 }
 
-impl LocalDiskSpace {
+impl SharedDiskSpace {
     pub fn set(&self, free_bytes: u64, needed_bytes: u64) {
         *self.free_and_needed.lock() = (free_bytes, needed_bytes);
     }
@@ -53,7 +53,7 @@ mod tests {
 
     #[test]
     fn reader_never_mixes_two_measurements() {
-        let space = LocalDiskSpace::default();
+        let space = SharedDiskSpace::default();
         std::thread::scope(|scope| {
             let writer = scope.spawn(|| (0..1_000_000).for_each(|bytes| space.set(bytes, bytes)));
             while !writer.is_finished() {

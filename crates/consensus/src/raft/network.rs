@@ -31,7 +31,7 @@ pub use self::hello::probe_peer;
 use self::reversions::LogReversions;
 use super::dial::{Dial, lazy_channel};
 use super::discovery::AddressBook;
-use super::disk_space::LocalDiskSpace;
+use super::disk_space::SharedDiskSpace;
 use super::divergence::DivergenceDetector;
 use super::heartbeats::{HeartbeatAcks, QUORUM_TIMEOUT};
 use super::identity::SharedIdentity;
@@ -80,7 +80,7 @@ pub struct PeerLinks {
     pub has_hung_sync: AtomicBool,
     /// True once a graceful stop has begun. `Hello` reports it.
     pub(super) is_stopping: AtomicBool,
-    pub(super) disk_space: LocalDiskSpace,
+    pub(super) disk_space: SharedDiskSpace,
     /// The members whose latest `Hello` response reported a stall.
     pub(super) stalled_members: Mutex<BTreeSet<u64>>,
 }
@@ -158,7 +158,7 @@ impl PeerLinks {
             has_blocked_clients: AtomicBool::new(false),
             has_hung_sync: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
-            disk_space: LocalDiskSpace::default(),
+            disk_space: SharedDiskSpace::default(),
             stalled_members: Mutex::default(),
         }
     }
