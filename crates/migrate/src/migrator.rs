@@ -125,7 +125,8 @@ impl Migrator {
         let mut findings = Vec::from_iter(returned_source(&moves.leader, snapshot.topology(), migration));
         findings.extend(left_behind(&moves.leader, snapshot, migration).await);
         let term = &moves.leader.term;
-        findings.extend(still_at_target(term, snapshot, migration).or_else(|| unseen_moves(term, migration)));
+        findings.extend(still_at_target(term, snapshot, migration));
+        findings.extend(unseen_moves(term, migration));
         findings.extend(latecomers(snapshot, migration, self.reconciler.clock.now_ms()).await);
         findings.extend(pointing::reminder(snapshot.topology(), migration));
         findings.extend(split_groups::of_retired_members(term, &moves.groups, migration).await);

@@ -4,7 +4,6 @@
 //! and shows neither a sleeping device nor its old identity. The members are therefore also read in turn.
 //!
 //! A rollback or a completion can overtake a device that was just reconfigured. The queries go on, and list it as drift.
-//! A sleeping device leaves only one trace, its closed identity at the source. A handover's rollback queries that hub too.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +12,7 @@ use std::time::Duration;
 use berth_core::migration::{Migration, Mode, Phase};
 use berth_core::reconcile::{DriftSide, VerifyTrigger, expected_move};
 use berth_core::risk::{Affected, Risk, RiskKind};
-use berth_core::{Backoff, ChunkNo, DeviceId, HubNo, Mapping, MigrationNo, Status};
+use berth_core::{Backoff, ChunkNo, DeviceId, HubNo, Mapping, MigrationNo};
 use berth_reconcile::{DriftAspect, Finding, Leader, Term, feature_level, has_dps};
 use berth_store::machine::Snapshot;
 use tokio::task::JoinSet;
@@ -45,7 +44,6 @@ pub async fn follow_members(leader: Arc<Leader>) {
                     leader: Arc::clone(&leader),
                     no: head.no,
                     phase: head.phase,
-                    is_undone_handover: migration.spec.mode == Mode::Handover && head.phase.is_undone(),
                     next_turn: (0, 0),
                     idle_turns: 0,
                     chunks_with_dps: BTreeSet::new(),
@@ -69,19 +67,14 @@ fn is_watched(migration: &Migration, now_ms: u64) -> bool {
         && migration.is_recent(now_ms, WATCHED_FOR_MS)
 }
 
-/// Qualifies a handover's rollback while Berth looks for the devices that it has overtaken.
+/// Qualifies the count of a handover's rollback. A sleeping device that has moved looks like a revoked one.
 pub fn unseen_moves(term: &Term, migration: &Migration) -> Option<Risk> {
     let applies = migration.spec.mode == Mode::Handover
         && migration.head.phase == Phase::RolledBack
         && is_watched(migration, term.clock.now_ms());
-    applies.then(|| {
-        let text = format!(
-            "a device without DPS counts as returned unless Berth has seen it at the target; if you have moved \
-             any, check `berth migrate status {}` in a few minutes",
-            migration.head.no
-        );
-        Risk::new(RiskKind::NotChecked, text)
-    })
+    let text = "a device without DPS counts as returned unless Berth has seen it at the target; give each device \
+        that you have moved the source's host name, and enable it there";
+    applies.then(|| Risk::new(RiskKind::NotChecked, text.to_owned()))
 }
 
 /// Names the devices without DPS that a rollback has mapped to its source, and that still use its target.
@@ -102,7 +95,7 @@ pub fn still_at_target(term: &Term, snapshot: &Snapshot, migration: &Migration) 
         }
     }
     let advice = "lookups name the source, but devices without DPS are still at the target; give them the source's host \
-        name, enable them there if you have disabled them, and see `berth reconcile drift --class wrong-hub`";
+        name, and see `berth reconcile drift --class wrong-hub`";
     affected.advice = Some(advice.to_owned());
     (affected.devices > 0).then(|| affected.into_risk(RiskKind::LeftBehind))
 }
@@ -111,7 +104,6 @@ struct Watcher {
     leader: Arc<Leader>,
     no: MigrationNo,
     phase: Phase,
-    is_undone_handover: bool,
     /// The place from which the turns continue.
     next_turn: (u32, usize),
     /// The turns of this pass that have found no move.
@@ -144,9 +136,6 @@ impl Watcher {
                     if self.check(of_hub).await {
                         intervals = PASS_INTERVALS;
                     }
-                }
-                if self.is_undone_handover && self.check_source(devices).await {
-                    intervals = PASS_INTERVALS;
                 }
                 tokio::task::yield_now().await;
             }
@@ -225,7 +214,8 @@ impl Watcher {
                 signs = rows.into_iter();
             }
             let is_connected = signs.next() == Some(HubRow::Connected);
-            let has_turn = watched.is_expected && self.has_turn(watched);
+            let has_turn =
+                watched.is_expected && watched.place >= self.next_turn && self.idle_turns < IDLE_TURNS_MAX;
             if !is_connected && !has_turn {
                 continue;
             }
@@ -235,49 +225,12 @@ impl Watcher {
             if result.is_ok_and(|verification| verification.finding == Finding::Changed) {
                 has_moved = true;
             } else if !is_connected {
-                self.end_idle_turn(watched);
+                let (chunk, position) = watched.place;
+                self.next_turn = (chunk, position + 1);
+                self.idle_turns += 1;
             }
         }
         has_moved
-    }
-
-    /// Reads the devices of an undone handover that its source seems not to admit. Returns true if one has left.
-    ///
-    /// They take turns, because a row can show an identity as disabled long after the operator has enabled it.
-    async fn check_source(&mut self, mut devices: Vec<Watched>) -> bool {
-        devices.retain(|watched| {
-            !watched.is_expected && watched.mapping.status == Status::Assigned && self.has_turn(watched)
-        });
-        let mut has_left = false;
-        let mut signs = Vec::new().into_iter();
-        for (index, watched) in devices.iter().enumerate() {
-            if signs.len() == 0 {
-                let Some(source) = watched.mapping.hub else { break };
-                let Some(rows) = self.query(source, &devices[index..]).await else { break };
-                signs = rows.into_iter();
-            }
-            if !matches!(signs.next(), Some(HubRow::Disabled | HubRow::Absent)) || !self.has_turn(watched) {
-                continue;
-            }
-            let verifier = &self.leader.verifier;
-            if verifier.list_departure(&watched.device, &watched.mapping, watched.other_hub).await == Ok(true)
-            {
-                has_left = true;
-            } else {
-                self.end_idle_turn(watched);
-            }
-        }
-        has_left
-    }
-
-    fn has_turn(&self, watched: &Watched) -> bool {
-        watched.place >= self.next_turn && self.idle_turns < IDLE_TURNS_MAX
-    }
-
-    fn end_idle_turn(&mut self, watched: &Watched) {
-        let (chunk, position) = watched.place;
-        self.next_turn = (chunk, position + 1);
-        self.idle_turns += 1;
     }
 
     /// Returns the rows of the first devices, or `None` without a credential. After a failure, the rows show no sign.

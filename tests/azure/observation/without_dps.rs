@@ -288,10 +288,6 @@ async fn rolled_back_asleep() -> TestBed {
     bed
 }
 
-async fn is_left_behind(bed: &TestBed) -> bool {
-    bed.berth("migrate status 1").await.contains("still at the target")
-}
-
 #[tokio::test]
 async fn rollback_says_for_an_hour_that_it_may_have_missed_a_move() {
     let bed = rolled_back_asleep().await;
@@ -302,33 +298,12 @@ async fn rollback_says_for_an_hour_that_it_may_have_missed_a_move() {
 }
 
 #[tokio::test]
-async fn rollback_lists_a_sleeping_member_until_its_source_admits_it() {
+async fn member_that_is_disabled_after_a_rollback_has_not_moved() {
     let bed = rolled_back_asleep().await;
     disable(&bed, A).await;
-    bed.await_status("still at the target").await;
-    assert_eq!(drift_after_sweep(&bed).await, [DriftClass::WrongHub]);
-
-    let mut identity = bed.hubs[A].identity(&device(PUMP)).await.unwrap();
-    identity.status = Some(DeviceStatus::Enabled);
-    bed.hubs[A].put_identity(&identity, &IfMatch::Any).await.unwrap();
-    bed.within(10, async || !is_left_behind(&bed).await).await;
-}
-
-#[tokio::test]
-async fn rollback_lists_no_member_that_both_hubs_have_disabled() {
-    let bed = rolled_back_asleep().await;
-    disable(&bed, B).await;
-    disable(&bed, A).await;
     bed.pass_minutes(3, 20).await;
-    assert!(!is_left_behind(&bed).await);
-}
-
-#[tokio::test]
-async fn rollback_lists_no_revoked_member() {
-    let bed = rolled_back_asleep().await;
-    revoke(&bed, A).await;
-    bed.pass_minutes(3, 20).await;
-    assert!(!is_left_behind(&bed).await);
+    // The second entry is its unused copy.
+    assert_eq!(drift_after_sweep(&bed).await, [DriftClass::Disabled, DriftClass::Pending]);
 }
 
 #[tokio::test]

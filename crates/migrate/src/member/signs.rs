@@ -14,7 +14,7 @@ use serde_json::Value;
 pub const QUERY_DEVICES_MAX: usize = 100;
 /// Maximum length of a query (IoT Hub, quotas and throttling).
 const QUERY_BYTES_MAX: usize = 8_192;
-const QUERY_START: &str = "SELECT deviceId, connectionState, status FROM devices WHERE deviceId IN [";
+const QUERY_START: &str = "SELECT deviceId, connectionState FROM devices WHERE deviceId IN [";
 /// A hub may split even a small result.
 const QUERY_PAGES_MAX: u32 = 4;
 /// A hub that has no budget for longer than this is throttling Berth.
@@ -25,7 +25,6 @@ const BUDGET_WAIT_MAX: Duration = Duration::from_secs(10);
 pub enum HubRow {
     #[default]
     Absent,
-    Disabled,
     Listed,
     Connected,
 }
@@ -94,15 +93,12 @@ fn query_text(devices: &[&DeviceId]) -> (String, usize) {
 }
 
 fn parse_row(row: &Value) -> Option<(String, HubRow)> {
-    let has = |field: &str, value| row[field].as_str().is_some_and(|text| text.eq_ignore_ascii_case(value));
-    let state = if has("connectionState", "connected") {
-        HubRow::Connected
-    } else if has("status", "disabled") {
-        HubRow::Disabled
-    } else {
-        HubRow::Listed
-    };
-    Some((row["deviceId"].as_str()?.to_owned(), state))
+    let state = row["connectionState"].as_str().unwrap_or_default();
+    let is_connected = state.eq_ignore_ascii_case("connected");
+    Some((
+        row["deviceId"].as_str()?.to_owned(),
+        if is_connected { HubRow::Connected } else { HubRow::Listed },
+    ))
 }
 
 #[cfg(test)]
@@ -113,7 +109,7 @@ mod tests {
     fn query_of_long_ids_stays_within_the_length_limit() {
         let device: DeviceId = "d".repeat(128).parse().unwrap();
         let (text, count) = query_text(&[&device; QUERY_DEVICES_MAX]);
-        assert_eq!(count, 61);
+        assert_eq!(count, 62);
         assert!(text.len() <= QUERY_BYTES_MAX);
     }
 }

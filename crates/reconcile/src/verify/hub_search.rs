@@ -84,7 +84,7 @@ impl Check {
 
 /// Adds the next step to the failure of a hub that keeps an absence unproven.
 pub(super) fn unread_hub(hub: &Hub, error: QueryError) -> QueryError {
-    // A hub that refuses or throttles the search is not lost.
+    // A hub that refuses the search is not lost.
     let advice =
         if error.cause == FailureCause::Unavailable { " (if it is lost, mark it offline)" } else { "" };
     let problem = format!("cannot search hub `{}`{advice}: {}", hub.name, error.problem);

@@ -6,7 +6,7 @@ use berth_core::reconcile::{
     CONFIRMED_TTL_MS, DRIFT_TTL_MS, Drift, DriftClass, DriftSide, HubReading, Movement, NEGATIVE_TTL_MS,
     NoHubReason, Presence, VerifyTrigger, expected_move, locate,
 };
-use berth_core::{DeviceId, Hub, HubNo, Mapping, Status};
+use berth_core::{DeviceId, Hub, Mapping, Status};
 use berth_store::machine::Snapshot;
 
 use super::Verifier;
@@ -54,10 +54,8 @@ impl Verifier {
         let presence = match at_hub.clone() {
             // A revocation does not show that the device has left. Only a connection elsewhere does.
             Ok(Presence::Revoked) => Presence::Unread,
-            // Only in a handover does an operator disable an identity to signal a move. Drift outlasts the handover.
-            Ok(Presence::Disabled) if expected.is_none() && !self.is_listed_elsewhere(device) => {
-                Presence::Unread
-            }
+            // Only in a handover does an operator disable an identity to signal a move.
+            Ok(Presence::Disabled) if expected.is_none() => Presence::Unread,
             // A device can leave a hub that is known to be lost.
             Err(_) if topology.is_offline(hub) => Presence::Unread,
             presence => presence?,
@@ -138,33 +136,6 @@ impl Verifier {
             Verification::new(Finding::Negative { kind: NoHubReason::Disabled, drift }, NEGATIVE_TTL_MS)
         };
         Ok(self.cache_finding(device, mapping.epoch, verification))
-    }
-
-    /// Lists a member of an undone handover as drift if only the `target` admits it. Returns true if it did.
-    pub async fn list_departure(
-        &self,
-        device: &DeviceId,
-        mapping: &Mapping,
-        target: HubNo,
-    ) -> QueryResult<bool> {
-        let snapshot = self.term.directory.newest();
-        let topology = snapshot.topology();
-        let Some((source, target)) = mapping.hub.and_then(|no| topology.hub(no)).zip(topology.hub(target))
-        else {
-            return Ok(false);
-        };
-        let presence = async |hub| self.term.azure.presence(hub, device, Priority::Spare).await;
-        let has_left = matches!(presence(source).await?, Presence::Disabled | Presence::Missing)
-            && presence(target).await?.status() == Some(Status::Assigned)
-            && self.is_at_epoch(device, mapping.epoch);
-        if has_left {
-            self.list_wrong_hub(device, mapping, directory_side(&snapshot, mapping), target);
-        }
-        Ok(has_left)
-    }
-
-    fn is_listed_elsewhere(&self, device: &DeviceId) -> bool {
-        self.term.drifts.recorded(device, DriftAspect::Main).is_some_and(|entry| entry.drift.is_elsewhere())
     }
 
     fn list_wrong_hub(
