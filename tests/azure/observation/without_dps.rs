@@ -198,6 +198,15 @@ async fn copy_on_a_standby_does_not_hide_a_missing_identity() {
 }
 
 #[tokio::test]
+async fn check_of_a_missing_device_names_the_hub_that_it_cannot_search() {
+    let bed = with_copy().await;
+    bed.delete_identities(&[PUMP.to_owned()], A).await;
+    bed.run(Command::Outage { service: B.to_owned(), out: true }).await;
+    let (_, text) = bed.try_berth(&format!("reconcile device {PUMP} --json")).await;
+    assert!(text.contains("MISSING") && text.contains(&format!("cannot search hub `{B}`")), "{text}");
+}
+
+#[tokio::test]
 async fn event_lists_an_unknown_identity_that_can_be_adopted() {
     let bed = with_copy().await;
     bed.create_identities(&["valve".to_owned()], B).await;

@@ -82,6 +82,11 @@ impl Check {
         self.other_hub = Some(hub.clone());
     }
 
+    /// Returns the first failed reading, for a caller that needs no proof of the absence.
+    pub(super) fn into_failure(self) -> Option<(Conclusion, String)> {
+        Some((Conclusion::Unread, QueryError::temporary(self.failure?).problem))
+    }
+
     fn into_problem(self, conclusion: Conclusion) -> String {
         let problem = match (conclusion, self.other_hub, self.failure) {
             (_, Some(hub), Some(failure)) => {

@@ -114,6 +114,9 @@ impl Verifier {
                 verification
             }
         };
+        if purpose == VerifyTrigger::Hint && is_missing && other_hub.is_none() {
+            return Ok(Verification { conclusion: check.into_failure(), ..verification });
+        }
         if !is_report {
             return Ok(verification);
         }

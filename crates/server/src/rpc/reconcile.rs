@@ -163,6 +163,7 @@ impl Api {
             again_after: (!result.retry_after.is_zero()).then(|| duration_message(result.retry_after)),
             ..Default::default()
         };
+        let failed_read = result.failed_read().map(|(_, problem)| problem.to_owned());
         let (finding, drift) = match result.finding {
             Finding::Confirmed => (ReportFinding::Confirmed, None),
             Finding::Changed => (ReportFinding::Changed, None),
@@ -174,8 +175,8 @@ impl Api {
             }
             Finding::Negative { kind, drift } => {
                 response.negative = absence_message(kind) as i32;
-                response.problem =
-                    self.leader()?.term.cache.registration_failure(&device).unwrap_or_default();
+                let failed_registration = self.leader()?.term.cache.registration_failure(&device);
+                response.problem = failed_registration.or(failed_read).unwrap_or_default();
                 (ReportFinding::Negative, drift)
             }
             Finding::NotVerified { problem, .. } => {
