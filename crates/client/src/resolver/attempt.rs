@@ -263,17 +263,21 @@ impl Resolver {
     ) -> Result<Resolved, ResolveError> {
         let consistency = self.shared.options.consistency.as_ref();
         let remaining = || deadline.saturating_duration_since(Instant::now());
+        let mut result = self.resolve_within(device_id, consistency, remaining()).await;
         for _ in 1..CALLS_MAX {
-            let result = self.resolve_within(device_id, consistency, remaining()).await;
-            let wait = match &result {
-                Err(ResolveError::NoHub(no_hub)) => rules::assignment_delay(no_hub),
-                _ => None,
+            let Err(ResolveError::NoHub(no_hub)) = &result else { break };
+            let Some(wait) = rules::assignment_delay(no_hub).filter(|wait| *wait < remaining()) else {
+                break;
             };
-            match wait.filter(|wait| *wait < remaining()) {
-                Some(wait) => tokio::time::sleep(wait).await,
-                None => return result,
+            tokio::time::sleep(wait).await;
+            let is_short = remaining() < self.shared.options.patience;
+            let next = self.resolve_within(device_id, consistency, remaining()).await;
+            // A lookup that the deadline cuts short shows no outage, so the previous answer stands.
+            if is_short && next.as_ref().is_err_and(rules::is_unanswered) {
+                break;
             }
+            result = next;
         }
-        self.resolve_within(device_id, consistency, remaining()).await
+        result
     }
 }

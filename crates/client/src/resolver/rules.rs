@@ -149,6 +149,14 @@ pub(super) fn assignment_delay(no_hub: &NoHub) -> Option<Duration> {
     (no_hub.kind == NegativeKind::Enrolling).then(|| no_hub.remember_for.max(DELAY_MIN))
 }
 
+/// Returns true if no quorum has answered the lookup.
+pub(super) fn is_unanswered(error: &ResolveError) -> bool {
+    match error {
+        ResolveError::NoHub(no_hub) => !no_hub.confirmed,
+        ResolveError::Failed(error) => error.is_outage(),
+    }
+}
+
 /// Returns true if the device definitely has no hub and is not about to get one.
 pub(super) fn is_final(error: &ResolveError) -> bool {
     matches!(error, ResolveError::NoHub(no_hub) if no_hub.confirmed && assignment_delay(no_hub).is_none())

@@ -5,12 +5,12 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use berth_client::{
-    AtHub, Call, DeviceError, ForDevice, HubFailure, HubFailureKind, Options, Resolved, Resolver,
-    ResolverOptions, Source, WithDeviceLayer, v1,
+    AtHub, Call, DeviceError, ForDevice, HubFailure, HubFailureKind, Options, ResolveError, Resolved,
+    Resolver, ResolverOptions, Source, WithDeviceLayer, v1,
 };
 use tower::{Layer, ServiceExt, service_fn};
 
-use crate::test_bed::{TestBed, fast_fallback, fast_options};
+use crate::test_bed::{ENROLLING, TestBed, fast_fallback, fast_options};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("hub error: {0:?}")]
@@ -270,4 +270,17 @@ async fn report_result_is_cached_for_all_clones() {
     bed.links[0].cut().await;
     let found = resolver.resolve("d-1").await.unwrap();
     assert_eq!((found.hub.as_str(), found.source), ("hub-2", Source::LastKnown));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deadline_during_the_wait_for_an_assignment_is_no_outage() {
+    let bed = TestBed::start(1).await;
+    let long = Duration::from_secs(60);
+    let client = bed.client(Options { hedge_after: long, ..fast_options() });
+    let resolver = Resolver::new(client, ResolverOptions { patience: long, ..Default::default() }).unwrap();
+    // The node answers the first lookup, and holds the second.
+    bed.nodes[0].released.send_replace(1);
+    let result = resolver.with_device(ENROLLING, SHORT_CALL, async |at| MockHubs::default().call(&at)).await;
+    let Err(DeviceError::Unresolved(ResolveError::NoHub(no_hub))) = result else { panic!("{result:?}") };
+    assert_eq!((no_hub.kind, no_hub.confirmed), (v1::NegativeKind::Enrolling, true));
 }

@@ -272,10 +272,13 @@ impl MockNode {
     }
 }
 
+/// DPS never finishes assigning this device.
+pub const ENROLLING: &str = "enrolling";
+
 fn unknown(device: &str) -> ApiError {
     ApiError::NoHub {
         device: device.to_owned(),
-        kind: v1::NegativeKind::Unknown,
+        kind: if device == ENROLLING { v1::NegativeKind::Enrolling } else { v1::NegativeKind::Unknown },
         epoch: 0,
         remember_for: Duration::from_secs(1),
     }
