@@ -10,6 +10,7 @@ import sys
 import threading
 import unittest
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
 from unittest.mock import patch
 
 from deploy.examples.python import test_moves as moves
@@ -67,6 +68,13 @@ class Errors(unittest.TestCase):
     def test_exit_during_a_call(self) -> None:
         service = self.start(answering(200, '{"epoch": 1}'))
         self.assertRaisesRegex(AssertionError, "exited with code 7", service.call, "POST", "/twins/d/methods")
+
+
+class Ports(unittest.TestCase):
+    def test_system_never_assigns_the_port_to_another_program(self) -> None:
+        first, last = map(int, Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split())
+        service = moves.Service(answering(200, '{"epoch": 1}'), FLEET, self.enterContext(contextlib.ExitStack()))
+        self.assertNotIn(service.port, range(first, last + 1))
 
 
 class Processes(unittest.TestCase):

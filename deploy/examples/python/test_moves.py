@@ -12,6 +12,7 @@ import functools
 import http.client
 import json
 import os
+import random
 import shlex
 import signal
 import socket
@@ -40,6 +41,8 @@ STOP_SECONDS = 10
 OUTAGE_SECONDS = 5
 # Berth waits this long for a moving device to connect.
 OFFLINE_SECONDS = 8
+# These are below the ephemeral ports, which the system could give to another program while a service starts.
+PORTS = range(20_000, 30_000)
 
 # The name of a method, and its arguments.
 Step = tuple[str, tuple[tuple[str, object], ...]]
@@ -75,6 +78,14 @@ def running(command: list[str], **options: Any) -> Iterator[subprocess.Popen[byt
                 with contextlib.suppress(subprocess.TimeoutExpired):
                     process.wait(STOP_SECONDS)
                 os.killpg(guard.pid, signal.SIGKILL)
+
+
+def find_free_port() -> int:
+    # Hypothesis seeds the default generator, so parallel runs would choose the same ports.
+    for port in random.SystemRandom().sample(PORTS, 100):
+        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            return port
+    raise StartFailed(f"found no free port from {PORTS[0]} to {PORTS[-1]}; change PORTS in {__file__}")
 
 
 class Hubs(ThreadingHTTPServer):
@@ -136,8 +147,7 @@ class Service:
 
     def __init__(self, command: str, fleet: dict[str, Any], cleanup: contextlib.ExitStack) -> None:
         hubs = cleanup.enter_context(Hubs(fleet["emulator"]))
-        with socket.create_server(("127.0.0.1", 0)) as unused:
-            self.port = unused.getsockname()[1]
+        self.port = find_free_port()
         variables = {
             "PORT": str(self.port),
             "HUBS_URL": f"http://127.0.0.1:{hubs.server_port}",
