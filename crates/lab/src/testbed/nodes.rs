@@ -26,6 +26,8 @@ pub(crate) struct LocalCluster {
 
 struct LocalNode {
     config: Config,
+    /// The runtime of an unfinished start. A cancelled future must not drop it, because that would block and panic.
+    starting: Option<Runtime>,
     running: Option<(Runtime, Node)>,
 }
 
@@ -131,6 +133,7 @@ impl LocalCluster {
     /// Drops all nodes without a graceful shutdown.
     pub(crate) fn abort(&mut self) {
         for node in &mut self.nodes {
+            node.abandon_start();
             if let Some((runtime, node)) = node.running.take() {
                 runtime.shutdown_background();
                 drop(node);
@@ -149,18 +152,25 @@ impl LocalNode {
             .build()
             .map_err(|e| refused(e.to_string()))?;
         let starting = runtime.spawn(Node::start(self.config.clone(), Dependencies::default()));
+        self.starting = Some(runtime);
         let started = tokio::time::timeout(TIMEOUT, starting).await;
         let problem = match started {
             Ok(Ok(Ok(node))) => {
-                self.running = Some((runtime, node));
+                self.running = self.starting.take().map(|runtime| (runtime, node));
                 return Ok(());
             }
             Ok(Ok(Err(error))) => error.to_string(),
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("it did not start within {} s", TIMEOUT.as_secs()),
         };
-        runtime.shutdown_background();
+        self.abandon_start();
         Err(refused(problem))
+    }
+
+    fn abandon_start(&mut self) {
+        if let Some(runtime) = self.starting.take() {
+            runtime.shutdown_background();
+        }
     }
 }
 
@@ -187,7 +197,7 @@ fn configure_nodes(dir: &Path, azure: &AzureSettings) -> Result<Vec<LocalNode>, 
                 ..Settings::default()
             };
             let config = Config::from_settings(settings).map_err(|e| Failure::refused(e.to_string()))?;
-            Ok(LocalNode { config, running: None })
+            Ok(LocalNode { config, starting: None, running: None })
         })
         .collect()
 }
@@ -198,4 +208,20 @@ pub(crate) fn free_addresses(count: usize) -> std::io::Result<Vec<SocketAddr>> {
     let listeners: Vec<TcpListener> =
         (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
     listeners.iter().map(TcpListener::local_addr).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn start_with_a_busy_port_fails_without_a_panic() {
+        let dir = crate::testbed::temp_dir().unwrap();
+        let mut nodes = configure_nodes(dir.path(), &AzureSettings::default()).unwrap();
+        let busy = TcpListener::bind("127.0.0.1:0").unwrap();
+        nodes[0].config.peer_listen = busy.local_addr().unwrap();
+        let mut cluster = LocalCluster { nodes };
+        assert!(cluster.start_all().await.is_err());
+        cluster.abort();
+    }
 }
