@@ -78,9 +78,9 @@ pub use resolver::{
     Resolved, Resolver, ResolverError, ResolverOptions, ResolverStats, Source, WithDevice, WithDeviceLayer,
     with_problem,
 };
-// For `berth agent`. They are not part of the stable API.
+// For `berth agent` and `berth gateway`. They are not part of the stable API.
 #[doc(hidden)]
-pub use resolver::{Attempt, RetriesEnded};
+pub use resolver::{Attempt, RetriesEnded, hub_backoff};
 pub use trace::in_trace;
 pub use watch::Watch;
 

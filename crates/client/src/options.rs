@@ -14,7 +14,7 @@ pub struct Options {
     /// Maximum attempts per call, across all nodes. The default is high enough to outlast an election. A call
     /// that reaches no node at all stops after 24.
     pub attempts_max: u32,
-    /// Ceiling of the first backoff delay. It doubles with each round of attempts.
+    /// Ceiling of the first backoff delay. It doubles with each round of attempts. Retries at a hub have their own delays.
     pub backoff_first: Duration,
     /// Maximum backoff delay. It also caps the extra delay that a node can request.
     pub backoff_max: Duration,

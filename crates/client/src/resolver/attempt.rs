@@ -5,7 +5,6 @@ mod token;
 
 use std::time::Duration;
 
-use berth_core::Backoff;
 use berth_proto::follow::{CALLS_MAX, DEFAULT_DELAY, is_misplaced, scale_delay};
 use berth_proto::v1;
 use futures_util::future::BoxFuture;
@@ -13,6 +12,7 @@ use tokio::time::Instant;
 
 use super::Resolver;
 use super::hub::{Call, HubFailureKind};
+use super::hub_retries::hub_backoff;
 use super::response::{ResolveError, Resolved};
 use super::rules::{self, ReportOutcome, RetryAction, RetryHistory};
 use crate::call::DEADLINE_MAX;
@@ -29,8 +29,10 @@ pub struct Attempt {
     has_tried_previous_hub: bool,
     /// Failed attempts, other than the one at the previous hub.
     runs: u32,
+    /// Backoffs at this hub.
     backoffs: u32,
     retried_immediately: bool,
+    call_started: Instant,
     started: Instant,
     /// Start of the current series of "offline" failures at this hub.
     offline_since: Option<Instant>,
@@ -59,6 +61,7 @@ impl Attempt {
             runs: 0,
             backoffs: 0,
             retried_immediately: false,
+            call_started: Instant::now(),
             started: Instant::now(),
             offline_since: None,
             awaited_since: None,
@@ -95,14 +98,15 @@ impl Resolver {
     ) -> BoxFuture<'a, Result<Attempt, ResolveError>> {
         Box::pin(async move {
             let now = Instant::now();
-            self.shared.hub_retries.record_call(now);
             let deadline = now + timeout.min(DEADLINE_MAX);
             let found = match self.first_step_age_max {
                 // Boxing keeps the default's future small.
                 Some(age_max) => Box::pin(self.resolve_first_step(device_id, age_max, deadline)).await,
                 None => self.resolve_when_assigned(device_id, deadline).await,
             };
-            found.map(Attempt::new)
+            let at = found?;
+            self.shared.hub_retries.record_call(&at.hub, now);
+            Ok(Attempt { call_started: now, ..Attempt::new(at) })
         })
     }
 
@@ -135,6 +139,9 @@ impl Resolver {
         };
         let at = &attempt.at;
         tracing::debug!(device = at.device_id, hub = at.hub, seen = ?kind, runs = attempt.runs, "hub operation failed");
+        if matches!(kind, HubFailureKind::Throttled { .. }) {
+            self.log_throttling(&at.hub);
+        }
         attempt.offline_since =
             (kind == HubFailureKind::Offline).then(|| attempt.offline_since.unwrap_or(attempt.started));
         let mut history =
@@ -174,6 +181,7 @@ impl Resolver {
                 attempt.retried_immediately |= action == RetryAction::RetryNow;
             } else {
                 attempt.offline_since = None;
+                attempt.backoffs = 0;
             }
             return Ok(Attempt { started: Instant::now(), ..attempt });
         }
@@ -191,7 +199,7 @@ impl Resolver {
         let at = Box::new(attempt.at.clone());
         let again_after = rules::retry_hint(kind, &at, action, &outcome);
         // Give up if the next attempt would start after the deadline.
-        let Some(wait) = self.delay(attempt, action, deadline).filter(|wait| {
+        let Some(wait) = self.delay(attempt, kind, action, deadline).filter(|wait| {
             attempt.runs < CALLS_MAX && *wait < deadline.saturating_duration_since(Instant::now())
         }) else {
             let is_expected = at.moving.as_ref().is_some_and(|moving| moving.to == at.hub);
@@ -204,9 +212,14 @@ impl Resolver {
         {
             return Ok(next);
         }
-        tokio::time::sleep(wait).await;
+        let next = if matches!(action, RetryAction::BackOff(_)) {
+            self.back_off(&at, wait, deadline).await
+        } else {
+            tokio::time::sleep(wait).await;
+            self.resolve_again(&at.device_id, deadline).await
+        };
         // The hub's error is more useful than a lookup error.
-        match self.resolve_again(&at.device_id, deadline).await {
+        match next {
             Ok(next) => Ok(next),
             Err(error) if rules::is_final(&error) => {
                 Err(RetriesEnded { at, again_after: None, misplaced: None })
@@ -216,7 +229,13 @@ impl Resolver {
     }
 
     /// Returns the wait before the next attempt, or `None` if there must be none.
-    fn delay(&self, attempt: &mut Attempt, action: RetryAction, deadline: Instant) -> Option<Duration> {
+    fn delay(
+        &self,
+        attempt: &mut Attempt,
+        kind: HubFailureKind,
+        action: RetryAction,
+        deadline: Instant,
+    ) -> Option<Duration> {
         let now = Instant::now();
         let remaining = deadline.saturating_duration_since(now);
         match action {
@@ -227,16 +246,38 @@ impl Resolver {
                 let scaled = scale_delay(wait, waited);
                 Some(if scaled < remaining { scaled } else { wait })
             }
-            // Spend a token only if the retry fits within the deadline.
-            RetryAction::BackOff(retry_after) if retry_after >= remaining => None,
-            // The retry budget prevents a retry storm at an overloaded hub.
             RetryAction::BackOff(retry_after) => {
-                let budget_wait = self.shared.hub_retries.take(now, remaining)?;
-                let options = self.shared.client.options();
-                let backoff = Backoff::new(options.backoff_first, options.backoff_max);
-                let wait = backoff.jittered(attempt.backoffs, berth_host::random());
+                let mut wait_max = remaining;
+                // A throttling hub can hold a late request past the deadline, which would leave its outcome unknown.
+                if matches!(kind, HubFailureKind::Throttled { .. }) && !self.retries_late {
+                    wait_max = remaining.saturating_sub(attempt.call_started.elapsed()) / 2;
+                }
+                let wait = retry_after.saturating_add(hub_backoff(attempt.backoffs));
+                // Spend a token only if the retry fits.
+                if wait >= wait_max {
+                    return None;
+                }
+                // The retry budget prevents a retry storm at an overloaded hub.
+                let budget_wait = self.shared.hub_retries.take(&attempt.at.hub, now, wait_max)?;
                 attempt.backoffs = attempt.backoffs.saturating_add(1);
-                Some((wait + retry_after).max(budget_wait))
+                Some(wait.max(budget_wait))
+            }
+        }
+    }
+
+    /// Returns the device's mapping after `wait`, or as soon as it names another hub, as after an evacuation.
+    async fn back_off(
+        &self,
+        at: &Resolved,
+        wait: Duration,
+        deadline: Instant,
+    ) -> Result<Resolved, ResolveError> {
+        let end = Instant::now() + wait;
+        loop {
+            tokio::time::sleep_until(end.min(Instant::now() + DEFAULT_DELAY)).await;
+            let next = self.resolve_again(&at.device_id, deadline).await?;
+            if next.hub != at.hub || Instant::now() >= end {
+                return Ok(next);
             }
         }
     }

@@ -20,7 +20,8 @@ impl Resolver {
     ///   Azure. The retry is immediate if the device is on another hub, and delayed if it is still moving.
     ///   The wait for an offline device is limited to eight seconds. "Not found" ends the call early only after the
     ///   cluster has verified a report, or if it has no way to. Until then, the resolver repeats only the report.
-    /// - If the hub is throttling or unreachable, the resolver retries with backoff.
+    /// - If the hub is throttling or unreachable, the resolver retries with backoff. A retry after throttling starts
+    ///   only in the first half of [`Call::deadline`].
     /// - If the outcome is unknown, the resolver retries only if [`Call::repeatable`] is set.
     ///
     /// With [`Call::only_reads`], the operation may also run at the previous hub while the device is still

@@ -1,6 +1,7 @@
 //! Tests the resolver against a mock cluster.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test fails by panicking")]
 
+mod backoff;
 mod batching;
 mod device;
 mod fallback;

@@ -37,6 +37,9 @@ struct Token {
     offline_since: Option<u64>,
     #[prost(uint64, optional, tag = "11")]
     awaited_since: Option<u64>,
+    /// Absent in the tokens of 0.7.0.
+    #[prost(uint64, optional, tag = "12")]
+    call_started: Option<u64>,
 }
 
 impl Attempt {
@@ -66,6 +69,7 @@ impl Attempt {
             started: time(self.started),
             offline_since: self.offline_since.map(time),
             awaited_since: self.awaited_since.map(time),
+            call_started: Some(time(self.call_started)),
         };
         token.encode_to_vec()
     }
@@ -85,6 +89,7 @@ impl Attempt {
             runs: token.runs,
             backoffs: token.backoffs,
             retried_immediately: token.retried_immediately,
+            call_started: instant(token.call_started.unwrap_or(token.started)),
             started: instant(token.started),
             offline_since: token.offline_since.map(instant),
             awaited_since: token.awaited_since.map(instant),
@@ -132,11 +137,14 @@ mod tests {
                 backoffs: 2,
                 retried_immediately: true,
                 offline_since: long_ago,
+                call_started: long_ago.unwrap(),
                 ..Attempt::new(at)
             };
             let received = Attempt::decode(&sent.encode()).unwrap();
             assert!(received.offline_since.unwrap().elapsed() > Duration::from_secs(6));
-            assert_eq!(Attempt { started: sent.started, offline_since: long_ago, ..received }, sent);
+            assert!(received.call_started.elapsed() > Duration::from_secs(6));
+            let Attempt { started, call_started, offline_since, .. } = sent;
+            assert_eq!(Attempt { started, call_started, offline_since, ..received }, sent);
         }
         assert_eq!(Attempt::decode(b""), None);
     }
