@@ -4,6 +4,7 @@ mod entra;
 mod faults;
 mod feedback;
 mod hosts;
+mod isolation;
 mod keys;
 mod messages;
 mod placement;

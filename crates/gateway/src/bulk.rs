@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use crate::body::Payload;
 use crate::device::{already_exists, is_between_hubs, no_hub_error};
 use crate::error::{ERROR_CODE, GatewayError, HubErrorCode, new_tracking_id};
-use crate::locate::{fan_out, is_unmapped, moving_error, refuse_write};
+use crate::locate::{Search, fan_out, is_unmapped, moving_error, refuse_write};
 use crate::placement::{CreateOutcome, Placement, parent_of};
 use crate::proxy::{BufferedRequest, Proxy, relay_response};
 use crate::route::{Operation, Route};
@@ -193,6 +193,10 @@ impl BulkCall<'_> {
         Ok(Destination { hub: at.hub, needs_recheck: false, placed })
     }
 
+    fn search(&self, item: &BulkItem, deadline: Instant) -> Search {
+        Search { operation: self.route.operation, creates: item.may_create_device(), deadline }
+    }
+
     /// Checks that `hub` may create the identity. Returns true if none of `hubs` has it.
     async fn check_create(
         &self,
@@ -202,6 +206,7 @@ impl BulkCall<'_> {
         deadline: Instant,
     ) -> Result<bool, GatewayError> {
         let (device, parent) = (item.device.as_str(), parent_of(&item.device, &item.fields));
+        let _permit = self.proxy.search_permit(self.route.operation)?;
         let found = self.proxy.hubs_with_device(hubs, device, deadline).await?;
         match found.first() {
             None => self.proxy.check_parent(parent.as_ref(), hub, deadline).await.map(|()| true),
@@ -236,7 +241,9 @@ impl BulkCall<'_> {
         {
             return Ok(Destination::at(hub.clone(), needs_recheck));
         }
-        if let Some(hub) = self.proxy.find_unmapped(&item.device, &no_hub, deadline).await? {
+        if let Some(hub) =
+            self.proxy.find_unmapped(&item.device, &no_hub, self.search(item, deadline)).await?
+        {
             return Ok(Destination::at(hub, needs_recheck));
         }
         if item.may_create_device()
@@ -282,7 +289,7 @@ impl BulkCall<'_> {
                 if failure.seen() == HubFailureKind::NotFound
                     && (again_after.is_none() || drift.is_some()) =>
             {
-                Err(match self.proxy.search_hubs(device, deadline).await?.first() {
+                Err(match self.proxy.search_for_call(device, self.search(item, deadline)).await?.first() {
                     Some(actual) => refuse_write(&at, actual, drift),
                     None if drift.is_some() => moving_error(&at.hub),
                     None => GatewayError::new(
@@ -384,8 +391,11 @@ impl BulkCall<'_> {
         }
         let (headers, body) = (request.headers.clone(), Bytes::from(body.to_string()));
         let relay = Relay::new(operation.name(), Method::POST, &path, request.uri.query(), headers, body);
-        let result = self.proxy.hubs.send(operation, hub, &relay, request.remaining()).await;
-        self.proxy.metrics.record_hub_result(operation, result.as_ref().err(), None);
+        let mut permit = None;
+        if let Err(failure) = self.proxy.acquire_permit(operation, hub, &mut permit) {
+            return failure.into_response(hub);
+        }
+        let result = self.proxy.send(operation, hub, &relay, request.remaining()).await;
         result.map(relay_response).or_else(|failure| failure.into_response(hub))
     }
 }

@@ -23,8 +23,9 @@ use crate::body::Payload;
 use crate::diagnosis::FailureKind;
 use crate::error::{GatewayError, HubErrorCode};
 use crate::fault::Fault;
-use crate::hubs::{HubError, HubPermit};
-use crate::locate::{is_unmapped, moving_error, refuse_write};
+use crate::hubs::HubError;
+use crate::locate::{Search, is_unmapped, moving_error, refuse_write};
+use crate::permits::HubPermit;
 use crate::placement::{CreateOutcome, parent_of};
 use crate::proxy::{BufferedRequest, DIRECTORY_RETRY_AFTER, Proxy, relay_response};
 use crate::route::{Operation, Route, query_parameter};
@@ -326,11 +327,11 @@ impl HubCall<'_> {
     ) -> Result<Response<Payload>, GatewayError> {
         let hub = match self.operation.is_read() {
             true => {
-                let found = self.proxy.search_hubs(device.as_str(), self.deadline).await?;
+                let found = self.proxy.search_for_call(device.as_str(), self.hub_search()).await?;
                 let mapped = self.proxy.mapped_hub(no_hub, self.deadline).await?;
                 mapped.filter(|hub| found.contains(hub)).or_else(|| found.into_iter().next())
             }
-            false => self.proxy.find_unmapped(device, no_hub, self.deadline).await?,
+            false => self.proxy.find_unmapped(device, no_hub, self.hub_search()).await?,
         };
         let creates = self.search.is_some();
         if hub.is_none()
@@ -361,13 +362,17 @@ impl HubCall<'_> {
         drift: Option<DriftClass>,
         missing: HubError,
     ) -> Result<Response<Payload>, GatewayError> {
-        // The search takes its own permits.
+        // The search takes its own permit.
         self.permit.lock().take();
-        match self.proxy.find_misplaced(at, drift, self.deadline).await? {
+        match self.proxy.find_misplaced(at, drift, self.hub_search()).await? {
             None => missing.into_response(&at.hub),
             Some(hub) if self.operation.is_read() => self.forward_to(&at.device_id, &hub).await,
             Some(hub) => Err(refuse_write(at, &hub, drift)),
         }
+    }
+
+    fn hub_search(self) -> Search {
+        Search { operation: self.operation, creates: self.search.is_some(), deadline: self.deadline }
     }
 
     async fn forward_to(self, device: &str, hub: &str) -> Result<Response<Payload>, GatewayError> {
@@ -379,13 +384,7 @@ impl HubCall<'_> {
 
     fn acquire_permit(self, hub: &str) -> Result<(), HubError> {
         call_log::note_hub(hub);
-        let acquired = self.proxy.hubs.acquire_permit(self.operation, hub, &mut self.permit.lock());
-        match &acquired {
-            Err(HubError::Overloaded(_)) => self.proxy.metrics.record_shed("one_hub"),
-            Err(HubError::NoCredential(_)) => self.proxy.metrics.record_fault(Fault::HubCredential),
-            _ => {}
-        }
-        acquired
+        self.proxy.acquire_permit(self.operation, hub, &mut self.permit.lock())
     }
 
     async fn acquire_and_send(self, device: &str, hub: &str) -> Result<Response<RelayedBody>, HubError> {
@@ -469,7 +468,7 @@ impl HubCall<'_> {
             }
             (result, _) => result,
         };
-        self.proxy.metrics.record_hub_result(self.operation, result.as_ref().err(), self.method_timeout);
+        self.proxy.record_result(self.operation, hub, result.as_ref().err(), self.method_timeout);
         result
     }
 }

@@ -68,7 +68,7 @@ impl CallLimiter {
 
     fn for_route(&self, route: &Route) -> (&'static str, &Arc<Semaphore>) {
         match (&route.target, route.operation) {
-            (RouteTarget::Fleet | RouteTarget::Bulk, _) => ("fleet_reads", &self.fleet),
+            (RouteTarget::Fleet, _) => ("fleet_reads", &self.fleet),
             (_, Operation::InvokeMethod) => ("methods", &self.methods),
             (_, operation) if operation.is_read() => ("calls", &self.reads),
             _ => ("calls", &self.writes),

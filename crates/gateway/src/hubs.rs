@@ -1,4 +1,4 @@
-//! Clients and concurrency limits for the configured hubs, and the mapping of hub errors to responses.
+//! Clients for the configured hubs, and the mapping of hub errors to responses.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,7 +15,6 @@ use berth_edge::reload::follow_hub_credentials;
 use http::header::RETRY_AFTER;
 use http::{Response, StatusCode};
 use parking_lot::RwLock;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::body::Payload;
 use crate::config::{AzureConfig, GatewayLimits, hub_credentials_in};
@@ -24,22 +23,19 @@ use crate::error::{GatewayError, HubErrorCode, SHED_RETRY_AFTER};
 use crate::fault::Fault;
 use crate::headers;
 use crate::hub_connection::HubConnection;
+use crate::permits::{HubPermit, HubShares, PermitPools};
 use crate::route::Operation;
 use crate::start_error::StartError;
 
 /// `Retry-After` when a hub could not be checked for an existing identity.
 const CHECK_RETRY_AFTER: Duration = Duration::from_secs(5);
 
-/// With several hubs, one in this many permits is off limits to any single hub. An unresponsive hub holds
-/// permits until its calls time out, and must not starve the other hubs.
-const RESERVE_DIVISOR: usize = 4;
-
 #[derive(Debug)]
 pub(crate) struct HubClients {
     loader: CredentialLoader,
     for_methods: Client,
     for_others: Client,
-    limits: GatewayLimits,
+    pub(crate) pools: PermitPools,
     table: RwLock<HubTable>,
 }
 
@@ -65,40 +61,7 @@ struct HubClient {
     methods: hub::Service,
     others: hub::Service,
     amqp: Arc<HubConnection>,
-    permits: HubLimiter,
-}
-
-/// Per-hub permits, split by class like the global ones.
-#[derive(Debug)]
-struct HubLimiter {
-    methods: Slots,
-    reads: Slots,
-    writes: Slots,
-}
-
-#[derive(Debug)]
-struct Slots {
-    calls: Arc<Semaphore>,
-    /// Half of the calls may wait for their devices. Sleeping devices would otherwise lock out the others.
-    waits: Arc<Semaphore>,
-}
-
-#[derive(Debug)]
-pub(crate) struct HubPermit {
-    hub: String,
-    _permit: OwnedSemaphorePermit,
-    waits: Arc<Semaphore>,
-    wait: Option<OwnedSemaphorePermit>,
-}
-
-impl HubPermit {
-    /// Returns false if too many calls already wait for devices at this hub.
-    pub(crate) fn start_waiting(&mut self) -> bool {
-        if self.wait.is_none() {
-            self.wait = Arc::clone(&self.waits).try_acquire_owned().ok();
-        }
-        self.wait.is_some()
-    }
+    permits: HubShares,
 }
 
 /// A failed call to a hub.
@@ -139,7 +102,8 @@ impl HubClients {
         let loader = CredentialLoader::new(config.cloud, endpoints.clone(), Arc::new(System::new()));
         let (for_methods, for_others) = (client(endpoints.clone())?, client(endpoints)?);
         let loaded = loader.load_hubs(config.hub_credentials.clone(), &HubCredentials::default()).await?;
-        let hubs = Self { loader, for_methods, for_others, limits: *limits, table: RwLock::default() };
+        let pools = PermitPools::new(limits);
+        let hubs = Self { loader, for_methods, for_others, pools, table: RwLock::default() };
         hubs.replace(loaded);
         Ok(hubs)
     }
@@ -172,19 +136,7 @@ impl HubClients {
         let service =
             |client: &Client| hub::Service::new(client.clone(), entry.host.clone(), Arc::clone(&credential));
         let (methods, others) = (service(&self.for_methods), service(&self.for_others));
-        let slots = |total: usize| {
-            let reserved = if table.has_several_hubs() { total / RESERVE_DIVISOR } else { 0 };
-            let calls = total - reserved;
-            Slots {
-                calls: Arc::new(Semaphore::new(calls)),
-                waits: Arc::new(Semaphore::new(calls.div_ceil(2))),
-            }
-        };
-        let permits = HubLimiter {
-            methods: slots(self.limits.methods),
-            reads: slots(self.limits.calls),
-            writes: slots(self.limits.calls),
-        };
+        let permits = self.pools.for_hub(table.has_several_hubs());
         let amqp = HubConnection::new(others.clone());
         let client = Arc::new(HubClient { entry, credential, methods, others, amqp, permits });
         table.clients.insert(client.entry.host.clone(), Arc::clone(&client));
@@ -225,20 +177,8 @@ impl HubClients {
             return Ok(());
         }
         *current = None;
-        let permits = &self.client(hub)?.permits;
-        let permits = match operation {
-            Operation::InvokeMethod => &permits.methods,
-            operation if operation.is_read() => &permits.reads,
-            _ => &permits.writes,
-        };
-        let permit = Arc::clone(&permits.calls).try_acquire_owned();
-        let permit = permit.map_err(|_| HubError::Overloaded(hub.to_owned()))?;
-        *current = Some(HubPermit {
-            hub: hub.to_owned(),
-            _permit: permit,
-            waits: Arc::clone(&permits.waits),
-            wait: None,
-        });
+        let permit = self.client(hub)?.permits.try_acquire(operation, hub);
+        *current = Some(permit.ok_or_else(|| HubError::Overloaded(hub.to_owned()))?);
         Ok(())
     }
 

@@ -6,7 +6,7 @@ use berth_azure::hub::API_VERSION;
 use berth_azure::id::DeviceId;
 use berth_azure::{AzureError, Relay};
 use berth_client::v1::{DriftClass, GetRequest, NegativeKind, get_request};
-use berth_client::{HubFailure as _, HubFailureKind, NoHub, Resolved};
+use berth_client::{HubFailure as _, HubFailureKind, NoHub, Resolved, hub_backoff};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
@@ -14,14 +14,25 @@ use http::{HeaderMap, Method};
 use http_body_util::BodyExt as _;
 
 use crate::diagnosis::FailureKind;
-use crate::error::{GatewayError, HubErrorCode};
+use crate::error::{GatewayError, HubErrorCode, SHED_RETRY_AFTER};
+use crate::fair_share::SharePermit;
 use crate::hubs::HubError;
 use crate::proxy::{DIRECTORY_RETRY_AFTER, Proxy};
 use crate::route::Operation;
 
 /// Maximum concurrent futures in one fan-out.
 const CONCURRENCY: usize = 16;
-const THROTTLE_DELAY: Duration = Duration::from_secs(1);
+/// A search has no retry budget, so its first retry is not quick.
+const THROTTLE_DELAY_MIN: Duration = Duration::from_secs(1);
+
+/// The call of an app that needs a search of all hubs.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Search {
+    pub(crate) operation: Operation,
+    /// A create expects to find nothing, so it never waits after an earlier search.
+    pub(crate) creates: bool,
+    pub(crate) deadline: Instant,
+}
 
 /// Runs futures with bounded concurrency and yields their outputs in order.
 ///
@@ -63,8 +74,7 @@ impl Proxy {
         let relay =
             Relay::new(operation.name(), Method::GET, &path, Some(&query), HeaderMap::new(), Bytes::new());
         let timeout = deadline.saturating_duration_since(Instant::now()) / 2;
-        let result = self.hubs.send(operation, hub, &relay, timeout).await;
-        self.metrics.record_hub_result(operation, result.as_ref().err(), None);
+        let result = self.send(operation, hub, &relay, timeout).await;
         Ok(result?.into_body().collect().await.map(|body| body.to_bytes()).unwrap_or_default())
     }
 
@@ -74,13 +84,16 @@ impl Proxy {
         device: &str,
         deadline: Instant,
     ) -> Result<bool, GatewayError> {
+        let mut retries = 0;
         loop {
             let Err(failure) = self.probe(hub, device, deadline).await else { return Ok(true) };
+            retries += 1;
+            let wait = hub_backoff(retries).max(THROTTLE_DELAY_MIN);
             match failure.seen() {
                 HubFailureKind::NotFound => return Ok(false),
                 // A page of copies can exceed the twin quota. Failing would only make the app repeat the burst.
-                HubFailureKind::Throttled { .. } if Instant::now() + 2 * THROTTLE_DELAY < deadline => {
-                    tokio::time::sleep(THROTTLE_DELAY).await
+                HubFailureKind::Throttled { .. } if Instant::now() + wait + THROTTLE_DELAY_MIN < deadline => {
+                    tokio::time::sleep(wait).await
                 }
                 _ => return Err(check_failed(hub, device, &failure)),
             }
@@ -95,9 +108,6 @@ impl Proxy {
         deadline: Instant,
     ) -> Result<Vec<String>, GatewayError> {
         let probes = fan_out(hubs.iter().map(|hub| async move {
-            let mut permit = None;
-            let acquired = self.hubs.acquire_permit(Operation::GetTwin, hub, &mut permit);
-            acquired.map_err(|failure| check_failed(hub, device, &failure))?;
             Ok::<_, GatewayError>(self.has_device(hub, device, deadline).await?.then(|| hub.clone()))
         }));
         Ok(probes.try_collect::<Vec<_>>().await?.into_iter().flatten().collect())
@@ -115,15 +125,42 @@ impl Proxy {
         self.hubs_with_device(&hubs, device, deadline).await
     }
 
+    /// Like [`Self::search_hubs`], within the limit on searches and after the pause that follows a miss.
+    pub(crate) async fn search_for_call(
+        &self,
+        device: &str,
+        search: Search,
+    ) -> Result<Vec<String>, GatewayError> {
+        // The credit of their link limits messages.
+        let _permit = match search.operation {
+            Operation::SendMessage => None,
+            operation => Some(self.search_permit(operation)?),
+        };
+        let found = self.search_hubs(device, search.deadline);
+        if search.creates {
+            self.missed_ids.forget(device);
+            return found.await;
+        }
+        self.missed_ids.search(device, search.deadline.into(), found).await
+    }
+
+    pub(crate) fn search_permit(&self, operation: Operation) -> Result<SharePermit, GatewayError> {
+        self.hubs.pools.try_acquire_for_search(operation).ok_or_else(|| {
+            self.metrics.record_shed("searches");
+            let message = "too many calls are searching the hubs for their devices; retry later";
+            GatewayError::new(HubErrorCode::ThrottlingException, message).with_retry_after(SHED_RETRY_AFTER)
+        })
+    }
+
     /// Searches for a device that its mapped hub has not found. Returns another hub that has it, or `None` if that
     /// answer stands. `drift` is set if the cluster doubts the answer.
     pub(crate) async fn find_misplaced(
         &self,
         at: &Resolved,
         drift: Option<DriftClass>,
-        deadline: Instant,
+        search: Search,
     ) -> Result<Option<String>, GatewayError> {
-        let found = self.search_hubs(&at.device_id, deadline).await?;
+        let found = self.search_for_call(&at.device_id, search).await?;
         let other = found.iter().find(|hub| **hub != at.hub).cloned();
         if drift.is_some() {
             return other
@@ -140,11 +177,11 @@ impl Proxy {
         &self,
         device: &DeviceId,
         no_hub: &NoHub,
-        deadline: Instant,
+        search: Search,
     ) -> Result<Option<String>, GatewayError> {
-        let mut found = self.search_hubs(device.as_str(), deadline).await?;
+        let mut found = self.search_for_call(device.as_str(), search).await?;
         if let Some(actual) = found.first().filter(|_| is_unmapped(no_hub))
-            && let Some(mapped) = self.mapped_hub(no_hub, deadline).await?
+            && let Some(mapped) = self.mapped_hub(no_hub, search.deadline).await?
         {
             return if found.contains(&mapped) {
                 Ok(Some(mapped))

@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use berth_azure::RelayedBody;
+use berth_azure::{Relay, RelayedBody};
 use berth_client::v1::{AcceptState, GetCapacityRequest, Usage};
-use berth_client::{ApiError, Error, Resolver};
+use berth_client::{ApiError, Error, HubFailure as _, HubFailureKind, Resolver};
 use berth_edge::failure_log::LineLimit;
 use bytes::Bytes;
 use http::{HeaderMap, Method, Response, Uri};
@@ -17,9 +17,12 @@ use crate::diagnosis::{FailureKind, for_apps};
 use crate::error::{GatewayError, HubErrorCode};
 use crate::fault::Fault;
 use crate::headers;
-use crate::hubs::HubClients;
+use crate::hubs::{HubClients, HubError};
 use crate::metrics::Metrics;
+use crate::missed_ids::MissedIds;
+use crate::permits::HubPermit;
 use crate::placement::Creations;
+use crate::route::Operation;
 
 /// `Retry-After` when the directory is unavailable. It outlasts an election.
 pub(crate) const DIRECTORY_RETRY_AFTER: Duration = Duration::from_secs(2);
@@ -38,11 +41,52 @@ pub(crate) struct Proxy {
     pub(crate) hubs: HubClients,
     pub(crate) placement: Option<PlacementConfig>,
     pub(crate) creations: Creations,
+    pub(crate) missed_ids: MissedIds,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) failures: LineLimit,
 }
 
 impl Proxy {
+    /// Sends one request that is no direct method, and records its result.
+    pub(crate) async fn send(
+        &self,
+        operation: Operation,
+        hub: &str,
+        relay: &Relay,
+        timeout: Duration,
+    ) -> Result<Response<RelayedBody>, HubError> {
+        let result = self.hubs.send(operation, hub, relay, timeout).await;
+        self.record_result(operation, hub, result.as_ref().err(), None);
+        result
+    }
+
+    pub(crate) fn record_result(
+        &self,
+        operation: Operation,
+        hub: &str,
+        error: Option<&HubError>,
+        method_timeout: Option<Duration>,
+    ) {
+        self.metrics.record_hub_result(operation, error, method_timeout);
+        if matches!(error.map(HubError::seen), Some(HubFailureKind::Throttled { .. })) {
+            self.resolver.log_throttling(hub);
+        }
+    }
+
+    /// Like [`HubClients::acquire_permit`], and counts a refusal.
+    pub(crate) fn acquire_permit(
+        &self,
+        operation: Operation,
+        hub: &str,
+        current: &mut Option<HubPermit>,
+    ) -> Result<(), HubError> {
+        self.hubs.acquire_permit(operation, hub, current).inspect_err(|error| match error {
+            HubError::Overloaded(_) => self.metrics.record_shed("one_hub"),
+            HubError::NoCredential(_) => self.metrics.record_fault(Fault::HubCredential),
+            _ => {}
+        })
+    }
+
     /// Counts a failed call to the directory, and returns the error for the app.
     pub(crate) fn directory_unavailable(&self, error: &Error) -> GatewayError {
         let fault = Fault::of_directory(error).inspect(|fault| self.metrics.record_fault(*fault));

@@ -160,6 +160,7 @@ impl Gateway {
             hubs,
             placement: config.placement,
             creations: Creations::default(),
+            missed_ids: Default::default(),
             metrics: Arc::clone(&metrics),
             failures: Default::default(),
         };

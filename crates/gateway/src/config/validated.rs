@@ -63,7 +63,7 @@ pub struct Config {
 /// Concurrency limits. A call over a limit gets an immediate 429.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct GatewayLimits {
-    /// Single-device calls other than direct methods. The limit applies to reads and writes separately.
+    /// Bulk changes, and single-device calls other than direct methods. The limit applies to reads and writes separately.
     pub calls: usize,
     /// Direct methods, each of which may take minutes.
     pub methods: usize,

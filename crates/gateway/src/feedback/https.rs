@@ -81,8 +81,7 @@ impl Proxy {
         if let Err(error) = self.hubs.acquire_permit(operation, hub, &mut permit) {
             return error.into_response(hub);
         }
-        let result = self.hubs.send(operation, hub, &relay, timeout).await;
-        self.metrics.record_hub_result(operation, result.as_ref().err(), None);
+        let result = self.send(operation, hub, &relay, timeout).await;
         result.map(relay_response).or_else(|error| error.into_response(hub))
     }
 }

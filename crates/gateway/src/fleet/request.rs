@@ -51,9 +51,7 @@ impl Proxy {
         hub: &str,
         relay: &Relay,
     ) -> Result<Response<Bytes>, FleetError> {
-        let operation = route.operation;
-        let result = self.hubs.send(operation, hub, relay, request.remaining()).await;
-        self.metrics.record_hub_result(operation, result.as_ref().err(), None);
+        let result = self.send(route.operation, hub, relay, request.remaining()).await;
         let (head, body) =
             result.map_err(|failure| FleetError::Hub { hub: hub.to_owned(), failure })?.into_parts();
         let body = body.collect().await.map_err(|error| truncated_response(hub, &error))?;

@@ -19,7 +19,7 @@ use super::share::{CreditShares, Destination, SLOT_TIMEOUT, Slot};
 use crate::device::no_hub_error;
 use crate::fault::Fault;
 use crate::hubs::outcome_label;
-use crate::locate::{is_unmapped, misplaced_error, moving_error, refuse_write};
+use crate::locate::{Search, is_unmapped, misplaced_error, moving_error, refuse_write};
 use crate::proxy::Proxy;
 use crate::route::Operation;
 
@@ -83,6 +83,8 @@ impl<'a> MessageSend<'a> {
             // A recheck follows a failure, so it is no first step.
             let resolver =
                 if rechecks == 0 { &self.proxy.write_resolver } else { &self.proxy.strict_resolver };
+            // A rejected message would lose its place in the order.
+            let resolver = resolver.with_late_retries();
             let sent =
                 resolver.with_device_or_drift(device.as_str(), call, &mut drift, |at| self.attempt(at));
             let (Err(error), problem) = with_problem(pin!(sent)).await else { return Ok(()) };
@@ -109,7 +111,7 @@ impl<'a> MessageSend<'a> {
         if again_after.is_some() && drift.is_none() {
             return Ok(*again_after);
         }
-        let found = self.proxy.search_hubs(&at.device_id, self.deadline).await.map_err(lookup_refusal)?;
+        let found = self.proxy.search_for_call(&at.device_id, self.search()).await.map_err(lookup_refusal)?;
         match found.first() {
             None => Ok(None),
             // The device arrived after the send, or is disabled.
@@ -225,7 +227,7 @@ impl<'a> MessageSend<'a> {
         // The search may wait for an unresponsive hub.
         self.switch_destination(Destination::Moving).await?;
         let hub = match is_unmapped(no_hub) {
-            true => self.proxy.find_unmapped(device, no_hub, self.deadline).await,
+            true => self.proxy.find_unmapped(device, no_hub, self.search()).await,
             false => self.proxy.disabled_hub(no_hub, self.deadline).await,
         };
         let hub =
@@ -234,12 +236,16 @@ impl<'a> MessageSend<'a> {
         // A disabled device's identity stays at the source of a cut-over.
         if failure.seen() == HubFailureKind::NotFound {
             let found =
-                self.proxy.search_hubs(device.as_str(), self.deadline).await.map_err(lookup_refusal)?;
+                self.proxy.search_for_call(device.as_str(), self.search()).await.map_err(lookup_refusal)?;
             if let Some(actual) = found.first().filter(|_| !found.contains(&hub)) {
                 return Err(lookup_refusal(misplaced_error(device.as_str(), &hub, actual)));
             }
         }
         Err(failure.into_rejection(&hub))
+    }
+
+    fn search(&self) -> Search {
+        Search { operation: Operation::SendMessage, creates: false, deadline: self.deadline }
     }
 
     fn attempt_timeout(&self) -> Result<Duration, Refusal> {

@@ -1,5 +1,5 @@
-//! Limits each destination to half of a link's credit. A message holds its credit until it is settled, so one
-//! unresponsive hub would otherwise block the link for all hubs.
+//! Divides a link's credit among its destinations. A message holds its credit until it is settled, so unresponsive
+//! hubs would otherwise block the link for all hubs.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -8,8 +8,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, Semaphore};
 
+use crate::fair_share::{FairShare, SharePermit};
+
+/// One destination can hold half of a link's credit.
+const FACTOR: usize = 1;
 /// Maximum wait for a slot. It lets a burst to a healthy hub pass without rejections.
 pub(super) const SLOT_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -21,14 +25,18 @@ pub(super) enum Destination {
     Moving,
 }
 
-/// A link ID and a destination.
-type ShareKey = (u64, Destination);
-
 #[derive(Debug)]
 pub(super) struct CreditShares {
-    slots: usize,
-    /// Has an entry only while a message holds or awaits one of its slots.
-    shares: Mutex<HashMap<ShareKey, ShareEntry>>,
+    link_credit: usize,
+    /// A link or a destination has an entry only while a message holds or awaits one of its slots.
+    links: Mutex<HashMap<u64, Link>>,
+}
+
+#[derive(Debug)]
+struct Link {
+    free: Arc<Semaphore>,
+    released: Arc<Notify>,
+    shares: HashMap<Destination, ShareEntry>,
 }
 
 #[derive(Debug)]
@@ -39,7 +47,11 @@ struct ShareEntry {
 
 #[derive(Debug)]
 struct Share {
-    slots: Arc<Semaphore>,
+    slots: Arc<FairShare>,
+    /// Waiting messages take turns, so that newer ones cannot starve them.
+    queue: tokio::sync::Mutex<()>,
+    /// Signals a free slot of any destination of the link.
+    released: Arc<Notify>,
     /// Set when a wait times out, until half of the slots are free. Excess messages then fail without waiting.
     is_stalled: AtomicBool,
 }
@@ -48,60 +60,90 @@ struct Share {
 #[derive(Debug)]
 pub(super) struct Slot<'a> {
     owner: &'a CreditShares,
-    key: ShareKey,
-    permit: Option<OwnedSemaphorePermit>,
+    link: u64,
+    destination: Destination,
+    permit: Option<SharePermit>,
 }
 
 impl CreditShares {
     pub(super) fn new(link_credit: usize) -> Self {
-        Self { slots: link_credit.div_ceil(2), shares: Mutex::default() }
+        Self { link_credit, links: Mutex::default() }
     }
 
     /// Returns `None` if no slot becomes free in time.
     pub(super) async fn acquire(&self, link: u64, destination: Destination) -> Option<Slot<'_>> {
-        let (mut slot, share) = self.register((link, destination));
-        if share.slots.available_permits() * 2 >= self.slots {
+        let (mut slot, share) = self.register(link, destination);
+        if share.slots.has_ample_room() {
             share.is_stalled.store(false, Ordering::Relaxed);
         }
-        slot.permit = Arc::clone(&share.slots).try_acquire_owned().ok();
-        if slot.permit.is_none() && !share.is_stalled.load(Ordering::Relaxed) {
-            match tokio::time::timeout(SLOT_TIMEOUT, Arc::clone(&share.slots).acquire_owned()).await {
-                Ok(permit) => slot.permit = permit.ok(),
-                Err(_) => share.is_stalled.store(true, Ordering::Relaxed),
-            }
+        if share.is_stalled.load(Ordering::Relaxed) {
+            slot.permit = share.slots.try_acquire();
+        } else {
+            slot.permit = tokio::time::timeout(SLOT_TIMEOUT, share.wait_for_slot()).await.ok();
+            share.is_stalled.fetch_or(slot.permit.is_none(), Ordering::Relaxed);
         }
         slot.permit.is_some().then_some(slot)
     }
 
     pub(super) fn is_stalled(&self, link: u64, destination: Destination) -> bool {
-        let shares = self.shares.lock();
-        shares.get(&(link, destination)).is_some_and(|entry| entry.share.is_stalled.load(Ordering::Relaxed))
+        let links = self.links.lock();
+        let entry = links.get(&link).and_then(|link| link.shares.get(&destination));
+        entry.is_some_and(|entry| entry.share.is_stalled.load(Ordering::Relaxed))
     }
 
-    fn register(&self, key: ShareKey) -> (Slot<'_>, Arc<Share>) {
-        let mut shares = self.shares.lock();
-        let entry = shares.entry(key.clone()).or_insert_with(|| {
-            let slots = Arc::new(Semaphore::new(self.slots));
-            ShareEntry { share: Arc::new(Share { slots, is_stalled: AtomicBool::new(false) }), messages: 0 }
+    fn register(&self, link: u64, destination: Destination) -> (Slot<'_>, Arc<Share>) {
+        let mut links = self.links.lock();
+        let Link { free, released, shares } = links.entry(link).or_insert_with(|| Link {
+            free: Arc::new(Semaphore::new(self.link_credit)),
+            released: Arc::default(),
+            shares: HashMap::new(),
+        });
+        let entry = shares.entry(destination.clone()).or_insert_with(|| {
+            let share = Share {
+                slots: FairShare::new(free, FACTOR),
+                queue: Default::default(),
+                released: Arc::clone(released),
+                is_stalled: AtomicBool::new(false),
+            };
+            ShareEntry { share: Arc::new(share), messages: 0 }
         });
         entry.messages += 1;
-        (Slot { owner: self, key, permit: None }, Arc::clone(&entry.share))
+        (Slot { owner: self, link, destination, permit: None }, Arc::clone(&entry.share))
+    }
+}
+
+impl Share {
+    async fn wait_for_slot(&self) -> SharePermit {
+        let _turn = self.queue.lock().await;
+        loop {
+            let released = self.released.notified();
+            if let Some(permit) = self.slots.try_acquire() {
+                return permit;
+            }
+            released.await;
+        }
     }
 }
 
 impl Slot<'_> {
     pub(super) fn destination(&self) -> &Destination {
-        &self.key.1
+        &self.destination
     }
 }
 
 impl Drop for Slot<'_> {
     fn drop(&mut self) {
-        let mut shares = self.owner.shares.lock();
-        let Some(entry) = shares.get_mut(&self.key) else { return };
+        self.permit = None;
+        let mut links = self.owner.links.lock();
+        let Some(link) = links.get_mut(&self.link) else { return };
+        link.released.notify_waiters();
+        let Some(entry) = link.shares.get_mut(&self.destination) else { return };
         entry.messages -= 1;
         if entry.messages == 0 {
-            shares.remove(&self.key);
+            link.shares.remove(&self.destination);
+        }
+        if link.shares.is_empty() {
+            links.remove(&self.link);
         }
     }
 }
@@ -132,6 +174,6 @@ mod tests {
         assert_eq!(try_now(2, Destination::Moving), Some(true));
         assert_eq!(try_now(1, Destination::Hub("hub".into())), Some(true));
         drop(held);
-        assert!(shares.shares.lock().is_empty());
+        assert!(shares.links.lock().is_empty());
     }
 }

@@ -77,6 +77,40 @@ async fn silent_or_throttling_hub_does_not_block_other_hubs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn three_silent_hubs_do_not_block_the_link() {
+    const CREDIT: u32 = 16;
+    let test = GatewayTest::with_settings(|settings| settings.limits.messages = Some(CREDIT as usize)).await;
+    test.bed.berth(&format!("hub create {} --stamp s", HUBS[3])).await;
+    test.bed.seed_and_assign("healthy-", HUBS[0], 1).await;
+    let app = connect(&test.gateway).await;
+    let mut sends = FuturesUnordered::new();
+    for hub in &HUBS[1..] {
+        test.bed.seed_and_assign(&hub[..5], hub, CREDIT).await;
+        let mode = SendInterruption::Silent;
+        test.bed.run(Command::InterruptSends { hub: (*hub).to_owned(), mode, count: 1_000 }).await;
+        sends.extend(ids(&hub[..5], CREDIT).map(|id| send(&app, &id, "stuck")));
+    }
+    send(&app, "healthy-000000", "other hub").await.unwrap();
+    // No stuck message has timed out to make room.
+    while sends.len() >= CREDIT as usize {
+        assert_rejected(sends.next().await.unwrap(), Condition::Throttled, "not queued");
+    }
+    test.bed.run(Command::ClearFaults).await;
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn throttled_message_is_retried_in_the_second_half_of_its_time() {
+    let test = GatewayTest::with_settings(|settings| settings.timeout_seconds = Some(13)).await;
+    test.bed.seed_and_assign("a-", HUBS[0], 1).await;
+    let app = connect(&test.gateway).await;
+    // The seventh send starts after 6.75 to 8.5 s.
+    test.bed.run(fail(SEND, 429, None, 6)).await;
+    send(&app, "a-000000", "late").await.unwrap();
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn at_most_fifty_messages_wait_for_one_device() {
     let test = GatewayTest::start().await;
     test.add_connected("a-", HUBS[0], 1).await;
