@@ -27,6 +27,7 @@ mod returned_hub;
 mod scopes;
 mod split_groups;
 mod stalls;
+mod stamps;
 mod stories;
 mod tenants;
 mod trouble;

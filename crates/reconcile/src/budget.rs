@@ -3,6 +3,8 @@
 //! Three priorities share a DPS or registry bucket. Reports may empty it, at up to half of its rate. Migrations and
 //! sweeps leave half of it. Further reports leave three quarters, so they get only what nothing else uses.
 //!
+//! Each stamp owns half the rate of the reports' share at a scope. It gets more only while a reserve remains for other stamps.
+//!
 //! The hub limits come from "IoT Hub quotas and throttling". A hub of unknown tier counts as the smallest.
 
 use std::collections::BTreeMap;
@@ -10,7 +12,7 @@ use std::time::Duration;
 
 use berth_core::limits::{HUB_PERCENT, QuotaConfig, hub_units};
 use berth_core::token_bucket::{RefillRate, TokenBucket};
-use berth_core::{Hub, HubNo, Scope, ScopeNo, Tier};
+use berth_core::{Hub, HubNo, Scope, ScopeNo, StampNo, Tier};
 
 /// Per unit, in tiers F1 to S1: 160 KB, metered in steps of 4 KB.
 const METHODS_PER_SECOND: u64 = 40;
@@ -24,6 +26,12 @@ const TWINS_PER_SECOND_TIER_2: u64 = 5;
 const TWINS_PER_SECOND_TIER_3: u64 = 250;
 /// Reports have priority for one in this many operations of a budget.
 const REPORTS_ONE_IN: u32 = 2;
+/// A stamp owns one in this many operations of a share that all stamps use.
+const STAMP_ONE_IN: u64 = 2;
+/// Beyond those, it leaves one in this many tokens of each bucket to other stamps. That is a second of a scope's budget.
+const STAMP_RESERVE_ONE_IN: u64 = 5;
+/// The stamp can still pay one charge of its own from the reserve, so that must hold two.
+const STAMP_RESERVE_MIN: u64 = 2 * OPERATIONS_MAX;
 /// Early reads may take one in this many operations from the reserve for reports.
 const EARLY_READS_ONE_IN: u32 = 100;
 /// The share of a scope's budget that read-through may use.
@@ -69,6 +77,10 @@ pub enum BudgetKey {
     Reports(ScopeNo),
     /// The same for a hub's registry budget.
     HubReports(HubNo),
+    /// The part of `Reports` that one stamp owns. This bucket starts full in every term.
+    StampReports(ScopeNo, Reporter),
+    /// The same for `ReadThrough`.
+    StampReadThrough(ScopeNo, Reporter),
     /// The part of the reserve for reports that early reads may use. This bucket starts full in every term.
     EarlyReads(ScopeNo),
     /// The part of a scope's budget that read-through may use.
@@ -143,7 +155,7 @@ impl Quotas {
 pub type Rate = (BudgetKey, u64);
 
 /// Returns the part of a budget for which reports have priority. Reports use only DPS and registry budgets.
-pub fn report_share((key, per_minute): Rate) -> Option<Rate> {
+fn report_share((key, per_minute): Rate) -> Option<Rate> {
     let share = match key {
         BudgetKey::Scope(no) => BudgetKey::Reports(no),
         BudgetKey::Hub(no) => BudgetKey::HubReports(no),
@@ -152,10 +164,32 @@ pub fn report_share((key, per_minute): Rate) -> Option<Rate> {
     Some((share, per_minute / u64::from(REPORTS_ONE_IN)))
 }
 
+/// Returns the part of a share that `reporter` owns, or `None` if stamps do not compete for that share.
+fn stamp_share((key, per_minute): Rate, reporter: Reporter) -> Option<Rate> {
+    let own = match key {
+        _ if reporter == Reporter::Fleet => return None,
+        BudgetKey::Reports(no) => BudgetKey::StampReports(no, reporter),
+        BudgetKey::ReadThrough(no) => BudgetKey::StampReadThrough(no, reporter),
+        _ => return None,
+    };
+    Some((own, per_minute / STAMP_ONE_IN))
+}
+
+/// The stamp on whose behalf a check spends a scope's budget.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reporter {
+    /// The check leaves no reserve for other stamps, as in a fleet that has only one.
+    Fleet,
+    /// The stamp of the device's mapped hub.
+    Stamp(StampNo),
+    /// The devices without a mapped hub count as one more stamp.
+    Unmapped,
+}
+
 /// Whether a report may go before migrations and sweeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ReportRank {
-    First,
+    First(Reporter),
     Last,
 }
 
@@ -180,6 +214,10 @@ impl BudgetKey {
         RefillRate::new(per_minute, burst_ms, OPERATIONS_MAX)
     }
 
+    fn starts_full(self) -> bool {
+        matches!(self, Self::EarlyReads(_) | Self::StampReports(..) | Self::StampReadThrough(..))
+    }
+
     /// Returns the scope if this bucket limits all calls to it.
     pub fn scope(self) -> Option<ScopeNo> {
         match self {
@@ -191,6 +229,8 @@ impl BudgetKey {
             | Self::Disconnects(_)
             | Self::Reports(_)
             | Self::HubReports(_)
+            | Self::StampReports(..)
+            | Self::StampReadThrough(..)
             | Self::EarlyReads(_)
             | Self::ReadThrough(_)
             | Self::Polls(_)
@@ -316,33 +356,57 @@ impl Budgets {
         self.throttled_for(key, now_ms).or(wait).map_or(Ok(()), Err)
     }
 
-    /// Returns the priority at which a report can be charged now, without charging it. That is `Last` whenever
-    /// possible, because only `First` uses up the share of reports.
+    /// Returns the buckets besides `budget` from which a report can be paid now, without charging them. There are none
+    /// while the budget has leftover tokens.
     pub fn admit_report(
         &mut self,
         budget: Rate,
-        priority: ReportRank,
+        rank: ReportRank,
         operations: u64,
         now_ms: u64,
-    ) -> Result<ReportRank, BudgetError> {
+    ) -> Result<Vec<Rate>, BudgetError> {
         let (key, per_minute) = budget;
         if let Some(wait) = self.throttled_for(key, now_ms) {
             return Err(BudgetError::Throttled(key, wait));
         }
         let rate = key.refill_rate(per_minute, BURST_MS);
         let Some(wait) = self.refill(key, per_minute, now_ms).wait_for_leftover(rate, operations) else {
-            return Ok(ReportRank::Last);
+            return Ok(Vec::new());
         };
-        if priority == ReportRank::Last {
+        let (ReportRank::First(reporter), Some(share)) = (rank, report_share(budget)) else {
             return Err(BudgetError::Spent(key, wait));
+        };
+        match self.admit_to_share([budget, share], reporter, operations, now_ms) {
+            Ok(own) => Ok([share].into_iter().chain(own).collect()),
+            Err(error) => Err(BudgetError::Spent(key, wait.min(error.wait()))),
         }
-        let share = report_share(budget).ok_or(BudgetError::Spent(key, wait))?;
-        match self.refusal(&[budget, share], operations, now_ms) {
-            Some(error) if !self.is_warming_up(error, now_ms) => {
-                Err(BudgetError::Spent(key, wait.min(error.wait())))
-            }
-            _ => Ok(ReportRank::First),
+    }
+
+    /// Checks that a budget and its share can pay for `reporter` now. Returns the stamp's own bucket if that must pay too.
+    pub fn admit_to_share(
+        &mut self,
+        shared @ [_, share]: [Rate; 2],
+        reporter: Reporter,
+        operations: u64,
+        now_ms: u64,
+    ) -> Result<Option<Rate>, BudgetError> {
+        let refusal = self.refusal(&shared, operations, now_ms);
+        if let Some(error) = refusal.filter(|error| !self.is_warming_up(*error, now_ms)) {
+            return Err(error);
         }
+        let Some(own) = stamp_share(share, reporter) else { return Ok(None) };
+        let Some(error) = self.refusal(&[own], operations, now_ms) else { return Ok(Some(own)) };
+        match shared.into_iter().filter_map(|rate| self.wait_for_reserve(rate, operations, now_ms)).max() {
+            Some(wait) => Err(BudgetError::Spent(share.0, wait.min(error.wait()))),
+            None => Ok(None),
+        }
+    }
+
+    /// Returns the time until a bucket has `operations` on top of the reserve for other stamps.
+    fn wait_for_reserve(&self, (key, per_minute): Rate, operations: u64, now_ms: u64) -> Option<Duration> {
+        let rate = key.refill_rate(per_minute, BURST_MS);
+        let reserve = (rate.capacity() / STAMP_RESERVE_ONE_IN).max(STAMP_RESERVE_MIN);
+        self.bucket_at(key, per_minute, now_ms).wait(rate, (reserve + operations).min(rate.capacity()))
     }
 
     /// Starts or extends a back-off after throttling, and returns its length.
@@ -366,7 +430,7 @@ impl Budgets {
     fn bucket_at(&self, key: BudgetKey, per_minute: u64, now_ms: u64) -> TokenBucket {
         let mut bucket = match self.buckets.get(&key) {
             Some(bucket) => *bucket,
-            None if matches!(key, BudgetKey::EarlyReads(_)) => {
+            None if key.starts_full() => {
                 TokenBucket::full(key.refill_rate(per_minute, BURST_MS), self.started_ms)
             }
             None if self.started_empty || matches!(key, BudgetKey::Writes(_)) => {

@@ -90,7 +90,7 @@ pub use azure::listing::{
 };
 pub use azure::markers::Markers;
 pub use azure::pages::Pages;
-pub use budget::{BudgetKey, GRANT_TTL, Quotas, Rate, ReportRank, millis};
+pub use budget::{BudgetKey, GRANT_TTL, Quotas, Rate, ReportRank, Reporter, millis};
 pub use cache::DeviceCache;
 pub use config::{AzureConfig, LiveHubCredentials};
 pub use directory::{

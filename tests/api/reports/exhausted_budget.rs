@@ -13,7 +13,7 @@ use berth_tests::process::eventually;
 
 use super::cluster::TestCluster;
 use super::test_bed::{SCOPE, TestBed, assigned, hub_of, lookup_client, node_metric, request, topology};
-use crate::{HUB_1, apply, assignment};
+use crate::{HUB_1, HUB_2, apply, assignment};
 
 /// Time for which a follower caches that the leader's budget is exhausted.
 const CACHE_TTL: Duration = Duration::from_secs(1);
@@ -61,9 +61,13 @@ async fn joined_and_cached_reports_need_no_budget() {
 
 /// Sends a report, retrying during elections.
 async fn report(node: &RunningNode, id: &str, epoch: u64) -> v1::ReportResponse {
+    report_at(node, id, HUB_1, epoch).await
+}
+
+async fn report_at(node: &RunningNode, id: &str, hub: &str, epoch: u64) -> v1::ReportResponse {
     loop {
         let mut lookups = lookup_client(node);
-        match lookups.report(request(id, HUB_1, epoch, HubObservation::NotFound)).await {
+        match lookups.report(request(id, hub, epoch, HubObservation::NotFound)).await {
             Ok(response) => return response.into_inner(),
             Err(status) => assert_eq!(status.code(), tonic::Code::Unavailable, "{status:?}"),
         }
@@ -72,6 +76,10 @@ async fn report(node: &RunningNode, id: &str, epoch: u64) -> v1::ReportResponse 
 
 /// Applies the topology and assigns the devices. Returns their epochs.
 async fn set_up(cluster: &TestCluster, topology: v1::ApplyRequest, ids: &[&str]) -> Vec<u64> {
+    set_up_at(cluster, topology, HUB_1, ids).await
+}
+
+async fn set_up_at(cluster: &TestCluster, topology: v1::ApplyRequest, hub: &str, ids: &[&str]) -> Vec<u64> {
     'again: loop {
         let channel = cluster.leader().await.channel();
         let mut topologies = TopologyServiceClient::new(channel.clone());
@@ -81,7 +89,7 @@ async fn set_up(cluster: &TestCluster, topology: v1::ApplyRequest, ids: &[&str])
         }
         let mut epochs = Vec::new();
         for id in ids {
-            let row = v1::DeviceAssignment { scope: SCOPE.to_owned(), ..assignment(id, HUB_1) };
+            let row = v1::DeviceAssignment { scope: SCOPE.to_owned(), ..assignment(id, hub) };
             let assign = v1::AssignRequest { assignment: Some(row), ..v1::AssignRequest::default() };
             match devices.assign(assign).await {
                 Ok(written) => epochs.push(written.into_inner().epoch),
@@ -164,6 +172,28 @@ async fn follower_caches_exhausted_budget_until_leader_changes() {
         }
     }
     panic!("an election or a stall disturbed all five attempts");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn follower_forwards_the_report_of_another_stamp() {
+    const IDS: [&str; 3] = ["d-1", "d-2", "d-3"];
+    let cluster = TestCluster::start().await;
+    let epochs = set_up(&cluster, small_budget(), &IDS).await;
+    let other_epoch = set_up_at(&cluster, small_budget(), HUB_2, &["other"]).await[0];
+    let leader = cluster.leader().await;
+    let follower = cluster.nodes.iter().find(|node| node.raft().id() != leader.raft().id()).unwrap();
+    let refused_by_follower = eventually(|| async {
+        for (id, epoch) in IDS.iter().zip(&epochs) {
+            if role(&report(follower, id, *epoch).await) == NodeRole::Follower {
+                return Some(());
+            }
+        }
+        None
+    });
+    refused_by_follower.await.unwrap();
+    let response = report_at(follower, "other", HUB_2, other_epoch).await;
+    assert_eq!(role(&response), NodeRole::Leader, "{response:?}");
+    cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

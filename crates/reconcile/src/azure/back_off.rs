@@ -84,6 +84,8 @@ fn to_message((key, remaining): (BudgetKey, Duration)) -> Option<BackOff> {
         BudgetKey::Registrations(_)
         | BudgetKey::Reports(_)
         | BudgetKey::HubReports(_)
+        | BudgetKey::StampReports(..)
+        | BudgetKey::StampReadThrough(..)
         | BudgetKey::ReadThrough(_)
         | BudgetKey::Polls(_)
         | BudgetKey::Sweeps(_)

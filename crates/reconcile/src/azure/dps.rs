@@ -166,9 +166,9 @@ impl Azure {
     }
 
     fn registration_gate<'a>(&'a self, scope: &'a Scope, priority: Priority) -> QueryResult<Gate<'a>> {
-        if priority == Priority::ReadThrough {
+        if let Priority::ReadThrough(reporter) = priority {
             let share = (BudgetKey::ReadThrough(scope.no), self.node.quotas.read_through_rate(scope));
-            return Ok(self.dps_gate(scope).with_rate(Some(share)));
+            return self.dps_gate(scope).with_share(GET_REGISTRATION, DPS_OPERATIONS, share, reporter);
         }
         self.dps_gate(scope).with_report_share(GET_REGISTRATION, DPS_OPERATIONS, priority)
     }

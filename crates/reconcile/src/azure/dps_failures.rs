@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use berth_core::ScopeNo;
+use berth_core::{Scope, ScopeNo};
 use parking_lot::Mutex;
 
 use super::errors::AuthorityError;
@@ -67,6 +67,12 @@ impl DpsFailures {
 
     pub fn of(&self, scope: ScopeNo) -> Option<FailedCalls> {
         self.0.lock().get(&scope)?.err()
+    }
+
+    /// Returns the scopes to ask first, and those to ask last because their last call has failed.
+    pub(crate) fn in_turn<'a>(&self, scopes: impl IntoIterator<Item = &'a Scope>) -> [Vec<&'a Scope>; 2] {
+        let (first, last) = scopes.into_iter().partition(|scope| self.of(scope.no).is_none());
+        [first, last]
     }
 
     pub fn answered(&self, scope: ScopeNo) -> Option<AnsweredCalls> {

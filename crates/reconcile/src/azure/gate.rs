@@ -9,7 +9,7 @@ use berth_core::migration::{Migration, MigrationSpec};
 use super::Azure;
 use super::authority::AuthorityFuture;
 use super::errors::AuthorityError;
-use crate::budget::{BudgetError, BudgetKey, Budgets, Rate, ReportRank, millis, report_share};
+use crate::budget::{BudgetError, BudgetKey, Budgets, Rate, ReportRank, Reporter, millis};
 use crate::outcome::{FailureCause, QueryError, QueryResult};
 
 /// The cost of reading a registration: its record and, if none exists, the enrollment. Both are charged up front.
@@ -33,7 +33,7 @@ pub enum Priority {
     /// Like `Immediate`, within the share of reports.
     Report(ReportRank),
     /// Like `Immediate`, within the share of read-through.
-    ReadThrough,
+    ReadThrough(Reporter),
     /// The call may use the reserve for reports, and waits for up to 15 seconds.
     Urgent,
     /// The call leaves the reserve for reports, and waits for up to 15 seconds.
@@ -118,7 +118,7 @@ impl<'a> Gate<'a> {
         }
     }
 
-    /// Adds the share of reports if the call is a report that may go first. Fails if the report cannot be charged now.
+    /// Adds the shares of a report that goes first. Fails if the report cannot be charged now.
     pub(super) fn with_report_share(
         mut self,
         operation: &'static str,
@@ -127,11 +127,26 @@ impl<'a> Gate<'a> {
     ) -> QueryResult<Self> {
         let Priority::Report(rank) = priority else { return Ok(self) };
         self.is_for_report = true;
-        if self.admit_report(operation, count, rank)? == ReportRank::Last {
-            return Ok(self);
-        }
-        let share = report_share(self.rates[0]);
-        Ok(self.with_rate(share))
+        let result =
+            self.with_budgets(|budgets, now_ms| budgets.admit_report(self.rates[0], rank, count, now_ms))?;
+        self.rates.extend(result.map_err(|error| self.refuse(operation, error))?);
+        Ok(self)
+    }
+
+    /// Adds a share that all stamps use. Fails if `reporter` cannot be charged to it now.
+    pub(super) fn with_share(
+        mut self,
+        operation: &'static str,
+        count: u64,
+        share: Rate,
+        reporter: Reporter,
+    ) -> QueryResult<Self> {
+        let shared = [self.rates[0], share];
+        let result =
+            self.with_budgets(|budgets, now_ms| budgets.admit_to_share(shared, reporter, count, now_ms))?;
+        self.rates.push(share);
+        self.rates.extend(result.map_err(|error| self.refuse(operation, error))?);
+        Ok(self)
     }
 
     /// Starts a back-off after Azure has throttled a call of another node.
@@ -220,18 +235,6 @@ impl<'a> Gate<'a> {
         refusal.map_or(Ok(()), |error| Err(self.refuse(operation, error)))
     }
 
-    /// Returns the priority at which a report can be charged now, which is at most `priority`. Charges nothing.
-    pub(super) fn admit_report(
-        &self,
-        operation: &'static str,
-        count: u64,
-        priority: ReportRank,
-    ) -> QueryResult<ReportRank> {
-        let result = self
-            .with_budgets(|budgets, now_ms| budgets.admit_report(self.rates[0], priority, count, now_ms))?;
-        result.map_err(|error| self.refuse(operation, error))
-    }
-
     /// Charges one operation that a device or a later call will perform. It does not appear in the metrics.
     pub fn reserve(&self) -> QueryResult<()> {
         let result = self.with_budgets(|budgets, now_ms| budgets.take(&self.rates, 1, now_ms))?;
@@ -250,6 +253,11 @@ impl<'a> Gate<'a> {
             let others = budgets.refusal(&self.rates[1..], count, now_ms).map(|error| error.wait());
             budgets.spare(self.rates[0], count, now_ms).err().max(others)
         })
+    }
+
+    /// Returns true if this is a DPS instance whose last call has failed.
+    pub(crate) fn is_failing_dps(&self) -> bool {
+        self.rates[0].0.scope().is_some_and(|scope| self.azure.dps_failures.of(scope).is_some())
     }
 
     /// Returns true if less than one second of the budget is spare.

@@ -14,6 +14,8 @@ use crate::outcome::{FailureCause, QueryError, QueryResult};
 const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
 /// Time after the first failure at which a listing gives up on an unavailable service.
 const OUTAGE_MAX: Duration = Duration::from_secs(3_600);
+/// The same for a service that has answered no page. Giving up then loses no progress.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// Maximum attempts if responses are invalid.
 const INVALID_RESPONSES_MAX: u32 = 3;
 /// Maximum attempts for one page at [`Priority::Scan`].
@@ -30,6 +32,8 @@ pub struct Pages<'a, T> {
     fetch: Box<Fetch<'a, T>>,
     cursor: Option<Cursor>,
     extent: Extent,
+    /// Limits the retries of the next page to [`SILENCE_MAX`], unless the service throttles it.
+    pub(crate) gives_up_early: bool,
 }
 
 impl<'a, T> Pages<'a, T> {
@@ -39,7 +43,15 @@ impl<'a, T> Pages<'a, T> {
         priority: Priority,
         fetch: impl Fn(Option<&Cursor>) -> AuthorityFuture<'a, Listing<T>> + Send + Sync + 'a,
     ) -> Self {
-        Self { gate, operation, priority, fetch: Box::new(fetch), cursor: None, extent: Extent::default() }
+        Self {
+            gate,
+            operation,
+            priority,
+            fetch: Box::new(fetch),
+            cursor: None,
+            extent: Extent::default(),
+            gives_up_early: false,
+        }
     }
 
     pub fn at_most_pages(mut self, pages: u32) -> Self {
@@ -79,7 +91,7 @@ impl<'a, T> Pages<'a, T> {
     /// Reads one page, with the retries of the listing's priority. Without a cursor, it reads the first.
     pub async fn page_at(&self, cursor: Option<&Cursor>) -> QueryResult<Listing<T>> {
         let azure = self.gate.azure;
-        let mut backoff = PageBackoff::default();
+        let mut backoff = PageBackoff { gives_up_early: self.gives_up_early, ..PageBackoff::default() };
         let mut attempts = 0;
         loop {
             attempts += 1;
@@ -138,6 +150,7 @@ impl Extent {
 /// Retry state for one page at [`Priority::Patient`].
 #[derive(Debug, Default)]
 struct PageBackoff {
+    gives_up_early: bool,
     since_ms: Option<u64>,
     unavailable: u32,
     invalid: u32,
@@ -153,11 +166,15 @@ impl PageBackoff {
                 (self.invalid < INVALID_RESPONSES_MAX).then_some(RETRY_DELAYS.delay(0))
             }
             _ => {
+                if matches!(cause, FailureCause::Throttled { .. }) {
+                    self.gives_up_early = false;
+                }
+                let limit = if self.gives_up_early { SILENCE_MAX } else { OUTAGE_MAX };
                 let since_ms = *self.since_ms.get_or_insert(now_ms);
                 let delay = RETRY_DELAYS.delay(self.unavailable);
                 self.unavailable += 1;
                 let waited = Duration::from_millis(now_ms.saturating_sub(since_ms));
-                (waited < OUTAGE_MAX).then_some(delay)
+                (waited < limit).then(|| delay.min(limit.saturating_sub(waited)))
             }
         }
     }
@@ -197,6 +214,29 @@ mod tests {
         }
         assert_eq!(waits[..8], [5, 10, 20, 40, 80, 160, 300, 300]);
         assert!((3_600..3_900).contains(&waits.iter().sum::<u64>()), "{waits:?}");
+    }
+
+    /// Returns the seconds until a page that may give up early does so. Each attempt after the first takes `call_s`.
+    fn seconds_to_give_up(first: &FailureCause, call_s: u64) -> u64 {
+        let mut backoff = PageBackoff { gives_up_early: true, ..PageBackoff::default() };
+        let mut cause = first;
+        let mut now_ms = 0;
+        while let Some(wait) = backoff.next_delay(cause, now_ms) {
+            now_ms += millis(wait) + call_s * 1_000;
+            cause = &FailureCause::Unavailable;
+        }
+        now_ms / 1_000
+    }
+
+    #[test]
+    fn silent_service_is_retried_for_a_minute() {
+        assert_eq!(seconds_to_give_up(&FailureCause::Unavailable, 0), 60);
+        assert_eq!(seconds_to_give_up(&FailureCause::Unavailable, 10), 65);
+    }
+
+    #[test]
+    fn throttling_counts_as_an_answer() {
+        assert_eq!(seconds_to_give_up(&FailureCause::Throttled { scope: None }, 0), 3_600);
     }
 
     #[test]

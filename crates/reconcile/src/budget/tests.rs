@@ -107,12 +107,22 @@ proptest! {
     }
 }
 
+const FIRST: ReportRank = ReportRank::First(Reporter::Fleet);
+const STAMP_A: Reporter = Reporter::Stamp(StampNo(1));
+const STAMP_B: Reporter = Reporter::Stamp(StampNo(2));
+
+/// Charges one report. Returns false if the budget refuses it.
+fn report(budgets: &mut Budgets, budget: Rate, rank: ReportRank, operations: u64, now: u64) -> bool {
+    let Ok(mut rates) = budgets.admit_report(budget, rank, operations, now) else { return false };
+    rates.push(budget);
+    budgets.take(&rates, operations, now).unwrap();
+    true
+}
+
 /// Charges as many reports as the budget admits, and returns their number.
 fn flood(budgets: &mut Budgets, budget: Rate, priority: ReportRank, now: u64) -> u64 {
     let mut reports = 0;
-    while let Ok(admitted) = budgets.admit_report(budget, priority, 1, now) {
-        let share = if admitted == ReportRank::First { report_share(budget) } else { None };
-        budgets.take(&Vec::from_iter([budget].into_iter().chain(share)), 1, now).unwrap();
+    while report(budgets, budget, priority, 1, now) {
         reports += 1;
     }
     reports
@@ -140,7 +150,7 @@ const BUDGETS: [Rate; 2] = [(SCOPE, 600), (BudgetKey::Hub(HubNo(1)), 60)];
 #[test]
 fn flood_leaves_half_of_a_budget_to_a_migration() {
     for budget in BUDGETS {
-        assert_eq!(shares(budget, ReportRank::First, true), (50, 50), "{budget:?}");
+        assert_eq!(shares(budget, FIRST, true), (50, 50), "{budget:?}");
     }
 }
 
@@ -154,16 +164,76 @@ fn flood_of_the_last_priority_leaves_a_budget_to_a_migration() {
 #[test]
 fn flood_gets_a_budget_that_nothing_else_uses() {
     for budget in BUDGETS {
-        assert_eq!(shares(budget, ReportRank::First, false), (100, 0), "{budget:?}");
+        assert_eq!(shares(budget, FIRST, false), (100, 0), "{budget:?}");
         assert_eq!(shares(budget, ReportRank::Last, false), (100, 0), "{budget:?}");
     }
+}
+
+#[test]
+fn flood_of_one_stamp_gets_what_other_stamps_leave() {
+    for budget in BUDGETS {
+        assert_eq!(shares(budget, ReportRank::First(STAMP_A), false), (100, 0), "{budget:?}");
+        assert_eq!(shares(budget, ReportRank::First(STAMP_A), true), (50, 50), "{budget:?}");
+    }
+}
+
+proptest! {
+    /// Stamp B needs a fifth of the budget, which is less than it owns.
+    #[test]
+    fn flood_of_one_stamp_leaves_budget_for_another(
+        steps in prop::collection::vec((0..700u64, 0..60u32, 1..3u64), 1..400),
+        per_minute in 300..6_000u64,
+        flooder in prop::sample::select(vec![STAMP_A, Reporter::Unmapped]),
+        has_migration in any::<bool>(),
+    ) {
+        let budget = (SCOPE, per_minute);
+        let mut budgets = Budgets::default().into_term(2, 0);
+        let mut now = 10_000;
+        let mut due = now;
+        for (step, reports, operations) in steps {
+            now += step;
+            while has_migration && budgets.spare(budget, 1, now).is_ok() {
+                budgets.take(&[budget], 1, now).unwrap();
+            }
+            for _ in 0..reports {
+                report(&mut budgets, budget, ReportRank::First(flooder), operations, now);
+            }
+            if now >= due {
+                prop_assert!(report(&mut budgets, budget, ReportRank::First(STAMP_B), 2, now), "at {now}");
+                due = now + 2 * 5 * 60_000 / per_minute;
+            }
+        }
+    }
+}
+
+#[test]
+fn deleted_devices_of_one_stamp_leave_read_through_for_another() {
+    let mut budgets = Budgets::default().into_term(1, 0);
+    let shared = [(SCOPE, 600), (SHARE, 120)];
+    let mut read = |reporter, now| {
+        let Ok(own) = budgets.admit_to_share(shared, reporter, 2, now) else { return false };
+        budgets.take(&Vec::from_iter(shared.into_iter().chain(own)), 2, now).is_ok()
+    };
+    for now in (10_000..100_000).step_by(100) {
+        while read(STAMP_A, now) {}
+        assert!(now % 2_500 != 0 || read(STAMP_B, now), "at {now}");
+    }
+}
+
+#[test]
+fn report_of_a_stamp_waits_for_a_new_leader() {
+    let mut budgets = Budgets::default().into_term(2, 0);
+    let rates = budgets.admit_report((SCOPE, 600), ReportRank::First(STAMP_A), 2, 0).unwrap();
+    let error = budgets.take(&rates, 2, 0).unwrap_err();
+    assert!(budgets.is_warming_up(error, 0));
+    assert!(budgets.take(&rates, 2, millis(error.wait())).is_ok());
 }
 
 #[test]
 fn reports_may_empty_a_full_bucket() {
     let mut budgets = Budgets::default().into_term(1, 0);
     assert_eq!(flood(&mut budgets, (SCOPE, 600), ReportRank::Last, 60_000), 12);
-    assert_eq!(flood(&mut budgets, (SCOPE, 600), ReportRank::First, 60_000), 38);
+    assert_eq!(flood(&mut budgets, (SCOPE, 600), FIRST, 60_000), 38);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! A follower's cache of scopes whose DPS budget is exhausted at the leader.
 //!
-//! While an entry is valid, the follower answers most reports of its priority itself, at the cost of a lookup.
+//! While an entry is valid, the follower answers most reports of its rank and stamp itself, at the cost of a lookup.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -103,6 +103,7 @@ impl ExhaustedScopes {
 mod tests {
     use super::*;
     use crate::Finding;
+    use crate::budget::Reporter;
 
     const LEADERSHIP: Leadership = Leadership { term: 3, leader: 1 };
     const SCOPE: (ScopeNo, ReportRank) = (ScopeNo(7), ReportRank::Last);
@@ -129,7 +130,7 @@ mod tests {
     #[test]
     fn refusal_of_the_last_priority_does_not_answer_the_first() {
         let (mut cache, now) = cache_with_entry(200 * MS);
-        assert_eq!(cache.answer(LEADERSHIP, (SCOPE.0, ReportRank::First), now), None);
+        assert_eq!(cache.answer(LEADERSHIP, (SCOPE.0, ReportRank::First(Reporter::Fleet)), now), None);
     }
 
     #[test]

@@ -93,7 +93,8 @@ impl SweepRun {
     ) -> Result<Verification, SweepError> {
         let unknown = Finding::negative(NoHubReason::Unknown);
         let is_linked = |scope: &&Scope| scope.has_dps() && scope.linked_hubs.contains(&hub);
-        for scope in snapshot.topology().scopes().filter(is_linked) {
+        let scopes = snapshot.topology().scopes().filter(is_linked);
+        for scope in self.term.azure.dps_failures.in_turn(scopes).concat() {
             let registration = self.unknown.lock().registration(scope.no, device);
             let verification = self.search(device, scope, registration).await?;
             if verification.finding != unknown {

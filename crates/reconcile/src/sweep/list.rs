@@ -3,6 +3,7 @@
 use berth_core::reconcile::{DriftClass, ObservedIdentity, ObservedRegistration, judge_retired_in_group};
 use berth_core::{DeviceId, EvidenceSource, Hub, RegistrationId, Scope, Status};
 use berth_store::machine::Snapshot;
+use futures_util::TryFutureExt;
 
 use super::add::Addition;
 use super::compare::{
@@ -10,7 +11,7 @@ use super::compare::{
 };
 use super::names::hash;
 use super::report::SweepTarget;
-use super::run::{SweepError, SweepRun, damaged};
+use super::run::{Occasion, SweepError, SweepRun, damaged};
 use crate::azure::gate::Priority;
 use crate::azure::listing::{EnrollmentRow, GroupRow, Listing};
 use crate::azure::pages::Pages;
@@ -300,8 +301,17 @@ impl SweepRun {
         pages: &mut Pages<'_, T>,
     ) -> Result<Option<Listing<T>>, SweepError> {
         self.yield_to_evacuations(pages.gate(), 1).await?;
-        let page = self.unless_cancelled(pages.next()).await?;
-        Ok(page.inspect(|page| self.count_page(target, pages.gate().name, page)))
+        let is_evacuation = matches!(self.occasion, Occasion::Emptying { is_evacuation: true, .. });
+        pages.gives_up_early = !is_evacuation && !self.answered.lock().contains(&target);
+        let name = pages.gate().name;
+        let page = pages.next().inspect_err(|error| {
+            if error.cause == FailureCause::Unavailable {
+                self.silent.lock().insert(name.to_owned());
+            }
+        });
+        let page = self.unless_cancelled(page).await?;
+        self.answered.lock().insert(target);
+        Ok(page.inspect(|page| self.count_page(target, name, page)))
     }
 
     fn count_page<T>(&self, target: SweepTarget, name: &str, page: &Listing<T>) {

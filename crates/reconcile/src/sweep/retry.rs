@@ -7,7 +7,7 @@ use berth_store::machine::Snapshot;
 
 use super::run::{Occasion, SweepError, SweepRun};
 use crate::azure::gate::{DPS_OPERATIONS, Gate};
-use crate::outcome::{FailureCause, QueryResult, RETRY_DELAY};
+use crate::outcome::{FailureCause, QueryError, QueryResult, RETRY_DELAY};
 
 /// Maximum attempts per device.
 const ATTEMPTS_MAX: usize = 5;
@@ -41,15 +41,26 @@ impl SweepRun {
     }
 
     /// Runs `attempt` on spare budget and retries temporary failures. Returns the last result.
+    ///
+    /// A silent service must not delay the sweep once for each of its devices. No check succeeds without its DPS instance,
+    /// but DPS alone can show that a device has left a silent hub.
     pub(super) async fn retry<T, F: Future<Output = QueryResult<T>>>(
         &self,
         costs: &[AttemptCost<'_>],
         attempt: impl Fn() -> F,
     ) -> Result<QueryResult<T>, SweepError> {
         let mut attempts = 0;
+        let gates = || costs.iter().map(|(gate, _)| gate);
+        let is_silent = |gate: &Gate<'_>| self.silent.lock().contains(gate.name);
         loop {
+            if let Some(gate) = gates().find(|gate| is_silent(gate) && gate.is_failing_dps()) {
+                return Ok(Err(QueryError::temporary(format!("scope `{}` does not answer", gate.name))));
+            }
             self.wait_for_budget(costs).await?;
             let error = match attempt().await {
+                Err(error) if error.cause == FailureCause::Unavailable && gates().any(is_silent) => {
+                    return Ok(Err(error));
+                }
                 Err(error) if !error.retry_after.is_zero() => error,
                 result => return Ok(result),
             };

@@ -62,6 +62,10 @@ pub(super) struct SweepRun {
     pub(super) unscoped: Mutex<UnknownEnrollments>,
     /// The targets whose listings have ended, and have no known gap.
     pub(super) complete: Mutex<BTreeSet<SweepTarget>>,
+    /// The targets that have answered a page of any listing.
+    pub(super) answered: Mutex<BTreeSet<SweepTarget>>,
+    /// The names of the targets whose listings were given up because of an outage.
+    pub(super) silent: Mutex<BTreeSet<String>>,
 }
 
 /// Runs a sweep and finishes its report.
@@ -94,6 +98,8 @@ pub(crate) async fn run_sweep(
         unknown: Mutex::default(),
         unscoped: Mutex::default(),
         complete: Mutex::default(),
+        answered: Mutex::default(),
+        silent: Mutex::default(),
     };
     // Put the first estimate into the report.
     run.update_forecast(|_| ());

@@ -15,7 +15,7 @@ use futures_util::future::BoxFuture;
 use super::Verifier;
 use super::absence::Check;
 use super::flights::device_flight_key;
-use super::priority::priority_of;
+use super::priority::{priority_of, reporter_of};
 use crate::azure::gate::{Gate, Priority};
 use crate::directory::{directory_side, is_in_transit};
 use crate::drift::list::{DriftAspect, is_second_identity};
@@ -136,11 +136,12 @@ impl Verifier {
         device: &DeviceId,
         mapping: &Mapping,
     ) -> Priority {
+        let snapshot = self.term.directory.newest();
         // Repeated calls to deleted devices must leave budget for the devices that have moved.
         if purpose == VerifyTrigger::Report && self.standing_proof(device, mapping.epoch).is_some() {
-            return Priority::ReadThrough;
+            return Priority::ReadThrough(reporter_of(&snapshot, Some(mapping)));
         }
-        priority_of(purpose, &self.term.directory.newest(), Some(mapping))
+        priority_of(purpose, &snapshot, Some(mapping))
     }
 
     pub(super) fn is_at_epoch(&self, device: &DeviceId, epoch: Epoch) -> bool {

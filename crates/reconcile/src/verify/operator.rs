@@ -8,15 +8,11 @@ use futures_util::future::BoxFuture;
 
 use super::Verifier;
 use super::device::VERIFY_WAIT_MAX;
-
+use super::priority::priority_of;
 use super::secondary::stray_class;
 use crate::azure::gate::Priority;
-use crate::budget::ReportRank;
 use crate::drift::list::DriftAspect;
 use crate::outcome::{Finding, QueryError, QueryResult, Verification};
-
-/// Events can cause as many requests as reports, so both have the same share of the budgets.
-const PRIORITY: Priority = Priority::Report(ReportRank::First);
 
 impl Verifier {
     /// Verifies a device without using the cache. A device without DPS is compared with the hubs.
@@ -66,6 +62,12 @@ impl Verifier {
         })
     }
 
+    /// Events can cause as many requests as reports, so both have the same share of the budgets.
+    fn event_priority(&self, device: &DeviceId) -> Priority {
+        let mapping = self.term.mapping(device).ok().flatten();
+        priority_of(VerifyTrigger::Hint, &self.term.directory.newest(), mapping.as_ref())
+    }
+
     /// Returns true if the hub of a repaired mapping shows no enabled identity.
     async fn contradicts_repair(&self, device: &DeviceId) -> bool {
         let snapshot = self.term.directory.newest();
@@ -75,7 +77,7 @@ impl Verifier {
             return false;
         }
         self.term.cache.put_followed(device, mapping.epoch);
-        let identity = self.term.azure.identity(hub, device, PRIORITY).await;
+        let identity = self.term.azure.identity(hub, device, self.event_priority(device)).await;
         identity.is_ok_and(|identity| identity.status() != Some(Status::Assigned))
     }
 
@@ -127,7 +129,8 @@ impl Verifier {
         let snapshot = self.term.directory.newest();
         let deadline = self.term.clock.instant() + VERIFY_WAIT_MAX;
         let mut best: Option<Verification> = None;
-        for scope in snapshot.topology().scopes().filter(|scope| scope.has_dps()) {
+        let scopes = snapshot.topology().scopes().filter(|scope| scope.has_dps());
+        for scope in self.term.azure.dps_failures.in_turn(scopes).concat() {
             self.term.cache.forget_search(scope.no, device);
             let verification = self.search_scope(VerifyTrigger::Hint, device, None, scope, deadline).await;
             if rank(&verification.finding) == RANK_CONCLUSIVE {
@@ -155,17 +158,18 @@ impl Verifier {
     /// Rechecks one secondary drift entry.
     async fn check_aspect(&self, device: &DeviceId, aspect: DriftAspect) -> Verification {
         let snapshot = self.term.directory.newest();
+        let priority = self.event_priority(device);
         let result = match (aspect, snapshot.device(device)) {
             (DriftAspect::StrayIdentity(no), _) => match snapshot.topology().hub(no) {
                 Some(hub) => self.recheck_stray_identity(device, hub).await,
                 None => Ok(self.term.drifts.update(device, aspect, None, None)),
             },
-            (DriftAspect::OtherScope, _) => self.recheck_other_scope(device, PRIORITY).await,
+            (DriftAspect::OtherScope, _) => self.recheck_other_scope(device, priority).await,
             (DriftAspect::DisabledEnrollment, Ok(Some(mapping))) => {
-                self.check_disabled_enrollment(device, mapping.epoch, PRIORITY).await
+                self.check_disabled_enrollment(device, mapping.epoch, priority).await
             }
             (DriftAspect::EnrolledHub, Ok(Some(mapping))) => {
-                let result = self.check_enrolled_hub(device, mapping.epoch, PRIORITY).await;
+                let result = self.check_enrolled_hub(device, mapping.epoch, priority).await;
                 result.map(|verification| verification.unwrap_or(Verification::new(Finding::Confirmed, 0)))
             }
             _ => Ok(Verification::new(Finding::Confirmed, 0)),
@@ -185,7 +189,7 @@ impl Verifier {
                 self.term.drifts.recorded(device, aspect).map(|entry| entry.drift.class)
             }
         };
-        self.check_stray_identity((device, mapping.as_ref()), hub, class, PRIORITY).await
+        self.check_stray_identity((device, mapping.as_ref()), hub, class, self.event_priority(device)).await
     }
 }
 

@@ -1,15 +1,27 @@
-//! Decides whether a report goes before migrations and sweeps.
+//! Decides whether a report goes before migrations and sweeps, and which stamp pays for it.
 
 use berth_core::Mapping;
 use berth_core::reconcile::VerifyTrigger;
 use berth_store::machine::Snapshot;
 
 use crate::azure::gate::Priority;
-use crate::budget::ReportRank;
+use crate::budget::{ReportRank, Reporter};
 
 /// A report about a member that counts as unreachable tells nothing new, so it must not delay that member's move.
 pub fn report_rank(snapshot: &Snapshot, mapping: &Mapping) -> ReportRank {
-    if snapshot.migrations().is_unreachable(mapping) { ReportRank::Last } else { ReportRank::First }
+    if snapshot.migrations().is_unreachable(mapping) {
+        return ReportRank::Last;
+    }
+    ReportRank::First(reporter_of(snapshot, Some(mapping)))
+}
+
+pub(super) fn reporter_of(snapshot: &Snapshot, mapping: Option<&Mapping>) -> Reporter {
+    let topology = snapshot.topology();
+    if topology.stamps().nth(1).is_none() {
+        return Reporter::Fleet;
+    }
+    let hub = mapping.and_then(|mapping| topology.hub(mapping.hub?));
+    hub.map_or(Reporter::Unmapped, |hub| Reporter::Stamp(hub.stamp))
 }
 
 /// Returns the priority of a verification's reads. Background work has waited for spare budget before it began.
@@ -20,8 +32,8 @@ pub(super) fn priority_of(
 ) -> Priority {
     match (purpose, mapping) {
         (VerifyTrigger::Report, Some(mapping)) => Priority::Report(report_rank(snapshot, mapping)),
-        (VerifyTrigger::Hint, _) => Priority::Report(ReportRank::First),
-        (VerifyTrigger::ReadThrough, _) => Priority::ReadThrough,
+        (VerifyTrigger::Hint, _) => Priority::Report(ReportRank::First(reporter_of(snapshot, mapping))),
+        (VerifyTrigger::ReadThrough, _) => Priority::ReadThrough(Reporter::Fleet),
         _ => Priority::Immediate,
     }
 }

@@ -56,11 +56,10 @@ impl Verifier {
         Box::pin(async move {
             let deadline = self.term.clock.instant() + VERIFY_WAIT_MAX;
             let snapshot = self.term.directory.newest();
-            let scopes: Vec<Scope> =
-                snapshot.topology().scopes().filter(|scope| allows_read_through(scope)).cloned().collect();
+            let scopes = snapshot.topology().scopes().filter(|scope| allows_read_through(scope));
             let (mut failure, mut not_adopted, mut no_hub) = (None, None, None);
             let mut unknown_for = Duration::from_millis(NEGATIVE_TTL_MS);
-            for scope in scopes {
+            for scope in self.term.azure.dps_failures.in_turn(scopes).concat() {
                 if self.term.clock.instant() >= deadline {
                     let error = QueryError::timed_out();
                     failure.get_or_insert(error.cause.into_api_error(
@@ -78,7 +77,7 @@ impl Verifier {
                     device: owned_id,
                     registration,
                     first: scope.no,
-                    scope,
+                    scope: scope.clone(),
                     snapshot,
                 };
                 let verification = self.search(search, deadline).await;
@@ -244,9 +243,8 @@ impl Verifier {
         let deadline = self.term.clock.instant() + OTHERS_WAIT_MAX;
         let others = search.snapshot.topology().scopes().filter(|scope| scope.no != search.first);
         let is_hint = search.purpose == VerifyTrigger::Hint;
-        let others: Vec<Scope> =
-            others.filter(|scope| scope.has_dps() && (scope.read_through || is_hint)).cloned().collect();
-        for scope in others {
+        let others = others.filter(|scope| scope.has_dps() && (scope.read_through || is_hint));
+        for scope in self.term.azure.dps_failures.in_turn(others).concat() {
             let cached = self.term.cache.search(scope.no, &search.device);
             if !is_hint && matches!(cached, Some((Finding::Negative { .. }, _))) {
                 continue;
@@ -256,14 +254,14 @@ impl Verifier {
             let cached = cached.filter(|id| !id.same_as(search.device.as_str()));
             let Some(id) = cached.or_else(|| search.registration.clone()) else { continue };
             // Most devices are in one scope, so a slow scope must not delay the lookup for long.
-            let result = self.term.azure.registration(&scope, &id, search.priority());
+            let result = self.term.azure.registration(scope, &id, search.priority());
             let response = self.term.clock.timeout_at(deadline, result).await;
             if let Ok(Ok(ObservedRegistration::Assigned { hub, device, updated })) = response
                 && device == search.device
                 && updated > last
             {
                 last = updated;
-                (search.scope, search.registration) = (scope, Some(id));
+                (search.scope, search.registration) = (scope.clone(), Some(id));
                 latest = ObservedRegistration::Assigned { hub, device, updated };
             }
         }

@@ -9,7 +9,7 @@ use super::hub_search::unread_hub;
 use super::priority::report_rank;
 use crate::azure::gate::Priority;
 use crate::azure::hubs::presence_in;
-use crate::budget::ReportRank;
+use crate::budget::{ReportRank, Reporter};
 use crate::outcome::QueryResult;
 
 impl Verifier {
@@ -75,7 +75,9 @@ impl Verifier {
             check.readings.mapped_hub = HubReading::Absent;
         }
         check.identities.insert(hub.no, identity);
-        Ok(azure.presence_of(identity, hub, device, Priority::Report(ReportRank::First)).await)
+        Ok(azure
+            .presence_of(identity, hub, device, Priority::Report(ReportRank::First(Reporter::Fleet)))
+            .await)
     }
 
     /// A device without a twin cannot work at this hub, which is enough for the app's answer.

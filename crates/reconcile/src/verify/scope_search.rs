@@ -29,18 +29,23 @@ impl Verifier {
         // Background work has waited only for the budgets of the mapped scope and hub.
         let priority = if priority == Priority::Immediate { Priority::Urgent } else { priority };
         let snapshot = self.term.directory.newest();
-        let deadline = self.term.clock.instant() + SCOPES_WAIT_MAX;
-        let mut scopes = Vec::from_iter(snapshot.topology().scopes());
-        scopes.retain(|scope| scope.has_dps() && mapping.scope != Some(scope.no));
-        scopes.sort_by_key(|scope| !self.is_required(scope, mapping));
-        for scope in scopes {
-            let error = match self.search_one_scope(scope, device, mapping, priority, deadline, check).await {
-                Ok(None) => continue,
-                Err(error) if error.is_from_azure => error,
-                result => return result,
-            };
-            if self.is_required(scope, mapping) && !scope.credential_ref.is_empty() {
-                check.add_failed_scope(error);
+        let scopes = snapshot.topology().scopes();
+        let scopes = scopes.filter(|scope| scope.has_dps() && mapping.scope != Some(scope.no));
+        let (required, others): (Vec<_>, Vec<_>) = scopes.partition(|scope| self.is_required(scope, mapping));
+        let [answering, failing] = self.term.azure.dps_failures.in_turn(others);
+        // A timeout exempts a scope from the proof, so those that are asked last get their own time.
+        for turn in [[required, answering].concat(), failing] {
+            let deadline = self.term.clock.instant() + SCOPES_WAIT_MAX;
+            for scope in turn {
+                let error =
+                    match self.search_one_scope(scope, device, mapping, priority, deadline, check).await {
+                        Ok(None) => continue,
+                        Err(error) if error.is_from_azure => error,
+                        result => return result,
+                    };
+                if self.is_required(scope, mapping) && !scope.credential_ref.is_empty() {
+                    check.add_failed_scope(error);
+                }
             }
         }
         Ok(None)
