@@ -73,6 +73,7 @@ mod damage;
 mod dev;
 mod dns;
 mod doctor;
+mod dps_fallback;
 mod environment;
 mod failed_calls;
 mod faults;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use berth_azure::id::HostName;
-use berth_azure::{Client, Credential, Endpoints, KeySource, System, Transport, hub};
+use berth_azure::{Client, Credential, Endpoints, KeySource, System, Transport, dps, hub};
 use berth_emulator::{Command, Config, Emulator, RunningEmulator, SystemRandomness, WallClock};
 use berth_proto::v1;
 use tempfile::TempDir;
@@ -107,12 +107,23 @@ impl Azure {
 
     /// Returns a client that calls a hub directly. [`Self::node_config`] must have written its credential.
     pub fn hub(&self, name: &str) -> hub::Service {
+        let (client, host, credential) = self.access(name);
+        hub::Service::new(client, host, credential)
+    }
+
+    /// Like [`Self::hub`], for the DPS instance.
+    pub fn dps(&self) -> dps::Service {
+        let (client, host, credential) = self.access(DPS);
+        dps::Service::new(client, host, credential)
+    }
+
+    fn access(&self, name: &str) -> (Client, HostName, Arc<Credential>) {
         let (host, address) = (HostName::new(name).unwrap(), self.running.http_address().unwrap());
         let endpoints =
             Endpoints::public().plain_at(host.clone(), HostName::new(&address.to_string()).unwrap());
         let client = Client::new(Transport::new(endpoints).unwrap(), Arc::new(System::new()));
         let credential = Credential::connection_string(KeySource::File(self.secrets_dir.path().join(name)));
-        hub::Service::new(client, host, credential.unwrap())
+        (client, host, credential.unwrap())
     }
 
     /// Returns the topology entry for the emulated DPS.

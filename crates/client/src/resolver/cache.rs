@@ -334,12 +334,12 @@ impl LastKnownCache {
     }
 
     /// Returns the age and hub of a device's entry, even if it has expired.
-    pub(super) fn peek(&self, device_id: &str) -> Option<(Duration, Option<String>)> {
+    pub(super) fn peek(&self, device_id: &str) -> Option<(Duration, String)> {
         let now_ms = self.now_ms();
         let shard = self.shard_for(device_id).lock();
         let entry = shard.entry(device_id)?;
         let age = u64::try_from(now_ms.saturating_sub(entry.read_ms)).unwrap_or(0);
-        Some((Duration::from_millis(age), entry.location.as_ref().map(|location| location.hub.clone())))
+        Some((Duration::from_millis(age), entry.location.as_ref()?.hub.clone()))
     }
 
     /// Drops a mapping that a hub contradicted.

@@ -29,6 +29,8 @@ const RENEW_INTERVAL_MIN: Duration = Duration::from_secs(3);
 const RESULT_TTL: Duration = Duration::from_secs(60);
 /// Cap on the lifetime that the cluster reports for a grant.
 const GRANT_TTL_MAX: Duration = Duration::from_secs(3_600);
+/// Maximum remembered misses. The grants allow far fewer queries.
+const MISSES_MAX: usize = 1_024;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// A DPS record overrides a cached mapping only if it is newer by this margin.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
@@ -50,6 +52,8 @@ pub(super) struct DpsFallback {
     query_lock: tokio::sync::Mutex<()>,
     /// Bounded by the number of granted operations.
     results: Mutex<HashMap<String, (Instant, Option<Resolved>)>>,
+    /// The hub that has last not found each device, while the cluster could not be told.
+    misses: Mutex<HashMap<String, (Instant, String)>>,
 }
 
 #[derive(Debug)]
@@ -85,7 +89,12 @@ impl DpsFallback {
             DpsInstance { access: access.clone(), quota: Mutex::new(quota) }
         };
         let instances = accesses.iter().map(new_scope).collect();
-        Ok(Self { instances, query_lock: tokio::sync::Mutex::default(), results: Mutex::default() })
+        Ok(Self {
+            instances,
+            query_lock: tokio::sync::Mutex::default(),
+            results: Mutex::default(),
+            misses: Mutex::default(),
+        })
     }
 
     /// Requests grants to replace operations that are used up or expire soon.
@@ -141,7 +150,9 @@ impl DpsFallback {
             match instance.access.service.within(remaining).attempts(1).registration(&id).await {
                 Ok(state) => {
                     has_response = true;
-                    found = decode_registration(device_id, &state, cache);
+                    // A replica's answer refills the cache, even with a hub that has not found the device.
+                    let known = cache.peek(device_id).filter(|(_, hub)| !self.has_missed(device_id, hub));
+                    found = decode_registration(device_id, &state, known, cache);
                 }
                 Err(error) if error.is_missing(Missing::Registration) => has_response = true,
                 Err(error) => {
@@ -169,9 +180,21 @@ impl DpsFallback {
         (age < RESULT_TTL).then(|| found.clone().map(|found| Resolved { age, ..found }))
     }
 
-    /// Replaces a result that a hub contradicted with a negative one. A new query would spend an operation
-    /// and return the same hub.
+    pub(super) fn has_missed(&self, device_id: &str, hub: &str) -> bool {
+        self.misses.lock().get(device_id).is_some_and(|(at, wrong)| wrong == hub && at.elapsed() < RESULT_TTL)
+    }
+
+    /// Remembers that a hub has not found the device, and replaces a result that names it with a negative one. A new
+    /// query would spend an operation and return the same hub.
     pub(super) fn invalidate(&self, wrong: &Resolved) {
+        if self.instances.is_empty() {
+            return;
+        }
+        let mut misses = self.misses.lock();
+        if misses.len() >= MISSES_MAX {
+            misses.clear();
+        }
+        misses.insert(wrong.device_id.clone(), (Instant::now(), wrong.hub.clone()));
         if let Some((_, found)) = self.results.lock().get_mut(&wrong.device_id)
             && found.as_ref().is_some_and(|found| found.hub == wrong.hub)
         {
@@ -222,20 +245,21 @@ impl DpsQuota {
 }
 
 /// Converts a registration, unless it belongs to another device or conflicts with a newer cached mapping.
+/// `known` has the age and the hub of that mapping.
 fn decode_registration(
     device_id: &str,
     state: &dps::RegistrationState,
+    known: Option<(Duration, String)>,
     cache: &LastKnownCache,
 ) -> Option<Resolved> {
     let is_match = state.status == RegistrationStatus::Assigned
         && state.device_id.as_ref().is_some_and(|id| id.as_str() == device_id);
     let assigned = HubName::parse(state.assigned_hub.as_ref().filter(|_| is_match)?.as_str()).ok()?;
     // DPS may report the device host, which back ends cannot call. Prefer the name that the cluster uses.
-    let peek = cache.peek(device_id);
-    let hub = (peek.iter().filter_map(|(_, hub)| hub.clone()).chain(cache.hubs()))
+    let hub = (known.iter().map(|(_, hub)| hub.clone()).chain(cache.hubs()))
         .find(|hub| HubName::parse(hub).is_ok_and(|hub| hub.same_hub(&assigned)))
         .unwrap_or_else(|| assigned.with_endpoint(HubEndpoint::Classic).to_string());
-    if let Some((cached_age, Some(last_hub))) = peek
+    if let Some((cached_age, last_hub)) = known
         && last_hub != hub
     {
         // DPS returns a device's old hub until it registers again.
