@@ -93,6 +93,7 @@ mod memory;
 mod monitoring;
 mod moves;
 mod network;
+mod open_files;
 mod outage;
 mod output;
 mod power_loss;

@@ -53,6 +53,7 @@ struct Agent {
 /// are closed at once.
 pub fn serve(listener: TcpListener, resolver: Resolver, stop: BoxFuture<'_, ()>) -> BoxFuture<'_, ()> {
     Box::pin(async move {
+        berth_edge::open_files::raise_limit();
         let resolver = resolver.with_reserve(routes::RESPONSE_TIME_MAX);
         let metrics = registry(Some(resolver.clone()));
         let calls = Buffers::new("bytes of the agent's requests and unread responses", 128 << 20);

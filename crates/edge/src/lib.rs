@@ -21,6 +21,7 @@ pub mod executor;
 pub mod failure_log;
 pub mod listener;
 pub mod metrics;
+pub mod open_files;
 pub mod reload;
 pub mod scan_pool;
 pub mod trace_context;

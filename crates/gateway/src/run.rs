@@ -140,6 +140,7 @@ impl Gateway {
     }
 
     async fn bind_and_spawn(config: Config) -> Result<Self, StartError> {
+        berth_edge::open_files::raise_limit();
         let Loaded { certificate, metrics, entra, policies, hubs, client, options } =
             Loaded::new(&config).await?;
         let resolver = Resolver::new(client, options)?;

@@ -1,27 +1,12 @@
 //! Fits the connection limit to the open file limit. The node stops if storage runs out of file descriptors.
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-
 /// Descriptors reserved for the log, checkpoints, snapshots, peers, probes and the hook.
 const RESERVED_DESCRIPTORS: usize = 1_024;
 const CONNECTIONS_MIN: usize = 16;
-/// macOS reports no hard limit, but can refuse a soft limit above its `OPEN_MAX`.
-const MACOS_OPEN_MAX: u64 = 10_240;
 
 /// Raises the soft limit of open files to the hard limit. Returns how many of `connections` fit under it.
 pub(super) fn raise_and_fit(connections: usize) -> usize {
-    let limit = getrlimit(Resource::Nofile);
-    let highest = match cfg!(target_os = "macos") {
-        true => Some(limit.maximum.unwrap_or(u64::MAX).min(MACOS_OPEN_MAX)),
-        false => limit.maximum,
-    };
-    // Many shells and containers set a soft limit of 1,024 and a much higher hard limit.
-    if limit.current.unwrap_or(u64::MAX) < highest.unwrap_or(u64::MAX)
-        && let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: highest, ..limit })
-    {
-        tracing::warn!(%error, "cannot raise the open file limit");
-    }
-    let allowed = connection_limit(connections, getrlimit(Resource::Nofile).current);
+    let allowed = connection_limit(connections, berth_edge::open_files::raise_limit());
     if allowed < connections {
         tracing::warn!(
             connections = allowed,
