@@ -147,7 +147,9 @@ async fn flood_stays_within_the_limit_and_hides_no_other_kind() {
     fleet.cluster.kill(0);
     fleet.failed_write(503).await;
     let log = fs::read_to_string(&fleet.gateway.log).unwrap();
-    let lines = log.lines().filter(|line| line.contains("HTTP 401")).count();
+    let count = |text| log.lines().filter(|line| line.contains("HTTP 401") && line.contains(text)).count();
+    assert!(count("hub request failed") <= windows);
+    let lines = count("call failed");
     assert!((100..=100 * windows).contains(&lines), "{lines} lines in {windows} windows");
 }
 
@@ -198,4 +200,40 @@ async fn tracking_id_of_a_bulk_change_finds_its_item() {
     let (_, body) = send(&fleet.gateway.address, "POST /devices?api-version=2021-04-12", &headers, &items);
     let line = fleet.line_of(&body.parse().unwrap()).await;
     assert!(line.contains("hub_credential"), "{line}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_request_to_a_hub_is_logged_apart_from_its_call() {
+    let fleet = Fleet::start(1).await;
+    fleet.fail("hub.twin", 401).await;
+    fleet.call("GET");
+    line_with(|| fs::read_to_string(&fleet.gateway.log).unwrap(), "hub request failed").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn event_that_cannot_be_checked_is_logged() {
+    let fleet = Fleet::start(1).await;
+    fleet.fail("dps.registration", 401).await;
+    let path = format!("/v1/devices/{}/reconcile", device(0));
+    Fleet::post(&fleet.cluster.endpoints()[0].to_string(), &path, &json!({}));
+    let line = line_with(|| fleet.cluster.log(0), "Azure call failed").await;
+    assert!(line.contains("get registration"), "{line}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn gateway_and_agent_name_a_throttling_hub_once() {
+    let fleet = Fleet::start(1).await;
+    let agent = Service::start(&fleet.cluster, "agent", "--timeout 30s").await;
+    let (_, found) = agent.get(&format!("/v1/lookup/{}", device(0)));
+    let retry = json!({ "attempt": found["attempt"], "failure": { "code": 429_001 } });
+    Fleet::post(&agent.address, "/v1/retry", &retry);
+    fleet.fail("hub.twin", 429).await;
+    let started = std::time::Instant::now();
+    assert_eq!(fleet.call("GET").0, 429);
+    for log in [&agent.log, &fleet.gateway.log] {
+        let line = line_with(|| fs::read_to_string(log).unwrap(), "is throttling").await;
+        assert!(line.contains(HUBS[0]), "{line}");
+        let lines = fs::read_to_string(log).unwrap().matches("is throttling").count() as u64;
+        assert!(lines <= started.elapsed().as_secs() / 10 + 1, "{lines}");
+    }
 }

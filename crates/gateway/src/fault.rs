@@ -12,7 +12,7 @@ use crate::hubs::HubError;
 pub(crate) const TIMEOUT_MIN: Duration = Duration::from_secs(2);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// For the failures that end no call with an error of the gateway, such as a hub's own 500.
+/// Some failures end no call with an error of the gateway, such as a hub's own 500, or one whose app has hung up.
 pub(crate) static HUB_WARNINGS: WarningLimit = WarningLimit::new(WARNING_INTERVAL);
 
 /// Admits one warning in each interval.

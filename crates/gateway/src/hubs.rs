@@ -217,13 +217,6 @@ impl HubError {
         matches!(self, Self::Hub(failure) if matches!(failure.error, AzureError::Unauthorized { .. }))
     }
 
-    /// Returns true if the caller gets the hub's own response.
-    pub(crate) fn is_relayed(&self) -> bool {
-        let Self::Hub(failure) = self else { return false };
-        let RelayError { error, response, .. } = &**failure;
-        response.is_some() && !error.is_hub_away() && !error.is_invalid_response() && !self.is_unauthorized()
-    }
-
     /// Returns the kind of the failure in the log.
     pub(crate) fn kind(&self) -> FailureKind {
         match self {

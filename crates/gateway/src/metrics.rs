@@ -137,7 +137,7 @@ impl Metrics {
         let Some(error) = error else { return };
         let Some(fault) = Fault::of_hub(error, method_timeout) else { return };
         self.record_fault(fault);
-        if (error.is_relayed() || operation == Operation::ReceiveFeedback) && HUB_WARNINGS.admit() {
+        if HUB_WARNINGS.admit() {
             tracing::warn!(cause = fault.label(), %error, "hub request failed");
         }
     }

@@ -57,13 +57,11 @@ pub struct Gate<'a> {
     pub name: &'a str,
     /// The buckets to charge. The first is the quota that Azure throttles.
     rates: Vec<Rate>,
-    /// The report logs a failure, with its device.
-    is_for_report: bool,
 }
 
 impl<'a> Gate<'a> {
     pub fn new(azure: &'a Azure, name: &'a str, rate: Rate) -> Self {
-        Self { azure, name, rates: vec![rate], is_for_report: false }
+        Self { azure, name, rates: vec![rate] }
     }
 
     /// Adds a bucket that each call is also charged to.
@@ -126,7 +124,6 @@ impl<'a> Gate<'a> {
         priority: Priority,
     ) -> QueryResult<Self> {
         let Priority::Report(rank) = priority else { return Ok(self) };
-        self.is_for_report = true;
         let result =
             self.with_budgets(|budgets, now_ms| budgets.admit_report(self.rates[0], rank, count, now_ms))?;
         self.rates.extend(result.map_err(|error| self.refuse(operation, error))?);
@@ -203,7 +200,6 @@ impl<'a> Gate<'a> {
             AuthorityError::NoAccess(_) => (FailureCause::NoHubAccess, FAILURE_DELAY),
         };
         if !self.is_for_nudges()
-            && !self.is_for_report
             && let Some(omitted) = self.azure.warnings.admit(error.metric_label())
         {
             let omitted = (omitted > 0).then_some(omitted);
