@@ -226,3 +226,24 @@ async fn read_through_asks_a_hung_scope_last() {
     lookups.lookup(v1::LookupRequest { device, consistency: None }).await.unwrap();
     assert!(bed.are_at(&["new-000001".to_owned()], Some(HEALTHY)));
 }
+
+#[tokio::test]
+async fn sweep_retires_no_device_that_a_silent_scope_may_have() {
+    let bed = TestBed::with_healthy_stamp(false).await;
+    bed.seed("unit-", A, 2).await;
+    bed.finish_sweep().await;
+    bed.clock.advance(Duration::from_secs(300));
+    let [moved, deleted] = ["unit-000000", "unit-000001"].map(str::to_owned);
+    bed.delete_identities(&[moved.clone(), deleted.clone()], A).await;
+    bed.seed_in_second_scope("unit-", 1).await;
+    bed.clock.advance(Duration::from_secs(300));
+    bed.set_outage(SECOND_DPS, true).await;
+
+    bed.sweep_without(SECOND_SCOPE).await;
+    assert_eq!(bed.drifted_ids().await, [moved.clone(), deleted.clone()]);
+    assert_eq!(bed.mapping(&moved).await.status(), v1::MappingStatus::Assigned);
+    bed.set_outage(SECOND_DPS, false).await;
+    bed.finish_sweep().await;
+    assert!(bed.are_at(&[moved], Some(HEALTHY)));
+    assert_eq!(bed.mapping(&deleted).await.status(), v1::MappingStatus::Unassigned);
+}

@@ -34,6 +34,8 @@ pub(super) struct Check {
     failure: Option<String>,
     failure_ttl: Duration,
     other_hub: Option<HubName>,
+    /// Another scope was down, and may have the device.
+    pub(super) has_silent_scope: bool,
 }
 
 impl Check {
@@ -46,6 +48,7 @@ impl Check {
             failure: None,
             failure_ttl: INCOMPLETE_TTL,
             other_hub: None,
+            has_silent_scope: false,
         }
     }
 

@@ -265,6 +265,14 @@ impl Verifier {
         }
         // A device that moves between the read of DPS and that of its hub looks retired.
         if matches!(verdict, Verdict::Write(assign) if assign.status == Some(Status::Unassigned)) {
+            // A retirement would outrank an earlier registration in that scope for good.
+            if query.purpose == VerifyTrigger::Sweep && check.has_silent_scope {
+                let ours = directory_side(snapshot, mapping);
+                let drift = Drift { class: DriftClass::Missing, ours, theirs: DriftSide::default() };
+                let missing = Finding::Negative { kind: NoHubReason::Missing, drift: Some(drift) };
+                let verification = Verification::new(missing, NEGATIVE_TTL_MS);
+                return Ok(Some(self.record_finding(query, mapping.epoch, verification)));
+            }
             let (_, latest) =
                 self.ids.read_registration(&query.scope, device, Some(&query.registration), priority).await?;
             if latest != *registration {

@@ -12,7 +12,7 @@ use super::scopes::Candidate;
 use crate::azure::gate::Priority;
 use crate::directory::served_scope;
 use crate::ids::scan::ScanFreshness;
-use crate::outcome::{Finding, QueryError, QueryResult, Verification};
+use crate::outcome::{FailureCause, Finding, QueryError, QueryResult, Verification};
 
 /// Scopes that do not respond must not delay a report beyond its deadline.
 const SCOPES_WAIT_MAX: Duration = Duration::from_secs(3);
@@ -43,6 +43,7 @@ impl Verifier {
                         Err(error) if error.is_from_azure => error,
                         result => return result,
                     };
+                check.has_silent_scope |= error.cause == FailureCause::Unavailable;
                 if self.is_required(scope, mapping) && !scope.credential_ref.is_empty() {
                     check.add_failed_scope(error);
                 }
