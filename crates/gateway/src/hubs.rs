@@ -182,6 +182,10 @@ impl HubClients {
         Ok(())
     }
 
+    pub(crate) fn has_several_hubs(&self) -> bool {
+        self.table.read().has_several_hubs()
+    }
+
     pub(crate) fn has_default(&self) -> bool {
         self.table.read().credentials.default.is_some()
     }

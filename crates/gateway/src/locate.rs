@@ -131,11 +131,7 @@ impl Proxy {
         device: &str,
         search: Search,
     ) -> Result<Vec<String>, GatewayError> {
-        // The credit of their link limits messages.
-        let _permit = match search.operation {
-            Operation::SendMessage => None,
-            operation => Some(self.search_permit(operation)?),
-        };
+        let _permit = self.search_permit(search.operation)?;
         let found = self.search_hubs(device, search.deadline);
         if search.creates {
             self.missed_ids.forget(device);
@@ -144,8 +140,12 @@ impl Proxy {
         self.missed_ids.search(device, search.deadline.into(), found).await
     }
 
-    pub(crate) fn search_permit(&self, operation: Operation) -> Result<SharePermit, GatewayError> {
-        self.hubs.pools.try_acquire_for_search(operation).ok_or_else(|| {
+    /// A search needs no permit if there is only one hub, or for a message, which the credit of its link limits.
+    pub(crate) fn search_permit(&self, operation: Operation) -> Result<Option<SharePermit>, GatewayError> {
+        if operation == Operation::SendMessage || !self.hubs.has_several_hubs() {
+            return Ok(None);
+        }
+        self.hubs.pools.try_acquire_for_search(operation).map(Some).ok_or_else(|| {
             self.metrics.record_shed("searches");
             let message = "too many calls are searching the hubs for their devices; retry later";
             GatewayError::new(HubErrorCode::ThrottlingException, message).with_retry_after(SHED_RETRY_AFTER)

@@ -128,3 +128,19 @@ async fn search_backs_off_from_a_throttling_hub() {
     assert!(test.bed.azure.calls()[&("hub.twin.get", 429)] <= 8);
     test.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn gateway_with_one_hub_keeps_all_permits() {
+    let test = GatewayTest::with_settings(|settings| {
+        settings.limits.calls = Some(16);
+        settings.azure.hub_credentials.as_mut().unwrap().retain(|hub, _| hub == HUBS[0]);
+    })
+    .await;
+    test.add_connected("healthy-", HUBS[0], 1).await;
+    test.bed.run(Command::Latency { operation: "hub.twin.get".to_owned(), ms: 500 }).await;
+    for (id, expected) in [(HEALTHY, 200), ("mistyped", 404)] {
+        let results = join_all((0..16).map(|_| call(&test, Kind::Read, id))).await;
+        assert!(results.iter().all(|(status, _)| *status == expected), "{results:?}");
+    }
+    test.stop().await;
+}
