@@ -12,16 +12,14 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use berth_auth::tls::{DEFAULT_NODE_NAME, HandshakeError, Tls};
-use berth_host::net::TcpStream;
+use berth_io::connect::{Connection, Stream};
 use futures_util::FutureExt;
 use http::{HeaderName, Uri};
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
+use socket2::TcpKeepalive;
 use tonic::body::Body;
 use tonic::transport::{self, Endpoint};
-use tower::{BoxError, Service, ServiceExt as _, service_fn};
+use tower::{BoxError, Service, service_fn};
 
 use self::addresses::Addresses;
 pub(crate) use self::connections::Connections;
@@ -81,10 +79,6 @@ impl Service<http::Request<Body>> for Channel {
         self.inner.call(request)
     }
 }
-
-trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
 /// Opens all connections of a client, so that leader hints and discovered nodes get the same protection as the
 /// configured endpoints.
@@ -181,14 +175,16 @@ impl Dialer {
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES))
     }
 
-    async fn dial(self, uri: Uri) -> Result<TokioIo<Box<dyn Io>>, BoxError> {
+    async fn dial(self, uri: Uri) -> Result<TokioIo<Box<dyn Stream>>, BoxError> {
         let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
         if self.credentials.tls.is_none() && self.credentials.token.is_some() && !is_loopback(host) {
             let cause = "a token requires TLS, except on loopback; set --tls or use an https:// endpoint";
             return Err(self.tls_failure(&uri, cause.to_owned()));
         }
-        let tcp = self.connect_tcp(uri.clone()).await?;
-        let Some(tls) = &self.credentials.tls else { return Ok(TokioIo::new(Box::new(tcp))) };
+        let connection = self.connect_tcp(&uri).await?;
+        connection.stream.set_keepalive(&TcpKeepalive::new().with_time(KEEP_ALIVE_INTERVAL))?;
+        let tcp = connection.until_contradicted()?;
+        let Some(tls) = &self.credentials.tls else { return Ok(TokioIo::new(tcp)) };
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.connect(host, tcp)).await {
             Ok(Ok(stream)) => {
                 self.has_warned.store(false, Ordering::Relaxed);
@@ -202,23 +198,17 @@ impl Dialer {
         }
     }
 
-    async fn connect_tcp(&self, uri: Uri) -> Result<TcpStream, BoxError> {
-        if berth_host::is_simulated() {
-            let address = [uri.authority().map_or("", http::uri::Authority::as_str).parse()?];
-            return Ok(tokio::time::timeout(self.connect_timeout, TcpStream::connect(&address)).await??);
-        }
+    async fn connect_tcp(&self, uri: &Uri) -> Result<Connection, BoxError> {
+        let host = uri.host().unwrap_or_default();
+        let name = format!("{host}:{}", uri.port_u16().unwrap_or_default());
         let addresses = Arc::clone(&self.addresses);
-        let mut connector = HttpConnector::new_with_resolver(service_fn(move |name: Name| {
-            let addresses = Arc::clone(&addresses);
-            async move { addresses.resolve(name.as_str()).await }
-        }));
-        connector.enforce_http(false);
-        connector.set_nodelay(true);
-        connector.set_keepalive(Some(KEEP_ALIVE_INTERVAL));
-        connector.set_connect_timeout(Some(self.connect_timeout));
-        let tcp = connector.oneshot(uri).await?.into_inner();
-        self.addresses.record_connection(tcp.peer_addr()?);
-        Ok(TcpStream::System(tcp))
+        let timeout = self.connect_timeout;
+        let connecting = async move { addresses.connect(&name, timeout).await };
+        if ip_address(host).is_some() {
+            return Ok(connecting.await?);
+        }
+        // tonic polls a dial only while a call waits. Short calls would never let the later addresses start.
+        Ok(tokio::spawn(connecting).await??)
     }
 
     /// Logs the failure, because another node or a fallback may hide it from the caller.

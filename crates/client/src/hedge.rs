@@ -290,8 +290,10 @@ impl Client {
         }
         // An address that lacks only a quorum still serves weak reads. It stays if other nodes can take this call.
         let is_down = attempt.unreachable || matches!(attempt.reason, ApiError::NotServing { .. });
-        if is_down || !self.nodes.has_discovered() {
+        if is_down || self.nodes.count() == 1 {
             node.leave_address(pending.started());
+        } else if !self.nodes.has_discovered() {
+            node.leave_address_if_another_accepts(pending.started());
         }
     }
 

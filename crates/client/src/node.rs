@@ -33,7 +33,7 @@ const SURVIVOR_TTL: Duration = Duration::from_secs(10);
 pub(crate) struct Node {
     /// The node's client address.
     pub(crate) address: String,
-    pub(crate) connections: RwLock<Connections>,
+    pub(crate) connections: Arc<RwLock<Connections>>,
     cursor: AtomicUsize,
     in_flight: AtomicUsize,
     /// Opens when the node is unreachable, slow or not serving.
@@ -98,7 +98,7 @@ impl Node {
     ) -> Result<Self, EndpointError> {
         Ok(Self {
             address: address.to_owned(),
-            connections: RwLock::new(Connections::new(address, dialer.for_node(), options.connections)?),
+            connections: Arc::new(Connections::new(address, dialer.for_node(), options.connections)?.into()),
             cursor: AtomicUsize::new(0),
             in_flight: AtomicUsize::new(0),
             breaker: Breaker::default(),
@@ -150,11 +150,37 @@ impl Node {
     /// Sends later calls to the next address of the node's name, if it has several. Calls in flight keep their
     /// connections. Does nothing if the failed call, which began at `sent_at`, used an earlier address.
     pub(crate) fn leave_address(&self, sent_at: Instant) {
+        // The last attempt to leave has led back here, so this may be the only address that works.
+        if self.connections.read().dialer.addresses.has_returned() {
+            return self.leave_address_if_another_accepts(sent_at);
+        }
         let mut connections = self.connections.write();
         if connections.created <= sent_at
             && let Some(next) = connections.at_next_address(&self.address)
         {
             *connections = next;
+        }
+    }
+
+    /// Like [`Node::leave_address`], but calls keep using the address until another one has accepted a connection.
+    pub(crate) fn leave_address_if_another_accepts(&self, sent_at: Instant) {
+        let current = self.connections.read();
+        if current.created <= sent_at
+            && let Ok(probe) = Arc::clone(&current.probe).try_lock_owned()
+            && let Some(mut next) = current.at_next_address(&self.address)
+        {
+            let connections = Arc::clone(&self.connections);
+            let address = self.address.clone();
+            tokio::spawn(async move {
+                if next.reaches_other_address(&address).await {
+                    let mut connections = connections.write();
+                    if connections.created <= sent_at {
+                        next.created = Instant::now();
+                        *connections = next;
+                    }
+                }
+                drop(probe);
+            });
         }
     }
 

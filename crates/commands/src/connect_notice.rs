@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tokio::net::TcpStream;
+use berth_io::connect::connect_once;
 
 use crate::screen::StderrHandle;
 
@@ -15,7 +15,7 @@ pub(crate) fn spawn(endpoints: Vec<String>, timeout: Duration, stderr: StderrHan
         tokio::time::sleep(NOTICE_DELAY).await;
         for endpoint in &endpoints {
             let address = endpoint.rsplit("://").next().unwrap_or(endpoint).trim_end_matches('/');
-            let connection = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await;
+            let connection = tokio::time::timeout(CONNECT_TIMEOUT, connect_once(address)).await;
             if connection.is_ok_and(|connection| connection.is_ok()) {
                 return;
             }

@@ -2,11 +2,13 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
+use std::time::Duration;
 #[cfg(debug_assertions)]
 use std::{future::poll_fn, sync::Arc};
 
+use futures_util::future::{Either, select, select_ok};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
@@ -15,6 +17,11 @@ use crate::simulated::{Connection, Port};
 
 /// Length of the kernel's accept queue.
 const BACKLOG: u32 = 1_024;
+/// How long the first address of a name is tried alone. All others then start together, so that each has time for a
+/// slow round trip within a peer's 500 ms.
+const HEAD_START: Duration = Duration::from_millis(100);
+/// Limits the sockets of one connection attempt.
+const ADDRESSES_MAX: usize = 128;
 
 /// Matches on a socket. A release build omits the second arm.
 macro_rules! either {
@@ -107,15 +114,26 @@ pub enum TcpStream {
 }
 
 impl TcpStream {
-    /// Tries the addresses in order. A simulation tries only the first.
+    /// Connects to any address that accepts, and prefers the first. The caller sets the timeout.
     pub async fn connect(addresses: &[SocketAddr]) -> io::Result<Self> {
+        match addresses {
+            [] => Err(io::Error::other("no address is available")),
+            [only] => Self::connect_to(*only).await,
+            [first, others @ ..] => {
+                let others = others.iter().take(ADDRESSES_MAX - 1).copied().map(Self::connect_to);
+                let others = Vec::from_iter(others.map(Box::pin));
+                let any_other = async { Ok(select_ok(others).await?.0) };
+                race(Self::connect_to(*first), HEAD_START, any_other).await
+            }
+        }
+    }
+
+    async fn connect_to(addr: SocketAddr) -> io::Result<Self> {
         #[cfg(debug_assertions)]
-        if let Some(connecting) =
-            addresses.first().and_then(|addr| Some(crate::simulated::current()?.connect(*addr)))
-        {
+        if let Some(connecting) = crate::simulated::current().map(|host| host.connect(addr)) {
             return connecting.await.map(Self::Simulated);
         }
-        tokio::net::TcpStream::connect(addresses).await.map(Self::System)
+        tokio::net::TcpStream::connect(addr).await.map(Self::System)
     }
 
     pub fn peer_addr(&self) -> io::Result<SocketAddr> {
@@ -133,6 +151,27 @@ impl TcpStream {
     pub async fn peek(&self, buf: &mut [u8]) -> io::Result<usize> {
         either!(self, stream => stream.peek(buf).await, connection => Ok(poll_fn(|cx| connection.poll_peek(cx, buf)).await))
     }
+}
+
+/// Returns the first success. `second` starts when `first` fails, or after `head_start`. If both fail, returns the
+/// error of `first`.
+pub async fn race<T>(
+    first: impl Future<Output = io::Result<T>>,
+    head_start: Duration,
+    second: impl Future<Output = io::Result<T>>,
+) -> io::Result<T> {
+    let mut first = pin!(first);
+    let mut second = pin!(second);
+    let error = match tokio::time::timeout(head_start, &mut first).await {
+        Ok(Ok(won)) => return Ok(won),
+        Ok(Err(error)) => error,
+        Err(_) => match select(&mut first, &mut second).await {
+            Either::Left((Ok(won), _)) | Either::Right((Ok(won), _)) => return Ok(won),
+            Either::Left((Err(error), _)) => error,
+            Either::Right((Err(_), _)) => return first.await,
+        },
+    };
+    second.await.map_err(|_| error)
 }
 
 impl AsyncRead for TcpStream {

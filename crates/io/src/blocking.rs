@@ -4,7 +4,6 @@
 //! of the process waits for.
 
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::Path;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -16,14 +15,10 @@ use tokio::time::{Instant, timeout_at};
 
 /// Time limit for a small file. It is shorter than the wait of a report, so that the error names the file.
 pub const FILE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longer than a resolver needs to try three name servers twice.
-const NAME_TIMEOUT: Duration = Duration::from_secs(35);
 /// Maximum threads of one [`SharedReads`], including those that are stuck.
 const THREADS_MAX: usize = 64;
 /// Interval at which a read looks for a free thread.
 const THREAD_POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-static NAMES: SharedReads<Result<Vec<SocketAddr>, (io::ErrorKind, String)>> = SharedReads::new(NAME_TIMEOUT);
 
 /// Runs at most one read per source. Concurrent callers share its result.
 pub struct SharedReads<T> {
@@ -110,18 +105,6 @@ pub fn check_regular(path: &Path) -> io::Result<()> {
         true => Ok(()),
         false => Err(io::Error::other("it is a directory, pipe, socket or device; use a regular file")),
     }
-}
-
-/// Resolves `HOST:PORT`.
-pub async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
-    if let Ok(literal) = address.parse() {
-        return Ok(vec![literal]);
-    }
-    let owned = address.to_owned();
-    let look_up = move || {
-        owned.to_socket_addrs().map(Vec::from_iter).map_err(|error| (error.kind(), error.to_string()))
-    };
-    NAMES.run(address, look_up).await?.map_err(|(kind, problem)| io::Error::new(kind, problem))
 }
 
 #[cfg(test)]

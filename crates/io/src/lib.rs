@@ -1,4 +1,4 @@
-//! Helpers for input and output: bounded reads of files, secrets and host names, atomic file replacement,
+//! Helpers for input and output: bounded reads of files and secrets, connections to names, atomic file replacement,
 //! escaping for terminals and shells, suggested `az` commands, and tables of metrics.
 //!
 //! `berth-client` exposes [`KeySource`], [`Secret`] and [`CredentialError`], so they are part of its stable API.
@@ -6,6 +6,7 @@
 
 pub mod az;
 pub mod blocking;
+pub mod connect;
 pub mod fs;
 mod metrics;
 mod names;

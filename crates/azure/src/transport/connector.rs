@@ -8,8 +8,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use berth_host::net::TcpStream;
+use berth_io::connect::{ConnectError, LookupFailure, Names, look_up};
 use http::Uri;
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use hyper_util::rt::TokioIo;
@@ -23,6 +25,16 @@ use super::endpoints::{Endpoints, HttpScheme};
 use super::{CONNECT_TIMEOUT, HOSTS_MAX};
 use crate::error::{DNS_PREFIX, TLS_PREFIX};
 use crate::id::HostName;
+
+/// Longer than for a node, because public names resolve more slowly. A node's write to Azure has 2 s in all.
+const DNS_PATIENCE: Duration = Duration::from_millis(500);
+
+static NAMES: Names = Names::new(look_up, DNS_PATIENCE, |LookupFailure { name, error, has_answer }| {
+    if has_answer {
+        let message = "cannot resolve a host name, so Berth uses its last known addresses; check DNS";
+        tracing::warn!(host = name, error, "{message}");
+    }
+});
 
 #[derive(Clone)]
 pub(super) struct Connector {
@@ -179,7 +191,7 @@ impl ConnectorState {
         tokio::time::timeout(CONNECT_TIMEOUT, self.dial(host, &name, port, tls)).await.map_err(|_| {
             io::Error::new(
                 io::ErrorKind::TimedOut,
-                format!("connecting to {name}:{port} timed out after {CONNECT_TIMEOUT:?}"),
+                format!("no connection opened to {name}:{port}: timed out after {CONNECT_TIMEOUT:?}"),
             )
         })?
     }
@@ -195,7 +207,6 @@ impl ConnectorState {
             HttpScheme::Tls if !self.endpoints.skips_proxy => super::proxy::connect(name, port).await?,
             _ => connect_tcp(name, port).await?,
         };
-        socket.set_nodelay(true)?;
         Ok(match self.endpoints.scheme(host) {
             HttpScheme::Plain => Box::new(socket),
             HttpScheme::Tls => {
@@ -213,13 +224,15 @@ impl ConnectorState {
     }
 }
 
+/// The connection stays open if DNS later omits its address, because closing it could interrupt a write.
 pub(super) async fn connect_tcp(name: &str, port: u16) -> io::Result<TcpStream> {
-    let addresses = berth_io::blocking::resolve(&format!("{name}:{port}"))
-        .await
-        .map_err(|error| io::Error::new(error.kind(), format!("{DNS_PREFIX}{name}:{port}: {error}")))?;
-    TcpStream::connect(addresses.as_slice())
-        .await
-        .map_err(|error| io::Error::new(error.kind(), format!("{name}:{port}: {error}")))
+    let name = format!("{name}:{port}");
+    let (prefix, error) = match NAMES.connect(&name).await {
+        Ok(connection) => return Ok(connection.stream),
+        Err(ConnectError::Unresolved(error)) => (DNS_PREFIX, error),
+        Err(ConnectError::Unreached(error)) => ("", error),
+    };
+    Err(io::Error::new(error.kind(), format!("{prefix}{name}: {error}")))
 }
 
 impl tower::Service<Uri> for Connector {

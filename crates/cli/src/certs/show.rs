@@ -11,7 +11,6 @@ use berth_commands::table::{Column, cell};
 use ring::digest::{SHA256, digest};
 use serde::Serialize;
 use time::OffsetDateTime;
-use tokio::net::TcpStream;
 
 use super::files::{self, Certificate};
 use crate::backup::refused;
@@ -84,7 +83,7 @@ async fn port_rows(address: &str, host: &str, timeout: Duration) -> Result<Vec<R
         message: format!("cannot connect to {address}: {error}"),
     };
     let fetch = async {
-        let stream = TcpStream::connect(address).await.map_err(unavailable)?;
+        let stream = berth_io::connect::connect_once(address).await.map_err(unavailable)?;
         fetch_chain(host, stream).await.map_err(|error| refused(format!("{address}: {error}")))
     };
     let chain =

@@ -15,6 +15,8 @@ pub(crate) struct Connections {
     pub(crate) created: Instant,
     /// Held while the client asks the node for its cluster, so that concurrent calls ask once.
     pub(crate) cluster_check: Arc<tokio::sync::Mutex<()>>,
+    /// Held while the client tries the name's other addresses in the background.
+    pub(crate) probe: Arc<tokio::sync::Mutex<()>>,
     is_name: bool,
 }
 
@@ -23,7 +25,14 @@ impl Connections {
     pub(crate) fn new(address: &str, dialer: Dialer, count: usize) -> Result<Self, EndpointError> {
         let channels = (0..count.max(1)).map(|_| dialer.channel(address, false)).collect::<Result<_, _>>()?;
         let is_name = ip_address(dialer.endpoint(address)?.uri().host().unwrap_or_default()).is_none();
-        Ok(Self { channels, dialer, created: Instant::now(), cluster_check: Arc::default(), is_name })
+        Ok(Self {
+            channels,
+            dialer,
+            created: Instant::now(),
+            cluster_check: Arc::default(),
+            probe: Arc::default(),
+            is_name,
+        })
     }
 
     /// Returns true for a name with several addresses, and for one that is not resolved yet.
@@ -33,7 +42,14 @@ impl Connections {
 
     /// Returns connections that start at the name's next address, if it has one.
     pub(crate) fn at_next_address(&self, address: &str) -> Option<Self> {
-        let dialer = Dialer { addresses: self.dialer.addresses.rotated()?.into(), ..self.dialer.clone() };
+        let dialer =
+            Dialer { addresses: self.dialer.addresses.after_leaving()?.into(), ..self.dialer.clone() };
         Self::new(address, dialer, self.channels.len()).ok()
+    }
+
+    /// Returns true if an address that the client has not left accepts a connection.
+    pub(crate) async fn reaches_other_address(&self, address: &str) -> bool {
+        let Ok(endpoint) = self.dialer.endpoint(address) else { return false };
+        self.dialer.connect_tcp(endpoint.uri()).await.is_ok() && !self.dialer.addresses.has_returned()
     }
 }

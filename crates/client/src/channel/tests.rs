@@ -25,9 +25,10 @@ use crate::{Client, Options};
 
 /// Replaces the system's resolver. `N.test` has the addresses `127.2.N.1` to `127.2.N.3`. The first answer has that
 /// order. Each later one starts one address earlier, so an index does not identify an address.
-pub(super) async fn lookup_host((host, port): (&str, u16)) -> io::Result<Vec<SocketAddr>> {
+pub(super) fn look_up(name: &str) -> io::Result<Vec<SocketAddr>> {
     static ANSWERS: [AtomicUsize; 256] = [const { AtomicUsize::new(0) }; 256];
-    let net: u8 = host.trim_end_matches(".test").parse().map_err(io::Error::other)?;
+    let (net, port) = name.split_once(".test:").ok_or(io::ErrorKind::NotFound)?;
+    let (net, port): (u8, u16) = (net.parse().unwrap(), port.parse().unwrap());
     let mut addresses = [1, 2, 3].map(|last| SocketAddr::from(([127, 2, net, last], port)));
     addresses.rotate_right(ANSWERS[usize::from(net)].fetch_add(1, Ordering::Relaxed) % 3);
     Ok(addresses.into())

@@ -1,18 +1,16 @@
 //! Opens peer connections. Tests inject a dialer that can cut or delay links.
 
-mod names;
-mod revocable;
-
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use berth_auth::tls::{HandshakeError, Tls};
 use berth_edge::executor::TaskExecutor;
+pub use berth_io::connect::Stream as PeerIo;
+use berth_io::connect::{LookupFailure, Names, PATIENCE, look_up};
 use futures_util::future::BoxFuture;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 use tonic::transport::{Channel, Endpoint};
 
@@ -31,9 +29,15 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(2);
 const STREAM_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 
-pub trait PeerIo: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> PeerIo for T {}
+/// `discovery` dials all members continually, so a node has an answer for each of them before a change of leader needs
+/// new connections.
+static NAMES: Names = Names::new(look_up, PATIENCE, |LookupFailure { name, error, .. }| {
+    tracing::warn!(
+        peer = name,
+        error,
+        "cannot resolve the name of a peer, so this node uses its last known address, if any; check DNS"
+    );
+});
 
 pub trait Dial: Send + Sync + 'static {
     /// Connects to `addr`, a `host:port`.
@@ -50,7 +54,7 @@ pub struct TcpDial;
 
 impl Dial for TcpDial {
     fn dial(&self, addr: String) -> BoxFuture<'static, io::Result<Box<dyn PeerIo>>> {
-        Box::pin(names::NAMES.connect(addr))
+        Box::pin(async move { NAMES.connect(&addr).await?.until_contradicted() })
     }
 }
 

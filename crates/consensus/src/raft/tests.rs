@@ -10,4 +10,4 @@ mod support;
 
 use crate::raft::{Dial, PeerIo};
 pub(crate) use machine::MemoryMachine;
-pub(crate) use support::{WAIT_TIMEOUT, free_address, until};
+pub(crate) use support::until;

@@ -7,7 +7,6 @@ use http::Request;
 use http_body_util::{BodyExt, Empty};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use tokio::net::TcpStream;
 
 use super::load::CHECK_EVERY;
 use super::prepare::device_id;
@@ -35,7 +34,7 @@ async fn run_caller(
     duration: Duration,
     meter: &mut Meter,
 ) -> Result<(), Error> {
-    let stream = TcpStream::connect(endpoint.trim_start_matches("http://")).await?;
+    let stream = berth_io::connect::connect_once(endpoint.trim_start_matches("http://")).await?;
     stream.set_nodelay(true)?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     let calls = async {

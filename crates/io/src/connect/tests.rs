@@ -1,12 +1,15 @@
 use tokio::io::AsyncReadExt;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use super::*;
-use crate::raft::tests::{WAIT_TIMEOUT, free_address, until};
+
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The answers by name. A lookup of an absent name blocks, and an empty answer is a failure.
 static ZONE: Mutex<BTreeMap<String, Vec<SocketAddr>>> = Mutex::new(BTreeMap::new());
-static NAMES: PeerNames = PeerNames::new(|name| {
+static NAMES: Names = Names::new(look_up_in_zone, PATIENCE, |_| {});
+
+fn look_up_in_zone(name: &str) -> io::Result<Vec<SocketAddr>> {
     loop {
         let answer = ZONE.lock().get(name).cloned();
         match answer {
@@ -15,7 +18,7 @@ static NAMES: PeerNames = PeerNames::new(|name| {
             None => std::thread::sleep(Duration::from_millis(5)),
         }
     }
-});
+}
 
 fn publish(name: &str, addresses: &[SocketAddr]) {
     ZONE.lock().insert(name.to_owned(), addresses.to_vec());
@@ -26,41 +29,60 @@ fn silence(name: &str) {
 }
 
 async fn listen() -> (TcpListener, SocketAddr) {
-    let address = free_address().parse().unwrap();
-    (TcpListener::bind(address).await.unwrap(), address)
+    let (socket, address) = bind();
+    (socket.listen(8).unwrap(), address)
+}
+
+/// The port refuses connections until the socket listens.
+fn bind() -> (TcpSocket, SocketAddr) {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap();
+    (socket, address)
+}
+
+/// Returns an address that drops packets, because its accept queue is full.
+async fn listen_silently() -> (impl Sized, SocketAddr) {
+    let (socket, address) = bind();
+    let listener = socket.listen(0).unwrap();
+    ((listener, TcpStream::connect(address).await.unwrap()), address)
 }
 
 /// Connects to `name`, and returns both ends of the connection that `listener` accepts.
-async fn connect(name: &str, listener: &TcpListener) -> (Box<dyn PeerIo>, TcpStream) {
-    let both = async { (NAMES.connect(name.to_owned()).await.unwrap(), listener.accept().await.unwrap().0) };
+async fn connect(name: &str, listener: &TcpListener) -> (Box<dyn Stream>, TcpStream) {
+    let both = async {
+        (NAMES.connect(name).await.unwrap().until_contradicted().unwrap(), listener.accept().await.unwrap().0)
+    };
     tokio::time::timeout(WAIT_TIMEOUT, both).await.unwrap()
 }
 
 #[tokio::test]
 async fn silent_name_leads_to_the_address_that_accepted() {
     let (name, (listener, address)) = ("silent:1", listen().await);
-    let refusing = free_address().parse().unwrap();
+    let (socket, refusing) = bind();
     publish(name, &[refusing, address]);
     connect(name, &listener).await;
 
     silence(name);
-    let _stranger = TcpListener::bind(refusing).await.unwrap();
+    let _stranger = socket.listen(8).unwrap();
     connect(name, &listener).await;
 }
 
 #[tokio::test]
 async fn unknown_name_fails_with_the_resolvers_error() {
     publish("unknown:1", &[]);
-    let error = NAMES.connect("unknown:1".to_owned()).await.err().unwrap();
+    let error = io::Error::from(NAMES.connect("unknown:1").await.err().unwrap());
     assert_eq!(error.to_string(), "the server failed");
 }
 
 #[tokio::test]
 async fn answer_after_a_cancelled_dial_is_remembered() {
     let (name, (listener, address)) = ("slow:1", listen().await);
-    assert!(tokio::time::timeout(Duration::ZERO, NAMES.connect(name.to_owned())).await.is_err());
+    assert!(tokio::time::timeout(Duration::ZERO, NAMES.connect(name)).await.is_err());
     publish(name, &[address]);
-    until("the answer arrives", || NAMES.with_record(name, |record| record.answer == [address])).await;
+    while NAMES.with_record(name, |record| record.answer != [address]) {
+        tokio::task::yield_now().await;
+    }
 
     silence(name);
     connect(name, &listener).await;
@@ -82,8 +104,30 @@ async fn new_answer_ends_a_connection_to_the_old_address() {
 
 #[tokio::test]
 async fn same_answer_contradicts_nothing() {
-    let (name, address) = ("same:1", free_address().parse().unwrap());
-    publish(name, &[free_address().parse().unwrap(), address]);
+    let (name, address) = ("same:1", bind().1);
+    publish(name, &[bind().1, address]);
     let contradiction = NAMES.await_contradiction(name.to_owned(), address);
     assert!(tokio::time::timeout(PATIENCE, contradiction).await.is_err());
+}
+
+#[tokio::test]
+async fn last_of_many_silent_addresses_accepts() {
+    let (_silent, silent) = listen_silently().await;
+    let (listener, address) = listen().await;
+    publish("many:1", &[[silent; 20].as_slice(), &[address]].concat());
+    connect("many:1", &listener).await;
+}
+
+#[tokio::test]
+async fn late_answer_replaces_a_silent_address() {
+    let name = "late:1";
+    let (_silent, silent) = listen_silently().await;
+    let (listener, address) = listen().await;
+    NAMES.with_record(name, |record| record.answer = vec![silent]);
+    tokio::join!(connect(name, &listener), async {
+        while NAMES.with_record(name, |record| record.warned_at.is_none()) {
+            tokio::task::yield_now().await;
+        }
+        publish(name, &[address]);
+    });
 }

@@ -9,13 +9,13 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, Fuse};
 use tokio::io::{AsyncRead, ReadBuf, ReadHalf};
 
-use super::PeerIo;
+use super::Stream;
 
 /// Fails a read when `revoked` completes. HTTP/2 always has a read pending, so it then closes the connection.
 pub(super) fn revocable(
     stream: TcpStream,
     revoked: impl Future<Output = io::Error> + Send + 'static,
-) -> impl PeerIo {
+) -> impl Stream {
     let (inner, writer) = tokio::io::split(stream);
     tokio::io::join(Reader { inner, revoked: revoked.boxed().fuse() }, writer)
 }
