@@ -38,7 +38,7 @@ use crate::credential::{Authorization, Credential};
 use crate::error::{AzureError, CallTarget, ErrorResponse, ResourceKind};
 use crate::id::HostName;
 use crate::secret::CredentialError;
-use crate::transport::{BodyLimit, BufferedResponse, ERROR_BYTES_MAX, Transport, TransportError};
+use crate::transport::{BodyLimit, BufferedResponse, ERROR_BYTES_MAX, Progress, Transport, TransportError};
 
 /// Default timeout of a call, including all attempts and delays.
 pub const WITHIN: Duration = Duration::from_secs(60);
@@ -260,7 +260,8 @@ impl HostClient {
             Either::Left(_) => Err(timed_out(*sent, false)),
             Either::Right((prepared, _)) => prepared,
         };
-        let PreparedRequest { permit, http_request, cached_header } = prepared.map_err(AttemptError::from)?;
+        let PreparedRequest { permit, mut http_request, cached_header } =
+            prepared.map_err(AttemptError::from)?;
         let outgoing = Outgoing { operation: request.operation, host: &self.host, attempt: *sent + 1 };
         let attempt_deadline = deadline.at.min(clock.elapsed() + request.attempt_timeout);
         let not_sent = |error: AzureError| {
@@ -288,9 +289,13 @@ impl HostClient {
             true => BodyLimit::Reject(request.response_bytes_max),
             false => BodyLimit::Truncate(ERROR_BYTES_MAX),
         };
-        let exchange = Box::pin(transport.exchange(request_permit, http_request, body_limit));
+        let progress = Progress::of(&mut http_request);
+        let exchange = Box::pin(transport.exchange(request_permit, http_request, &progress, body_limit));
         let response = match select(clock.until(attempt_deadline), exchange).await {
             Either::Right((response, _)) => response,
+            Either::Left(_) if !progress.may_be_sent() => {
+                Err(TransportError::Connect("no connection opened in time".to_owned()))
+            }
             Either::Left(_) if clock.elapsed() < deadline.at => Err(TransportError::Broken(format!(
                 "no response within {} s",
                 request.attempt_timeout.as_secs()

@@ -64,6 +64,22 @@ pub(crate) struct RequestPermit {
     _permit: OwnedSemaphorePermit,
 }
 
+/// Shows whether a request has got a connection. Clones share that fact.
+#[derive(Clone)]
+pub(crate) struct Progress(CaptureConnection);
+
+impl Progress {
+    pub(crate) fn of(request: &mut Request<Full<Bytes>>) -> Self {
+        Self(capture_connection(request))
+    }
+
+    /// The pool records the connection in the request's own future, before it writes. If that future ends without one,
+    /// the request is never sent.
+    pub(crate) fn may_be_sent(&self) -> bool {
+        self.0.connection_metadata().is_some()
+    }
+}
+
 pub(crate) struct BufferedResponse {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
@@ -153,10 +169,11 @@ impl Transport {
         &self,
         request_permit: RequestPermit,
         request: Request<Full<Bytes>>,
+        progress: &Progress,
         body_limit: impl Fn(StatusCode) -> BodyLimit,
     ) -> Result<BufferedResponse, TransportError> {
         let _permit = request_permit;
-        let (head, body) = self.send_streaming(request).await?.into_parts();
+        let (head, body) = self.send_streaming(request, progress).await?.into_parts();
         *self.clock_offset_seconds.lock() = clock_offset(&head.headers);
         let body = read_body(&head, body, body_limit(head.status)).await?;
         Ok(BufferedResponse { status: head.status, headers: head.headers, body })
@@ -194,10 +211,12 @@ impl Transport {
     pub(crate) async fn send(
         &self,
         host: &HostName,
-        request: Request<Full<Bytes>>,
+        mut request: Request<Full<Bytes>>,
         body_limit: impl Fn(StatusCode) -> BodyLimit,
     ) -> Result<BufferedResponse, String> {
-        let response = async { self.exchange(self.acquire_permit(host).await?, request, body_limit).await };
+        let progress = Progress::of(&mut request);
+        let response =
+            async { self.exchange(self.acquire_permit(host).await?, request, &progress, body_limit).await };
         response.await.map_err(|failure| match failure {
             TransportError::Connect(problem) => format!("{host} cannot be reached: {problem}"),
             TransportError::Broken(problem) => format!("{host} returned an incomplete response: {problem}"),
@@ -211,9 +230,9 @@ impl Transport {
     /// the connection.
     pub(crate) async fn send_streaming(
         &self,
-        mut request: Request<Full<Bytes>>,
+        request: Request<Full<Bytes>>,
+        Progress(captured): &Progress,
     ) -> Result<Response<Incoming>, TransportError> {
-        let captured = capture_connection(&mut request);
         let mut response =
             connector::with_request_scope(self.pool.request(request)).await.map_err(|error| {
                 let message = format_error_chain(&error);
@@ -226,10 +245,10 @@ impl Transport {
         if response.status().is_server_error()
             || (response.status().is_client_error() && is_hub_away(response.headers(), &[]))
         {
-            discard(&captured);
+            discard(captured);
         } else if response.status().is_client_error() {
             // The error code may be only in the body.
-            response.extensions_mut().insert(captured);
+            response.extensions_mut().insert(captured.clone());
         }
         Ok(response)
     }
@@ -341,8 +360,13 @@ mod tests {
         let transport = Transport::with_connections(endpoints, 2).unwrap();
         let call = || async {
             let request_permit = transport.acquire_permit(&host).await.unwrap();
-            let request = Request::get(format!("http://{host}/")).body(Full::default()).unwrap();
-            transport.exchange(request_permit, request, |_| BodyLimit::Reject(64)).await.unwrap().status
+            let mut request = Request::get(format!("http://{host}/")).body(Full::default()).unwrap();
+            let progress = Progress::of(&mut request);
+            transport
+                .exchange(request_permit, request, &progress, |_| BodyLimit::Reject(64))
+                .await
+                .unwrap()
+                .status
         };
         for _ in 0..5 {
             let statuses = futures_util::future::join_all((0..400).map(|_| call())).await;

@@ -23,7 +23,7 @@ use crate::body::Payload;
 use crate::diagnosis::FailureKind;
 use crate::error::{GatewayError, HubErrorCode};
 use crate::fault::Fault;
-use crate::hubs::HubError;
+use crate::hubs::{HubError, unreached_error};
 use crate::locate::{Search, is_unmapped, moving_error, refuse_write};
 use crate::permits::HubPermit;
 use crate::placement::{CreateOutcome, parent_of};
@@ -164,6 +164,12 @@ impl Proxy {
                 return Box::pin(hub_call.forward_misplaced(&at, drift, failure)).await;
             }
             Err(DeviceError::Failed { failure, at, .. }) => return failure.into_response(&at.hub),
+            // The resolver's timer can end the attempt just before the transport's does.
+            Err(DeviceError::TimedOut { at }) if !relay.may_be_sent() => {
+                let kind = FailureKind::Fault(Fault::HubUnreachable);
+                let cause = format!("no connection opened to {} before the deadline", at.hub);
+                return Err(unreached_error(&at.hub).at_hub(&at.hub).caused_by(kind, &cause));
+            }
             Err(DeviceError::TimedOut { at }) => {
                 let message = format!("{} did not respond in time; the call may have run", at.hub);
                 let kind = FailureKind::Fault(Fault::HubUnreachable);

@@ -76,7 +76,7 @@ impl HubConnection {
         };
         let connected = tokio::time::timeout(timeout, self.client()).await;
         let client = match connected
-            .unwrap_or_else(|_| Err(ClientError::Failed("connecting has timed out".to_owned())))
+            .unwrap_or_else(|_| Err(ClientError::Failed("no connection opened in time".to_owned())))
         {
             Ok(client) => client,
             Err(ClientError::Unauthorized(cause)) => return refused(cause),

@@ -309,10 +309,7 @@ impl HubError {
             }
             None => Err(match error {
                 AzureError::Connect { .. } | AzureError::Deadline { in_flight: false, .. } => {
-                    GatewayError::new(
-                        HubErrorCode::ServiceUnavailable,
-                        format!("{hub} cannot be reached now; the call did not run"),
-                    )
+                    unreached_error(hub)
                 }
                 AzureError::Invalid { problem, .. } => {
                     GatewayError::new(HubErrorCode::ArgumentInvalid, problem)
@@ -333,6 +330,11 @@ impl HubError {
             }),
         }
     }
+}
+
+pub(crate) fn unreached_error(hub: &str) -> GatewayError {
+    let message = format!("{hub} cannot be reached now; the call did not run");
+    GatewayError::new(HubErrorCode::ServiceUnavailable, message)
 }
 
 pub(crate) fn outcome_label(kind: HubFailureKind) -> &'static str {

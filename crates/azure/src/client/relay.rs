@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -9,12 +10,14 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, Either, select};
 use http::{HeaderMap, HeaderValue, Method, Response};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
+use parking_lot::Mutex;
 
 use super::{CallDeadline, HostClient, transport_error};
 use crate::error::{AzureError, CallTarget, ResourceKind};
 use crate::id::encoded;
 use crate::transport::{
-    BODY_BYTES_MAX, BodyLimit, BufferedResponse, ERROR_BYTES_MAX, RequestPermit, TransportError, read_body,
+    BODY_BYTES_MAX, BodyLimit, BufferedResponse, ERROR_BYTES_MAX, Progress, RequestPermit, TransportError,
+    read_body,
 };
 
 /// Maximum size of a relayed response: a page of 100 twins near their size limit.
@@ -29,6 +32,7 @@ pub struct Relay {
     path: String,
     headers: HeaderMap,
     body: Bytes,
+    last_attempt: Arc<Mutex<Option<Progress>>>,
 }
 
 #[derive(Debug)]
@@ -93,7 +97,12 @@ impl Relay {
             path.push('?');
             path.push_str(query);
         }
-        Self { operation, method, path, headers, body }
+        Self { operation, method, path, headers, body, last_attempt: Arc::default() }
+    }
+
+    /// Returns true if the latest attempt has got a connection. It serves a caller that has cancelled that attempt.
+    pub fn may_be_sent(&self) -> bool {
+        self.last_attempt.lock().as_ref().is_some_and(Progress::may_be_sent)
     }
 }
 
@@ -121,6 +130,7 @@ impl HostClient {
         deadline: CallDeadline,
         attempt: u32,
     ) -> Result<Response<RelayedBody>, Box<RelayError>> {
+        *call.last_attempt.lock() = None;
         let place = CallTarget { operation: call.operation, host: self.host.clone() };
         let failed = |error: AzureError| Box::new(RelayError { error, response: None, cached_header: None });
         let timed_out = |in_flight: bool| AzureError::Deadline {
@@ -129,7 +139,12 @@ impl HostClient {
             attempts: attempt - u32::from(!in_flight),
             in_flight,
             perhaps_served: false,
-            last: "no earlier attempt".to_owned(),
+            last: if in_flight {
+                "no complete response arrived"
+            } else {
+                "no connection opened or became free"
+            }
+            .to_owned(),
         };
         let clock = &self.client.clock;
         let transport = &self.client.transport;
@@ -145,10 +160,12 @@ impl HostClient {
         let cached_header = (!authorization.is_fresh).then(|| authorization.header.clone());
         let Relay { method, path, headers, body, .. } = call;
         let request = self.build_request(call.operation, method, path, headers, body, authorization.header);
-        let request = request.map_err(failed)?;
-        let sending = Box::pin(transport.send_streaming(request));
+        let mut request = request.map_err(failed)?;
+        let progress = Progress::of(&mut request);
+        *call.last_attempt.lock() = Some(progress.clone());
+        let sending = Box::pin(transport.send_streaming(request, &progress));
         let response = match select(clock.until(deadline.at), sending).await {
-            Either::Left(_) => return Err(failed(timed_out(true))),
+            Either::Left(_) => return Err(failed(timed_out(progress.may_be_sent()))),
             Either::Right((response, _)) => {
                 response.map_err(|f| failed(transport_error(place.clone(), f)))?
             }

@@ -199,3 +199,17 @@ async fn oversized_error_body_is_truncated_and_retried() {
     bed.dps().registration(&id()).await.unwrap();
     assert_eq!(bed.server.requests().len(), 2, "a 503 is retried regardless of its size");
 }
+
+#[tokio::test]
+async fn deadline_during_the_handshake_leaves_no_unknown_outcome() {
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = crate::test_bed::host(&silent.local_addr().unwrap().to_string());
+    let server = crate::test_bed::ScriptedServer::plain().await;
+    let bed = TestBed::with_endpoints(server, berth_azure::Endpoints::public().all_at(address), 1);
+    let dps = bed.dps().within(Duration::from_secs(2));
+    let call = tokio::spawn(async move { dps.registration(&id()).await });
+    let _accepted = silent.accept().await.unwrap();
+    bed.clock.advance(Duration::from_secs(2));
+    let error = call.await.unwrap().unwrap_err();
+    assert!(error.to_string().contains("no connection opened") && !error.outcome_unknown(), "{error}");
+}

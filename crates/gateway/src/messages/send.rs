@@ -37,6 +37,8 @@ pub(super) struct MessageSend<'a> {
     deadline: Instant,
     /// Set once a hub reports the device as not found.
     was_missing: AtomicBool,
+    /// Set while a connection has the message. An attempt can also time out while it waits for a slot.
+    is_sending: AtomicBool,
     /// Kept between attempts. It is dropped before the ticket, so the device's next message can take it.
     slot: Mutex<Option<Slot<'a>>>,
     ticket: Ticket,
@@ -50,8 +52,8 @@ impl<'a> MessageSend<'a> {
         ticket: Ticket,
         deadline: Instant,
     ) -> Self {
-        let (was_missing, slot) = Default::default();
-        Self { proxy, shares, delivery, deadline, was_missing, slot, ticket }
+        let (was_missing, is_sending, slot) = Default::default();
+        Self { proxy, shares, delivery, deadline, was_missing, is_sending, slot, ticket }
     }
 
     pub(super) async fn run(&self) -> Result<(), Refusal> {
@@ -134,6 +136,10 @@ impl<'a> MessageSend<'a> {
                 Err(lookup_refusal(moving_error(&at.hub).explained_by(problem)))
             }
             DeviceError::Failed { failure, at, .. } => Err(failure.into_rejection(&at.hub)),
+            DeviceError::TimedOut { at } if !self.is_sending.load(Ordering::Relaxed) => {
+                let refusal = not_queued(Condition::Timeout, "timed out behind other messages");
+                Err(Rejection::from(refusal).at_hub(&at.hub))
+            }
             DeviceError::TimedOut { at } => {
                 Err(Rejection::from(may_be_queued(&at.hub, "timed out")).at_hub(&at.hub))
             }
@@ -215,7 +221,9 @@ impl<'a> MessageSend<'a> {
             self.switch_destination(Destination::Hub(hub.into())).await?;
         }
         let timeout = self.attempt_timeout()?;
+        self.is_sending.store(true, Ordering::Relaxed);
         let sent = connection.send(self.delivery.message.clone(), timeout, &self.proxy.metrics).await;
+        self.is_sending.store(false, Ordering::Relaxed);
         let result = sent.map_err(|(error, diagnosis)| AttemptError::Hub(error, diagnosis));
         let outcome = result.as_ref().map_or_else(|failure| outcome_label(failure.seen()), |()| "ok");
         self.proxy.metrics.record_hub_request(Operation::SendMessage, outcome);
