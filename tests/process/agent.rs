@@ -45,6 +45,10 @@ impl Service {
         let mut command = Command::new(binary());
         command.args([name, "--listen", "127.0.0.1:0", "--endpoints", &endpoints]).args(flags.split(' '));
         command.env("BERTH_LOG", filter);
+        Self::spawn(command, log).await
+    }
+
+    pub async fn spawn(mut command: Command, log: PathBuf) -> Self {
         let process = KillOnDrop(command.stderr(File::create(&log).unwrap()).spawn().unwrap());
         let mut service = Self { process, log, address: String::new(), headers: "Host: localhost".into() };
         service.address = service.logged("apps").await;

@@ -9,6 +9,7 @@
 //! | `network` | Partitions and slow links |
 //! | `regions` | First steps in a region that is cut off |
 //! | `dns` | Changes of leader while DNS fails |
+//! | `names` | Names with silent addresses, clients without DNS, and calls that get no connection |
 //! | `damage` | Corrupt files |
 //! | `backup`, `recover` | Backups, restores and the loss of a majority |
 //! | `moves` | Leader kills during cut-overs |
@@ -92,6 +93,7 @@ mod membership;
 mod memory;
 mod monitoring;
 mod moves;
+mod names;
 mod network;
 mod open_files;
 mod outage;
