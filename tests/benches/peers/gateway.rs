@@ -26,8 +26,7 @@ pub fn signature(host: &str) -> String {
 pub async fn start(
     binary: &str,
     dir: &Path,
-    emulator: SocketAddr,
-    hubs: &[&str],
+    hubs: &[(&str, SocketAddr)],
     flags: &[&str],
 ) -> (Server, Service) {
     let address = free_addresses(1)[0];
@@ -40,7 +39,7 @@ pub async fn start(
         [azure]
         plain_http = true\n"
     );
-    for (number, hub) in hubs.iter().enumerate() {
+    for (number, (hub, emulator)) in hubs.iter().enumerate() {
         config +=
             &format!("addresses.'{hub}' = '{emulator}'\nhub_credentials.'{hub}' = 'env:HUB_{number}'\n");
         let credential = format!("HostName={hub};SharedAccessKeyName=iothubowner;SharedAccessKey={KEY}");

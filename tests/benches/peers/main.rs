@@ -36,6 +36,9 @@ mod scale;
 mod scans;
 mod server;
 mod service;
+mod sick_stamp;
+
+use std::process::ExitCode;
 
 use clap::{Parser, ValueEnum};
 
@@ -123,6 +126,8 @@ enum Measurement {
     Evacuation,
     /// Calls to 1,000 devices that moved without Berth, against a cache
     Unannounced,
+    /// Calls to a healthy stamp beside a stamp in trouble, against a quiet period; exits with 1 if they suffer
+    SickStamp,
     /// Import, restart and catch-up with 10 times the devices
     Large,
     /// One node with 10 times the devices: import and start, against the baseline
@@ -160,7 +165,7 @@ impl Options {
 }
 
 #[tokio::main]
-async fn main() {
+async fn main() -> ExitCode {
     let options = Options::parse();
     let binary = berth_tests::process::binary_under_test(
         option_env!("CARGO_BIN_EXE_berth_under_test").unwrap_or_default(),
@@ -223,4 +228,8 @@ async fn main() {
     if options.includes(Measurement::Huge) {
         scale::huge(&binary, &options).await;
     }
+    if options.includes(Measurement::SickStamp) {
+        return sick_stamp::run(&binary, options.rounds).await;
+    }
+    ExitCode::SUCCESS
 }

@@ -3,8 +3,8 @@
 //! Each run has its own emulator and cluster. Berth carries out the announced moves on every side.
 
 mod cache;
-mod dev;
-mod gateway;
+pub mod dev;
+pub mod gateway;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};

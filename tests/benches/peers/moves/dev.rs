@@ -77,7 +77,7 @@ impl Dev {
         let _turn = STARTING.lock().await;
         let emulator = self.field("/emulator/http").parse().unwrap();
         let flags = ["--endpoints", &self.endpoints().join(",")];
-        gateway::start(&self.binary, self.dir.path(), emulator, &[SOURCE, TARGET], &flags).await
+        gateway::start(&self.binary, self.dir.path(), &[(SOURCE, emulator), (TARGET, emulator)], &flags).await
     }
 
     pub async fn run(&self, line: &str) {

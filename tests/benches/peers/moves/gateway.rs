@@ -20,12 +20,12 @@ pub const DEADLINE: Duration = Duration::from_secs(30);
 /// The interval at which `Follow` polls for a device that DPS is assigning.
 const SHARED_POLL: Duration = Duration::from_millis(250);
 
-/// The method, path suffix and body of a twin read, a twin write and a direct method.
-const REQUESTS: [(&str, &str, &str); 3] = [
-    ("GET", "", ""),
-    ("PATCH", "", r#"{"tags":{"seen":true}}"#),
-    ("POST", "/methods", r#"{"methodName":"ping"}"#),
-];
+/// A method, a path suffix and a body.
+pub type Request = (&'static str, &'static str, &'static str);
+
+pub const TWIN_READ: Request = ("GET", "", "");
+pub const TWIN_WRITE: Request = ("PATCH", "", r#"{"tags":{"seen":true}}"#);
+const REQUESTS: [Request; 3] = [TWIN_READ, TWIN_WRITE, ("POST", "/methods", r#"{"methodName":"ping"}"#)];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum Side {
@@ -44,8 +44,7 @@ pub enum Gateway {
 
 pub struct Operation {
     pub device: usize,
-    /// An index into [`REQUESTS`].
-    request: usize,
+    request: Request,
 }
 
 #[derive(Debug)]
@@ -65,7 +64,7 @@ pub enum HubFailure {
 
 impl Operation {
     pub async fn send(&self, service: &Service, host: &str) -> Result<(), HubFailure> {
-        let (method, suffix, body) = REQUESTS[self.request];
+        let (method, suffix, body) = self.request;
         let path = format!("twins/{}{suffix}?api-version=2021-04-12", device_id(self.device));
         let (status, body) = service.send(method, host, &path, body).await;
         // The error of a method is a JSON document inside a string.
@@ -97,7 +96,11 @@ impl Gateway {
 
     /// Carries out a random operation.
     pub async fn operate(&self, device: usize) -> Outcome {
-        let operation = Operation { device, request: rand::random_range(0..REQUESTS.len()) };
+        self.call(device, REQUESTS[rand::random_range(0..REQUESTS.len())]).await
+    }
+
+    pub async fn call(&self, device: usize, request: Request) -> Outcome {
+        let operation = Operation { device, request };
         let started = SystemTime::now();
         let attempts = async {
             match self {
@@ -110,7 +113,7 @@ impl Gateway {
         };
         let result =
             timeout(DEADLINE, Box::pin(attempts)).await.unwrap_or_else(|_| Err("deadline".to_owned()));
-        let failure = result.err().map(|failure| format!("{} {failure}", REQUESTS[operation.request].0));
+        let failure = result.err().map(|failure| format!("{} {failure}", request.0));
         Outcome { device, started, ended: SystemTime::now(), failure }
     }
 

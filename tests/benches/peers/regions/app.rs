@@ -77,11 +77,11 @@ impl App {
                 Finder::Agent { service: Service::new(&address.to_string(), ""), _process: process }
             }
             Route::Gateway => {
-                let hubs = Vec::from_iter((0..REGIONS.len()).map(world::hub));
+                let hubs =
+                    Vec::from_iter((0..REGIONS.len()).map(|region| (world::hub(region), world.emulator())));
                 let endpoint = endpoint.to_string();
                 let flags = [&["--endpoints", &endpoint], first_step.flags()].concat();
-                let (process, service) =
-                    gateway::start(&world.binary, world.dir.path(), world.emulator(), &hubs, &flags).await;
+                let (process, service) = gateway::start(&world.binary, world.dir.path(), &hubs, &flags).await;
                 Finder::Gateway { service, _process: process }
             }
         };
