@@ -1,6 +1,6 @@
 //! Calls a healthy stamp, first without trouble and then with trouble in another stamp.
 //!
-//! Each trouble has its own emulator, cluster and gateway. The three runs of a round overlap, because they mostly wait.
+//! Each trouble has its own emulator, cluster and gateway. The quiet phases of a round overlap.
 
 mod relay;
 mod trouble;
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use berth_lab::bench::round::median;
 use futures_util::future::join_all;
-use tokio::sync::oneshot;
+use tokio::sync::{Mutex, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -34,9 +34,12 @@ const ROWS: [(usize, Kind); 6] = [
 ];
 /// Each row makes one call in this time, so one device moves each second.
 const PERIOD: Duration = Duration::from_secs(2);
-const CALLS_PER_PHASE: u32 = 10;
+const CALLS_PER_PHASE: usize = 10;
 /// A median with trouble may be twice the quiet one, plus this many milliseconds.
 const MARGIN_MS: f64 = 50.0;
+
+/// The troubles take turns. Together they would fill two cores, and the benchmark would measure that.
+static TURN: Mutex<()> = Mutex::const_new(());
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
@@ -52,8 +55,6 @@ enum Phase {
     Onset,
     Sick,
 }
-
-const PHASES: [Phase; 3] = [Phase::Quiet, Phase::Onset, Phase::Sick];
 
 struct Call {
     row: (usize, Kind),
@@ -125,31 +126,28 @@ fn report(row: (usize, Kind), calls: &[Call]) -> Option<String> {
 async fn measure(world: Arc<World>, trouble: Trouble) -> Vec<Call> {
     // A new leader's budgets fill in this time.
     sleep(Duration::from_secs(5)).await;
+    let mut calls = call_healthy_stamp(&world, &[Phase::Quiet]).await;
+    let _turn = TURN.lock().await;
     let (stop, stopped) = oneshot::channel();
     let healthy = async {
-        let calls = call_healthy_stamp(&world).await;
+        calls.extend(call_healthy_stamp(&world, &[Phase::Onset, Phase::Sick]).await);
         drop(stop);
-        calls
     };
-    let sick = async {
-        sleep(PERIOD * CALLS_PER_PHASE).await;
-        trouble.cause(&world, stopped).await;
-    };
-    let (calls, ()) = tokio::join!(healthy, sick);
+    tokio::join!(healthy, trouble.cause(&world, stopped));
     let retried = calls.iter().filter(|call| call.row.1 == Kind::Retried && call.outcome.failure.is_none());
     assert!(world.answers("hub.twin.patch", 429) >= retried.count(), "a call succeeded without its retry");
     calls
 }
 
 /// A call starts on time, even if earlier ones still wait. The rows take turns.
-async fn call_healthy_stamp(world: &Arc<World>) -> Vec<Call> {
+async fn call_healthy_stamp(world: &Arc<World>, phases: &[Phase]) -> Vec<Call> {
     let mut ticks = tokio::time::interval(PERIOD / ROWS.len() as u32);
     let mut calls = JoinSet::new();
-    for phase in PHASES {
-        for row in (0..CALLS_PER_PHASE).flat_map(|_| ROWS) {
+    for &phase in phases {
+        let first = phase as usize * CALLS_PER_PHASE;
+        for (nth, row) in (first..first + CALLS_PER_PHASE).flat_map(|nth| ROWS.map(|row| (nth, row))) {
             ticks.tick().await;
             let world = Arc::clone(world);
-            let nth = calls.len() / ROWS.len();
             calls.spawn(async move { Call { row, phase, outcome: call(&world, row, nth).await } });
         }
     }
