@@ -17,6 +17,20 @@ tests:
           - { labels: '{alertname="BerthNoWrites", cluster="bad"}', value: 1 }
           - { labels: '{alertname="BerthNoWrites", cluster="dead"}', value: 1 }
 
+  - name: stalled commits, a refused credential and a panic that has ended
+    interval: 1m
+    input_series:
+      - { series: 'berth_condition{cluster="mtu", kind="COMMITS_STALLED"}', values: 1x3 }
+      - { series: 'berth_condition{cluster="key", kind="HUB_CREDENTIAL_REFUSED"}', values: 1x3 }
+      - { series: 'berth_condition{cluster="bug", kind="TASK_PANICKED"}', values: 1 stale }
+    promql_expr_test:
+      - expr: count by (alertname, cluster) (ALERTS{alertstate="firing"})
+        eval_time: 2m
+        exp_samples:
+          - { labels: '{alertname="BerthCommitsStalled", cluster="mtu"}', value: 1 }
+          - { labels: '{alertname="BerthHubCredentialRefused", cluster="key"}', value: 1 }
+          - { labels: '{alertname="BerthTaskPanicked", cluster="bug"}', value: 1 }
+
   - name: a lasting outage, but not a restart
     interval: 1m
     input_series:

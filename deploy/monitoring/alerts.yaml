@@ -11,6 +11,20 @@ groups:
           summary: "No node accepts writes."
           description: "Run `berth cluster status`. Start the missing voters, or free disk space."
 
+      - alert: BerthCommitsStalled
+        expr: max by (cluster) (berth_condition{kind="COMMITS_STALLED"}) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "The leader has a quorum, but its writes do not commit."
+          description: "Check the MTU between the nodes, and their disks. `berth cluster transfer` tries another leader."
+
+      - alert: BerthTaskPanicked
+        expr: max by (cluster) (max_over_time(berth_condition{kind="TASK_PANICKED"}[5m])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "A task of a node has panicked."
+          description: "Run `berth cluster status` to see the node and the task. Report the bug with that node's log."
+
       - alert: BerthNodeDown
         expr: up{job=~"berth|berth-gateway"} == 0 or berth_serving{of="reads"} == 0
         for: 10m
@@ -226,6 +240,13 @@ groups:
         annotations:
           summary: "A hub has lost most of its identities."
           description: "Run `berth status` to see the hub."
+
+      - alert: BerthHubCredentialRefused
+        expr: max by (cluster) (berth_condition{kind="HUB_CREDENTIAL_REFUSED"}) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "A hub refuses Berth's credential, or the leader cannot read it."
+          description: "Run `berth doctor` to see the hub and the cause."
 
       - alert: BerthDpsDown
         expr: max by (cluster) (berth_condition{kind="DPS_DOWN"}) > 0

@@ -21,6 +21,7 @@ mod placements;
 mod pointing;
 mod progress;
 mod reachability;
+mod refused_credential;
 mod retired;
 mod retired_members;
 mod returned_hub;

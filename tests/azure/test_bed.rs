@@ -413,7 +413,7 @@ impl TestBed {
         join_all(hosts.map(async |host| KeySource::File(self.dir.path().join(host)).load().await)).await;
         berth_edge::scan_pool::run(|| ()).await.unwrap();
         let (visit, visited) = tokio::sync::oneshot::channel::<()>();
-        self.node.raft().spawn(Box::pin(async move { drop(visit) }));
+        self.node.raft().spawn("visit", berth_edge::tasks::Task::essential(async move { drop(visit) }));
         let _ = visited.await;
     }
 

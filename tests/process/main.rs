@@ -7,6 +7,8 @@
 //! | `power_loss` | Loss of unsynced writes on all nodes at once |
 //! | `faults` | Pauses and graceful restarts under load |
 //! | `network` | Partitions and slow links |
+//! | `mtu` | Links that drop large packets |
+//! | `panics` | Tasks that panic |
 //! | `regions` | First steps in a region that is cut off |
 //! | `dns` | Changes of leader while DNS fails |
 //! | `names` | Names with silent addresses, clients without DNS, and calls that get no connection |
@@ -93,11 +95,13 @@ mod membership;
 mod memory;
 mod monitoring;
 mod moves;
+mod mtu;
 mod names;
 mod network;
 mod open_files;
 mod outage;
 mod output;
+mod panics;
 mod power_loss;
 mod progress;
 mod proxy;

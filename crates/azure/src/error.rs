@@ -123,8 +123,8 @@ pub enum AzureError {
     /// The etag is stale.
     #[error("the resource has changed; read it again: {told}")]
     PreconditionFailed { told: Box<ErrorDetails> },
-    /// The key is wrong or the token has expired.
-    #[error("not authenticated; check the key, its policy and this machine's clock: {told}")]
+    /// The key is wrong, the identity lacks a role, or the token has expired.
+    #[error("not authenticated; check the credential, its permissions and this machine's clock: {told}")]
     Unauthorized { told: Box<ErrorDetails> },
     #[error("not allowed: {told}")]
     Forbidden { told: Box<ErrorDetails> },

@@ -147,6 +147,7 @@ pub(crate) async fn run(
         }
         Node::start(config, Dependencies::default()).await
     };
+    berth_edge::tasks::install_panic_hook();
     let node = match service::start(Box::pin(start), &mut signals).await? {
         Ok(node) => node.map_err(|error| failure(&error))?,
         Err(signal) => {

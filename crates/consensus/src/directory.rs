@@ -303,6 +303,11 @@ impl Directory {
         self.check_initialized()?;
         match self.inner.raft.leader() {
             Some(_) if self.inner.raft.lacks_quorum() => Err(quorum_lost()),
+            Some((id, _)) if *self.inner.raft.links().stalled_leader.lock() == Some(id) => {
+                Err(ApiError::NoQuorum {
+                    cause: "the leader's entries do not commit; see `berth cluster status`".to_owned(),
+                })
+            }
             // A follower keeps reporting a dead leader until a new one is elected.
             Some(_) if !self.inner.raft.is_leader() && self.read_local().age_bound > UNCONFIRMED_MAX => {
                 Err(ApiError::NoQuorum {

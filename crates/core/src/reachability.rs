@@ -14,6 +14,8 @@ pub enum Sighting {
     Missing,
     /// The connection is unknown, for this reason.
     Unread(String),
+    /// The connection is unknown, because Berth's credential does not work.
+    Refused(String),
 }
 
 #[derive(Debug, Clone)]
@@ -243,6 +245,13 @@ impl Facts {
                 Diagnosis::NOT_CHECKED,
                 format!("Berth does not know whether the device is connected to {hub}: {cause}"),
                 "look at the device in the Azure portal",
+            ),
+            Sighting::Refused(cause) => Diagnosis::new(
+                Diagnosis::NOT_CHECKED,
+                format!(
+                    "Berth has no access to {hub}, so it does not know whether the device is connected: {cause}"
+                ),
+                "run `berth doctor`, which tests the hub's credential on each node",
             ),
         }
     }

@@ -103,8 +103,8 @@ fn is_connection_error(error: &io::Error) -> bool {
 
 fn log_panic(result: Result<(), JoinError>) {
     if let Err(error) = result
-        && error.is_panic()
+        && let Ok(panic) = error.try_into_panic()
     {
-        tracing::error!(%error, "a connection's task panicked");
+        tracing::error!(panic = crate::tasks::panic_message(&*panic), "a connection's task panicked");
     }
 }

@@ -6,6 +6,8 @@
 //! Except for lookups, `listener/share` limits each caller to half of a class and of the memory that streams keep.
 //! `listener/budget` does so for buffers. Scans and their encoding run on `scan_pool`.
 //!
+//! [`tasks`] spawns the long-lived tasks of a node, and handles their panics.
+//!
 //! The node verifies a client's chain after the TLS handshake, so that it can explain a refusal in gRPC. After a
 //! reload, each stream verifies its peer again, and unchanged token issuers keep their cached keys.
 //!
@@ -24,4 +26,5 @@ pub mod metrics;
 pub mod open_files;
 pub mod reload;
 pub mod scan_pool;
+pub mod tasks;
 pub mod trace_context;

@@ -128,14 +128,15 @@ impl SharedCensus {
         if !is_current {
             let shared = Arc::clone(self);
             // The scan outlives a caller that gives up, so the next caller gets its result.
-            let scan = tokio::spawn(async move {
+            let scan = Box::pin(async move {
                 let census = count_devices(&shared.term, &snapshot, BTreeSet::new()).await;
                 let devices: u64 = census.iter().map(|(_, count, _)| count).sum();
                 let expires_at = Instant::now() + LIFETIME_PER_DEVICE * devices as u32;
                 *shared.last.lock() = Arc::new(census);
                 *basis = Some(Basis { events, versions, expires_at });
             });
-            let _ = scan.await;
+            let panics = self.term.raft.panics().clone();
+            let _ = tokio::spawn(async move { panics.catch("census", scan).await }).await;
         }
         self.last.lock().clone()
     }

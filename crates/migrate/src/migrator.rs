@@ -10,6 +10,7 @@ use berth_core::migration::{Migration, Phase};
 use berth_core::risk::{Risk, RiskKind};
 use berth_core::{DeviceId, Epoch, HubName, HubNo, MigrationNo, ScopeName};
 use berth_edge::audit::AuditLog;
+use berth_edge::tasks::Task;
 use berth_proto::{internal as peer, v1};
 use berth_reconcile::{Doctor, Leader, Reconciler};
 use berth_store::machine::Snapshot;
@@ -51,6 +52,8 @@ pub struct MoveProblems {
     pub outages: Vec<(HubName, Health, u64)>,
     /// The hubs that have lost most of their identities, each with the number of those.
     pub emptied: Vec<(HubName, u64)>,
+    /// The hubs at which the configured credential does not work.
+    pub refusing_hubs: Vec<HubName>,
     /// The scopes whose DPS instances are down. The flag is true if the cause is the credential.
     pub failing_scopes: Vec<(ScopeName, bool)>,
 }
@@ -72,20 +75,27 @@ impl Migrator {
         arm: Option<ArmClient>,
         traffic_margin: Duration,
         audit: AuditLog,
-    ) -> [BoxFuture<'static, ()>; 9] {
+    ) -> [(&'static str, Task); 9] {
         let arm = arm.map(Arc::new);
+        let switch_traffic = move |moves: Arc<Moves>| {
+            TrafficSwitcher::new(Arc::clone(&moves.leader.term), arm.clone(), audit.clone()).run()
+        };
         [
-            self.task(move |moves| Driver::new(&moves, traffic_margin).run()),
-            self.task(move_members),
-            self.task(|moves| follow_members(Arc::clone(&moves.leader))),
-            self.task(move |moves| {
-                TrafficSwitcher::new(Arc::clone(&moves.leader.term), arm.clone(), audit.clone()).run()
-            }),
-            self.task(async |moves| moves.disconnects.release_abandoned().await),
-            self.task(|moves| StragglerChecks::new(&moves.leader, Arc::clone(&moves.lookout)).run()),
-            self.task(async |moves| moves.lookout.run().await),
-            self.task(async |moves| moves.canaries.run().await),
-            self.task(async |moves| split_groups::watch(&moves.leader.term, &moves.groups).await),
+            ("migration-driver", self.task(move |moves| Driver::new(&moves, traffic_margin).run())),
+            ("migration-workers", self.task(move_members)),
+            ("moves-without-dps", self.task(|moves| follow_members(Arc::clone(&moves.leader)))),
+            ("traffic", self.task(switch_traffic)),
+            ("disconnects", self.task(async |moves| moves.disconnects.release_abandoned().await)),
+            (
+                "stragglers",
+                self.task(|moves| StragglerChecks::new(&moves.leader, Arc::clone(&moves.lookout)).run()),
+            ),
+            ("lookout", self.task(async |moves| moves.lookout.run().await)),
+            ("canaries", self.task(async |moves| moves.canaries.run().await)),
+            (
+                "split-groups",
+                self.task(async |moves| split_groups::watch(&moves.leader.term, &moves.groups).await),
+            ),
         ]
     }
 
@@ -187,6 +197,7 @@ impl Migrator {
             awaited_hubs: awaited_hubs(&moves.leader),
             outages: moves.leader.outages.list(),
             emptied: moves.leader.outages.emptied.list(),
+            refusing_hubs: moves.leader.outages.refusing_hubs(),
             failing_scopes: moves.leader.outages.failing_scopes(),
         }
     }
@@ -213,11 +224,10 @@ impl Migrator {
     fn task<F: Future<Output = ()> + Send>(
         self: &Arc<Self>,
         run: impl Fn(Arc<Moves>) -> F + Send + Sync + 'static,
-    ) -> BoxFuture<'static, ()> {
-        let migrator = Arc::clone(self);
-        Box::pin(
-            async move { migrator.reconciler.while_leading(|leader| run(migrator.moves_of(leader))).await },
-        )
+    ) -> Task {
+        Task::restartable((Arc::clone(self), Arc::new(run)), async |(migrator, run)| {
+            migrator.reconciler.while_leading(|leader| run(migrator.moves_of(leader))).await;
+        })
     }
 
     /// Returns `None` on a follower.

@@ -5,7 +5,7 @@
 //!
 //! A rollback or a completion can overtake a device that was just reconfigured. The queries go on, and list it as drift.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,9 +13,10 @@ use berth_core::migration::{Migration, Mode, Phase};
 use berth_core::reconcile::{DriftSide, VerifyTrigger, expected_move};
 use berth_core::risk::{Affected, Risk, RiskKind};
 use berth_core::{Backoff, ChunkNo, DeviceId, HubNo, Mapping, MigrationNo};
+use berth_edge::tasks::{Task, Tasks};
 use berth_reconcile::{DriftAspect, Finding, Leader, Term, feature_level, has_dps};
 use berth_store::machine::Snapshot;
-use tokio::task::JoinSet;
+use tokio::task::AbortHandle;
 
 use crate::member::signs::{HubAnswer, HubRow, QUERY_DEVICES_MAX, query_rows};
 
@@ -31,24 +32,28 @@ const QUERY_ATTEMPTS_MAX: usize = 4;
 
 /// Runs one task for each phase of each such migration. Never returns.
 pub async fn follow_members(leader: Arc<Leader>) {
-    let mut tasks = JoinSet::new();
-    let mut running = BTreeSet::new();
+    let mut tasks = Tasks::new(leader.term.raft.panics());
+    let mut running = BTreeMap::<_, AbortHandle>::new();
     loop {
-        while let Some(Ok(ended)) = tasks.try_join_next() {
-            running.remove(&ended);
-        }
+        running.retain(|_, task| !task.is_finished());
         for migration in leader.term.directory.newest().migrations().iter() {
-            let head = &migration.head;
-            if is_watched(migration, leader.term.clock.now_ms()) && running.insert((head.no, head.phase)) {
-                let watcher = Watcher {
-                    leader: Arc::clone(&leader),
-                    no: head.no,
-                    phase: head.phase,
-                    next_turn: (0, 0),
-                    idle_turns: 0,
-                    chunks_with_dps: BTreeSet::new(),
+            let no = migration.head.no;
+            let phase = migration.head.phase;
+            if is_watched(migration, leader.term.clock.now_ms()) {
+                let watch = move |leader| {
+                    Watcher {
+                        leader,
+                        no,
+                        phase,
+                        next_turn: (0, 0),
+                        idle_turns: 0,
+                        chunks_with_dps: BTreeSet::new(),
+                    }
+                    .run()
                 };
-                tasks.spawn(watcher.run());
+                running.entry((no, phase)).or_insert_with(|| {
+                    tasks.spawn("move-without-dps", Task::restartable(Arc::clone(&leader), watch))
+                });
             }
         }
         leader.term.clock.idle(POLL_INTERVAL).await;
@@ -124,7 +129,7 @@ struct Watched {
 }
 
 impl Watcher {
-    async fn run(mut self) -> (MigrationNo, Phase) {
+    async fn run(mut self) {
         let mut intervals = PASS_INTERVALS;
         while let Some(chunks) = self.count_chunks() {
             for chunk in 0..chunks {
@@ -148,7 +153,6 @@ impl Watcher {
                 clock.idle(POLL_INTERVAL).await;
             }
         }
-        (self.no, self.phase)
     }
 
     /// Returns `None` once the task must end.

@@ -24,10 +24,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::{MigrationNo, ScopeNo};
+use berth_edge::tasks::{Task, Tasks};
 use berth_reconcile::{Term, millis};
-use futures_util::FutureExt;
 use parking_lot::Mutex;
-use tokio::task::JoinSet;
 
 use self::chunk_index::{ChunkIndex, maintain_index};
 use self::mover::Mover;
@@ -46,11 +45,15 @@ const SLEEP_MAX: Duration = Duration::from_secs(1);
 /// Runs one worker for each scope. Never returns.
 pub async fn move_members(moves: Arc<Moves>) {
     let term = &moves.leader.term;
-    let mut tasks = JoinSet::new();
+    let mut tasks = Tasks::new(term.raft.panics());
     let mut served = BTreeSet::new();
     let limiter = Arc::default();
     let index = Arc::default();
-    tasks.spawn(maintain_index(term.directory.clone(), Arc::clone(&term.clock), Arc::clone(&index)).boxed());
+    let shared = (term.directory.clone(), Arc::clone(&term.clock), Arc::clone(&index));
+    tasks.spawn(
+        "member-index",
+        Task::restartable(shared, |(directory, clock, index)| maintain_index(directory, clock, index)),
+    );
     loop {
         // The worker for `None` only reports that members without a scope are blocked.
         for scope in term.directory.newest().topology().scopes().map(|scope| Some(scope.no)).chain([None]) {
@@ -63,8 +66,9 @@ pub async fn move_members(moves: Arc<Moves>) {
                     index: Arc::clone(&index),
                     nudges: NudgeTasks::default(),
                 });
-                let worker = ScopeWorker { context, movers: BTreeMap::new(), last_started: None };
-                tasks.spawn(worker.run().boxed());
+                let run =
+                    |context| ScopeWorker { context, movers: BTreeMap::new(), last_started: None }.run();
+                tasks.spawn("scope-worker", Task::restartable(context, run));
             }
         }
         term.clock.idle(SCOPE_CHECK_INTERVAL).await;

@@ -37,6 +37,8 @@ struct ProbedHub {
     last: HubProbe,
     /// The number of probes in a row that found the hub down or out of messages.
     failures: u32,
+    /// The number of probes that have found the credential refused since it last worked.
+    refusals: u32,
     /// The monotonic time at which the next probe is due.
     due: Duration,
     /// The monotonic time at which the last completed probe began.
@@ -105,6 +107,10 @@ impl HubHealth {
         self.hubs.lock().get(&no).map_or(0, |hub| hub.failures)
     }
 
+    pub(crate) fn refused_probes(&self, no: HubNo) -> u32 {
+        self.hubs.lock().get(&no).map_or(0, |hub| hub.refusals)
+    }
+
     pub async fn probe_if_due(&self, hub: &Hub) {
         let now = self.term.clock.monotonic();
         let due = self.hubs.lock().entry(hub.no).or_default().due;
@@ -130,7 +136,7 @@ impl HubHealth {
         if let Ok(guard) = probing.clone().try_lock_owned() {
             let health = self.clone();
             let hub = hub.clone();
-            self.term.spawn(async move {
+            self.term.spawn("hub-probe", async move {
                 health.run_probe(&hub).await;
                 drop(guard);
             });
@@ -143,16 +149,21 @@ impl HubHealth {
             return;
         }
         let began_at = self.term.clock.monotonic();
-        let probe = match self.term.clock.timeout(PROBE_TIMEOUT, self.term.azure.probe(hub)).await {
-            Ok(probe) => probe.unwrap_or_default(),
-            Err(_) => HubProbe::SILENT,
-        };
+        let probe = self
+            .term
+            .clock
+            .timeout(PROBE_TIMEOUT, self.term.azure.probe(hub))
+            .await
+            .unwrap_or(HubProbe::SILENT);
         let mut hubs = self.hubs.lock();
         let probed = hubs.entry(hub.no).or_default();
         probed.last = probe;
         probed.began_at = began_at;
         let has_failed = probe.responds == Some(false) || probe.is_out_of_messages;
         probed.failures = if has_failed { probed.failures.saturating_add(1) } else { 0 };
+        if let Some(is_refused) = probe.refuses_credential {
+            probed.refusals = if is_refused { probed.refusals.saturating_add(1) } else { 0 };
+        }
         probed.due = self.term.clock.monotonic() + PROBE_INTERVAL;
     }
 

@@ -59,11 +59,23 @@ impl NodeContext {
             .map_err(QueryError::temporary)
     }
 
-    /// Runs a task until it ends or the node stops.
-    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+    /// Runs a task until it ends or the node stops. It does not restart after a panic.
+    pub(crate) fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_with_cleanup(name, task, || ());
+    }
+
+    /// Like [`Self::spawn`], but calls `clean_up` after a panic.
+    pub(crate) fn spawn_with_cleanup(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+        clean_up: impl FnOnce() + Send + 'static,
+    ) {
+        let panics = self.raft.panics().clone();
+        let task = futures_util::FutureExt::boxed(task);
         let mut tasks = self.tasks.lock();
         while tasks.try_join_next().is_some() {}
-        tasks.spawn(futures_util::FutureExt::boxed(task));
+        tasks.spawn(async move { panics.catch(name, task).await.unwrap_or_else(clean_up) });
     }
 
     /// Aborts all queries in flight and waits for their tasks to end.

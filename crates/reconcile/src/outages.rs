@@ -20,7 +20,7 @@ use crate::term::Term;
 /// Each round probes the failing hubs.
 const ROUND_INTERVAL: Duration = Duration::from_secs(15);
 const HEALTHY_INTERVAL: Duration = Duration::from_mins(1);
-/// An outage needs this many failed probes in a row.
+/// An outage or a refused credential needs this many failed probes in a row.
 const FAILURES_MIN: u32 = 2;
 /// The registration that a probe of DPS reads. It need not exist.
 const PROBE_ID: &str = "berth-probe";
@@ -55,6 +55,15 @@ impl Outages {
             }
         }
         outages
+    }
+
+    /// Returns each hub with devices at which the configured credential does not work.
+    pub fn refusing_hubs(&self) -> Vec<HubName> {
+        let snapshot = self.term.directory.newest();
+        let used = snapshot.topology().hubs().filter(|hub| snapshot.hub_seats(hub.no).devices > 0);
+        used.filter(|hub| self.health.refused_probes(hub.no) >= FAILURES_MIN)
+            .map(|hub| hub.name.clone())
+            .collect()
     }
 
     /// Returns each scope whose DPS instance is down, and whether the cause is its credential.
@@ -111,8 +120,8 @@ impl Outages {
         let snapshot = self.term.directory.newest();
         let topology = snapshot.topology();
         let used = Vec::from_iter(topology.hubs().filter(|hub| snapshot.hub_seats(hub.no).devices > 0));
-        let due =
-            Vec::from_iter(used.iter().filter(|hub| probes_all || self.health.failed_probes(hub.no) > 0));
+        let is_failing = |no| self.health.failed_probes(no) > 0 || self.health.refused_probes(no) > 0;
+        let due = Vec::from_iter(used.iter().filter(|hub| probes_all || is_failing(hub.no)));
         stream::iter(due).for_each_concurrent(CONCURRENCY_MAX, |hub| self.health.probe(hub)).await;
 
         let down = used.iter().filter(|hub| self.is_down(topology, hub));

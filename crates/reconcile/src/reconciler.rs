@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use berth_consensus::fence::Fence;
 use berth_core::{DeviceId, Epoch, Hub};
+use berth_edge::tasks::Task;
 use berth_proto::error::ApiError;
 use berth_proto::internal::BackOffs;
 use berth_proto::v1::HubObservation;
-use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
@@ -74,25 +74,22 @@ impl Reconciler {
     }
 
     /// Returns the tasks that every node runs. They never end.
-    pub fn tasks(&self, sweep_interval: Option<Duration>) -> [BoxFuture<'static, ()>; 7] {
-        let reconciler = self.clone();
+    pub fn tasks(&self, sweep_interval: Option<Duration>) -> [(&'static str, Task); 7] {
         // The budgets start to fill as soon as a term begins.
-        let start_terms = async move { reconciler.access.watch_terms(|_| drop(reconciler.leader())).await };
-        let reconciler = self.clone();
+        let start_terms = async |this: Self| this.access.watch_terms(|_| drop(this.leader())).await;
         let watch_hubs =
-            async move { reconciler.while_leading(async |leader| leader.outages.watch().await).await };
-        let reconciler = self.clone();
-        let watch_placements = async move {
-            reconciler.while_leading(async |leader| leader.verifier.watch_placements().await).await
+            async |this: Self| this.while_leading(async |leader| leader.outages.watch().await).await;
+        let watch_placements = async |this: Self| {
+            this.while_leading(async |leader| leader.verifier.watch_placements().await).await
         };
         [
-            Box::pin(start_terms),
-            Box::pin(watch_placements),
-            Box::pin(watch_hubs),
-            Arc::clone(&self.access).share_back_offs(),
-            self.clone().watch_hold(),
-            self.clone().watch_log_clock(),
-            self.clone().run_sweeps(sweep_interval),
+            ("terms", Task::restartable(self.clone(), start_terms)),
+            ("placements", Task::restartable(self.clone(), watch_placements)),
+            ("outages", Task::restartable(self.clone(), watch_hubs)),
+            ("back-offs", Task::restartable(Arc::clone(&self.access), AzureAccess::share_back_offs)),
+            ("azure-hold", Task::restartable(self.clone(), Self::watch_hold)),
+            ("log-clock", Task::restartable(self.clone(), Self::watch_log_clock)),
+            ("sweep-schedule", Task::restartable(self.clone(), move |this| this.run_sweeps(sweep_interval))),
         ]
     }
 
@@ -125,7 +122,7 @@ impl Reconciler {
     /// Runs `task` during each term in which this node is the leader. Never returns.
     ///
     /// The task starts after a read barrier, so it sees all writes of earlier leaders. When the term ends, the task is
-    /// dropped and not polled again. It must therefore be cancel-safe.
+    /// dropped and not polled again. It must therefore be cancel-safe. After a panic, it starts again with the same [`Leader`].
     pub async fn while_leading<F: Future<Output = ()>>(&self, mut task: impl FnMut(Arc<Leader>) -> F) {
         loop {
             if let Some(leader) = self.leader()

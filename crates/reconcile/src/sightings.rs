@@ -48,7 +48,14 @@ impl Sightings {
             .timeout(TIMEOUT, self.read(hub, device, mapping.status))
             .await
             .unwrap_or_else(|_| Err(QueryError::timed_out()));
-        let sighting = result.unwrap_or_else(|error| Sighting::Unread(error.problem));
+        let sighting = result.unwrap_or_else(|error| match error.cause {
+            FailureCause::NoHubAccess | FailureCause::HubRefused(HubRefusal::Denied)
+                if self.term.azure.has_credential(hub) =>
+            {
+                Sighting::Refused(error.problem)
+            }
+            _ => Sighting::Unread(error.problem),
+        });
         self.by_device.lock().put(device.clone(), mapping.epoch, sighting, TTL_MS, self.term.clock.now_ms());
     }
 

@@ -4,6 +4,7 @@
 //! quorum, because every node polls its peers itself.
 
 pub(crate) mod certificates;
+mod commits;
 pub(crate) mod conditions;
 mod devices;
 pub(crate) mod disk;
@@ -21,8 +22,11 @@ use berth_consensus::directory::{Directory, UNCONFIRMED_MAX};
 use berth_consensus::raft::{Clock, RaftNode};
 use berth_edge::listener::AccessControl;
 use berth_migrate::Migrator;
+use berth_proto::kinds::ConditionKind;
+use berth_proto::v1::Condition;
 use berth_store::machine::MachineHandle;
 use certificates::Certificates;
+use commits::CommitWatch;
 use journal::Journal;
 use parking_lot::Mutex;
 use peers::Peers;
@@ -81,16 +85,18 @@ impl Monitor {
 
     /// Polls the peers, logs changes and updates the metrics, until the node begins to stop. Never returns.
     pub(crate) async fn run(self: Arc<Self>, clock: Arc<dyn Clock>, metrics: MonitorMetrics) {
+        // If the monitor itself keeps panicking, this reports that instead of outdated figures.
+        let conditions = Vec::from_iter(self.panicked());
+        self.raft.links().conditions.lock().clone_from(&conditions);
+        metrics.publish(Observation { conditions, ..Observation::default() });
         let report = async {
             let mut journal = Journal::default();
+            let mut commits = CommitWatch::default();
             while !self.raft.is_stopping() {
                 let next = tokio::time::sleep(OBSERVE_INTERVAL);
                 *self.raft.links().security.lock() = Some(self.certificates.add_to(self.access.status()));
-                let of_devices = self.migrator.get().map(|migrator| {
-                    devices::leader_conditions(migrator.problems(), self.directory.newest().topology())
-                });
-                *self.raft.links().conditions.lock() = of_devices.unwrap_or_default();
                 self.peers.poll(&self.raft, &*clock).await;
+                self.share_conditions(&mut commits);
                 let observation = self.observe();
                 journal.log_conditions(&observation.conditions);
                 if observation.has_quorum {
@@ -100,11 +106,29 @@ impl Monitor {
                 next.await;
             }
         };
-        tokio::join!(report, self.watch_leader(), self.stop_serving_if_diverged());
+        tokio::join!(report, self.watch_leader());
+    }
+
+    /// Offers the peers the conditions that only this node knows, and adopts the leader's view of its commits.
+    fn share_conditions(&self, commits: &mut CommitWatch) {
+        let status = self.raft.status();
+        let mut own = Vec::from_iter(commits.check(&status, self.raft.lacks_quorum()));
+        own.extend(self.panicked());
+        if let Some(migrator) = self.migrator.get() {
+            own.extend(devices::leader_conditions(migrator.problems(), self.directory.newest().topology()));
+        }
+        let of_peers = self.peers.conditions(status.leader);
+        let is_stalled = own.iter().chain(&of_peers).any(|found| found.kind == ConditionKind::CommitsStalled);
+        *self.raft.links().stalled_leader.lock() = status.leader.filter(|_| is_stalled);
+        *self.raft.links().conditions.lock() = own;
+    }
+
+    fn panicked(&self) -> Option<Condition> {
+        conditions::panicked(&self.directory.node().name, &self.raft.panics().recent())
     }
 
     /// Extends the effect of a divergence to the reads that need no quorum.
-    async fn stop_serving_if_diverged(&self) {
+    pub(crate) async fn stop_serving_if_diverged(self: Arc<Self>) {
         let (mut divergence, gate) = (self.raft.divergence(), self.directory.serving());
         loop {
             let found = divergence.borrow_and_update().clone();

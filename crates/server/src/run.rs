@@ -28,12 +28,12 @@ use berth_consensus::directory::Directory;
 use berth_consensus::raft::RaftNode;
 use berth_consensus::raft::node::NodeStopReason;
 use berth_edge::audit::AuditLog;
+use berth_edge::tasks::Tasks;
 use berth_migrate::Migrator;
 use berth_reconcile::Reconciler;
 use berth_store::machine::MachineHandle;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 
 use crate::backup::checkpoint::checkpoint_all;
 use crate::config::Config;
@@ -55,8 +55,8 @@ pub struct Node {
     health: Health,
     addresses: Addresses,
     stop: watch::Sender<bool>,
-    listeners: JoinSet<()>,
-    tasks: JoinSet<()>,
+    listeners: Tasks,
+    tasks: Tasks,
     /// Set if a scrub finds that the in-memory state is corrupt.
     corruption: watch::Sender<Option<String>>,
     /// True while the client runtime makes no progress.

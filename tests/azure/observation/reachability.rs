@@ -12,14 +12,14 @@ use crate::test_bed::{DPS, SCOPE, TestBed, device, fail, ids};
 
 const ID: &str = "unit-000000";
 
-async fn assert_diagnosis(bed: &TestBed, kind: &str, detail: &str) {
+pub(super) async fn assert_diagnosis(bed: &TestBed, kind: &str, detail: &str) {
     bed.pass_minutes(1, 30).await;
     let diagnosis = &bed.json(&format!("reconcile device {ID}")).await["diagnosis"];
     assert!(diagnosis["kind"] == kind && diagnosis.to_string().contains(detail), "{diagnosis}");
 }
 
 /// The node collects its conditions once in a second of real time.
-async fn await_conditions(bed: &TestBed, kind: &str, hubs: &[&str]) {
+pub(super) async fn await_conditions(bed: &TestBed, kind: &str, hubs: &[&str]) {
     let is_shown = eventually(|| async {
         let status = bed.json("status").await;
         let outages = status["conditions"].as_array()?.iter().filter(|condition| condition["kind"] == kind);

@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use berth_edge::listener;
+use berth_edge::tasks::{Task, Tasks};
 use berth_store::log::LogStore;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, pending};
@@ -37,6 +38,27 @@ pub(super) struct RaftParts {
     pub(super) links: Arc<PeerLinks>,
     pub(super) forwarded: Arc<OnceLock<ForwardHandlers>>,
     pub(super) guard: Arc<VoteGuard>,
+    pub(super) tasks: Tasks,
+}
+
+/// What the restartable tasks share. Each reads the state of Raft again when it starts.
+#[derive(Clone)]
+struct Upkeep {
+    raft: Raft,
+    links: Arc<PeerLinks>,
+    membership: MembershipManager,
+    changes: Changes,
+}
+
+impl Upkeep {
+    fn spawn<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        tasks: &mut Tasks,
+        name: &'static str,
+        run: impl Fn(Self) -> F + Send + 'static,
+    ) {
+        tasks.spawn(name, Task::restartable(self.clone(), run));
+    }
 }
 
 /// Builds the node's components and spawns its tasks. Must run on Raft's runtime.
@@ -60,7 +82,9 @@ pub(super) async fn assemble(
         audit,
         snapshot_bytes_per_second,
         work,
+        panics,
     } = options;
+    let mut tasks = Tasks::new(&panics);
     let config = timing.config()?;
     let links = Arc::new(PeerLinks::new(
         dial,
@@ -79,7 +103,8 @@ pub(super) async fn assemble(
         Arc::clone(&clock),
         log.last(),
     ));
-    tokio::spawn(listener::serve_peers(listener::Listener::new(listener, security), port.service()));
+    let peers = listener::serve_peers(listener::Listener::new(listener, security), port.service());
+    tasks.spawn("peer-listener", Task::Essential(peers));
 
     let ResolvedNode { node_id, initial_members, founder_levels } =
         resolve_node(&links, &start, &node, seed.cluster_id, !log.is_blank(), || port.enable_hello()).await?;
@@ -95,8 +120,8 @@ pub(super) async fn assemble(
     let barrier = new_barrier();
     let (peer_reads, peer_task) =
         ReadIndex::new(barrier.clone(), view.applied(), Arc::clone(&work), pending().boxed());
-    tokio::spawn(peer_task);
-    let guard = VoteGuard::start(&raft, Arc::clone(&links), reads.clone()).await;
+    tasks.spawn("peer-reads", Task::Essential(peer_task));
+    let guard = VoteGuard::start(&raft, Arc::clone(&links), reads.clone(), &mut tasks).await;
     port.enable_raft(RaftHandles {
         guard: Arc::clone(&guard),
         raft: raft.clone(),
@@ -107,14 +132,19 @@ pub(super) async fn assemble(
     if let Some(members) = initial_members {
         raft.initialize(members).await.map_err(|error| RaftStartError::Fatal(error.to_string()))?;
     }
-    tokio::spawn(
-        founders::promote_replacements(raft.clone(), Arc::clone(&links), membership.clone(), start.clone())
-            .boxed(),
-    );
-    let changes = changes::watch(&raft);
-    let discovery =
-        Discovery { links: Arc::clone(&links), membership: membership.clone(), start, local: node.clone() };
-    tokio::spawn(discovery.run(changes.clone()).boxed());
+    let changes = changes::watch(&raft, &mut tasks);
+    let upkeep = Upkeep {
+        raft: raft.clone(),
+        links: Arc::clone(&links),
+        membership: membership.clone(),
+        changes: changes.clone(),
+    };
+    let discovery = Discovery {
+        links: Arc::clone(&links),
+        membership: membership.clone(),
+        start: start.clone(),
+        local: node.clone(),
+    };
     let maintenance = MaintenanceTask {
         raft: raft.clone(),
         links: Arc::clone(&links),
@@ -124,25 +154,30 @@ pub(super) async fn assemble(
         hash_key: seed.hash_key,
         founder_levels,
     };
-    tokio::spawn(maintenance.run(changes.clone()).boxed());
-    tokio::spawn(probe::run(raft.clone(), Arc::clone(&links), timing).boxed());
-    tokio::spawn(
-        election::run(raft.clone(), changes.clone(), Arc::clone(&links), Arc::clone(&guard), timing).boxed(),
-    );
-    tokio::spawn(succession::run(Arc::clone(&links), membership.clone()).boxed());
-    let (leader, peers) = (raft.clone(), Arc::clone(&links));
-    tokio::spawn(async move { peers.detector().watch_own_term(&leader).await }.boxed());
-    removal::notify_former_peers(&links);
-    tokio::spawn(removal::watch(raft.clone(), Arc::clone(&links), port).boxed());
-    tokio::spawn(
-        feature_upgrade::watch(raft.clone(), Arc::clone(&links), membership.clone(), Arc::clone(&clock))
-            .boxed(),
-    );
+    upkeep.spawn(&mut tasks, "founders", move |up| {
+        founders::promote_replacements(up.raft, up.links, up.membership, start.clone())
+    });
+    upkeep.spawn(&mut tasks, "discovery", move |up| discovery.clone().run(up.changes));
+    upkeep.spawn(&mut tasks, "membership", move |up| maintenance.clone().run(up.changes));
+    upkeep.spawn(&mut tasks, "peer-probes", move |up| probe::run(up.raft, up.links, timing));
+    let votes = Arc::clone(&guard);
+    upkeep.spawn(&mut tasks, "elections", move |up| {
+        election::run(up.raft, up.changes, up.links, Arc::clone(&votes), timing)
+    });
+    upkeep.spawn(&mut tasks, "succession", |up| succession::run(up.links, up.membership));
+    upkeep.spawn(&mut tasks, "own-term", async |up| up.links.detector().watch_own_term(&up.raft).await);
+    upkeep.spawn(&mut tasks, "former-peers", |up| removal::notify_former_peers(up.links));
+    upkeep.spawn(&mut tasks, "removal", move |up| removal::watch(up.raft, up.links, Arc::clone(&port)));
+    let upgrade_clock = Arc::clone(&clock);
+    upkeep.spawn(&mut tasks, "feature-level", move |up| {
+        feature_upgrade::watch(up.raft, up.links, up.membership, Arc::clone(&upgrade_clock))
+    });
     let grouper = Grouper::start(
         RaftReplicate { id: node_id, raft: raft.clone(), silence_max: silence_max(&timing) },
         clock,
         work,
         audit,
+        &mut tasks,
     );
     Ok(RaftParts {
         id: node_id,
@@ -155,5 +190,6 @@ pub(super) async fn assemble(
         links,
         forwarded,
         guard,
+        tasks,
     })
 }

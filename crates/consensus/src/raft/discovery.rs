@@ -53,6 +53,7 @@ impl AddressBook {
     }
 }
 
+#[derive(Clone)]
 pub(super) struct Discovery {
     pub links: Arc<PeerLinks>,
     pub membership: MembershipManager,

@@ -10,12 +10,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use berth_edge::audit::{AuditLog, AuditResult, AuditedCall, CommandEffects, PendingRecord};
+use berth_edge::tasks::{Task, Tasks};
 use berth_proto::error::rejection_reason;
 use berth_store::machine::Effects;
 use berth_store::payload::{COMMAND_BYTES_MAX, FRAME_BYTES_MAX, FRAME_COMMANDS_MAX};
 use berth_store::raft::{BerthNode, CommandResult, EntryResults, LogId, Payload};
 use bytes::Bytes;
-use futures_util::FutureExt;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -114,11 +114,18 @@ impl Grouper {
         clock: Arc<dyn Clock>,
         work: Arc<WorkMetrics>,
         audit: AuditLog,
+        tasks: &mut Tasks,
     ) -> Self {
         let (queue, submissions) = mpsc::channel(IN_FLIGHT_COMMANDS_MAX);
-        let pending = VecDeque::new();
-        let task = GroupingTask { replicate, clock, work, audit, pending, pending_bytes: 0, fill: None };
-        tokio::spawn(task.run(submissions).boxed());
+        // Only the queue outlasts a panic. The callers of all other commands learn that the outcome is unknown.
+        let shared =
+            (Arc::new(replicate), clock, work, audit, Arc::new(tokio::sync::Mutex::new(submissions)));
+        let task = Task::restartable(shared, async |(replicate, clock, work, audit, submissions)| {
+            let pending = VecDeque::new();
+            let task = GroupingTask { replicate, clock, work, audit, pending, pending_bytes: 0, fill: None };
+            task.run(&mut *submissions.lock().await).await;
+        });
+        tasks.spawn("writes", task);
         Self { queue, load: Arc::default() }
     }
 
@@ -168,7 +175,7 @@ impl Drop for WritePermit {
 }
 
 struct GroupingTask<R> {
-    replicate: R,
+    replicate: Arc<R>,
     clock: Arc<dyn Clock>,
     work: Arc<WorkMetrics>,
     audit: AuditLog,
@@ -179,7 +186,7 @@ struct GroupingTask<R> {
 }
 
 impl<R: Replicate> GroupingTask<R> {
-    async fn run(mut self, mut submissions: mpsc::Receiver<Submission>) {
+    async fn run(mut self, submissions: &mut mpsc::Receiver<Submission>) {
         let mut entries = FuturesUnordered::new();
         loop {
             let in_flight = entries.len();

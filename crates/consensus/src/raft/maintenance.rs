@@ -26,6 +26,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// Timeout for one attempt to write an initial entry.
 const GENESIS_TIMEOUT: Duration = Duration::from_secs(5);
 
+#[derive(Clone)]
 pub struct MaintenanceTask {
     pub raft: Raft,
     pub links: Arc<PeerLinks>,

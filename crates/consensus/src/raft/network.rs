@@ -72,8 +72,10 @@ pub struct PeerLinks {
     detector: DivergenceDetector,
     /// This node's security settings. The monitor updates it, and `Hello` reports it.
     pub security: Mutex<Option<berth_proto::v1::NodeSecurity>>,
-    /// The conditions that only the leader knows. The monitor updates them, and `Hello` reports them.
+    /// The conditions that only this node knows. The monitor updates them, and `Hello` reports them.
     pub conditions: Mutex<Vec<berth_proto::v1::Condition>>,
+    /// The ID of the leader if its entries do not commit. The monitor updates it.
+    pub stalled_leader: Mutex<Option<u64>>,
     /// True while the client runtime makes no progress. The watchdog updates it.
     pub has_blocked_clients: AtomicBool,
     /// True while a sync of the log hangs. The watchdog updates it.
@@ -154,6 +156,7 @@ impl PeerLinks {
             addresses: AddressBook::default(),
             reversions: LogReversions::default(),
             security: Mutex::default(),
+            stalled_leader: Mutex::default(),
             conditions: Mutex::default(),
             has_blocked_clients: AtomicBool::new(false),
             has_hung_sync: AtomicBool::new(false),

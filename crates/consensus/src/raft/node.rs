@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use berth_edge::listener;
+use berth_edge::tasks::{Panics, Task, Tasks};
 use berth_host::Threads;
 use berth_proto::internal as pb;
 use berth_store::log::LogStore;
@@ -20,7 +21,6 @@ use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -70,6 +70,7 @@ pub struct RaftNodeOptions {
     /// Rate limit for snapshots sent to peers. `None` is unlimited.
     pub snapshot_bytes_per_second: Option<u64>,
     pub work: Arc<WorkMetrics>,
+    pub panics: Panics,
 }
 
 /// Random values for a new cluster.
@@ -116,6 +117,10 @@ pub enum NodeStopReason {
     /// An integrity check (scrub) found inconsistent state in memory.
     #[error("the state in memory is corrupt: {0}; restart the node to reload it from disk")]
     Corrupt(String),
+    #[error(
+        "the task `{0}` panicked and cannot restart safely; start the node again, and report this bug with its log"
+    )]
+    Panicked(&'static str),
 }
 
 pub struct RaftNode {
@@ -135,7 +140,10 @@ pub struct RaftNode {
     /// `None` once the node has stopped.
     threads: Mutex<Option<Threads>>,
     /// The task behind `reads`. It ends when the sender is dropped.
-    read_task: Mutex<Option<(oneshot::Sender<()>, JoinHandle<()>)>>,
+    read_task: Mutex<Option<(oneshot::Sender<()>, Tasks)>>,
+    /// The tasks on `threads`.
+    tasks: Mutex<Tasks>,
+    panics: Panics,
 }
 
 impl RaftNode {
@@ -185,7 +193,11 @@ impl RaftNode {
                 links,
                 forwarded,
                 guard,
+                tasks,
             } = parts;
+            let panics = tasks.panics().clone();
+            let mut reading = Tasks::new(&panics);
+            reading.spawn("reads", Task::Essential(read_task));
             Ok(Self {
                 id,
                 raft,
@@ -200,7 +212,9 @@ impl RaftNode {
                 start,
                 silence_max,
                 threads: Mutex::new(Some(threads)),
-                read_task: Mutex::new(Some((stop_reads, tokio::spawn(read_task)))),
+                read_task: Mutex::new(Some((stop_reads, reading))),
+                tasks: Mutex::new(tasks),
+                panics,
             })
         })
     }
@@ -215,10 +229,17 @@ impl RaftNode {
         &self.links
     }
 
+    /// Returns the panics of all of this node's tasks.
+    #[must_use]
+    pub fn panics(&self) -> &Panics {
+        &self.panics
+    }
+
     /// Runs `task` on Raft's threads until Raft stops.
-    pub fn spawn(&self, task: BoxFuture<'static, ()>) {
+    pub fn spawn(&self, name: &'static str, task: Task) {
         if let Some(threads) = &*self.threads.lock() {
-            threads.handle().spawn(task);
+            let _runtime = threads.handle().enter();
+            self.tasks.lock().spawn(name, task);
         }
     }
 
@@ -360,7 +381,7 @@ impl RaftNode {
         status.has_lagging_member(entries_behind, silence_max)
     }
 
-    /// Waits until Raft fails or the cluster rejects this node.
+    /// Waits until Raft fails, an essential task panics, or the cluster rejects this node.
     pub fn wait_for_stop(&self) -> BoxFuture<'_, NodeStopReason> {
         Box::pin(async move {
             let mut expulsion = self.identity_store.expulsion();
@@ -369,6 +390,8 @@ impl RaftNode {
             let mut server = self.changes.clone();
             loop {
                 tokio::select! {
+                    biased;
+                    task = self.panics.fatal() => return NodeStopReason::Panicked(task),
                     changed = server.changed() => if changed.is_err() {
                         let fatal = self.raft.metrics().borrow_watched().running_state.clone().err();
                         let cause = fatal.map_or_else(|| "its core task exited".to_owned(), |fatal| fatal.to_string());
@@ -483,9 +506,9 @@ impl RaftNode {
 
     async fn stop_threads(&self) {
         let read_task = self.read_task.lock().take();
-        if let Some((stop, task)) = read_task {
+        if let Some((stop, mut task)) = read_task {
             drop(stop);
-            let _ = task.await;
+            task.join_next().await;
         }
         let threads = self.threads.lock().take();
         if let Some(threads) = threads {

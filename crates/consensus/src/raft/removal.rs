@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_store::raft::BerthNode;
+use futures_util::future::join_all;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 
@@ -41,14 +42,10 @@ pub(super) async fn watch(raft: Raft, links: Arc<PeerLinks>, port: Arc<PeerPort>
 /// Probes the addresses that the cluster had before its restore. A superseded node stops when it receives the probe.
 ///
 /// Old nodes may not know any current address. A majority of them would otherwise run as a second cluster.
-pub(super) fn notify_former_peers(links: &Arc<PeerLinks>) {
-    for addr in links.identity_store().identity().former_peers {
-        let links = Arc::clone(links);
-        tokio::spawn(async move {
-            loop {
-                let _ = links.hello(&addr).await;
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        });
-    }
+pub(super) async fn notify_former_peers(links: Arc<PeerLinks>) {
+    let notify = async |addr: String| loop {
+        let _ = links.hello(&addr).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
+    };
+    join_all(links.identity_store().identity().former_peers.into_iter().map(notify)).await;
 }

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_edge::tasks::{Task, Tasks};
 use berth_proto::internal as pb;
 use berth_store::raft::LogId;
 use futures_util::future::join_all;
@@ -100,7 +101,12 @@ impl Report {
 
 impl VoteGuard {
     /// Starts querying the other voters of the stored membership. A new node has none.
-    pub(super) async fn start(raft: &Raft, links: Arc<PeerLinks>, reads: ReadIndex) -> Arc<Self> {
+    pub(super) async fn start(
+        raft: &Raft,
+        links: Arc<PeerLinks>,
+        reads: ReadIndex,
+        tasks: &mut Tasks,
+    ) -> Arc<Self> {
         let id = *raft.node_id();
         let voters = raft.with_raft_state(move |state| {
             let membership = state.membership_state.effective().membership();
@@ -112,10 +118,10 @@ impl VoteGuard {
         let reports = voters.keys().map(|voter| (*voter, Report::new(Instant::now())));
         let guard =
             Arc::new(Self { reports: Mutex::new(reports.collect()), refusals: Mutex::default(), reads });
-        let shared = Arc::clone(&guard);
-        tokio::spawn(async move {
-            join_all(voters.iter().map(|(voter, addr)| shared.poll_voter(&links, *voter, addr))).await;
+        let poll = Task::restartable((Arc::clone(&guard), links, voters), async |(guard, links, voters)| {
+            join_all(voters.iter().map(|(voter, addr)| guard.poll_voter(&links, *voter, addr))).await;
         });
+        tasks.spawn("vote-guard", poll);
         guard
     }
 

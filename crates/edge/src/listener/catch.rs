@@ -66,11 +66,7 @@ pub(super) fn trailers(status: &Status) -> Frame<Bytes> {
 
 /// Logs a panic under a new correlation ID and returns the status for the client.
 pub(super) fn report_panic(method: Method, panic: &(dyn Any + Send)) -> Status {
-    let message = panic
-        .downcast_ref::<&str>()
-        .copied()
-        .or_else(|| panic.downcast_ref::<String>().map(String::as_str))
-        .unwrap_or("non-string panic payload");
+    let message = crate::tasks::panic_message(panic);
     let correlation = berth_host::new_uuid().to_string();
     tracing::error!(target: "berth::rpc", method = method.name(), %correlation, panic = message, "a handler panicked");
     errors::internal(correlation)

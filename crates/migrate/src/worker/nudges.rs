@@ -53,7 +53,16 @@ impl Context {
         if tasks.len() < NUDGES_MAX {
             let moves = Arc::clone(&self.moves);
             let calls = Arc::clone(&self.nudges.calls);
-            tasks.spawn(async move { moves.nudges.nudge(request, &calls).await });
+            // After a panic, the nudge counts as sent, and its schedule repeats it.
+            tasks.spawn(async move {
+                moves
+                    .leader
+                    .term
+                    .raft
+                    .panics()
+                    .catch("nudge", Box::pin(moves.nudges.nudge(request, &calls)))
+                    .await;
+            });
         }
     }
 }

@@ -37,6 +37,8 @@ pub(crate) struct HubProbe {
     pub(crate) is_erratic: bool,
     /// The hub shows its twins or its registry to Berth.
     pub(crate) is_readable: bool,
+    /// The configured credential cannot be read, or opens neither twins nor the registry. `None` if the probe cannot tell.
+    pub(crate) refuses_credential: Option<bool>,
 }
 
 impl HubProbe {
@@ -46,6 +48,7 @@ impl HubProbe {
         refuses_twins: false,
         is_erratic: false,
         is_readable: false,
+        refuses_credential: None,
     };
 }
 
@@ -233,14 +236,15 @@ impl Azure {
     }
 
     /// Reads a twin, or the registry if that is refused. A probe ignores the budget, because the calls of an outage can spend it.
-    pub(crate) async fn probe(&self, hub: &Hub) -> Option<HubProbe> {
-        let service = self.access.authority.hub_service(&hub.name).await.ok()?;
-        let id = id::DeviceId::new(PROBE_DEVICE).ok()?;
+    pub(crate) async fn probe(&self, hub: &Hub) -> HubProbe {
+        let unusable = HubProbe { refuses_credential: Some(self.has_credential(hub)), ..HubProbe::default() };
+        let Ok(service) = self.access.authority.hub_service(&hub.name).await else { return unusable };
+        let Ok(id) = id::DeviceId::new(PROBE_DEVICE) else { return HubProbe::default() };
         let mut is_erratic = false;
         // One failed call is no outage.
         for _ in 0..2 {
             match service.twin(&id).await {
-                Err(AzureError::Credential { .. }) => return None,
+                Err(AzureError::Credential { .. }) => return unusable,
                 Err(error) if !is_sign_of_life(&error) => {
                     self.node.metrics.record_azure_call(GET_TWIN, "away");
                     is_erratic = matches!(classify_hub_error(error), AuthorityError::InvalidResponse(_));
@@ -249,25 +253,29 @@ impl Azure {
                     self.node.metrics.record_azure_call(GET_TWIN, "ok");
                     let refuses_twins = is_refused(&twin);
                     let mut is_readable = true;
+                    let mut refuses_credential = Some(false);
                     if refuses_twins {
-                        is_readable = !is_refused(&service.identity(&id).await);
+                        let identity = service.identity(&id).await;
+                        is_readable = !is_refused(&identity);
+                        refuses_credential = identity.map_or_else(is_credential_refused, |_| Some(false));
                         self.node
                             .metrics
                             .record_azure_call(GET_IDENTITY, if is_readable { "ok" } else { "no_access" });
                     }
                     let is_out_of_messages =
                         twin.is_err_and(|error| hub_refusal(&error) == Some(HubRefusal::OutOfMessages));
-                    return Some(HubProbe {
+                    return HubProbe {
                         responds: Some(true),
                         is_out_of_messages,
                         refuses_twins,
                         is_readable,
                         is_erratic: false,
-                    });
+                        refuses_credential,
+                    };
                 }
             }
         }
-        Some(HubProbe { is_erratic, ..HubProbe::SILENT })
+        HubProbe { is_erratic, ..HubProbe::SILENT }
     }
 
     /// Replaces an identity if its etag is unchanged.
@@ -371,6 +379,16 @@ fn azure_id(device: &DeviceId) -> QueryResult<id::DeviceId> {
 fn is_refused<T>(result: &Result<T, AzureError>) -> bool {
     let Err(error) = result else { return false };
     matches!(classify_hub_error(error.clone()), AuthorityError::NoAccess(_) | AuthorityError::HubRefused(..))
+}
+
+/// Returns `None` if the error says nothing about the credential.
+fn is_credential_refused(error: AzureError) -> Option<bool> {
+    if error.is_device_not_found() {
+        return Some(false);
+    }
+    let error = classify_hub_error(error);
+    matches!(error, AuthorityError::NoAccess(_) | AuthorityError::HubRefused(HubRefusal::Denied, _))
+        .then_some(true)
 }
 
 /// Returns true for the errors that a working hub gives. A wrong key or a Basic tier is no outage.

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use berth_core::ScopeNo;
 use berth_core::{Mapping, Scope};
 use berth_store::machine::Snapshot;
 use futures_util::future::{BoxFuture, join_all};
@@ -141,17 +142,25 @@ impl RegistrationIds {
         };
         if let Some(sender) = started {
             let ids = self.clone();
+            let no = scope.no;
+            let clean_up =
+                move || ids.end_scan(no, Err(QueryError::temporary("the scan of enrollments panicked")));
+            let ids = self.clone();
             let scope = scope.clone();
-            self.term.spawn(async move {
-                let failed = ids.scan(&scope).await.err().map(|error| (error, ids.term.clock.now_ms()));
-                let mut scans = ids.scans.lock();
-                let scan = scans.entry(scope.no).or_default();
-                scan.running = None;
-                scan.failed = failed;
+            let scan = async move {
+                ids.end_scan(no, ids.scan(&scope).await);
                 drop(sender);
-            });
+            };
+            self.term.spawn_with_cleanup("enrollment-scan", scan, clean_up);
         }
         running
+    }
+
+    fn end_scan(&self, scope: ScopeNo, result: QueryResult<()>) {
+        let mut scans = self.scans.lock();
+        let scan = scans.entry(scope).or_default();
+        scan.running = None;
+        scan.failed = result.err().map(|error| (error, self.term.clock.now_ms()));
     }
 
     async fn scan(&self, scope: &Scope) -> QueryResult<()> {

@@ -81,13 +81,16 @@ impl Reconciler {
         let reconciler = self.clone();
         let device = device.clone();
         let mapping = mapping.clone();
-        self.spawn(side_effect(async move {
-            // The gate logs a failed read, and a later report repeats it.
-            let _ = match scope {
-                Some(_) => reconciler.compare_offline(&leader, &device, mapping.epoch).await,
-                None => reconciler.check_arrival(&leader, &device, &mapping).await,
-            };
-        }));
+        self.spawn(
+            "offline-check",
+            side_effect(async move {
+                // The gate logs a failed read, and a later report repeats it.
+                let _ = match scope {
+                    Some(_) => reconciler.compare_offline(&leader, &device, mapping.epoch).await,
+                    None => reconciler.check_arrival(&leader, &device, &mapping).await,
+                };
+            }),
+        );
     }
 
     /// On a follower, may pass the report to the leader, without waiting for it.
@@ -106,7 +109,7 @@ impl Reconciler {
         }
         let reconciler = self.clone();
         let call = peer::ForwardRequest { call: Some(peer::forward_request::Call::Report(report)) };
-        self.spawn(side_effect(async move { drop(reconciler.forward(call).await) }));
+        self.spawn("offline-report", side_effect(async move { drop(reconciler.forward(call).await) }));
     }
 
     async fn check_arrival(&self, leader: &Leader, device: &DeviceId, mapping: &Mapping) -> QueryResult<()> {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use berth_core::HubNo;
-use futures_util::future::{BoxFuture, OptionFuture};
+use futures_util::future::OptionFuture;
 use tokio::time::timeout;
 
 use super::Reconciler;
@@ -78,18 +78,16 @@ impl Reconciler {
     }
 
     /// Runs the sweeps of operators and evacuations, and the periodic and early ones if `interval` is set. Never returns.
-    pub(crate) fn run_sweeps(self, interval: Option<Duration>) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            let run = async |leader: Arc<Leader>| {
-                let early = OptionFuture::from(interval.map(|_| watch_counts(&leader)));
-                tokio::join!(
-                    self.run_term_sweeps(Arc::clone(&leader), interval),
-                    early,
-                    watch_emptied_hubs(&leader)
-                );
-            };
-            self.while_leading(run).await;
-        })
+    pub(crate) async fn run_sweeps(self, interval: Option<Duration>) {
+        let run = async |leader: Arc<Leader>| {
+            let early = OptionFuture::from(interval.map(|_| watch_counts(&leader)));
+            tokio::join!(
+                self.run_term_sweeps(Arc::clone(&leader), interval),
+                early,
+                watch_emptied_hubs(&leader)
+            );
+        };
+        self.while_leading(run).await;
     }
 
     async fn run_term_sweeps(&self, leader: Arc<Leader>, interval: Option<Duration>) {
@@ -109,19 +107,29 @@ impl Reconciler {
             match options {
                 Some(options) => {
                     // The sweep has its own task, so that it can finish its report after the term has ended.
-                    let plan = plan_sweep(&self.quotas, &self.directory.newest(), &options);
                     let control = Arc::clone(&self.sweeps);
                     let leader = Arc::clone(&leader);
                     let (sender, finished) = tokio::sync::oneshot::channel::<()>();
-                    self.spawn(async move {
+                    let sweep = async move {
+                        let plan = plan_sweep(&leader.term.quotas, &leader.term.directory.newest(), &options);
                         run_sweep(&leader, &control, plan, Occasion::Requested(options)).await;
                         drop(sender);
-                    });
+                    };
+                    let reconciler = self.clone();
+                    self.spawn_with_cleanup("sweep", sweep, move || reconciler.end_panicked_sweep());
                     let _ = finished.await;
                 }
                 None => timeout(POLL_INTERVAL, self.sweeps.requested.notified()).await.unwrap_or_default(),
             }
         }
+    }
+
+    /// A report that stayed running would block all later sweeps.
+    fn end_panicked_sweep(&self) {
+        self.sweeps.update_report(|report| {
+            report.problems.push("the sweep panicked; report this bug with the leader's log".to_owned());
+            report.end(SweepState::Incomplete, self.clock.now_ms());
+        });
     }
 
     /// Locks the slot, and abandons a request that did not start within its term.

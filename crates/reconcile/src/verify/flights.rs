@@ -75,7 +75,7 @@ impl Verifier {
                 let device = device.clone();
                 let query = berth_edge::audit::side_effect(run(self.clone()));
                 // The query has its own task, so that it finishes and fills the cache even if all callers give up.
-                self.term.spawn(async move {
+                self.term.spawn("device-check", async move {
                     let verification = query.await.unwrap_or_else(Verification::from);
                     owner.publish(FlightResult { device, epoch, purpose, verification });
                 });

@@ -75,7 +75,7 @@ impl Verifier {
         }
         placements.postpone(&device, now);
         let verifier = self.clone();
-        self.term.spawn(async move {
+        self.term.spawn("placement-check", async move {
             if let Err(error) = verifier.check_placement(&query, lane, registry.as_ref()).await {
                 tracing::debug!(problem = error.problem, "cannot confirm a placement yet");
             }

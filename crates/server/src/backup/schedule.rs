@@ -57,7 +57,7 @@ impl Scheduler {
     }
 
     /// Never returns.
-    pub async fn run(self, reconciler: Reconciler) {
+    pub async fn run(self: Arc<Self>, reconciler: Reconciler) {
         tokio::join!(reconciler.while_leading(|_| self.lead()), self.follow(&reconciler.raft));
     }
 

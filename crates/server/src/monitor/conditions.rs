@@ -76,6 +76,20 @@ pub(super) fn stalled(node: &NodeHealth, writes_fail: bool) -> Option<Condition>
     })
 }
 
+pub(super) fn panicked(node: &str, tasks: &[&str]) -> Option<Condition> {
+    (!tasks.is_empty()).then(|| {
+        let problem = format!(
+            "node {node} had a panic in {}: {}",
+            counted(tasks.len() as u64, "task"),
+            tasks.join(", ")
+        );
+        let fix = format!(
+            "report this bug with the log of {node}; if it lasts, follow the runbook BerthTaskPanicked"
+        );
+        warning(ConditionKind::TaskPanicked, node, problem, &fix)
+    })
+}
+
 /// Returns true if the leader refuses writes because its own disk is full, or no majority has space.
 pub(super) fn lacks_space(nodes: &[NodeHealth], leader: Option<u64>) -> bool {
     let is_full = |node: &NodeHealth| node.space.is_some_and(|(free, needed)| free < needed);

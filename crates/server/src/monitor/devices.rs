@@ -74,6 +74,12 @@ pub(super) fn leader_conditions(problems: MoveProblems, topology: &Topology) -> 
                    scrapped devices with `berth device remove ID`";
         warning(ConditionKind::HubEmptied, hub.as_str(), problem, fix)
     });
+    let refusing = problems.refusing_hubs.into_iter().take(HUBS_MAX).map(|hub| {
+        let problem =
+            format!("hub {hub} refuses Berth's credential, or the leader cannot read it, so moves and repairs there wait");
+        let fix = "run `berth doctor`, which tests the credential on each node";
+        warning(ConditionKind::HubCredentialRefused, hub.as_str(), problem, fix)
+    });
     let scopes = problems.failing_scopes.into_iter().take(OUTAGES_MAX).map(|(scope, is_refused)| {
         let cause =
             if is_refused { "refuses Berth's credential, or the leader lacks it" } else { "keeps failing" };
@@ -85,7 +91,14 @@ pub(super) fn leader_conditions(problems: MoveProblems, topology: &Topology) -> 
             "check the scope's credential and Azure's health; `berth doctor` tests the scope",
         )
     });
-    outages.chain(scopes).chain(emptied).chain(unreachable).chain(disabled).chain(down).collect()
+    outages
+        .chain(refusing)
+        .chain(scopes)
+        .chain(emptied)
+        .chain(unreachable)
+        .chain(disabled)
+        .chain(down)
+        .collect()
 }
 
 /// Reports the members that are still unconfirmed [`GRACE`] after their wave flipped. Only a cut-over flips waves.

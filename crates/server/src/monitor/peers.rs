@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use berth_consensus::raft::{Clock, MemberStatus, NodeStatus, RaftNode};
+use berth_proto::kinds::ConditionKind;
 use berth_proto::v1::{Condition, NodeSecurity};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
@@ -71,9 +72,20 @@ impl Peers {
         *self.0.lock() = contacts.into_iter().collect();
     }
 
-    /// Returns the conditions that only the leader knows, if that is a peer.
+    /// Returns the conditions that only the leader knows, if that is a peer, and the panics of each reachable peer.
     pub(super) fn conditions(&self, leader: Option<u64>) -> Vec<Condition> {
-        leader.and_then(|id| Some(self.0.lock().get(&id)?.conditions.clone())).unwrap_or_default()
+        let mut found = Vec::new();
+        for (id, contact) in self.0.lock().iter() {
+            let applies = |condition: &&Condition| {
+                if condition.kind == ConditionKind::TaskPanicked {
+                    contact.failures < FAILURES_MAX
+                } else {
+                    Some(*id) == leader
+                }
+            };
+            found.extend(contact.conditions.iter().filter(applies).cloned());
+        }
+        found
     }
 
     pub(super) fn health(

@@ -8,10 +8,10 @@ use berth_backup::target::Location;
 use berth_consensus::raft::identity::check_identity;
 use berth_edge::audit::{AuditFileError, AuditLog};
 use berth_edge::listener::{ListenError, find_overlap};
+use berth_edge::tasks::Tasks;
 use berth_store::disk::DiskError;
 use futures_util::future::BoxFuture;
 use rustix::fs::{Access, access};
-use tokio::task::JoinSet;
 
 use super::load::{Loaded, credential_loader};
 use super::open::check_restore_finished;
@@ -30,7 +30,7 @@ impl Node {
             }
             let deps = Dependencies::default();
             let metrics = Metrics::new(berth_host::now());
-            Loaded::new(&config, &deps, &metrics, &AuditLog::default(), &mut JoinSet::new())?;
+            Loaded::new(&config, &deps, &metrics, &AuditLog::default(), &mut Tasks::default())?;
             let mut addrs = vec![config.listen, config.peer_listen, config.http_listen];
             addrs.extend(config.hook_listen);
             if let Some(addr) = find_overlap(&addrs) {

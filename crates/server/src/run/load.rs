@@ -6,10 +6,9 @@ use berth_azure::{CredentialLoader, LoadedHubCredentials, System};
 use berth_edge::access::Authenticator;
 use berth_edge::audit::AuditLog;
 use berth_edge::reload;
+use berth_edge::tasks::{Task, Tasks};
 use berth_migrate::ArmClient;
 use berth_reconcile::{Authority, AzureAuthority, LiveHubCredentials};
-use futures_util::future::BoxFuture;
-use tokio::task::JoinSet;
 
 use super::tls::NodeTls;
 use super::{Dependencies, StartError};
@@ -31,7 +30,7 @@ impl Loaded {
         deps: &Dependencies,
         metrics: &Metrics,
         audit: &AuditLog,
-        tasks: &mut JoinSet<()>,
+        tasks: &mut Tasks,
     ) -> Result<Self, StartError> {
         let tls = NodeTls::start(config, audit, tasks)?;
         let authenticator = Authenticator::new(config.security.access.as_deref())?;
@@ -52,13 +51,10 @@ pub(super) fn credential_loader(config: &Config) -> Result<CredentialLoader, Sta
 }
 
 /// Returns the task that keeps `live` equal to the table in the configuration file.
-pub(super) fn follow_hub_credentials(
-    config: &Config,
-    live: LiveHubCredentials,
-) -> Result<BoxFuture<'static, ()>, StartError> {
-    let (file, table) = (config.file.clone(), config.azure.hub_credentials.clone());
-    let loader = credential_loader(config)?;
-    Ok(Box::pin(async move {
+pub(super) fn follow_hub_credentials(config: &Config, live: LiveHubCredentials) -> Result<Task, StartError> {
+    let loader = Arc::new(credential_loader(config)?);
+    let shared = (config.file.clone(), config.azure.hub_credentials.clone(), loader, live);
+    Ok(Task::restartable(shared, async |(file, table, loader, live)| {
         let Some(file) = file else { return };
         let apply =
             |result: Result<LoadedHubCredentials, String>| live.update(result.map(|loaded| loaded.table));

@@ -9,8 +9,10 @@ use berth_consensus::raft::node::ClusterSeed;
 use berth_consensus::raft::{
     ForwardHandlers, MachineAdaptor, MachineView, RaftNode, RaftNodeOptions, Timing,
 };
+use berth_edge::access::Authenticator;
 use berth_edge::audit::AuditLog;
 use berth_edge::listener::{self, AccessControl, BoundPort, Listener};
+use berth_edge::tasks::{Task, Tasks};
 use berth_host::net::TcpListener;
 use berth_migrate::{ArmClient, Migrator};
 use berth_reconcile::hook::Hook;
@@ -18,10 +20,8 @@ use berth_reconcile::{Doctor, NodeContext, Quotas, Reconciler};
 use berth_store::log::LogStore;
 use berth_store::machine::MachineHandle;
 use berth_store::raft::BerthNode;
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 
 use super::load::{self, Loaded};
 use super::open::{self, NodeStorage};
@@ -62,8 +62,8 @@ struct Starter {
     hook: Arc<Hook>,
     health: Health,
     stop: watch::Sender<bool>,
-    listeners: JoinSet<()>,
-    tasks: JoinSet<()>,
+    listeners: Tasks,
+    tasks: Tasks,
 }
 
 /// The gRPC ports, which are bound but not served yet.
@@ -111,11 +111,12 @@ impl Starter {
             authenticates,
             metrics.audit.clone(),
         )?;
-        let mut tasks = JoinSet::new();
+        let mut tasks = Tasks::default();
         let loaded = Loaded::new(&config, &deps, &metrics, &audit, &mut tasks)?;
         deps.dial = loaded.tls.dial(deps.dial);
-        tasks.spawn(Arc::clone(&loaded.authenticator).run());
-        tasks.spawn(load::follow_hub_credentials(&config, loaded.hub_credentials.clone())?);
+        tasks.spawn("role-file", Task::restartable(Arc::clone(&loaded.authenticator), Authenticator::run));
+        tasks
+            .spawn("hub-credentials", load::follow_hub_credentials(&config, loaded.hub_credentials.clone())?);
         let authenticator = Arc::clone(&loaded.authenticator);
         Ok(Self {
             access: AccessControl::new(
@@ -127,7 +128,7 @@ impl Starter {
             hook: Hook::new(config.azure.hook_secret.clone(), Arc::clone(&metrics.hook)),
             health: Health::new(),
             stop: watch::Sender::new(false),
-            listeners: JoinSet::new(),
+            listeners: Tasks::new(tasks.panics()),
             config,
             deps,
             loaded,
@@ -167,8 +168,8 @@ impl Starter {
         };
         for (socket, routes) in sockets {
             let listener = Listener::new(socket, self.loaded.tls.http.clone());
-            self.listeners
-                .spawn(http::serve(listener, routes, context.clone(), wait_for_stop(&self.stop)).boxed());
+            let serving = http::serve(listener, routes, context.clone(), wait_for_stop(&self.stop));
+            self.listeners.spawn("http-listener", Task::essential(serving));
         }
         Ok(Ports { client, peer, addresses, node })
     }
@@ -212,6 +213,7 @@ impl Starter {
             audit: self.audit.clone(),
             snapshot_bytes_per_second: config.checkpoint.bytes_per_second,
             work: Arc::clone(&metrics.work),
+            panics: self.tasks.panics().clone(),
         };
         let identity_store = storage.identity_store;
         let start = RaftNode::start(
@@ -274,7 +276,12 @@ impl Starter {
         );
         // The disk task logs a failure.
         let _ = monitor.measure_disk(&replica.log).await;
-        tasks.spawn(Arc::clone(&monitor).run(Arc::clone(clock), metrics.monitor.clone()).boxed());
+        let shared = (Arc::clone(&monitor), Arc::clone(clock), metrics.monitor.clone());
+        tasks.spawn(
+            "monitor",
+            Task::restartable(shared, |(monitor, clock, metrics)| monitor.run(clock, metrics)),
+        );
+        tasks.spawn("divergence-gate", Task::essential(Arc::clone(&monitor).stop_serving_if_diverged()));
 
         let backups =
             BackupSource::new(directory.clone(), Arc::clone(raft), machine.clone(), Arc::clone(clock));
@@ -299,7 +306,11 @@ impl Starter {
         if let Some(scheduler) = scheduler {
             metrics.registry.register_collector(scheduler.state.clone());
             monitor.backups.get_or_init(|| scheduler.state.clone());
-            tasks.spawn(scheduler.run(reconciler.clone()).boxed());
+            let shared = (Arc::new(scheduler), reconciler.clone());
+            tasks.spawn(
+                "backups",
+                Task::restartable(shared, |(scheduler, reconciler)| scheduler.run(reconciler)),
+            );
         }
 
         let doctor =
@@ -326,13 +337,21 @@ impl Starter {
         };
         background.register_sampler(metrics, &migrator);
         background.spawn(tasks);
-        tasks.spawn(watchdog::watch_syncs(Arc::clone(raft), replica.log.clone()).boxed());
+        let shared = (Arc::clone(raft), replica.log.clone());
+        tasks.spawn(
+            "sync-watchdog",
+            Task::restartable(shared, |(raft, log)| watchdog::watch_syncs(raft, log)),
+        );
 
         // These tasks run on every node, and work while it is the leader.
-        tasks.spawn(history::trim_history(Arc::clone(raft), directory.clone(), config.history_bytes).boxed());
+        let shared = (Arc::clone(raft), directory.clone(), config.history_bytes);
+        let trim = Task::restartable(shared, |(raft, directory, bytes)| {
+            history::trim_history(raft, directory, bytes)
+        });
+        tasks.spawn("history", trim);
         let moving = migrator.tasks(self.loaded.arm.take(), config.azure.traffic_margin, self.audit.clone());
-        for task in reconciler.tasks(config.azure.sweep_every).into_iter().chain(moving) {
-            tasks.spawn(task);
+        for (name, task) in reconciler.tasks(config.azure.sweep_every).into_iter().chain(moving) {
+            tasks.spawn(name, task);
         }
         Ok(Workers { monitor, backups, reconciler, migrator, plan_arm, doctor, corruption })
     }
@@ -376,7 +395,8 @@ impl Starter {
             internal: api.forward_handler(),
             public: edge.proxy_target(),
         });
-        listeners.spawn(edge.serve(Listener::new(clients, loaded.tls.grpc), wait_for_stop(&stop)));
+        let serving = edge.serve(Listener::new(clients, loaded.tls.grpc), wait_for_stop(&stop));
+        listeners.spawn("client-listener", Task::Essential(serving));
         Ok(Node {
             stalled: watchdog::start(&raft),
             raft,

@@ -4,12 +4,12 @@ use std::pin::pin;
 use std::time::Duration;
 
 use berth_edge::listener::{self, BoundPort, ListenError, Listener, ListenerSecurity};
+use berth_edge::tasks::{Task, Tasks};
 use berth_host::net::TcpListener;
 use berth_proto::error::ApiError;
 use berth_proto::kinds::ConditionKind;
 use futures_util::FutureExt;
 use tokio::sync::{oneshot, watch};
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::health::{Health, Readiness};
@@ -24,7 +24,7 @@ pub(crate) struct StartupReporter<'a> {
     pub(crate) reason: watch::Receiver<Option<String>>,
     pub(crate) health: &'a Health,
     pub(crate) metrics: &'a MonitorMetrics,
-    pub(crate) listeners: &'a mut JoinSet<()>,
+    pub(crate) listeners: &'a mut Tasks,
     pub(crate) security: &'a ListenerSecurity,
 }
 
@@ -49,7 +49,8 @@ impl StartupReporter<'_> {
         let reason = self.reason.clone();
         let refusal = move || ApiError::NotServing { state: describe(&reason) }.into();
         let temporary = Listener::new(temporary, self.security.clone());
-        self.listeners.spawn(listener::refuse_clients(temporary, refusal, stop.map(drop).boxed()));
+        let refusing = listener::refuse_clients(temporary, refusal, stop.map(drop).boxed());
+        self.listeners.spawn("startup-listener", Task::essential(refusing));
         loop {
             self.report();
             if let Ok(started) = timeout(INTERVAL, &mut start).await {

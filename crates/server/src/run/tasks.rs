@@ -1,18 +1,19 @@
 //! Background tasks: readiness, disk space monitoring, scrubbing and memory reclamation.
 
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
 use berth_consensus::directory::{Directory, GateState, SpaceGate, UNCONFIRMED_MAX};
 use berth_consensus::raft::{RaftNode, VoterDiskSpace};
 use berth_edge::metrics::gauge_value;
+use berth_edge::tasks::{Task, Tasks};
 use berth_migrate::Migrator;
 use berth_store::disk::DiskError;
 use berth_store::log::LogStore;
 use berth_store::machine::MachineHandle;
-use futures_util::FutureExt;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::JoinError;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use super::checkpoints::take_checkpoints;
@@ -57,38 +58,42 @@ pub(super) struct BackgroundTasks {
 }
 
 impl BackgroundTasks {
-    pub(super) fn spawn(self, tasks: &mut JoinSet<()>) {
-        tasks.spawn(close_on_install(self.machine.clone(), self.directory.clone()).boxed());
-        tasks.spawn(open_gate(self.directory.clone(), self.health.clone()).boxed());
-        tasks.spawn(report_write_readiness(self.directory.clone(), self.health.clone()).boxed());
-        tasks.spawn(close_on_raft_exit(Arc::clone(&self.raft), self.directory.clone()).boxed());
+    /// The tasks that close the read gate must miss no event. A panic in the store can leave its memory or its files half
+    /// changed. Both kinds are therefore essential.
+    pub(super) fn spawn(self, tasks: &mut Tasks) {
+        let Self { raft, machine, directory, .. } = self;
+        tasks.spawn("snapshot-gate", Task::essential(close_on_install(machine.clone(), directory.clone())));
+        tasks.spawn("exit-gate", Task::essential(close_on_raft_exit(Arc::clone(&raft), directory.clone())));
+        let shared = (directory.clone(), self.health);
+        let reads = Task::restartable(shared.clone(), |(directory, health)| open_gate(directory, health));
+        tasks.spawn("read-readiness", reads);
+        let writes =
+            Task::restartable(shared, |(directory, health)| report_write_readiness(directory, health));
+        tasks.spawn("write-readiness", writes);
         if let Some(interval) = self.scrub_interval {
             let scrubber = Scrubber {
-                raft: Arc::clone(&self.raft),
-                machine: self.machine.clone(),
-                directory: self.directory.clone(),
+                raft: Arc::clone(&raft),
+                machine: machine.clone(),
+                directory: directory.clone(),
                 metrics: self.scrubs,
                 corruption: self.corruption,
             };
-            tasks.spawn(scrubber.run(interval).boxed());
+            tasks.spawn("scrub", Task::essential(scrubber.run(interval)));
         }
-        tasks.spawn(
-            take_checkpoints(Arc::clone(&self.raft), self.machine.clone(), self.checkpoint, self.fell_back)
-                .boxed(),
+        let checkpoints =
+            take_checkpoints(Arc::clone(&raft), machine.clone(), self.checkpoint, self.fell_back);
+        tasks.spawn("checkpoints", Task::essential(checkpoints));
+        let disk = watch_disk(
+            raft,
+            machine.clone(),
+            directory.clone(),
+            self.monitor,
+            self.log,
+            self.ballast_bytes,
+            self.space,
         );
-        tasks.spawn(
-            watch_disk(
-                self.raft,
-                self.machine.clone(),
-                self.directory.clone(),
-                self.monitor,
-                self.log,
-                self.ballast_bytes,
-                self.space,
-            )
-            .boxed(),
-        );
-        tasks.spawn(reclaim_memory(self.machine, self.directory).boxed());
+        tasks.spawn("disk-space", Task::essential(disk));
+        tasks.spawn("memory", Task::essential(reclaim_memory(machine, directory)));
     }
 
     /// Updates the gauges on every scrape.
@@ -234,9 +239,8 @@ async fn watch_disk(
     // Keep an existing ballast file of the configured size, and delete one of any other size. The loop
     // creates a new file only if there is enough space, because Raft is already writing.
     let existing = machine.clone();
-    let mut has_ballast =
-        berth_host::spawn_blocking(move || existing.has_ballast(ballast_bytes)).await.unwrap_or(false)
-            || !update_ballast(machine.clone(), MachineHandle::drop_ballast).await;
+    let mut has_ballast = run_blocking(move || existing.has_ballast(ballast_bytes)).await
+        || !update_ballast(machine.clone(), MachineHandle::drop_ballast).await;
     let mut last_ballast_attempt = None::<Instant>;
     let mut needs_reserve = true;
     loop {
@@ -295,14 +299,17 @@ async fn update_ballast(
     machine: MachineHandle,
     work: impl FnOnce(&MachineHandle) -> Result<(), berth_store::disk::DiskError> + Send + 'static,
 ) -> bool {
-    let done = berth_host::spawn_blocking(move || work(&machine)).await;
-    match done {
-        Ok(Ok(())) => true,
-        Ok(Err(error)) => {
-            tracing::warn!(%error, "cannot reserve or release disk space");
-            false
-        }
-        Err(_) => false,
+    let result = run_blocking(move || work(&machine)).await;
+    result.inspect_err(|error| tracing::warn!(%error, "cannot reserve or release disk space")).is_ok()
+}
+
+/// Runs `work` on the blocking pool, and passes its panic on to the calling task.
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match berth_host::spawn_blocking(work).await.map_err(JoinError::try_into_panic) {
+        Ok(output) => output,
+        Err(Ok(panic)) => resume_unwind(panic),
+        // The runtime is shutting down.
+        Err(Err(_)) => std::future::pending().await,
     }
 }
 
@@ -322,10 +329,9 @@ impl Scrubber {
         loop {
             let snapshot = self.directory.newest();
             // Move the snapshot into the task, so that it is freed before the disk scrub.
-            let Ok(memory) = berth_edge::scan_pool::run_long(move || snapshot.recount()).await else {
-                return;
-            };
-            if let Err(problem) = memory {
+            let recount = move || catch_unwind(AssertUnwindSafe(|| snapshot.recount()));
+            let Ok(memory) = berth_edge::scan_pool::run_long(recount).await else { return };
+            if let Err(problem) = memory.unwrap_or_else(|panic| resume_unwind(panic)) {
                 self.metrics.damaged.inc();
                 tracing::error!(%problem, "the in-memory state is inconsistent; stopping this node");
                 // Stop serving immediately. A restart reloads the state from disk.
@@ -334,9 +340,7 @@ impl Scrubber {
                 return;
             }
             let machine = self.machine.clone();
-            let disk =
-                berth_host::spawn_blocking(move || machine.scrub(SCRUB_TIMEOUT, SCRUB_BYTES_PER_SECOND));
-            let Ok(disk) = disk.await else { return };
+            let disk = run_blocking(move || machine.scrub(SCRUB_TIMEOUT, SCRUB_BYTES_PER_SECOND)).await;
             self.metrics.completed.inc();
             match disk {
                 Ok(report) => tracing::info!(
@@ -367,8 +371,6 @@ async fn reclaim_memory(machine: MachineHandle, directory: Directory) {
         ticks.tick().await;
         directory.pins().remove_expired();
         let machine = machine.clone();
-        if berth_host::spawn_blocking(move || machine.release_pages()).await.is_err() {
-            return;
-        }
+        run_blocking(move || machine.release_pages()).await;
     }
 }

@@ -6,8 +6,7 @@ use berth_auth::tls::{CERTIFICATE_FILE, KEY_FILE, Tls, TlsError};
 use berth_consensus::raft::dial::{Dial, TlsDial};
 use berth_edge::audit::AuditLog;
 use berth_edge::listener::{ListenerSecurity, WebHandler};
-use futures_util::FutureExt;
-use tokio::task::JoinSet;
+use berth_edge::tasks::{Task, Tasks};
 
 use crate::config::Config;
 use crate::monitor::certificates::Certificates;
@@ -23,18 +22,14 @@ pub(super) struct NodeTls {
 
 impl NodeTls {
     /// Loads the folders and spawns their reload loops on `tasks`.
-    pub(super) fn start(
-        config: &Config,
-        audit: &AuditLog,
-        tasks: &mut JoinSet<()>,
-    ) -> Result<Self, TlsError> {
+    pub(super) fn start(config: &Config, audit: &AuditLog, tasks: &mut Tasks) -> Result<Self, TlsError> {
         let settings = &config.security;
         let node = settings.tls.as_ref().map(|dir| Tls::node(dir, &settings.tls_name)).transpose()?;
         let http = settings.http_tls.as_ref();
         let http =
             http.map(|dir| Tls::server(&dir.join(CERTIFICATE_FILE), &dir.join(KEY_FILE))).transpose()?;
         for tls in node.iter().chain(&http) {
-            tasks.spawn(tls.clone().reload_loop().boxed());
+            tasks.spawn("tls-files", Task::restartable(tls.clone(), Tls::reload_loop));
         }
         let names = settings.http_hosts.iter().chain(&config.advertise).map(String::as_str);
         let web: Arc<dyn WebHandler> = Arc::new(Web(berth_web::AllowedHosts::new(names)));

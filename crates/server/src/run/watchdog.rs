@@ -8,6 +8,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use berth_consensus::raft::RaftNode;
+use berth_edge::tasks::Task;
 use berth_store::log::LogStore;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -21,7 +22,9 @@ const HUNG_SYNC_CHECKS: u32 = 40;
 /// Watches the current runtime from Raft's threads. The result is true during a stall.
 pub(super) fn start(raft: &Arc<RaftNode>) -> watch::Receiver<bool> {
     let (stalled, receiver) = watch::channel(false);
-    raft.spawn(Box::pin(watch_runtime(Arc::downgrade(raft), Handle::current(), stalled)));
+    let shared = (Arc::downgrade(raft), Handle::current(), stalled);
+    let task = Task::restartable(shared, |(raft, clients, stalled)| watch_runtime(raft, clients, stalled));
+    raft.spawn("thread-watchdog", task);
     receiver
 }
 

@@ -170,8 +170,10 @@ pub(super) fn conditions(conditions: &[v1::Condition], limit: usize) -> Markup {
 
 /// Links to the hub of a condition. A condition about a migration has the link in its fix.
 fn subject_link(condition: &v1::Condition) -> Markup {
-    use ConditionKind::{DevicesDisabled, HubDown, HubEmptied, MigrationHubDown, PlaceFull};
-    let href = if [HubDown, HubEmptied, MigrationHubDown, DevicesDisabled]
+    use ConditionKind::{
+        DevicesDisabled, HubCredentialRefused, HubDown, HubEmptied, MigrationHubDown, PlaceFull,
+    };
+    let href = if [HubDown, HubEmptied, HubCredentialRefused, MigrationHubDown, DevicesDisabled]
         .iter()
         .any(|kind| condition.kind == *kind)
     {

@@ -3,6 +3,7 @@
 use berth_core::Rejection;
 use berth_store::payload::Frame;
 use berth_store::raft::log_id;
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -53,7 +54,10 @@ fn result_for(command: &[u8]) -> CommandResult {
 fn start(permits: usize) -> (Grouper, MockReplicator) {
     let replicator = MockReplicator { entries: Arc::default(), permits: Arc::new(Semaphore::new(permits)) };
     let work = Arc::new(WorkMetrics::register(&mut Default::default()));
-    let grouper = Grouper::start(replicator.clone(), Arc::new(FixedClock(5)), work, Default::default());
+    let mut tasks = Tasks::default();
+    let grouper =
+        Grouper::start(replicator.clone(), Arc::new(FixedClock(5)), work, Default::default(), &mut tasks);
+    tasks.detach_all();
     (grouper, replicator)
 }
 

@@ -135,6 +135,7 @@ impl TestStorage {
             seed: ClusterSeed { cluster_id: Uuid::now_v7(), hash_key: [7; 16] },
             snapshot_bytes_per_second: None,
             audit: Default::default(),
+            panics: Default::default(),
             work: Arc::new(WorkMetrics::register(&mut Default::default())),
         };
         let raft =

@@ -11,8 +11,8 @@ use berth_core::disconnect::Disconnect;
 use berth_core::migration::Migration;
 use berth_core::reconcile::{Drift, DriftClass, DriftSide};
 use berth_core::{DeviceId, Hub, HubNo, PlaceState, Status, Timestamp};
+use berth_edge::tasks::{Task, Tasks};
 use berth_reconcile::{DriftAspect, FailureCause, Priority, QueryResult, directory_side};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::registry::IdentityPair;
@@ -58,7 +58,7 @@ impl Disconnects {
 
     /// Starts the task of each hub that may have markers. Never returns.
     pub async fn release_abandoned(&self) {
-        let mut tasks = JoinSet::new();
+        let mut tasks = Tasks::new(self.term.raft.panics());
         let mut served = BTreeSet::new();
         // The restore epoch is the Unix time of the restore.
         let restored_at = self.term.directory.newest().cluster().map_or(0, |cluster| cluster.restore_epoch);
@@ -75,7 +75,10 @@ impl Disconnects {
             hubs.extend(self.state.lock().hubs.keys());
             hubs.extend(self.term.azure.markers.hubs());
             for hub in hubs.into_iter().filter(|hub| served.insert(*hub)) {
-                tasks.spawn(self.clone().tend_hub(hub));
+                tasks.spawn(
+                    "hub-disconnects",
+                    Task::restartable(self.clone(), move |this| this.tend_hub(hub)),
+                );
             }
             self.term.clock.idle(CHECK_INTERVAL).await;
         }

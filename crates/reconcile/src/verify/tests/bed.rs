@@ -137,6 +137,7 @@ async fn start_node(dir: &TempDir, clock: &Arc<dyn Clock>) -> (Arc<RaftNode>, Di
         clock: Arc::clone(clock),
         seed: ClusterSeed { cluster_id: Uuid::now_v7(), hash_key: [7; 16] },
         audit: Default::default(),
+        panics: Default::default(),
         snapshot_bytes_per_second: None,
         work: Arc::clone(&work),
     };
