@@ -99,8 +99,10 @@ impl BridgedCluster {
         serde_json::from_slice(&self.run(node, "berth cluster status --json").stdout).unwrap_or_default()
     }
 
-    fn leader(&self) -> usize {
-        (0..3).find(|node| self.get(*node, "metrics").contains("berth_raft_is_leader 1")).unwrap()
+    async fn leader(&self) -> usize {
+        let leads =
+            |node: &usize| self.get(*node, "metrics").lines().any(|line| line == "berth_raft_is_leader 1");
+        eventually(|| async { (0..3).find(leads) }).await.expect("a node leads")
     }
 
     fn get(&self, node: usize, path: &str) -> String {
@@ -129,7 +131,7 @@ impl BridgedCluster {
 
     /// Returns the leader.
     async fn stall(&self) -> usize {
-        let leader = self.leader();
+        let leader = self.leader().await;
         self.drop_large_packets(leader);
         assert!(!self.run(leader, "berth import devices.csv --timeout 2s").status.success());
         self.await_writes(false).await;
@@ -163,7 +165,7 @@ async fn every_node_reports_stalled_commits_until_the_link_is_repaired() {
         let output = cluster.run(leader, line);
         assert!(String::from_utf8_lossy(&output.stdout).contains("has committed none"), "{line}: {output:?}");
     }
-    assert_eq!(cluster.leader(), leader);
+    assert_eq!(cluster.leader().await, leader);
 
     cluster.ok(leader, "tc qdisc delete dev eth0 root");
     cluster.await_writes(true).await;
@@ -174,8 +176,10 @@ async fn every_node_reports_stalled_commits_until_the_link_is_repaired() {
 async fn transfer_ends_stalled_commits() {
     let Some(cluster) = BridgedCluster::start().await else { return };
     let leader = cluster.stall().await;
-    let heir = (leader + 1) % 3;
-    cluster.ok(leader, &format!("berth cluster transfer n{heir}"));
+    // The heir lacks the waiting entries, so another voter may win the election. The command then reports a timeout.
+    cluster.run(leader, &format!("berth cluster transfer n{}", (leader + 1) % 3));
     cluster.await_writes(true).await;
+    let heir = cluster.leader().await;
+    assert_ne!(heir, leader);
     cluster.ok(heir, "berth stamp create written");
 }
