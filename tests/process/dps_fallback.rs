@@ -23,7 +23,7 @@ struct Outage {
 }
 
 impl Outage {
-    async fn start() -> Self {
+    async fn with_operations(operations: u64) -> Self {
         let azure = Azure::start(&HUBS.map(str::to_owned), 3).await;
         let options = ClusterOptions { extra_config: azure.node_config(), ..Default::default() };
         let mut cluster = Cluster::start(binary(), 3, options);
@@ -34,7 +34,8 @@ impl Outage {
         let client = Client::connect(&endpoints, Options::default()).unwrap();
         let dps = vec![DpsAccess { scope: SCOPE.to_owned(), service: azure.dps() }];
         let resolver = Resolver::new(client, ResolverOptions { dps, ..Default::default() }).unwrap();
-        let granted = eventually(|| async { (resolver.stats().dps_operations_left >= 2).then_some(()) });
+        let granted =
+            eventually(|| async { (resolver.stats().dps_operations_left >= operations).then_some(()) });
         granted.await.expect("the cluster grants operations");
         // This lookup also brings the survivor up to date.
         cluster.cli(2).ok(&format!("lookup {}", device(MAPPED)));
@@ -54,7 +55,7 @@ impl Outage {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dps_answers_for_a_device_that_the_replica_lacks() {
-    let outage = Outage::start().await;
+    let outage = Outage::with_operations(2).await;
     let found = outage.resolver.resolve(&device(NEW)).await.unwrap();
     assert_eq!((found.hub.as_str(), found.source), (HUBS[0], Source::Dps));
     assert_eq!(outage.negative("mistyped").await, NegativeKind::Unknown);
@@ -63,10 +64,20 @@ async fn dps_answers_for_a_device_that_the_replica_lacks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dps_answers_after_the_hub_of_the_replica_has_missed() {
-    let Outage { azure, resolver, _cluster } = Outage::start().await;
+    let Outage { azure, resolver, _cluster } = Outage::with_operations(1).await;
     azure.place_devices(vec![(device(MAPPED), HUBS[1].to_owned())]).await;
     let id = DeviceId::new(&device(MAPPED)).unwrap();
     let read = async |at: berth_client::Resolved| azure.hub(&at.hub).twin(&id).await.map(|_| at);
     let at = resolver.with_device(id.as_str(), Call::default(), read).await.unwrap();
     assert_eq!((at.hub.as_str(), at.source), (HUBS[1], Source::Dps));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unknown_ids_do_not_spend_the_whole_grant() {
+    let outage = Outage::with_operations(11).await;
+    let granted = outage.resolver.stats().dps_operations_left;
+    for number in 0..25 {
+        assert_eq!(outage.negative(&format!("mistyped-{number}")).await, NegativeKind::Unknown);
+    }
+    assert_eq!(outage.resolver.stats().dps_operations_left, granted - 10);
 }

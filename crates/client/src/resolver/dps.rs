@@ -32,6 +32,10 @@ const GRANT_TTL_MAX: Duration = Duration::from_secs(3_600);
 /// Maximum remembered misses. The grants allow far fewer queries.
 const MISSES_MAX: usize = 1_024;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Most IDs that a replica lacks are wrong, so their callers wait less.
+const UNMAPPED_TIMEOUT: Duration = Duration::from_secs(2);
+/// After this many such IDs that DPS lacks too, the remaining operations are kept for other devices.
+const FRUITLESS_MAX: u32 = RESERVED_OPERATIONS / 2;
 /// A DPS record overrides a cached mapping only if it is newer by this margin.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(60);
 
@@ -54,6 +58,8 @@ pub(super) struct DpsFallback {
     results: Mutex<HashMap<String, (Instant, Option<Resolved>)>>,
     /// The hub that has last not found each device, while the cluster could not be told.
     misses: Mutex<HashMap<String, (Instant, String)>>,
+    /// Counts toward [`FRUITLESS_MAX`] until the next grant.
+    fruitless: tokio::sync::Mutex<u32>,
 }
 
 #[derive(Debug)]
@@ -94,6 +100,7 @@ impl DpsFallback {
             query_lock: tokio::sync::Mutex::default(),
             results: Mutex::default(),
             misses: Mutex::default(),
+            fruitless: tokio::sync::Mutex::default(),
         })
     }
 
@@ -106,8 +113,11 @@ impl DpsFallback {
             }
             let scope = instance.access.scope.clone();
             let granted = client.grant_operations(v1::GrantOperationsRequest { scope, operations }).await;
-            if let Err(error) = &granted {
-                tracing::debug!(scope = instance.access.scope, %error, "DPS grant request failed");
+            match &granted {
+                Ok(_) => *self.fruitless.lock().await = 0,
+                Err(error) => {
+                    tracing::debug!(scope = instance.access.scope, %error, "DPS grant request failed")
+                }
             }
             instance.record_grant(granted.ok().as_ref());
         }
@@ -168,6 +178,29 @@ impl DpsFallback {
             let mut results = self.results.lock();
             results.retain(|_, (cached_at, _)| now < *cached_at + RESULT_TTL);
             results.insert(device_id.to_owned(), (now, found.clone()));
+        }
+        found
+    }
+
+    /// Like [`Self::find`], for a device that has no hub in a replica.
+    pub(super) async fn find_unmapped(
+        &self,
+        device_id: &str,
+        cache: &LastKnownCache,
+        deadline: Instant,
+    ) -> Option<Resolved> {
+        if let Some(cached) = self.cached(device_id) {
+            return cached;
+        }
+        let deadline = deadline.min(Instant::now() + UNMAPPED_TIMEOUT);
+        let mut fruitless = tokio::time::timeout_at(deadline, self.fruitless.lock()).await.ok()?;
+        if *fruitless >= FRUITLESS_MAX {
+            return None;
+        }
+        let operations = self.operations_left();
+        let found = self.find(device_id, cache, deadline).await;
+        if found.is_none() && self.operations_left() < operations {
+            *fruitless += 1;
         }
         found
     }
