@@ -9,22 +9,28 @@ mod apps;
 mod callers;
 mod case;
 mod cluster;
+mod coverage;
+mod devices;
+mod end_state;
 mod ending;
 mod faults;
+mod mappings;
 mod moves;
 mod record;
+mod relays;
+mod watcher;
+mod wire;
 
-use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use self::case::{Case, Kind};
+use self::case::Case;
 use self::cluster::Sim;
 use self::record::{Invariant, Record, Report};
 
 const RUNS: u64 = 8;
-/// With this many cases, each kind of step has its effect at least once.
+/// With this many cases, a run must reach everything that `coverage` counts.
 const COVERING_RUNS: u64 = 100;
 
 #[test]
@@ -42,6 +48,7 @@ fn random_cases_keep_the_invariants() {
     let lines =
         cases.iter().zip(&reports).map(|(case, report)| format!("\nseed {}: {}", case.seed, report.summary));
     println!("{}", String::from_iter(lines));
+    println!("cases in each state: {:?}", coverage::count(&reports));
 
     let failures =
         Vec::from_iter(cases.iter().zip(&reports).filter(|(_, report)| report.violation.is_some()));
@@ -54,9 +61,7 @@ fn random_cases_keep_the_invariants() {
     if given.is_some() {
         println!("{}", reports[0]);
     } else if runs >= COVERING_RUNS {
-        let effective = BTreeSet::from_iter(reports.iter().flat_map(|report| &report.effective));
-        let unused = Vec::from_iter(Kind::all().filter(|kind| !effective.contains(kind)));
-        assert!(unused.is_empty(), "these kinds of step never had an effect: {unused:?}");
+        coverage::check(&reports);
     }
 }
 
@@ -114,7 +119,7 @@ fn run(case: &Case) -> Report {
     let record = Record::default();
     let run = AssertUnwindSafe(|| {
         let mut sim = Sim::start(case, record.clone());
-        case.steps.iter().for_each(|step| sim.take(*step));
+        sim.take_steps(&case.steps);
         sim.end();
     });
     if let Err(panic) = catch_unwind(run) {

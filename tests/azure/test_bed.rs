@@ -46,7 +46,7 @@ pub(super) const HOOK_SECRET: &str = "a-secret-that-only-dps-knows";
 /// Bearer token for Azure Resource Manager.
 pub(super) const ARM_TOKEN: &str = "owner-token";
 /// A Traffic Manager profile with a TTL of three seconds.
-const PROFILE: &str = r#"
+pub(super) const PROFILE: &str = r#"
 [[profiles]]
 subscription = "sub"
 resource_group = "stamps"

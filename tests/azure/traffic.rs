@@ -48,7 +48,7 @@ fn step(name: &str, weight: Option<u32>, enabled: Option<bool>) -> v1::TrafficSt
 }
 
 /// Enables the green endpoint and disables the blue one.
-fn blue_to_green() -> Vec<v1::TrafficStep> {
+pub(super) fn blue_to_green() -> Vec<v1::TrafficStep> {
     vec![step("green", Some(500), Some(true)), step("blue", None, Some(false))]
 }
 

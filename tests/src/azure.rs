@@ -17,7 +17,7 @@ const KEY: &str = "AAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8=";
 /// The secret of the allocation hook.
 pub const HOOK_CODE: &str = "the-code-of-the-hook";
 /// Multiplier for Azure's quotas, so that devices register within seconds.
-const QUOTA_FACTOR: u32 = 1_000;
+pub const QUOTA_FACTOR: u32 = 1_000;
 
 /// The emulator and the credential files that nodes need to call it.
 pub struct Azure {
@@ -48,6 +48,11 @@ impl Azure {
 
     /// Starts the emulator and waits for no device. `tables` is appended to its configuration.
     pub async fn start_with(hubs: &[String], tables: &str) -> Self {
+        Self::configured(hubs, tables, |_| ()).await
+    }
+
+    /// Like [`Self::start_with`], with changes to the emulator's configuration.
+    pub async fn configured(hubs: &[String], tables: &str, edit: impl FnOnce(&mut Config)) -> Self {
         let policy = format!("primary_key = \"{KEY}\"\n");
         let mut text = format!("listen_http = \"127.0.0.1:0\"\n[throttle]\nfactor = {QUOTA_FACTOR}.0\n");
         for hub in hubs {
@@ -60,7 +65,8 @@ impl Azure {
              hubs = [{}]\n[[dps.policies]]\nname = \"provisioningserviceowner\"\n{policy}{tables}",
             linked.join(", ")
         );
-        let config = Config::from_toml(&text).unwrap();
+        let mut config = Config::from_toml(&text).unwrap();
+        edit(&mut config);
         let running =
             Emulator::start(config, Arc::new(WallClock::new()), Arc::new(SystemRandomness)).await.unwrap();
         Self { running, secrets_dir: tempfile::tempdir().unwrap(), hubs: hubs.to_vec() }
@@ -117,7 +123,8 @@ impl Azure {
         dps::Service::new(client, host, credential)
     }
 
-    fn access(&self, name: &str) -> (Client, HostName, Arc<Credential>) {
+    /// Returns what a direct call of a hub or of DPS needs.
+    pub fn access(&self, name: &str) -> (Client, HostName, Arc<Credential>) {
         let (host, address) = (HostName::new(name).unwrap(), self.running.http_address().unwrap());
         let endpoints =
             Endpoints::public().plain_at(host.clone(), HostName::new(&address.to_string()).unwrap());

@@ -63,6 +63,9 @@ pub struct Config {
     /// Simulated devices.
     #[serde(default)]
     pub fleets: Vec<FleetConfig>,
+    /// A call takes effect even if its caller has closed the connection. Only Rust code can set this.
+    #[serde(skip)]
+    pub finishes_abandoned_calls: bool,
 }
 
 /// The control API under `/_emulator/`.

@@ -78,6 +78,7 @@ pub(crate) struct EmulatorService {
     pub(crate) webhook_permits: Semaphore,
     pub(crate) webhook_tls: Arc<rustls::ClientConfig>,
     pub(crate) webhook_timeout: Duration,
+    finishes_abandoned_calls: bool,
     /// Calls by operation and status.
     calls: Mutex<BTreeMap<(&'static str, u16), u64>>,
 }
@@ -93,6 +94,7 @@ pub(crate) struct ServiceParts {
     pub(crate) state_file: Option<std::path::PathBuf>,
     pub(crate) webhook_tls: Arc<rustls::ClientConfig>,
     pub(crate) webhook_timeout: Duration,
+    pub(crate) finishes_abandoned_calls: bool,
 }
 
 /// The operation of a request, with the index of its DPS instance or hub.
@@ -123,6 +125,7 @@ impl EmulatorService {
             webhook_permits: Semaphore::new(webhook::CONCURRENCY_MAX),
             webhook_tls: parts.webhook_tls,
             webhook_timeout: parts.webhook_timeout,
+            finishes_abandoned_calls: parts.finishes_abandoned_calls,
             calls: Mutex::new(BTreeMap::new()),
         }
     }

@@ -110,6 +110,7 @@ impl Emulator {
             state_file: config.state_file.clone(),
             webhook_tls: tls.client,
             webhook_timeout: Duration::from_millis(config.webhook.timeout_ms),
+            finishes_abandoned_calls: config.finishes_abandoned_calls,
         }));
         let mut tasks = JoinSet::new();
         tasks.spawn(Arc::clone(&service).run_scheduler());

@@ -18,7 +18,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::transport::{Channel, Endpoint};
 
 use super::case::Trait;
-use super::cluster::{APPS, DELETED, FLEET, SLEEPER, Sim, endpoint};
+use super::cluster::{APPS, Sim, endpoint};
+use super::devices::{DELETED, SLEEPER, WITH_DPS};
 use super::record::{Invariant, Record};
 use crate::app::{Answer, Operation};
 use crate::test_bed::device;
@@ -56,7 +57,7 @@ impl Sim {
                     let id = match random_range(0..12) {
                         0 => SLEEPER.to_owned(),
                         1 => DELETED.to_owned(),
-                        _ => device_id(random_range(FLEET)),
+                        _ => device_id(random_range(WITH_DPS)),
                     };
                     let app = Arc::clone(&app);
                     tokio::spawn(async move { app.call(&id).await });

@@ -7,11 +7,13 @@ use std::time::Duration;
 use berth_host::random_range;
 use berth_tests::history::{Device, Hub, OpKind, OpOutcome};
 use berth_tests::load::{Caller, WriteAttempt, read_at};
+use berth_tests::process::eventually;
 use futures_util::future::join_all;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use super::cluster::{FLEET, OPERATOR, Sim, endpoint};
+use super::cluster::{OPERATOR, Sim, endpoint};
+use super::devices::FLEET;
 use super::record::{Invariant, Record};
 
 /// Devices without Azure, which only the callers assign.
@@ -37,11 +39,29 @@ impl Sim {
                 let (callers, node) = (Arc::clone(&callers), random_range(0..3));
                 match random_range(0..4) {
                     0 => drop(tokio::spawn(async move { callers.write(node).await })),
-                    _ => drop(tokio::spawn(async move { callers.look_up(node).await })),
+                    _ => drop(tokio::spawn(async move { callers.look_up_any(node).await })),
                 }
                 sleep(Duration::from_millis(random_range(0..PAUSE_MS_MAX))).await;
             }
         });
+    }
+
+    /// Requires that two nodes answer a lookup, and that a node accepts a write.
+    pub fn check_majority(&mut self) {
+        let callers = self.callers();
+        let serve = move || {
+            let callers = Arc::clone(&callers);
+            async move {
+                let lookups =
+                    join_all([0, 1, 2].map(|node| callers.look_up(node, vec![FLEET.start], true))).await;
+                let writes = join_all([0, 1, 2].map(|node| callers.write(node))).await;
+                let answered = lookups.into_iter().filter(|is_answered| *is_answered).count();
+                (answered >= 2 && writes.contains(&true)).then_some(())
+            }
+        };
+        if self.call(OPERATOR, eventually(serve)).is_none() {
+            self.record.violate(Invariant::MajorityServes, "lookups or writes fail");
+        }
     }
 
     /// Fills the log until the task is aborted.
@@ -80,21 +100,24 @@ impl Callers {
         matches!(outcome, OpOutcome::Accepted { .. })
     }
 
-    async fn look_up(&self, node: usize) {
+    async fn look_up_any(&self, node: usize) {
         let devices = match random_range(0..3) {
             0 => vec![random_range(FLEET)],
             _ => PLAIN.chain(FLEET).collect(),
         };
-        let linearizable = random_range(0..5) > 0;
+        self.look_up(node, devices, random_range(0..5) > 0).await;
+    }
+
+    /// Returns true if the node has answered.
+    async fn look_up(&self, node: usize, devices: Vec<Device>, linearizable: bool) -> bool {
         let consistency = if linearizable { read_at::linearizable() } else { read_at::local() };
         let invoked_ns = self.record.stamp();
-        let Some((at, found)) = self.caller.look_up(node, &devices, consistency).await else { return };
+        let Some((at, found)) = self.caller.look_up(node, &devices, consistency).await else { return false };
         let items = Vec::from_iter(devices.into_iter().zip(found));
-        for (device, seen) in items.iter().filter(|(device, _)| FLEET.contains(device)) {
-            if seen.is_some_and(|seen| !self.record.lock().known_hubs.contains(&(*device, seen.hub))) {
-                self.record.violate(Invariant::LookupsDoNotRunAhead, format!("device {device}: {seen:?}"));
-            }
+        for (device, seen) in &items {
+            seen.iter().for_each(|seen| self.record.see_mapping(*device, *seen));
         }
         self.record.add(invoked_ns, self.record.stamp(), OpKind::Read { items, at, linearizable });
+        true
     }
 }

@@ -1,19 +1,15 @@
 //! The processes of one case, and the passing of time.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use berth_azure::IfMatch;
-use berth_client::{Client, Options, v1};
+use berth_client::{Client, Options};
 use berth_emulator::Command;
 use berth_server::config::{Config, Settings};
 use berth_server::run::{Dependencies, Node};
 use berth_sim::World;
-use berth_tests::azure::{Azure, DPS, SCOPE};
-use berth_tests::history::{Device, Hub};
-use berth_tests::load::{self, device_id, hub_name, hub_number};
+use berth_tests::azure::Azure;
 use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use tempfile::TempDir;
@@ -21,9 +17,11 @@ use tokio::sync::watch;
 
 use super::apps::App;
 use super::case::{Case, Step, Trait, name};
+use super::devices::start_azure;
 use super::faults::Fault;
 use super::record::{Invariant, Record};
-use crate::test_bed::device;
+use super::relays::ArmRelay;
+use super::wire::Wire;
 
 pub const NODES: [IpAddr; 3] = [ip(1), ip(2), ip(3)];
 /// With regions, each app is beside the node of the same index.
@@ -32,15 +30,8 @@ pub const APPS: [IpAddr; 2] = [ip(11), ip(12)];
 pub const OPERATOR: IpAddr = ip(20);
 pub const AZURE: IpAddr = ip(30);
 
-/// The devices that move. They start at the first of [`FLEET_HUBS`].
-pub const FLEET: Range<Device> = load::DEVICES..load::DEVICES + 4;
-pub const FLEET_HUBS: Range<Hub> = 0..3;
-/// The hub of [`SLEEPER`] and [`DELETED`], which never move.
-const STILL_HUB: Hub = 3;
-pub const SLEEPER: &str = "still-000000";
-pub const DELETED: &str = "still-000001";
-const BACK_OFF: &str =
-    "[fleets.back_off]\nstart_spread_ms = 100\nfirst_ms = 500\nmax_ms = 2000\nhub_attempts = 1";
+/// A step waits this long for its call to Azure, and then starts without it.
+const AIM_MAX: Duration = Duration::from_secs(8);
 /// The limit of any wait for a state.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
@@ -62,12 +53,14 @@ pub struct Sim {
     pub operator: Client,
     pub apps: Vec<Arc<App>>,
     pub faults: Vec<Fault>,
+    pub wire: Wire,
     /// The callers and the apps work until it is false.
     pub is_busy: watch::Sender<bool>,
     /// The operator's commands that have not ended hold a clone.
     pub commands: Arc<()>,
     nodes: Arc<Mutex<[Weak<Node>; 3]>>,
     azure_settings: String,
+    pub arm_relay: ArmRelay,
     dir: TempDir,
 }
 
@@ -81,7 +74,10 @@ impl Sim {
         let operator =
             call(&mut world, OPERATOR, async move { Client::connect(&endpoints, options).unwrap() });
         record.lock().headlines.extend(case.traits.iter().map(name));
+        let dir = tempfile::tempdir().unwrap();
         let mut sim = Self {
+            arm_relay: ArmRelay::new(dir.path(), azure.running().http_address().unwrap()),
+            wire: Wire::default(),
             azure_settings: azure.node_config(),
             world,
             record,
@@ -93,13 +89,12 @@ impl Sim {
             is_busy: watch::Sender::new(true),
             commands: Arc::default(),
             nodes: Arc::default(),
-            dir: tempfile::tempdir().unwrap(),
+            dir,
         };
-        let hub = sim.world.enter(AZURE, || sim.azure.hub(&hub_name(STILL_HUB)));
-        sim.call(AZURE, async move { hub.delete_identity(&device(DELETED), &IfMatch::Any).await.unwrap() });
         sim.apply_faults();
-        sim.record.allow_changes(FLEET, FLEET_HUBS.start);
-        sim.call(OPERATOR, load_directory(sim.operator.clone(), sim.azure.scope()));
+        sim.prepare_devices();
+        sim.start_watcher();
+        sim.start_chores();
         sim.start_callers();
         sim.start_apps();
         sim
@@ -109,12 +104,23 @@ impl Sim {
         self.traits.contains(&name)
     }
 
-    pub fn take(&mut self, step: Step) {
-        match step.kind.is_move() {
-            true => self.start_move(step),
-            false => self.start_fault(step),
+    pub fn take_steps(&mut self, steps: &[Step]) {
+        let lasting = steps.iter().rposition(|step| step.kind.breaks_one_node() && self.has(Trait::Lasting));
+        for (index, step) in steps.iter().enumerate() {
+            if let Some((call, count)) = step.at {
+                let awaited = self.wire.count(call) + count;
+                self.pass_until(AIM_MAX, |sim| sim.wire.count(call) >= awaited);
+            }
+            match step.kind.is_move() {
+                true => self.start_move(*step, index == 0),
+                false => self.start_fault(*step, lasting == Some(index)),
+            }
+            self.pass(step.gap);
         }
-        self.pass(step.gap);
+    }
+
+    pub fn tell_azure(&self, command: Command) {
+        self.world.enter(AZURE, || self.azure.running().command(command).now_or_never()).unwrap().unwrap();
     }
 
     pub fn start_node(&mut self, index: usize) {
@@ -122,9 +128,11 @@ impl Sim {
         let (ip, number, dir) = (NODES[index], index + 1, self.dir.path().join(index.to_string()));
         let text = format!(
             "data_dir = {dir:?}\nnode_name = \"n{number}\"\nbootstrap = \"{founders}\"\nlisten = \"{ip}:7400\"\n\
-             peer_listen = \"{ip}:7401\"\nhttp_listen = \"{ip}:7402\"\n[checkpoint]\nseconds = 8\n{}",
-            self.azure_settings
+             peer_listen = \"{ip}:7401\"\nhttp_listen = \"{ip}:7402\"\n[checkpoint]\nseconds = 8\n{}{}",
+            self.azure_settings,
+            self.arm_relay.settings(ip)
         );
+        self.world.spawn(ip, self.arm_relay.clone().serve(ip));
         let config = Config::from_settings(Settings::from_toml(&text).unwrap()).unwrap();
         let (nodes, record) = (Arc::clone(&self.nodes), self.record.clone());
         self.world.spawn(ip, async move {
@@ -144,21 +152,15 @@ impl Sim {
         self.nodes.lock()[index].upgrade()
     }
 
-    /// Returns the node that leads in the highest term.
-    pub fn leader(&self) -> Option<usize> {
-        let term = |index: usize| {
-            let node = self.node(index)?;
-            Some((self.world.enter(NODES[index], || node.raft().leading_term())?, index))
-        };
-        (0..3).filter_map(term).max().map(|(_, index)| index)
+    /// Returns the term that a node leads, as far as it knows.
+    pub fn leading_term(&self, index: usize) -> Option<u64> {
+        let node = self.node(index)?;
+        self.world.enter(NODES[index], || node.raft().leading_term())
     }
 
-    /// Returns the hub that DPS has assigned to each device of the fleet.
-    pub fn true_hubs(&self) -> Vec<(Device, Option<Hub>)> {
-        let records = self.world.enter(AZURE, || self.azure.running().assignments(SCOPE));
-        let hub =
-            |id: String| hub_number(records.iter().find(|record| record.device_id == id)?.hub.as_deref()?);
-        FLEET.map(|device| (device, hub(device_id(device)))).collect()
+    /// Returns the node that leads in the highest term.
+    pub fn leader(&self) -> Option<usize> {
+        (0..3).filter_map(|index| Some((self.leading_term(index)?, index))).max().map(|(_, index)| index)
     }
 
     /// Runs a task in a process, and waits for its result.
@@ -186,8 +188,8 @@ impl Sim {
             self.end_due_faults();
             self.record.lock().now = self.world.now();
             self.world.step();
-            let hubs = self.true_hubs().into_iter().filter_map(|(device, hub)| Some((device, hub?)));
-            self.record.lock().known_hubs.extend(hubs);
+            self.observe_wire();
+            self.observe_devices();
         }
         true
     }
@@ -204,46 +206,4 @@ fn call<T: Send + 'static>(
         world.step();
     }
     task.now_or_never().unwrap().unwrap()
-}
-
-async fn start_azure(traits: Vec<Trait>) -> Azure {
-    let azure = Azure::start_fleet(&load::hubs(), FLEET.len() as u64, BACK_OFF).await;
-    let (dps, hub, prefix) = (DPS.to_owned(), hub_name(STILL_HUB), "still-".to_owned());
-    let mut commands =
-        vec![Command::Seed { dps, hub, prefix, registration_prefix: None, first: 0, count: 2 }];
-    if traits.contains(&Trait::SlowDps) {
-        commands.push(Command::Latency { operation: "dps".to_owned(), ms: 300 });
-    }
-    if traits.contains(&Trait::Lags) {
-        commands.push(Command::Lie { service: DPS.to_owned(), ms: 1_000 });
-    }
-    for command in commands {
-        azure.running().command(command).await.unwrap();
-    }
-    azure
-}
-
-async fn load_directory(operator: Client, scope: v1::DesiredScope) {
-    let hub = |name| v1::DesiredHub {
-        name,
-        tier: Some(v1::HubTier::S1.into()),
-        units: Some(1),
-        stamp: Some("s".to_owned()),
-        ..Default::default()
-    };
-    let hubs = load::hubs().into_iter().map(hub).collect();
-    let stamps = vec![v1::DesiredStamp { name: "s".to_owned(), ..Default::default() }];
-    let desired = Some(v1::DesiredTopology { stamps, hubs, scopes: vec![scope], ..Default::default() });
-    operator.apply(v1::ApplyRequest { desired, ..Default::default() }).await.unwrap();
-
-    let fleet = FLEET.map(|device| (device_id(device), FLEET_HUBS.start));
-    let devices = fleet.chain([SLEEPER, DELETED].map(|id| (id.to_owned(), STILL_HUB)));
-    let assignment = |(device_id, hub)| v1::DeviceAssignment {
-        device_id,
-        hub: hub_name(hub),
-        scope: SCOPE.to_owned(),
-        ..Default::default()
-    };
-    let items = devices.map(assignment).collect();
-    operator.batch_assign(v1::BatchAssignRequest { items, ..Default::default() }).await.unwrap();
 }

@@ -1,91 +1,104 @@
-//! Waits for the faults and migrations to end, and then compares the cluster with the emulator.
+//! Waits for the faults to end, helps the migrations to their end, and then checks the cluster and its apps.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_azure::hub::MethodCall;
 use berth_client::Client;
-use berth_client::v1::{self, MemberOutcome, MigrationPhase};
-use berth_tests::load::{Caller, device_id, hub_name, read_at};
+use berth_client::v1::{self, MemberPhase, MigrationPhase};
+use berth_tests::load::device_id;
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 
 use super::apps::PROMPT;
-use super::cluster::{APPS, AZURE, DELETED, FLEET, OPERATOR, PATIENCE, SLEEPER, Sim, endpoint};
-use super::moves::NUDGE;
+use super::case::Trait;
+use super::cluster::{APPS, AZURE, OPERATOR, PATIENCE, Sim, endpoint};
+use super::devices::{AWAKE, DELETED, FLEET, SLEEPER, WANDERER, WITH_DPS};
+use super::faults::Fault;
+use super::moves::point_group;
 use super::record::Invariant;
 use crate::app::Answer;
-use crate::test_bed::device;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Berth repeats a nudge only after minutes, so the devices restart at this interval while a migration is open.
-const RESTART_INTERVAL: Duration = Duration::from_secs(15);
-/// Berth caches a failure for five seconds.
-const RECOVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Berth repeats a lost nudge after a minute, and then after two.
+const MIGRATION_MAX: Duration = Duration::from_secs(300);
+/// The callers and the apps stop this long after the faults, because they cost most of the CPU time.
+const BUSY_MAX: Duration = Duration::from_secs(8);
+/// A late write lands within this time. Berth caches a failure for five seconds, and DPS lags by up to five.
+const RECOVERY: Duration = Duration::from_secs(6);
+/// While a node is broken, an app may send this many calls to it in a row.
+const ATTEMPTS_MAX: usize = 10;
 
 impl Sim {
     pub fn end(&mut self) {
-        let is_calm = |sim: &Self| sim.faults.is_empty() && Arc::strong_count(&sim.commands) == 1;
+        let is_calm =
+            |sim: &Self| sim.faults.iter().all(Fault::is_lasting) && Arc::strong_count(&sim.commands) == 1;
         assert!(self.pass_until(2 * PATIENCE, is_calm), "a command does not end");
-        let healed = self.world.now();
+        let mut healed = self.world.now();
         let Some(migrations) = self.end_migrations() else { return };
         self.is_busy.send_replace(false);
         self.wait_for_connections();
-        self.check_outcomes(&migrations);
-        self.check_lookups();
+        if let Some(broken) = self.faults.first().map(|fault| fault.node) {
+            self.check_majority();
+            self.check_calls_without(broken);
+            self.heal();
+            healed = self.world.now();
+        }
         self.pass((healed + RECOVERY).saturating_sub(self.world.now()));
+        self.check_end_state(&migrations);
         self.check_answers();
+        self.check_lookups(WITH_DPS);
         self.check_replicas();
+        self.check_watcher(&migrations);
     }
 
     fn end_migrations(&mut self) -> Option<Vec<v1::Migration>> {
-        let (deadline, mut restarted) = (self.world.now() + PATIENCE, self.world.now());
+        let started = self.world.now();
         loop {
-            let migrations = self.call(OPERATOR, help_migrations(self.operator.clone()));
-            let Some(open) = migrations.iter().find(|migration| is_open(migration)) else {
+            let operator = self.operator.clone();
+            let list = async move { operator.migrations(v1::ListMigrationsRequest::default()).await };
+            let migrations = self.call(OPERATOR, list).unwrap().migrations;
+            let Some(open) = migrations.iter().rfind(|migration| is_open(migration)) else {
                 let phases = migrations.iter().map(|migration| format!("{:?}", migration.phase()));
                 self.record.lock().headlines.extend(phases);
                 self.record.log("all migrations have ended");
                 return Some(migrations);
             };
-            if self.world.now() > deadline {
-                let members = self.members(open);
-                let problem =
-                    format!("{} is {:?}; {:?}; {members:?}", open.name, open.phase(), self.true_hubs());
+            if self.world.now() > started + MIGRATION_MAX {
+                let (members, phase) = (self.awaited_members(open), open.phase());
+                let problem = format!("{} is {phase:?}; {:?}; {members:?}", open.name, self.true_hubs());
                 self.record.violate(Invariant::MigrationsEnd, problem);
                 return None;
             }
-            if self.world.now() > restarted + RESTART_INTERVAL {
-                restarted = self.world.now();
-                self.restart_devices();
+            if self.world.now() > started + BUSY_MAX {
+                self.is_busy.send_replace(false);
+            }
+            if let Some(azure) = self.group_to_point() {
+                let open = open.clone();
+                self.call(AZURE, async move { point_group(&azure, &open).await });
+            }
+            let has_evacuation =
+                migrations.iter().any(|migration| migration.spec.as_ref().unwrap().cordon_source);
+            for migration in migrations.iter().filter(|migration| is_open(migration)) {
+                let is_ready = self.awaited_members(migration).is_empty();
+                self.call(OPERATOR, help(self.operator.clone(), migration.clone(), is_ready, has_evacuation));
             }
             self.pass(POLL_INTERVAL);
         }
     }
 
-    fn restart_devices(&mut self) {
-        self.record.log("the devices restart");
-        for (number, hub) in self.true_hubs() {
-            let (azure, Some(hub)) = (Arc::clone(&self.azure), hub) else { continue };
-            self.world.spawn(AZURE, async move {
-                azure
-                    .hub(&hub_name(hub))
-                    .invoke(&device(&device_id(number)), &MethodCall::new(NUDGE))
-                    .await
-                    .is_ok()
-            });
-        }
+    /// Returns the active members that can settle, and have not.
+    fn awaited_members(&mut self, migration: &v1::Migration) -> Vec<v1::MigrationMember> {
+        let is_astray = |device| device == WANDERER && self.has(Trait::Wanders);
+        let awaited = Vec::from_iter(AWAKE.filter(|device| !is_astray(*device)).map(device_id));
+        let mut members = self.members(migration);
+        members.retain(|member| {
+            awaited.contains(&member.device_id)
+                && !matches!(member.phase(), MemberPhase::Settled | MemberPhase::Unspecified)
+        });
+        members
     }
 
-    fn wait_for_connections(&mut self) {
-        let azure = Arc::clone(&self.azure);
-        let count = |status: &serde_json::Value| -> u64 {
-            status["hubs"].as_array().unwrap().iter().map(|hub| hub["connected"].as_u64().unwrap()).sum()
-        };
-        self.call(AZURE, async move { azure.wait_until(|status| count(status) == FLEET.len() as u64).await });
-    }
-
-    fn members(&mut self, migration: &v1::Migration) -> Vec<v1::MigrationMember> {
+    pub fn members(&mut self, migration: &v1::Migration) -> Vec<v1::MigrationMember> {
         let mut pages = self
             .operator
             .members(v1::ListMembersRequest { parent: migration.name.clone(), ..Default::default() });
@@ -94,43 +107,28 @@ impl Sim {
         })
     }
 
-    /// Only the last migration of a device says where it is now.
-    fn check_outcomes(&mut self, migrations: &[v1::Migration]) {
-        let members = Vec::from_iter(migrations.iter().flat_map(|migration| self.members(migration)));
-        for (number, hub) in self.true_hubs() {
-            let Some(member) = members.iter().rfind(|member| member.device_id == device_id(number)) else {
+    fn check_calls_without(&mut self, broken: usize) {
+        for (index, app) in self.apps.clone().into_iter().enumerate() {
+            // With regions, this app knows only the broken node.
+            if index == broken && self.has(Trait::Regions) {
                 continue;
-            };
-            let expected = match member.outcome() {
-                MemberOutcome::Settled => &member.to,
-                MemberOutcome::RolledBack => &member.from,
-                _ => continue,
-            };
-            if hub.map(hub_name).as_ref() != Some(expected) {
-                self.record
-                    .violate(Invariant::OutcomesAreTrue, format!("the device is at hub {hub:?}: {member:?}"));
             }
-        }
-    }
-
-    fn check_lookups(&mut self) {
-        for node in 0..3 {
-            let look_up = async move {
-                let (caller, devices) = (Caller::new(&[endpoint(node)]), Vec::from_iter(FLEET));
-                berth_tests::process::eventually(|| caller.look_up(0, &devices, read_at::linearizable()))
-                    .await
+            let call = async move {
+                for _ in 0..ATTEMPTS_MAX {
+                    if app.call(&device_id(AWAKE.end - 1)).await == Answer::Success {
+                        return true;
+                    }
+                }
+                false
             };
-            let found = self.call(OPERATOR, look_up).map(|(_, found)| found).unwrap_or_default();
-            let found = Vec::from_iter(FLEET.zip(found.into_iter().map(|seen| Some(seen?.hub))));
-            if found != self.true_hubs() {
-                let problem = format!("n{} says {found:?}, but DPS says {:?}", node + 1, self.true_hubs());
-                self.record.violate(Invariant::LookupsAreRight, problem);
+            if !self.call(APPS[index], call) {
+                self.record.violate(Invariant::MajorityServes, format!("the calls of app {index} fail"));
             }
         }
     }
 
     fn check_answers(&mut self) {
-        let fleet = FLEET.map(|number| (device_id(number), Answer::Success, Invariant::CallsSucceed));
+        let fleet = WITH_DPS.map(|number| (device_id(number), Answer::Success, Invariant::CallsSucceed));
         let still = [(SLEEPER, Answer::Offline), (DELETED, Answer::NotFound)];
         let calls = Vec::from_iter(
             fleet.chain(still.map(|(id, answer)| (id.to_owned(), answer, Invariant::FinalAnswersArePrompt))),
@@ -187,23 +185,27 @@ fn is_open(migration: &v1::Migration) -> bool {
     )
 }
 
-/// Makes the decisions that Berth leaves to an operator. Returns all migrations.
-async fn help_migrations(operator: Client) -> Vec<v1::Migration> {
-    let migrations = operator.migrations(v1::ListMigrationsRequest::default()).await.unwrap().migrations;
-    let has_evacuation = migrations.iter().any(|migration| migration.spec.as_ref().unwrap().cordon_source);
-    for migration in &migrations {
-        // A cut-over would settle for 15 minutes, and a handover pauses if its target is evacuated.
-        let is_blocked = migration.phase() == MigrationPhase::Paused && has_evacuation;
-        if migration.phase() != MigrationPhase::Settling && !is_blocked {
-            continue;
+/// Makes the decisions that Berth leaves to an operator. Berth refuses those that come too early.
+async fn help(operator: Client, migration: v1::Migration, is_ready: bool, has_evacuation: bool) {
+    let name = migration.name.clone();
+    let stragglers_max = if is_ready { FLEET.len() as u64 } else { 0 };
+    let complete = v1::CompleteMigrationRequest { name: name.clone(), stragglers_max, ..Default::default() };
+    match migration.phase() {
+        // The sleeping members never settle.
+        MigrationPhase::Moving | MigrationPhase::Settling if is_ready => {
+            let _refused = operator.complete_migration(complete).await;
         }
-        let name = migration.name.clone();
-        let request = v1::CompleteMigrationRequest { name: name.clone(), ..Default::default() };
-        if operator.complete_migration(request).await.is_err() && is_blocked {
-            let _refused = operator
-                .roll_back_migration(v1::RollBackMigrationRequest { name, ..Default::default() })
-                .await;
+        MigrationPhase::Paused if migration.traffic.iter().any(|step| !step.trouble.is_empty()) => {
+            let request = v1::ResumeMigrationRequest { name, ..Default::default() };
+            let _refused = operator.resume_migration(request).await;
         }
+        // A handover pauses if its target is evacuated.
+        MigrationPhase::Paused if has_evacuation => {
+            if operator.complete_migration(complete).await.is_err() {
+                let request = v1::RollBackMigrationRequest { name, ..Default::default() };
+                let _refused = operator.roll_back_migration(request).await;
+            }
+        }
+        _ => {}
     }
-    migrations
 }

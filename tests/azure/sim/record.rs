@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use berth_tests::history::{self, Device, Hub, Op, OpKind};
+use berth_tests::history::{self, Op, OpKind};
 use parking_lot::{Mutex, MutexGuard};
 use tracing::subscriber::DefaultGuard;
 use tracing_subscriber::filter::Targets;
@@ -14,25 +14,44 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::case::Kind;
+use super::coverage::State;
+use super::mappings::Mappings;
+use super::watcher::Mirror;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Invariant {
     /// The writes and lookups at all nodes are linearizable, and a local lookup is right for its revision.
     Linearizable,
-    /// A lookup names a hub at which the device has been, unless the operator has switched lookups to that hub.
+    /// A mapping follows its device from hub to hub. Each accepted command can switch it once more.
     LookupsDoNotRunAhead,
+    /// A cut-over switches all members of a wave at one revision.
+    WavesSwitchAtOnce,
+    /// A watcher sees every change of a mapping, in order.
+    WatchersMissNothing,
+    /// No node sends a write to Azure within `WRITE_TIMEOUT` of an earlier term's write.
+    TermsDoNotOverlap,
+    /// While one node stays broken, writes, lookups and calls succeed.
+    MajorityServes,
     /// A `Resolver` never returns a lower epoch for a device than before.
     EpochsNeverFall,
     /// A device that exists gets no final "not found".
     LiveDevicesAreNotDenied,
     /// Without faults, a deleted or sleeping device gets its final answer within ten seconds.
     FinalAnswersArePrompt,
-    /// Without faults, every migration ends.
+    /// Without faults, or with one broken node, every migration ends. No device restarts to help it.
     MigrationsEnd,
     /// A member that ends as settled is at its target, and one that ends as rolled back is at its source.
     OutcomesAreTrue,
     /// In the end, each node looks up each device at its hub.
     LookupsAreRight,
+    /// In the end, each enrollment names the hub that lookups return, or Berth lists the device.
+    EnrollmentsAgree,
+    /// In the end, a device that registers again gets the hub that lookups return, or Berth has listed it.
+    RegistrationsAgree,
+    /// In the end, no identity is disabled.
+    DisconnectsEnd,
+    /// In the end, each endpoint has the setting that its migration reports.
+    EndpointsAgree,
     /// In the end, each app reaches each device.
     CallsSucceed,
     /// In the end, the replicas have one digest, and their counters equal a recount.
@@ -58,8 +77,11 @@ pub struct Observations {
     pub headlines: Vec<String>,
     /// The kinds of the steps that had their effect.
     pub effective: BTreeSet<Kind>,
-    /// The hubs that a lookup may name.
-    pub known_hubs: BTreeSet<(Device, Hub)>,
+    pub reached: BTreeSet<State>,
+    pub mappings: Mappings,
+    pub mirror: Mirror,
+    /// The node that led last.
+    pub leader: usize,
     /// The first one.
     pub violation: Option<Invariant>,
 }
@@ -72,6 +94,7 @@ pub struct Report {
     /// A hash of all events, operations and answers, with their times.
     pub history: u64,
     pub effective: BTreeSet<Kind>,
+    pub reached: BTreeSet<State>,
     pub violation: Option<Invariant>,
     events: Vec<String>,
 }
@@ -88,8 +111,8 @@ impl Record {
     }
 
     pub fn log(&self, event: impl fmt::Display) {
-        tracing::info!("{event}");
         let mut seen = self.lock();
+        tracing::info!(target: "berth_sim::steps", "at {:.3} s: {event}", seen.now.as_secs_f64());
         if seen.violation.is_none() {
             let line = format!("{:7.3} s  {event}", seen.now.as_secs_f64());
             seen.events.push(line);
@@ -112,14 +135,12 @@ impl Record {
         self.lock().ops.push(Op { invoked_ns, returned_ns, kind });
     }
 
-    /// Lets Berth map these devices to `hub` from now on.
-    pub fn allow_changes(&self, devices: impl Iterator<Item = Device>, hub: Hub) {
-        let items = devices.map(|device| (device, hub)).collect();
-        self.add(self.stamp(), u64::MAX, OpKind::ExternalChange { items, until: u64::MAX });
-    }
-
     /// Checks the history of writes and lookups.
     pub fn into_report(self) -> Report {
+        let unexplained = self.lock().mappings.find_unexplained_change();
+        if let Some(problem) = unexplained {
+            self.violate(Invariant::LookupsDoNotRunAhead, problem);
+        }
         let checked = history::check(&self.lock().ops);
         let counts = checked.unwrap_or_else(|violations| {
             let part = history::smallest_part(&self.lock().ops, &violations[0]);
@@ -131,7 +152,7 @@ impl Record {
             history::HistorySummary::default()
         });
         let seen = std::mem::take(&mut *self.lock());
-        let Observations { now, ops, events, answers, headlines, effective, violation, .. } = seen;
+        let Observations { now, ops, events, answers, headlines, effective, reached, violation, .. } = seen;
         let history = xxh3_64(format!("{events:?} {ops:?} {answers:?}").as_bytes());
         let outcome = match violation {
             Some(invariant) => format!("VIOLATED {invariant:?}"),
@@ -144,14 +165,17 @@ impl Record {
         };
         let summary =
             format!("{}; {outcome} in {} s; history {history:016x}", headlines.join(", "), now.as_secs());
-        Report { summary, history, effective, violation, events }
+        Report { summary, history, effective, reached, violation, events }
     }
 }
 
 /// Prints this thread's logs until the guard is dropped. `filter` is a level, or a list such as `berth_migrate=debug`.
 pub fn print_logs(filter: &str) -> DefaultGuard {
-    let timer: fn(&mut Writer<'_>) -> fmt::Result =
-        |out| write!(out, "{:7.3} s", berth_host::since_epoch().as_secs_f64() % 1_000.0);
+    // The steps run outside the processes, where the host's clock is real.
+    let timer: fn(&mut Writer<'_>) -> fmt::Result = |out| match berth_host::is_simulated() {
+        true => write!(out, "{:7.3} s", berth_host::since_epoch().as_secs_f64() % 1_000.0),
+        false => Ok(()),
+    };
     let filter = filter.parse::<Targets>().unwrap().with_target("berth_sim", tracing::Level::INFO);
     let lines = tracing_subscriber::fmt::layer().with_test_writer().with_ansi(false).with_timer(timer);
     tracing::subscriber::set_default(tracing_subscriber::registry().with(lines).with(filter))

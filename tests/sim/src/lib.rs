@@ -24,7 +24,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use self::machine::Machine;
 use self::network::Network;
-pub use self::network::{Conditions, Link};
+pub use self::network::{Conditions, Link, Sent};
 
 /// False if `RUSTFLAGS` has replaced the flag in `.cargo/config.toml`. tokio then polls in an order of its own choice.
 pub const IS_DETERMINISTIC: bool = cfg!(tokio_unstable);
@@ -55,6 +55,16 @@ impl World {
 
     pub fn set_conditions(&self, conditions: Conditions) {
         self.network.lock().conditions = conditions;
+    }
+
+    /// Returns true if one of these conditions has ever made a process, a segment or a sync wait.
+    pub fn has_felt(&self, conditions: &Conditions) -> bool {
+        self.network.lock().effects.include_any(conditions)
+    }
+
+    /// Returns the data that was sent to `ip` since the last call, whether or not it has arrived.
+    pub fn tap(&self, ip: IpAddr) -> Vec<Sent> {
+        std::mem::take(self.network.lock().taps.entry(ip).or_default())
     }
 
     pub fn is_running(&self, ip: IpAddr) -> bool {
@@ -114,7 +124,9 @@ impl World {
             let _guards = (machine.enter(), tracing::info_span!("process", %ip).entered());
             runtime.block_on(machine.run(end - TURN, end));
         }
-        self.network.lock().now = end;
+        let mut network = self.network.lock();
+        network.effects.paused.extend(paused.into_iter().filter(|ip| self.is_running(*ip)));
+        network.now = end;
     }
 }
 

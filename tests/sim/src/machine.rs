@@ -90,7 +90,9 @@ impl Host for Machine {
 
     fn finish_sync(&self, report: Report) {
         let now = self.world_time();
-        let late = self.network.lock().conditions.late_syncs.get(&self.ip).copied().unwrap_or_default();
+        let mut network = self.network.lock();
+        let late = network.conditions.late_syncs.get(&self.ip).copied().unwrap_or_default();
+        network.effects.late_syncs.insert((self.ip, late));
         let usual = Duration::from_nanos(derive(self.seed, now) % SYNC_MAX.as_nanos() as u64);
         self.syncs.borrow_mut().push_back((now + usual + late, report));
     }

@@ -23,6 +23,32 @@ pub struct Conditions {
     pub late_syncs: BTreeMap<IpAddr, Duration>,
 }
 
+/// Data that a process has sent to a tapped machine.
+#[derive(Debug)]
+pub struct Sent {
+    pub from: IpAddr,
+    pub at: Duration,
+    pub data: Vec<u8>,
+}
+
+/// The conditions that have made something wait.
+#[derive(Default)]
+pub(crate) struct Effects {
+    pub(crate) paused: BTreeSet<IpAddr>,
+    blocked: BTreeSet<Link>,
+    delays: BTreeSet<(Link, Duration)>,
+    pub(crate) late_syncs: BTreeSet<(IpAddr, Duration)>,
+}
+
+impl Effects {
+    pub(crate) fn include_any(&self, conditions: &Conditions) -> bool {
+        !self.paused.is_disjoint(&conditions.paused)
+            || !self.blocked.is_disjoint(&conditions.blocked)
+            || conditions.delays.iter().any(|(link, delay)| self.delays.contains(&(*link, *delay)))
+            || conditions.late_syncs.iter().any(|(ip, delay)| self.late_syncs.contains(&(*ip, *delay)))
+    }
+}
+
 pub(crate) enum Segment {
     Open,
     Accepted,
@@ -58,12 +84,14 @@ pub(crate) struct Network {
     /// The pipes with segments in flight.
     busy: BTreeSet<usize>,
     pub(crate) ports: BTreeMap<SocketAddr, Backlog>,
+    pub(crate) effects: Effects,
+    pub(crate) taps: BTreeMap<IpAddr, Vec<Sent>>,
 }
 
 impl Network {
     pub(crate) fn new(seed: u64) -> Self {
-        let (now, conditions, pipes, busy, ports) = Default::default();
-        Self { seed, now, conditions, pipes, busy, ports }
+        let (now, conditions, pipes, busy, ports, effects, taps) = Default::default();
+        Self { seed, now, conditions, pipes, busy, ports, effects, taps }
     }
 
     /// Starts a connection. Returns the pipe that the caller reads.
@@ -93,7 +121,14 @@ impl Network {
             return;
         }
         pipe.is_writable = !matches!(segment, Segment::Close);
-        let delay = self.conditions.delays.get(&(pipe.from.ip(), pipe.to.ip())).copied().unwrap_or_default();
+        let link = (pipe.from.ip(), pipe.to.ip());
+        let delay = self.conditions.delays.get(&link).copied().unwrap_or_default();
+        if !delay.is_zero() {
+            self.effects.delays.insert((link, delay));
+        }
+        if let (Some(tap), Segment::Data(data)) = (self.taps.get_mut(&link.1), &segment) {
+            tap.push(Sent { from: link.0, at: self.now, data: data.clone() });
+        }
         // One in four segments misses the next turn, and a slow link varies by a quarter.
         let draw = derive(self.seed, (index, self.now));
         let jitter = if draw.is_multiple_of(4) { 2 * TURN } else { Duration::ZERO };
@@ -131,9 +166,15 @@ impl Network {
 
     fn take_due(&mut self, index: usize) -> Option<Segment> {
         let pipe = &mut self.pipes[index];
-        let is_due = pipe.in_flight.front()?.0 <= self.now;
-        let is_blocked = self.conditions.blocked.contains(&(pipe.from.ip(), pipe.to.ip()));
-        if is_due && !is_blocked { pipe.in_flight.pop_front().map(|(_, segment)| segment) } else { None }
+        if pipe.in_flight.front()?.0 > self.now {
+            return None;
+        }
+        let link = (pipe.from.ip(), pipe.to.ip());
+        if self.conditions.blocked.contains(&link) {
+            self.effects.blocked.insert(link);
+            return None;
+        }
+        pipe.in_flight.pop_front().map(|(_, segment)| segment)
     }
 
     /// Queues a connection for its listener, or refuses it.

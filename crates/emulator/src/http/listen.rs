@@ -144,6 +144,7 @@ type PendingUpgrade = Mutex<Option<(HubEndpoint, websocket::Upgrade)>>;
 
 async fn serve_http(stream: BufReader<Box<dyn Io>>, service: Arc<EmulatorService>) {
     let stopping = service.stopping.clone();
+    let finishes_abandoned_calls = service.finishes_abandoned_calls;
     let upgrade = Arc::new(PendingUpgrade::default());
     let pending = Arc::clone(&upgrade);
     let handler = service_fn(move |request| {
@@ -159,6 +160,7 @@ async fn serve_http(stream: BufReader<Box<dyn Io>>, service: Arc<EmulatorService
     http.timer(TokioTimer::new()).header_read_timeout(None);
     // The `Date` header must come from the emulator's clock.
     http.auto_date_header(false);
+    http.half_close(finishes_abandoned_calls);
     let mut connection = std::pin::pin!(http.serve_connection(TokioIo::new(stream), handler).with_upgrades());
     let result = tokio::select! {
         result = connection.as_mut() => result,
