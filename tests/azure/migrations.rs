@@ -14,6 +14,7 @@ mod former_members;
 mod groups;
 mod hosts;
 mod idle_rollbacks;
+mod late_writes;
 mod lost_source;
 mod nudges;
 mod plans;

@@ -5,7 +5,7 @@
 //! Some devices ignore nudges, and some never register again.
 //! `BERTH_SEED=N` replays one run, and `BERTH_RUNS=N` sets the number of runs.
 //!
-//! The model assumes what the write fence provides: DPS never applies a write after its call has ended.
+//! In this model, DPS never applies a write after its call has ended. The simulation in `tests/azure` has such writes.
 
 mod cluster;
 mod device;

@@ -21,6 +21,7 @@ mod guard;
 mod lost_hub;
 mod reasons;
 mod retired;
+mod rewrite;
 mod state;
 mod steps;
 
@@ -69,6 +70,10 @@ pub struct MemberCheck {
     observed: Option<Box<ObservedEnrollment>>,
     /// True if this check has read the keys for a write. DPS may replace the keys if a write omits them.
     is_prepared: bool,
+    /// See [`LeaderKnowledge::is_restored`].
+    is_restored: bool,
+    /// True if this check writes an enrollment that already names the source.
+    is_rewriting: bool,
     /// True if the poll that should confirm a return has found a failed registration.
     has_return_failed: bool,
     /// True if another check is needed, whatever the device does.
@@ -79,7 +84,7 @@ pub struct MemberCheck {
 
 impl MemberCheck {
     pub fn start(member: MoveState, known: LeaderKnowledge) -> (Self, Vec<CheckAction>) {
-        let LeaderKnowledge { enrollment, has_hook, hubs, lag_left } = known;
+        let LeaderKnowledge { enrollment, has_hook, hubs, lag_left, is_restored } = known;
         let cached = enrollment.filter(|(cached, age)| match cached {
             // Only the enrollment shows whether a disabled member is held.
             CachedEnrollment::UpToDate | CachedEnrollment::Webhook => {
@@ -99,6 +104,8 @@ impl MemberCheck {
             guard: Guard::new(member, hubs),
             observed: None,
             is_prepared: false,
+            is_restored,
+            is_rewriting: false,
             has_return_failed: false,
             stays_due: false,
             request: None,
@@ -156,7 +163,13 @@ impl MemberCheck {
         };
 
         let Some(request) = self.request.take() else { return Vec::new() };
+        if request == WriteEnrollment && observation == Done && self.member.direction.is_rollback() {
+            self.emit(CheckAction::MarkRestored);
+        }
         match (request, observation) {
+            (_, Failed { failure, .. }) if self.is_rewriting && failure != CheckFailure::Unavailable => {
+                self.abandon_rewrite()
+            }
             (Record(MemberEvent::Uninstructed), _) | (WriteEnrollment, Changed) => self.stays_due = true,
             (_, observation) if self.member.is_retired => {
                 self.observe_retired(topology, request, observation)
@@ -261,6 +274,7 @@ impl MemberCheck {
                 let stays = member.is_back_at_source() && !member.is_unreachable;
                 return self.send(CheckRequest::PrepareWrite { reserves_registration: !stays });
             }
+            RequiredChange::Nothing if self.needs_rewrite(topology, policy) => return self.rewrite(),
             RequiredChange::Impossible(reason) => (CachedEnrollment::NoLever(reason.clone()), Some(reason)),
             RequiredChange::Nothing => (CachedEnrollment::UpToDate, None),
             RequiredChange::Webhook => (CachedEnrollment::Webhook, None),

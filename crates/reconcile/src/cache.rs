@@ -7,7 +7,7 @@ use berth_azure::id::Etag;
 use berth_consensus::raft::Clock;
 use berth_core::member_check::CachedEnrollment;
 use berth_core::reconcile::{ASSIGNING_TTL_MS, NEGATIVE_TTL_MS, NoHubReason, ObservedRegistration};
-use berth_core::{Backoff, DeviceId, Epoch, HubNo, ScopeNo};
+use berth_core::{Backoff, DeviceId, Epoch, HubNo, MigrationNo, ScopeNo};
 use parking_lot::Mutex;
 
 use crate::azure::authority::RegistrationRecord;
@@ -53,6 +53,8 @@ pub struct DeviceCache {
     refreshes: Mutex<EpochCache<DeviceId, usize>>,
     /// The etags of the enrollments that this leader has just overwritten.
     replaced: Mutex<EpochCache<DeviceId, Etag>>,
+    /// The migration whose rollback has written each device's enrollment.
+    restored: Mutex<EpochCache<DeviceId, MigrationNo>>,
     /// The records that came with the enrollments of evacuated devices, each with the device's destination.
     embedded: Mutex<EpochCache<DeviceId, (HubNo, RegistrationRecord)>>,
     twin_waits: Mutex<EpochCache<DeviceId, TwinWait>>,
@@ -70,6 +72,7 @@ impl DeviceCache {
             negative_ttls: Mutex::default(),
             refreshes: Mutex::default(),
             replaced: Mutex::default(),
+            restored: Mutex::default(),
             embedded: Mutex::default(),
             twin_waits: Mutex::default(),
         }
@@ -170,6 +173,14 @@ impl DeviceCache {
             .lock()
             .get(device, NO_EPOCH, self.clock.now_ms())
             .is_some_and(|(replaced, _)| replaced == *etag)
+    }
+
+    pub fn put_restored(&self, device: &DeviceId, migration: MigrationNo) {
+        self.restored.lock().put(device.clone(), NO_EPOCH, migration, u64::MAX, self.clock.now_ms());
+    }
+
+    pub fn is_restored(&self, device: &DeviceId, migration: MigrationNo) -> bool {
+        self.restored.lock().get(device, NO_EPOCH, self.clock.now_ms()).is_some_and(|(no, _)| no == migration)
     }
 
     pub fn put_embedded(&self, device: &DeviceId, epoch: Epoch, hub: HubNo, record: RegistrationRecord) {

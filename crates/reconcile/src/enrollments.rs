@@ -8,7 +8,7 @@ pub mod enforce;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use berth_core::member_check::{CachedEnrollment, WRITE_REFUSED};
+use berth_core::member_check::{CachedEnrollment, RequiredChange, WRITE_REFUSED};
 use berth_core::reconcile::ObservedRegistration;
 use berth_core::{DeviceId, Epoch, Hub, HubName, HubNo, Scope};
 use parking_lot::Mutex;
@@ -104,6 +104,8 @@ impl Enrollments {
         method: WriteMethod,
     ) -> QueryResult<WriteResults> {
         let (mut subjects, mut changes, mut disabled) = (BTreeMap::new(), Vec::new(), Vec::new());
+        // A rollback also writes enrollments that already name their hub.
+        let mut unchanged = Vec::new();
         for EnrollmentUpdate { device, epoch, hub_no, hub, record, .. } in updates {
             if has_destination(&self.term.directory.newest(), &device, epoch, hub_no) {
                 // The outcome of the write may stay unknown.
@@ -114,6 +116,9 @@ impl Enrollments {
                 );
                 if record.state == ObservedRegistration::Disabled {
                     disabled.push(record.registration.to_lowercase());
+                }
+                if record.policy.required_change(&hub) == RequiredChange::Nothing {
+                    unchanged.push(record.registration.to_lowercase());
                 }
                 changes.push((record, hub));
             }
@@ -137,6 +142,7 @@ impl Enrollments {
                     registration,
                     problem: error.problem.clone(),
                     is_final: true,
+                    is_temporary: false,
                 };
                 SkippedWrites { changed: Vec::new(), refused: ids.into_iter().map(refuse).collect() }
             }
@@ -152,8 +158,13 @@ impl Enrollments {
         let mut results = WriteResults::new();
         for (id, (device, epoch, hub, etag)) in subjects {
             if let Some(refused) = skipped.refused.iter().find(|refused| refused.registration.same_as(&id)) {
-                let error = QueryError::new(FailureCause::InvalidResponse, &refused.problem, RETRY_DELAY);
-                if refused.is_final {
+                let is_unchanged = unchanged.contains(&id);
+                let error = if is_unchanged && refused.is_temporary {
+                    QueryError::temporary(&refused.problem)
+                } else {
+                    QueryError::new(FailureCause::InvalidResponse, &refused.problem, RETRY_DELAY)
+                };
+                if refused.is_final && !is_unchanged {
                     let reason = WRITE_REFUSED.because(&error.problem);
                     self.term.cache.put_enrollment(&device, epoch, hub, CachedEnrollment::NoLever(reason));
                 }

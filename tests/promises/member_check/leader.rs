@@ -37,6 +37,7 @@ pub struct LeaderMemory {
     pub disconnect: Option<RunningDisconnect>,
     pub reason: Option<Hindrance>,
     pub has_hook: bool,
+    is_restored: bool,
     pub is_drift: bool,
 }
 
@@ -204,6 +205,7 @@ impl Simulation {
             enrollment: cached
                 .map(|(_, cached, at)| (cached, Duration::from_millis(self.cluster.now.0 - at.0))),
             has_hook: memory.has_hook,
+            is_restored: memory.is_restored,
         };
         let (machine, actions) = MemberCheck::start(state, known);
         let check =
@@ -275,7 +277,9 @@ impl Simulation {
             return CheckObservation::Changed;
         }
         if device.kind == EnrollmentKind::RefusesWrites {
-            self.cache(index, check, CachedEnrollment::NoLever(WRITE_REFUSED));
+            if device.enrolled_hub != self.cluster.hub_name(check.state.destination) {
+                self.cache(index, check, CachedEnrollment::NoLever(WRITE_REFUSED));
+            }
             return failed(CheckFailure::Refused);
         }
         let is_allowed = device.kind == EnrollmentKind::Individual
@@ -360,6 +364,7 @@ impl Simulation {
             self.trace.push(format!("d{index}:   {action:?}"));
             match action {
                 CheckAction::Cache(enrollment) => self.cache(index, check, enrollment),
+                CheckAction::MarkRestored => self.leader[index].is_restored = true,
                 CheckAction::Record(event) => self.leader[index].queued = Some((check.epoch, event)),
                 CheckAction::ShowReason(reason) => self.leader[index].reason = reason,
                 CheckAction::Nudge { is_directed, .. } => {

@@ -71,6 +71,7 @@ impl MemberCheck {
                 RequiredChange::Write => {
                     self.send(CheckRequest::PrepareWrite { reserves_registration: false })
                 }
+                RequiredChange::Nothing if self.needs_rewrite(topology, &policy) => self.rewrite(),
                 RequiredChange::Impossible(_) => self.end_retired(),
                 RequiredChange::Nothing | RequiredChange::Webhook => {
                     self.enrollment = Some(CachedEnrollment::UpToDate);

@@ -140,6 +140,8 @@ pub struct LeaderKnowledge {
     pub hubs: KnownHubs,
     /// The time until DPS must show each registration that began before the member was last redirected.
     pub lag_left: Duration,
+    /// True after a [`CheckAction::MarkRestored`](super::CheckAction::MarkRestored) in this migration.
+    pub is_restored: bool,
 }
 
 /// The hubs that a migration depends on.

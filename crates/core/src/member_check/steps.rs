@@ -112,6 +112,8 @@ pub enum CheckFailure {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CheckAction {
     Cache(CachedEnrollment),
+    /// Remember for this term that the rollback need not write an enrollment that names the source.
+    MarkRestored,
     /// Commit the event at the member's epoch. It may wait for a batch.
     Record(MemberEvent),
     /// Nudge the device at the hub that it must leave. `is_charged` is true if budget for its registration is already reserved.

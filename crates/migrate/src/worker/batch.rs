@@ -132,6 +132,7 @@ impl BatchRunner<'_> {
         let known = LeaderKnowledge {
             enrollment,
             lag_left: Duration::from_millis(DPS_LAG_MS).saturating_sub(redirected_for),
+            is_restored: term.cache.is_restored(&member.device, self.migration.no),
             has_hook: scope.is_some_and(|scope| term.has_hook(scope)),
             hubs: Arc::clone(&self.hubs),
         };
@@ -260,6 +261,7 @@ impl BatchRunner<'_> {
                 CheckAction::Cache(enrollment) => {
                     term.cache.put_enrollment(device, *epoch, state.destination, enrollment);
                 }
+                CheckAction::MarkRestored => term.cache.put_restored(device, self.migration.no),
                 CheckAction::Record(event) => events.entry(event).or_default().push((device.clone(), *epoch)),
                 CheckAction::Nudge { is_charged, is_directed } => {
                     nudge_is_directed = Some(is_directed);

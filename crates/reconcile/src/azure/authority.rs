@@ -298,6 +298,8 @@ pub struct RefusedWrite {
     pub problem: String,
     /// DPS rejects the new content, so a retry would fail too.
     pub is_final: bool,
+    /// DPS has failed or throttled this item, and has not judged it.
+    pub is_temporary: bool,
 }
 
 pub fn observe_identity(identity: &hub::Identity) -> ObservedIdentity {

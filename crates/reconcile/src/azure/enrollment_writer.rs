@@ -155,7 +155,14 @@ impl EnrollmentWriter {
                 } else if is_final && update.try_other_host() {
                     updates.push(update);
                 } else if let Some(registration) = update.registration() {
-                    refused.push(RefusedWrite { registration, problem: error.to_string(), is_final });
+                    let is_temporary =
+                        matches!(error.error_code, Some(429 | 500..600 | 429_000..430_000 | 500_000..));
+                    refused.push(RefusedWrite {
+                        registration,
+                        problem: error.to_string(),
+                        is_final,
+                        is_temporary,
+                    });
                 }
             }
         }
