@@ -13,6 +13,7 @@ use berth_azure::traffic_manager::{
 use berth_azure::{ARM_SCOPE, Client, Credential, Endpoints, KeySource, StoredToken, System, Transport};
 use berth_client::v1;
 use berth_emulator::{Command, FailNext};
+use berth_tests::process::eventually;
 use serde_json::{Value, json};
 use tonic::Code;
 
@@ -65,7 +66,8 @@ impl TrafficTest {
     /// Starts with unscoped devices on the first hub, a route to their stamp `s`, and a target hub in stamp
     /// `t`.
     async fn start() -> Self {
-        let bed = TestBed::real_time("", 1).await;
+        let bed =
+            TestBed::configured_in_real_time("", 1, |config| config.finishes_abandoned_calls = true).await;
         let stamp = |name: &str| v1::DesiredStamp { name: name.to_owned(), ..Default::default() };
         let moved =
             v1::DesiredHub { name: HUBS[2].to_owned(), stamp: Some("t".to_owned()), ..Default::default() };
@@ -393,7 +395,7 @@ async fn new_leader_resumes_interrupted_endpoint_update() {
     test.start_cut_over(vec![step("green", Some(500), Some(true))]).await;
     let latency = |ms| Command::Latency { operation: PATCH.to_owned(), ms };
     // The latency exceeds the write timeout, so no write completes before the restart.
-    test.base.bed.run(latency(5_000)).await;
+    test.base.bed.run(latency(600_000)).await;
     test.release().await;
     test.wait_for_stages(&[Intended]).await;
     // The original state is recorded and the write is in flight.
@@ -411,6 +413,24 @@ async fn new_leader_resumes_interrupted_endpoint_update() {
     assert!(test.base.calls(PATCH) <= 2, "expected at most one write per leader");
     test.base.roll_back(false).await;
     test.base.wait_for_phase(v1::MigrationPhase::RolledBack).await;
+    assert_eq!(test.endpoint_state("green").await, (Some(5), Some(EndpointStatus::Disabled)));
+    test.base.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rollback_restores_endpoint_that_a_late_write_switches() {
+    let mut test = TrafficTest::start().await;
+    test.start_cut_over(vec![step("green", Some(500), Some(true))]).await;
+    let latency = |ms| Command::Latency { operation: PATCH.to_owned(), ms };
+    test.base.bed.run(latency(8_000)).await;
+    let reads = test.base.calls(GET) + 3;
+    test.release().await;
+    // The leader reads before it records the setting, before it writes, and after it has given up.
+    eventually(async || (test.base.calls(GET) >= reads).then_some(())).await.expect("the write times out");
+    test.base.roll_back(false).await;
+    test.base.bed.run(latency(0)).await;
+    test.base.wait_for_phase(v1::MigrationPhase::RolledBack).await;
+    eventually(async || (test.base.calls(PATCH) > 0).then_some(())).await.expect("the write lands");
     assert_eq!(test.endpoint_state("green").await, (Some(5), Some(EndpointStatus::Disabled)));
     test.base.stop().await;
 }

@@ -527,7 +527,7 @@ fn failed_restore_does_not_block_other_steps() {
     let mut fail = |step| {
         let event = TrafficEvent::Failed("ARM unavailable".to_owned());
         sim.act(MigrationAction::Traffic(TrafficUpdate { step, event })).unwrap();
-        sim.migration().traffic_to_restore()
+        sim.migration().traffic_to_restore(&[])
     };
     assert_eq!(fail(2), [1]);
     assert_eq!(fail(1), [0]);

@@ -4,10 +4,13 @@
 //! etag, so each write follows a read that matched the recorded setting. An endpoint that already has the new
 //! setting counts as done. The first write waits until all endpoints have been read.
 //!
+//! A write can land after its call has ended. A rollback therefore restores an endpoint at once, but records that
+//! only after a read that no late write can follow.
+//!
 //! A lasting failure pauses a cut-over with ARM's error, and undoes no flip. A handover switches endpoints
 //! while it completes, and waits in that phase.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,7 +23,6 @@ use berth_core::{Backoff, MigrationAction, MigrationNo, Rejection, Timestamp};
 use berth_edge::audit::{AuditLog, AuditResult, describe_switch};
 use berth_proto::convert::migration_name;
 use berth_reconcile::{AuthorityError, Term, millis};
-use berth_store::machine::Snapshot;
 use futures_util::future::try_join_all;
 
 use crate::arm::{ArmClient, ArmError};
@@ -34,6 +36,10 @@ const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_millis(500), Duration:
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 /// Retry interval after a recorded failure that did not pause the migration.
 const FAILED_RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// Berth assumes that a write takes effect within this time, or never.
+const LATE_WRITE_MAX: Duration = Duration::from_secs(10);
+/// Interval between the reads of a restored endpoint that a late write may still change.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The leader task that switches endpoints.
 pub struct TrafficSwitcher {
@@ -41,6 +47,10 @@ pub struct TrafficSwitcher {
     arm: Option<Arc<ArmClient>>,
     audit: AuditLog,
     retries: BTreeMap<EndpointSwitch, RetryState>,
+    /// Until this time, an earlier term's write or one of unknown outcome may still land.
+    unsure_until_ms: u64,
+    /// The endpoints that were restored before that time. They do not delay the restoration of the others.
+    unconfirmed: BTreeSet<EndpointSwitch>,
 }
 
 /// One traffic step of a migration, with its direction.
@@ -59,7 +69,8 @@ struct RetryState {
 
 impl TrafficSwitcher {
     pub fn new(term: Arc<Term>, arm: Option<Arc<ArmClient>>, audit: AuditLog) -> Self {
-        Self { term, arm, audit, retries: BTreeMap::new() }
+        let unsure_until_ms = millis(term.clock.monotonic() + LATE_WRITE_MAX);
+        Self { term, arm, audit, retries: BTreeMap::new(), unsure_until_ms, unconfirmed: BTreeSet::new() }
     }
 
     /// Never returns.
@@ -81,9 +92,11 @@ impl TrafficSwitcher {
             return false;
         }
         let snapshot = self.term.directory.newest();
-        let due: Vec<EndpointSwitch> = snapshot.migrations().open().flat_map(due_switches).collect();
+        let due: Vec<_> =
+            snapshot.migrations().open().flat_map(|migration| self.due_switches(migration)).collect();
         drop(snapshot);
         self.retries.retain(|switch, _| due.contains(switch));
+        self.unconfirmed.retain(|switch| due.contains(switch));
         let mut has_changed = false;
         for switch in due {
             let not_before_ms = self.retries.get(&switch).map_or(0, |retries| retries.not_before_ms);
@@ -96,7 +109,7 @@ impl TrafficSwitcher {
 
     /// Reads an endpoint and performs the step's next action.
     async fn advance(&mut self, switch: EndpointSwitch) -> bool {
-        let Some((step, state)) = due_step(&self.term.directory.newest(), switch) else { return false };
+        let Some((step, state)) = self.due_step(switch) else { return false };
         let Some(arm) = &self.arm else {
             let problem = "no credential is configured; set `arm_credential` in [azure]".to_owned();
             return self.fail(switch, &state, problem).await;
@@ -107,6 +120,7 @@ impl TrafficSwitcher {
         if let Err(error) = arm.check_budget(others.len()) {
             return self.handle_error(switch, &state, error).await;
         }
+        let read_at_ms = self.now_ms();
         let actual = match arm.endpoint(&step).await {
             Ok(actual) => actual,
             Err(error) => return self.handle_error(switch, &state, error).await,
@@ -121,6 +135,7 @@ impl TrafficSwitcher {
                 Err(error) => self.handle_error(switch, &state, error).await,
             },
             TrafficAction::Record(TrafficEvent::Failed(problem)) => self.fail(switch, &state, problem).await,
+            TrafficAction::Record(TrafficEvent::Returned) => self.record_returned(switch, read_at_ms).await,
             TrafficAction::Record(event) => self.record(switch, event).await.is_ok(),
             TrafficAction::Write(setting) => match check_endpoints(arm, &others).await {
                 Ok(()) => self.write(switch, (step, state), actual, setting).await,
@@ -146,6 +161,15 @@ impl TrafficSwitcher {
         }
     }
 
+    /// Records that an endpoint is restored, unless a write may land after the call that has shown this.
+    async fn record_returned(&mut self, switch: EndpointSwitch, called_at_ms: u64) -> bool {
+        if called_at_ms >= self.unsure_until_ms {
+            return self.record(switch, TrafficEvent::Returned).await.is_ok();
+        }
+        self.wait(switch, RECHECK_INTERVAL);
+        self.unconfirmed.insert(switch)
+    }
+
     /// Changes an endpoint and checks the result.
     async fn write(
         &mut self,
@@ -155,15 +179,19 @@ impl TrafficSwitcher {
         setting: EndpointSetting,
     ) -> bool {
         let Some(arm) = &self.arm else { return false };
-        let permit = || match due_step(&self.term.directory.newest(), switch) {
+        let permit = || match self.due_step(switch) {
             Some((_, current)) if current == state => self.term.azure.write_permit(),
             _ => Err(FenceError::Superseded),
         };
         // The write has its own line, because the commit that follows it can fail.
         let details = describe_switch(&step, &before, &setting, switch.is_rollback);
         let line = self.audit.begin("traffic.update", migration_name(switch.no), details);
+        let sent_at_ms = self.now_ms();
         let response = arm.change(&step, &setting, permit).await;
         let is_unknown = matches!(response, Err(ArmError::OutcomeUnknown(_)));
+        if is_unknown {
+            self.unsure_until_ms = self.now_ms() + millis(LATE_WRITE_MAX);
+        }
         let result = match response {
             // The write may have been applied.
             Err(ArmError::OutcomeUnknown(cause)) => match arm.endpoint(&step).await {
@@ -178,9 +206,11 @@ impl TrafficSwitcher {
             _ => line.finish(AuditResult::Unknown),
         }
         match result {
+            Ok(actual) if setting.is_satisfied_by(&actual) && switch.is_rollback => {
+                self.record_returned(switch, sent_at_ms).await
+            }
             Ok(actual) if setting.is_satisfied_by(&actual) => {
-                let done = if switch.is_rollback { TrafficEvent::Returned } else { TrafficEvent::Done };
-                self.record(switch, done).await.is_ok()
+                self.record(switch, TrafficEvent::Done).await.is_ok()
             }
             Ok(actual) => {
                 let problem = format!("the endpoint is {actual} after it was set to {setting}");
@@ -278,6 +308,30 @@ impl TrafficSwitcher {
         }
     }
 
+    fn due_switches(&self, migration: &Migration) -> Vec<EndpointSwitch> {
+        let no = migration.head.no;
+        // The time affects only waits, which do not matter here.
+        let mut due = match migration.traffic_due(Timestamp(0)) {
+            Some(TrafficDue::Apply(step)) => vec![EndpointSwitch { no, step, is_rollback: false }],
+            _ => Vec::new(),
+        };
+        let unconfirmed = Vec::from_iter(
+            self.unconfirmed.iter().filter(|switch| switch.no == no).map(|switch| switch.step),
+        );
+        let returning = migration.traffic_to_restore(&unconfirmed);
+        due.extend(returning.into_iter().map(|step| EndpointSwitch { no, step, is_rollback: true }));
+        due
+    }
+
+    /// Returns the step and its state if the switch is still due.
+    fn due_step(&self, switch: EndpointSwitch) -> Option<(TrafficStep, TrafficState)> {
+        let snapshot = self.term.directory.newest();
+        let migration = snapshot.migrations().get(switch.no)?;
+        self.due_switches(migration).contains(&switch).then_some(())?;
+        let found = migration.traffic().find(|(index, ..)| *index == switch.step);
+        found.map(|(_, step, state)| (step.clone(), state))
+    }
+
     fn wait(&mut self, switch: EndpointSwitch, wait: Duration) {
         let not_before_ms = self.now_ms().saturating_add(millis(wait));
         self.retries.entry(switch).or_default().not_before_ms = not_before_ms;
@@ -299,26 +353,6 @@ async fn check_endpoints(arm: &ArmClient, steps: &[TrafficStep]) -> Result<(), A
         }
     });
     try_join_all(reads).await.map(drop)
-}
-
-fn due_switches(migration: &Migration) -> Vec<EndpointSwitch> {
-    let no = migration.head.no;
-    // The time affects only waits, which do not matter here.
-    let mut due = match migration.traffic_due(Timestamp(0)) {
-        Some(TrafficDue::Apply(step)) => vec![EndpointSwitch { no, step, is_rollback: false }],
-        _ => Vec::new(),
-    };
-    let returning = migration.traffic_to_restore();
-    due.extend(returning.into_iter().map(|step| EndpointSwitch { no, step, is_rollback: true }));
-    due
-}
-
-/// Returns the step and its state if the switch is still due.
-fn due_step(snapshot: &Snapshot, switch: EndpointSwitch) -> Option<(TrafficStep, TrafficState)> {
-    let migration = snapshot.migrations().get(switch.no)?;
-    due_switches(migration).contains(&switch).then_some(())?;
-    let found = migration.traffic().find(|(index, ..)| *index == switch.step);
-    found.map(|(_, step, state)| (step.clone(), state))
 }
 
 /// Makes a message fit the replicated state: one line of bounded length.

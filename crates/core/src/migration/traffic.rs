@@ -377,7 +377,7 @@ impl Migration {
                 let mut steps = self.traffic();
                 steps.find(|(.., state)| state.stage.is_pending()).map(|(index, ..)| TrafficDue::Apply(index))
             }
-            true => self.traffic_to_restore().first().copied().map(TrafficDue::Restore),
+            true => self.traffic_to_restore(&[]).first().copied().map(TrafficDue::Restore),
         };
         let until = self.traffic().filter_map(|(.., state)| state.dns_expiry()).max();
         next.or_else(|| until.filter(|until| now < *until).map(TrafficDue::WaitUntil))
@@ -386,17 +386,18 @@ impl Migration {
     /// Returns the steps that a rollback should restore now.
     ///
     /// Steps are restored one at a time, last first. If all remaining steps have failed, all are retried, so
-    /// that none blocks another.
-    pub fn traffic_to_restore(&self) -> Vec<u8> {
+    /// that none blocks another. The `unconfirmed` steps only await another read, so they are due beside the next one.
+    pub fn traffic_to_restore(&self, unconfirmed: &[u8]) -> Vec<u8> {
         if self.head.phase != Phase::RollingBack {
             return Vec::new();
         }
         let applied = self.traffic().filter(|(.., state)| state.stage.needs_restore());
-        let mut applied: Vec<_> =
-            applied.map(|(index, _, state)| (!state.error.is_empty(), Reverse(index))).collect();
+        let (waiting, mut applied): (Vec<_>, Vec<_>) = applied
+            .map(|(index, _, state)| (!state.error.is_empty(), Reverse(index)))
+            .partition(|(_, Reverse(index))| unconfirmed.contains(index));
         applied.sort_unstable();
         let count = if applied.first().is_some_and(|(has_error, _)| *has_error) { applied.len() } else { 1 };
-        applied.into_iter().take(count).map(|(_, Reverse(index))| index).collect()
+        applied.into_iter().take(count).chain(waiting).map(|(_, Reverse(index))| index).collect()
     }
 
     /// Describes the Traffic Manager task that the migration is waiting for.
