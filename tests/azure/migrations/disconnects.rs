@@ -1,5 +1,7 @@
 //! The disconnect nudge, on devices that ignore the other nudges.
 
+use std::time::Duration;
+
 use berth_azure::IfMatch;
 use berth_azure::hub::{DeviceStatus, Identity, MOVE_MARKER, TwinChange};
 use berth_azure::id::DeviceId;
@@ -85,7 +87,7 @@ impl MigrationTest {
             if identity.is_enabled() == is_enabled {
                 return identity;
             }
-            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            tokio::time::sleep(Duration::from_secs(1)).await;
         }
         panic!("{:?}", self.identity(hub, no).await)
     }
@@ -209,6 +211,39 @@ async fn failed_release_is_reported_until_it_succeeds() {
     assert_eq!(test.wait_for_condition("DEVICES_DISABLED", true).await.unwrap().subject, HUBS[0]);
     test.bed.run(Command::Outage { service: HUBS[0].to_owned(), out: false }).await;
     test.wait_for_condition("DEVICES_DISABLED", false).await;
+    assert!(test.identity(0, 0).await.is_enabled());
+    test.bed.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn search_releases_disconnect_that_lands_late() {
+    const LATENCY: Duration = Duration::from_secs(120);
+    const PUT: &str = "hub.identity.put";
+    let bed = TestBed::configured_in_real_time("", 1, |config| config.finishes_abandoned_calls = true).await;
+    let mut test = MigrationTest::new(bed);
+    test.bed.seed_and_assign("sim-", HUBS[0], 1).await;
+    let latency =
+        |time: Duration| Command::Latency { operation: PUT.to_owned(), ms: time.as_millis() as u64 };
+    test.bed.run(latency(LATENCY)).await;
+    test.start_handover(v1::MigrationSpec::default()).await;
+    test.set_nudge(Some(disconnect(LONG))).await;
+    test.wait_for_reason("the last disconnect failed").await;
+    test.pause().await;
+    test.bed.run(latency(Duration::ZERO)).await;
+    // The next leader knows nothing of the write, and its first search comes too early.
+    let test = MigrationTest::new(test.bed.crash().await);
+    let queries = test.calls("hub.query");
+    eventually(async || (test.calls("hub.query") > queries).then_some(()))
+        .await
+        .expect("the leader searches");
+
+    // The first write is the late one, and the second is its release.
+    let released = eventually(async || {
+        test.bed.clock.advance(LATENCY / 10);
+        test.bed.rest().await;
+        (test.calls(PUT) == 2).then_some(())
+    });
+    released.await.expect("the identity is disabled, and then enabled");
     assert!(test.identity(0, 0).await.is_enabled());
     test.bed.stop().await;
 }
