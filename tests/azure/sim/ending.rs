@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use berth_client::Client;
 use berth_client::v1::{self, MemberPhase, MigrationPhase};
+use berth_emulator::Command;
+use berth_tests::azure::DPS;
 use berth_tests::load::device_id;
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
@@ -64,7 +66,11 @@ impl Sim {
                 return Some(migrations);
             };
             if self.world.now() > started + MIGRATION_MAX {
-                let (members, phase) = (self.awaited_members(open), open.phase());
+                let describe = |one: v1::MigrationMember| {
+                    format!("{} {:?} {:?} {}", one.device_id, one.phase(), one.outcome(), one.hindrance_kind)
+                };
+                let (members, phase) =
+                    (Vec::from_iter(self.members(open).into_iter().map(describe)), open.phase());
                 let problem = format!("{} is {phase:?}; {:?}; {members:?}", open.name, self.true_hubs());
                 self.record.violate(Invariant::MigrationsEnd, problem);
                 return None;
@@ -79,11 +85,30 @@ impl Sim {
             let has_evacuation =
                 migrations.iter().any(|migration| migration.spec.as_ref().unwrap().cordon_source);
             for migration in migrations.iter().filter(|migration| is_open(migration)) {
+                self.return_wanderer(migration);
                 let is_ready = self.awaited_members(migration).is_empty();
                 self.call(OPERATOR, help(self.operator.clone(), migration.clone(), is_ready, has_evacuation));
             }
             self.pass(POLL_INTERVAL);
         }
+    }
+
+    /// A rollback waits for the operator if another tool has enrolled a member elsewhere. It must show a reason.
+    fn return_wanderer(&mut self, migration: &v1::Migration) {
+        if !self.has(Trait::Wanders) || migration.phase() != MigrationPhase::RollingBack {
+            return;
+        }
+        let is_blocked = |member: &v1::MigrationMember| {
+            let kinds = ["THIRD_HUB", "HUB_NOT_OFFERED"];
+            member.device_id == device_id(WANDERER) && kinds.contains(&member.hindrance_kind.as_str())
+        };
+        let Some(member) = self.members(migration).into_iter().find(is_blocked) else { return };
+        let place =
+            Command::Place { dps: DPS.to_owned(), registration_id: member.device_id, hub: member.from };
+        self.record.log(format!("{}, so the operator runs {place:?}", member.hindrance_kind));
+        let azure = Arc::clone(&self.azure);
+        // The emulator refuses while the device registers.
+        self.call(AZURE, async move { azure.running().command(place).await.is_ok() });
     }
 
     /// Returns the active members that can settle, and have not.

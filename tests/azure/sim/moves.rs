@@ -41,7 +41,9 @@ impl Sim {
         let source = AWAKE.rev().find_map(|device| hubs.get(&device).copied()).unwrap_or(FLEET_HUBS.start);
         let target = (source + 1 + step.object as Hub % 2) % FLEET_HUBS.end;
         let has_traffic = is_first && self.has(Trait::Traffic);
-        let order = Move { step, source, target, has_traffic, disconnects: self.has(Trait::Disconnects) };
+        // A lost hub cannot disconnect its devices.
+        let disconnects = self.has(Trait::Disconnects) && step.kind != Kind::LoseHub;
+        let order = Move { step, source, target, has_traffic, disconnects };
         let mut command = name(&step.kind);
         self.record.lock().headlines.push(command.clone());
         if step.kind != Kind::RollBack {
@@ -65,7 +67,7 @@ impl Sim {
                     if let Some(azure) = group {
                         point_group(&azure, &migration).await;
                     }
-                    if order.disconnects && step.kind != Kind::RollBack {
+                    if order.disconnects {
                         nudge_with_disconnects(&operator, migration.name).await;
                     }
                 }
