@@ -6,7 +6,7 @@ use berth_azure::IfMatch;
 use berth_azure::hub::{DeviceStatus, Identity, MOVE_MARKER, TwinChange};
 use berth_azure::id::DeviceId;
 use berth_client::v1::{self, MigrationPhase as Phase};
-use berth_emulator::{Command, Config, MoveCopiesStatus};
+use berth_emulator::{Clock as _, Command, Config, MoveCopiesStatus};
 use berth_tests::process::eventually;
 use serde_json::json;
 

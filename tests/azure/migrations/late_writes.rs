@@ -5,7 +5,7 @@ use std::time::Duration;
 use berth_azure::IfMatch;
 use berth_azure::dps::{AllocationPolicy, ReprovisionPolicy};
 use berth_client::v1::{self, MigrationPhase};
-use berth_emulator::Command;
+use berth_emulator::{Clock as _, Command};
 use berth_tests::process::eventually;
 
 use super::MigrationTest;

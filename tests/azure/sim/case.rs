@@ -162,7 +162,7 @@ impl Step {
         let object = if kind.is_move() || random.random_bool(0.4) { random.random_range(0..3) } else { 0 };
         let lasts = match kind {
             Kind::LoseHub => random.random_range(2_000..12_000),
-            Kind::WriteLate => random.random_range(1_500..6_000),
+            Kind::WriteLate => random.random_range(2_000..6_000),
             _ if kind.is_move() || kind == Kind::FallBehind => 0,
             _ => random.random_range(200..4_000),
         };
@@ -218,9 +218,12 @@ impl Case {
         for _ in 0..random.random_range(3..=6) {
             kinds.push(*Kind::value_variants().choose_weighted(random, |kind| kind.weight()).unwrap());
         }
-        // An operator rolls back when a move has trouble.
-        if random.random_bool(0.35) {
+        // An operator rolls back when a move has trouble, and slow writes are a likely one.
+        if random.random_bool(0.4) {
             kinds.insert(2, Kind::RollBack);
+            if random.random_bool(0.5) {
+                kinds[1] = Kind::WriteLate;
+            }
         }
         let mut steps = Vec::from_iter(kinds.into_iter().map(|kind| Step::generate(kind, random)));
         let mut delay_left = WRITE_DELAY_MAX;

@@ -153,12 +153,18 @@ impl Sim {
     }
 }
 
+/// Makes an awake device register again, if it is connected to `hub`.
+pub async fn restart(azure: &Azure, number: Device, hub: Hub) {
+    let _offline =
+        azure.hub(&hub_name(hub)).invoke(&device(&device_id(number)), &MethodCall::new(NUDGE)).await;
+}
+
 async fn register(azure: &Azure, number: Device, hub: Option<Hub>) {
     let id = device_id(number);
     if AWAKE.contains(&number) {
         // A device whose record Berth has deleted is still at its first hub, or at a later source.
         for hub in FLEET_HUBS.filter(|other| hub.is_none_or(|hub| hub == *other)) {
-            let _offline = azure.hub(&hub_name(hub)).invoke(&device(&id), &MethodCall::new(NUDGE)).await;
+            restart(azure, number, hub).await;
         }
         return;
     }

@@ -24,35 +24,32 @@ use super::record::Invariant;
 const FINDING_TTL: Duration = Duration::from_secs(5);
 
 impl Sim {
-    /// Every device has registered again when this returns.
-    pub fn check_end_state(&mut self, migrations: &[v1::Migration]) {
+    /// Lets every device register again, and returns those that apps must then reach.
+    ///
+    /// That excludes a listed device which stays at another hub than its mapping names. Only an operator can move it.
+    pub fn check_end_state(&mut self, migrations: &[v1::Migration]) -> Vec<Device> {
         // The test's own reads must be current.
         self.tell_azure(Command::Lie { service: DPS.to_owned(), ms: 0 });
         // Only the last migration of a device says where it is now.
         let members = Vec::from_iter(migrations.iter().flat_map(|migration| self.members(migration)));
         let mut members: BTreeMap<_, _> =
             members.into_iter().map(|member| (device_number(&member.device_id).unwrap(), member)).collect();
-        let mut unlisted = BTreeSet::from_iter(WITH_DPS);
+        let mut listed = self.drifting_devices();
+        let stragglers = members.iter().filter(|(_, member)| member.outcome() == MemberOutcome::Straggler);
+        listed.extend(stragglers.map(|(device, _)| *device));
+        let mut known = Vec::from_iter(WITH_DPS.filter(|device| !listed.contains(device)));
         if self.has(Trait::Wanders) {
             // Only a report or a sweep can tell Berth of its move.
             members.remove(&WANDERER);
-            unlisted.remove(&WANDERER);
+            known.retain(|device| *device != WANDERER);
         }
-        let operator = self.operator.clone();
-        let drifts =
-            self.call(OPERATOR, async move { operator.list_drift(v1::ListDriftRequest::default()).await });
-        for drift in drifts.unwrap().drifts {
-            self.record.log(format!("{} is listed as {:?}", drift.device_id, drift.class()));
-            unlisted.retain(|device| device_id(*device) != drift.device_id);
-        }
-        unlisted
-            .retain(|device| members.get(device).is_none_or(|one| one.outcome() != MemberOutcome::Straggler));
 
         self.check_outcomes(&members);
-        self.check_lookups(unlisted.iter().copied());
-        let mappings = self.look_up(0, unlisted);
+        self.check_lookups(&known);
+        let mappings = self.look_up(0, known);
         self.check_enrollments(&mappings);
         migrations.iter().flat_map(|migration| &migration.traffic).for_each(|step| self.check_endpoint(step));
+        let hubs_before = self.true_hubs();
         self.register_all();
         let hubs = self.true_hubs();
         for (device, mapping) in mappings.iter().filter(|(device, mapping)| hubs[device] != mapping.hub) {
@@ -60,6 +57,21 @@ impl Sim {
             self.record.violate(Invariant::RegistrationsAgree, problem);
         }
         self.pass(FINDING_TTL);
+        let mappings = self.look_up(0, WITH_DPS);
+        let is_left_behind = |device: &Device| {
+            let has_stayed = hubs_before.get(device).is_none_or(|hub| *hub == hubs[device]);
+            listed.contains(device) && has_stayed && hubs[device] != mappings[device].hub
+        };
+        WITH_DPS.filter(|device| !is_left_behind(device)).collect()
+    }
+
+    fn drifting_devices(&mut self) -> BTreeSet<Device> {
+        let operator = self.operator.clone();
+        let list = async move { operator.list_drift(v1::ListDriftRequest::default()).await };
+        let drifts = self.call(OPERATOR, list).unwrap().drifts;
+        let devices = BTreeSet::from_iter(drifts.iter().filter_map(|drift| device_number(&drift.device_id)));
+        self.record.log(format!("the drift list has the devices {devices:?}"));
+        devices
     }
 
     fn check_outcomes(&self, members: &BTreeMap<Device, v1::MigrationMember>) {
@@ -98,9 +110,9 @@ impl Sim {
     }
 
     /// A device whose record Berth has deleted has no hub in DPS until it registers.
-    pub fn check_lookups(&mut self, devices: impl Iterator<Item = Device> + Clone) {
+    pub fn check_lookups(&mut self, devices: &[Device]) {
         for node in 0..3 {
-            let (mappings, hubs) = (self.look_up(node, devices.clone()), self.true_hubs());
+            let (mappings, hubs) = (self.look_up(node, devices.to_vec()), self.true_hubs());
             for (device, seen) in mappings {
                 if let Some(hub) = hubs.get(&device).filter(|hub| **hub != seen.hub) {
                     let problem =

@@ -7,14 +7,15 @@ use berth_client::Client;
 use berth_client::v1::{self, MemberPhase, MigrationPhase};
 use berth_emulator::Command;
 use berth_tests::azure::DPS;
-use berth_tests::load::device_id;
+use berth_tests::history::Device;
+use berth_tests::load::{device_id, hub_name};
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 
 use super::apps::PROMPT;
 use super::case::Trait;
 use super::cluster::{APPS, AZURE, OPERATOR, PATIENCE, Sim, endpoint};
-use super::devices::{AWAKE, DELETED, FLEET, SLEEPER, WANDERER, WITH_DPS};
+use super::devices::{AWAKE, DELETED, FLEET, SLEEPER, WANDERER, device_number, restart};
 use super::faults::Fault;
 use super::moves::point_group;
 use super::record::Invariant;
@@ -46,9 +47,9 @@ impl Sim {
             healed = self.world.now();
         }
         self.pass((healed + RECOVERY).saturating_sub(self.world.now()));
-        self.check_end_state(&migrations);
-        self.check_answers();
-        self.check_lookups(WITH_DPS);
+        let reachable = self.check_end_state(&migrations);
+        self.check_answers(&reachable);
+        self.check_lookups(&reachable);
         self.check_replicas();
         self.check_watcher(&migrations);
     }
@@ -86,7 +87,9 @@ impl Sim {
                 migrations.iter().any(|migration| migration.spec.as_ref().unwrap().cordon_source);
             for migration in migrations.iter().filter(|migration| is_open(migration)) {
                 self.return_wanderer(migration);
-                let is_ready = self.awaited_members(migration).is_empty();
+                let awaited = self.awaited_members(migration);
+                self.restart_devices_at_third_hubs(&awaited);
+                let is_ready = awaited.is_empty();
                 self.call(OPERATOR, help(self.operator.clone(), migration.clone(), is_ready, has_evacuation));
             }
             self.pass(POLL_INTERVAL);
@@ -109,6 +112,19 @@ impl Sim {
         let azure = Arc::clone(&self.azure);
         // The emulator refuses while the device registers.
         self.call(AZURE, async move { azure.running().command(place).await.is_ok() });
+    }
+
+    /// An evacuation can take over a member that has just left its source. No nudge reaches that device.
+    fn restart_devices_at_third_hubs(&mut self, members: &[v1::MigrationMember]) {
+        let hubs = self.true_hubs();
+        for member in members {
+            let number = device_number(&member.device_id).unwrap();
+            let is_third = |hub: &u32| hub_name(*hub) != member.from && hub_name(*hub) != member.to;
+            let Some(hub) = hubs.get(&number).copied().filter(is_third) else { continue };
+            self.record.log(format!("the operator restarts {} at hub {hub}", member.device_id));
+            let azure = Arc::clone(&self.azure);
+            self.call(AZURE, async move { restart(&azure, number, hub).await });
+        }
     }
 
     /// Returns the active members that can settle, and have not.
@@ -152,8 +168,9 @@ impl Sim {
         }
     }
 
-    fn check_answers(&mut self) {
-        let fleet = WITH_DPS.map(|number| (device_id(number), Answer::Success, Invariant::CallsSucceed));
+    fn check_answers(&mut self, devices: &[Device]) {
+        let fleet =
+            devices.iter().map(|number| (device_id(*number), Answer::Success, Invariant::CallsSucceed));
         let still = [(SLEEPER, Answer::Offline), (DELETED, Answer::NotFound)];
         let calls = Vec::from_iter(
             fleet.chain(still.map(|(id, answer)| (id.to_owned(), answer, Invariant::FinalAnswersArePrompt))),

@@ -38,7 +38,7 @@ pub enum Invariant {
     LiveDevicesAreNotDenied,
     /// Without faults, a deleted or sleeping device gets its final answer within ten seconds.
     FinalAnswersArePrompt,
-    /// Without faults, or with one broken node, every migration ends. No device restarts to help it.
+    /// Without faults, or with one broken node, every migration ends. Only a member at a third hub restarts to help it.
     MigrationsEnd,
     /// A member that ends as settled is at its target, and one that ends as rolled back is at its source.
     OutcomesAreTrue,
