@@ -291,11 +291,12 @@ impl Simulation {
         CheckObservation::Done
     }
 
-    /// A cause that arose during the check is excused.
+    /// A cause that arose during the check is excused. A write that keeps the enrolled hub redirects nothing.
     fn assert_harmless_redirect(&self, index: usize, check: &RunningCheck) {
         let device = &self.devices[index];
         let destination = self.cluster.hub_name(check.state.destination);
-        if check.events_seen != self.outside_events || device.hub == destination {
+        let redirects = device.hub != destination && device.enrolled_hub != destination;
+        if check.events_seen != self.outside_events || !redirects {
             return;
         }
         let is_readable = !self.hubs_down.contains(device.hub) && !check.state.is_source_lost;
