@@ -96,19 +96,20 @@ impl Sim {
         }
     }
 
-    /// A rollback waits for the operator if another tool has enrolled a member elsewhere. It must show a reason.
+    /// Undoes the unannounced move during a rollback. Berth reads a restored enrollment again only after five minutes.
     fn return_wanderer(&mut self, migration: &v1::Migration) {
         if !self.has(Trait::Wanders) || migration.phase() != MigrationPhase::RollingBack {
             return;
         }
-        let is_blocked = |member: &v1::MigrationMember| {
-            let kinds = ["THIRD_HUB", "HUB_NOT_OFFERED"];
-            member.device_id == device_id(WANDERER) && kinds.contains(&member.hindrance_kind.as_str())
+        let hub = self.true_hubs().get(&WANDERER).copied().map(hub_name);
+        let is_away = |member: &v1::MigrationMember| {
+            let is_active = member.outcome() == v1::MemberOutcome::Unspecified;
+            member.device_id == device_id(WANDERER) && is_active && hub.as_ref() != Some(&member.from)
         };
-        let Some(member) = self.members(migration).into_iter().find(is_blocked) else { return };
+        let Some(member) = self.members(migration).into_iter().find(is_away) else { return };
+        self.record.log(format!("the operator returns {} ({})", member.device_id, member.hindrance_kind));
         let place =
             Command::Place { dps: DPS.to_owned(), registration_id: member.device_id, hub: member.from };
-        self.record.log(format!("{}, so the operator runs {place:?}", member.hindrance_kind));
         let azure = Arc::clone(&self.azure);
         // The emulator refuses while the device registers.
         self.call(AZURE, async move { azure.running().command(place).await.is_ok() });
