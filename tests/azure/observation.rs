@@ -42,7 +42,7 @@ use berth_azure::hub::{DeviceStatus, Identity};
 use berth_azure::id::IdScope;
 use berth_azure::{DeviceKey, IfMatch, SharedKey, dps};
 use berth_core::Status;
-use berth_emulator::{Clock, Command};
+use berth_emulator::{Assignment, Clock, Command};
 use berth_proto::v1;
 
 use crate::test_bed::{DPS, HUBS, SCOPE, TestBed, device, fail, ids, make_queries_realistic};
@@ -133,10 +133,30 @@ impl TestBed {
         }
     }
 
+    /// Creates an empty group that points at the first hub.
+    async fn create_group(&self) {
+        let group =
+            dps::EnrollmentGroup::new("meters".parse().unwrap(), dps::Attestation::symmetric_made_by_dps());
+        self.dps.put_group(&group, &IfMatch::Absent).await.unwrap();
+        self.point_at(A).await;
+    }
+
+    /// Registers a device of the group, and waits until DPS has assigned it.
+    async fn register_by_group(&self, id: &str) {
+        let key = self.group_key().await.derive(&id.parse().unwrap());
+        self.register_with(id, DeviceKey::Held(key)).await;
+        let is_assigned = |record: &Assignment| record.registration_id == id && record.status == "assigned";
+        self.within(10, async || self.azure.assignments(SCOPE).iter().any(is_assigned)).await;
+    }
+
+    async fn group_key(&self) -> SharedKey {
+        let attestation = self.dps.group_attestation(&"meters".parse().unwrap()).await.unwrap();
+        SharedKey::decode(&attestation.symmetric_key.unwrap().primary.unwrap()).unwrap()
+    }
+
     async fn register_in_group(&self, devices: &[String]) {
         self.set_throttles(false).await;
-        let attestation = self.dps.group_attestation(&"meters".parse().unwrap()).await.unwrap();
-        let key = SharedKey::decode(&attestation.symmetric_key.unwrap().primary.unwrap()).unwrap();
+        let key = self.group_key().await;
         for id in devices {
             self.register_with(id, DeviceKey::Held(key.derive(&id.parse().unwrap()))).await;
         }

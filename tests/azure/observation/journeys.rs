@@ -1,4 +1,4 @@
-//! The record "Journeys": ten kinds of device go through the procedures of the manual.
+//! The record "Journeys": eleven kinds of device go through the procedures of the manual.
 //!
 //! Each line of `journeys/journeys.snap` has a device, the hub that it uses, its mapping, the answer of `Follow` and its
 //! reason as a member. A line is taken only once it has stopped changing. The record shows what Berth does, even if that
@@ -7,17 +7,20 @@
 mod devices;
 mod lines;
 
+use berth_proto::v1::MigrationPhase;
+
 use self::devices::{Journey, SUSPENDED};
 use super::{A, B, printed_commands};
 
 #[test]
 fn journeys_match_their_record() {
-    let journeys: [fn() -> String; 5] = [
+    let journeys: [fn() -> String; 6] = [
         || run(load()),
         || run(load_at_shared_hub()),
         || run(handover()),
         || run(evacuation()),
         || run(evacuation_to_standby()),
+        || run(completed_evacuation()),
     ];
     let threads = journeys.map(std::thread::spawn);
     let record = threads.map(|thread| thread.join().unwrap()).concat();
@@ -58,6 +61,7 @@ async fn handover() -> Journey {
     journey.load().await;
     journey.copy_identities(|device| !device.uses_dps).await;
     journey.bed.berth(&format!("migrate create --from {A} --to {B} --automatic")).await;
+    journey.bed.point_at(B).await;
     journey.pass_time().await;
     journey.set_host_names(B).await;
     journey.record("move").await;
@@ -93,6 +97,20 @@ async fn evacuation_to_standby() -> Journey {
     journey
 }
 
+async fn completed_evacuation() -> Journey {
+    let mut journey = Journey::start("lost").await;
+    journey.load().await;
+    journey.evacuate().await;
+    journey.restart_devices().await;
+    journey.pass_time().await;
+    journey.bed.berth(&format!("migrate complete 1 --stragglers {}", journey.devices.len())).await;
+    journey.bed.reach(MigrationPhase::Completed).await;
+    journey.record("complete").await;
+    journey.sweep("reconcile sweep").await;
+    journey.record("sweep").await;
+    journey
+}
+
 impl Journey {
     async fn import(&self) -> String {
         let rows = String::from_iter(self.devices.iter().map(|device| format!("{},{A}\n", device.id)));
@@ -118,6 +136,7 @@ impl Journey {
         self.is_source_lost = true;
         self.bed.berth(&format!("hub update {A} --state offline")).await;
         self.bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason outage")).await;
+        self.bed.point_at(B).await;
         self.pass_time().await;
     }
 
@@ -141,6 +160,7 @@ impl Journey {
 
     async fn roll_back(&mut self) {
         self.bed.berth("migrate rollback 1 --follow").await;
+        self.bed.point_at(A).await;
         self.pass_time().await;
         self.set_host_names(A).await;
         self.record("rollback").await;

@@ -19,6 +19,7 @@ pub struct Device {
     /// The hub that DPS has assigned last, or the fixed host name.
     pub hub: &'static str,
     pub uses_dps: bool,
+    /// It has an individual enrollment. Otherwise it uses the group, or no DPS.
     is_enrolled: bool,
     /// It neither connects nor registers again.
     sleeps: bool,
@@ -46,12 +47,13 @@ const DPS: Device = Device {
     standing: Standing::Enabled,
 };
 const FIXED: Device = Device { id: "fixed", uses_dps: false, is_enrolled: false, ..DPS };
-const DEVICES: [Device; 10] = [
+const DEVICES: [Device; 11] = [
     DPS,
     Device { id: "dps-sleeper", sleeps: true, ..DPS },
     Device { id: "dps-copied-sleeper", sleeps: true, has_copy: true, ..DPS },
     Device { id: "dps-revoked", standing: Standing::Revoked, ..DPS },
     Device { id: SUSPENDED, standing: Standing::Suspended, ..DPS },
+    Device { id: "group-sleeper", is_enrolled: false, sleeps: true, ..DPS },
     FIXED,
     Device { id: "fixed-sleeper", sleeps: true, ..FIXED },
     Device { id: "fixed-revoked", standing: Standing::Revoked, ..FIXED },
@@ -62,7 +64,7 @@ const DEVICES: [Device; 10] = [
 pub struct Journey {
     pub name: &'static str,
     pub bed: TestBed,
-    pub devices: [Device; 10],
+    pub devices: [Device; 11],
     pub is_source_lost: bool,
     pub lines: String,
 }
@@ -73,6 +75,7 @@ impl Journey {
         let throttle = "[throttle]\nenabled = false\n";
         let bed = TestBed::configured_in_real_time(throttle, QUOTA_FACTOR, make_queries_realistic).await;
         let mut journey = Self { name, bed, devices: DEVICES, is_source_lost: false, lines: String::new() };
+        journey.bed.create_group().await;
         for device in DEVICES {
             journey.create(device).await;
         }
@@ -89,8 +92,10 @@ impl Journey {
             enrollment.reprovision_policy = Some(ReprovisionPolicy::migrate());
             self.bed.dps.put_enrollment(&enrollment, &IfMatch::Absent).await.unwrap();
         }
-        if device.uses_dps {
+        if device.uses_dps && device.is_enrolled {
             self.register(device.id).await.unwrap();
+        } else if device.uses_dps {
+            self.bed.register_by_group(device.id).await;
         }
         self.put_identity(device.id, A, device.standing).await;
         if device.has_copy {

@@ -43,7 +43,7 @@ fn is_possible(case: &Case) -> bool {
     }
 }
 
-fn situations() -> [(&'static str, Case); 24] {
+fn situations() -> [(&'static str, Case); 26] {
     let at_a = Case::default;
     let member = |migration| Case { migration, ..at_a() };
     let without_dps = |migration| Case { has_scope: false, mapping: Mapped::ByImport, ..member(migration) };
@@ -55,6 +55,12 @@ fn situations() -> [(&'static str, Case); 24] {
     evacuee.hubs[A].is_offline = true;
     let mut promoted = at_a().azure(Record::Old(A), at_b);
     promoted.add_scope(Record::New(B));
+    let stranded = |case: Case| {
+        let mut case = case.azure(Record::NotEnrolled, [Asleep, Missing, Missing]);
+        case.hubs[A].is_offline = true;
+        case.hubs[A].fault = Fault::Down;
+        case
+    };
     [
         ("at home", at_a()),
         ("moved", at_a().azure(Record::New(B), at_b)),
@@ -92,6 +98,8 @@ fn situations() -> [(&'static str, Case); 24] {
         ("left behind, arrives late", member(Move::LeftBehind).azure(Record::New(B), at_b)),
         ("straggler", member(Move::Straggler).azure(Record::Unused, nowhere)),
         ("retired with a copy", retired(Move::Straggler).azure(Record::Unused, [Missing, Asleep, Missing])),
+        ("group's sleeper at a lost hub", stranded(member(Move::Straggler))),
+        ("no DPS, at a lost hub", stranded(without_dps(Move::Straggler))),
     ]
 }
 
@@ -243,6 +251,7 @@ const PAIRS: &[[&str; 2]] = &[
     ["poll", "connected to b"],
     ["poll", "second scope has b"],
     ["operator", "not enrolled"],
+    ["a lost", "not enrolled"],
     ["find copy", "asleep at b"],
     ["stray check", "second scope has b"],
     ["after two checks", "DPS down"],
