@@ -30,6 +30,7 @@ mod split_groups;
 mod stalls;
 mod stamps;
 mod stories;
+mod stranded;
 mod tenants;
 mod trouble;
 mod unmoved;

@@ -135,6 +135,11 @@ impl Mapping {
         self.origin == Origin::Migrated && !self.evidence.source.is_observer()
     }
 
+    /// Returns true if an assigned device is still switched after it has left its migration.
+    pub fn is_unconfirmed(&self) -> bool {
+        self.is_switched() && self.member.is_none() && self.status == Status::Assigned
+    }
+
     /// Returns true if Azure has shown that the mapped hub has no identity for the device. The device may return.
     pub fn is_retired(&self) -> bool {
         self.status == Status::Unassigned && self.hub.is_some() && self.evidence.source == EvidenceSource::Dps

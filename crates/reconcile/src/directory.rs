@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use berth_core::member_check::{Hindrance, MoveState};
-use berth_core::migration::MoveKind;
+use berth_core::migration::{MoveKind, Phase};
 use berth_core::reconcile::DriftSide;
-use berth_core::{DeviceId, Epoch, HubNo, Mapping, RegistrationId, Scope, Status};
+use berth_core::{DeviceId, Epoch, HubNo, Mapping, MigrationNo, RegistrationId, Scope, Status};
 use berth_store::machine::Snapshot;
 
 use crate::outcome::{QueryError, QueryResult};
@@ -76,6 +76,23 @@ pub fn is_awaited_at(snapshot: &Snapshot, device: &DeviceId, mapping: &Mapping, 
         outcome.is_some_and(|outcome| migration.awaits_straggler(outcome, mapping))
             && migration.hub_pairs().any(|(source, target)| hub == source || hub == target)
     })
+}
+
+/// Returns the completed cut-over that may have left the device at a hub that is now offline.
+///
+/// A member that has settled leaves no outcome, so any cut-over from such a hub to the mapped one counts.
+pub fn stranded_by(snapshot: &Snapshot, mapping: &Mapping) -> Option<MigrationNo> {
+    if !mapping.is_unconfirmed() {
+        return None;
+    }
+    let topology = snapshot.topology();
+    let is_offline = |no| topology.hub(no).is_some_and(|hub| topology.is_offline(hub));
+    let cut_over = snapshot.migrations().iter().find(|migration| {
+        migration.has_switched_lookups()
+            && matches!(migration.head.phase, Phase::Completing | Phase::Completed)
+            && migration.hub_pairs().any(|(source, target)| mapping.hub == Some(target) && is_offline(source))
+    });
+    cut_over.map(|migration| migration.head.no)
 }
 
 /// Returns true if the device is not at its mapped hub yet, and its migration keeps checking it.

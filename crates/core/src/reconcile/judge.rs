@@ -144,8 +144,10 @@ impl KnownDevice<'_> {
                 self.judge_identity(identity)
             }
             ObservedRegistration::Disabled => self.judge_without_hub(Status::Disabled, None),
+            // An unconfirmed device may still have its identity at an offline source.
             ObservedRegistration::Failed { updated, .. }
-                if self.mapping.status == Status::Failed || self.is_newer(*updated) =>
+                if self.mapping.status == Status::Failed
+                    || (self.is_newer(*updated) && !self.mapping.is_unconfirmed()) =>
             {
                 self.judge_without_hub(Status::Failed, *updated)
             }

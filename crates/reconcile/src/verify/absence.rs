@@ -13,7 +13,7 @@ use berth_proto::follow::MOVE_GRACE_PERIOD;
 use super::Verifier;
 use super::hub_search::{Presences, unread_hub};
 use crate::budget::millis;
-use crate::directory::is_awaited_at;
+use crate::directory::stranded_by;
 use crate::ids::DeviceQuery;
 use crate::outcome::{FailureCause, Finding, QueryError, QueryResult, Verification};
 
@@ -160,6 +160,9 @@ impl Verifier {
         let absences = &self.term.absences;
         let now_ms = self.term.clock.now_ms();
         let readings = &mut check.readings;
+        if !readings.is_seen_elsewhere && self.is_stranded(device) {
+            readings.movement = Movement::Expected;
+        }
         if readings.dps == DpsReading::Assigning {
             absences.forget(device);
             verification.finding = Finding::negative(NoHubReason::Enrolling);
@@ -191,6 +194,12 @@ impl Verifier {
         Verification { conclusion: Some((conclusion, check.into_problem(conclusion))), ..verification }
     }
 
+    /// Returns true if the device may be at an offline source, which no check reads.
+    fn is_stranded(&self, device: &DeviceId) -> bool {
+        let snapshot = self.term.directory.newest();
+        matches!(snapshot.device(device), Ok(Some(mapping)) if stranded_by(&snapshot, &mapping).is_some())
+    }
+
     /// Returns the answer that an earlier proof gives if the next check fails.
     pub(super) fn standing_proof(&self, device: &DeviceId, epoch: Epoch) -> Option<Verification> {
         let mapping = self.term.mapping(device).ok()??;
@@ -213,7 +222,7 @@ pub(super) fn membership(mapping: &Mapping) -> Movement {
 }
 
 fn movement(query: &DeviceQuery, finding: &Finding, readings: &Readings) -> Movement {
-    let DeviceQuery { device, mapping, snapshot, .. } = query;
+    let DeviceQuery { mapping, snapshot, .. } = query;
     let topology = snapshot.topology();
     let Some(hub) = mapping.hub.and_then(|no| topology.hub(no)) else { return Movement::None };
     // A lookup checks only a device that has no usable hub, so no migration explains its absence.
@@ -224,8 +233,7 @@ fn movement(query: &DeviceQuery, finding: &Finding, readings: &Readings) -> Move
     let has_just_chosen = mapping.evidence.source == EvidenceSource::Operator
         && readings.started_ms < mapping.evidence.at.0 + millis(MOVE_GRACE_PERIOD);
     let is_ahead = is_pending && (has_just_chosen || mapping.is_switched() || topology.is_offline(hub));
-    let is_straggler = mapping.is_switched() && is_awaited_at(snapshot, device, mapping, hub.no);
-    let is_expected = is_ahead || is_straggler || snapshot.migrations().is_unreachable(mapping);
+    let is_expected = is_ahead || snapshot.migrations().is_unreachable(mapping);
     if is_expected && readings.dps == DpsReading::Absent {
         return Movement::Expected;
     }
