@@ -24,6 +24,7 @@ pub struct Facts {
     pub operand: String,
     pub status: Status,
     pub is_retired: bool,
+    pub has_dps: bool,
     pub hub: Option<HubName>,
     pub health: Health,
     /// The last call to its DPS instance has failed.
@@ -145,6 +146,15 @@ impl Facts {
         if let Some(no) = self.switched_by
             && !is_connected
         {
+            if !self.has_dps {
+                return Diagnosis::new(
+                    Diagnosis::SWITCHED,
+                    format!(
+                        "migration {no} has switched its lookups to {hub}, but Berth does not see it connected there"
+                    ),
+                    "if it still uses its old hub, give it an identity at the new one, and that host name",
+                );
+            }
             let summary = format!(
                 "migration {no} has switched its lookups to {hub}, but the device has not yet registered there"
             );
@@ -217,7 +227,12 @@ impl Facts {
         let age = if *age_s < 5 { String::new() } else { format!(" (checked {age_s} s ago)") };
         let next_step = match self.drift.as_ref().map(|drift| drift.class) {
             Some(DriftClass::Disabled) => "enable its enrollment, because DPS refuses to register it",
-            Some(DriftClass::Orphan) => "enroll it, because DPS does not know it",
+            Some(DriftClass::Orphan) => {
+                "enroll it, unless it belongs to an enrollment group; DPS then creates its record when it next registers"
+            }
+            _ if *sighting == Sighting::Missing && !self.has_dps => {
+                "it was moved or deleted; if Berth could not read a hub or DPS, check again"
+            }
             _ if *sighting == Sighting::Missing && self.is_dps_failing => {
                 "it may have moved, but Berth cannot read DPS; run `berth doctor`, and then check again"
             }

@@ -168,7 +168,7 @@ impl GatewayError {
         {
             let shown = for_apps(&problem);
             self.message = format!(
-                "{hub} does not have the device, and Berth cannot locate it: {shown}; the call did not run"
+                "{hub} did not find the device, and Berth cannot locate it: {shown}; the call did not run"
             );
             self.diagnosis.kind = FailureKind::Unverified;
             self.diagnosis.cause = Some(problem);

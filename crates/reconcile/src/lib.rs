@@ -95,7 +95,7 @@ pub use cache::DeviceCache;
 pub use config::{AzureConfig, LiveHubCredentials};
 pub use directory::{
     count_mappings, directory_side, dps_address, feature_level, fold_devices, has_destination, has_dps,
-    is_in_transit, missing_dps_reason, served_scope,
+    is_in_transit, missing_dps_reason, served_scope, stranded_by,
 };
 pub use doctor::Doctor;
 pub use drift::list::{DRIFTS_MAX, DriftAspect, DriftEntry, DriftKey, is_second_identity};

@@ -78,6 +78,25 @@ async fn diagnosis_follows_the_life_of_a_device() {
 }
 
 #[tokio::test]
+async fn missing_device_without_dps_is_not_told_to_register() {
+    let bed = TestBed::realistic("").await;
+    bed.berth(&format!("device assign {ID} --hub {A} --create")).await;
+    assert_diagnosis(&bed, "NO_IDENTITY", "moved or deleted").await;
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn member_of_a_group_without_a_record_needs_no_enrollment() {
+    let bed = TestBed::realistic("").await;
+    bed.create_group().await;
+    bed.register_by_group(ID).await;
+    bed.finish_sweep().await;
+    bed.delete_record(ID).await;
+    assert_diagnosis(&bed, "DISCONNECTED", "enrollment group").await;
+    bed.stop().await;
+}
+
+#[tokio::test]
 async fn diagnosis_quotes_the_reason_of_a_revocation() {
     let bed = TestBed::with_individuals(1).await;
     let mut identity = bed.hubs[A].identity(&device(ID)).await.unwrap();

@@ -106,3 +106,13 @@ async fn offline_standby_leaves_a_deletion_final() {
     assert_eq!(bed.invoke_within(FIXED, 30).await.answer(), Answer::NotFound);
     bed.stop().await;
 }
+
+#[tokio::test]
+async fn diagnosis_names_the_evacuation() {
+    let bed = after_evacuation().await;
+    for (id, advice) in [(SLEEPER, "register again"), (FIXED, "host name")] {
+        let diagnosis = &bed.json(&format!("reconcile device {id}")).await["diagnosis"];
+        assert!(diagnosis["kind"] == "SWITCHED" && diagnosis.to_string().contains(advice), "{diagnosis}");
+    }
+    bed.stop().await;
+}

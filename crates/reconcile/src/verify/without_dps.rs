@@ -123,8 +123,10 @@ impl Verifier {
 
         let verification = if let Some(destination) = awaiting_hub(&snapshot, mapping) {
             // An operator deletes or disables the old identity to move the device.
-            let problem =
-                format!("the device is moving to hub `{}`, which does not have it yet", destination.name);
+            let problem = format!(
+                "the device is moving to hub `{}`, and Berth has not seen it there yet",
+                destination.name
+            );
             Verification::new(
                 Finding::NotVerified { problem, cause: FailureCause::Unavailable },
                 CONFIRMED_TTL_MS,

@@ -11,7 +11,7 @@ use berth_io::shell;
 use berth_proto::convert::{risk_message, time_message};
 use berth_proto::error::ApiError;
 use berth_proto::v1;
-use berth_reconcile::{DRIFTS_MAX, DriftAspect, Term, sweep_gaps};
+use berth_reconcile::{DRIFTS_MAX, DriftAspect, Term, has_dps, stranded_by, sweep_gaps};
 use berth_store::machine::Snapshot;
 use tonic::{Request, Response, Status};
 
@@ -108,15 +108,22 @@ impl Api {
             find_mapping(snapshot, device)?.ok_or_else(|| names::unknown(ObjectKind::Device, device))?;
         let blocker = self.member_blocker(snapshot, device, &mapping).await;
         let hub = mapping.hub.and_then(|no| snapshot.topology().hub(no));
-        let switched = if snapshot.migrations().is_unreachable(&mapping) { mapping.member } else { None };
         let mut drifts = leader.term.drifts.of_device(device).into_iter();
         let drift = drifts.find(|(aspect, _)| {
             matches!(aspect, DriftAspect::Main | DriftAspect::OtherScope | DriftAspect::DisabledEnrollment)
         });
+        let switched_by = if snapshot.migrations().is_unreachable(&mapping) {
+            mapping.member.map(|member| member.migration)
+        } else {
+            // Azure may show a former member at a third hub.
+            let is_located = drift.as_ref().is_some_and(|(_, entry)| entry.drift.is_elsewhere());
+            stranded_by(snapshot, &mapping).filter(|_| !is_located)
+        };
         Ok(Facts {
             operand: shell::operand(device.as_str()),
             status: mapping.status,
             is_retired: mapping.is_retired(),
+            has_dps: has_dps(snapshot, device, &mapping),
             hub: hub.map(|hub| hub.name.clone()),
             health: hub.map(|hub| leader.health.of(snapshot.topology(), hub.no)).unwrap_or_default(),
             is_dps_failing: mapping.scope.and_then(|no| leader.term.azure.dps_failures.of(no)).is_some(),
@@ -124,7 +131,7 @@ impl Api {
             drift: drift.map(|(_, entry)| entry.drift),
             registration_failure: leader.term.cache.registration_failure(device),
             sighting: leader.sightings.get(device, mapping.epoch),
-            switched_by: switched.map(|member| member.migration),
+            switched_by,
             blocker,
             pending_move: self.pending_move(snapshot, device, &mapping),
         })
