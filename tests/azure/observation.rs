@@ -26,6 +26,7 @@ mod retired;
 mod retired_members;
 mod returned_hub;
 mod scopes;
+mod second_identities;
 mod split_groups;
 mod stalls;
 mod stamps;

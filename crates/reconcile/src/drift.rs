@@ -163,8 +163,9 @@ fn refresh_entry(list: &mut DriftList, snapshot: &Snapshot, key: &DriftKey) -> O
         DriftAspect::OtherScope => entry.scope != mapping.scope,
         // The proof holds for one mapped hub, and only while no migration sends the device to the other identity.
         DriftAspect::StrayIdentity(stray) => {
-            let is_unused =
-                mapping.is_retired() || snapshot.migrations().hub_to_register_at(mapping) != Some(stray);
+            let is_unused = mapping.is_retired()
+                || mapping.status == Status::Disabled
+                || snapshot.migrations().hub_to_register_at(mapping) != Some(stray);
             // A retired device may have used that identity, but it has now returned to its mapped hub.
             let has_returned = status == Status::Unassigned && mapping.status == Status::Assigned;
             hub == mapping.hub && is_unused && !has_returned

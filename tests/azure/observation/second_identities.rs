@@ -1,0 +1,42 @@
+//! The drift list shows a second identity that is in use, and does not advise its deletion.
+
+use berth_azure::IfMatch;
+use berth_azure::hub::DeviceStatus;
+use berth_proto::v1::{self, DriftClass};
+
+use super::{A, B};
+use crate::test_bed::{TestBed, device};
+
+const ID: &str = "unit-000000";
+
+async fn drift_after_sweep(bed: &TestBed) -> Vec<DriftClass> {
+    bed.finish_sweep().await;
+    let drifts = bed.client.list_drift(v1::ListDriftRequest::default()).await.unwrap().drifts;
+    drifts.iter().map(v1::DriftRecord::class).collect()
+}
+
+#[tokio::test]
+async fn rollback_does_not_hide_the_copy_of_a_revoked_device() {
+    let bed = TestBed::realistic("").await;
+    bed.create_group().await;
+    bed.register_by_group(ID).await;
+    bed.finish_sweep().await;
+    bed.set_outage(A, true).await;
+    bed.berth(&format!("hub offline {A}")).await;
+    bed.berth(&format!("evacuate {A} --to {B} --source-lost --reason outage")).await;
+    bed.point_at(B).await;
+    bed.within(5, async || bed.dps.registration(&ID.parse().unwrap()).await.is_err()).await;
+    bed.register_by_group(ID).await;
+    bed.await_status("1 of 1 confirmed").await;
+    let mut identity = bed.hubs[B].identity(&device(ID)).await.unwrap();
+    identity.status = Some(DeviceStatus::Disabled);
+    bed.hubs[B].put_identity(&identity, &IfMatch::Any).await.unwrap();
+    bed.hint(ID).await;
+
+    bed.set_outage(A, false).await;
+    bed.berth(&format!("hub update {A} --state active")).await;
+    bed.connect(ID, A).await;
+    bed.berth("migrate rollback 1 --follow").await;
+    assert!(drift_after_sweep(&bed).await.contains(&DriftClass::Duplicate));
+    bed.stop().await;
+}
