@@ -3,6 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use berth_azure::hub::{DeviceStatus, Identity};
 use berth_core::reconcile::{ObservedIdentity, ObservedRegistration};
 use berth_core::{DeviceId, HubName, RegistrationId, Scope};
 use berth_reconcile::{
@@ -221,6 +222,23 @@ impl Authority for MockAuthority {
             state.identities.get(device.as_str()).cloned().unwrap_or(Ok(ObservedIdentity::Missing))
         };
         Box::pin(self.handle_call(false, respond))
+    }
+
+    fn read_identity<'a>(
+        &'a self,
+        hub: &'a HubName,
+        id: &'a berth_azure::id::DeviceId,
+    ) -> BoxFuture<'a, Result<Option<Identity>, AuthorityError>> {
+        Box::pin(async move {
+            let status = match self.identity(hub, &id.as_str().parse().unwrap()).await? {
+                ObservedIdentity::Missing => return Ok(None),
+                ObservedIdentity::Disabled => DeviceStatus::Disabled,
+                _ => DeviceStatus::Enabled,
+            };
+            let mut identity = Identity::new(id.clone());
+            identity.status = Some(status);
+            Ok(Some(identity))
+        })
     }
 
     fn read_enrollment<'a>(

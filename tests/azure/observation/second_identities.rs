@@ -40,3 +40,20 @@ async fn rollback_does_not_hide_the_copy_of_a_revoked_device() {
     assert!(drift_after_sweep(&bed).await.contains(&DriftClass::Duplicate));
     bed.stop().await;
 }
+
+#[tokio::test]
+async fn connected_identity_is_no_duplicate() {
+    let bed = TestBed::with_individuals(1).await;
+    bed.create_identities(&[ID.to_owned()], B).await;
+    bed.connect(ID, B).await;
+    assert_eq!(drift_after_sweep(&bed).await, [DriftClass::Pending]);
+
+    // This is the manual's remedy.
+    bed.delete_record(ID).await;
+    bed.pass_minutes(1, 30).await;
+    bed.hint(ID).await;
+    bed.berth(&format!("reconcile resolve {ID} --adopt")).await;
+    bed.finish_sweep().await;
+    assert_eq!(bed.mapping(ID).await.hub, B);
+    bed.stop().await;
+}

@@ -10,7 +10,7 @@ use berth_core::{DeviceId, Hub};
 use serde_json::Value;
 
 use super::Azure;
-use super::authority::AuthorityFuture;
+use super::authority::{AuthorityFuture, observe_identity};
 use super::client::{first_page, page_query};
 use super::errors::{AuthorityError, classify_hub_error, hub_refusal, unless_missing};
 use super::gate::{BudgetStatus, Gate, Priority};
@@ -82,11 +82,33 @@ impl Azure {
         let gate = self.registry_gate(hub).with_report_share(GET_IDENTITY, 1, priority)?;
         let identity =
             gate.call(GET_IDENTITY, priority, || self.access.authority.identity(&hub.name, device)).await?;
+        self.note_marker(identity, hub, device);
+        Ok(identity)
+    }
+
+    /// Like [`Self::identity`]. It also returns true if the registry shows the device connected.
+    pub(crate) async fn identity_and_connection(
+        &self,
+        hub: &Hub,
+        device: &DeviceId,
+        priority: Priority,
+    ) -> QueryResult<(ObservedIdentity, bool)> {
+        let id = azure_id(device)?;
+        let gate = self.registry_gate(hub).with_report_share(GET_IDENTITY, 1, priority)?;
+        let read = || self.access.authority.read_identity(&hub.name, &id);
+        let Some(found) = gate.call(GET_IDENTITY, priority, read).await? else {
+            return Ok((ObservedIdentity::Missing, false));
+        };
+        let identity = observe_identity(&found);
+        self.note_marker(identity, hub, device);
+        Ok((identity, found.connection_state == Some(ConnectionState::Connected)))
+    }
+
+    /// After a restore, no migration may know that this hub has markers.
+    fn note_marker(&self, identity: ObservedIdentity, hub: &Hub, device: &DeviceId) {
         if identity == ObservedIdentity::Marked {
-            // After a restore, no migration may know that this hub has markers.
             self.markers.add(hub.no, device);
         }
-        Ok(identity)
     }
 
     /// Reads an identity with its keys, for a later write. Returns `None` if the hub does not find the device.

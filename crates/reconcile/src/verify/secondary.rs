@@ -5,7 +5,7 @@ use berth_core::reconcile::{
     Drift, DriftClass, DriftSide, EnrollmentVerdict, NoHubReason, ObservedRegistration, Verdict,
     VerifyTrigger, judge_enrollment,
 };
-use berth_core::{DeviceId, Epoch, Hub, Mapping};
+use berth_core::{DeviceId, Epoch, Hub, Mapping, Status};
 
 use super::Verifier;
 use crate::azure::gate::Priority;
@@ -34,13 +34,16 @@ impl Verifier {
             }
             _ => return Ok(self.term.drifts.update(device, aspect, None, None)),
         };
-        let status = self.term.azure.identity(hub, device, priority).await?.status();
+        let (identity, is_connected) = self.term.azure.identity_and_connection(hub, device, priority).await?;
+        let status = identity.status();
         if let Some(mapping) = mapping
             && status.is_some()
             && class == DriftClass::Duplicate
         {
             // The identity is in use if another scope has registered the device since.
             match self.search_other_scopes((device, mapping), hub.no, priority).await {
+                // The record may be outdated. A revoked device must use no identity.
+                Ok(None) if is_connected && mapping.status != Status::Disabled => class = DriftClass::Pending,
                 Ok(None) => {}
                 Ok(Some(found)) => return Ok(found),
                 Err(error) if error.is_from_azure => class = DriftClass::Pending,

@@ -16,7 +16,7 @@ use super::common::{WriteContext, unexpected_outcome};
 use super::names::find_mapping;
 use super::{Api, parse_device_id};
 
-const NOT_LOCATED: &str = "the hubs do not show which identity it uses; try again while it is connected, or name its hub with `berth device assign`";
+const NOT_LOCATED: &str = "the hubs do not show which identity it uses; try again while it is connected, or name its hub with `berth device assign`; if DPS has an outdated record of it, delete that first";
 
 impl Api {
     pub(super) async fn apply_resolution(
