@@ -86,3 +86,21 @@ async fn outage_of_the_target_does_not_end_the_hold() {
     assert!(!is_released(&bed).await);
     bed.stop().await;
 }
+
+#[tokio::test]
+async fn sleepers_leave_the_trial_of_a_disconnect_to_a_canary() {
+    let connected = "unit-000008";
+    let bed = TestBed::with_individuals(9).await;
+    bed.connect(connected, A).await;
+    bed.berth(&format!("migrate create --from {A} --to {B} --automatic --disconnect 60s")).await;
+    let tried = std::cell::RefCell::new(std::collections::BTreeSet::new());
+    bed.within(20, async || {
+        let disabled = bed.azure.identities(A).into_iter().filter(|(_, is_enabled)| !is_enabled);
+        tried.borrow_mut().extend(disabled.map(|(id, _)| id));
+        tried.borrow().contains(connected)
+    })
+    .await;
+    // One sleeper can start before the canary has a task.
+    assert!(tried.borrow().len() <= 2, "{tried:?}");
+    bed.stop().await;
+}

@@ -203,6 +203,9 @@ impl Disconnects {
                 self.term.clock.idle(CHECK_INTERVAL).await;
                 continue;
             }
+            if trial != Some(Trial::Passed) && self.yields_to_canary(request) {
+                return Err(QueryError::superseded());
+            }
             let (old, new) =
                 topology.hub(request.hub).zip(topology.hub(to)).ok_or_else(QueryError::superseded)?;
             let starts =

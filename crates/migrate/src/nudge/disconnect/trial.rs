@@ -13,6 +13,15 @@ use super::{Disconnects, TaskState};
 use crate::nudge::schedule::NudgeRequest;
 
 impl Disconnects {
+    /// Returns true if the device is no canary, and one has a task. A canary was connected, but this device may sleep.
+    pub(super) fn yields_to_canary(&self, request: &NudgeRequest) -> bool {
+        let snapshot = self.term.directory.newest();
+        let Some(migration) = snapshot.migrations().get(request.migration) else { return false };
+        let canaries = || migration.canaries().flat_map(|(_, canaries)| canaries);
+        canaries().all(|canary| canary.device != request.device)
+            && canaries().any(|canary| self.is_running(&canary.device))
+    }
+
     /// Returns false if another device has started a trial first.
     pub(super) async fn start_trial(&self, request: &NudgeRequest, to: &Hub) -> QueryResult<bool> {
         // A device that has already moved would prove nothing.
