@@ -468,6 +468,13 @@ proptest! {
             _ if registration.is_absent() && !may_follow_copy => None,
             _ => located_hub(&registration, &identities).filter(|hub| Some(*hub) != moving.hub),
         };
+        // A record outlasts its identity, so it does not show by itself that a retired device has returned.
+        let has_returned = |hub: &HubNo| match identities.get(hub) {
+            None if trigger != VerifyTrigger::Move => false,
+            None | Some(ObservedIdentity::Unknown) => registration.follows(&moving),
+            Some(identity) => identity.status().is_some(),
+        };
+        let dps_hub = dps_hub.filter(|hub| !moving.is_retired() || has_returned(hub));
         let expected = match move_kind {
             MoveKind::Handover | MoveKind::Return if !is_at_target && dps_hub == Some(target) => Some(MemberEvent::Arrived),
             MoveKind::CutOver if dps_hub == Some(target) => Some(MemberEvent::Instructed),
