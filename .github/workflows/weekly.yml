@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [soak, break-it, service-bugs, flaky]
+        stage: [soak, new-seed, break-it, service-bugs, flaky]
     uses: ./.github/workflows/ci.yml
     with:
       stages: ${{ matrix.stage }}
