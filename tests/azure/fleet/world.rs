@@ -343,6 +343,11 @@ impl Fleet {
         };
         self.devices[index].hub = HUBS.into_iter().find(|name| *name == hub);
         self.log(format!("{} registers at {hub}", before.id));
+        // DPS leaves the old identity if it has no record, but a device has only one connection.
+        if let Some(old) = before.hub.filter(|old| *old != hub) {
+            let disconnect = Command::Disconnect { hub: old.to_owned(), device: before.id.to_owned() };
+            let _ = self.bed.azure.command(disconnect).await;
+        }
         self.connect_all().await;
         let after = self.devices[index];
         let was_mapped =

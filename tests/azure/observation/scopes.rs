@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use berth_emulator::{Clock, Command};
-use berth_proto::v1::ReportFinding;
+use berth_proto::v1::{DriftClass, ListDriftRequest, ReportFinding};
 
 use super::{A, B, fleet_size};
 use crate::test_bed::{HUBS, SCOPE, SECOND_DPS, SECOND_SCOPE, TestBed, ids};
@@ -45,8 +45,12 @@ async fn first_load_takes_the_newest_registration() {
     register_in_second_scope(&bed, B, count).await;
     bed.finish_sweep().await;
     assert!(bed.are_at(&Vec::from_iter(ids("unit-", count)), Some(B)));
-    let drift = bed.berth("reconcile drift").await;
-    assert!(drift.contains(&format!("also on {A}")) && !drift.contains(&format!("also on {B}")), "{drift}");
+    // The simulated devices are still connected to the first hub, so no identity is a duplicate.
+    let drifts = bed.client.list_drift(ListDriftRequest::default()).await.unwrap().drifts;
+    assert!(!drifts.is_empty());
+    for drift in drifts {
+        assert_eq!((drift.class(), drift.theirs.unwrap().hub.as_str()), (DriftClass::Pending, A));
+    }
     bed.stop().await;
 }
 
