@@ -391,10 +391,10 @@ impl BulkCall<'_> {
         }
         let (headers, body) = (request.headers.clone(), Bytes::from(body.to_string()));
         let relay = Relay::new(operation.name(), Method::POST, &path, request.uri.query(), headers, body);
-        let mut permit = None;
-        if let Err(failure) = self.proxy.acquire_permit(operation, hub, &mut permit) {
-            return failure.into_response(hub);
-        }
+        let _permit = match self.proxy.acquire_permit(operation, hub) {
+            Ok(permit) => permit,
+            Err(failure) => return failure.into_response(hub),
+        };
         let result = self.proxy.send(operation, hub, &relay, request.remaining()).await;
         result.map(relay_response).or_else(|failure| failure.into_response(hub))
     }

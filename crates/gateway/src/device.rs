@@ -388,9 +388,15 @@ impl HubCall<'_> {
             .or_else(|failure| failure.into_response(hub))
     }
 
+    /// Releases the call's permit for any other hub. The call keeps its permit between retries.
     fn acquire_permit(self, hub: &str) -> Result<(), HubError> {
         call_log::note_hub(hub);
-        self.proxy.acquire_permit(self.operation, hub, &mut self.permit.lock())
+        let mut permit = self.permit.lock();
+        if permit.as_ref().is_none_or(|permit| permit.hub != hub) {
+            *permit = None;
+            *permit = Some(self.proxy.acquire_permit(self.operation, hub)?);
+        }
+        Ok(())
     }
 
     async fn acquire_and_send(self, device: &str, hub: &str) -> Result<Response<RelayedBody>, HubError> {

@@ -165,21 +165,9 @@ impl HubClients {
         self.client(hub).is_ok()
     }
 
-    /// Acquires a permit for `hub` and releases the call's permit for any other hub. The call keeps the
-    /// permit between retries.
-    pub(crate) fn acquire_permit(
-        &self,
-        operation: Operation,
-        hub: &str,
-        current: &mut Option<HubPermit>,
-    ) -> Result<(), HubError> {
-        if current.as_ref().is_some_and(|current| current.hub == hub) {
-            return Ok(());
-        }
-        *current = None;
+    pub(crate) fn acquire_permit(&self, operation: Operation, hub: &str) -> Result<HubPermit, HubError> {
         let permit = self.client(hub)?.permits.try_acquire(operation, hub);
-        *current = Some(permit.ok_or_else(|| HubError::Overloaded(hub.to_owned()))?);
-        Ok(())
+        permit.ok_or_else(|| HubError::Overloaded(hub.to_owned()))
     }
 
     pub(crate) fn has_several_hubs(&self) -> bool {

@@ -74,13 +74,8 @@ impl Proxy {
     }
 
     /// Like [`HubClients::acquire_permit`], and counts a refusal.
-    pub(crate) fn acquire_permit(
-        &self,
-        operation: Operation,
-        hub: &str,
-        current: &mut Option<HubPermit>,
-    ) -> Result<(), HubError> {
-        self.hubs.acquire_permit(operation, hub, current).inspect_err(|error| match error {
+    pub(crate) fn acquire_permit(&self, operation: Operation, hub: &str) -> Result<HubPermit, HubError> {
+        self.hubs.acquire_permit(operation, hub).inspect_err(|error| match error {
             HubError::Overloaded(_) => self.metrics.record_shed("one_hub"),
             HubError::NoCredential(_) => self.metrics.record_fault(Fault::HubCredential),
             _ => {}

@@ -77,10 +77,10 @@ impl Proxy {
     ) -> Result<Response<Payload>, GatewayError> {
         let (method, headers) = (request.method.clone(), request.headers.clone());
         let relay = Relay::new(operation.name(), method, path, request.uri.query(), headers, Bytes::new());
-        let mut permit = None;
-        if let Err(error) = self.hubs.acquire_permit(operation, hub, &mut permit) {
-            return error.into_response(hub);
-        }
+        let _permit = match self.hubs.acquire_permit(operation, hub) {
+            Ok(permit) => permit,
+            Err(error) => return error.into_response(hub),
+        };
         let result = self.send(operation, hub, &relay, timeout).await;
         result.map(relay_response).or_else(|error| error.into_response(hub))
     }
