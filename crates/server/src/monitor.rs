@@ -119,7 +119,7 @@ impl Monitor {
         }
         let of_peers = self.peers.conditions(status.leader);
         let is_stalled = own.iter().chain(&of_peers).any(|found| found.kind == ConditionKind::CommitsStalled);
-        *self.raft.links().stalled_leader.lock() = status.leader.filter(|_| is_stalled);
+        *self.raft.links().stalled_leader.lock() = if is_stalled { status.leader } else { None };
         *self.raft.links().conditions.lock() = own;
     }
 

@@ -84,7 +84,7 @@ impl Fleet {
     async fn send_message(&self) -> Result<(), String> {
         let stream = TcpStream::connect(self.gateway.logged("amqp").await).await.unwrap();
         let client = Client::connect(stream, "localhost", &self.signature).await.unwrap();
-        let message = Message::new("hello").with_to(&Address::device(&device(0)));
+        let message = Message::new("hello").with_to(&Address::device(device(0)));
         client.send(message, WAIT_TIMEOUT).await.map_err(|error| error.to_string())
     }
 

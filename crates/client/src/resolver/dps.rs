@@ -56,7 +56,7 @@ pub(super) struct DpsFallback {
     query_lock: tokio::sync::Mutex<()>,
     /// Bounded by the number of granted operations.
     results: Mutex<HashMap<String, (Instant, Option<Resolved>)>>,
-    /// The hub that has last not found each device, while the cluster could not be told.
+    /// For each device, the last hub that did not find it during an outage of the cluster.
     misses: Mutex<HashMap<String, (Instant, String)>>,
     /// Counts toward [`FRUITLESS_MAX`] until the next grant.
     fruitless: tokio::sync::Mutex<u32>,

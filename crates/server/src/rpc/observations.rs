@@ -117,7 +117,7 @@ impl Api {
         } else {
             // Azure may show a former member at a third hub.
             let is_located = drift.as_ref().is_some_and(|(_, entry)| entry.drift.is_elsewhere());
-            stranded_by(snapshot, &mapping).filter(|_| !is_located)
+            if is_located { None } else { stranded_by(snapshot, &mapping) }
         };
         Ok(Facts {
             operand: shell::operand(device.as_str()),
