@@ -1360,7 +1360,7 @@ pub struct HelloResponse {
     /// True if the threads that serve clients make no progress.
     #[prost(bool, tag = "30")]
     pub stalled: bool,
-    /// The problems with devices that only the leader knows.
+    /// The conditions that only this node knows, such as its panics and the leader's problems with devices.
     #[prost(message, repeated, tag = "31")]
     pub conditions: ::prost::alloc::vec::Vec<super::v1::Condition>,
     /// True once the node has begun a graceful stop.
