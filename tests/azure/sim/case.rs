@@ -225,6 +225,10 @@ impl Case {
                 kinds[1] = Kind::WriteLate;
             }
         }
+        // A rollback may not end if a member has moved unannounced, and the simulated operator has no remedy.
+        if kinds.contains(&Kind::RollBack) {
+            traits.retain(|name| *name != Trait::Wanders);
+        }
         let mut steps = Vec::from_iter(kinds.into_iter().map(|kind| Step::generate(kind, random)));
         let mut delay_left = WRITE_DELAY_MAX;
         for step in steps.iter_mut().filter(|step| step.kind.delays_writes()) {

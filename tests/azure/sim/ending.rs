@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use berth_client::Client;
 use berth_client::v1::{self, MemberPhase, MigrationPhase};
-use berth_emulator::Command;
-use berth_tests::azure::DPS;
 use berth_tests::history::Device;
 use berth_tests::load::{device_id, hub_name};
 use futures_util::FutureExt as _;
@@ -86,7 +84,6 @@ impl Sim {
             let has_evacuation =
                 migrations.iter().any(|migration| migration.spec.as_ref().unwrap().cordon_source);
             for migration in migrations.iter().filter(|migration| is_open(migration)) {
-                self.return_wanderer(migration);
                 let awaited = self.awaited_members(migration);
                 self.restart_devices_at_third_hubs(&awaited);
                 let is_ready = awaited.is_empty();
@@ -94,25 +91,6 @@ impl Sim {
             }
             self.pass(POLL_INTERVAL);
         }
-    }
-
-    /// Undoes the unannounced move during a rollback. Berth reads a restored enrollment again only after five minutes.
-    fn return_wanderer(&mut self, migration: &v1::Migration) {
-        if !self.has(Trait::Wanders) || migration.phase() != MigrationPhase::RollingBack {
-            return;
-        }
-        let hub = self.true_hubs().get(&WANDERER).copied().map(hub_name);
-        let is_away = |member: &v1::MigrationMember| {
-            let is_active = member.outcome() == v1::MemberOutcome::Unspecified;
-            member.device_id == device_id(WANDERER) && is_active && hub.as_ref() != Some(&member.from)
-        };
-        let Some(member) = self.members(migration).into_iter().find(is_away) else { return };
-        self.record.log(format!("the operator returns {} ({})", member.device_id, member.hindrance_kind));
-        let place =
-            Command::Place { dps: DPS.to_owned(), registration_id: member.device_id, hub: member.from };
-        let azure = Arc::clone(&self.azure);
-        // The emulator refuses while the device registers.
-        self.call(AZURE, async move { azure.running().command(place).await.is_ok() });
     }
 
     /// An evacuation can take over a member that has just left its source. No nudge reaches that device.
