@@ -225,7 +225,8 @@ impl Case {
                 kinds[1] = Kind::WriteLate;
             }
         }
-        // A rollback may not end if a member has moved unannounced, and the simulated operator has no remedy.
+        // An enrollment that names a third hub blocks a rollback. Berth notices its repair only after five minutes,
+        // which would cost as much as eight other cases.
         if kinds.contains(&Kind::RollBack) {
             traits.retain(|name| *name != Trait::Wanders);
         }
@@ -237,7 +238,21 @@ impl Case {
         }
         let mut case = Self { seed, traits, steps };
         case.aim(random);
+        case.interrupt_disconnect(random);
         case
+    }
+
+    /// Replaces the leader as it disables a device. Only the fence delays its successor's next write to that device,
+    /// whereas a new leader's empty budgets also delay the writes to DPS.
+    fn interrupt_disconnect(&mut self, random: &mut StdRng) {
+        if !self.traits.contains(&Trait::Disconnects) || random.random_bool(0.25) {
+            return;
+        }
+        let kind = *[Kind::Kill, Kind::Isolate].choose(random).unwrap();
+        let step = Step::generate(kind, random);
+        let lasts = step.lasts.max(Duration::from_secs(1));
+        self.steps[0].gap = Duration::ZERO;
+        self.steps.insert(1, Step { object: 0, lasts, at: Some((Call::WriteIdentity, 1)), ..step });
     }
 
     /// Lets most second steps, and some later ones, start at a call that the first move is likely to make.
