@@ -17,7 +17,7 @@ use futures_util::future::join_all;
 
 use super::case::Trait;
 use super::cluster::{AZURE, OPERATOR, Sim, endpoint};
-use super::devices::{WANDERER, WITH_DPS, device_number};
+use super::devices::{AWAKE, WANDERER, WITH_DPS, device_number};
 use super::record::Invariant;
 
 /// Berth caches a finding about a device for this time.
@@ -46,9 +46,13 @@ impl Sim {
 
         self.check_outcomes(&members);
         self.check_lookups(&known);
-        let mappings = self.look_up(0, known);
+        let mut mappings = self.look_up(0, known);
         self.check_enrollments(&mappings);
         migrations.iter().flat_map(|migration| &migration.traffic).for_each(|step| self.check_endpoint(step));
+        // The operator can point the group at one hub only, even if two migrations have split its members.
+        if self.group_to_point().is_some() && migrations.len() > 1 {
+            mappings.retain(|device, _| !AWAKE.contains(device));
+        }
         let hubs_before = self.true_hubs();
         self.register_all();
         let hubs = self.true_hubs();
