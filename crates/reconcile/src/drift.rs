@@ -53,6 +53,12 @@ impl Drifts {
         }
     }
 
+    pub(crate) fn set_connected(&self, device: &DeviceId, aspect: DriftAspect) {
+        if let Some(entry) = self.list.lock().get_mut(&(device.clone(), aspect)) {
+            entry.is_connected = true;
+        }
+    }
+
     /// Marks an entry as checked. Returns false if it has another class, or if the list lacks it and has room for it.
     pub(crate) fn renew(&self, device: &DeviceId, aspect: DriftAspect, class: DriftClass) -> bool {
         let mut list = self.current(Some(device));

@@ -57,3 +57,17 @@ async fn connected_identity_is_no_duplicate() {
     assert_eq!(bed.mapping(ID).await.hub, B);
     bed.stop().await;
 }
+
+#[tokio::test]
+async fn check_of_a_device_keeps_its_connected_identity_listed() {
+    let bed = TestBed::with_individuals(1).await;
+    bed.create_identities(&[ID.to_owned()], B).await;
+    bed.connect(ID, B).await;
+    assert_eq!(drift_after_sweep(&bed).await, [DriftClass::Pending]);
+    for _ in 0..2 {
+        bed.pass_minutes(1, 30).await;
+        bed.hint(ID).await;
+        assert_eq!(bed.drifted_ids().await, [ID]);
+    }
+    bed.stop().await;
+}

@@ -47,6 +47,8 @@ pub struct DriftEntry {
     pub registration: Option<RegistrationId>,
     /// The other device that the registration names.
     pub rival: Option<DeviceId>,
+    /// The second identity was connected although DPS names the mapped hub, so DPS cannot refute this entry.
+    pub is_connected: bool,
     /// Unix time at which this class of drift was first found.
     pub since_ms: u64,
     /// Unix time at which it was last confirmed.
@@ -95,6 +97,7 @@ impl DriftList {
             scope,
             registration: None,
             rival: None,
+            is_connected: false,
             since_ms,
             checked_ms: now_ms,
         };

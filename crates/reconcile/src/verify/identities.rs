@@ -39,7 +39,11 @@ impl Verifier {
         }
         // Any read that shows the device at its mapped hub ends a drift that says otherwise, even if the hub then fails.
         if assigned_hub.is_some() && assigned_hub == query.mapping.hub {
+            let entries = self.term.drifts.of_device(&query.device);
             self.term.drifts.retain(&query.device, |aspect, drift| {
+                if entries.iter().any(|(listed, entry)| *listed == aspect && entry.is_connected) {
+                    return true;
+                }
                 let is_refuted = drift.is_elsewhere() || drift.class == DriftClass::Pending;
                 let is_about_its_hub = aspect == DriftAspect::Main
                     || (matches!(aspect, DriftAspect::StrayIdentity(_)) && !query.mapping.is_retired());

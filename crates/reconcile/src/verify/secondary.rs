@@ -36,6 +36,7 @@ impl Verifier {
         };
         let (identity, is_connected) = self.term.azure.identity_and_connection(hub, device, priority).await?;
         let status = identity.status();
+        let is_proven = class == DriftClass::Duplicate;
         if let Some(mapping) = mapping
             && status.is_some()
             && class == DriftClass::Duplicate
@@ -62,7 +63,11 @@ impl Verifier {
             ours,
             theirs: DriftSide { hub: Some(hub.name.clone()), status: shown },
         });
-        Ok(self.term.drifts.update(device, aspect, drift, mapping.and_then(|mapping| mapping.scope)))
+        let found = self.term.drifts.update(device, aspect, drift, mapping.and_then(|mapping| mapping.scope));
+        if is_proven && is_connected {
+            self.term.drifts.set_connected(device, aspect);
+        }
+        Ok(found)
     }
 
     /// Checks whether an enabled device has a disabled enrollment.
