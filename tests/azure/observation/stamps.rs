@@ -86,7 +86,7 @@ impl TestBed {
         self.apply_desired(v1::DesiredTopology { scopes, ..Default::default() }).await;
     }
 
-    async fn drifted_ids(&self) -> Vec<String> {
+    pub(super) async fn drifted_ids(&self) -> Vec<String> {
         let drifts = self.client.list_drift(v1::ListDriftRequest::default()).await.unwrap().drifts;
         let mut ids = Vec::from_iter(drifts.into_iter().map(|drift| drift.device_id));
         ids.sort();
