@@ -222,7 +222,8 @@ async fn help(operator: Client, migration: v1::Migration, is_ready: bool, has_ev
         }
         // A handover pauses if its target is evacuated.
         MigrationPhase::Paused if has_evacuation => {
-            if operator.complete_migration(complete).await.is_err() {
+            let completed = operator.complete_migration(complete).await;
+            if completed.is_err() {
                 let request = v1::RollBackMigrationRequest { name, ..Default::default() };
                 let _refused = operator.roll_back_migration(request).await;
             }
