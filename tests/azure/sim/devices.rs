@@ -9,7 +9,7 @@ use berth_azure::dps::{self, AllocationPolicy, Attestation, CustomAllocation, Re
 use berth_azure::hub::{Identity, MethodCall};
 use berth_azure::{DeviceKey, IfMatch, Secret, SharedKey, Unknown};
 use berth_client::{Client, v1};
-use berth_emulator::{Command, Config};
+use berth_emulator::{Command, Config, Tier};
 use berth_tests::azure::{Azure, DPS, HOOK_CODE, SCOPE};
 use berth_tests::history::{Device, Hub, OpKind};
 use berth_tests::load::{self, device_id, hub_name, hub_number};
@@ -59,6 +59,8 @@ pub async fn start_azure(traits: Vec<Trait>) -> Azure {
     let edit = |config: &mut Config| {
         config.finishes_abandoned_calls = true;
         config.dps[0].retry_after_s = 1;
+        // A hub's queue outlasts the fault `throttle`. One S1 unit would then create an identity a minute.
+        config.hubs.iter_mut().for_each(|hub| (hub.tier, hub.units) = (Tier::S3, 2));
     };
     let azure = Azure::configured(&load::hubs(), &tables, edit).await;
     azure.wait_until(|status| status["hubs"][0]["connected"] == AWAKE.len()).await;
