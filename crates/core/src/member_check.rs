@@ -72,7 +72,9 @@ pub struct MemberCheck {
     is_prepared: bool,
     /// See [`LeaderKnowledge::is_restored`].
     is_restored: bool,
-    /// True if this check writes an enrollment that already names the source.
+    /// See [`LeaderKnowledge::has_unconfirmed_write`].
+    has_unconfirmed_write: bool,
+    /// True if this check writes an enrollment that already names the destination.
     is_rewriting: bool,
     /// True if the poll that should confirm a return has found a failed registration.
     has_return_failed: bool,
@@ -84,7 +86,8 @@ pub struct MemberCheck {
 
 impl MemberCheck {
     pub fn start(member: MoveState, known: LeaderKnowledge) -> (Self, Vec<CheckAction>) {
-        let LeaderKnowledge { enrollment, has_hook, hubs, lag_left, is_restored } = known;
+        let LeaderKnowledge { enrollment, has_hook, hubs, lag_left, is_restored, has_unconfirmed_write } =
+            known;
         let cached = enrollment.filter(|(cached, age)| match cached {
             // Only the enrollment shows whether a disabled member is held.
             CachedEnrollment::UpToDate | CachedEnrollment::Webhook => {
@@ -105,6 +108,7 @@ impl MemberCheck {
             observed: None,
             is_prepared: false,
             is_restored,
+            has_unconfirmed_write,
             is_rewriting: false,
             has_return_failed: false,
             stays_due: false,

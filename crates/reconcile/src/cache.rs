@@ -27,6 +27,8 @@ const FOLLOWED_TTL_MS: u64 = 2 * 60_000;
 pub(crate) const NEGATIVE_TTLS: Backoff =
     Backoff::new(Duration::from_millis(ASSIGNING_TTL_MS), Duration::from_millis(NEGATIVE_TTL_MS));
 const REPLACED_TTL_MS: u64 = 60_000;
+/// This also limits the wait of a move whose own writes are all acknowledged too late.
+const UNCONFIRMED_TTL_MS: u64 = 60_000;
 /// Each registration attempt changes the etag of a record.
 const EMBEDDED_TTL_MS: u64 = 30_000;
 /// The ages at which a report may repeat a read that said "assigning", for one device and epoch.
@@ -53,6 +55,8 @@ pub struct DeviceCache {
     refreshes: Mutex<EpochCache<DeviceId, usize>>,
     /// The etags of the enrollments that this leader has just overwritten.
     replaced: Mutex<EpochCache<DeviceId, Etag>>,
+    /// The hub of the oldest recent write to each enrollment that DPS has not acknowledged.
+    unconfirmed: Mutex<EpochCache<DeviceId, HubNo>>,
     /// The migration whose rollback has written each device's enrollment.
     restored: Mutex<EpochCache<DeviceId, MigrationNo>>,
     /// The records that came with the enrollments of evacuated devices, each with the device's destination.
@@ -72,6 +76,7 @@ impl DeviceCache {
             negative_ttls: Mutex::default(),
             refreshes: Mutex::default(),
             replaced: Mutex::default(),
+            unconfirmed: Mutex::default(),
             restored: Mutex::default(),
             embedded: Mutex::default(),
             twin_waits: Mutex::default(),
@@ -173,6 +178,24 @@ impl DeviceCache {
             .lock()
             .get(device, NO_EPOCH, self.clock.now_ms())
             .is_some_and(|(replaced, _)| replaced == *etag)
+    }
+
+    pub(crate) fn put_unconfirmed_write(&self, device: &DeviceId, hub: HubNo) {
+        let now_ms = self.clock.now_ms();
+        let mut unconfirmed = self.unconfirmed.lock();
+        if unconfirmed.get(device, NO_EPOCH, now_ms).is_none() {
+            unconfirmed.put(device.clone(), NO_EPOCH, hub, UNCONFIRMED_TTL_MS, now_ms);
+        }
+    }
+
+    pub(crate) fn forget_unconfirmed_write(&self, device: &DeviceId) {
+        self.unconfirmed.lock().remove(device);
+    }
+
+    /// Returns true if the enrollment may get, or may already have, another hub than `destination`, whatever DPS shows.
+    pub fn has_unconfirmed_write(&self, device: &DeviceId, destination: HubNo) -> bool {
+        let write = self.unconfirmed.lock().get(device, NO_EPOCH, self.clock.now_ms());
+        write.is_some_and(|(hub, _)| hub != destination)
     }
 
     pub fn put_restored(&self, device: &DeviceId, migration: MigrationNo) {

@@ -104,12 +104,13 @@ impl Enrollments {
         method: WriteMethod,
     ) -> QueryResult<WriteResults> {
         let (mut subjects, mut changes, mut disabled) = (BTreeMap::new(), Vec::new(), Vec::new());
-        // A rollback also writes enrollments that already name their hub.
+        // A move can also write enrollments that already name their hub.
         let mut unchanged = Vec::new();
         for EnrollmentUpdate { device, epoch, hub_no, hub, record, .. } in updates {
             if has_destination(&self.term.directory.newest(), &device, epoch, hub_no) {
                 // The outcome of the write may stay unknown.
                 self.term.cache.forget_enrollment(&device);
+                self.term.cache.put_unconfirmed_write(&device, hub_no);
                 subjects.insert(
                     record.registration.to_lowercase(),
                     (device, epoch, hub_no, record.etag().cloned()),
@@ -170,6 +171,7 @@ impl Enrollments {
                 }
                 results.insert(device, Err(error));
             } else if !skipped.changed.iter().any(|changed| changed.same_as(&id)) {
+                self.term.cache.forget_unconfirmed_write(&device);
                 if let Some(etag) = etag {
                     self.term.cache.put_replaced(&device, etag);
                 }

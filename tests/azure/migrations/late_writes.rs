@@ -1,4 +1,4 @@
-//! Rollbacks that cannot trust a read of an enrollment, because DPS writes late or lags.
+//! Rollbacks and evacuations that cannot trust a read of an enrollment, because DPS writes late or lags.
 
 use std::time::Duration;
 
@@ -34,7 +34,12 @@ impl MigrationTest {
 
     /// Waits until the leader has given up a write.
     async fn wait_for_failed_write(&mut self) {
-        self.wait_for_instructed(SLEEPERS.into()).await;
+        let is_instructed = |id: String| {
+            let mapping = self.bed.node.directory().newest().device(&id.parse().unwrap()).unwrap().unwrap();
+            mapping.member.is_some_and(|member| member.is_instructed)
+        };
+        let instructed = eventually(async || ids("unit-", SLEEPERS).all(is_instructed).then_some(()));
+        instructed.await.expect("the members are instructed");
         let request = v1::ListMembersRequest { parent: "migrations/1".to_owned(), ..Default::default() };
         let deferred = eventually(async || {
             let page = self.migrations.clone().list_members(request.clone()).await.unwrap().into_inner();
@@ -63,6 +68,42 @@ async fn write_that_lands_after_the_rollback_changes_nothing() {
     test.roll_back(false).await;
     test.bed.run(latency(Duration::ZERO)).await;
     test.wait_for_phase(MigrationPhase::RolledBack).await;
+
+    let writes = test.calls(BULK);
+    test.bed.clock.advance(LATENCY);
+    eventually(async || (test.calls(BULK) > writes).then_some(())).await.expect("the late write arrives");
+    test.assert_enrolled_at_source().await;
+    test.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn write_that_lands_after_an_evacuation_back_changes_nothing() {
+    const LATENCY: Duration = Duration::from_secs(600);
+    let mut test = MigrationTest::with_static_enrollments().await;
+    let latency =
+        |time: Duration| Command::Latency { operation: BULK.to_owned(), ms: time.as_millis() as u64 };
+    test.bed.run(latency(LATENCY)).await;
+    let mode = v1::MigrationMode::CutOver.into();
+    test.start_handover(v1::MigrationSpec { mode, ..Default::default() }).await;
+    test.wait_for_failed_write().await;
+    let place =
+        |hub: &str| v1::MigrationPlace { place: Some(v1::migration_place::Place::Hub(hub.to_owned())) };
+    let request = v1::EvacuateRequest {
+        reason: "the target fails".to_owned(),
+        source: Some(place(HUBS[1])),
+        target: Some(place(HUBS[0])),
+        ..Default::default()
+    };
+    test.migrations.evacuate(request).await.unwrap();
+    let has_switched = async || (test.bed.mapping("unit-000000").await.hub == HUBS[0]).then_some(());
+    eventually(has_switched).await.expect("the evacuation takes the members over");
+    test.bed.run(latency(Duration::ZERO)).await;
+    let request = v1::GetMigrationRequest { name: "migrations/2".to_owned(), ..Default::default() };
+    let settled = eventually(async || {
+        let evacuation = test.migrations.clone().get_migration(request.clone()).await.unwrap().into_inner();
+        (evacuation.migration?.members?.settled == u64::from(SLEEPERS)).then_some(())
+    });
+    settled.await.expect("the members settle");
 
     let writes = test.calls(BULK);
     test.bed.clock.advance(LATENCY);

@@ -206,6 +206,7 @@ impl Simulation {
                 .map(|(_, cached, at)| (cached, Duration::from_millis(self.cluster.now.0 - at.0))),
             has_hook: memory.has_hook,
             is_restored: memory.is_restored,
+            has_unconfirmed_write: false,
         };
         let (machine, actions) = MemberCheck::start(state, known);
         let check =

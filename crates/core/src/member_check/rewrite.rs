@@ -1,4 +1,4 @@
-//! The steps of a rollback for an enrollment that already names the source.
+//! The steps for an enrollment that already names the destination, after Berth has sent it another hub.
 //!
 //! Such a read proves nothing: DPS can lag, and a write can take effect after its caller has given up. An acknowledged
 //! write under the same ETag rules out both. A changed ETag does not, because the late write may have changed it.
@@ -7,14 +7,15 @@ use super::{CheckAction, CheckRequest, EnrollmentPolicy, MemberCheck, RequiredCh
 use crate::Topology;
 
 impl MemberCheck {
-    /// Returns true if a write of this migration may still replace an enrollment that names the source.
+    /// Returns true if an earlier write may still replace an enrollment that names the destination.
     pub(super) fn needs_rewrite(&self, topology: &Topology, policy: &EnrollmentPolicy) -> bool {
         let member = &self.member;
-        if !member.direction.is_rollback() || !member.is_instructed || self.is_restored {
+        let undoes_write = member.direction.is_rollback() && member.is_instructed;
+        if !(undoes_write || self.has_unconfirmed_write) || self.is_restored {
             return false;
         }
-        let source = topology.hub(member.source);
-        source.is_some_and(|source| policy.required_change(&source.name) == RequiredChange::Nothing)
+        let hub = topology.hub(member.arrival_hub());
+        hub.is_some_and(|hub| policy.required_change(&hub.name) == RequiredChange::Nothing)
     }
 
     pub(super) fn rewrite(&mut self) {
@@ -24,7 +25,7 @@ impl MemberCheck {
         self.send(CheckRequest::PrepareWrite { reserves_registration: is_away && !self.member.is_retired });
     }
 
-    /// A refusal must not block the rollback, so the next check trusts its read.
+    /// A refusal must not block the move, so the next check trusts its read.
     pub(super) fn abandon_rewrite(&mut self) {
         self.emit(CheckAction::MarkRestored);
         self.check_again();

@@ -142,6 +142,8 @@ pub struct LeaderKnowledge {
     pub lag_left: Duration,
     /// True after a [`CheckAction::MarkRestored`](super::CheckAction::MarkRestored) in this migration.
     pub is_restored: bool,
+    /// True if the leader has just written another hub to the enrollment, and DPS has not acknowledged that.
+    pub has_unconfirmed_write: bool,
 }
 
 /// The hubs that a migration depends on.

@@ -112,7 +112,7 @@ pub enum CheckFailure {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CheckAction {
     Cache(CachedEnrollment),
-    /// Remember for this term that the rollback need not write an enrollment that names the source.
+    /// Remember for this term that the migration need not write an enrollment that names the destination.
     MarkRestored,
     /// Commit the event at the member's epoch. It may wait for a batch.
     Record(MemberEvent),

@@ -133,6 +133,7 @@ impl BatchRunner<'_> {
             enrollment,
             lag_left: Duration::from_millis(DPS_LAG_MS).saturating_sub(redirected_for),
             is_restored: term.cache.is_restored(&member.device, self.migration.no),
+            has_unconfirmed_write: term.cache.has_unconfirmed_write(&member.device, destination),
             has_hook: scope.is_some_and(|scope| term.has_hook(scope)),
             hubs: Arc::clone(&self.hubs),
         };
