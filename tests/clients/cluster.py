@@ -62,6 +62,11 @@ def berth(*args: str) -> Any:
     return run_berth(f"--timeout={WAIT_SECONDS}s", *args)
 
 
+def find_leader() -> str:
+    status = berth("cluster", "status")
+    return next((node["name"] for node in status["nodes"] if node["id"] == status["leader_id"]), "")
+
+
 def replace(path: Path, text: str) -> None:
     (WORK / "replacement").write_text(text)
     (WORK / "replacement").replace(path)

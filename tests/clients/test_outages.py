@@ -15,6 +15,7 @@ from .cluster import (
     berth,
     count_calls,
     create_devices,
+    find_leader,
     grant,
     nodes,
     replace,
@@ -31,11 +32,6 @@ def next_change(language: str) -> Any:
         return event["type"] == "device" and event
 
     return wait_until(f"the {language} watch has a change", poll)
-
-
-def find_leader() -> str:
-    status = berth("cluster", "status")
-    return next((node["name"] for node in status["nodes"] if node["id"] == status["leader_id"]), "")
 
 
 class Outages(Scenario):
