@@ -4,8 +4,9 @@ import random
 import sys
 import time
 from collections.abc import Callable
+from typing import Any
 
-import redis  # type: ignore[import-not-found]
+import redis
 from berth_client import Berth
 
 WARM_UP_CALLS = 50
@@ -22,7 +23,8 @@ def connect_berth(address: str, size: int) -> Lookup:
 
 def connect_redis(address: str, size: int) -> Lookup:
     assert redis.utils.HIREDIS_AVAILABLE, "redis-py lacks hiredis; run `pip install hiredis`"
-    client = redis.Redis.from_url(f"redis://{address}", decode_responses=True)
+    # Its annotations allow bytes and None, whose checks would be measured too.
+    client: Any = redis.Redis.from_url(f"redis://{address}", decode_responses=True)
     if size == 1:
         return lambda ids: [client.get(ids[0]).split(",")[0]]
     return lambda ids: [record.split(",")[0] for record in client.mget(ids)]
