@@ -199,10 +199,13 @@ def compare(redis: Redis, berth: Berth, prefix: str) -> int:
 def connect() -> Redis:
     url = os.environ.get("REDIS_URL") or "redis://127.0.0.1:6379"
     try:
-        return Redis.from_url(
+        redis = Redis.from_url(
             url, decode_responses=True, encoding_errors="surrogateescape", socket_timeout=TIMEOUT_SECONDS
         )
-    except ValueError:
+        # Only this step rejects an unknown option in the URL. It does not connect yet.
+        redis.connection_pool.make_connection()
+        return redis
+    except (TypeError, ValueError):
         # The error can quote the password.
         raise Refusal("REDIS_URL is invalid; use redis[s]://USER:PASSWORD@HOST:PORT, percent-encoded") from None
 
