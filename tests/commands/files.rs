@@ -1,6 +1,7 @@
 //! Files as Azure's tools, spreadsheets and Windows write them.
 
 mod hub_fields;
+mod id_fields;
 mod overwrites;
 mod random_edits;
 

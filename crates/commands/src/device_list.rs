@@ -140,9 +140,10 @@ impl DeviceList {
     /// Returns the next validated ID, for commands that need no other field.
     pub(crate) fn next_id(&mut self) -> io::Result<Option<NumberedLine<String>>> {
         let purpose = self.options.purpose;
+        let is_named = self.options.args.id_column.is_some();
         while let Some(line) = self.advance()? {
             let id = match self.entry() {
-                Ok(Entry::Device(device)) => Self::validated_id(device, purpose),
+                Ok(Entry::Device(device)) => Self::validated_id(device, purpose, is_named),
                 // Skipping these would make `device remove` remove exactly the devices that the file keeps.
                 Ok(Entry::Skipped(Skip::Deletion)) => {
                     Err("the line has importMode `delete`, so the file is \
@@ -160,13 +161,14 @@ impl DeviceList {
         Ok(None)
     }
 
-    fn validated_id(device: Device<'_>, purpose: Purpose) -> Result<String, String> {
+    fn validated_id(device: Device<'_>, purpose: Purpose, is_named: bool) -> Result<String, String> {
         if purpose != Purpose::RegistrationIds {
             DeviceId::parse(&device.id).map_err(|e| e.to_string())?;
             return Ok(device.id.into_owned());
         }
         let id = match device.origin {
             Origin::IdList | Origin::Table => device.id,
+            _ if is_named => device.id,
             _ if device.registration_id.is_empty() => {
                 return Err("the record has no registration ID; omit --registration-id".to_owned());
             }
@@ -197,8 +199,10 @@ impl EntryReader {
                 }
                 Ok(Entry::from_id(id.into()))
             }
-            Self::JsonLines(lines) => json::parse(lines.current()?.trim_end_matches(','), None, warnings),
-            Self::Document(document) => document.entry(warnings),
+            Self::JsonLines(lines) => {
+                json::parse(lines.current()?.trim_end_matches(','), None, options, warnings)
+            }
+            Self::Document(document) => document.entry(options, warnings),
         }
     }
 }

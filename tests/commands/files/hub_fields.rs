@@ -105,3 +105,15 @@ fn two_aliases_warn_only_if_they_name_different_hubs() {
         assert_eq!(hub(&bed, short), "h2.example");
     }
 }
+
+#[test]
+fn trimmed_enrollment_moves_no_device_in_any_spelling() {
+    let bed = TestBed::with_topology();
+    bed.json(&["scope", "create", "0ne1"]);
+    let records = json!([
+        {"DeviceId": "pascal", "RegistrationId": "pascal", "IotHubHostName": "h2.example"},
+        {"device_id": "snake", "registration_id": "snake", "iot_hub_host_name": "h2.example"},
+    ]);
+    import(&bed, &records, &["--scope", "0ne1", "--hub", "h1.example"]).assert_exit(0, &[]);
+    assert_eq!([hub(&bed, "pascal"), hub(&bed, "snake")], ["h1.example", "h1.example"]);
+}

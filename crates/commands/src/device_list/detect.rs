@@ -114,7 +114,7 @@ pub(super) fn layout(
     match (options.format, json_start) {
         (Some(FileFormat::Ids), _) => return Ok((Layout::Ids { padding: None }, 1)),
         (Some(FileFormat::Jsonl | FileFormat::Iothub), _) | (None, Some(0)) => {
-            return Ok(json_layout(&lines, json_start, warnings));
+            return Ok(json_layout(&lines, json_start, options, warnings));
         }
         _ => {}
     }
@@ -132,7 +132,7 @@ pub(super) fn layout(
         return table_layout(&lines, at, header, options, warnings);
     }
     if options.format.is_none() && json_start.is_some() && !first.is_id() {
-        return Ok(json_layout(&lines, json_start, warnings));
+        return Ok(json_layout(&lines, json_start, options, warnings));
     }
     if let Some(name) = &options.args.id_column {
         return Err(format!(
@@ -165,12 +165,18 @@ fn declared_separator(line: &str) -> Option<u8> {
     }
 }
 
-fn json_layout(lines: &[&Line], start: Option<usize>, warnings: &Warnings) -> (Layout, u64) {
+fn json_layout(
+    lines: &[&Line],
+    start: Option<usize>,
+    options: &Options,
+    warnings: &Warnings,
+) -> (Layout, u64) {
     let Some(json @ [first, ..]) = start.and_then(|start| lines.get(start..)) else {
         return (Layout::JsonLines, 1);
     };
     let text = trim(&first.text);
-    let is_wrapped = document::is_wrapper(&json.iter().map(|line| trim(&line.text)).collect::<String>());
+    let head: String = json.iter().map(|line| trim(&line.text)).collect();
+    let is_wrapped = document::is_wrapper(&head, options);
     // An incomplete first line that is followed by another record is a damaged line, not a document.
     let spans_lines = serde_json::from_str::<IgnoredAny>(text).is_err_and(|error| error.is_eof())
         && json.get(1).is_some_and(|next| !next.starts_json());

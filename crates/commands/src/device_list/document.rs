@@ -8,7 +8,7 @@ use serde::Deserializer as _;
 use serde::de::{IgnoredAny, MapAccess, Visitor};
 
 use super::limits::{LINE_BYTES_MAX, VALUE_BYTES_MAX};
-use super::{Entry, Warnings, decode, header, json};
+use super::{Entry, Options, Warnings, decode, header, json};
 use crate::text::Input;
 
 /// Maximum depth of containers around the records.
@@ -21,7 +21,7 @@ const STATE_KEYS: [&str; 2] = ["arm", "configurations"];
 const PAGE_KEYS: [&str; 3] = ["nextlink", "@odata.nextlink", "continuationtoken"];
 
 /// Returns true if `head` starts an object that holds a list and is not a record itself.
-pub(super) fn is_wrapper(head: &str) -> bool {
+pub(super) fn is_wrapper(head: &str, options: &Options) -> bool {
     struct Keys<'a>(&'a mut Vec<String>);
 
     impl<'de> Visitor<'de> for Keys<'_> {
@@ -46,7 +46,7 @@ pub(super) fn is_wrapper(head: &str) -> bool {
     let has_list = keys.iter().any(|key| LIST_KEYS.contains(&key.as_str()));
     // A twin also has `configurations`, but never as its first key.
     let is_state = keys.first().is_some_and(|key| STATE_KEYS.contains(&key.as_str()));
-    (has_list || is_state) && !keys.iter().any(|key| json::is_id_field(key))
+    (has_list || is_state) && !keys.iter().any(|key| json::is_id_field(key, options))
 }
 
 #[derive(Clone, Copy)]
@@ -116,9 +116,9 @@ impl Document {
         }
     }
 
-    pub(super) fn entry(&self, warnings: &Warnings) -> Result<Entry<'_>, String> {
+    pub(super) fn entry(&self, options: &Options, warnings: &Warnings) -> Result<Entry<'_>, String> {
         let text = self.current.as_ref().map_err(String::clone)?;
-        json::parse(text, self.key.as_deref(), warnings)
+        json::parse(text, self.key.as_deref(), options, warnings)
             .map_err(|problem| format!("record {}: {problem}", self.records))
     }
 

@@ -15,16 +15,20 @@ use serde_json::value::RawValue;
 use super::header::{HUB_NAMES, marks_event, normalize};
 use super::limits::{FIELDS_MAX, LINE_BYTES_MAX, check_depth};
 use super::suspects::names_devices;
-use super::{Device, Entry, Origin, Skip, Warnings, redact, row_numbers};
+use super::{Device, Entry, Options, Origin, Skip, Warnings, redact, row_numbers};
 
 pub(super) const TRUNCATED: &str = "the JSON ends too early, so it is probably truncated";
+const NO_ID_ADVICE: &str = "name the right field with --id-column, or extract the list if this is a page";
 
 /// A field whose value is used.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq)]
 enum Field {
     Id,
     DeviceId,
     RegistrationId,
+    /// The field that `--id-column` names, unless it is one of the three above.
+    CustomId,
+    Content,
     ModuleId,
     GroupId,
     ImportMode,
@@ -117,15 +121,25 @@ impl Key {
             "attestation" | "provisioningstatus" | "substatus" | "createddatetimeutc" => {
                 return Some(Self::DpsMarker);
             }
-            "targetcondition" | "content" | "systemmetrics" => return Some(Self::ConfigurationMarker),
+            "content" => Field::Content,
+            "targetcondition" | "systemmetrics" => return Some(Self::ConfigurationMarker),
             _ if HUB_NAMES.contains(&name) => return Some(Self::HubAlias),
             _ => return None,
         }))
     }
 }
 
-pub(super) fn is_id_field(name: &str) -> bool {
-    matches!(Key::from_name(name), Some(Key::Field(Field::Id | Field::DeviceId | Field::RegistrationId)))
+/// Returns the field that holds the ID if `--id-column` has this name.
+fn id_field(name: &str) -> Field {
+    match Key::from_name(name) {
+        Some(Key::Field(field @ (Field::Id | Field::DeviceId | Field::RegistrationId))) => field,
+        _ => Field::CustomId,
+    }
+}
+
+pub(super) fn is_id_field(name: &str, options: &Options) -> bool {
+    let is_named = options.args.id_column.as_ref().is_some_and(|column| normalize(column) == normalize(name));
+    is_named || id_field(name) != Field::CustomId
 }
 
 /// A string that borrows from the input unless it has escapes.
@@ -145,6 +159,8 @@ struct Evidence<'a> {
 #[derive(Default)]
 struct Object<'a> {
     fields: [Option<&'a RawValue>; FIELDS],
+    /// The normalized name of [`Field::CustomId`].
+    custom_id: Option<String>,
     hub_aliases: Vec<(Cow<'a, str>, &'a RawValue)>,
     unknown: Vec<Cow<'a, str>>,
     duplicate: Option<Cow<'a, str>>,
@@ -179,7 +195,9 @@ impl<'de> Visitor<'de> for &mut Object<'de> {
             if name.len() > LINE_BYTES_MAX {
                 return refuse(too_long(&name));
             }
-            match Key::from_name(&name) {
+            let is_custom_id = self.custom_id.as_ref().is_some_and(|id| *id == normalize(&name));
+            let key = if is_custom_id { Some(Key::Field(Field::CustomId)) } else { Key::from_name(&name) };
+            match key {
                 Some(Key::Field(field)) => {
                     let value: &RawValue = map.next_value()?;
                     if value.get().len() > LINE_BYTES_MAX {
@@ -246,6 +264,36 @@ impl<'a> Object<'a> {
         Ok(child)
     }
 
+    /// Returns the ID in the field that `--id-column` names.
+    fn named_id(&self, column: &str) -> Result<Cow<'a, str>, String> {
+        let id = self.text(id_field(column), "ID")?;
+        if id.is_empty() {
+            return Err(format!("the record has no ID in a top-level field `{column:.40}`; {NO_ID_ADVICE}"));
+        }
+        Ok(id)
+    }
+
+    /// Returns the device ID, or an empty string. Refuses an `id` that names something else.
+    fn usual_id(&self) -> Result<Cow<'a, str>, String> {
+        if self.has(Field::DeviceId) {
+            return self.text(Field::DeviceId, "device ID");
+        }
+        if self.has(Field::Id) && self.unknown.iter().any(|name| marks_event(name)) {
+            return Err("`id` names an event, not a device; extract the device IDs, such as `data.deviceId`"
+                .to_owned());
+        }
+        let holds_records = self.content().starts_with('[') && self.content().contains('{');
+        if holds_records && !self.has(Field::Status) {
+            return Err("the record is a page; extract its list, as with `jq .content`".to_owned());
+        }
+        self.text(Field::Id, "device ID")
+    }
+
+    /// Returns the JSON of `content`: an object in a hub's configuration, and an array in a page of a list.
+    fn content(&self) -> &'a str {
+        self.get(Field::Content).map_or("", RawValue::get)
+    }
+
     /// Returns the hub, or an empty string. An alias that does not count becomes an unknown field.
     fn hub(&mut self, warnings: &Warnings) -> Result<Cow<'a, str>, String> {
         let field = if self.has(Field::Hub) { Field::Hub } else { Field::AssignedHub };
@@ -255,7 +303,7 @@ impl<'a> Object<'a> {
         let may_be_enrollment = self.has(Field::RegistrationId) && !self.is_cosmos;
         let mut hubs = Vec::new();
         for (name, value) in std::mem::take(&mut self.hub_aliases) {
-            if !lacks_hub || (may_be_enrollment && name == "iotHubHostName") {
+            if !lacks_hub || (may_be_enrollment && normalize(&name) == "iothubhostname") {
                 self.unknown.push(name);
                 continue;
             }
@@ -308,15 +356,16 @@ impl<'a> Object<'a> {
     }
 
     /// Warns about fields that may be typos, or may hold the real ID.
-    fn report_unknown(&self, device: &Device<'_>, warnings: &Warnings) {
+    fn report_unknown(&self, device: &Device<'_>, options: &Options, warnings: &Warnings) {
         let names: Vec<_> = self.unknown.iter().map(|name| &name[..name.floor_char_boundary(40)]).collect();
         warnings.once(&redact(&format!("ignored unknown fields: `{:.1000}`", names.join("`, `"))));
-        let is_number = !self.has(Field::DeviceId) && row_numbers::parse(&device.id).is_some();
+        let is_guess = options.args.id_column.is_none() && !self.has(Field::DeviceId);
+        let is_number = is_guess && row_numbers::parse(&device.id).is_some();
         if let Some(name) = self.unknown.iter().find(|name| is_number && names_devices(name)) {
             warnings.add("row number", || {
                 redact(&format!(
-                    "read the ID `{}`, which looks like a row number; if `{name:.40}` holds the device ID, rename \
-                     it to `device_id`",
+                    "read the ID `{}`, which looks like a row number; if `{name:.40}` holds the device ID, name \
+                     it with --id-column",
                     device.id
                 ))
             });
@@ -324,10 +373,13 @@ impl<'a> Object<'a> {
     }
 
     fn skip(&self) -> Result<Option<Skip>, String> {
-        if self.is_configuration && !self.has(Field::DeviceId) && !self.has(Field::Status) {
+        let is_device = self.has(Field::DeviceId) || self.custom_id.is_some();
+        let is_configuration =
+            self.is_configuration || (self.has(Field::Id) && self.content().starts_with('{'));
+        if is_configuration && !is_device && !self.has(Field::Status) {
             return Ok(Some(Skip::Configuration));
         }
-        if self.has(Field::GroupId) && !self.has(Field::RegistrationId) && !self.has(Field::DeviceId) {
+        if self.has(Field::GroupId) && !self.has(Field::RegistrationId) && !is_device {
             return Ok(Some(Skip::EnrollmentGroup));
         }
         Skip::classify(
@@ -352,6 +404,7 @@ impl<'a> Object<'a> {
 pub(super) fn parse<'a>(
     text: &'a str,
     key: Option<&'a str>,
+    options: &Options,
     warnings: &Warnings,
 ) -> Result<Entry<'a>, String> {
     if key.is_none()
@@ -361,7 +414,9 @@ pub(super) fn parse<'a>(
         return Ok(Entry::from_id(id));
     }
     check_depth(text)?;
-    let mut object = Object::default();
+    let column = options.args.id_column.as_deref();
+    let custom_id = column.filter(|name| id_field(name) == Field::CustomId).map(normalize);
+    let mut object = Object { custom_id, ..Object::default() };
     object.read(text)?;
     if key.is_some()
         && let Some(identity) = object.get(Field::Identity)
@@ -373,15 +428,9 @@ pub(super) fn parse<'a>(
         return Ok(Entry::Skipped(skip));
     }
     let has_bare_id = object.has(Field::Id) && !object.has(Field::DeviceId);
-    if has_bare_id && object.unknown.iter().any(|name| marks_event(name)) {
-        return Err(
-            "`id` names an event, not a device; extract the device IDs, such as `data.deviceId`".to_owned()
-        );
-    }
-    let id_field = if object.has(Field::DeviceId) { Field::DeviceId } else { Field::Id };
     let mut device = Device {
         origin: object.origin(),
-        id: object.text(id_field, "device ID")?,
+        id: column.map_or_else(|| object.usual_id(), |column| object.named_id(column))?,
         hub: object.hub(warnings)?,
         status: object.text(Field::Status, "status")?,
         scope: object.text(Field::Scope, "scope")?,
@@ -406,7 +455,7 @@ pub(super) fn parse<'a>(
         device.tags = object.child(Field::Twin, "twin")?.get(Field::Tags).or(device.tags);
     }
     if device.origin == Origin::Dps {
-        apply_registration(&object, &mut device)?;
+        apply_registration(&object, &mut device, options)?;
     } else if object.is_export && !object.has(Field::Status) && has_bare_id {
         // In the format of export jobs, an identity without a status is enabled.
         device.status = Cow::Borrowed("enabled");
@@ -422,7 +471,7 @@ pub(super) fn parse<'a>(
             None if !device.registration_id.is_empty() && device.origin == Origin::Dps => {
                 device.registration_id.clone()
             }
-            None => return Err("the record has no `device_id`, `deviceId` or `id`".to_owned()),
+            None => return Err(format!("the record has no `device_id`, `deviceId` or `id`; {NO_ID_ADVICE}")),
         };
     }
     let device_scope = object.get(Field::DeviceScope).and_then(|scope| string(scope.get()));
@@ -433,7 +482,7 @@ pub(super) fn parse<'a>(
         object.unknown.retain(|name| lacks_hub && suggests_hub(name));
     }
     if !object.unknown.is_empty() {
-        object.report_unknown(&device, warnings);
+        object.report_unknown(&device, options, warnings);
     }
     Ok(Entry::Device(device))
 }
@@ -444,12 +493,16 @@ fn suggests_hub(name: &str) -> bool {
 }
 
 /// Takes the device ID, hub and status from a DPS registration, which may be nested in an enrollment.
-fn apply_registration<'a>(object: &Object<'a>, device: &mut Device<'a>) -> Result<(), String> {
+fn apply_registration<'a>(
+    object: &Object<'a>,
+    device: &mut Device<'a>,
+    options: &Options,
+) -> Result<(), String> {
     if object.get(Field::RegistrationState).is_some() {
         let state = object.child(Field::RegistrationState, "registrationState")?;
         device.hub = state.text(Field::AssignedHub, "assigned hub")?;
         device.status = state.text(Field::Status, "status")?;
-        if state.is_filled(Field::DeviceId) {
+        if state.is_filled(Field::DeviceId) && options.args.id_column.is_none() {
             device.id = state.text(Field::DeviceId, "device ID")?;
         }
     }

@@ -23,7 +23,7 @@ pub(crate) enum FileFormat {
 /// Flags of every command that reads a device list.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct ListArgs {
-    /// Name of the table column that holds the IDs
+    /// Name of the table column or top-level JSON field that holds the IDs
     #[arg(long, value_name = "NAME", help_heading = HEADING)]
     pub(super) id_column: Option<String>,
     /// Column names for a table without a header, such as device_id,hub

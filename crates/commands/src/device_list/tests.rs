@@ -135,6 +135,41 @@ fn ambiguity_names_the_flag_that_settles_it() {
 }
 
 #[test]
+fn named_field_alone_gives_the_id_of_a_json_record() {
+    for (text, column, expected) in [
+        (r#"{"deviceId":"x","Old_ID":"a"}"#, "old-id", "1:a"),
+        (r#"{"deviceId":"x","id":"a","eventType":"t"}"#, "ID", "1:a"),
+        (r#"{"id":7,"deviceId":7,"uuid":"a","content":{}}"#, "uuid", "1:a"),
+        (r#"{"id":"x","moduleId":"a"}"#, "moduleId", "1:a"),
+        (r#"{"registrationId":"a","registrationState":{"deviceId":"x"}}"#, "registrationId", "1:a"),
+        (r#"{"serial":"a","items":[{"serial":"x"}]}"#, "serial", "1:a"),
+        (r#"{"items":[{"id":"x","serial":"a"},"b"]}"#, "serial", "1:a 1:b"),
+        (r#"{"devices":{"a":{"identity":{"deviceId":"a"}}}}"#, "device_id", "1:a"),
+        (r#"[{"id":"rollout","content":{}},{"id":"a"}]"#, "id", "1:a"),
+    ] {
+        for purpose in [Purpose::Import, Purpose::DeviceIds, Purpose::RegistrationIds] {
+            assert_eq!(ids(text, purpose, &format!("--id-column {column}")), expected, "{text}");
+        }
+    }
+}
+
+#[test]
+fn record_without_one_id_in_the_named_field_is_refused() {
+    for (text, expected) in [
+        (r#"{"deviceId":"x","tags":{"serial":"x"}}"#, "no ID in a top-level field `serial`"),
+        (r#"{"deviceId":"x","devices":[{"serial":"x"}]}"#, "no ID"),
+        (r#"{"id":"x","content":{}}"#, "no ID"),
+        (r#"{"registrationId":"x","attestation":{},"serial":null}"#, "no ID"),
+        (r#"{"devices":{"x":{"serial":" "}}}"#, "no ID"),
+        (r#"{"deviceId":"x","serial":7}"#, "must be a JSON string"),
+        (r#"{"serial":"x","Serial":"y"}"#, "twice"),
+    ] {
+        let found = ids(text, Purpose::DeviceIds, "--id-column serial");
+        assert!(found.starts_with("1!") && found.contains(expected), "{text}: {found}");
+    }
+}
+
+#[test]
 fn errors_name_the_cause() {
     for (text, expected) in [
         ("device_id,hub\na", "2!the line has 1 field where the header has 2, and starts with `a`"),
