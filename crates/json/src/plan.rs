@@ -192,7 +192,9 @@ impl Conflict {
             Class::NoSeats => "the target has no capacity for it",
             Class::Disabled => "it is disabled, so Berth does not redirect it",
             Class::NoScope => {
-                "it has no DPS scope, so Berth cannot redirect it; if it uses DPS, run `berth reconcile sweep` first"
+                "it has no DPS scope, so Berth cannot redirect it; if it uses DPS, run \
+                 `berth reconcile sweep --scope SCOPE`; first disable the enrollment of any device that does not use \
+                 DPS, or it gets that scope too"
             }
             Class::ScopeNotServed => "Berth has no access to its DPS scope",
             Class::NoRegistration => "it has no usable registration ID",
