@@ -215,6 +215,88 @@ fn dps_that_lists_no_hubs_keeps_its_links() {
     assert_eq!(site.json("scope get 0ne1")["linked_hubs"], json!([host("a")]));
 }
 
+/// Starts with a scope that links `a` and `c`. Its DPS instance is in a namespace, and lists `a` and `b`.
+fn site_with_namespace() -> Site {
+    let mut instance = dps("0ne1", &["a", "b"]);
+    instance["resource"]["properties"]["deviceRegistryNamespaces"] = json!([{ "resourceId": "/ns" }]);
+    let site = Site::start(&["a", "b", "c"].map(|name| hub_in(name, FIRST, "g")), &[instance]);
+    site.apply("");
+    site.json("scope update 0ne1 --linked-hub a --linked-hub c");
+    site
+}
+
+fn fail_dps_listing(site: &Site, status: u16, code: &str) {
+    let body = json!({ "error": { "code": code, "message": "The api-version is invalid." } }).to_string();
+    let fault = json!({ "operation": "arm.dps.list", "status": status, "body": body });
+    site.control(json!({ "command": "fail_next", "fault": fault }));
+}
+
+#[test]
+fn dps_in_a_namespace_gains_links_and_loses_none() {
+    let site = site_with_namespace();
+    let (changes, warnings) = site.apply("");
+    assert!(changes == 1 && warnings.contains("Device Registry namespace"), "{changes} {warnings}");
+    assert_eq!(site.apply("--output json").0, 0);
+    site.json(&format!("apply --prune -f {}/topology.toml", site.bed.node.dir().display()));
+    assert_eq!(site.json("scope get 0ne1")["linked_hubs"], json!(["a", "b", "c"].map(host)));
+}
+
+#[test]
+fn file_that_keeps_links_can_be_retried_under_its_request_id() {
+    let site = site_with_namespace();
+    let file =
+        site.bed.file("links.toml", "[[scopes]]\nname = '0ne1'\nlinked_hubs = ['b']\nkeep_links = true\n");
+    let apply = format!("apply -f {file} --request-id {}", uuid::Uuid::now_v7());
+    assert_eq!(site.json(&apply)["header"]["revision"], site.json(&apply)["header"]["revision"]);
+    assert_eq!(site.json("scope get 0ne1")["linked_hubs"], json!(["a", "b", "c"].map(host)));
+}
+
+#[test]
+fn rejected_api_version_leads_to_the_older_one() {
+    let site = site_with_namespace();
+    for (status, code) in [
+        (400, "InvalidApiVersionParameter"),
+        (400, "NoRegisteredProviderFound"),
+        (404, "InvalidResourceType"),
+    ] {
+        fail_dps_listing(&site, status, code);
+        let output = site.cli.run(&site.discover);
+        assert!(output.out.contains("linked_hubs") && !output.out.contains("keep_links"), "{output:?}");
+    }
+}
+
+#[test]
+fn other_failures_do_not_lead_to_the_older_api() {
+    let site = site_with_namespace();
+    for (status, code) in [(400, "BadRequest"), (403, "AuthorizationFailed"), (404, "SubscriptionNotFound")] {
+        fail_dps_listing(&site, status, code);
+        let output = site.cli.run(&site.discover);
+        assert!(output.code == Some(1) && output.out.is_empty(), "{output:?}");
+    }
+    fail_dps_listing(&site, 503, "ServiceUnavailable");
+    assert!(site.cli.run(&site.discover).out.contains("keep_links = true"));
+}
+
+#[test]
+fn only_new_hubs_of_national_clouds_get_their_service_names() {
+    let hosts = ["old.azure-devices.us", "a.azure-devices.us", "b.azure-devices.cn", "c.azure-devices.net"];
+    let hubs = hosts.map(|host| json!({ "host": host }));
+    let mut instance = dps("0ne1", &[]);
+    instance["hubs"] = json!(hubs);
+    let site = Site::start(&hubs, &[instance]);
+    site.json("stamp create old");
+    site.json("hub create old.azure-devices.us --stamp old");
+    site.apply("");
+    let links = site.json("scope get 0ne1")["linked_hubs"].clone();
+    assert_eq!(
+        links,
+        json!([hosts[0], "a.service.azure-devices.us", "b.service.azure-devices.cn", hosts[3]])
+    );
+    assert!(site.json("hub get old.azure-devices.us")["routing"]["events"].is_string());
+    let again = site.json(&format!("apply --prune -f {}/topology.toml", site.bed.node.dir().display()));
+    assert_eq!(again["changes"], json!([]));
+}
+
 #[test]
 fn listing_stops_at_a_link_that_repeats() {
     let site = Site::start(&[hub_in("a", FIRST, "g")], &[]);

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::Deserialize;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 
 pub use hub::*;
@@ -18,7 +18,16 @@ use crate::id::HostName;
 use crate::transport::BODY_BYTES_MAX;
 
 const SUBSCRIPTIONS_API_VERSION: &str = "2022-12-01";
-const DPS_API_VERSION: &str = "2022-12-12";
+const DPS_API_VERSION: &str = "2026-11-01";
+/// For clouds that lack [`DPS_API_VERSION`]. It shows no namespaces.
+const OLDER_DPS_API_VERSION: &str = "2022-12-12";
+/// The codes with which Resource Manager rejects an API version.
+const VERSION_ERRORS: [&str; 4] = [
+    "InvalidApiVersionParameter",
+    "InvalidResourceType",
+    "NoRegisteredProviderFound",
+    "UnsupportedApiVersion",
+];
 const HUB_API_VERSION: &str = "2023-06-30";
 const PAGES_MAX: usize = 1_000;
 const ITEMS_MAX: usize = 10_000;
@@ -56,6 +65,14 @@ pub struct DpsProperties {
     pub service_operations_host_name: Option<HostName>,
     pub iot_hubs: Option<Vec<LinkedHub>>,
     pub allocation_policy: Option<String>,
+    device_registry_namespaces: Vec<IgnoredAny>,
+}
+
+impl DpsProperties {
+    /// Returns true if a Device Registry namespace can link further hubs, which [`Self::iot_hubs`] omits.
+    pub fn is_in_namespace(&self) -> bool {
+        !self.device_registry_namespaces.is_empty()
+    }
 }
 
 /// A hub link. Its connection string is deliberately not stored.
@@ -97,7 +114,12 @@ impl Service {
     pub async fn dps_instances(&self, subscription: &str) -> Result<ResourcePage<DpsResource>, AzureError> {
         let segments =
             ["subscriptions", subscription, "providers", "Microsoft.Devices", "provisioningServices"];
-        self.list(path(&segments, DPS_API_VERSION)).await
+        let page = self.list(path(&segments, DPS_API_VERSION)).await;
+        let code = page.as_ref().err().and_then(|error| error.details()?.name.as_deref());
+        if code.is_some_and(|code| VERSION_ERRORS.contains(&code)) {
+            return self.list(path(&segments, OLDER_DPS_API_VERSION)).await;
+        }
+        page
     }
 
     pub async fn hubs(&self, subscription: &str) -> Result<ResourcePage<HubResource>, AzureError> {

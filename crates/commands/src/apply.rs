@@ -19,7 +19,7 @@ use crate::failure::{EXIT_DONE, EXIT_UNAVAILABLE, Failure};
 use crate::options::GlobalArgs;
 use crate::present;
 use crate::screen::{Format, Screen};
-use crate::topology::object_names;
+use crate::topology::{all_objects, object_names};
 use crate::topology_file::{self, Conditional, Desired};
 
 const UNSET: &str = "(unset)";
@@ -128,6 +128,18 @@ async fn resolve(client: &Client, file: (Desired, Conditional), prune: bool) -> 
     for scope in desired.scopes.iter_mut().filter(|scope| scope.credential_ref.is_none()) {
         scope.credential_ref = fields.initial_credentials.remove(&scope.name.to_lowercase());
     }
+    if !fields.keep_links.is_empty() {
+        let stored = all_objects::<v1::Scope>(client).await?;
+        for name in fields.keep_links {
+            let scope = stored.iter().find(|scope| scope.name.eq_ignore_ascii_case(&name));
+            let links = scope.into_iter().flat_map(|scope| &scope.linked_hubs);
+            fields
+                .linked_if_present
+                .entry(name)
+                .or_default()
+                .extend(links.flat_map(|hub| HubName::parse(hub)));
+        }
+    }
     let mut hubs = Vec::from_iter(desired.hubs.iter().map(|hub| hub.name.clone()));
     let links = desired
         .scopes
@@ -149,7 +161,11 @@ async fn resolve(client: &Client, file: (Desired, Conditional), prune: bool) -> 
     for scope in &mut desired.scopes {
         let links = fields.linked_if_present.get(&scope.name).into_iter().flatten();
         for link in links.filter(|link| hubs.iter().any(|hub| hub.same_hub(link))) {
-            scope.linked_hubs.get_or_insert_default().hubs.push(link.to_string());
+            let listed = &mut scope.linked_hubs.get_or_insert_default().hubs;
+            // A retry under the same request ID must send the same list.
+            if !listed.iter().flat_map(|hub| HubName::parse(hub)).any(|hub| hub.same_hub(link)) {
+                listed.push(link.to_string());
+            }
         }
     }
     Ok((desired, routing))

@@ -8,7 +8,7 @@ mod toml;
 mod tree;
 mod yaml;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
@@ -27,6 +27,7 @@ pub(crate) struct Conditional {
     pub initial_labels: BTreeMap<String, v1::DesiredLabels>,
     pub initial_credentials: BTreeMap<String, String>,
     pub linked_if_present: BTreeMap<String, Vec<berth_core::HubName>>,
+    pub keep_links: BTreeSet<String>,
 }
 
 /// Reads and parses a file. `-` is stdin.

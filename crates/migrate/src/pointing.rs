@@ -54,7 +54,7 @@ impl<'a> Pointer<'a> {
     /// Returns the command that restores the present setting. `az` cannot clear a field, so it spells out DPS's defaults.
     pub fn undo_command(&self) -> String {
         let mut links = Vec::from_iter(self.group.policy.hubs.iter().map(|hub| self.link(hub)));
-        if links.is_empty() {
+        if links.is_empty() && !self.instance.is_partial {
             links.clone_from(&self.instance.links);
         }
         if links.is_empty() {
@@ -67,7 +67,7 @@ impl<'a> Pointer<'a> {
                 .linked_hubs
                 .iter()
                 .filter(|no| self.group.allocation_policy.is_some() || is_used(no));
-            links.extend(allowed.filter_map(|no| Some(snapshot.topology().hub(*no)?.name.to_string())));
+            links.extend(allowed.filter_map(|no| Some(self.link(&snapshot.topology().hub(*no)?.name))));
         }
         let policy = self
             .group
@@ -96,7 +96,12 @@ impl<'a> Pointer<'a> {
                 self.group.newer_fields.join(", ")
             ));
         }
-        if self.instance.links.is_empty() {
+        if self.instance.is_partial {
+            cautions.push(
+                "Berth cannot read the links of DPS's namespace, so compare their names in the Azure portal"
+                    .to_owned(),
+            );
+        } else if self.instance.links.is_empty() {
             cautions.push(format!(
                 "Berth cannot read DPS's link names and default policy, so compare them with `{}`",
                 az::list_links(&self.scope.service_host)
@@ -105,12 +110,13 @@ impl<'a> Pointer<'a> {
         cautions
     }
 
-    fn link(&self, preferred: &HubName) -> String {
+    fn link(&self, hub: &HubName) -> String {
+        let preferred = hub.for_devices();
         let links = self
             .instance
             .links
             .iter()
-            .filter(|link| HubName::parse(link).is_ok_and(|name| name.same_hub(preferred)));
+            .filter(|link| HubName::parse(link).is_ok_and(|name| name.same_hub(hub)));
         links
             .max_by_key(|link| link.eq_ignore_ascii_case(preferred.as_str()))
             .cloned()

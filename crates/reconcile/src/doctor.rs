@@ -125,9 +125,10 @@ impl Doctor {
             let instances = survey.instances(scope).await.unwrap_or_default();
             if let Some(instance) = instances.iter().find(|instance| links::has_host(instance, scope)) {
                 let names = instance.iot_hubs.iter().flatten().map(|link| link.name.clone()).collect();
+                let policy = instance.allocation_policy.clone();
                 term.set_links(
                     scope.no,
-                    Allocation { links: names, policy: instance.allocation_policy.clone() },
+                    Allocation { links: names, is_partial: instance.is_in_namespace(), policy },
                 );
             }
         })

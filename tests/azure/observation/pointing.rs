@@ -1,11 +1,12 @@
 //! The commands that point a group, and restore it.
 
 use berth_azure::IfMatch;
+use berth_azure::dps::{AllocationPolicy, Attestation, IndividualEnrollment};
 use berth_emulator::Command;
 use berth_proto::v1::MigrationPhase;
 use serde_json::json;
 
-use super::{A, B, fleet_size};
+use super::{A, B, fleet_size, printed_commands};
 use crate::KEY;
 use crate::test_bed::{DPS, HUBS, SCOPE, TestBed};
 
@@ -72,6 +73,60 @@ async fn commands_spell_a_link_as_dps_does() {
     assert_ends_with_command(&bed.berth(&format!("migrate plan --from {A} --to {B}")).await, link);
     let advice = bed.berth(&format!("hub cordon {B}")).await;
     assert!(advice.contains(&format!("--linked-hub {link} ")), "{advice}");
+    bed.stop().await;
+}
+
+/// Starts with a group that allows every linked hub. Resource Manager shows these properties of DPS.
+async fn with_open_group(properties: serde_json::Value) -> TestBed {
+    let bed = TestBed::with_group(2).await;
+    let mut group = bed.dps.group(&"meters".parse().unwrap()).await.unwrap();
+    group.attestation = bed.dps.group_attestation(&"meters".parse().unwrap()).await.unwrap();
+    group.iot_hubs = None;
+    group.allocation_policy = Some(AllocationPolicy::Hashed);
+    bed.dps.put_group(&group, &IfMatch::Any).await.unwrap();
+    let resource = serde_json::from_value(json!({ "properties": properties })).unwrap();
+    bed.run(Command::Resource { host: DPS.to_owned(), resource }).await;
+    bed.pass_minutes(1, 30).await;
+    bed
+}
+
+#[tokio::test]
+async fn service_name_in_the_topology_stands_for_the_classic_link() {
+    let classic = HUBS[3];
+    let links = [A, classic, &classic.replacen('.', ".device.", 1)].map(|name| json!({ "name": name }));
+    let bed = with_open_group(json!({ "iotHubs": links })).await;
+    bed.berth(&format!("hub create {} --stamp s", classic.replacen('.', ".service.", 1))).await;
+    bed.berth(&format!("scope update {SCOPE} --linked-hub {A} --linked-hub {classic}")).await;
+    assert_ends_with_command(&bed.berth(&format!("migrate plan --from {A} --to {classic}")).await, classic);
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn restoring_command_keeps_the_hubs_of_a_namespace() {
+    let properties =
+        json!({ "iotHubs": [{ "name": A }], "deviceRegistryNamespaces": [{ "resourceId": "/ns" }] });
+    let bed = with_open_group(properties).await;
+    let plan = bed.berth(&format!("migrate plan --from {A} --to {B}")).await;
+    assert!(plan.contains(&format!("--iot-hubs {A} {B} --allocation-policy hashed")), "{plan}");
+    assert!(plan.contains("links of DPS's namespace"), "{plan}");
+    bed.stop().await;
+}
+
+#[tokio::test]
+async fn advised_sweep_gives_an_unregistered_device_its_scope() {
+    let bed = TestBed::with_individuals(1).await;
+    let id = "boxed-1";
+    bed.create_identities(&[id.to_owned()], A).await;
+    let enrollment = IndividualEnrollment::new(id.parse().unwrap(), Attestation::symmetric_made_by_dps());
+    bed.dps.put_enrollment(&enrollment, &IfMatch::Absent).await.unwrap();
+    let path = bed.dir.path().join("ids.txt");
+    std::fs::write(&path, id).unwrap();
+    bed.berth(&format!("import {} --hub {A}", path.display())).await;
+    let plan = bed.berth(&format!("migrate plan {id} --to {B}")).await;
+    bed.pass_query_lag();
+    let sweep = printed_commands(&plan).into_iter().find(|command| command.starts_with("reconcile sweep"));
+    bed.berth(&format!("{} --watch", sweep.expect(&plan).replace("SCOPE", SCOPE))).await;
+    assert_eq!(bed.mapping(id).await.scope, SCOPE);
     bed.stop().await;
 }
 

@@ -200,6 +200,34 @@ async fn empty_list_of_links_is_unknown() {
     assert!(checks.iter().all(|check| check["status"] != "PROBLEM"), "{checks:?}");
 }
 
+/// Starts with a DPS instance that is in a namespace, and lists only `old`. The scope links `linked` too.
+async fn start_in_namespace(linked: &str) -> (Subscription, Cluster) {
+    let (azure, cluster) = start(1, &[]).await;
+    change(&cluster, &format!("scope update 0ne00000001 --linked-hub old --linked-hub {linked}"));
+    let properties =
+        json!({ "iotHubs": [{ "name": hub("old") }], "deviceRegistryNamespaces": [{ "resourceId": "/ns" }] });
+    azure.set_properties(&dps(1), properties).await;
+    (azure, cluster)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn link_that_a_namespace_may_hold_is_unverified() {
+    let (_azure, cluster) = start_in_namespace("new").await;
+    let report = Report::run(&cluster, "60s");
+    report.assert("PROBLEM", &[]);
+    assert!(report.with_status("UNVERIFIED").contains("NOT_CHECKED scope 0ne00000001"));
+    assert!(report.find("LINKS").is_none());
+    expect_result(&cluster, "UNVERIFIED", "NOT_CHECKED").await;
+    let create = format!("migrate create {MOVE} --require-target");
+    eventually(|| async { (berth(&cluster, &create).0 == 0).then_some(()) }).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scope_in_a_namespace_must_still_link_the_target() {
+    let (_azure, cluster) = start_in_namespace("old.device.azure-devices.net").await;
+    expect_result(&cluster, "PROBLEM", "LINK_MISSING_IN_TOPOLOGY").await;
+}
+
 /// Runs a command on a terminal, and answers no.
 fn decline(cluster: &Cluster, args: &str) -> String {
     let mut script = std::process::Command::new("script");
@@ -330,4 +358,5 @@ async fn move_from_a_classic_link_to_a_device_only_link_is_a_finding() {
     let links = json!([{ "name": hub("old") }, { "name": "new.device.azure-devices.net" }]);
     azure.set_properties(&dps(1), json!({ "iotHubs": links })).await;
     assert_eq!(findings(&cluster, "new").await, ["DEVICE_ACCESS"]);
+    assert!(berth(&cluster, &format!("migrate plan {MOVE} --json")).1.contains("`--hostname-type classic`"));
 }

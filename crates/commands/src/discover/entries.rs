@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use berth_azure::resources::{DpsResource, HubProperties, HubResource};
 use berth_core::secret::looks_secret;
-use berth_core::{HubEndpoint, HubName, StampName, check_routing, redact_routing};
+use berth_core::{HubName, StampName, check_routing, redact_routing};
 use serde_json::{Value, json};
 
 use super::DiscoverArgs;
@@ -56,12 +56,18 @@ pub(super) fn topology(
                 "omitted the links of scope {name}: its DPS instance lists no hubs, and may belong to a Device Registry \
                  namespace; set them with `berth scope update {name} --linked-hub HUB`"
             ));
+        } else if dps.is_in_namespace() {
+            warnings.insert(format!(
+                "scope {name} keeps its links, because DPS does not list the hubs of its Device Registry namespace; \
+                 add any new one to `linked_hubs`"
+            ));
         }
         let entry = json!({
             "name": name, "service_host": host.as_str(), "credential_ref": args.dps_credential,
             "initial_credential_ref": args.dps_credential.is_none().then_some("managed-identity"),
             "read_through": args.read_through.then_some(true),
             "linked_hubs": knows_links.then_some(found), "linked_if_present": (!others.is_empty()).then_some(others),
+            "keep_links": (knows_links && dps.is_in_namespace()).then_some(true),
         });
         scopes.insert(name, without_nulls(entry));
     }
@@ -74,7 +80,7 @@ pub(super) fn topology(
 }
 
 fn hub_name(host: &str) -> Option<String> {
-    Some(HubName::parse(host).ok()?.with_endpoint(HubEndpoint::Classic).to_string())
+    Some(HubName::parse(host).ok()?.for_apps().to_string())
 }
 
 /// Names a hub's stamp. Azure ignores the case of resource groups and tag names, and does not always preserve it.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use berth_client::{Client, v1};
+use berth_core::HubName;
 use berth_io::az;
 
 use super::all_objects;
@@ -64,7 +65,8 @@ async fn commands(
                 "# If DPS spells a link differently, this lists its names: {}",
                 az::list_links(dps)
             ));
-            links = request.hubs;
+            let hubs = request.hubs.iter().flat_map(|hub| HubName::parse(hub));
+            links = hubs.map(|hub| hub.for_devices().to_string()).collect();
         }
         commands.extend(links.iter().map(|link| az::set_allocation(dps, link, is_open)));
     }

@@ -93,7 +93,11 @@ fn hub(entry: Field<'_>, routing: &mut BTreeMap<String, v1::Routing>) -> Parsed<
 fn scope(entry: Field<'_>, conditional: &mut Conditional) -> Parsed<v1::DesiredScope> {
     let known =
         ["name", "service_host", "credential_ref", "linked_hubs", "budget_percent", "repair", "read_through"];
-    let scope = entry.fields(&[&known[..], &["initial_credential_ref", "linked_if_present"]].concat())?;
+    let scope = entry
+        .fields(&[&known[..], &["initial_credential_ref", "linked_if_present", "keep_links"]].concat())?;
+    if scope.optional("keep_links", Field::flag)? == Some(true) {
+        conditional.keep_links.insert(scope.required("name")?.text()?);
+    }
     if let Some(reference) = scope.optional("initial_credential_ref", Field::text)? {
         conditional.initial_credentials.insert(scope.required("name")?.text()?.to_lowercase(), reference);
     }

@@ -52,6 +52,20 @@ impl HubName {
             .unwrap_or_else(|| self.clone())
     }
 
+    /// Returns this name, or the classic one in place of a service name, which devices cannot use.
+    pub fn for_devices(&self) -> Self {
+        match self.endpoint() {
+            HubEndpoint::Service => self.with_endpoint(HubEndpoint::Classic),
+            HubEndpoint::Classic | HubEndpoint::Device => self.clone(),
+        }
+    }
+
+    /// Returns the name that a new hub should get. Current systems distrust the classic hosts of national clouds.
+    pub fn for_apps(&self) -> Self {
+        let is_national = matches!(self.split(), Some((_, _, "us" | "cn")));
+        self.with_endpoint(if is_national { HubEndpoint::Service } else { HubEndpoint::Classic })
+    }
+
     /// Returns `true` if both names address the same hub.
     pub fn same_hub(&self, other: &Self) -> bool {
         match (self.split(), other.split()) {

@@ -144,7 +144,14 @@ fn execute(
         let url = format!("https://{host}/{path}?api-version={version}");
         let skip = request.parameter("skip").and_then(|text| text.parse().ok()).unwrap_or(0);
         let json = service.with_world(|world, _| read(world, &request.path, &url, skip));
-        return Ok(ApiResponse::json(200, &json.ok_or_else(|| ArmApiError::not_found(&path))?));
+        let mut json = json.ok_or_else(|| ArmApiError::not_found(&path))?;
+        if !super::request::is_version_since(version, "2026-11-01") {
+            let items = json.get_mut("value").and_then(Value::as_array_mut).into_iter().flatten();
+            for properties in items.filter_map(|item| item.get_mut("properties")?.as_object_mut()) {
+                properties.remove("deviceRegistryNamespaces");
+            }
+        }
+        return Ok(ApiResponse::json(200, &json));
     }
     let body = || request.object().map_err(|error| ArmApiError::new(400, "InvalidRequestContent", error.0));
     service.with_world(|world, _| {

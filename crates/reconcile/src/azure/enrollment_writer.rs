@@ -208,10 +208,7 @@ impl EnrollmentWriter {
         }
         let unanimous =
             listed.first().filter(|first| listed.iter().all(|host| host.endpoint() == first.endpoint()));
-        match unanimous.or(assigned.as_ref()).unwrap_or(hub).endpoint() {
-            HubEndpoint::Classic => HubEndpoint::Classic,
-            HubEndpoint::Device | HubEndpoint::Service => HubEndpoint::Device,
-        }
+        unanimous.or(assigned.as_ref()).unwrap_or(hub).for_devices().endpoint()
     }
 
     /// Builds the request body. Records a substitution before the write, because its response can be lost.

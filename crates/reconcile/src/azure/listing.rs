@@ -74,6 +74,8 @@ pub struct GroupRow {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Allocation {
     pub links: Vec<String>,
+    /// A Device Registry namespace can link further hubs.
+    pub is_partial: bool,
     pub policy: Option<String>,
 }
 

@@ -76,7 +76,17 @@ impl<'a> ScopeLinks<'a> {
         actual.retain(|hub| self.targets.as_ref().is_none_or(|targets| targets.contains(hub)));
         let expected = self.targets.as_ref().unwrap_or(&self.linked);
         let mut checks = Vec::from_iter(self.missing_in_topology("DPS links", &actual));
-        checks.extend(expected.difference(&actual).map(|hub| {
+        let unlisted = expected - &actual;
+        if instance.is_in_namespace() {
+            checks.extend(self.missing_in_topology("the move needs", &unlisted));
+        }
+        checks.extend(unlisted.iter().map(|hub| {
+            if instance.is_in_namespace() {
+                let message = format!(
+                    "link to {hub} not checked: DPS does not list the hubs of its Device Registry namespace"
+                );
+                return self.subject.skipped(&message, "check the namespace's hubs in the Azure portal");
+            }
             let message = if self.linked.contains(hub) {
                 format!("the topology links {hub}, but DPS does not")
             } else {
@@ -86,8 +96,9 @@ impl<'a> ScopeLinks<'a> {
                 "LINK_MISSING_IN_DPS",
                 &message,
                 &format!(
-                    "`{}`, after which DPS can assign devices there; {}; {DELETED_HUB_FIX}",
+                    "`{}`, after which DPS can assign devices there; {}; {}; {DELETED_HUB_FIX}",
                     az::create_link(host.as_str(), hub.as_str()),
+                    az::CLASSIC_LINK,
                     az::DPS_CAUTION
                 ),
             )
@@ -134,7 +145,10 @@ impl<'a> ScopeLinks<'a> {
         Some(self.subject.warning(
             "DEVICE_ACCESS",
             &message,
-            "move one device of each firmware first, or link the hub's classic host name",
+            &format!(
+                "move one device of each firmware first, or link the hub's classic host name; {}",
+                az::CLASSIC_LINK
+            ),
         ))
     }
 
@@ -181,7 +195,7 @@ impl<'a> ScopeLinks<'a> {
         names
             .map(|name| match self.topology.resolve_hub(&name) {
                 Some(hub) => hub.name.clone(),
-                None => name.with_endpoint(HubEndpoint::Classic),
+                None => name.for_apps(),
             })
             .collect()
     }

@@ -102,7 +102,7 @@ impl HookCall {
     ///
     /// If the hub is linked twice, a registered device keeps its current endpoint and a new device gets the topology's.
     pub(super) fn offered_name<'a>(&'a self, hub: &'a HubName) -> &'a str {
-        let endpoint = self.request.current_hub.as_ref().unwrap_or(hub).endpoint();
+        let endpoint = self.request.current_hub.as_ref().unwrap_or(hub).for_devices().endpoint();
         let links = self.request.linked_hubs.iter().zip(&self.offered).filter(|(link, _)| link.same_hub(hub));
         links
             .min_by_key(|(link, _)| link.endpoint() != endpoint)

@@ -49,6 +49,14 @@ fn response_uses_the_offered_spelling() {
 }
 
 #[test]
+fn new_device_gets_the_classic_link_of_a_hub_with_a_service_name() {
+    let mut body = body();
+    body["linkedHubs"] = json!(["a.device.azure-devices.us", "a.azure-devices.us"]);
+    let hub = "a.service.azure-devices.us".parse().unwrap();
+    assert_eq!(parse(&body).unwrap().offered_name(&hub), "a.azure-devices.us");
+}
+
+#[test]
 fn enrollment_sets_device_id_unless_device_keeps_its_hub() {
     let mut input = body();
     input["individualEnrollment"]["deviceId"] = json!("Pump #1");
