@@ -42,7 +42,7 @@ use crate::{HubName, MemberEvent, Topology};
 
 pub use reasons::{
     DEVICE_OFFLINE, ENROLLMENT_DISABLED, GROUP_ELSEWHERE, GROUP_WITHOUT_HOOK, HUB_NOT_OFFERED, Hindrance,
-    KEEPS_HUB, NOT_ENROLLED, NOT_RETURNED, RETIRED, REVOKED, WRITE_REFUSED,
+    KEEPS_HUB, NOT_ENROLLED, NOT_RETURNED, NUDGE_UNANSWERED, RETIRED, REVOKED, WRITE_REFUSED,
 };
 pub use state::{
     CachedEnrollment, EnrollmentPolicy, GroupLever, KnownHub, KnownHubs, LeaderKnowledge, MoveDirection,

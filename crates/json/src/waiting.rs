@@ -54,10 +54,24 @@ pub fn blocker(observed: &v1::GetObservationsResponse, waiting: &[Waiting]) -> O
     Some(Risk::new(&risk_message(risk::Risk::new(RiskKind::Other, group.describe()))))
 }
 
+/// Returns the most frequent reason, and the most frequent one that needs an operator.
+pub fn main_reasons(waiting: &[Waiting]) -> Vec<String> {
+    let blocked = waiting.iter().position(|group| group.is_blocked);
+    let main = waiting.iter().enumerate().filter(|(index, _)| *index == 0 || Some(*index) == blocked);
+    main.map(|(_, group)| group.describe()).collect()
+}
+
+/// Splits a message after its first clause, which names the cause. Azure's error and the advice follow it.
+pub fn split_cause(message: &str) -> (&str, &str) {
+    let is_outside_code = |at: &usize| message[..*at].matches('`').count().is_multiple_of(2);
+    let end = message.match_indices("; ").map(|(at, _)| at).find(is_outside_code);
+    end.map_or((message, ""), |at| (&message[..at], &message[at + "; ".len()..]))
+}
+
 /// Collects reasons from pages of members.
 pub struct Sample<'a> {
     migration: &'a v1::Migration,
-    groups: BTreeMap<String, Waiting>,
+    groups: BTreeMap<(String, String), Waiting>,
     pages: usize,
 }
 
@@ -90,9 +104,8 @@ impl<'a> Sample<'a> {
             let Some(Reason { text: reason, .. }) = Reason::in_released_wave(self.migration, member) else {
                 continue;
             };
-            // Members are grouped by kind, because Azure's text can differ for each member.
-            let key =
-                if member.hindrance_kind.is_empty() { reason.clone() } else { member.hindrance_kind.clone() };
+            // Azure's text can differ for each member.
+            let key = (member.hindrance_kind.clone(), split_cause(&reason).0.to_owned());
             let example = member.device_id.clone();
             let is_passed = queued > SAMPLE_SIZE.into() && member.phase() != MemberPhase::Staged;
             let is_blocked = !is_passed
@@ -114,7 +127,7 @@ impl<'a> Sample<'a> {
     }
 }
 
-fn pending_phases(migration: &v1::Migration) -> &'static [MemberPhase] {
+pub(crate) fn pending_phases(migration: &v1::Migration) -> &'static [MemberPhase] {
     use MemberPhase::{Arrived, Instructed, Settled, Staged};
     match migration.phase() {
         MigrationPhase::RollingBack if is_cut_over(migration) => &[Staged, Arrived, Settled],

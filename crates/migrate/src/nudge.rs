@@ -7,7 +7,7 @@ pub mod schedule;
 
 use std::sync::Arc;
 
-use berth_core::member_check::{DEVICE_OFFLINE, Hindrance};
+use berth_core::member_check::{DEVICE_OFFLINE, Hindrance, NUDGE_UNANSWERED};
 use berth_core::migration::{Migration, Nudge};
 use berth_core::{DeviceId, Epoch, HubNo, hindrances};
 use berth_reconcile::{EpochCache, FailureCause, HubHealth, NudgeCall, Term};
@@ -25,10 +25,9 @@ const HISTORY_TTL_MS: u64 = 30 * 86_400_000;
 const REGISTERS_WITHIN_MS: u64 = 10_000;
 
 hindrances! {
-    NUDGE_UNDELIVERED = "the last nudge failed: the device rejected it, or the hub lacks the device";
-    NUDGE_UNANSWERED = "the last nudge failed: the hub or the device did not answer";
-    NUDGE_REFUSED = "the last nudge failed: the hub refused it";
-    NUDGE_UNAUTHORIZED = "the last nudge failed: the hub credential is missing or lacks ServiceConnect; check azure.hub_credentials";
+    NUDGE_UNDELIVERED = "the last nudge failed because the device rejected it, or the hub lacks the device";
+    NUDGE_REFUSED = "the last nudge failed because the hub refused it";
+    NUDGE_UNAUTHORIZED = "the last nudge failed because the hub credential is missing or lacks ServiceConnect; check azure.hub_credentials";
 }
 
 /// Whether the schedule of a device has a nudge now.
@@ -182,8 +181,12 @@ impl Nudges {
         tracing::debug!(target: "berth_reconcile::enroll::nudge", %device, hub = %hub.name, error = error.problem, "nudge failed");
         let reason = match error.cause {
             FailureCause::DeviceOffline => return Some(Err(DEVICE_OFFLINE)),
+            FailureCause::DeviceSilent => return Some(Err(NUDGE_UNANSWERED)),
             FailureCause::Undelivered => NUDGE_UNDELIVERED,
-            FailureCause::Unavailable => NUDGE_UNANSWERED,
+            FailureCause::Unavailable => {
+                let summary = format!("the last nudge failed because {} is unavailable", hub.name);
+                Hindrance::worded(NUDGE_UNANSWERED.kind, summary)
+            }
             FailureCause::NoHubAccess => NUDGE_UNAUTHORIZED,
             _ => NUDGE_REFUSED,
         };

@@ -251,6 +251,7 @@ impl TrafficSwitcher {
             | AuthorityError::NoAccess(_)
             | AuthorityError::HubRefused(..)
             | AuthorityError::DeviceOffline
+            | AuthorityError::DeviceSilent
             | AuthorityError::Undelivered(_) => {
                 return self.fail(switch, state, cause.to_string()).await;
             }

@@ -135,6 +135,8 @@ pub enum FailureCause {
     Undelivered,
     /// A direct method has found its device disconnected.
     DeviceOffline,
+    /// The hub works, but the device has not answered a direct method.
+    DeviceSilent,
     /// The DPS credential is missing or was rejected.
     NoDpsAccess,
     /// The hub credential, which is optional, is missing or was rejected.
@@ -169,7 +171,11 @@ impl FailureCause {
             Self::NoDpsAccess => "dps_credential",
             Self::NoHubAccess | Self::HubRefused(_) => "hub_credential",
             Self::Throttled { .. } | Self::BudgetSpent { .. } | Self::Overloaded => "budget_spent",
-            Self::Undelivered | Self::DeviceOffline | Self::Permanent | Self::Superseded => return None,
+            Self::Undelivered
+            | Self::DeviceOffline
+            | Self::DeviceSilent
+            | Self::Permanent
+            | Self::Superseded => return None,
         })
     }
 

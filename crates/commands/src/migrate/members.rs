@@ -6,7 +6,7 @@ use berth_client::{Client, v1};
 use berth_json::format::each;
 use berth_json::migration::Member;
 use berth_json::names::{UNCONFIRMED, describe_straggler, words};
-use berth_json::waiting::Reason;
+use berth_json::waiting::{Reason, split_cause};
 use clap::Args;
 
 use super::NameArgs;
@@ -105,7 +105,8 @@ pub(super) async fn run(client: &Client, args: MembersArgs, screen: &mut Screen)
         for member in &members {
             if let Some(Reason { label, text }) = reason(member) {
                 // Azure's text can differ for each member, so the note names its device.
-                notes.entry(label).or_insert_with(|| format!("{}: {text}", member.device_id));
+                let key = (label, split_cause(&text).0.to_owned());
+                notes.entry(key).or_insert_with(|| format!("{}: {text}", member.device_id));
             }
         }
         listing.add_page(members)?;
@@ -113,7 +114,7 @@ pub(super) async fn run(client: &Client, args: MembersArgs, screen: &mut Screen)
     listing.finish()?;
     if screen.format == Format::Table {
         screen.flush()?;
-        for (label, example) in notes {
+        for ((label, _), example) in notes {
             screen.print_note(&format!("{label}, such as {example}"));
         }
     }

@@ -8,7 +8,7 @@ use berth_json::names::words;
 use berth_json::next_steps::suggested;
 use berth_json::progress::{Progress, describe_retired};
 use berth_json::standstill::{Standstill, describe_last_arrival};
-use berth_json::waiting::{Waiting, blocker};
+use berth_json::waiting::{Waiting, blocker, main_reasons};
 use serde_json::{Value, json};
 
 use super::{next, traffic};
@@ -87,7 +87,8 @@ pub(super) fn print_status(
     if blocker.is_some() {
         fields.push(("waiting for", operator));
     } else {
-        fields.push(("waiting for", operator.or_else(|| waiting.first().map(Waiting::describe))));
+        let reasons = operator.map_or_else(|| main_reasons(waiting), |operator| vec![operator]);
+        fields.extend(reasons.into_iter().map(|reason| ("waiting for", Some(reason))));
         fields.push(("quota", quota.map(|quota| format!("waits for {}", quota.text))));
     }
     let endpoints = Vec::from_iter(migration.traffic.iter().map(traffic::line));

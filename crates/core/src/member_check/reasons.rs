@@ -31,6 +31,7 @@ impl Hindrance {
         let transient = [
             DEFERRED,
             DEVICE_OFFLINE,
+            NUDGE_UNANSWERED,
             IDENTITY_UNREAD,
             REGISTERING,
             REGISTRATION_FAILED,
@@ -81,6 +82,7 @@ hindrances! {
     pub REGISTRATION_FAILED = "its last registration failed; see its registration record in DPS";
     pub NOT_AT_SOURCE = "its source has no identity for it, and DPS names no hub; the device must register again";
     pub DEVICE_OFFLINE = "the last nudge failed because the device is offline; it moves when it next registers, or answers a later nudge";
+    pub NUDGE_UNANSWERED = "the last nudge failed because the device did not answer in time; it moves when it next registers, or answers a later nudge";
     pub REGISTERING = "DPS is still assigning the device to a hub";
     pub CONFIRMING = "Berth waits a few seconds, because DPS can show a registration late";
     pub RETIRED = "it has no identity, so the move takes only its enrollment and its stored hub along";

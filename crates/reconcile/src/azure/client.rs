@@ -38,6 +38,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The shortest response timeout that a hub allows (IoT Hub REST API, direct methods).
 const NUDGE_TIMEOUT_SECONDS: u32 = 5;
+/// A hub's codes for a method that it has delivered, and whose answer has not come (IoT Hub, error codes).
+const DEVICE_TIMED_OUT: u32 = 504_101;
+const DEVICE_DISCONNECTED: u32 = 404_104;
 /// Maximum length of an unknown status in an error message. Known statuses have up to ten characters.
 const STATUS_CHARS_MAX: usize = 20;
 
@@ -284,6 +287,9 @@ impl Authority for AzureAuthority {
                     response.status
                 ))),
                 Err(AzureError::NotOnline { .. }) => Err(AuthorityError::DeviceOffline),
+                Err(error) if matches!(error.code(), Some(DEVICE_TIMED_OUT | DEVICE_DISCONNECTED)) => {
+                    Err(AuthorityError::DeviceSilent)
+                }
                 Err(error) if error.is_device_not_found() => {
                     Err(AuthorityError::Undelivered(error.to_string()))
                 }

@@ -22,6 +22,8 @@ pub enum AuthorityError {
     Undelivered(String),
     #[error("the device is offline")]
     DeviceOffline,
+    #[error("the device did not answer in time")]
+    DeviceSilent,
     /// The credential is missing or was rejected.
     #[error("{NO_ACCESS}: {0}")]
     NoAccess(String),
@@ -38,7 +40,9 @@ impl AuthorityError {
         match self {
             Self::Throttled { .. } => "throttled",
             Self::Unavailable(_) => "away",
-            Self::InvalidResponse(_) | Self::Undelivered(_) | Self::DeviceOffline => "nonsense",
+            Self::InvalidResponse(_) | Self::Undelivered(_) | Self::DeviceOffline | Self::DeviceSilent => {
+                "nonsense"
+            }
             Self::NoAccess(_) | Self::HubRefused(..) => "no_access",
             Self::Fenced(_) => "fenced",
         }

@@ -193,6 +193,7 @@ impl<'a> Gate<'a> {
             AuthorityError::InvalidResponse(_) => (FailureCause::InvalidResponse, FAILURE_DELAY),
             AuthorityError::Undelivered(_) => (FailureCause::Undelivered, FAILURE_DELAY),
             AuthorityError::DeviceOffline => (FailureCause::DeviceOffline, FAILURE_DELAY),
+            AuthorityError::DeviceSilent => (FailureCause::DeviceSilent, FAILURE_DELAY),
             AuthorityError::HubRefused(refusal, _) => (FailureCause::HubRefused(*refusal), FAILURE_DELAY),
             AuthorityError::NoAccess(_) if key.scope().is_some() => {
                 (FailureCause::NoDpsAccess, FAILURE_DELAY)
