@@ -123,6 +123,10 @@ documents! {
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schemars(skip)]
         blocker: Option<Risk> = None,
+        /// Only the command line sets it.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        #[schemars(skip)]
+        stalled: bool = false,
     }
 
     /// The caller as the serving node identifies it.

@@ -101,6 +101,10 @@ documents! {
         #[serde(skip_serializing_if = "Option::is_none")]
         #[schemars(skip)]
         blocker: Option<Risk> = None,
+        /// Only the command line sets it.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        #[schemars(skip)]
+        stalled: bool = false,
         #[serde(skip)]
         awaits_operator: bool = next_steps::awaited_command(migration).is_some(),
     }

@@ -9,6 +9,7 @@ use v1::{MigrationPhase as Phase, MigrationVerb as Verb};
 use crate::format::time;
 use crate::migration::{is_cut_over, is_running, number, wave_members};
 use crate::next_steps::{Step, awaited_command, pending_members, should_follow, steps};
+use crate::waiting::pending_phases;
 
 /// A running migration that may not end without an operator. It has no estimate of its time left.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, JsonSchema)]
@@ -62,6 +63,11 @@ impl Standstill {
     }
 }
 
+/// Returns true if a list marks the migration as stalled. It agrees with the migration's own status.
+pub fn is_stalled(migration: &v1::Migration, observed: &v1::GetObservationsResponse) -> bool {
+    Standstill::of(migration, observed, false).is_some_and(|standstill| standstill.stalled)
+}
+
 fn release_choice(migration: &v1::Migration, is_blocked: bool) -> Option<String> {
     if !allows(migration, Verb::Release) {
         return None;
@@ -79,7 +85,19 @@ fn release_choice(migration: &v1::Migration, is_blocked: bool) -> Option<String>
 }
 
 fn members_choice(migration: &v1::Migration) -> String {
-    format!("`berth migrate members {}` shows why each member waits", number(&migration.name))
+    let mut command = format!("berth migrate members {}", number(&migration.name));
+    for phase in pending_phases(migration) {
+        let (name, count): (_, fn(v1::MemberCounts) -> u64) = match phase {
+            v1::MemberPhase::Staged => ("staged", |members| members.staged),
+            v1::MemberPhase::Instructed => ("instructed", |members| members.instructed),
+            v1::MemberPhase::Arrived => ("arrived", |members| members.arrived),
+            _ => ("settled", |members| members.settled),
+        };
+        if migration.waves.iter().any(|wave| wave.released && wave.members.map_or(0, count) > 0) {
+            command += &format!(" --phase {name}");
+        }
+    }
+    format!("`{command}` shows why each member waits")
 }
 
 fn stall_choices(migration: &v1::Migration, is_blocked: bool) -> Vec<String> {

@@ -42,8 +42,9 @@ const FULLEST_COLUMNS: [Column<PlaceFill>; 6] = [
 const MIGRATION_COLUMNS: [Column<MigrationSummary>; 7] = [
     Column::new("MIGRATION", |migration| cell(&migration.id)),
     Column::new("PHASE", |migration| {
-        let mark = if migration.blocker.is_some() { " (blocked)" } else { "" };
-        Some(format!("{}{mark}", migration.phase))
+        let blocked = if migration.blocker.is_some() { " (blocked)" } else { "" };
+        let stalled = if migration.stalled { " (stalled)" } else { "" };
+        Some(format!("{}{blocked}{stalled}", migration.phase))
     }),
     Column::new("STAGED", |migration| cell(migration.members.get("staged")?)),
     Column::new("INSTRUCTED", |migration| cell(migration.members.get("instructed")?)),
@@ -58,9 +59,11 @@ pub(super) async fn run(client: &Client, screen: &mut Screen) -> Result<u8, Fail
     let mut document = ClusterStatus::new(&status, &observed);
     // The header shows that a leader answers this caller.
     if observed.header.is_some() && !status.migrations.is_empty() {
-        let mut blockers = waiting::blockers(client, screen).await;
+        let mut all_marks = waiting::marks(client, screen).await;
         for migration in &mut document.migrations {
-            migration.blocker = blockers.remove(&migration.id.to_string());
+            let marks = all_marks.remove(&migration.id.to_string()).unwrap_or_default();
+            migration.blocker = marks.blocker;
+            migration.stalled = marks.is_stalled;
         }
     }
     if screen.format != Format::Table {

@@ -47,7 +47,8 @@ const COLUMNS: [Column<ListedMigration>; 11] = [
     Column::new("PHASE", |row| {
         let blocked = if row.blocker.is_some() { " (blocked)" } else { "" };
         let waiting = if row.awaits_operator { " (waiting for an operator)" } else { "" };
-        Some(format!("{}{blocked}{waiting}", row.migration.phase))
+        let stalled = if row.stalled { " (stalled)" } else { "" };
+        Some(format!("{}{blocked}{stalled}{waiting}", row.migration.phase))
     }),
     Column::new("MODE", |row| Some(words(row.migration.spec.as_ref()?.mode))),
     Column::new("TO", |row| cell(&row.migration.spec.as_ref()?.target)),
@@ -110,9 +111,11 @@ pub(super) async fn list(client: &Client, args: ListArgs, screen: &mut Screen) -
         }
     }
     if has_running {
-        let mut blockers = waiting::blockers(client, screen).await;
+        let mut all_marks = waiting::marks(client, screen).await;
         for row in &mut rows {
-            row.blocker = blockers.remove(number(&row.migration.name));
+            let marks = all_marks.remove(number(&row.migration.name)).unwrap_or_default();
+            row.blocker = marks.blocker;
+            row.stalled = marks.is_stalled;
         }
     }
     screen.print_list(&COLUMNS, &rows)?;

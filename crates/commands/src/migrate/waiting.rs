@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use berth_client::{Client, Error, v1};
 use berth_json::migration::{is_running, number};
 use berth_json::risk::Risk;
+use berth_json::standstill::is_stalled;
 use berth_json::waiting::{Sample, Waiting, blocker};
 use berth_ops::read;
 use futures_util::{StreamExt, stream};
@@ -36,25 +37,36 @@ pub(super) async fn reasons(
     sample.finish()
 }
 
-/// Returns the blockers by migration number. Warns if the leader has not answered for all migrations in time.
-pub(crate) async fn blockers(client: &Client, screen: &mut Screen) -> BTreeMap<String, Risk> {
+/// What a list shows beside the phase of a running migration.
+#[derive(Default)]
+pub(crate) struct Marks {
+    pub(crate) blocker: Option<Risk>,
+    pub(crate) is_stalled: bool,
+}
+
+/// Returns the marks by migration number. Warns if the leader has not answered for all migrations in time.
+pub(crate) async fn marks(client: &Client, screen: &mut Screen) -> BTreeMap<String, Marks> {
     let mut found = BTreeMap::new();
     let search = async {
         let running = read::open_migrations(client).await?.into_iter().filter(is_running);
         let checks = running.map(|migration| async move {
             let waiting = reasons(client, &migration, v1::Consistency::default()).await;
             let observed = observations::read(client, &migration.name).await;
-            Some((number(&migration.name).to_owned(), blocker(&observed, &waiting)?))
+            let marks = Marks {
+                blocker: blocker(&observed, &waiting),
+                is_stalled: is_stalled(&migration, &observed),
+            };
+            (number(&migration.name).to_owned(), marks)
         });
         let mut checks = stream::iter(checks).buffer_unordered(IN_FLIGHT);
-        while let Some(blocked) = checks.next().await {
-            found.extend(blocked);
+        while let Some((no, marks)) = checks.next().await {
+            found.insert(no, marks);
         }
         Ok::<_, Error>(())
     };
     if !matches!(tokio::time::timeout(observations::TIMEOUT, Box::pin(search)).await, Ok(Ok(()))) {
         screen.print_diagnostic(
-            "warning: some migrations were not checked for blockers; see `berth migrate status N`",
+            "warning: some migrations were not checked for blockers and stalls; see `berth migrate status N`",
         );
     }
     found

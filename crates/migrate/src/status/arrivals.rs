@@ -104,7 +104,15 @@ impl Arrivals {
             if history.work.is_rollback != work.is_rollback {
                 *history = first();
             }
+            let was_stalled = history.is_stalled;
             history.record(now, count, work, self.awaits_only_devices(migration));
+            if history.is_stalled && !was_stalled {
+                tracing::warn!(
+                    migration = migration.head.no.0,
+                    rollback = work.is_rollback,
+                    "migration stalled: no device has arrived for five minutes"
+                );
+            }
         }
     }
 

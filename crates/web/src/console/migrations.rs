@@ -5,6 +5,7 @@ use berth_json::format::each;
 use berth_json::migration::{is_running, number, phase_start};
 use berth_json::names;
 use berth_json::progress::{Progress, Returns};
+use berth_json::standstill::is_stalled;
 use berth_json::waiting::Reason;
 use berth_proto::v1;
 use futures_util::future::join_all;
@@ -88,6 +89,7 @@ async fn migration_row(visit: &Visit, entry: &v1::Migration) -> Row {
         &html! {
             (phase_badge(entry))
             @if blocker.is_some() { " " (badge(Tone::Bad, "Blocked")) }
+            @if is_stalled(entry, &observed) { " " (badge(Tone::Warning, "Stalled")) }
             @if phase_start.is_some() { small { (time(phase_start)) } }
         },
         &route(entry),
