@@ -10,8 +10,11 @@ const LOCAL: &str = "server,certs,access,restore,recover,emulator,demo,discover,
 /// JSON fields that hold command lines.
 const COMMAND_FIELDS: [&str; 3] = ["command", "undo_command", "next_steps"];
 /// JSON fields that hold Berth's messages. Any other field may hold a user's text.
-const MESSAGE_FIELDS: [&str; 10] =
-    ["fix", "problem", "problems", "warning", "warnings", "caveats", "notes", "message", "hindrance", "text"];
+const MESSAGE_FIELDS: &str = "caveats,choices,error,fix,hindrance,message,next_step,notes,obstacles,problem,problems,\
+                              summary,text,trouble,warning,warnings";
+/// Fields that hold a message only in the elements of one list. The history has fields of the same names.
+const LISTED_MESSAGE_FIELDS: [(&str, &str); 4] =
+    [("waiting", "reason"), ("checks", "detail"), ("target_checks", "detail"), ("assumptions", "detail")];
 
 /// Adds `flags`, which start with a space, to each call of `berth` in a shell command line.
 pub(crate) fn in_command(line: &str, flags: &str) -> String {
@@ -52,10 +55,15 @@ pub(crate) fn in_message(message: &str, flags: &str) -> String {
 pub(crate) fn in_json(key: &str, value: &mut Value, flags: &str) {
     match value {
         Value::String(text) if COMMAND_FIELDS.contains(&key) => *text = in_command(text, flags),
-        Value::String(text) if MESSAGE_FIELDS.contains(&key) => *text = in_message(text, flags),
+        Value::String(text) if MESSAGE_FIELDS.split(',').any(|name| name == key) => {
+            *text = in_message(text, flags)
+        }
         Value::Array(items) => items.iter_mut().for_each(|item| in_json(key, item, flags)),
         Value::Object(fields) if key != "labels" => {
-            fields.iter_mut().for_each(|(key, field)| in_json(key, field, flags));
+            for (name, field) in fields {
+                let is_message = LISTED_MESSAGE_FIELDS.contains(&(key, name.as_str()));
+                in_json(if is_message { "message" } else { name }, field, flags);
+            }
         }
         _ => {}
     }

@@ -71,9 +71,9 @@ pub(super) async fn status(client: &Client, args: StatusArgs, screen: &mut Scree
         .take()
         .ok_or_else(|| Failure::refused("invalid response: the migration is missing"))?;
     let mut waiting = waiting::reasons(client, &migration, args.read.consistency).await;
-    waiting.iter_mut().for_each(|group| group.reason = screen.stderr().with_flags(&group.reason));
     let observed = observations::read(client, &migration.name).await;
     if screen.format == Format::Table {
+        waiting.iter_mut().for_each(|group| group.reason = screen.stderr().with_flags(&group.reason));
         render::print_status(
             &migration,
             &waiting,
