@@ -103,9 +103,13 @@ pub(super) async fn run(common: &GlobalArgs, args: SweepArgs, screen: &mut Scree
     } else if args.watch {
         sweep = watch_and_restart(&client, sweep, &request, screen).await?;
     }
-    let mut lines = summary_lines(&sweep);
-    if sweep.state() != v1::SweepState::Running {
-        let mut findings = observations::read(&client, "").await.findings;
+    let has_ended = sweep.state() != v1::SweepState::Running;
+    let observed = if has_ended { observations::read(&client, "").await } else { Default::default() };
+    let hubs_changed = hubs_changed(&sweep, &observed);
+    screen.attach("hubs_changed", json!(hubs_changed));
+    let mut lines = summary_lines(&sweep, hubs_changed);
+    if has_ended {
+        let mut findings = observed.findings;
         // The summary already lists the problems.
         findings.retain(|finding| sweep.problems.is_empty() || !finding.is(RiskKind::SweepGap));
         lines.extend(findings.iter().map(|finding| format!("Warning: {}", finding.text)));
@@ -193,8 +197,13 @@ async fn watch(client: &Client, mut sweep: v1::Sweep, screen: &mut Screen) -> Re
     Ok(sweep)
 }
 
+/// Returns `None` if the leader is too old to count, or describes another sweep.
+fn hubs_changed(sweep: &v1::Sweep, observed: &v1::GetObservationsResponse) -> Option<u64> {
+    (observed.sweep_began? == sweep.began?).then_some(observed.sweep_hubs_changed)
+}
+
 /// Describes a sweep in sentences. Omits counters that are zero.
-fn summary_lines(sweep: &v1::Sweep) -> Vec<String> {
+fn summary_lines(sweep: &v1::Sweep, hubs_changed: Option<u64>) -> Vec<String> {
     let time = |time| format::time(time).unwrap_or_default();
     let filter = match (sweep.scope.as_str(), sweep.hub.as_str()) {
         ("", "") => String::new(),
@@ -226,8 +235,9 @@ fn summary_lines(sweep: &v1::Sweep) -> Vec<String> {
     };
     let found = sweep.found.iter().filter(|found| found.count > 0);
     let found = Vec::from_iter(found.map(|found| format!("{} {}", found.count, present::drift(found.class))));
+    let hubs = hubs_changed.map(|count| format!(" ({count} with another hub)")).unwrap_or_default();
     let changed = list_nonzero(&[
-        (sweep.repaired, "mapping", "updated to match Azure"),
+        (sweep.repaired, "mapping", &format!("updated to match Azure{hubs}")),
         (sweep.enforced, "enrollment", "updated to match the directory"),
         (sweep.adopted, "device", "added"),
         (sweep.released, "expired placement", "released"),
@@ -263,8 +273,19 @@ mod tests {
             pages_expected: 4,
             ..Default::default()
         };
-        let lines = summary_lines(&sweep);
+        let lines = summary_lines(&sweep, None);
         assert!(lines[0].ends_with("time left unknown.") && lines[1].contains("on 70 pages"), "{lines:?}");
+    }
+
+    #[test]
+    fn changed_hubs_are_counted_only_for_the_same_sweep() {
+        let at = |seconds| Some(prost_types::Timestamp { seconds, nanos: 0 });
+        let sweep = v1::Sweep { began: at(1), ..Default::default() };
+        let mut observed = v1::GetObservationsResponse::default();
+        for (began, expected) in [(None, None), (at(2), None), (at(1), Some(0))] {
+            observed.sweep_began = began;
+            assert_eq!(hubs_changed(&sweep, &observed), expected);
+        }
     }
 
     #[test]
@@ -279,7 +300,7 @@ mod tests {
             problems: vec!["h1 has no credential".to_owned(), "h2 has none".to_owned()],
             ..Default::default()
         };
-        let lines = summary_lines(&sweep);
+        let lines = summary_lines(&sweep, None);
         assert!(lines[0].starts_with("Sweep 3 is INCOMPLETE"), "{lines:?}");
         assert_eq!(
             lines[2..],

@@ -81,13 +81,19 @@ impl SweepRun {
             }
             self.ensure_running()?;
             let batch = additions.iter().map(|(assign, _)| assign.clone()).collect();
+            let before = self.term.directory.newest();
             match self.term.propose("adopted from Azure's listings", Command::BatchAssign(batch)).await {
                 Ok(Ok(_)) => {
                     let added = additions
                         .iter()
                         .filter(|(assign, _)| assign.precondition == Precondition::Absent)
                         .count();
+                    let moved = additions.iter().filter(|(Assign { device, .. }, _)| {
+                        self.has_new_hub(device, before.device(device).ok().flatten().as_ref())
+                    });
+                    let moved = moved.count();
                     self.update_report(|report| {
+                        report.hubs_changed += moved as u64;
                         report.adopted += added as u64;
                         report.repaired += (additions.len() - added) as u64;
                     });

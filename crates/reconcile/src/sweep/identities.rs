@@ -56,7 +56,7 @@ impl SweepRun {
             let is_drift = matches!(verification.finding, Finding::Drift(_) | Finding::Negative { .. });
             let is_repeat = is_counted && is_drift;
             if !is_repeat {
-                self.count(&verification, mapping.is_some());
+                self.count(device, mapping.as_ref(), &verification);
             }
             match verification.finding {
                 Finding::Changed | Finding::Superseded => continue,
@@ -73,7 +73,7 @@ impl SweepRun {
             };
             let result = self.retry(&[self.hub_cost(hub)], check).await?;
             let stray = result.unwrap_or_else(Verification::from);
-            self.count(&stray, true);
+            self.count(device, mapping.as_ref(), &stray);
             self.remember(&Suspect::Identity(no, row.clone()), mapping.as_ref(), &stray.finding);
             break;
         }

@@ -110,6 +110,8 @@ pub struct SweepReport {
     pub found: BTreeMap<DriftClass, u64>,
     /// Mappings changed to match Azure.
     pub repaired: u64,
+    /// Repaired mappings that got another hub.
+    pub hubs_changed: u64,
     /// Devices added to the directory.
     pub adopted: u64,
     /// Placements released because the device never registered.

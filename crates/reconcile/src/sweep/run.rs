@@ -145,6 +145,7 @@ pub(crate) async fn run_sweep(
             verified = report.verified,
             found = report.drift_total(),
             repaired = report.repaired,
+            hubs_changed = report.hubs_changed,
             adopted = report.adopted,
             "sweep ended"
         );

@@ -100,7 +100,7 @@ impl SweepRun {
     ) -> Result<(), SweepError> {
         self.update_report(|report| report.verified += 1);
         let verification = self.verify(VerifyTrigger::Sweep, snapshot, suspect.device(), mapping).await?;
-        self.count(&verification, true);
+        self.count(suspect.device(), Some(mapping), &verification);
         self.remember(suspect, Some(mapping), &verification.finding);
         Ok(())
     }
@@ -115,7 +115,7 @@ impl SweepRun {
         let device = suspect.device();
         let mapping = || self.term.directory.newest().device(device).map_err(damaged);
         if mapping()?.is_none() {
-            self.count(&self.search(device, scope, Some(id.clone())).await?, false);
+            self.count(device, None, &self.search(device, scope, Some(id.clone())).await?);
         }
         // The listing of a third scope can change the mapping during the check.
         for _ in 0..self.term.directory.newest().topology().scopes().count() {
@@ -127,7 +127,7 @@ impl SweepRun {
             let verification =
                 self.retry(&[self.dps_cost(scope)], check).await?.unwrap_or_else(Verification::from);
             self.update_report(|report| report.verified += 1);
-            self.count(&verification, true);
+            self.count(device, Some(&mapping), &verification);
             self.remember(suspect, Some(&mapping), &verification.finding);
             if verification.finding != Finding::Superseded {
                 break;
@@ -217,7 +217,7 @@ impl SweepRun {
         self.update_report(|report| report.verified += 1);
         let check = || self.verifier.check_disabled_enrollment(device, mapping.epoch, Priority::Immediate);
         let result = self.retry(&self.device_cost(snapshot, mapping), check).await?;
-        self.count(&result.unwrap_or_else(Verification::from), true);
+        self.count(device, Some(mapping), &result.unwrap_or_else(Verification::from));
         Ok(())
     }
 
@@ -232,7 +232,7 @@ impl SweepRun {
         let Some(result) = self.retry(&[], check).await?.transpose() else { return Ok(false) };
         let verification = result.unwrap_or_else(Verification::from);
         self.update_report(|report| report.verified += 1);
-        self.count(&verification, true);
+        self.count(device, Some(mapping), &verification);
         if let Finding::Drift(drift) = &verification.finding {
             self.enforce(snapshot, device, mapping, drift).await?;
         }
@@ -282,7 +282,8 @@ impl SweepRun {
         let snapshot = self.term.directory.newest();
         let mut suspects = Vec::new();
         for (device, aspect) in unchecked {
-            let has_mapping = snapshot.device(&device).map_err(damaged)?.is_some();
+            let mapping = snapshot.device(&device).map_err(damaged)?;
+            let has_mapping = mapping.is_some();
             match aspect {
                 DriftAspect::StrayIdentity(hub) => suspects.push(Suspect::Identity(
                     hub,
@@ -297,7 +298,7 @@ impl SweepRun {
                     let result = self
                         .retry(&[], || self.verifier.recheck_other_scope(&device, Priority::Spare))
                         .await?;
-                    self.count(&result.unwrap_or_else(Verification::from), true);
+                    self.count(&device, mapping.as_ref(), &result.unwrap_or_else(Verification::from));
                 }
                 DriftAspect::Main => self.recheck_absent(&snapshot, &device).await?,
                 DriftAspect::DisabledEnrollment
@@ -322,17 +323,20 @@ impl SweepRun {
         if !matches!(verification.finding, Finding::Drift(_) | Finding::NotVerified { .. }) {
             self.term.drifts.clear(device, DriftAspect::Main);
         }
-        self.count(&verification, false);
+        self.count(device, None, &verification);
         Ok(())
     }
 
-    /// Adds a result to the report. `was_known` is true if the device was already in the directory.
-    pub(super) fn count(&self, verification: &Verification, was_known: bool) {
+    /// Adds a result to the report. `before` is the mapping that was verified, if the directory had one.
+    pub(super) fn count(&self, device: &DeviceId, before: Option<&Mapping>, verification: &Verification) {
         if let Finding::NotVerified { problem, cause } = &verification.finding {
             self.gaps.lock().add_unverified(&self.term, cause, problem);
         }
         self.update_report(|report| match &verification.finding {
-            Finding::Changed if was_known => report.repaired += 1,
+            Finding::Changed if before.is_some() => {
+                report.repaired += 1;
+                report.hubs_changed += u64::from(self.has_new_hub(device, before));
+            }
             Finding::Changed => report.adopted += 1,
             Finding::Drift(drift) | Finding::Negative { drift: Some(drift), .. } => {
                 *report.found.entry(drift.class).or_default() += 1;
@@ -340,5 +344,11 @@ impl SweepRun {
             Finding::NotVerified { .. } => report.unverified += 1,
             Finding::Confirmed | Finding::Superseded | Finding::Negative { drift: None, .. } => {}
         });
+    }
+
+    /// Returns true if a device that had the mapping `before` now has another hub.
+    pub(super) fn has_new_hub(&self, device: &DeviceId, before: Option<&Mapping>) -> bool {
+        let hub = self.term.mapping(device).ok().flatten().and_then(|mapping| mapping.hub);
+        hub.is_some() && before.is_some_and(|before| before.hub != hub)
     }
 }

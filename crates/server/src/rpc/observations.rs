@@ -55,6 +55,10 @@ impl Api {
             response.blocker = self.migrator.blocker(&fresh.snapshot, migration).await.map(risk_message);
             self.migrator.findings(&fresh.snapshot, migration).await
         };
+        if let Some(sweep) = self.reconciler.latest_sweep() {
+            response.sweep_began = Some(timestamp(sweep.started_ms));
+            response.sweep_hubs_changed = sweep.hubs_changed;
+        }
         let swept = leader.term.swept.lock();
 
         response.header = Some(self.header(&fresh));
