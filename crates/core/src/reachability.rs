@@ -258,13 +258,13 @@ impl Facts {
             Sighting::Disabled(reason) => disabled(hub, reason.as_deref()),
             Sighting::Unread(cause) => Diagnosis::new(
                 Diagnosis::NOT_CHECKED,
-                format!("Berth does not know whether the device is connected to {hub}: {cause}"),
+                format!("Berth does not know whether the device is connected to {hub}; {cause}"),
                 "look at the device in the Azure portal",
             ),
             Sighting::Refused(cause) => Diagnosis::new(
                 Diagnosis::NOT_CHECKED,
                 format!(
-                    "Berth has no access to {hub}, so it does not know whether the device is connected: {cause}"
+                    "Berth has no access to {hub}, so it does not know whether the device is connected; {cause}"
                 ),
                 "run `berth doctor`, which tests the hub's credential on each node",
             ),

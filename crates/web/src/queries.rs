@@ -1,8 +1,7 @@
 //! Reads that take several calls. The API and the console share them.
 
 use berth_json::plan::{Plan, PlanContext};
-use berth_json::risk::Risk;
-use berth_json::waiting::{Sample, Waiting, blocker};
+use berth_json::waiting::{Sample, Waiting};
 use berth_ops::read;
 use berth_ops::review::Planner;
 use berth_proto::method::{PLAN_MIGRATION, PLAN_WITH_NUDGE};
@@ -42,14 +41,12 @@ pub(crate) async fn observations(rpc: &Rpc, migration: &v1::Migration) -> v1::Ge
     rpc.clone().with_timeout(LEADER_TIMEOUT_MS).call(request).await.unwrap_or_default()
 }
 
-/// Returns the leader's observations of a migration, and its blocker.
+/// Returns the leader's observations of a migration, and why its members wait.
 pub(crate) async fn observe_migration(
     rpc: &Rpc,
     migration: &v1::Migration,
-) -> (v1::GetObservationsResponse, Option<Risk>) {
-    let observed = observations(rpc, migration).await;
-    let blocker = blocker(&observed, &waiting(rpc, migration, None).await);
-    (observed, blocker)
+) -> (v1::GetObservationsResponse, Vec<Waiting>) {
+    (observations(rpc, migration).await, waiting(rpc, migration, None).await)
 }
 
 pub(crate) async fn explain(rpc: &Rpc, device: &str) -> Option<v1::ExplainDeviceResponse> {

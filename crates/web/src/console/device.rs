@@ -104,11 +104,11 @@ pub(super) async fn diagnosis(visit: &Visit, id: &str) -> Markup {
         Diagnosis::NOT_CHECKED => (Tone::Neutral, "Connection unknown"),
         _ => (Tone::Bad, "Unreachable"),
     };
-    let next_step = if diagnosis.kind == Diagnosis::NOT_CHECKED && visit.can_operate() {
-        "choose \"Compare with Azure\" on the device's page, or look in the Azure portal".to_owned()
-    } else {
-        diagnosis.next_step
-    };
+    let mut next_step = diagnosis.next_step;
+    if visit.can_operate() {
+        let check = format!("run `berth reconcile device {}`", berth_io::shell::operand(id));
+        next_step = next_step.replace(&check, "choose “Compare with Azure” on the device's page");
+    }
     widgets::messages(tone, title, &[diagnosis.summary, next_step])
 }
 

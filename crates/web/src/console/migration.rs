@@ -1,10 +1,11 @@
 //! The page of one migration.
 
 use berth_json::migration::{Place, format_traffic_step, is_cut_over, number, phase_start, selector};
-use berth_json::next_steps::pending_members;
+use berth_json::next_steps::{awaited_command, pending_members};
 use berth_json::progress::{Progress, Returns, caveats, describe_retired};
 use berth_json::risk::{Risk, texts};
 use berth_json::standstill::Standstill;
+use berth_json::waiting::{blocker, main_reasons};
 use berth_json::{format, names, parse};
 use berth_proto::v1;
 use maud::{Markup, html};
@@ -67,7 +68,8 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
     let migration = read(visit).await?;
     let (progress, id) = (Progress::of(&migration), number(&migration.name));
     let outcomes = migration.outcomes.unwrap_or_default();
-    let (observed, blocker) = queries::observe_migration(&visit.rpc, &migration).await;
+    let (observed, waiting) = queries::observe_migration(&visit.rpc, &migration).await;
+    let blocker = blocker(&observed, &waiting);
     let findings = Vec::from_iter(observed.findings.iter().map(Risk::new));
     let standstill = Standstill::of(&migration, &observed, blocker.is_some());
     let returns = Returns::of(&migration);
@@ -76,17 +78,35 @@ pub(super) async fn show(visit: &Visit) -> Result<View, Problem> {
     let actions = html! { @if visit.can_operate() { (migration_action::buttons(&migration)) } };
     let member_list =
         |tab: &str, label: &str| html! { a href=(link("members", &[("id", id), ("show", tab)])) { (label) } };
+    let banner = |tone, title, mut messages: Vec<String>| {
+        if visit.can_operate() {
+            messages.iter_mut().for_each(|text| *text = migration_action::name_buttons(&migration, text));
+        }
+        widgets::messages(tone, title, &messages)
+    };
+    let standstill_banner = standstill.clone().map(|Standstill { stalled, text, choices }| {
+        if stalled {
+            // The banner of a blocker has the cause.
+            let causes = if blocker.is_none() { main_reasons(&waiting) } else { Vec::new() };
+            banner(Tone::Warning, "Stalled", [causes, vec![text], choices].concat())
+        } else if visit.can_operate() && awaited_command(&migration).is_some() {
+            // These choices would only list the buttons.
+            banner(Tone::Neutral, "Waiting", vec![text])
+        } else {
+            banner(Tone::Neutral, "Waiting", [vec![text], choices].concat())
+        }
+    });
     let content = html! {
         (heading(Some(("Migrations", "migrations")), title(&migration), details, actions))
-        (widgets::messages(Tone::Bad, "Blocked", &texts(&blocker)))
+        (banner(Tone::Bad, "Blocked", texts(&blocker)))
         (widgets::commands(blocker.as_slice()))
-        @if let Some(standstill) = &standstill { (pace::notice(standstill)) }
-        (widgets::messages(Tone::Warning, "Warning", &texts(&findings)))
+        (standstill_banner.unwrap_or_default())
+        (banner(Tone::Warning, "Warning", texts(&findings)))
         (widgets::commands(&findings))
         @if let (Phase::Paused, Some(pause)) = (migration.phase(), phase_start(&migration)) {
             (widgets::notice(Tone::Warning, "Paused", html! { p { "By " (pause.actor) @if !pause.reason.is_empty() { ": " (pause.reason) } } }))
         }
-        (widgets::messages(Tone::Warning, "Not confirmed", &caveats(&migration)))
+        (banner(Tone::Warning, "Not confirmed", caveats(&migration)))
         dl.stats {
             @if let Some(returns) = returns {
                 (stat("Returned", format!("{}%", percent(returns.returned, returns.members)), returns.to_string()))

@@ -44,18 +44,40 @@ fn last_change(migration: &v1::Migration) -> u64 {
     migration.history.last().map_or(0, |change| change.revision)
 }
 
-pub(super) fn buttons(migration: &v1::Migration) -> Markup {
-    let seen = last_change(migration).to_string();
+fn has_button(migration: &v1::Migration, verb: Verb) -> bool {
     // Listed members are staged when the console creates the migration.
-    let applies = |verb: Verb| match verb {
+    match verb {
         Verb::Unspecified => {
             pending_members(migration) > 0
                 && !matches!(migration.phase(), Phase::Completing | Phase::Cancelling)
         }
         Verb::RollBack if can_follow(migration) => true,
         _ => migration.next_steps.contains(&verb.into()) && !(verb == Verb::Stage && is_listed(migration)),
+    }
+}
+
+/// Replaces each command of a message with the name of the button that does the same.
+pub(super) fn name_buttons(migration: &v1::Migration, message: &str) -> String {
+    let button = |command: &str| {
+        let ["berth", "migrate", name, no, ref flags @ ..] = Vec::from_iter(command.split(' '))[..] else {
+            return None;
+        };
+        let (verb, _, label, ..) = VERBS.into_iter().find(|(_, known, ..)| *known == name)?;
+        let option = if flags.contains(&"--disconnect") { " with a disconnect" } else { "" };
+        (no == number(&migration.name) && has_button(migration, verb)).then(|| format!("“{label}”{option}"))
     };
-    html! { @for (verb, name, label, class, _) in VERBS.into_iter().filter(|(verb, ..)| applies(*verb)) {
+    let mut named = message.to_owned();
+    for command in message.split('`').skip(1).step_by(2) {
+        if let Some(button) = button(command) {
+            named = named.replace(&format!("`{command}`"), &button);
+        }
+    }
+    named
+}
+
+pub(super) fn buttons(migration: &v1::Migration) -> Markup {
+    let seen = last_change(migration).to_string();
+    html! { @for (verb, name, label, class, _) in VERBS.into_iter().filter(|(verb, ..)| has_button(migration, *verb)) {
         @let query = [("do", name), ("id", number(&migration.name)), ("seen", &seen), ("follow", "true")];
         @let follows = verb == Verb::RollBack && (should_follow(migration) || can_follow(migration));
         (widgets::action(label, class, &query[..3 + usize::from(follows)]))

@@ -6,7 +6,7 @@ use berth_json::migration::{is_running, number, phase_start};
 use berth_json::names;
 use berth_json::progress::{Progress, Returns};
 use berth_json::standstill::is_stalled;
-use berth_json::waiting::Reason;
+use berth_json::waiting::{Reason, blocker};
 use berth_proto::v1;
 use futures_util::future::join_all;
 use maud::{Markup, html};
@@ -75,7 +75,7 @@ pub(super) async fn table_of(visit: &Visit, migrations: &[v1::Migration]) -> Mar
 }
 
 async fn migration_row(visit: &Visit, entry: &v1::Migration) -> Row {
-    let (observed, blocker) = if is_running(entry) && !visit.is_cut_off() {
+    let (observed, waiting) = if is_running(entry) && !visit.is_cut_off() {
         queries::observe_migration(&visit.rpc, entry).await
     } else {
         Default::default()
@@ -88,7 +88,7 @@ async fn migration_row(visit: &Visit, entry: &v1::Migration) -> Row {
         &html! { a href=(migration_link(&entry.name)) { (title(entry)) } small { "Created " (time(entry.history.first())) } },
         &html! {
             (phase_badge(entry))
-            @if blocker.is_some() { " " (badge(Tone::Bad, "Blocked")) }
+            @if blocker(&observed, &waiting).is_some() { " " (badge(Tone::Bad, "Blocked")) }
             @if is_stalled(entry, &observed) { " " (badge(Tone::Warning, "Stalled")) }
             @if phase_start.is_some() { small { (time(phase_start)) } }
         },

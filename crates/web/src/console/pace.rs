@@ -9,18 +9,12 @@ use maud::{Markup, html};
 use v1::MigrationPhase as Phase;
 
 use super::text::{self, count};
-use super::widgets::{self, Tone, card, stat};
+use super::widgets::{self, card, stat};
 
 /// A shorter run gives no useful rate.
 const PACE_SECONDS_MIN: u64 = 5;
 /// The width and the height of the chart, in its own coordinates.
 const CHART_SIZE: u64 = 1_000;
-
-pub(super) fn notice(standstill: &Standstill) -> Markup {
-    let (tone, title) =
-        if standstill.stalled { (Tone::Warning, "Stalled") } else { (Tone::Neutral, "Waiting") };
-    widgets::messages(tone, title, &[std::slice::from_ref(&standstill.text), &standstill.choices].concat())
-}
 
 pub(super) fn last_arrival(observed: &v1::GetObservationsResponse) -> Markup {
     let Some(age) = quiet_seconds(observed).map(text::duration) else { return html! {} };
@@ -74,6 +68,7 @@ pub(super) fn chart(observed: &v1::GetObservationsResponse, members: u64) -> Mar
     );
     let chart = html! {
         figure.chart {
+            div.scale { span { (text::counted(members, "member")) } span { "0" } }
             svg role="img" aria-label=(label) viewBox=(format!("0 0 {CHART_SIZE} {CHART_SIZE}")) preserveAspectRatio="none" {
                 path.area d=(format!("{line}V{CHART_SIZE}H0")) {}
                 path.line d=(line) {}

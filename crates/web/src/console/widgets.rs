@@ -5,6 +5,7 @@ use berth_json::names;
 use berth_json::next_steps::awaited_command;
 use berth_json::progress::Progress;
 use berth_json::risk::Risk;
+use berth_json::waiting::split_cause;
 use berth_ops::review::Review;
 use berth_proto::kinds::ConditionKind;
 use berth_proto::v1;
@@ -147,7 +148,7 @@ pub(super) fn notice(tone: Tone, title: &str, content: Markup) -> Markup {
 }
 
 pub(super) fn problem(title: &str, problem: &Problem) -> Markup {
-    html! { div role="alert" { (notice(Tone::Bad, title, html! { p { (message(&problem.detail)) } })) } }
+    html! { div role="alert" { (notice(Tone::Bad, title, html! { p { (explanation(&problem.detail)) } })) } }
 }
 
 /// A hub that is down does not affect the cluster, but its devices are unreachable.
@@ -161,7 +162,7 @@ pub(super) fn conditions(conditions: &[v1::Condition], limit: usize) -> Markup {
         @let group = Vec::from_iter(conditions.iter().filter(|condition| is_red(condition) == is_critical));
         @if !group.is_empty() {
             (notice(tone, title, html! { ul {
-                @for entry in group.iter().take(limit) { li { (message(&entry.problem)) " " (message(&entry.fix)) (subject_link(entry)) } }
+                @for entry in group.iter().take(limit) { li { (explanation(&entry.problem)) " " (message(&entry.fix)) (subject_link(entry)) } }
                 @if group.len() > limit { li { a href="cluster" { (group.len() - limit) " more" } } }
             } }))
         }
@@ -189,7 +190,13 @@ fn subject_link(condition: &v1::Condition) -> Markup {
 
 /// Shows related messages in one notice.
 pub(super) fn messages(tone: Tone, title: &str, messages: &[String]) -> Markup {
-    html! { @if !messages.is_empty() { (notice(tone, title, html! { ul { @for text in messages { li { (message(text)) } } } })) } }
+    html! { @if !messages.is_empty() { (notice(tone, title, html! { ul { @for text in messages { li { (explanation(text)) } } } })) } }
+}
+
+/// Renders the cause of a message as one sentence, and the rest below it.
+fn explanation(text: &str) -> Markup {
+    let (cause, rest) = split_cause(text);
+    html! { (message(cause)) @if !rest.is_empty() { " " span.rest { (message(rest)) } } }
 }
 
 /// Renders a message as a sentence, with its `quoted` parts as code.
@@ -203,21 +210,24 @@ pub(super) fn message(message: &str) -> Markup {
     let sentence = format!("{}.", sentence.trim_end_matches('.'));
     html! {
         @for (index, part) in sentence.split('`').enumerate() {
-            @if index % 2 == 1 { (command(part)) } @else { (part) }
+            @if index % 2 == 1 { (command(part, index == 1 && sentence.starts_with('`'))) } @else { (part) }
         }
     }
 }
 
 /// Renders a command, or a link to the page that does the same.
-fn command(text: &str) -> Markup {
+fn command(text: &str, starts_sentence: bool) -> Markup {
     let (href, label) = match Vec::from_iter(text.split(' '))[..] {
         ["berth", "migrate", "status", id] => {
             (link("migration", &[("id", id)]), format!("the page of migration {id}"))
         }
+        ["berth", "migrate", "members", id, "--phase", ..] => {
+            (link("members", &[("id", id), ("show", "Pending")]), "the list of members".to_owned())
+        }
         ["berth", "reconcile", "drift"] => ("drift".to_owned(), "the drift page".to_owned()),
         _ => return code(text),
     };
-    html! { a href=(href) { (label) } }
+    html! { a href=(href) { @if starts_sentence { (sentence_case(&label)) } @else { (label) } } }
 }
 
 /// Renders code that does not wrap inside a flag.
@@ -356,6 +366,14 @@ mod tests {
         assert_eq!(
             code("az --dps-name a").into_string(),
             r#"<code>az <span class="flag">--dps-name</span> a</code>"#
+        );
+    }
+
+    #[test]
+    fn explanation_ends_its_cause_outside_code() {
+        assert_eq!(
+            explanation("`a; b` failed; status 500; retry").into_string(),
+            r#"<code>a; b</code> failed. <span class="rest">Status 500; retry.</span>"#
         );
     }
 
