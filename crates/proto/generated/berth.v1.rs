@@ -13755,6 +13755,12 @@ pub struct GetObservationsResponse {
     /// True if members are pending, and for five minutes none has arrived, been queued, or got a new wave or nudge.
     #[prost(bool, tag = "14")]
     pub stalled: bool,
+    /// The start of the sweep that `GetSweep` returns. Unset if there is none.
+    #[prost(message, optional, tag = "15")]
+    pub sweep_began: ::core::option::Option<::prost_types::Timestamp>,
+    /// Number of the mappings in that sweep's `repaired` that got another hub.
+    #[prost(uint64, tag = "16")]
+    pub sweep_hubs_changed: u64,
 }
 /// The progress of a migration at one time.
 #[non_exhaustive]
